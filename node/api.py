@@ -28,6 +28,7 @@ from oncekeeper.node.history.store import HistoryStore
 from oncekeeper.node.links import Link
 from oncekeeper.node.pools.events import HandlerStats
 from oncekeeper.node.pools.pulled import PulledTasks
+from oncekeeper.node.telemetry.activity import Activity
 from oncekeeper.node.telemetry.metrics import NodeCounts
 from oncekeeper.node.telemetry.stall import Stall
 from oncekeeper.raft.ledger.commands import Answer, Command
@@ -375,12 +376,7 @@ class NodeApi(LedgerAndLog, Protocol):
         wait for that on this node."""
         ...
 
-    def where(self, task_id: TaskId) -> str:
-        """Returns a sentence that says what this node does with the task now.
-
-        Returns "" if the task has ended, or if the node has not read it.
-        """
-        ...
+    def activity(self, task_id: TaskId) -> Activity: ...
 
     def progress(self, task_id: TaskId) -> TaskProgress | None:
         """Returns the progress that a task on this node has reported, if any."""

@@ -26,15 +26,16 @@ from oncekeeper.node.api import (
     PeerAnswer,
     Unavailable,
 )
+from oncekeeper.node.coordinator.base.slices import SliceState
 from oncekeeper.node.history.store import HistoryStore
 from oncekeeper.node.node import Node
 from oncekeeper.node.operations.change_schedules import schedule_keys
 from oncekeeper.node.operations.shared_submits import SharedSubmits
 from oncekeeper.node.pools.events import HandlerStats, WorkerStartError
 from oncekeeper.node.pools.pulled import PulledTasks
+from oncekeeper.node.telemetry.activity import STUCK, Activity, NodeStep
 from oncekeeper.node.telemetry.stall import told
 from oncekeeper.node.views.attention.stalls import StallWatch
-from oncekeeper.node.views.task.why import STUCK
 from oncekeeper.raft.ledger.commands import AllocateIds, Answer, Command, Extend
 from oncekeeper.raft.members import Members, MembersChange, encode_change
 from oncekeeper.raft.messages import MEMBERS
@@ -49,6 +50,11 @@ T = TypeVar("T")
 
 RELEASE: Final = version("oncekeeper")
 """Read at the start, because the files of a newer release may be installed while this node runs."""
+_STEPS = {
+    SliceState.READY: NodeStep.READY,
+    SliceState.HELD: NodeStep.HELD,
+    SliceState.ELSEWHERE: NodeStep.ELSEWHERE,
+}
 
 
 class LocalNodeApi:
@@ -279,15 +285,14 @@ class LocalNodeApi:
         group = self._node.log.group
         return group is not None and group.skip(partition)
 
-    def where(self, task_id: TaskId) -> str:
+    def activity(self, task_id: TaskId) -> Activity:
         if self.ledger.describe(task_id).state in ("executed", "dead", "cancelled", "merged"):
-            return ""
-        does = self._node.coordinator.where(task_id)
-        who = f"Node {self._node.config.node_id}"
-        sentences = [f"{who} {does}."] if does else []
-        if stall := self.watch.stall_of(task_id):
-            sentences.append(f"{who} {STUCK}{'. '.join(told(stall))}")
-        return " ".join(sentences)
+            return Activity()
+        does, stall = self._node.coordinator.where(task_id), self.watch.stall_of(task_id)
+        stuck = ". ".join(told(stall)) if stall else ""
+        endings = (does and f"{does}.", stuck and STUCK + stuck)
+        text = " ".join(f"Node {self._node.config.node_id} {ending}" for ending in endings if ending)
+        return Activity(text, _STEPS.get(SliceState(does), "") if does else "", stuck)
 
     def progress(self, task_id: TaskId) -> TaskProgress | None:
         return self._node.pools.progress(task_id) if self._node.config.app else None

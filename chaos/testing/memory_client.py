@@ -18,8 +18,9 @@ from oncekeeper.errors import InvalidTask, Refused, ResultLost, ResultTimeout, T
 from oncekeeper.log.port import ReturnMark, TaskLog
 from oncekeeper.message.envelope import TaskBatch, time_text
 from oncekeeper.message.value_keys import value_keys
-from oncekeeper.node.views.task.first_tasks import open_task
-from oncekeeper.node.views.task.lookup import finished_attempt
+from oncekeeper.node.operations.first_tasks import open_task
+from oncekeeper.node.views.task.results import finished_attempt
+from oncekeeper.node.views.task.state import ShownState
 from oncekeeper.node.views.task.summary import summary
 from oncekeeper.node.views.task.why import story
 from oncekeeper.raft.ledger.commands import Allocated, AllocateIds
@@ -120,7 +121,12 @@ class InMemoryClient(Client):
             }
             for each in run.attempts
         ]
-        about = {"id": id_text(task_id), "state": facts.state, "handler": facts.handler, "queue": facts.queue}
+        about = {
+            "id": id_text(task_id),
+            "state": facts.state.value,
+            "handler": facts.handler,
+            "queue": facts.queue,
+        }
         return about | {
             "key": facts.key or None,
             "body": None if facts.batch is None else msgspec.json.decode(facts.batch.bodies[0]),
@@ -158,7 +164,7 @@ class InMemoryClient(Client):
         return self._state(task_id)
 
     def _state(self, task_id: TaskId) -> str:
-        return facts_of(self._world, task_id).state
+        return facts_of(self._world, task_id).state.value
 
     async def result_async(self, task_id: TaskId, timeout_s: float | None = None) -> Any:
         return self.result(task_id, timeout_s)
@@ -174,7 +180,7 @@ class InMemoryClient(Client):
                 self._run_until_settled(facts.lead.id, timeout_s)
             facts = facts_of(self._world, facts.lead.id)
         match facts.state:
-            case "executed":
+            case ShownState.EXECUTED:
                 attempt = finished_attempt(facts.attempts)
                 if attempt is None or (attempt.error and not attempt.results):
                     note = (
@@ -182,13 +188,13 @@ class InMemoryClient(Client):
                     )
                     raise ResultLost(f"task {text} took effect; its result is lost: {note}")
                 return msgspec.json.decode(attempt.results[0]) if attempt.results else None
-            case "dead":
+            case ShownState.DEAD:
                 errors = [each.error for each in facts.attempts if each.error]
                 reason = errors[-1] if errors else facts.parked_reason
                 raise TaskFailed(f"task {text} is a dead letter: {reason}")
-            case "cancelled" if facts.standing.is_closed:
+            case ShownState.CANCELLED if facts.standing.is_closed:
                 raise TaskCancelled(f"task {text} was a dead letter, and was closed: {facts.parked_reason}")
-            case "cancelled":
+            case ShownState.CANCELLED:
                 raise TaskCancelled(f"task {text} was cancelled before it started")
             case state:
                 told = " ".join(story(facts)[-1:])

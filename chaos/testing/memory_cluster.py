@@ -36,7 +36,7 @@ from oncekeeper.dedup.ids import id_text
 from oncekeeper.errors import OncekeeperError
 from oncekeeper.handle import Handle
 from oncekeeper.message.times import Duration, duration_ms
-from oncekeeper.node.views.task.lookup import state_of
+from oncekeeper.node.views.task.state import FINAL, ledger_state
 from oncekeeper.node.views.task.task_facts import Facts
 from oncekeeper.node.views.task.why import story
 from oncekeeper.raft.ledger.commands import Advance, PutQueue, Verdict
@@ -234,9 +234,7 @@ class InMemoryCluster:
         """Runs the cluster until this task is executed, dead or cancelled, or until nothing can happen any more."""
         task_id = id_of(task)
         until_ms = self.now_ms + (IDLE_MS_MAX if timeout_s is None else round(timeout_s * 1000))
-        self._run_until(
-            lambda: state_of(self._world.ledger, task_id) in ("executed", "dead", "cancelled"), until_ms
-        )
+        self._run_until(lambda: ledger_state(self._world.ledger, task_id) in FINAL, until_ms)
 
     def _run_until(self, done: Callable[[], bool], until_ms: int) -> None:
         self.run()
@@ -320,7 +318,7 @@ class InMemoryCluster:
 
     def status(self, task: Known) -> str:
         """Returns "waiting", "delayed", "running", "suspect", "executed", "dead" or "cancelled"."""
-        return self.describe(task).state
+        return self.describe(task).state.value
 
     def result(self, task: Handle[R], timeout: float | None = None) -> R:
         """Runs the cluster until the task has ended, and returns its result. Raises the same errors as
@@ -350,7 +348,7 @@ class InMemoryCluster:
 
     def _parked(self, kind: str) -> dict[str, str]:
         ledger, rows = self._world.ledger, self._world.log.parked(kind, 0, 1_000_000)
-        return {id_text(task.id): task.reason for _, task in rows if state_of(ledger, task.id) == kind}
+        return {id_text(task.id): task.reason for _, task in rows if ledger_state(ledger, task.id) == kind}
 
     def describe(self, task: Known) -> Facts:
         """Returns all that is known of a task. Raises UnknownTask."""

@@ -8,15 +8,14 @@ called, whether or not the test has an event loop of its own.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, TypeVar
+from collections.abc import Coroutine, Sequence
+from typing import Any
 
 from oncekeeper.chaos.testing.facts import facts_of
 from oncekeeper.chaos.testing.loops import beside_the_loop
-from oncekeeper.chaos.testing.world import MemoryWorld
+from oncekeeper.chaos.testing.world import MemoryWorld, WorldAsNode, at_once
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.errors import Refused, UnknownTask
-from oncekeeper.log.port import TaskLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import ApiError
 from oncekeeper.node.coordinator.base import messages as m
@@ -27,18 +26,7 @@ from oncekeeper.node.operations.close import decide
 from oncekeeper.node.operations.reschedule import Rescheduled, Rescheduler
 from oncekeeper.raft.ledger.commands import Answer, Command, Verdict
 
-T = TypeVar("T")
-
 LATE_MS = 30_000  # a node's default
-
-
-def at_once(work: Coroutine[Any, Any, object]) -> None:
-    """Runs a coroutine to its end. It may await nothing but ``sleep(0)``."""
-    try:
-        while True:
-            work.send(None)
-    except StopIteration:
-        pass
 
 
 class MemoryScheduleFirer:
@@ -94,39 +82,22 @@ class MemoryScheduleFirer:
             self.fired.setdefault(batch.handler, []).extend(batch.ids)
 
 
-class _Node:
-    """Answers the questions that a real node's operations ask (LedgerAndLog in node/api.py)."""
-
-    def __init__(self, world: MemoryWorld) -> None:
-        self._world = world
-        self.ledger = world.ledger
-
-    async def propose(self, commands: tuple[Command, ...], timeout_ms: int) -> tuple[Answer, ...]:
-        return self._world.propose(commands)
-
-    async def barrier(self, timeout_ms: int) -> None:
-        """The only replica is always up to date."""
-
-    async def with_log(self, work: Callable[[TaskLog], T]) -> T:
-        return work(self._world.log)
-
-
 def cancel(world: MemoryWorld, task_id: TaskId) -> None:
     """Cancels a task as a node does. Raises Refused if the task has started or ended."""
-    _ask(cancel_and_retry.cancel(_Node(world), task_id, "human:test", handlers=world.infos))
+    _ask(cancel_and_retry.cancel(WorldAsNode(world), task_id, "human:test", handlers=world.infos))
     world.tell_grown(set(range(world.log.partitions)))  # the log may have a task for on_cancelled now
 
 
 def retry(world: MemoryWorld, task_id: TaskId) -> None:
     """Lets a task run again as a node does. Raises Refused if the task is neither dead nor cancelled."""
-    _ask(cancel_and_retry.retry(_Node(world), task_id, "human:test"))
+    _ask(cancel_and_retry.retry(WorldAsNode(world), task_id, "human:test"))
 
 
 def close(world: MemoryWorld, task_id: TaskId, reason: str) -> None:
     """Closes a dead letter as a node does. Raises Refused if the task is none."""
 
     async def work() -> None:
-        for error in (await decide(_Node(world), [task_id], "human:test", reason)).values():
+        for error in (await decide(WorldAsNode(world), [task_id], "human:test", reason)).values():
             raise error
 
     _ask(work())
@@ -138,7 +109,7 @@ def rule(world: MemoryWorld, task_id: TaskId, verdict: Verdict, reason: str) -> 
 
     async def ask() -> None:
         outcomes = await operations.rule(
-            _Node(world), {task_id: fence}, verdict, "human:test", reason, now_ms=world.wall_ms
+            WorldAsNode(world), {task_id: fence}, verdict, "human:test", reason, now_ms=world.wall_ms
         )
         if outcomes[task_id] != operations.RULED:
             raise ApiError(409, f"no suspect: it is {facts_of(world, task_id).state}")
@@ -168,7 +139,7 @@ def reschedule(world: MemoryWorld, task_id: TaskId, due_ms: int) -> bool:
         return True
 
     world.requeue()  # the leader does so at once after a retry
-    node = _Node(world)
+    node = WorldAsNode(world)
     steps = Rescheduler(
         world.ledger,
         propose=node.propose,

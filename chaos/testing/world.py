@@ -4,13 +4,13 @@ handlers and history."""
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Protocol
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from typing import Any, Protocol, TypeVar
 
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.handlers import Handler
 from oncekeeper.log.memory import MemoryLog
-from oncekeeper.log.port import ReturnMark
+from oncekeeper.log.port import ReturnMark, TaskLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.waiting.dependents import ended_by
@@ -35,6 +35,8 @@ from oncekeeper.raft.ledger.ledger import Ledger, LedgerSettings
 from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.worker.handlers import Calls
 from oncekeeper.worker.messages import HandlerInfo
+
+T = TypeVar("T")
 
 EPOCH_MS = 1_767_225_600_000  # 2026-01-01T00:00:00Z
 STEP_MS_MAX = 300_000  # by how much the ledger's clock moves at once if nothing happens meanwhile
@@ -147,3 +149,30 @@ class MemoryWorld:
                 found = True
             self.log.drop_parked(drop)
         return found
+
+
+class WorldAsNode:
+    """Answers the questions that a real node's operations ask (LedgerAndLog in node/api.py)."""
+
+    def __init__(self, world: MemoryWorld) -> None:
+        self._world = world
+        self.ledger = world.ledger
+
+    async def propose(self, commands: tuple[Command, ...], timeout_ms: int) -> tuple[Answer, ...]:
+        return self._world.propose(commands)
+
+    async def barrier(self, timeout_ms: int) -> None:
+        """The only replica is always up to date."""
+
+    async def with_log(self, work: Callable[[TaskLog], T]) -> T:
+        return work(self._world.log)
+
+
+def at_once(work: Coroutine[Any, Any, T]) -> T:
+    """Runs a coroutine to its end. It may await nothing but ``sleep(0)``."""
+    try:
+        while True:
+            work.send(None)
+    except StopIteration as end:
+        result: T = end.value
+        return result

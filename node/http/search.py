@@ -26,13 +26,13 @@ from oncekeeper.node.views.task.decisions import (
     own_decisions,
     own_events,
 )
-from oncekeeper.node.views.task.texts import State, read_id
+from oncekeeper.node.views.task.texts import StateName, read_id
 from oncekeeper.text.lists import items_in
 
 
 class TasksQuery(LocalQuery):
     state: Annotated[
-        Literal["", State, "blocked", "paused", "retrying", "in-doubt"],
+        Literal["", StateName, "blocked", "paused", "retrying", "in-doubt"],
         Meta(
             description="only tasks that are in this state now. Waiting tasks are blocked if a task before them "
             "failed, or else paused if their queue is; delayed ones are retrying if an attempt failed. "

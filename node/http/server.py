@@ -45,10 +45,10 @@ from oncekeeper.node.http.submit_rounds import SubmitRounds
 from oncekeeper.node.http.worker_log import WORKER_LOG
 from oncekeeper.node.http.workers import SOCKETS
 from oncekeeper.node.operations.access import ADMIN, holder_of
+from oncekeeper.node.operations.first_tasks import FirstTasks
 from oncekeeper.node.operations.submit import IdBlocks
 from oncekeeper.node.operations.worker_log import LogForWorkers
 from oncekeeper.node.views.graph.related_tasks import RelatedTasks
-from oncekeeper.node.views.task.first_tasks import FirstTasks
 from oncekeeper.raft.transport.listener import Listener, StrangerLimits
 from oncekeeper.text.cutting import quoted
 

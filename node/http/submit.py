@@ -35,6 +35,7 @@ from oncekeeper.node.http.requests import (
     read_bytes,
 )
 from oncekeeper.node.http.submit_rounds import SMALL_BYTES, SubmitRounds
+from oncekeeper.node.operations.first_tasks import FirstTasks, is_unique
 from oncekeeper.node.operations.submit import (
     IDS_MAX,
     IdBlocks,
@@ -44,7 +45,6 @@ from oncekeeper.node.operations.submit import (
     submit,
     wrong_field,
 )
-from oncekeeper.node.views.task.first_tasks import FirstTasks, is_unique
 from oncekeeper.submits.parent import with_cluster
 from oncekeeper.submits.together import NOT_TOGETHER
 from oncekeeper.text.cutting import cut

@@ -23,13 +23,15 @@ from oncekeeper.node.operations import cancel_and_retry
 from oncekeeper.node.operations.close import ClosedRow
 from oncekeeper.node.operations.reschedule import forget_fetched, reschedule
 from oncekeeper.node.operations.worker_rights import check_may_stop
-from oncekeeper.node.views.task import lookup, why
+from oncekeeper.node.views.graph.tree import Branch, tree_of
+from oncekeeper.node.views.task import results, why
 from oncekeeper.node.views.task.attempts import doubt_of, last_failure
-from oncekeeper.node.views.task.before import Branch, tree_of
+from oncekeeper.node.views.task.histories import TaskHistory, local_history
 from oncekeeper.node.views.task.limits_of_task import TaskLimit
-from oncekeeper.node.views.task.lookup import TaskHistory, gather, local_history, state_of
+from oncekeeper.node.views.task.lookup import gather
 from oncekeeper.node.views.task.readers import error_for, is_of_queues, is_open_to_submitters, shown_error
-from oncekeeper.node.views.task.summary import shown_state, summary
+from oncekeeper.node.views.task.state import FINAL, ShownState, ledger_state
+from oncekeeper.node.views.task.summary import summary
 from oncekeeper.node.views.task.task_facts import Facts, LogEntryRef, closing
 from oncekeeper.node.views.task.task_logs import LogsAnswer, task_logs
 from oncekeeper.node.views.task.texts import read_id, when
@@ -242,9 +244,9 @@ def _own_view(facts: Facts) -> TaskAnswer:
     batch, standing = facts.batch, facts.standing
     # The history remembers the handler for longer than the log has the message.
     handler = facts.handler or next((attempt.handler for attempt in facts.attempts), None)
-    failure = last_failure(facts.attempts) if facts.state != "executed" else None
+    failure = last_failure(facts.attempts) if facts.state != ShownState.EXECUTED else None
     running, closed = None, closing(facts)
-    if facts.state == "running":
+    if facts.state == ShownState.RUNNING:
         running = RunningRow(standing.attempt, standing.fence, standing.node, when(facts.claimed_ms))
     waits_until_ms = {"waiting": facts.now_ms, "running": facts.claimed_ms}.get(facts.state, 0)
     return TaskAnswer(
@@ -262,7 +264,7 @@ def _own_view(facts: Facts) -> TaskAnswer:
         progress=facts.progress,
         unreachable=facts.unreachable,
         stale=facts.stale,
-        state_name=state_name(shown_state(facts)), summary=summary(facts),
+        state_name=state_name(facts.label), summary=summary(facts),
         faults=facts.faults, running=running, error=failure.error if failure else None,
         doubt=doubt_of(standing, facts.attempts) or None, limits=facts.limits, value=facts.value,
         waited_ms=_waited_ms(facts, waits_until_ms, facts.attempts),
@@ -315,7 +317,7 @@ async def get_logs(node: NodeApi, id: TaskId, query: LocalQuery) -> LogsAnswer:
     The output of failed attempts is kept as long as the history. That of other attempts is kept only while they
     run, and for a short time after.
     """
-    return await task_logs(node, id if query.local else await lookup.who_runs(node, id), query.local)
+    return await task_logs(node, id if query.local else await results.who_runs(node, id), query.local)
 
 
 # --- results ------------------------------------------------------------------------------------------------
@@ -350,15 +352,15 @@ async def get_result(node: NodeApi, id: TaskId, query: ResultQuery, request: web
     """
     asked = id_text(id)
     shown = partial(shown_error, node, request[ROLE], request[QUEUES], id)
-    state = await lookup.wait_until_ended(node, id, query.wait_ms)
-    if state == "cancelled" and (lead := await lookup.failed_lead(node, id)) is not None:
+    state = await results.wait_until_ended(node, id, query.wait_ms)
+    if state == ShownState.CANCELLED and (lead := await results.failed_lead(node, id)) is not None:
         with suppress(ApiError):  # if the lead is forgotten, the task's own state is all that is known
-            state, id = await lookup.wait_until_ended(node, lead, query.wait_ms), lead
-    answer = ResultAnswer(asked, state, done=state in ("executed", "dead", "cancelled"))
-    if not answer.done and await lookup.is_unserved(node, id):
+            state, id = await results.wait_until_ended(node, lead, query.wait_ms), lead
+    answer = ResultAnswer(asked, state, done=state in FINAL)
+    if not answer.done and await results.is_unserved(node, id):
         answer.unserved = True
-    elif state == "executed":
-        found = await lookup.find_result(node, id)
+    elif state == ShownState.EXECUTED:
+        found = await results.find_result(node, id)
         answer.known = found.known
         if not found.known:
             answer.note, answer.unreachable = found.note, found.unreachable
@@ -366,12 +368,12 @@ async def get_result(node: NodeApi, id: TaskId, query: ResultQuery, request: web
                 answer.note = f"it took effect, and {await shown(found.error)}"
         elif found.body is not None:
             answer.result = msgspec.Raw(found.body)
-    elif state == "dead":
-        answer.error = await shown(await lookup.last_error(node, id))
+    elif state == ShownState.DEAD:
+        answer.error = await shown(await results.last_error(node, id))
     elif node.ledger.describe(id).is_closed:
-        error = await shown(await lookup.last_error(node, id))
+        error = await shown(await results.last_error(node, id))
         answer.error = f"it was a dead letter, and was closed: {error}"
-    elif state == "cancelled":
+    elif state == ShownState.CANCELLED:
         answer.error = "it was cancelled before it started"
         if node.ledger.describe(id).fence:
             answer.error = f"it was cancelled after a node had claimed it: see oncekeeper why {asked}"
@@ -405,7 +407,7 @@ async def post_cancel(node: NodeApi, request: web.Request, id: TaskId, body: Can
         await check_may_stop(node, request[QUEUES], id, body.running)
     if body.running:
         state = await cancel_and_retry.stop(node, id, body.name())
-        return ActAnswer(id_text(id), "cancelled" if state == "cancelled" else "stopped", state)
+        return ActAnswer(id_text(id), "cancelled" if state == ShownState.CANCELLED else "stopped", state)
     await cancel_and_retry.cancel(node, id, body.name(), handlers=node.handlers)
     return ActAnswer(id_text(id), "cancelled", "cancelled")
 
@@ -416,7 +418,7 @@ async def post_retry(node: NodeApi, id: TaskId, body: ActBody) -> ActAnswer:
     It begins with attempt 1. 409: it is neither dead nor cancelled, or its message is gone (`outcome`).
     """
     await cancel_and_retry.retry(node, id, body.name())
-    return ActAnswer(id_text(id), "revived", state_of(node.ledger, id))
+    return ActAnswer(id_text(id), "revived", ledger_state(node.ledger, id))
 
 
 class ManyBody(ActBody, kw_only=True):
@@ -469,10 +471,13 @@ class StatesAnswer(msgspec.Struct):
 
 
 async def post_states(node: NodeApi, body: StatesBody) -> StatesAnswer:
-    """How many of these tasks are in which state"""
+    """How many of these tasks are in which state
+
+    Only the ledger is asked. So a task counts as `waiting` also if it has a delay or a debounce, or does not exist.
+    """
     ids = [read_id(given, f"ids[{at}]") for at, given in enumerate(body.ids)]
     await fresh(node)
-    return StatesAnswer(dict(Counter(state_of(node.ledger, task_id) for task_id in ids)))
+    return StatesAnswer(dict(Counter(ledger_state(node.ledger, task_id) for task_id in ids)))
 
 
 class RescheduleBody(ActBody, kw_only=True):

@@ -17,7 +17,7 @@ from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.firings import scheduled_ms
 from oncekeeper.node.api import ApiError, NodeApi, Unavailable, fresh
 from oncekeeper.node.operations.rule import LOST_AGAIN, NO_SUSPECT, RULED, rule
-from oncekeeper.node.views.task.lookup import messages_of
+from oncekeeper.node.views.search.suspects import messages_of
 from oncekeeper.raft.ledger.commands import Verdict
 from oncekeeper.raft.ledger.ledger import TaskState
 from oncekeeper.worker.messages import Ended, Mode, Work

@@ -31,6 +31,7 @@ from oncekeeper.dedup.ids import Ids, TaskId, id_text, ids_of
 from oncekeeper.errors import InvalidTask, LogUnusable
 from oncekeeper.letters import ON_CANCELLED
 from oncekeeper.log.delay_port import LogPosition
+from oncekeeper.log.locating import stored_positions
 from oncekeeper.log.port import ParkedTask, ScannedLog, TaskLog, UnknownAppend, Unsent
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import wall_ms
@@ -46,9 +47,9 @@ from oncekeeper.node.api import (
 )
 from oncekeeper.node.operations.ledger_version import await_version
 from oncekeeper.node.operations.notices import are_wanted, tell_of_cancels
-from oncekeeper.node.views.task.delayed_tasks import stored_places
-from oncekeeper.node.views.task.lookup import BROUGHT_BACK, is_forgotten_letter, state_of, whereabouts
+from oncekeeper.node.views.task.dependencies import forgotten_letters
 from oncekeeper.node.views.task.merged_tasks import acting_for
+from oncekeeper.node.views.task.state import BROUGHT_BACK, FINAL, ledger_state
 from oncekeeper.raft.ledger.commands import Answer, Answered, Cancel, Command, Outcome, Rejected, Revive, Span
 from oncekeeper.raft.ledger.state import STOPPED_SINCE
 from oncekeeper.text.words import is_worker
@@ -63,7 +64,6 @@ MERGED = "merged"
 Refusals = dict[TaskId, ApiError]
 """The tasks that a request did not change, and why."""
 
-_ENDED = ("executed", "dead", "cancelled")
 _TOO_LATE = {
     "running": "it is running, or about to; to stop it, cancel with `running` (--running)",
     "suspect": "it is in doubt, and may have run: decide that with `oncekeeper in-doubt resolve`",
@@ -189,7 +189,7 @@ async def _cancel_own(
 ) -> Refusals:
     ids = ids_of(task_ids)
     if handlers and are_wanted(handlers, ON_CANCELLED):
-        unended = [each for each in task_ids if state_of(node.ledger, each) not in _ENDED]
+        unended = [each for each in task_ids if ledger_state(node.ledger, each) not in FINAL]
         try:
             await piecewise(node, unended, functools.partial(tell_of_cancels, handlers, by, wall_ms()))
         except (Unsent, UnknownAppend, LogUnusable) as error:
@@ -223,7 +223,7 @@ async def _drop_delayed(node: LedgerAndLog, cancelled: Sequence[TaskId], timeout
     places: dict[TaskId, list[LogPosition]] = {}
 
     def find(log: TaskLog, some: Sequence[TaskId]) -> None:
-        places.update((task_id, found) for task_id in some if (found := stored_places(log, task_id)))
+        places.update((task_id, found) for task_id in some if (found := stored_positions(log, task_id)))
 
     def drop(log: TaskLog, some: Sequence[TaskId]) -> None:
         log.delays.drop([place for task_id in some for place in places[task_id]])
@@ -264,7 +264,7 @@ async def stop(node: NodeApi, task_id: TaskId, by: str) -> str:
         return await _stop_there(node, holder, task_id, by)
     node.stop(task_id)
     await node.wait_settled(task_id, STOP_MS)
-    state = state_of(node.ledger, task_id)
+    state = ledger_state(node.ledger, task_id)
     if state in ("executed", "dead"):
         raise too_late(state, task_id, "cancel")
     return state
@@ -293,7 +293,7 @@ def refusal(node: LedgerAndLog, task_id: TaskId, outcome: Outcome, verb: str) ->
         return ApiError(404, f"no task {id_text(task_id)} is known", "id")
     if outcome in (Outcome.DEAD, Outcome.EXECUTED, Outcome.CANCELLED):
         return too_late(outcome.name.lower(), task_id, verb)
-    state = state_of(node.ledger, task_id)
+    state = ledger_state(node.ledger, task_id)
     if outcome is Outcome.MERGED:
         lead = id_text(acting_for(node.ledger, task_id))
         why = f"cannot {verb}: it was merged into task {lead}, which runs in its place"
@@ -383,13 +383,13 @@ async def _forgotten(node: LedgerAndLog, task_id: TaskId) -> bool:
     """Whether the task is a dead letter that the ledger has forgotten."""
     if node.ledger.describe(task_id).state != "new":
         return False
-    return await node.with_log(lambda log: is_forgotten_letter(*whereabouts(log, task_id)))
+    return bool(await node.with_log(functools.partial(forgotten_letters, [task_id])))
 
 
 def _not_dead(node: LedgerAndLog, task_id: TaskId) -> ApiError:
     if node.ledger.describe(task_id).state == "unallocated":
         return ApiError(404, f"no task {id_text(task_id)} is known", "id")
-    state = state_of(node.ledger, task_id)
+    state = ledger_state(node.ledger, task_id)
     why = _NOT_DEAD.get(state, "it waits to run already")
     if node.ledger.describe(task_id).is_closed:
         why = "it is a dead letter that was closed for good: submit a new task"

@@ -33,7 +33,8 @@ from oncekeeper.node.operations.cancel_and_retry import (
 )
 from oncekeeper.node.operations.ledger_version import await_version
 from oncekeeper.node.views.task.attempts import attempts_of, last_failure
-from oncekeeper.node.views.task.lookup import is_forgotten_letter, state_of, whereabouts
+from oncekeeper.node.views.task.dependencies import forgotten_letters
+from oncekeeper.node.views.task.state import ledger_state
 from oncekeeper.raft.ledger.commands import Close, Outcome
 from oncekeeper.raft.ledger.versions import NEW_COMMANDS
 from oncekeeper.text.words import in_state
@@ -68,7 +69,7 @@ async def decide(node: LedgerAndLog, task_ids: Sequence[TaskId], by: str, reason
     forgotten: set[TaskId] = set()
 
     def find(log: TaskLog, some: Sequence[TaskId]) -> None:
-        forgotten.update(each for each in some if is_forgotten_letter(*whereabouts(log, each)))
+        forgotten.update(forgotten_letters(some, log))
 
     await piecewise(node, [each for each in task_ids if node.ledger.describe(each).state == "new"], find)
     commands = [
@@ -93,7 +94,7 @@ def _drop(log: TaskLog, task_ids: Sequence[TaskId]) -> None:
 def _not_dead(node: LedgerAndLog, task_id: TaskId, outcome: Outcome) -> ApiError:
     if outcome is Outcome.UNALLOCATED:
         return ApiError(404, f"no task {id_text(task_id)} is known", "id")
-    state = state_of(node.ledger, task_id)
+    state = ledger_state(node.ledger, task_id)
     if (lead := node.ledger.describe(task_id).into) is not None:
         why = f"it was merged into task {id_text(lead)}, which is {in_state(state)}"
     elif state == "dead":

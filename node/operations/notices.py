@@ -10,11 +10,11 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, ids_of, keyed_id
 from oncekeeper.letters import ON_CANCELLED, ON_RULED
+from oncekeeper.log.locating import entries_of
 from oncekeeper.log.port import KeyedLog, TaskLog
 from oncekeeper.message.envelope import BODY_BYTES_MAX, SMALL_BODY_BYTES, TaskBatch
 from oncekeeper.node.coordinator.dead_letters import notice_body, told_handler
-from oncekeeper.node.views.task.delayed_tasks import places_of
-from oncekeeper.node.views.task.lookup import messages_of
+from oncekeeper.node.views.search.suspects import messages_of
 from oncekeeper.worker.messages import HandlerInfo
 
 
@@ -29,7 +29,7 @@ def tell_of_cancels(
     tasks = (
         (task_id, place.batch, f"oncekeeper/cancelled/{id_text(task_id)}/{place.partition}/{place.offset}")
         for task_id in task_ids
-        for place in places_of(log, task_id)[-1:]
+        for place in entries_of(log, task_id)[-1:]
     )
     _store(log, tasks, handlers, ON_CANCELLED, f"cancelled by {by}", now_ms)
 

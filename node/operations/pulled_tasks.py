@@ -8,7 +8,7 @@ from oncekeeper.node.api import NodeApi
 from oncekeeper.node.operations.cancel_and_retry import PROPOSE_MS, propose_all, propose_one, spans_of
 from oncekeeper.node.operations.rule import rule
 from oncekeeper.node.pools.pulled import PULLED, PulledEnd
-from oncekeeper.node.views.task.lookup import messages_of
+from oncekeeper.node.views.search.suspects import messages_of
 from oncekeeper.raft.ledger.commands import Extend, Outcome, Result, Settle, Settlement, Verdict
 
 _VERDICTS = {"done": Verdict.EXECUTED, "failed": Verdict.NOT_EXECUTED, "refused": Verdict.NOT_EXECUTED}

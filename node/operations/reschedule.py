@@ -55,7 +55,7 @@ from oncekeeper.node.api import ApiError, NodeApi, OutcomeUnknown, PeerUnreachab
 from oncekeeper.node.coordinator.base.slices import is_delayed
 from oncekeeper.node.coordinator.waiting.delays import is_far_retry
 from oncekeeper.node.operations.cancel_and_retry import refusal, too_late
-from oncekeeper.node.views.task.lookup import state_of
+from oncekeeper.node.views.task.state import ledger_state
 from oncekeeper.raft.ledger.commands import Answer, Answered, Command, Hold, Outcome
 from oncekeeper.raft.ledger.ledger import Ledger
 
@@ -185,7 +185,7 @@ def _why_not(node: NodeApi, task_id: TaskId, refused: Refused) -> ApiError:
         case TooLate(outcome):
             return refusal(node, task_id, outcome, "reschedule")
         case NotDelayed():
-            state = state_of(node.ledger, task_id)
+            state = ledger_state(node.ledger, task_id)
             if node.ledger.describe(task_id).into is not None:
                 return refusal(node, task_id, Outcome.MERGED, "reschedule")
             if state not in ("waiting", "delayed"):

@@ -46,7 +46,7 @@ from oncekeeper.node.api import BARRIER_MS, ApiError, NodeApi
 from oncekeeper.node.operations.shared_calls import SharedCalls
 from oncekeeper.node.operations.submit import first_that_is
 from oncekeeper.node.operations.worker_rights import check_own, shown_conflict
-from oncekeeper.node.views.task.running_celery_tasks import is_running
+from oncekeeper.node.views.search.running_celery_tasks import is_running
 from oncekeeper.raft.ledger.commands import Outcome
 from oncekeeper.submits.owned_records import NO_BATCHES, is_note, note_ids
 from oncekeeper.submits.parent import as_child

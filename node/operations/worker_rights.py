@@ -9,13 +9,12 @@ from __future__ import annotations
 from collections.abc import Collection
 from functools import partial
 
-from oncekeeper.dedup.ids import TaskId, id_text, ids_of
+from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.errors import KeyConflict
+from oncekeeper.log.locating import entries_of, parked_among, parked_messages
 from oncekeeper.log.port import TaskLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import ApiError, NodeApi, fresh
-from oncekeeper.node.views.task.delayed_tasks import places_of
-from oncekeeper.node.views.task.lookup import message_of
 from oncekeeper.raft.ledger.ledger import Ledger
 
 
@@ -59,9 +58,8 @@ def _not_leased(ledger: Ledger, queues: frozenset[str], task_ids: Collection[Tas
 
 def _first_foreign(queues: frozenset[str], task_ids: Collection[TaskId], log: TaskLog) -> TaskId | None:
     for task_id in task_ids:
-        found = {place.batch.queue for place in places_of(log, task_id)}
-        if not found and (parked := message_of(log.find_parked(ids_of([task_id])))) is not None:
-            found = {parked.queue}
+        found = {place.batch.queue for place in entries_of(log, task_id)}
+        found = found or {batch.queue for batch in parked_messages(parked_among(log, [task_id]))}
         # All copies count, because the worker may have submitted one with this id itself.
         if not found or not found <= queues:
             return task_id

@@ -1,7 +1,7 @@
 """Gives a second submit of a ``unique`` task the id of the first one.
 
 Only the id depends on this. Nodes merge such tasks in any case, so after any trouble the submit stores its task,
-and keeps its own id. node/views/task/first_tasks.py answers the questions.
+and keeps its own id. node/operations/first_tasks.py answers the questions.
 """
 
 from __future__ import annotations

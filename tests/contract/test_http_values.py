@@ -11,7 +11,7 @@ from oncekeeper.dedup.ids import parse_id
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.value_keys import value_keys
-from oncekeeper.node.views.task import first_tasks
+from oncekeeper.node.operations import first_tasks
 from oncekeeper.raft.ledger.commands import Admit, RaiseVersion
 from oncekeeper.raft.ledger.versions import NEWEST
 from tests.support.http_node import Caller, FakeNode, handler, one

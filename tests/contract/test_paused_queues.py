@@ -10,12 +10,12 @@ import pytest
 from oncekeeper.dedup.ids import Ids, ids_of, keyed_id
 from oncekeeper.log.delay_port import RUN, Deferral, when_resumed
 from oncekeeper.log.embedded.log import open_log
+from oncekeeper.log.locating import stored_positions
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.partitioning import partition_of_key
 from oncekeeper.message.envelope import TaskBatch, time_text
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.waiting.resumed import ResumedTasks
-from oncekeeper.node.views.task.delayed_tasks import stored_places
 from oncekeeper.raft.ledger.commands import AllocateIds, Cancel, PutQueue
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.state import LedgerSettings
@@ -142,7 +142,7 @@ def test_a_queue_that_is_paused_again_keeps_what_has_not_run_and_a_cancelled_tas
     world.propose((PutQueue("mail", True, "ann"),))
     world.propose((Cancel(ids.part(3, 2), "ann"),))
     for task_id in ids.part(3, 2):
-        world.log.delays.drop(stored_places(world.log, task_id))  # as the operation does
+        world.log.delays.drop(stored_positions(world.log, task_id))  # as the operation does
     work(world)
     outlast_the_ledger(world)
     ran = starts(world, ids)

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.node.views.graph.id_sets import ByIds, IdSet
+from oncekeeper.node.views.task.id_sets import ByIds, IdSet
 
 IDS = st.builds(
     Ids,

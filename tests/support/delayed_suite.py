@@ -27,9 +27,9 @@ from oncekeeper.log.delay_port import (
     when_executed,
     when_resumed,
 )
+from oncekeeper.log.pages import StoreCursor
 from oncekeeper.log.port import Fetched
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.node.views.task.delayed_tasks import BEGIN, delayed_page
 
 NOW_MS = 1_800_000_000_000
 FAR_MS = NOW_MS + 10**12
@@ -131,8 +131,8 @@ def test_only_what_is_due_by_then_and_of_these_partitions_is_given(log: Log) -> 
 
 def test_people_are_shown_the_delayed_tasks_of_all_queues(log: Log) -> None:
     rows = [delayed(log, 1, 2, NOW_MS), delayed(log, 10, 1, NOW_MS + 1)]  # not of the queue "default"
-    found, following = delayed_page(log, FAR_MS, BEGIN.after, 10)
-    assert (joined([row for row, _ in found]), following) == (rows, None)
+    found, following = StoreCursor(10).read(log)
+    assert (joined([row for _, row in found]), following) == (rows, None)
 
 
 def test_pages_follow_the_due_order_over_all_partitions_and_miss_nothing(log: Log) -> None:

@@ -40,6 +40,7 @@ from oncekeeper.node.http.server import HttpServer
 from oncekeeper.node.leader.task_requeuer import Verdicts, append_again
 from oncekeeper.node.pools.events import HandlerStats
 from oncekeeper.node.pools.pulled import PulledTasks
+from oncekeeper.node.telemetry.activity import Activity
 from oncekeeper.node.telemetry.metrics import NodeCounts
 from oncekeeper.node.telemetry.stall import Stall
 from oncekeeper.node.telemetry.task_output import TaskOutputs
@@ -112,7 +113,7 @@ class FakeNode:
         self.check_says = Part(0, 1, Ended.TRUE)
         self.checked: list[Work] = []
         self.outputs = TaskOutputs(self.records.add_output)
-        self.does: dict[TaskId, str] = {}  # the sentence of ``where``, by task
+        self.does: dict[TaskId, str] = {}  # the sentence of ``activity``, by task
         self.told: dict[TaskId, TaskProgress] = {}
         self.on_stop: Callable[[TaskId], object] = lambda task_id: None
         self.outbox: OutboxLook | None = None
@@ -223,8 +224,8 @@ class FakeNode:
     def skip(self, partition: int) -> bool:
         return partition in self.stuck and not self.stuck.discard(partition)
 
-    def where(self, task_id: TaskId) -> str:
-        return self.does.get(task_id, "")
+    def activity(self, task_id: TaskId) -> Activity:
+        return Activity(self.does.get(task_id, ""))
 
     def printed(self, task: str) -> list[TaskOutput]:
         return self.outputs.of(task)

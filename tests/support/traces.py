@@ -25,6 +25,7 @@ import msgspec
 from oncekeeper.declarations.limits import parse_rate
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, ids_of, keyed_id
 from oncekeeper.log.delay_port import has_no_time
+from oncekeeper.log.locating import stored_positions
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import duration_ms
@@ -32,7 +33,6 @@ from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.leader.schedule_firer import ScheduleFirer
 from oncekeeper.node.leader.task_requeuer import Verdicts, append_again
 from oncekeeper.node.operations.cancel_and_retry import _park
-from oncekeeper.node.views.task.delayed_tasks import stored_places
 from oncekeeper.raft.ledger import commands as c
 from oncekeeper.raft.ledger.ledger import Ledger, LedgerSettings
 from oncekeeper.raft.ledger.limits import Limit
@@ -226,7 +226,7 @@ class Story(World):
 
     def do_cancel(self, task: str, by: str) -> None:
         self.propose((c.Cancel(self._ids(task), by),))
-        self.log.delays.drop(stored_places(self.log, int(task)))
+        self.log.delays.drop(stored_positions(self.log, int(task)))
 
     def do_stop(self, node: str, task: str, by: str) -> None:
         """Somebody cancels a task that runs. The node's workers are asked to stop it."""

@@ -23,6 +23,7 @@ from oncekeeper.log.delay_port import (
     fetch_heads,
     when_executed,
 )
+from oncekeeper.log.locating import locate_one
 from oncekeeper.log.port import Fetched, KeyedLog, TaskLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import LedgerAndLog
@@ -30,8 +31,8 @@ from oncekeeper.node.coordinator.base.flow_walk import before_as_walked
 from oncekeeper.node.coordinator.waiting.dependents import look_before
 from oncekeeper.node.coordinator.waiting.flows import Flows, flow_of
 from oncekeeper.node.telemetry.stall import Stall
-from oncekeeper.node.views.task.flow_states import ends_in_circle
-from oncekeeper.node.views.task.lookup import state_in_log
+from oncekeeper.node.views.task.dependencies import Dependencies
+from oncekeeper.node.views.task.state import state_in_log
 from oncekeeper.raft.ledger.commands import Outcome
 
 ROWS = 4_096
@@ -101,7 +102,9 @@ class BlockedTasks:
         elif awaited not in self._known:
             if self._credit <= 0:
                 return self.stalls.get(first.due_ms)
-            state, scanned = await node.with_log(lambda log: (state_in_log(log, awaited), _scanned(log)))
+            state, scanned = await node.with_log(
+                lambda log: (state_in_log(locate_one(awaited, log)).value, _scanned(log))
+            )
             self._credit -= scanned
             if state == "waiting":
                 if len(self._known) >= KNOWN_MAX:
@@ -127,7 +130,7 @@ class BlockedTasks:
             return (stall := self.stalls.get(row.due_ms)) is not None and stall.cause == "circle"
         self._followed.add(awaited)
         self._to_follow -= 1
-        return await ends_in_circle(node, awaited)
+        return await Dependencies(node).ends_in_circle(awaited)
 
 
 def _first_open(node: LedgerAndLog, batch: TaskBatch) -> TaskId | None:

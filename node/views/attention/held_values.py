@@ -17,14 +17,12 @@ from itertools import islice
 
 from attrs import define, field
 
-from oncekeeper.dedup.ids import TaskId, id_text, ids_of
+from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.log.delay_port import Delayed, when_admitted
+from oncekeeper.log.locating import message_of
 from oncekeeper.log.port import TaskLog
-from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import LedgerAndLog
 from oncekeeper.node.telemetry.stall import NAMES_MAX, Stall
-from oncekeeper.node.views.task.delayed_tasks import places_of
-from oncekeeper.node.views.task.lookup import message_of
 from oncekeeper.node.views.task.value_of_task import doing, value_text
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.value_table import ValuePlace
@@ -84,7 +82,7 @@ class HeldValues:
     ) -> Stall:
         ledger, first = self._node.ledger, places[0]  # the ledger has them in the order in which it gave them
         if (example := before.get(first.id)) is None:
-            batch = await self._node.with_log(partial(_message, first.id))
+            batch = await self._node.with_log(partial(message_of, first.id))
             example = ("", "") if batch is None else (batch.queue, value_text(first.rule, batch.bodies[0]))
         queue, value = self._examples[first.id] = example
         value = value if value and self._shows_values() else "its value"
@@ -126,9 +124,3 @@ def _has_followers(log: TaskLog, place: ValuePlace) -> bool:
     number = when_admitted(place.key)
     rows = delays.due([place.partition], number + 1, Delayed(number, -1, 0), 2)
     return any((row.offset, row.count) != (place.offset, 1) for row in rows)
-
-
-def _message(task_id: TaskId, log: TaskLog) -> TaskBatch | None:
-    if (parked := message_of(log.find_parked(ids_of([task_id])))) is not None:
-        return parked
-    return next((place.batch for place in places_of(log, task_id)), None)

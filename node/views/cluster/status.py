@@ -56,7 +56,7 @@ from oncekeeper.node.views.counts.open_tasks import (
     total,
 )
 from oncekeeper.node.views.task.served_queues import unserved_queues
-from oncekeeper.node.views.task.texts import State
+from oncekeeper.node.views.task.texts import StateName
 
 OUTBOX_S = 0.8
 """How long a report waits for the outbox. Another node waits FAN_OUT_MS for the report."""
@@ -94,7 +94,7 @@ class PartitionRow(msgspec.Struct, kw_only=True):
 
 
 class StatusAnswer(msgspec.Struct, kw_only=True):
-    tasks: dict[State, int]
+    tasks: dict[StateName, int]
     held: int
     idle: bool
     fresh: bool

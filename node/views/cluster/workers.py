@@ -10,9 +10,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
-from oncekeeper.dedup.ids import TaskId, ids_of
 from oncekeeper.node.api import NodeApi, fresh
-from oncekeeper.raft.ledger.absences import deadline_ms
 
 WorkerState = Literal["working", "draining", "out of reach"]
 
@@ -72,20 +70,6 @@ def worker_rows(node: NodeApi) -> list[WorkerRow]:
         )  # fmt: skip
         rows.append(row)
     return rows
-
-
-def doubt_in_ms(node: NodeApi, task_id: TaskId) -> int:
-    """Returns how soon a running task becomes a suspect, if its holder stays out of reach; 0 for other tasks."""
-    ledger = node.ledger
-    ((_, claim),) = ledger.claims(ids_of([task_id]))
-    if (
-        claim is None
-        or (holder := ledger.absent.get(claim.session) or ledger.leases.get(claim.session)) is None
-    ):
-        return 0
-    if claim.session in node.reached_workers():
-        return 0
-    return max(1, (deadline_ms(holder, claim) or holder.expires_ms) - ledger.now_ms)
 
 
 def summary_of(rows: Sequence[WorkerRow]) -> WorkersSummary:

@@ -1,6 +1,6 @@
 """Counts the tasks that have not ended, one by one.
 
-The log and the store of delayed tasks say which tasks there are, and the ledger says the state of each. Lists of
+The log and the store of delayed tasks say which tasks there are, and ``statuses`` the state of each. Lists of
 tasks come from the same sources (node/views/search/search_waiting.py), so a count agrees with its list. The nodes'
 own numbers cannot do that: a node does not know the queue of a task that it has not read, nor that somebody has
 cancelled it.
@@ -13,41 +13,31 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Iterator, Mapping
-from functools import partial
+from collections.abc import AsyncIterator, Mapping
 from typing import NamedTuple
 
+from oncekeeper.dedup.claims import cut
 from oncekeeper.dedup.ids import Ids, united
 from oncekeeper.dedup.runmap import RunMap
 from oncekeeper.log.delay_port import (
     WHEN_RESUMED_MS,
     Delayed,
-    fetch_page,
-    has_no_time,
-    waits_for_tasks,
+    WaitsFor,
 )
-from oncekeeper.log.port import Fetched, Item, TaskLog, bytes_of
+from oncekeeper.log.pages import EVER_MS, Entry, PageCursor, PartitionCursor, StoreCursor, pages
+from oncekeeper.log.port import TaskLog, bytes_of
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.flows import parents_in
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import LedgerAndLog
-from oncekeeper.node.coordinator.base.slices import is_delayed
-from oncekeeper.node.coordinator.waiting.dependents import look_before
-from oncekeeper.raft.ledger.commands import Outcome
-from oncekeeper.raft.ledger.ledger import Ledger
+from oncekeeper.node.views.task.dependencies import Dependencies
+from oncekeeper.node.views.task.state import PENDING, Circumstances, Reason, ShownState, due_ms_of, statuses
 
 ROWS_AT_ONCE = 500
 TASKS_AT_ONCE = 20_000
 BYTES_AT_ONCE = 4 << 20
 NUMBERS_AN_ENTRY = 50
 """Counting this many tasks of one batch takes about as long as counting a task that was submitted alone."""
-
-_STATES = {
-    Outcome.NEW: "waiting",
-    Outcome.UNALLOCATED: "waiting",  # the ledger here may be behind the log
-    Outcome.EARLY: "delayed",
-    Outcome.HELD: "running",
-}
 
 
 class Budget(NamedTuple):
@@ -57,12 +47,12 @@ class Budget(NamedTuple):
 
 
 class CensusGroup(NamedTuple):
-    """Tasks that are counted together. Waiting ones wait for "tasks", for their "queue", or could run."""
+    """Tasks that are counted together. Each has one reason: a dependent counts as such also if it is paused."""
 
     partition: int
     queue: str
-    state: str
-    waits_for: str
+    state: ShownState
+    reason: Reason
 
 
 class Census:
@@ -81,26 +71,10 @@ class Census:
         )
 
 
-def due_ms_of(batch: TaskBatch, row: Delayed | None) -> int:
-    """Returns the time before which these tasks do not start; 0 if there is none. A row of the store overrules the
-    message, which still has the time from before a reschedule."""
-    if row is not None:
-        return 0 if has_no_time(row.due_ms) else row.due_ms
-    return batch.due_ms if is_delayed(batch) else 0
-
-
-def open_states(ledger: Ledger, ids: Ids, is_early: bool) -> Iterator[tuple[int, str]]:
-    """Yields (count, state) for the ids in their order. The state is empty for suspects and for tasks that have
-    ended. ``is_early``: their due time is ahead."""
-    for span in ledger.classify(ids):
-        state = _STATES.get(span.outcome, "")
-        yield span.count, "delayed" if state == "waiting" and is_early else state
-
-
 async def take_census(
     node: LedgerAndLog, starts: Mapping[int, int], budget: Budget, *, only_due: bool = False
 ) -> Census:
-    """Counts the tasks of the partitions in ``starts``. Raises LogUnusable.
+    """Counts the tasks of all partitions. Raises LogUnusable.
 
     ``starts``: for each partition, an offset below which all tasks have ended or are in the store. The caller must
     have read them before. Otherwise a task that moves from the log to the store meanwhile would be missed.
@@ -109,13 +83,15 @@ async def take_census(
     census, seen = Census(), RunMap[bool]()
     size, until_s = 0, time.monotonic() + budget.seconds
     async for page in _pages(node, starts, only_due):
+        if not page.entries:
+            continue
         if census.entries >= budget.entries or size >= budget.bytes or time.monotonic() > until_s:
             census.is_whole = False
             break
         size += page.size
         census.entries += page.entries
         for alike, ids in page.tasks.items():
-            _count(node.ledger, census, alike, ids, seen)
+            _count(node, census, alike, ids, seen)
         await asyncio.sleep(0)  # a log in memory never lets the event loop run
     return census
 
@@ -123,7 +99,7 @@ async def take_census(
 class _Alike(NamedTuple):
     partition: int
     queue: str
-    is_early: bool
+    due_ms: int
     after: Ids
     if_fails: str
     waits_for_flow: bool
@@ -135,76 +111,53 @@ class _Page(NamedTuple):
     size: int
 
 
-def _count(ledger: Ledger, census: Census, alike: _Alike, ids: Ids, seen: RunMap[bool]) -> None:
-    """A task may be in the store and in the log, or twice in the log. Only its first copy counts."""
-    waits_for = "queue" if ledger.paused(alike.queue) else ""
-    if alike.waits_for_flow:
-        waits_for = "tasks"
-    elif len(alike.after):
-        head = TaskBatch(queue="", handler="", ids=ids, bodies=(), after=alike.after, if_fails=alike.if_fails)
-        waits_for = "tasks" if look_before(ledger, head).awaited is not None else waits_for
-    at = 0
-    for count, was_seen in seen.spans(ids):
-        for number, state in () if was_seen else open_states(ledger, ids.part(at, count), alike.is_early):
-            if state:
-                group = CensusGroup(
-                    alike.partition, alike.queue, state, waits_for if state == "waiting" else ""
-                )
-                census.groups[group] += number
-        at += count
-    seen.set(ids, True)
-
-
 async def _pages(node: LedgerAndLog, starts: Mapping[int, int], only_due: bool) -> AsyncIterator[_Page]:
     """Yields the tasks of the store, and then those of the log. In this order, a row overrules its message."""
-    end_ms = 2 * WHEN_RESUMED_MS
-    times = [(0, wall_ms()), (WHEN_RESUMED_MS - 1, end_ms)] if only_due else [(0, end_ms)]
-    for from_ms, until_ms in times:
-        after: Delayed | None = Delayed(from_ms, 0, 0)
-        while after is not None:
-            page, after = await node.with_log(partial(_stored, sorted(starts), until_ms, after))
-            if page.entries:
-                yield page
+    store = StoreCursor(ROWS_AT_ONCE, with_bodies=True)
+    due = store._replace(until_ms=wall_ms()), store._replace(after=Delayed(WHEN_RESUMED_MS - 1, 0, 0))
+    async for page in pages(node.with_log, *map(_Grouping, due if only_due else [store])):
+        yield page
     ends = await node.with_log(lambda log: log.ends())
     for partition, offset in sorted(starts.items()):
-        while offset < ends.get(partition, 0):
-            page, following = await node.with_log(partial(_logged, partition, offset))
-            if following == offset:
-                break
-            offset = following
-            yield page
+        if offset < ends.get(partition, 0):
+            cursor = PartitionCursor(partition, offset, TASKS_AT_ONCE, BYTES_AT_ONCE, ends[partition])
+            async for page in pages(node.with_log, _Grouping(cursor)):
+                yield page
 
 
-def _stored(
-    partitions: list[int], until_ms: int, after: Delayed, log: TaskLog
-) -> tuple[_Page, Delayed | None]:
-    delays = log.delays
-    having = delays.counts().keys() & partitions
-    rows = delays.due(having, until_ms, after, ROWS_AT_ONCE) if having else []
-    found, count = fetch_page(delays, rows) if rows else ([], 0)
-    is_last = count == len(rows) < ROWS_AT_ONCE
-    return _page([(row, item) for row, item in found]), None if is_last else rows[count - 1]
+class _Grouping(NamedTuple):
+    """Joins the ids of tasks that are alike while it reads, so that the event loop asks the ledger only a few
+    times."""
 
+    cursor: PageCursor[list[Entry]]
 
-def _logged(partition: int, offset: int, log: TaskLog) -> tuple[_Page, int]:
-    items = log.read(partition, offset, TASKS_AT_ONCE, BYTES_AT_ONCE)
-    return _page([(None, item) for item in items]), items[-1].end if items else offset
-
-
-def _page(found: list[tuple[Delayed | None, Item]]) -> _Page:
-    """Joins the ids of tasks that are alike, so that the event loop has to ask the ledger only a few times."""
-    parts: dict[_Alike, tuple[list[tuple[int, int]], list[bytes]]] = {}
-    now_ms, entries = wall_ms(), len(found)
-    for row, item in found:
-        if isinstance(item, Fetched):
+    def read(self, log: TaskLog) -> tuple[_Page, _Grouping | None]:
+        found, following = self.cursor.read(log)
+        parts: dict[_Alike, tuple[list[tuple[int, int]], list[bytes]]] = {}
+        now_ms, entries = wall_ms(), len(found)
+        for item, row in found:
             batch = item.batch
-            is_early = due_ms_of(batch, row) > now_ms
+            due_ms = EVER_MS if due_ms_of(batch, row) > now_ms else 0  # the exact time would split the groups
             # Only the owner of a flow's dependent knows whether it waits. If so, it soon gets such a row.
-            in_flow = row is not None and waits_for_tasks(row.due_ms) and bool(parents_in(batch.after))
-            alike = _Alike(item.partition, batch.queue, is_early, batch.after, batch.if_fails, in_flow)
+            in_flow = row is not None and row.reason is WaitsFor.TASKS and bool(parents_in(batch.after))
+            alike = _Alike(item.partition, batch.queue, due_ms, batch.after, batch.if_fails, in_flow)
             runs, keys = parts.setdefault(alike, ([], []))
             runs += batch.ids.runs
             keys += batch.ids.keys
             entries += len(batch) // NUMBERS_AN_ENTRY + len(batch.ids.keys) // 4
-    tasks = {alike: united(Ids(tuple(runs), tuple(keys))) for alike, (runs, keys) in parts.items()}
-    return _Page(tasks, entries, sum(bytes_of(item) for _, item in found))
+        tasks = {alike: united(Ids(tuple(runs), tuple(keys))) for alike, (runs, keys) in parts.items()}
+        page = _Page(tasks, entries, sum(bytes_of(item) for item, _ in found))
+        return page, None if following is None else _Grouping(following)
+
+
+def _count(node: LedgerAndLog, census: Census, alike: _Alike, ids: Ids, seen: RunMap[bool]) -> None:
+    """A task may be in the store and in the log, or twice in the log. Only its first copy counts."""
+    head = TaskBatch(handler="", ids=ids, bodies=(), after=alike.after, if_fails=alike.if_fails)
+    dependency = Reason.DEPENDENCY if alike.waits_for_flow else Dependencies(node).reason(head)
+    known, now_ms = Circumstances(alike.queue, alike.due_ms, dependency), wall_ms()
+    for some, _, was_seen in cut(ids, seen.spans(ids)):
+        for part, (state, reason, _) in () if was_seen else statuses(node.ledger, some, known, now_ms):
+            if state in PENDING or state is ShownState.RUNNING:
+                main = Reason.DEPENDENCY if Reason.DEPENDENCY in reason else reason
+                census.groups[CensusGroup(alike.partition, alike.queue, state, main)] += len(part)
+    seen.set(ids, True)

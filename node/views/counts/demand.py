@@ -18,6 +18,7 @@ from msgspec import Meta
 from oncekeeper.node.api import NodeApi, Unavailable, fresh
 from oncekeeper.node.views.counts.census import Budget, take_census
 from oncekeeper.node.views.counts.queues import list_queues
+from oncekeeper.node.views.task.state import Reason, ShownState
 
 BUDGET = Budget(entries=20_000, bytes=32 << 20, seconds=1.0)
 
@@ -41,9 +42,9 @@ async def count_demand(node: NodeApi, queues: Set[str]) -> BacklogAnswer:
     census = await take_census(node, starts, BUDGET, only_due=True)
     waiting, running = Counter[str](), Counter[str]()
     for group, count in census.groups.items():
-        if group.state == "running":
+        if group.state is ShownState.RUNNING:
             running[group.queue] += count
-        elif group.state == "waiting" and not group.waits_for:
+        elif group.state is ShownState.WAITING and group.reason is Reason.NONE:
             waiting[group.queue] += count
     if not census.is_whole:
         for row in (await list_queues(node, counts=False)).queues:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping
+from functools import partial
 from typing import NamedTuple
 
 import msgspec
@@ -17,7 +18,8 @@ from oncekeeper.errors import LogUnusable
 from oncekeeper.log.delay_port import WHEN_ADMITTED_MS, WHEN_EXECUTED_MS, when_resumed
 from oncekeeper.log.port import LogByQueue, TaskLog
 from oncekeeper.node.api import NodeApi, PartitionStatus
-from oncekeeper.node.views.counts.census import Budget, take_census
+from oncekeeper.node.views.counts.census import Budget, Census, take_census
+from oncekeeper.node.views.task.state import Reason, ShownState
 
 COUNTED_MAX = 5_000
 COUNTED_MAX_IF_BUSY = 500
@@ -93,19 +95,16 @@ async def backlogs(
         if to_read <= counted_max(node):
             census = await take_census(node, starts, BUDGET)
             if census.is_whole:
-                return {
-                    number: OpenTasks(
-                        *(
-                            census.count(partition=number, state=each)
-                            for each in ("waiting", "delayed", "running")
-                        ),
-                        *(census.count(partition=number, waits_for=each) for each in ("queue", "tasks")),
-                    )
-                    for number in views
-                }, False
+                return {number: _counted(census, number) for number in views}, False
         return await _with_reasons(node, estimated, at), True
     except LogUnusable:
         return estimated, True
+
+
+def _counted(census: Census, partition: int) -> OpenTasks:
+    count = partial(census.count, partition=partition)
+    states = (count(state=each) for each in (ShownState.WAITING, ShownState.DELAYED, ShownState.RUNNING))
+    return OpenTasks(*states, *(count(reason=each) for each in (Reason.PAUSE, Reason.DEPENDENCY)))
 
 
 async def _with_reasons(

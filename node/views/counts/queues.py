@@ -18,6 +18,7 @@ from oncekeeper.node.views.counts.census import Budget, Census, take_census
 from oncekeeper.node.views.counts.oldest import oldest_waiting
 from oncekeeper.node.views.counts.open_tasks import Positions, counted_max, positions_of, stored_of_paused
 from oncekeeper.node.views.task.served_queues import known_queues, named_queues
+from oncekeeper.node.views.task.state import Reason, ShownState
 from oncekeeper.raft.ledger.limits import Limit
 
 BUDGET = Budget(entries=200_000, bytes=256 << 20, seconds=3.0)
@@ -90,15 +91,17 @@ async def list_queues(node: NodeApi, local: bool = False, counts: bool = True) -
     for name in sorted(known_queues(node).union(known, oldest, *flows) - {""}):
         handlers = sorted(info.name for info in node.handlers.values() if info.queue == name)
         in_memory = [sum(each) for each in zip(*(flow.get(name, (0, 0)) for flow in flows), strict=True)]
-        waiting, running = (census.count(queue=name, state=state) for state in ("waiting", "running"))
+        waiting, running = (
+            census.count(queue=name, state=state) for state in (ShownState.WAITING, ShownState.RUNNING)
+        )
         if not census.is_whole:
             waiting, running = max(waiting, in_memory[0], paused.get(name, 0)), max(running, in_memory[1])
         limits = shown_limit(name, node.ledger.limits.by_scope.get(f"queue:{name}"))
         row = QueueRow(name, False, None, None, handlers, limits, waiting, running, oldest.get(name))
         if census.is_whole and not waiting:
             row.oldest_ms_ago = None  # it was found some seconds ago, and that task has started since
-        row.delayed = census.count(queue=name, state="delayed")
-        row.dependent = census.count(queue=name, waits_for="tasks")
+        row.delayed = census.count(queue=name, state=ShownState.DELAYED)
+        row.dependent = census.count(queue=name, reason=Reason.DEPENDENCY)
         row.known = name in known or waiting + running > 0
         if setting := node.ledger.queues.get(name):
             row.paused, row.by = setting.paused, setting.by

@@ -16,20 +16,19 @@ from msgspec import Meta
 
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, ids_of, run_texts
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.delay_port import has_no_time
-from oncekeeper.log.port import KeyedLog, ScannedLog, TaskLog
+from oncekeeper.log.locating import message_of
+from oncekeeper.log.port import ScannedLog, TaskLog
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import NodeApi
 from oncekeeper.node.telemetry.stall import OF_OUTBOX
-from oncekeeper.node.views.graph.id_sets import ByIds, IdSet
 from oncekeeper.node.views.graph.related_tasks import FoundRelations, Related, RelatedTasks, related_of
-from oncekeeper.node.views.task.before import STATES, FromLog, ask_log, blocked_by
-from oncekeeper.node.views.task.delayed_tasks import places_of, stored_due_ms
-from oncekeeper.node.views.task.lookup import gather, message_of, recorded_attempts, state_of
-from oncekeeper.node.views.task.summary import shown_state
+from oncekeeper.node.views.task.current_states import statuses_of_group
+from oncekeeper.node.views.task.dependencies import Dependencies
+from oncekeeper.node.views.task.histories import whole_history
+from oncekeeper.node.views.task.id_sets import ByIds, IdSet
+from oncekeeper.node.views.task.lookup import gather
+from oncekeeper.node.views.task.state import ShownState, ledger_state
 from oncekeeper.node.views.task.task_facts import Facts
-from oncekeeper.raft.ledger.commands import Outcome
 from oncekeeper.submits.parent import hides_parent
 
 BOXES_MAX = 60
@@ -47,7 +46,7 @@ class Box(msgspec.Struct, kw_only=True):
     count: int
     handlers: Annotated[list[str], Meta(description="of a large group from samples; empty: unknown")]
     states: Annotated[
-        dict[str, int], Meta(description="a group counts delayed, paused and blocked tasks as waiting")
+        dict[str, int], Meta(description="why the tasks of a large group wait is taken from samples")
     ]
     examples: Annotated[dict[str, str], Meta(description="of a group: one of its tasks in each state")]
 
@@ -80,7 +79,7 @@ async def graph_of(node: NodeApi, index: RelatedTasks, task_id: TaskId) -> Graph
     graph = await asyncio.to_thread(_Graph, node, index, look)
     await graph.grow(facts)
     boxes = [await graph.box(tasks, handlers) for tasks, handlers in graph.boxes]
-    boxes[0].states = {shown_state(facts): 1}
+    boxes[0].states = {facts.label: 1}
     gaps += [*graph.gaps(), *_gaps_of_task(node, facts, look)]
     return GraphAnswer(boxes, await asyncio.to_thread(graph.lines), gaps, look.goes_on)
 
@@ -96,7 +95,7 @@ class _Graph:
         self._is_cut = False
         self._gone: set[TaskId] = set()  # tasks of which it is unknown what comes before them
         self._silent: set[str] = set()
-        self._from_log: dict[tuple[Ids, str], FromLog] = {}
+        self._dependencies = Dependencies(node)
 
     def _learn(self, related: Related) -> None:
         self._own.add(related.ids, related)
@@ -162,17 +161,21 @@ class _Graph:
         """Looks for the message of a task. Without a message, only the history knows the handler."""
         if (known := self._index.singles.get(task_id)) is not None:
             return known
-        has_ended = state_of(self._node.ledger, task_id) == "executed"
+        has_ended = ledger_state(self._node.ledger, task_id) == ShownState.EXECUTED
         # After a look at the whole log, a task that it has not found has no relations.
         is_whole = self._look.offsets_read == self._look.offsets and not self._look.has_holes
         batch, is_sure = await self._node.with_log(partial(_message, task_id, has_ended, is_whole))
         if batch is not None:
             found = related_of(batch, self._node.identity.cluster_id)
         else:
-            attempts, silent = await recorded_attempts(self._node, task_id)
+            history, silent = await whole_history(self._node, task_id)
+            attempts = history.attempts
             found = Related(attempts[-1].handler if attempts else "", ids=ids_of([task_id]))
             self._silent.update(() if attempts else silent)
-            if not is_sure and state_of(self._node.ledger, task_id, in_log=False) != "unknown":
+            if (
+                not is_sure
+                and ledger_state(self._node.ledger, task_id, ShownState.UNKNOWN) != ShownState.UNKNOWN
+            ):
                 self._gone.add(task_id)
         if found.handler and task_id not in self._gone:
             self._index.singles[task_id] = found
@@ -196,40 +199,12 @@ class _Graph:
         box = Box(
             ids=run_texts(first)[:NAMED_MAX], count=tasks.size, handlers=handlers, states={}, examples={}
         )
-        if tasks.size == 1:
-            box.states[await self._state(next(iter(tasks.ids)))] = 1
-            return box
-        at = 0
-        for span in self._node.ledger.classify(tasks.ids):
-            state = "retrying" if span.outcome is Outcome.EARLY else STATES.get(span.outcome, "waiting")
-            box.states[state] = box.states.get(state, 0) + span.count
-            if state not in box.examples:
-                box.examples[state] = run_texts(tasks.ids.part(at, 1))[0]
-            at += span.count
+        like = next((each.as_message() for each in self._own.of(tasks) if each.queue), None)
+        for part, status in await statuses_of_group(self._node, tasks.ids, like, self._dependencies):
+            box.states[status.label] = box.states.get(status.label, 0) + len(part)
+            if tasks.size > 1:
+                box.examples.setdefault(status.label, id_text(next(iter(part))))
         return box
-
-    def _message_about(self, task_id: TaskId) -> Related | None:
-        return next((each for each in self._own.of(IdSet([ids_of([task_id])])) if each.queue), None)
-
-    async def _state(self, task_id: TaskId) -> str:
-        ledger, own = self._node.ledger, self._message_about(task_id)
-        state = state_of(ledger, task_id, in_log=own is not None)
-        if state == "delayed" and ledger.describe(task_id).why == "retry":
-            return "retrying"
-        if state != "waiting" or own is None:
-            return state
-        due_ms = await self._node.with_log(partial(stored_due_ms, task_id=task_id))
-        if not has_no_time(due_ms) and due_ms > wall_ms():
-            return "delayed"
-        return "blocked" if await self._is_blocked(own) else "paused" if ledger.paused(own.queue) else state
-
-    async def _is_blocked(self, own: Related) -> bool:
-        """Whether the task cannot start until a person acts."""
-        head = TaskBatch(handler=own.handler, ids=own.ids, bodies=(), after=own.after, if_fails=own.if_fails)
-        before = own.after, own.if_fails  # many boxes may wait for one large flow
-        if before not in self._from_log:
-            self._from_log[before] = await ask_log(self._node, [head])
-        return bool(blocked_by(self._node.ledger, head, self._from_log[before]))
 
     def gaps(self) -> Iterator[str]:
         if self._is_cut:
@@ -248,10 +223,7 @@ def _meet(one: IdSet, other: IdSet) -> bool:
 
 def _message(task_id: TaskId, has_ended: bool, is_whole: bool, log: TaskLog) -> tuple[TaskBatch | None, bool]:
     """Returns the message of a task if it finds one, and whether it is certain what comes before the task."""
-    # Kafka would look through all waiting tasks to find one that has ended.
-    if (isinstance(log, KeyedLog) or not has_ended) and (places := places_of(log, task_id)):
-        return places[0].batch, True
-    batch = message_of(log.find_parked(ids_of([task_id])))
+    batch = message_of(task_id, log, scan=not has_ended)
     if batch is None and isinstance(log, ScannedLog):
         if is_whole and has_ended:
             return None, True
@@ -277,13 +249,15 @@ def _gaps_of_task(node: NodeApi, facts: Facts, look: FoundRelations) -> Iterator
     if look.has_holes and _first_ms(facts) <= facts.now_ms - node.log_keep_ms:
         yield "The log has deleted tasks of that time (log_keep_ms), so some may be missing."
     spans = [(each.claimed_ms, each.ended_ms or facts.now_ms) for each in facts.attempts if each.claimed_ms]
-    if facts.state != "waiting" and (not spans or facts.state == "running" or facts.unreachable):
+    if facts.state != ShownState.WAITING and (
+        not spans or facts.state == ShownState.RUNNING or facts.unreachable
+    ):
         spans.append((facts.claimed_ms or facts.submitted_ms, facts.now_ms))
     if any(start // 1000 <= each <= end // 1000 + 1 for each in look.hidden_s for start, end in spans):
         yield "It may have submitted more tasks: workers of an older release do not record that."
     if hides_parent(facts.submitted_by):
         yield "Another task may have submitted it: workers of an older release do not record that."
-    if facts.state in ("running", "suspect"):
+    if facts.state in (ShownState.RUNNING, ShownState.IN_DOUBT):
         yield "It may have submitted tasks that are stored only when it is executed."
     if facts.is_pulled:
         yield "Another program runs this task, and what that submits is not linked to it."

@@ -23,7 +23,7 @@ from oncekeeper.log.port import Fetched, KeyedLog, TaskLog, bytes_of
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.parent_names import parent_of
 from oncekeeper.node.api import LedgerAndLog
-from oncekeeper.node.views.graph.id_sets import IdSet
+from oncekeeper.node.views.task.id_sets import IdSet
 from oncekeeper.submits.parent import hides_parent
 
 BLOCK = 1024
@@ -49,6 +49,16 @@ class Related(msgspec.Struct, frozen=True):
     after: Ids = Ids()
     if_fails: str = ""
     ids: Ids = Ids()
+
+    def as_message(self) -> TaskBatch:
+        return TaskBatch(
+            queue=self.queue,
+            handler=self.handler,
+            ids=self.ids,
+            bodies=(),
+            after=self.after,
+            if_fails=self.if_fails,
+        )
 
 
 def related_of(batch: TaskBatch, cluster_id: str) -> Related:

@@ -13,7 +13,7 @@ from msgspec import Meta
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import Faults, NodeApi, ask_all, faults_of
 from oncekeeper.node.history.model import GAVE_UP, Attempt, CauseHour, TaskFilter
-from oncekeeper.node.views.task.lookup import is_dead_since
+from oncekeeper.node.views.task.state import is_dead_since
 from oncekeeper.node.views.task.texts import when
 
 HOUR_MS = 3_600_000

@@ -19,15 +19,16 @@ from msgspec import Meta
 from oncekeeper.dedup.firing_ids import firing_id
 from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.errors import InvalidSchedule
+from oncekeeper.log.locating import message_of
 from oncekeeper.log.port import TaskLog
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, Faults, NodeApi, faults_of, fresh
 from oncekeeper.node.views.search.search_history import of_files
-from oncekeeper.node.views.search.search_waiting import shown_state
-from oncekeeper.node.views.search.wanted_tasks import TaskRow, WantedTasks
+from oncekeeper.node.views.search.wanted_tasks import WantedTasks
 from oncekeeper.node.views.task.attempts import last_failure
+from oncekeeper.node.views.task.current_states import current_statuses
 from oncekeeper.node.views.task.inquiry import Inquiry
-from oncekeeper.node.views.task.lookup import ended_as, state_in_log, state_of
+from oncekeeper.node.views.task.state import Circumstances, ShownState, state_in_history, status_of
 from oncekeeper.node.views.task.texts import read_id, when
 from oncekeeper.raft.ledger.state import Overlap, Schedule
 from oncekeeper.schedules import Timing, parse
@@ -82,19 +83,19 @@ async def runs_of(node: NodeApi, name: str) -> RunsAnswer:
     on_the_way = {firing_id(*each) for each in node.ledger.firings if each[0] == name}
     last: list[ScheduleRun] = []
     for task_id, (at_ms, by_hand) in sorted(candidates.items(), key=lambda each: -each[1][0]):
-        state, ran = state_of(node.ledger, task_id, in_log=task_id in on_the_way), attempts[task_id]
-        if state == "unknown":
-            state = await node.with_log(partial(state_in_log, task_id=task_id))
-        if state == "unknown" and ran:
-            state = ended_as(ran[-1])
-        if state == "unknown":
+        status = (await current_statuses(node, {task_id: None}, scan=task_id not in on_the_way))[task_id]
+        if status.state is ShownState.UNKNOWN:
+            if_new = ShownState.WAITING if task_id in on_the_way else state_in_history(attempts[task_id])
+            status = status_of(
+                node.ledger, task_id, Circumstances(known.timetable.queue, if_new=if_new), wall_ms()
+            )
+        if status.state is ShownState.UNKNOWN:
             continue  # the schedule did not fire then, or nothing is left of the task
-        failure = last_failure(ran) if state != "executed" else None
-        shown = shown_state(node.ledger, TaskRow(id_text(task_id), state, known.timetable.queue, None))
+        failure = last_failure(attempts[task_id]) if status.state is not ShownState.EXECUTED else None
         last.append(
             ScheduleRun(
-                id=id_text(task_id), at=when(at_ms), by_hand=by_hand, state=state,
-                state_name=state_name(shown), error=failure.error if failure else None,
+                id=id_text(task_id), at=when(at_ms), by_hand=by_hand, state=status.state,
+                state_name=state_name(status.label), error=failure.error if failure else None,
             )
         )  # fmt: skip
         if len(last) == LAST:
@@ -126,10 +127,10 @@ def _submitted(name: str, task_ids: Sequence[TaskId], log: TaskLog) -> dict[Task
     """Returns the tasks that the schedule has submitted, each with its time and whether it was fired by hand."""
     found: dict[TaskId, tuple[int, bool]] = {}
     for task_id in task_ids:
-        for place in log.find(task_id)[:1]:
-            by = place.batch.submitted_by
+        if (batch := message_of(task_id, log)) is not None:
+            by = batch.submitted_by
             if (by_hand := by.startswith(f"schedule {name}, ")) or by.startswith(f"schedule {name} for "):
-                found[task_id] = place.batch.submitted_ms, by_hand
+                found[task_id] = batch.submitted_ms, by_hand
     return found
 
 

@@ -2,7 +2,7 @@
 
     waiting, delayed, running,
     blocked                     in the store of delayed tasks, by due time, and in the log after the committed
-                                positions; the ledger tells the state of each task
+                                positions
     suspect                     in the ledger
     dead                        among the parked tasks; the ledger tells which are still dead
     cancelled                   in all nodes' records of the ledger's decisions
@@ -18,24 +18,21 @@ or empty and still have a ``next``. There are no more tasks only if ``next`` is 
 
 from __future__ import annotations
 
-import msgspec
-
 from oncekeeper.dedup.ids import id_text
-from oncekeeper.errors import InvalidTask
-from oncekeeper.log.port import PAGE_BYTES, ParkedTask
+from oncekeeper.log.locating import parked_messages
+from oncekeeper.log.port import PAGE_BYTES
 from oncekeeper.message.times import wall_ms
-from oncekeeper.message.wire import decode_task
 from oncekeeper.node.api import ApiError, NodeApi, faults_of
-from oncekeeper.node.history.model import NoCursor
+from oncekeeper.node.history.model import Cursor, NoCursor
 from oncekeeper.node.views.search.search_arguments import add_arguments
 from oncekeeper.node.views.search.search_decided import of_cancelled
 from oncekeeper.node.views.search.search_history import PagePath, of_files, of_history
 from oncekeeper.node.views.search.search_text import search_text
-from oncekeeper.node.views.search.search_waiting import of_store_and_log, shown_state
+from oncekeeper.node.views.search.search_waiting import of_store_and_log
 from oncekeeper.node.views.search.suspects import find_suspects
 from oncekeeper.node.views.search.wanted_tasks import Found, TaskRow, TasksAnswer, WantedTasks
 from oncekeeper.node.views.task.inquiry import Inquiry
-from oncekeeper.node.views.task.lookup import BROUGHT_BACK
+from oncekeeper.node.views.task.state import ShownState, ledger_state, state_of_parked
 from oncekeeper.node.views.task.texts import when
 from oncekeeper.text.words import state_name
 
@@ -71,10 +68,7 @@ async def search(node: NodeApi, wanted: WantedTasks, path: PagePath) -> TasksAns
     else:
         rows, following = await of_store_and_log(inquiry, wanted)
     for row in rows:
-        row.state_name = row.state_name or shown_state(node.ledger, row)
-    rows = [row for row in rows if wanted.shown_as in ("", row.state_name)]
-    for row in rows:
-        row.state_name = state_name(row.state_name)
+        row.state_name = row.state_name or state_name(row.state)
     if wanted.arguments:
         await add_arguments(node, rows)
     return TasksAnswer(
@@ -100,16 +94,16 @@ async def _of_parked(node: NodeApi, wanted: WantedTasks) -> Found:
     if wanted.after:
         if not wanted.after.startswith(DEAD_CURSOR):
             raise NoCursor(wanted.after)
-        before = msgspec.structs.replace(wanted, after=wanted.after.removeprefix(DEAD_CURSOR)).cursor().row
+        before = Cursor.parse(wanted.after.removeprefix(DEAD_CURSOR)).row
     is_filtered = wanted.queue or wanted.handler or wanted.error or wanted.since or wanted.until
     limit = max(wanted.limit, DEAD_LOOKED_AT) if is_filtered else wanted.limit
     page = await node.with_log(lambda log: log.parked_before("dead", before, limit))
     rows: list[TaskRow] = []
     for place, task in page:
         standing = node.ledger.describe(task.id)
-        queue, handler = _names(task)
+        queue, handler = next(((each.queue, each.handler) for each in parked_messages([task])), ("", ""))
         if (
-            _is_dead(standing.state, task)
+            ledger_state(node.ledger, task.id, state_of_parked(task)) is ShownState.DEAD
             and wanted.fits(queue, handler)
             and wanted.fits_time(task.at_ms)
             and wanted.fits_error(task.reason)
@@ -123,18 +117,3 @@ async def _of_parked(node: NodeApi, wanted: WantedTasks) -> Found:
     # Compare with half of PAGE_BYTES, because the log counts the bytes of encrypted tasks, which are longer.
     is_full = len(page) == limit or sum(len(task.message) for _, task in page) >= PAGE_BYTES // 2
     return rows, f"{DEAD_CURSOR}{page[-1][0]}.0" if is_full else None
-
-
-def _is_dead(state: str, task: ParkedTask) -> bool:
-    """Whether a parked task is a dead letter. A revived task is not; it is parked until the leader has
-    appended it again. A task that the ledger does not know is a dead letter, because the ledger forgets dead
-    tasks."""
-    return state == "dead" or (state in ("new", "unallocated") and task.reason != BROUGHT_BACK)
-
-
-def _names(task: ParkedTask) -> tuple[str, str]:
-    try:
-        batch = decode_task(task.message)
-    except InvalidTask:
-        return "", ""  # the task was parked because it cannot be decoded
-    return batch.queue, batch.handler

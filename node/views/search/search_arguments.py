@@ -9,11 +9,11 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 
-from oncekeeper.dedup.ids import TaskId, ids_of, parse_id
-from oncekeeper.errors import InvalidTask, LogUnusable
-from oncekeeper.log.port import Fetched, KeyedLog, TaskLog
+from oncekeeper.dedup.ids import TaskId, parse_id
+from oncekeeper.errors import LogUnusable
+from oncekeeper.log.locating import message_of
+from oncekeeper.log.port import KeyedLog, TaskLog
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.message.wire import decode_task
 from oncekeeper.node.api import LedgerAndLog
 from oncekeeper.node.views.search.search_scan import Scan, ScanCursor
 from oncekeeper.node.views.search.wanted_tasks import TaskRow
@@ -53,24 +53,8 @@ async def add_arguments(node: LedgerAndLog, rows: Sequence[TaskRow]) -> None:
 
 def _add(rows: Sequence[TaskRow], log: TaskLog) -> None:
     for row in rows:
-        may_be_parked = isinstance(log, KeyedLog) or row.state in ("dead", "suspect")
-        if task := message_of(log, parse_id(row.id), may_be_parked):
+        if task := message_of(parse_id(row.id), log, scan=False):
             show_arguments(row, task)
-
-
-def message_of(log: TaskLog, task_id: TaskId, may_be_parked: bool = True) -> TaskBatch | None:
-    """Returns the task if it can be found without a scan. Runs in the log's thread."""
-    if isinstance(log, KeyedLog):
-        if places := log.find(task_id):
-            return places[0].batch
-    elif rows := log.delays.find(task_id):
-        for _, item in log.delays.fetch(rows):
-            if isinstance(item, Fetched):
-                return item.batch
-    for task in log.find_parked(ids_of([task_id])) if may_be_parked else ():
-        with suppress(InvalidTask):
-            return decode_task(task.message)
-    return None
 
 
 async def _add_newest(node: LedgerAndLog, left: dict[TaskId, TaskRow]) -> None:

@@ -5,13 +5,17 @@ from __future__ import annotations
 import asyncio
 import heapq
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from itertools import islice
 from operator import itemgetter
 from typing import TYPE_CHECKING
 
 import msgspec
 
-from oncekeeper.dedup.ids import TaskId, id_text
+from oncekeeper.dedup.ids import TaskId
+from oncekeeper.errors import LogUnusable
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, NodeApi, ask_all
 from oncekeeper.node.history.model import (
     GAVE_UP,
@@ -26,13 +30,16 @@ from oncekeeper.node.history.model import (
     TaskFilter,
 )
 from oncekeeper.node.views.search.search_decided import executed_by_evidence
-from oncekeeper.node.views.search.wanted_tasks import Found, TaskRow, WantedTasks
+from oncekeeper.node.views.search.wanted_tasks import Found, TaskRow, WantedTasks, task_row
+from oncekeeper.node.views.task.current_states import current_statuses
+from oncekeeper.node.views.task.histories import DATABASE
 from oncekeeper.node.views.task.inquiry import Inquiry
-from oncekeeper.node.views.task.lookup import (
-    DATABASE,
-    ended_as,
+from oncekeeper.node.views.task.state import (
+    Circumstances,
+    TaskStatus,
     is_dead_since,
-    state_of,
+    state_in_history,
+    status_of,
 )
 from oncekeeper.node.views.task.texts import when
 
@@ -155,8 +162,12 @@ def _merged(pages: dict[str, Page], cursors: dict[str, str], limit: int) -> tupl
 async def _rows(inquiry: Inquiry, wanted: WantedTasks, attempts: Sequence[Attempt]) -> list[TaskRow]:
     """Returns a row for each task, of its newest attempt that matches."""
     node = inquiry.node
-    found = [(attempt, _attempt_row(node, attempt)) for attempt in attempts]
-    found = [(attempt, row) for attempt, row in found if wanted.state in ("", row.state)]
+    current = await _statuses(node, attempts)
+    found = [
+        (each, _attempt_row(each, current[_id(each)]))
+        for each in attempts
+        if wanted.fits_status(current[_id(each)])
+    ]
     others = [attempt for attempt, _ in found if attempt.ending is not Ending.DONE]
     if wanted.state == "dead":
         # A task that was retried may have failed again, for another cause.
@@ -194,12 +205,25 @@ def _entries(name: str, page: Page) -> list[tuple[int, str, int]]:
     return [(-attempt.ended_ms, name, at) for at, attempt in enumerate(page.attempts)]
 
 
-def _attempt_row(node: NodeApi, attempt: Attempt) -> TaskRow:
-    task_id = _id(attempt)
-    state = state_of(node.ledger, task_id, in_log=False)
-    state = ended_as(attempt) if state == "unknown" else state
-    return TaskRow(
-        id=id_text(task_id), state=state, queue=attempt.queue or None,
+async def _statuses(node: NodeApi, attempts: Sequence[Attempt]) -> dict[TaskId, TaskStatus]:
+    """Takes the newest attempt first. Asks the log only about the tasks that wait for another attempt."""
+    found, now_ms = {}, wall_ms()
+    for each in reversed(attempts):
+        known = Circumstances(each.queue, if_new=state_in_history([each]))
+        found[_id(each)] = status_of(node.ledger, _id(each), known, now_ms)
+    again = {
+        _id(each): TaskBatch(queue=each.queue, handler=each.handler, ids=each.ids, bodies=())
+        for each in attempts
+        if node.ledger.describe(_id(each)).state == "waiting"
+    }
+    with suppress(LogUnusable):  # people need the list most when something is wrong
+        found |= await current_statuses(node, again)
+    return found
+
+
+def _attempt_row(attempt: Attempt, status: TaskStatus) -> TaskRow:
+    return msgspec.structs.replace(
+        task_row(_id(attempt), status), queue=attempt.queue or None,
         handler=attempt.handler or None, attempt=attempt.attempt or None, node=attempt.node or None,
         started=when(attempt.started_ms), ended=when(attempt.ended_ms), error=attempt.error or None,
     )  # fmt: skip

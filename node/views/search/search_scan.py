@@ -13,22 +13,20 @@ import heapq
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from functools import partial
 from typing import Annotated, NamedTuple
 
 import msgspec
 
 from oncekeeper.dedup.ids import TaskId
-from oncekeeper.errors import InvalidTask
-from oncekeeper.log.delay_port import WHEN_RESUMED_MS, fetch_page
-from oncekeeper.log.port import Fetched, KeyedLog, ParkedTask, TaskLog
+from oncekeeper.log.locating import parked_messages
+from oncekeeper.log.pages import StoreCursor
+from oncekeeper.log.port import KeyedLog, ParkedTask, TaskLog
 from oncekeeper.log.sifting import Needles, has_needles, sift
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.message.wire import decode_task
 from oncekeeper.node.api import LedgerAndLog
 from oncekeeper.node.history.model import NoCursor
-from oncekeeper.node.views.task.delayed_tasks import CURSOR, DelayedCursor, parse_cursor
+from oncekeeper.node.views.search.delayed_cursor import CURSOR, DelayedCursor, parse_cursor
 
 STEP_S = 0.01
 TASKS_FIRST, TASKS_MAX = 256, 65_536  # of one read
@@ -198,27 +196,23 @@ class Scan:
         hits = []
         for place, task in page:
             if has_needles(task.message, self._needles):
-                with suppress(InvalidTask):  # a task that cannot be decoded has no arguments
-                    batch = decode_task(task.message)
+                for batch in parked_messages([task]):
                     hits += [
                         Hit(task.id, batch, kind, str(place), task.at_ms, task) for _ in self._pick(batch)
                     ]
         return _Read(hits, str(page[-1][0]), page[-1][1].at_ms) if page else _Read([], None)
 
     def _read_delayed(self, log: TaskLog, place: str) -> _Read:
-        delays, cursor = log.delays, parse_cursor(place and CURSOR + place)
-        rows = delays.due(delays.counts(), 2 * WHEN_RESUMED_MS, cursor.after, ROWS_MAX)
-        if not rows:
-            return _Read([], None)
-        found, count = fetch_page(delays, rows)
-        hits = []
-        for row, item in found:
-            for at in sorted(self._pick(item.batch)) if isinstance(item, Fetched) else ():
-                if at >= cursor.skip and isinstance(item, Fetched):
+        cursor, hits = parse_cursor(place and CURSOR + place), []
+        entries, following = StoreCursor(ROWS_MAX, after=cursor.after, with_bodies=True).read(log)
+        for item, row in entries:
+            for at in sorted(self._pick(item.batch)):
+                if at >= cursor.skip:
                     after = str(cursor._replace(skip=at + 1)).removeprefix(CURSOR)
                     hits.append(_hit(item.batch.part(at, 1), DELAYED, after, _NEWEST))
-            cursor = DelayedCursor(row, 0)
-        return _Read(hits, str(DelayedCursor(rows[count - 1], 0)).removeprefix(CURSOR))
+            cursor = DelayedCursor(row or cursor.after, 0)
+        last = following.after if following else None
+        return _Read(hits, str(DelayedCursor(last, 0)).removeprefix(CURSOR) if last else None)
 
 
 def _hit(task: TaskBatch, source: str, after: str, at_ms: int) -> Hit:

@@ -11,42 +11,38 @@ import time
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import NamedTuple
 
 from oncekeeper.dedup.ids import TaskId, id_text, keyed_id, parse_id
-from oncekeeper.log.delay_port import has_no_time
+from oncekeeper.log.locating import message_of
 from oncekeeper.log.port import KeyedLog, TaskLog
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import NodeApi, faults_of
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent, TaskFilter
-from oncekeeper.node.views.counts.census import due_ms_of
-from oncekeeper.node.views.search.search_arguments import add_arguments, message_of, show_arguments
+from oncekeeper.node.views.search.search_arguments import add_arguments, show_arguments
 from oncekeeper.node.views.search.search_scan import DELAYED, Hit, Scan, ScanCursor, first_cursor
 from oncekeeper.node.views.search.search_terms import Terms
-from oncekeeper.node.views.search.search_waiting import shown_state
-from oncekeeper.node.views.search.wanted_tasks import Searched, TaskRow, TasksAnswer, WantedTasks
+from oncekeeper.node.views.search.wanted_tasks import Searched, TaskRow, TasksAnswer, WantedTasks, task_row
 from oncekeeper.node.views.task.attempts import doubt_of, last_failure
-from oncekeeper.node.views.task.before import FromLog, ask_log, blocked_by
-from oncekeeper.node.views.task.delayed_tasks import stored_due_ms
+from oncekeeper.node.views.task.current_states import current_statuses
+from oncekeeper.node.views.task.dependencies import Dependencies
 from oncekeeper.node.views.task.inquiry import Inquiry
-from oncekeeper.node.views.task.lookup import ended_as, is_dead_since, state_in_log, state_of, true_due_ms
 from oncekeeper.node.views.task.served_queues import declared_queues
+from oncekeeper.node.views.task.state import (
+    Reason,
+    ShownState,
+    TaskStatus,
+    is_dead_since,
+    ledger_state,
+    state_in_history,
+)
 from oncekeeper.node.views.task.texts import when
-from oncekeeper.text.words import span_text, state_name
+from oncekeeper.text.words import span_text
 
 PAGE_S = 0.2
 EMPTY_PAGE_S = 1.0
 """How long a page looks for tasks: if it has found some, and if it has found none."""
 HITS_AT_ONCE = 50
 _OPEN = ("waiting", "delayed", "blocked")
-
-
-class _Stored(NamedTuple):
-    """What the log knows of a task."""
-
-    state: str  # if the ledger does not know the task
-    due_ms: int
 
 
 async def search_text(node: NodeApi, wanted: WantedTasks) -> TasksAnswer:
@@ -58,7 +54,7 @@ class _TextSearch:
         self._node, self._wanted = node, wanted
         self._terms = Terms(wanted.text, wanted.key)
         self._rows: dict[str, TaskRow] = {}
-        self._inquiry = Inquiry(node)
+        self._inquiry, self._dependencies = Inquiry(node), Dependencies(node)
         self._keys: dict[TaskId, tuple[str, str]] = {}  # queue and key of the ids that are looked up directly
 
     async def page(self) -> TasksAnswer:
@@ -109,7 +105,7 @@ class _TextSearch:
 
     def _may_fit(self, task_id: TaskId) -> bool:
         """False saves asking the log and the other nodes."""
-        wanted, state = self._wanted.state, state_of(self._node.ledger, task_id, in_log=False)
+        wanted, state = self._wanted.state, ledger_state(self._node.ledger, task_id, ShownState.UNKNOWN)
         return wanted in ("", state) or state == "unknown" or (wanted in _OPEN and state in _OPEN)
 
     async def _named(self) -> list[Hit]:
@@ -122,74 +118,69 @@ class _TextSearch:
         ids = list(self._keys)
         with suppress(ValueError):
             ids.insert(0, parse_id(word))
-        hits = await node.with_log(lambda log: [Hit(each, message_of(log, each)) for each in ids])
-        return [hit for hit in hits if hit.batch or state_of(node.ledger, hit.id, in_log=False) != "unknown"]
+        hits = await node.with_log(lambda log: [Hit(each, message_of(each, log, scan=False)) for each in ids])
+        return [
+            hit
+            for hit in hits
+            if hit.batch or ledger_state(node.ledger, hit.id, ShownState.UNKNOWN) != ShownState.UNKNOWN
+        ]
 
     async def _add(self, hits: Sequence[Hit], cursor: ScanCursor) -> None:
         """Adds a row for each of these tasks that passes the other filters."""
         if not hits:
             return
         node = self._node
-        states = {hit.id: state_of(node.ledger, hit.id, in_log=False) for hit in hits}
-        found = await node.with_log(partial(_look_up, hits, states, cursor))
-        ids = list({hit.id for hit, _ in found})
-        attempts = await self._inquiry.attempts(ids)
-        events = await self._inquiry.events([each for each in ids if states[each] == "cancelled"])
-        from_log = await ask_log(
-            node, (hit.batch for hit, _ in found if hit.batch and states[hit.id] in ("unknown", "waiting"))
+        found = await node.with_log(partial(_first_copies, hits, cursor))
+        # A passed entry does not say that its task waits, unless the ledger does.
+        tasks = {
+            hit.id: None if is_passed and node.ledger.describe(hit.id).state == "new" else hit.batch
+            for hit, is_passed in found
+        }
+        attempts = await self._inquiry.attempts(list(tasks))
+        current = await current_statuses(node, tasks, self._dependencies)
+        events = await self._inquiry.events(
+            [each for each in tasks if current[each].state is ShownState.CANCELLED]
         )
-        for hit, stored in found:
-            row = self._row(hit, stored, attempts[hit.id], events.get(hit.id, ()), from_log)
+        for hit, _ in found:
+            row = self._row(hit, current[hit.id], attempts[hit.id], events.get(hit.id, ()))
             if row is not None and len(self._rows) < self._wanted.limit:
                 self._rows.setdefault(row.id, row)
 
     def _row(
-        self,
-        hit: Hit,
-        stored: _Stored,
-        attempts: Sequence[Attempt],
-        events: Sequence[RecordedEvent],
-        from_log: FromLog,
+        self, hit: Hit, status: TaskStatus, attempts: Sequence[Attempt], events: Sequence[RecordedEvent]
     ) -> TaskRow | None:
         ledger, wanted, batch = self._node.ledger, self._wanted, hit.batch
-        row = TaskRow(id_text(hit.id), state_of(ledger, hit.id, in_log=False))
+        if status.state is ShownState.UNKNOWN:
+            status = TaskStatus(state_in_history(attempts))
+        row = task_row(hit.id, status)
         row.queue, row.key = self._keys.get(hit.id, (None, None))
-        at_ms = due_ms = 0
+        at_ms = 0
         if batch is not None:
             row.queue, row.handler, at_ms = batch.queue, batch.handler, batch.submitted_ms
             row.submitted = when(at_ms)
             show_arguments(row, batch)
-        if row.state == "unknown":
-            row.state = ended_as(attempts[-1]) if stored.state == "unknown" and attempts else stored.state
         if attempts:
             last = attempts[-1]
             row.queue, row.handler = row.queue or last.queue or None, row.handler or last.handler or None
             row.attempt, row.node, at_ms = last.attempt or None, last.node or None, last.ended_ms
             row.started, row.ended = when(last.started_ms), when(last.ended_ms)
-        if row.state != "executed" and (failure := last_failure(attempts)):
+        if row.state != ShownState.EXECUTED and (failure := last_failure(attempts)):
             row.error = failure.error
         standing, blocked = ledger.describe(hit.id), ""
-        if row.state in _OPEN:
-            due_ms = stored.due_ms or (due_ms_of(batch, None) if batch else 0)
-            due_ms = true_due_ms(ledger, hit.id, 0 if has_no_time(due_ms) else due_ms)
-            row.state, row.due = "delayed" if due_ms > wall_ms() else row.state, when(due_ms)
-            blocked = blocked_by(ledger, batch, from_log) if batch and row.state == "waiting" else ""
-        elif row.state == "running":
+        if batch is not None and Reason.FAILED_DEPENDENCY in status.reason:
+            blocked = self._dependencies.failure(batch)
+        elif row.state == ShownState.RUNNING:
             row.attempt, row.node, row.started, row.ended = standing.attempt, standing.node, None, None
-        elif row.state == "cancelled":
+        elif row.state == ShownState.CANCELLED:
             at_ms = max((each.at_ms for each in events if each.kind is EventKind.CANCELLED), default=at_ms)
             row.ended = when(at_ms)
-        reason = hit.parked.reason if hit.parked and row.state == "dead" else ""
+        reason = hit.parked.reason if hit.parked and row.state == ShownState.DEAD else ""
         own_error = blocked or doubt_of(standing, attempts) or reason
         row.error = own_error or row.error
-        shown = "blocked" if blocked else shown_state(ledger, row)
-        row.state_name = state_name(shown)
         fits = (
-            wanted.state in ("", row.state, shown)
-            and wanted.shown_as in ("", shown)
+            wanted.fits_status(status)
             and wanted.fits(row.queue or "", row.handler or "")
             and wanted.fits_time(at_ms)
-            and not (wanted.due_before and due_ms > wanted.due_before)
             and self._fits_failure(hit.id, own_error, attempts)
         )
         return row if fits else None
@@ -204,23 +195,15 @@ class _TextSearch:
         return any(matches(each) for each in attempts if each.ending is not Ending.DONE)
 
 
-def _look_up(
-    hits: Sequence[Hit], states: dict[TaskId, str], cursor: ScanCursor, log: TaskLog
-) -> list[tuple[Hit, _Stored]]:
-    """Leaves out the hits that are listed at another place. Runs in the log's thread."""
-    found, committed = [], log.committed() if "unknown" in states.values() else {}
-    for hit in hits:
-        if _is_copy(log, hit, cursor):
-            continue
-        state = states[hit.id]
-        due_ms = stored_due_ms(log, hit.id) if state in ("unknown", *_OPEN) else 0
-        if state == "unknown":
-            if due_ms or (hit.source.isdigit() and int(hit.after) >= committed.get(int(hit.source), 0)):
-                state = "waiting"
-            else:
-                state = state_in_log(log, hit.id)
-        found.append((hit, _Stored(state, due_ms)))
-    return found
+def _first_copies(hits: Sequence[Hit], cursor: ScanCursor, log: TaskLog) -> list[tuple[Hit, bool]]:
+    """Leaves out the hits that are listed at another place. Says of the others whether the committed position has
+    passed them. Runs in the log's thread."""
+    committed = log.committed()
+    return [
+        (hit, hit.source.isdigit() and int(hit.after) < committed.get(int(hit.source), 0))
+        for hit in hits
+        if not _is_copy(log, hit, cursor)
+    ]
 
 
 def _is_copy(log: TaskLog, hit: Hit, cursor: ScanCursor) -> bool:

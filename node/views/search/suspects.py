@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from functools import partial
 from typing import Annotated
 
 import msgspec
 from msgspec import Meta
 
-from oncekeeper.dedup.ids import id_text, parse_id
+from oncekeeper.dedup.ids import TaskId, id_text, parse_id
+from oncekeeper.log.locating import entries_of, parked_among, parked_messages
+from oncekeeper.log.port import TaskLog
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import Faults, NodeApi, faults_of
 from oncekeeper.node.views.search.wanted_tasks import WantedTasks
 from oncekeeper.node.views.task.attempts import doubt_of
 from oncekeeper.node.views.task.inquiry import Inquiry
-from oncekeeper.node.views.task.lookup import messages_of
 from oncekeeper.node.views.task.texts import read_id
 
 LOOKED_AT = 200  # suspects that a filtered search looks at for one page, at least
@@ -88,7 +92,7 @@ async def _name(node: NodeApi, rows: list[SuspectRow]) -> None:
     """Adds what the messages say."""
     for at in range(0, len(rows), NAMED_AT_ONCE):
         some = [parse_id(row.id) for row in rows[at : at + NAMED_AT_ONCE]]
-        named = await node.with_log(lambda log, some=some: messages_of(log, some))  # type: ignore[misc]
+        named = await node.with_log(partial(messages_of, ids=some))
         for row, task_id in zip(rows[at : at + NAMED_AT_ONCE], some, strict=True):
             batch, reason = named.get(task_id, (None, None))
             if batch is not None:
@@ -114,3 +118,22 @@ def suspects_page(node: NodeApi, limit: int, after: str) -> tuple[list[SuspectRo
             )  # fmt: skip
             rows.append(row)
     return rows[:limit], rows[limit - 1].id if len(rows) > limit else None
+
+
+def messages_of(
+    log: TaskLog, ids: Sequence[TaskId], *, with_bodies: bool = False
+) -> dict[TaskId, tuple[TaskBatch | None, str | None]]:
+    """Returns the message of each task in doubt, and the reason if it was parked. Runs in the log's thread."""
+
+    def kept(batch: TaskBatch | None) -> TaskBatch | None:
+        return batch if with_bodies or batch is None else batch.without_bodies()
+
+    found: dict[TaskId, tuple[TaskBatch | None, str | None]] = {
+        task.id: (kept(next(parked_messages([task]), None)), task.reason)
+        for task in parked_among(log, ids)
+        if task.kind == "suspect"
+    }
+    for task_id in ids:
+        if task_id not in found and (entries := entries_of(log, task_id)):
+            found[task_id] = kept(entries[-1].batch), None
+    return found

@@ -7,10 +7,11 @@ from typing import Annotated
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
+from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.node.api import Faults
-from oncekeeper.node.history.model import (
-    Cursor,
-)
+from oncekeeper.node.views.task.state import TaskStatus
+from oncekeeper.node.views.task.texts import when
+from oncekeeper.text.words import state_name
 
 PART_OF = {"retrying": "delayed", "paused": "waiting"}
 """States that people see, each with the state that its tasks have."""
@@ -45,9 +46,13 @@ class WantedTasks(msgspec.Struct, frozen=True, kw_only=True):
     def fits_error(self, *texts: str) -> bool:
         return not self.error or any(self.error.casefold() in text.casefold() for text in texts)
 
-    def cursor(self) -> Cursor:
-        """Returns ``after`` as a place in the log. Raises NoCursor."""
-        return Cursor.parse(self.after) if self.after else Cursor(0, 0)
+    def fits_status(self, status: TaskStatus) -> bool:
+        is_due = not self.due_before or status.due_ms <= self.due_before
+        return (
+            is_due
+            and self.state in ("", status.state, label := status.label)
+            and self.shown_as in ("", label)
+        )
 
 
 class TaskRow(msgspec.Struct):
@@ -69,6 +74,12 @@ class TaskRow(msgspec.Struct):
     arguments: (
         Annotated[str | None, Meta(description="likewise: the beginning of their JSON")] | UnsetType
     ) = UNSET
+
+
+def task_row(task_id: TaskId, status: TaskStatus) -> TaskRow:
+    return TaskRow(
+        id_text(task_id), status.state, due=when(status.due_ms), state_name=state_name(status.label)
+    )
 
 
 class Searched(msgspec.Struct):

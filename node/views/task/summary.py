@@ -9,11 +9,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from oncekeeper.dedup.ids import id_text
-from oncekeeper.node.coordinator.base.slices import SliceState
 from oncekeeper.node.coordinator.claimer import EXPIRED
 from oncekeeper.node.history.model import Attempt, Ending, EventKind
+from oncekeeper.node.telemetry.activity import NodeStep
+from oncekeeper.node.views.task.state import ShownState
 from oncekeeper.node.views.task.task_facts import Facts, closing, expired_unpulled, lacks_check
-from oncekeeper.node.views.task.why import STUCK, because, by_whom, first_line, out_of_reach, waits_for
+from oncekeeper.node.views.task.why import because, by_whom, first_line, out_of_reach, waits_for
 from oncekeeper.text.cutting import cut_bytes
 from oncekeeper.text.words import begun, counted, in_state, is_worker, named, span_text, with_and
 
@@ -39,18 +40,6 @@ _DECIDED_BY = {
 }
 
 
-def shown_state(facts: Facts) -> str:
-    """Returns the state as people see it, with "paused", "blocked" and "retrying" as states of their own."""
-    facts = facts.lead or facts
-    if facts.state == "delayed" and facts.standing.why == "retry":
-        return "retrying"
-    # As in lists and counts, only the task right behind the failed one is blocked. Later ones are waiting.
-    before = facts.before.state if facts.state == "waiting" and facts.before is not None else ""
-    if before in ("dead", "cancelled", "closed", "expired", "forgotten", "unlisted"):
-        return "blocked"
-    return "paused" if facts.state == "waiting" and facts.queue_paused else facts.state
-
-
 def summary(facts: Facts) -> list[str]:
     if facts.lead is not None:
         handler = f" ({name})" if (name := facts.handler or facts.lead.handler) else ""
@@ -58,23 +47,23 @@ def summary(facts: Facts) -> list[str]:
         first, *rest = summary(facts.lead)
         return [f"{merged} {first}", *rest]
     match facts.state:
-        case "executed":
+        case ShownState.EXECUTED:
             more, *lines = _executed(facts)
-        case "running":
+        case ShownState.RUNNING:
             more, *lines = _running(facts)
-        case "suspect":
+        case ShownState.IN_DOUBT:
             more, *lines = _in_doubt(facts)
-        case "dead":
+        case ShownState.DEAD:
             more, *lines = _dead(facts)
-        case "cancelled":
+        case ShownState.CANCELLED:
             more, *lines = _cancelled(facts)
-        case "waiting" | "delayed":
+        case ShownState.WAITING | ShownState.DELAYED:
             more, *lines = _waiting(facts)
         case _:
             more, lines = "", ["Its message is no longer kept, and no node knows how it ended."]
     handler = facts.handler or next((attempt.handler for attempt in facts.attempts), "")
     name = f"Task {id_text(facts.id)}{f' ({handler})' if handler else ''}"
-    lines = [f"{name} is {in_state(shown_state(facts))}{more}.", *filter(None, lines)][:3]
+    lines = [f"{name} is {in_state(facts.label)}{more}.", *filter(None, lines)][:3]
     if facts.stale:
         lines.append("Most nodes are out of reach, so this may be out of date: oncekeeper attention")
     elif facts.faults:
@@ -172,7 +161,7 @@ def _dead(facts: Facts) -> Iterator[str]:
     error = _final_error(facts)
     yield f"The error: {first_line(error)}."
     remedy = "To run it again"
-    if "is not registered" in error:
+    if facts.lacks_handler:
         remedy = "If the handler is new, load it with `oncekeeper cluster restart`. Then"
     name = id_text(facts.id)
     if facts.value is not None and facts.value.holds:
@@ -206,16 +195,16 @@ def _cancelled(facts: Facts) -> Iterator[str]:
 
 
 def _waiting(facts: Facts) -> Iterator[str]:
-    state, now = shown_state(facts), facts.standing
+    state, now = facts.label, facts.standing
     if facts.queue_paused:
         queue = f"Queue {facts.queue} is paused. To resume it: oncekeeper queue resume {facts.queue}"
     elif facts.queue_unserved:
         queue = f"No running node serves queue {facts.queue}. Start one whose setting `queues` names it."
-    elif facts.lacks_worker and facts.state == "waiting":
+    elif facts.lacks_worker and facts.state == ShownState.WAITING:
         queue = f"{facts.lacks_worker}. {_START}"
     else:
         queue = ""
-    if facts.state == "delayed":
+    if facts.state == ShownState.DELAYED:
         what = f"attempt {now.attempt}" if now.attempt > 1 else "it"
         yield f": {what} is due {f'in {span_text(facts.due_in_ms)}' if facts.due_in_ms else 'now'}"
         if facts.value is not None and facts.value.waits:
@@ -227,10 +216,10 @@ def _waiting(facts: Facts) -> Iterator[str]:
         return
     yield f" in queue {facts.queue}" if state == "waiting" and facts.queue else ""
     if facts.before is not None:
-        yield waits_for(facts.before).replace("It is blocked: task", "Task", 1)
+        yield waits_for(facts.before, blocked="Task")
         yield queue
         return
-    if any(SliceState.ELSEWHERE.value in each for each in facts.now):
+    if any(each.step == NodeStep.ELSEWHERE for each in facts.activities):
         usual = "It waits for a node that has its handler. If the handler is new: oncekeeper cluster restart"
     elif facts.limits:  # a limit is free for a moment whenever a task ends
         usual = f"It waits for its turn under the limit of {with_and([each.scope for each in facts.limits])}."
@@ -259,7 +248,7 @@ def _failure(facts: Facts) -> str:
 
 
 def _stuck(facts: Facts) -> str:
-    return next((f"It is stuck. {each.partition(STUCK)[2]}" for each in facts.now if STUCK in each), "")
+    return next((f"It is stuck. {each.stuck}" for each in facts.activities if each.stuck), "")
 
 
 def _ago(facts: Facts, epoch_ms: int) -> str:

@@ -6,6 +6,7 @@ HTTP API are made from them.
 
 from __future__ import annotations
 
+from enum import StrEnum
 from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
@@ -13,8 +14,10 @@ import msgspec
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.history.model import Attempt, RecordedEvent
+from oncekeeper.node.telemetry.activity import Activity
 from oncekeeper.node.views.task.limits_of_task import TaskLimit
 from oncekeeper.node.views.task.merged_tasks import recorded_lead
+from oncekeeper.node.views.task.state import Reason, ShownState, TaskStatus
 from oncekeeper.node.views.task.value_of_task import ShownValue
 from oncekeeper.raft.ledger.ledger import TaskState
 
@@ -30,14 +33,23 @@ class LogEntryRef(msgspec.Struct, frozen=True):
     passed: bool
 
 
+class DeadEnd(StrEnum):
+    """Why no simple retry of a task lets its dependents start."""
+
+    EXPIRED = "expired"
+    CLOSED = "closed"
+    FORGOTTEN = "forgotten"  # a dead letter that the ledger no longer knows
+    UNLISTED = "unlisted"  # the log has no list of its children
+
+
 class Awaited(msgspec.Struct, frozen=True):
     """A task that another one waits for, and how many of all tasks before that one are executed."""
 
     id: TaskId
-    state: str  # as it is shown to people, or "expired", "forgotten" or "unlisted"
+    state: ShownState | DeadEnd
     executed: int
     tasks: int
-    first: tuple[TaskId, str] | None = None
+    first: tuple[TaskId, ShownState | DeadEnd] | None = None
     """If it waits for others itself: the task that the whole chain waits for, and its state."""
     is_of_flow: bool = False
 
@@ -46,7 +58,8 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     """All that is known of a task. Times are epoch milliseconds; 0 means unknown."""
 
     id: TaskId
-    state: str  # as it is shown to people
+    state: ShownState
+    reason: Reason = Reason.NONE
     standing: TaskState  # in the ledger
     batch: TaskBatch | None = None  # the message, as a single task
     due_in_ms: int = 0  # if the state is "delayed"
@@ -64,9 +77,10 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     parked_reason: str = ""
     attempts: tuple[Attempt, ...] = ()
     events: tuple[RecordedEvent, ...] = ()
-    now: tuple[str, ...] = ()  # a sentence from each node that has the task in memory
+    activities: tuple[Activity, ...] = ()  # of each node that has the task in memory
     unreachable: tuple[str, ...] = ()  # nodes whose history is missing here
     on_doubt: str = ""  # the handler's policy, where it is known
+    lacks_handler: bool = False  # the application that runs now does not register it
     is_pulled: bool = False  # programs fetch the tasks of its handler
     expires_ms: int = 0  # the handler's ``expires``, as a duration
     runs_apart: bool = False  # it was in a shared process that died
@@ -86,6 +100,10 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     value: ShownValue | None = None
     lead: Facts | None = None  # the task that stands for this one; ``state`` is then its state
 
+    @property
+    def label(self) -> str:
+        return TaskStatus(self.state, self.reason).label
+
 
 def lead_of(facts: Facts) -> TaskId | None:
     """Returns the task that stands, or stood, for a merged one."""
@@ -94,14 +112,14 @@ def lead_of(facts: Facts) -> TaskId | None:
 
 
 def with_lead(facts: Facts, lead: Facts) -> Facts:
-    return msgspec.structs.replace(facts, state=lead.state, lead=lead)
+    return msgspec.structs.replace(facts, state=lead.state, reason=lead.reason, lead=lead)
 
 
 def expired_unpulled(facts: Facts) -> str:
     """Returns two sentences if a pulled task has expired but still waits, else "". Only a claim cancels it."""
     since_ms = max(facts.submitted_ms, facts.due_ms, facts.batch.due_ms if facts.batch else 0)
     is_late = facts.expires_ms and 0 < since_ms < facts.now_ms - facts.expires_ms
-    if not (facts.is_pulled and facts.state == "waiting" and is_late):
+    if not (facts.is_pulled and facts.state == ShownState.WAITING and is_late):
         return ""
     return "It has expired, and will not start. It is cancelled when a program asks for it."
 
@@ -119,7 +137,7 @@ class ClosedBy(NamedTuple):
 def closing(facts: Facts) -> ClosedBy | None:
     """Returns who has closed the dead letter, when and why; None if the task is not a closed one."""
     now, last = facts.standing, facts.events[-1] if facts.events else None
-    if facts.state != "cancelled":
+    if facts.state != ShownState.CANCELLED:
         return None
     if last is not None and last.what == "closed" and (now.is_closed or now.state == "new"):
         return ClosedBy(last.by, last.at_ms, last.reason)

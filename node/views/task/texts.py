@@ -8,7 +8,7 @@ from oncekeeper.dedup.ids import TaskId, parse_id
 from oncekeeper.message.envelope import time_text
 from oncekeeper.node.api import ApiError
 
-State = Literal["waiting", "delayed", "running", "suspect", "executed", "dead", "cancelled"]
+StateName = Literal["waiting", "delayed", "running", "suspect", "executed", "dead", "cancelled"]
 
 
 def when(epoch_ms: int) -> str | None:

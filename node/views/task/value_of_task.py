@@ -19,7 +19,7 @@ from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.dedup.value_rules import ALL_ARGUMENTS, ValueRule, parse_rule, rule_in_force
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.value_keys import value_keys, values_of
-from oncekeeper.node.views.task.merged_tasks import acting_for
+from oncekeeper.node.views.task.state import debounced_until
 from oncekeeper.raft.ledger.ledger import Ledger, TaskState
 from oncekeeper.raft.ledger.value_table import VALUES_SINCE, ValuePlace
 from oncekeeper.text.cutting import cut
@@ -105,19 +105,11 @@ def _shown(tagged: object) -> str:
     return "".join(char if char.isprintable() and char != "`" else f"\\u{ord(char):04x}" for char in text)
 
 
-def debounced_until(ledger: Ledger, task_id: TaskId) -> int:
-    """Returns the time before which a debounced task, or its lead, does not start (epoch); else 0."""
-    place = ledger.values.places.get(acting_for(ledger, task_id))
-    return place.due_ms if place is not None and place.is_open else 0
-
-
 def value_of(
-    ledger: Ledger, batch: TaskBatch | None, info: HandlerInfo | None, is_ready: bool, wall_ms: int
+    ledger: Ledger, batch: TaskBatch, info: HandlerInfo | None, is_ready: bool, wall_ms: int
 ) -> ShownValue | None:
     """Returns None if the task has no rule. ``batch``: its message. ``is_ready``: it waits for no time and no
     earlier task."""
-    if batch is None:
-        return None
     (task_id,) = batch.ids
     place = ledger.values.places.get(task_id)
     declared = "" if info is None else info.per
@@ -130,7 +122,7 @@ def value_of(
     holds = _holds(place, now, text) if place is not None else ""
     # A task with a place may wait for its limits in the store of delayed tasks.
     is_ready |= place is not None and now.state in ("new", "waiting") and now.due_ms <= ledger.now_ms
-    if place is not None and place.is_open and place.due_ms > wall_ms:
+    if debounced_until(place) > wall_ms:
         return shown(waits=f"It is debounced: another submit for {text} would replace it.")
     if not is_ready:
         return shown(holds=holds)

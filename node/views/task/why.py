@@ -9,15 +9,16 @@ fact is missing, the sentence says so.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING
 
 from oncekeeper.dedup.ids import id_text
 from oncekeeper.message.envelope import time_text
-from oncekeeper.node.coordinator.base.slices import SliceState
 from oncekeeper.node.coordinator.claimer import EXPIRED
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent
+from oncekeeper.node.telemetry.activity import NodeStep
+from oncekeeper.node.views.task.state import ShownState
 from oncekeeper.node.views.task.task_facts import (
     Awaited,
+    DeadEnd,
     Facts,
     closing,
     expired_unpulled,
@@ -27,12 +28,6 @@ from oncekeeper.raft.ledger.ledger import TaskState
 from oncekeeper.text.cutting import cut
 from oncekeeper.text.words import begun, in_state, is_worker, named, span_text, with_and
 
-if TYPE_CHECKING:
-    pass
-
-
-STUCK = "finds that it is stuck. "
-"""In a node's sentence about a task, this stands before the cause and the remedy."""
 _SUSPECTED = {
     "lapsed": "its session lapsed (the node was lost, or cut off from the majority)",
     "replaced": "it was started anew before it had settled the task",
@@ -65,14 +60,13 @@ def story(facts: Facts) -> list[str]:
     told = [*_submission(facts), *_unrecorded(facts), *_history(facts), *_now(facts)]
     if facts.value is not None and facts.value.holds:
         told.append(facts.value.holds)
-    if facts.state in ("waiting", "delayed", "running", "suspect"):
+    if facts.state in (ShownState.WAITING, ShownState.DELAYED, ShownState.RUNNING, ShownState.IN_DOUBT):
         # A node may have read another copy of a claimed task. It finds that out only when it tries to claim it.
-        is_claimed = facts.state in ("running", "suspect")
-        untrue = [SliceState.READY] if is_claimed else []
-        untrue += [SliceState.HELD] if is_worker(facts.standing.node) else []
-        untrue += [SliceState.ELSEWHERE] if facts.lacks_worker else []
-        ends = tuple(f"{state.value}." for state in untrue)
-        told.extend(each for each in facts.now if not each.endswith(ends))
+        is_claimed = facts.state in (ShownState.RUNNING, ShownState.IN_DOUBT)
+        untrue = [NodeStep.READY] if is_claimed else []
+        untrue += [NodeStep.HELD] if is_worker(facts.standing.node) else []
+        untrue += [NodeStep.ELSEWHERE] if facts.lacks_worker else []
+        told.extend(each.text for each in facts.activities if each.stuck or each.step not in untrue)
         if facts.runs_apart:
             told.append(
                 "It was in a shared process that died, so it runs only in a process without other tasks."
@@ -291,19 +285,19 @@ def _now(facts: Facts) -> Iterable[str]:
         paused = f" Queue {facts.queue} is paused, so nothing of it starts."
     elif facts.queue_unserved:
         paused = f" No live node serves queue {facts.queue}, so nothing of it starts."
-    elif facts.lacks_worker and facts.state == "waiting":
+    elif facts.lacks_worker and facts.state == ShownState.WAITING:
         paused = f" {facts.lacks_worker}, so it cannot start."
     match facts.state:
-        case "executed":
+        case ShownState.EXECUTED:
             yield "It is executed, for good: however often it is delivered, it will not run again."
-        case "running":
+        case ShownState.RUNNING:
             where = f"{named(now.node)}" if now.node else "a node"
             yield f"It is running now, or about to: {where} holds it with fence {now.fence}, attempt {now.attempt}."
             if facts.doubt_in_ms:
                 yield out_of_reach(facts)
-        case "suspect":
+        case ShownState.IN_DOUBT:
             yield from _suspect(facts)
-        case "dead":
+        case ShownState.DEAD:
             reason = (
                 f" ({first_line(facts.parked_reason)})"
                 if facts.parked == "dead" and facts.parked_reason
@@ -313,24 +307,24 @@ def _now(facts: Facts) -> Iterable[str]:
                 f" after attempt {now.attempt}" if now.state == "dead" else ", long forgotten by the ledger"
             )
             yield f"It is a dead letter{reason}{since}: only a manual retry runs it again."
-        case "cancelled" if closing(facts):
+        case ShownState.CANCELLED if closing(facts):
             yield "It was a dead letter, and is closed: it counts as cancelled, and cannot be retried."
-        case "cancelled" if now.by == EXPIRED:
+        case ShownState.CANCELLED if now.by == EXPIRED:
             yield f"It is cancelled by {EXPIRED}. A retry would expire, too: submit it anew."
-        case "cancelled":
+        case ShownState.CANCELLED:
             yield f"It is cancelled{by_whom(now.by)}: it will not start any more, unless it is retried by hand."
-        case "delayed":
+        case ShownState.DELAYED:
             due = f", due in {span_text(facts.due_in_ms)}" if facts.due_in_ms else ""
             freed = _FREED.get(now.why, "It is not due yet.")
             before = f" {waits_for(facts.before)}" if facts.before else ""
             freed = (facts.value and facts.value.waits) or freed
             yield f"{freed} It waits for attempt {now.attempt or 1}{due}.{before}{paused}"
-        case "waiting":
+        case ShownState.WAITING:
             freed = _FREED.get(now.why, "")
             ready = "It waits for a node to claim it."
             if facts.is_pulled:
                 ready = expired_unpulled(facts) or "It starts only when a program asks its node for it."
-            if not (paused or facts.now or facts.unreachable) and any(
+            if not (paused or facts.activities or facts.unreachable) and any(
                 not place.passed for place in facts.places
             ):
                 ready += " It is still in the log: its node takes the tasks before it first."
@@ -346,8 +340,9 @@ def _is_one(after: Sequence[str]) -> bool:
     return len(after) == 1 and after[0].isalnum()
 
 
-def waits_for(awaited: Awaited | None) -> str:
-    """The sentence for a task that waits for others; "" if it does not."""
+def waits_for(awaited: Awaited | None, blocked: str = "It is blocked: task") -> str:
+    """The sentence for a task that waits for others; "" if it does not. ``blocked``: the words before the id of a
+    task that has failed."""
     if awaited is None:
         return ""
     name = id_text(awaited.id)
@@ -357,43 +352,47 @@ def waits_for(awaited: Awaited | None) -> str:
         if awaited.tasks > 1
         else ""
     )
-    if awaited.state == "expired":
-        return f"It is blocked: task {name} has expired{of}. {_AFTER_EXPIRY}"
-    if awaited.state == "closed":
-        return f"It is blocked: task {name} is a dead letter that was closed{of}. {_AFTER_CLOSING}"
-    if awaited.state == "unlisted":
+    if awaited.state == DeadEnd.EXPIRED:
+        return f"{blocked} {name} has expired{of}. {_AFTER_EXPIRY}"
+    if awaited.state == DeadEnd.CLOSED:
+        return f"{blocked} {name} is a dead letter that was closed{of}. {_AFTER_CLOSING}"
+    if awaited.state == DeadEnd.UNLISTED:
         return (
-            f"It is blocked: task {name} has submitted tasks, but the log has no list of them{of}. "
+            f"{blocked} {name} has submitted tasks, but the log has no list of them{of}. "
             "Cancel it, and submit it without `with_children` when they have run."
         )
-    if awaited.state == "forgotten":
+    if awaited.state == DeadEnd.FORGOTTEN:
         return (
-            f"It is blocked: task {name} became a dead letter so long ago that the ledger has forgotten it{of}. "
+            f"{blocked} {name} became a dead letter so long ago that the ledger has forgotten it{of}. "
             f"Retry that task; or `oncekeeper task cancel {name}`, and `if_fails` decides."
         )
-    if awaited.state in ("dead", "cancelled"):
+    if awaited.state in (ShownState.DEAD, ShownState.CANCELLED):
         return (
-            f"It is blocked: task {name} is {in_state(awaited.state)}{of}. "
+            f"{blocked} {name} is {in_state(awaited.state)}{of}. "
             f"It goes on after `oncekeeper task retry {name}`; or cancel it."
         )
     sentence = f"It waits for task {name}, which is {_known(awaited.state)}{of}."
     if awaited.first is None:
         return sentence
     first, state = id_text(awaited.first[0]), awaited.first[1]
-    if state in ("expired", "closed", "dead", "cancelled"):
+    if state in (DeadEnd.EXPIRED, DeadEnd.CLOSED, ShownState.DEAD, ShownState.CANCELLED):
         sentence = f"It waits for task {name}{of}."  # the page of that task says "blocked", not "waiting"
-    if state == "expired":
+    if state == DeadEnd.EXPIRED:
         return f"{sentence} The chain is blocked: task {first} has expired. {_AFTER_EXPIRY}"
-    if state == "closed":
+    if state == DeadEnd.CLOSED:
         return f"{sentence} The chain is blocked: task {first} is a dead letter that was closed. {_AFTER_CLOSING}"
-    if state in ("dead", "cancelled"):
+    if state in (ShownState.DEAD, ShownState.CANCELLED):
         remedy = f"It goes on after `oncekeeper task retry {first}`."
         return f"{sentence} The chain is blocked: task {first} is {in_state(state)}. {remedy}"
     return f"{sentence} The chain waits for task {first}, which is {_known(state)}."
 
 
 def _known(state: str) -> str:
-    return "not known: it was never submitted, or is forgotten" if state == "unknown" else in_state(state)
+    return (
+        "not known: it was never submitted, or is forgotten"
+        if state == ShownState.UNKNOWN
+        else in_state(state)
+    )
 
 
 def _suspect(facts: Facts) -> Iterable[str]:

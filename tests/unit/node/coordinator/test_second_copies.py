@@ -9,13 +9,13 @@ import pytest
 from oncekeeper import App
 from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of, keyed_id
+from oncekeeper.log.locating import stored_positions
 from oncekeeper.log.port import ParkedTask
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.wire import encode_task
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.leader.task_requeuer import append_again
 from oncekeeper.node.operations.reschedule import Rescheduled
-from oncekeeper.node.views.task.delayed_tasks import stored_places
 from oncekeeper.raft.ledger.commands import Cancel, Revive
 from oncekeeper.worker.messages import Mode
 from tests.support.coordinated import PARTITIONS, FakeNode, RescheduleCaller, World, handler
@@ -101,7 +101,7 @@ def test_a_retried_task_is_no_second_copy() -> None:
     world = started()
     task = submit(world, "a", due_ms=world.wall_ms + DAY_MS)
     work(world)
-    late = stored_places(world.log, task)
+    late = stored_positions(world.log, task)
     world.propose((Cancel(ids_of([task]), "test"), Revive(ids_of([task]), "test")))
     world.log.append([world.log.find(task)[0].batch])
     work(world)

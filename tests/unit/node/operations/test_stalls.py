@@ -121,7 +121,7 @@ def with_lines(count: int) -> Watched:
         ids, bodies = Ids(((answer.start, 100),)), tuple(b'{"n":%d}' % (first + at) for at in range(100))
         one.world.log.append_to([(0, TaskBatch(handler="pay", ids=ids, bodies=bodies))])
     assert one.after(2_000) == []
-    assert len(one.node.coordinator.waiting.value_lines()) > count // 2
+    assert len(one.node.coordinator.value_lines()) > count // 2
     return one
 
 
@@ -143,7 +143,7 @@ def test_no_turn_of_a_look_grows_with_the_lines_of_values(monkeypatch: pytest.Mo
 def test_idle_lines_leave_the_memory_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(value_lines, "LEAVING_MAX", 100)
     one = with_lines(1_500)
-    lines = one.node.coordinator.waiting.value_lines()
+    lines = one.node.coordinator.value_lines()
     for line in lines:
         line.active_ms -= 10**7
     left = [0]

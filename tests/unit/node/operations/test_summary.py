@@ -10,9 +10,10 @@ import pytest
 from oncekeeper.context import TaskProgress
 from oncekeeper.node.coordinator.claimer import EXPIRED
 from oncekeeper.node.history.model import Ending, EventKind
+from oncekeeper.node.telemetry.activity import Activity
+from oncekeeper.node.views.task.state import Reason
 from oncekeeper.node.views.task.summary import summary
 from oncekeeper.node.views.task.task_facts import Awaited, Facts
-from oncekeeper.node.views.task.why import STUCK
 from oncekeeper.raft.ledger.ledger import TaskState
 from oncekeeper.text.words import span_text
 from tests.unit.node.operations.test_why import CASES, T0, attempt, event, facts
@@ -26,11 +27,11 @@ SHORT: dict[str, tuple[Facts, list[str]]] = {
         ["It waits for a limit: queue default has concurrency 2.", SINCE],
     ),
     "paused": (
-        facts("waiting", NEW, queue_paused=True),
+        facts("waiting", NEW, queue_paused=True, reason=Reason.PAUSE),
         ["Queue default is paused. To resume it: oncekeeper queue resume default", SINCE],
     ),
     "blocked": (
-        facts("waiting", NEW, before=Awaited(16, "dead", 0, 1)),
+        facts("waiting", NEW, before=Awaited(16, "dead", 0, 1), reason=Reason.FAILED_DEPENDENCY),
         ["Task 16 is a dead letter. It goes on after `oncekeeper task retry 16`; or cancel it."],
     ),
     "waiting": (
@@ -43,12 +44,13 @@ SHORT: dict[str, tuple[Facts, list[str]]] = {
         ["To run it now: oncekeeper task reschedule 17 --delay 0s"],
     ),
     "retrying: attempt 2 is due in 4 s": (
-        facts("delayed", TaskState("waiting", attempt=2, why="retry"), due_in_ms=4000, attempts=(FAILED,)),
+        facts("delayed", TaskState("waiting", attempt=2, why="retry"), due_in_ms=4000, attempts=(FAILED,),
+              reason=Reason.RETRY),
         ["Attempt 1 failed 10 minutes ago: OSError: no route."],
     ),
     "running on node n2, in attempt 2": (
         facts("running", TaskState("claimed", 350, 5, "n2", 4, 2), progress=TaskProgress(1520.0, 2000, "rows"),
-              now=(f"Node n2 {STUCK}No program fetches tasks.",)),
+              activities=(Activity(stuck="No program fetches tasks."),)),
         ["Its progress is 1,520 of 2,000: rows.", "It is stuck. No program fetches tasks."],
     ),
     "executed: it ended 10 minutes ago on node n2, and took 35 ms": (
@@ -58,7 +60,8 @@ SHORT: dict[str, tuple[Facts, list[str]]] = {
          "n3 did not answer, so something may be missing here."],
     ),
     "a dead letter": (
-        facts("dead", TaskState("dead"), parked="dead", parked_reason="handler='a' is not registered"),
+        facts("dead", TaskState("dead"), parked="dead", parked_reason="handler='a' is not registered",
+              lacks_handler=True),
         ["The error: handler='a' is not registered.",
          "If the handler is new, load it with `oncekeeper cluster restart`. Then: oncekeeper task retry 17"],
     ),

@@ -10,7 +10,7 @@ import pytest
 
 from oncekeeper import App, InDoubt, current_task
 from oncekeeper.chaos.testing.memory_cluster import InMemoryCluster
-from oncekeeper.chaos.testing.schedules import _Node
+from oncekeeper.chaos.testing.world import WorldAsNode
 from oncekeeper.dedup.ids import Ids, id_text
 from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.errors import TaskFailed
@@ -23,7 +23,7 @@ from oncekeeper.node.views.attention.held_values import LONG_STALLS, HeldValues
 from oncekeeper.node.views.counts.oldest import _of_lines, by_queue
 from oncekeeper.node.views.search.search_terms import Terms
 from oncekeeper.node.views.task import value_of_task
-from oncekeeper.node.views.task.lookup import state_of
+from oncekeeper.node.views.task.state import ShownState, ledger_state
 from oncekeeper.node.views.task.summary import summary
 from oncekeeper.node.views.task.value_of_task import rule_text, value_search
 from oncekeeper.raft.ledger.commands import Admit
@@ -78,7 +78,7 @@ def cluster() -> Iterator[InMemoryCluster]:
 
 
 def held(cluster: InMemoryCluster, shows_values: bool = True) -> list[tuple[str, int, str]]:
-    watch = HeldValues(_Node(cluster._world), STALL_MS, lambda: shows_values)
+    watch = HeldValues(WorldAsNode(cluster._world), STALL_MS, lambda: shows_values)
     return [(stall.cause, stall.tasks, stall.detail) for stall in asyncio.run(watch.look([0, 1]))]
 
 
@@ -105,7 +105,7 @@ def test_a_burst_has_one_result_and_few_rows_in_the_history(
 def test_a_merged_task_is_known_although_the_log_does_not_find_it(cluster: InMemoryCluster) -> None:
     merged, _ = save.submit(1, "old"), save.submit(1, "new")
     cluster.advance("1s")
-    assert state_of(cluster._world.ledger, merged.task_id, in_log=False) == "waiting"
+    assert ledger_state(cluster._world.ledger, merged.task_id, ShownState.UNKNOWN) == "waiting"
 
 
 def test_merged_keys_stop_counting_when_the_ledger_forgets_them() -> None:

@@ -8,8 +8,9 @@ import msgspec
 import pytest
 
 from oncekeeper.dedup.ids import Ids, ids_of, keyed_id
-from oncekeeper.node.coordinator.base.slices import SliceState
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent
+from oncekeeper.node.telemetry.activity import Activity, NodeStep
+from oncekeeper.node.views.task.state import ShownState
 from oncekeeper.node.views.task.summary import summary
 from oncekeeper.node.views.task.task_facts import Facts, LogEntryRef
 from oncekeeper.node.views.task.why import story
@@ -24,7 +25,7 @@ def facts(state: str, standing: TaskState, **more: Any) -> Facts:
         "id": 17, "handler": "shop.charge", "queue": "default", "submitted_ms": T0,
         "submitted_by": "web1:812 shop.py", "places": (LogEntryRef(3, 41, True),), "on_doubt": "check",
     }  # fmt: skip
-    return Facts(state=state, standing=standing, **(fields | more))
+    return Facts(state=ShownState(state), standing=standing, **(fields | more))
 
 
 def attempt(number: int, node: str, fence: int, ending: Ending, **more: Any) -> Attempt:
@@ -57,7 +58,7 @@ CASES: dict[str, tuple[Facts, list[str]]] = {
         facts(
             "waiting",
             TaskState("new", attempt=1),
-            now=("Node n1 has no handler for it, and waits for a node that has one.",),
+            activities=(Activity("Node n1 has no handler for it, and waits for a node that has one."),),
         ),
         [
             *SUBMITTED,
@@ -282,9 +283,11 @@ def test_a_node_without_evidence_is_not_said_to_have_seen_a_start() -> None:
 
 
 def test_a_claimed_task_is_not_said_to_wait_for_a_claim() -> None:
-    now = (f"Node n1 {SliceState.READY.value}.", f"Node n2 {SliceState.RUNNING.value}.")
-    assert story(facts("waiting", TaskState("new"), now=now[:1]))[-1] == now[0]
-    assert story(facts("running", TaskState("claimed", 311, 5, "n2", 4, 1), now=now))[3:] == [now[1]]
+    now = Activity("Node n1 claims it soon.", NodeStep.READY), Activity("Node n2 runs it.")
+    assert story(facts("waiting", TaskState("new"), activities=now[:1]))[-1] == now[0].text
+    assert story(facts("running", TaskState("claimed", 311, 5, "n2", 4, 1), activities=now))[3:] == [
+        now[1].text
+    ]
 
 
 def test_a_pulled_task_is_said_to_need_a_program() -> None:

@@ -30,7 +30,7 @@ from oncekeeper import (
 )
 from oncekeeper.chaos.testing import InMemoryCluster, memory_node
 from oncekeeper.chaos.testing.memory_client import InMemoryClient
-from oncekeeper.chaos.testing.schedules import _Node
+from oncekeeper.chaos.testing.world import WorldAsNode
 from oncekeeper.context import Phase, TaskHost, attempt_of, running_task
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.port import Unsent
@@ -853,7 +853,7 @@ def test_async_tasks_have_time_while_others_keep_all_threads_that_store(
 
 def test_a_ruling_that_comes_too_late_submits_nothing(oncekeeper_cluster: InMemoryCluster) -> None:
     """Two people decide about the same task. The first one lets it run again, and so it must."""
-    node = _Node(oncekeeper_cluster._world)
+    node = WorldAsNode(oncekeeper_cluster._world)
     oncekeeper_cluster.crash(careful, 'runs["ends"]')
     handle = careful.submit(0)
     oncekeeper_cluster.run_until_idle()

@@ -8,11 +8,11 @@ from functools import partial
 import msgspec
 
 from oncekeeper.dedup.ids import TaskId
+from oncekeeper.log.locating import entries_of
 from oncekeeper.log.port import LOADED_AT_ONCE, TaskLog
 from oncekeeper.message.decoding_errors import UNDECODABLE
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import BARRIER_MS, NodeApi
-from oncekeeper.node.views.task.delayed_tasks import places_of
 
 # As in oncekeeper/celery/names.py, which a node without Celery cannot import.
 _OF_CELERY = "celery."
@@ -36,7 +36,7 @@ async def is_running(node: NodeApi, celery_id: str) -> bool:
 
 
 def _is_among(celery_id: str, task_ids: list[TaskId], log: TaskLog) -> bool:
-    places = (place for task_id in task_ids for place in places_of(log, task_id)[:1])
+    places = (place for task_id in task_ids for place in entries_of(log, task_id)[:1])
     return any(_celery_id_of(place.batch) == celery_id for place in places)
 
 

@@ -1,0 +1,124 @@
+"""Finds tasks by their ids: in the partitions, in the store of delayed tasks, and among the parked tasks.
+
+Logs in tables have an index, and find every task that they still keep. Kafka has one only for the store and the
+parked tasks. To find any other task it must *scan* the partitions above their committed positions, which may take
+seconds. With ``scan=False`` a caller says that it would rather miss a task than wait for that.
+
+All functions run in the log's thread, and raise LogUnusable.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from oncekeeper.dedup.ids import TaskId, ids_of
+from oncekeeper.errors import InvalidTask
+from oncekeeper.log.delay_port import Delayed, LogPosition
+from oncekeeper.log.pages import decoded
+from oncekeeper.log.port import LOADED_AT_ONCE, KeyedLog, Located, ParkedTask, TaskLog
+from oncekeeper.message.envelope import ENQUEUED, TaskBatch
+from oncekeeper.message.wire import decode_task
+
+
+class Whereabouts(NamedTuple):
+    """All copies of one task."""
+
+    entries: Sequence[Located]
+    rows: Sequence[Delayed]
+    parked: Sequence[ParkedTask]
+    committed: Mapping[int, int]
+
+    def is_passed(self, entry: Located) -> bool:
+        return entry.offset < self.committed.get(entry.partition, 0)
+
+    @property
+    def current(self) -> Delayed | Located | None:
+        """The copy from which the task will run; None if it is parked, or has ended.
+
+        A row overrules the entries, whose messages still have the due time from before a reschedule. For the same
+        reason an entry that was enqueued when it became due overrules the others. Otherwise the first copy
+        counts."""
+        ahead = (entry for entry in self.entries if not self.is_passed(entry))
+        return min(self.rows, default=None) or min(
+            ahead,
+            key=lambda entry: (entry.batch.then != ENQUEUED, entry.partition, entry.offset),
+            default=None,
+        )
+
+    @property
+    def message(self) -> TaskBatch | None:
+        """The task as it was submitted."""
+        return self.entries[0].batch if self.entries else next(parked_messages(self.parked), None)
+
+
+def locate(log: TaskLog, ids: Sequence[TaskId], *, scan: bool = True) -> dict[TaskId, Whereabouts]:
+    """Returns the copies of each task. It scans for a parked task in any case, because a newer copy would mean
+    that the task is no dead letter."""
+    # In this order, no task is missed that moves meanwhile: a position passes a task only after the store has it,
+    # and the store drops an enqueued task only after its partition has it again.
+    committed, parked, found = log.committed(), list(parked_among(log, ids)), {}
+    for task_id in ids:
+        own = [task for task in parked if task.id == task_id]
+        rows = log.delays.find(task_id)
+        entries = entries_of(log, task_id, scan=scan or bool(own))
+        if not (rows or entries or isinstance(log, KeyedLog)):
+            rows = log.delays.find(task_id)  # it may have moved there before the scan began
+        found[task_id] = Whereabouts(entries, rows, own, committed)
+    return found
+
+
+def locate_one(task_id: TaskId, log: TaskLog) -> Whereabouts:
+    return locate(log, [task_id])[task_id]
+
+
+def entries_of(log: TaskLog, task_id: TaskId, *, scan: bool = True) -> list[Located]:
+    """Returns where the partitions have a task, also if it waits in the store."""
+    if isinstance(log, KeyedLog):
+        return log.find(task_id)
+    stored = decoded(log.delays.fetch(rows)) if (rows := log.delays.find(task_id)) else []
+    entries = [Located(item.partition, item.base, item.batch) for item, _ in stored]
+    return entries or (log.find(task_id) if scan else [])
+
+
+def message_of(task_id: TaskId, log: TaskLog, *, scan: bool = True) -> TaskBatch | None:
+    """Returns the message of a task. Unlike ``locate``, it stops at the first copy."""
+    if entries := entries_of(log, task_id, scan=False):
+        return entries[0].batch
+    parked = next(parked_messages(parked_among(log, [task_id])), None)
+    if parked is not None or not scan:
+        return parked
+    return next((entry.batch for entry in log.find(task_id)), None)
+
+
+def spare_copies(copies: Mapping[tuple[int, int], TaskId], log: TaskLog) -> set[tuple[int, int]]:
+    """Takes tasks by their partitions and offsets, and returns those at which another copy of the task is the
+    current one. It does not scan."""
+    spare, committed = set(), log.committed() if isinstance(log, KeyedLog) else {}
+    for position, task_id in copies.items():
+        entries = log.find(task_id) if isinstance(log, KeyedLog) else []
+        if len(entries) != 1:
+            current = Whereabouts(entries, log.delays.find(task_id), (), committed).current
+            if current is not None and (current.partition, current.offset) != position:
+                spare.add(position)
+    return spare
+
+
+def stored_positions(log: TaskLog, task_id: TaskId) -> list[LogPosition]:
+    """Returns what ``drop`` needs to remove a task from the store."""
+    return [LogPosition(row.partition, row.offset) for row in log.delays.find(task_id)]
+
+
+def parked_among(log: TaskLog, ids: Sequence[TaskId]) -> Iterator[ParkedTask]:
+    for at in range(0, len(ids), LOADED_AT_ONCE):
+        yield from log.find_parked(ids_of(ids[at : at + LOADED_AT_ONCE]))
+
+
+def parked_messages(tasks: Iterable[ParkedTask]) -> Iterator[TaskBatch]:
+    """Leaves out the tasks that were parked because they cannot be decoded."""
+    for task in tasks:
+        try:
+            batch = decode_task(task.message)
+        except InvalidTask:
+            continue
+        yield batch

@@ -1,0 +1,122 @@
+"""Reads the unfinished tasks of a log page by page.
+
+They are in three places, and each has a cursor: the store of delayed tasks, the partitions above their committed
+positions, and the parked tasks. A cursor never changes. Its ``read`` runs in the log's thread, and returns a page
+and the next cursor (None at the end). So a read that has failed can be repeated.
+
+A task may be in several places at once. ``Whereabouts.current`` (locating.py) says which copy counts.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Sequence
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+from oncekeeper.log.delay_port import Delayed, FetchedRows, LogPosition, fetch_heads, fetch_page
+from oncekeeper.log.port import Fetched, ParkedTask, TaskLog
+
+P = TypeVar("P", covariant=True)
+T = TypeVar("T")
+
+EVER_MS = 1 << 60
+"""Later than the due time of every row, also of those that wait for no time."""
+
+
+class Entry(NamedTuple):
+    """Tasks that stand together in a partition, and their row if they wait in the store."""
+
+    item: Fetched
+    row: Delayed | None = None
+
+
+class PageCursor(Protocol[P]):
+    def read(self, log: TaskLog) -> tuple[P, PageCursor[P] | None]: ...
+
+
+class StoreCursor(NamedTuple):
+    """The rows of the store after the row ``after``, in the order of their due times."""
+
+    rows_max: int
+    partitions: Collection[int] | None = None  # None: all
+    after: Delayed | None = None
+    until_ms: int = EVER_MS
+    with_bodies: bool = False  # then a page also ends at PAGE_BYTES
+
+    def read(self, log: TaskLog) -> tuple[list[Entry], StoreCursor | None]:
+        store = log.delays
+        partitions = store.counts() if self.partitions is None else self.partitions
+        rows = store.due(partitions, self.until_ms, self.after, self.rows_max) if partitions else []
+        if not rows:
+            return [], None
+        found, count = fetch_page(store, rows) if self.with_bodies else (fetch_heads(store, rows), len(rows))
+        is_last = count == len(rows) < self.rows_max
+        return decoded(found), None if is_last else self._replace(after=rows[count - 1])
+
+
+class PartitionCursor(NamedTuple):
+    """The tasks of a partition from ``offset`` on, and below ``end``."""
+
+    partition: int
+    offset: int
+    tasks_max: int
+    bytes_max: int
+    end: int = 1 << 62
+    with_rows: bool = False  # whether to ask the store which of them it has
+
+    def read(self, log: TaskLog) -> tuple[list[Entry], PartitionCursor | None]:
+        if self.offset >= self.end:
+            return [], None
+        if not (items := log.read(self.partition, self.offset, self.tasks_max, self.bytes_max)):
+            return [], None
+        start, end = items[0].base, items[-1].end
+        rows = log.delays.standing(LogPosition(self.partition, start, end - start)) if self.with_rows else []
+        fetched = (item for item in items if isinstance(item, Fetched))
+        return list(_split(fetched, rows, self.end)), self._replace(offset=end) if end < self.end else None
+
+
+class ParkedCursor(NamedTuple):
+    """The parked tasks of these kinds, the oldest of each kind first."""
+
+    tasks_max: int
+    kinds: tuple[str, ...] = ("dead", "suspect")
+    after: int = 0
+
+    def read(self, log: TaskLog) -> tuple[list[ParkedTask], ParkedCursor | None]:
+        if page := log.parked(self.kinds[0], self.after, self.tasks_max):
+            return [task for _, task in page], self._replace(after=page[-1][0])
+        return [], ParkedCursor(self.tasks_max, self.kinds[1:]) if self.kinds[1:] else None
+
+
+async def pages(
+    with_log: Callable[[Callable[[TaskLog], Any]], Awaitable[Any]], *cursors: PageCursor[T]
+) -> AsyncIterator[T]:
+    """Yields the pages of one cursor after the other, except empty ones. ``with_log`` runs a function in the
+    log's thread."""
+    cursor: PageCursor[T] | None
+    for first in cursors:
+        cursor = first
+        while cursor is not None:
+            page, cursor = await with_log(cursor.read)
+            if page:
+                yield page
+
+
+def decoded(found: FetchedRows) -> list[Entry]:
+    """Leaves out the rows that cannot be decoded. They become dead letters when they are due."""
+    return [Entry(item, row) for row, item in found if isinstance(item, Fetched)]
+
+
+def _split(items: Iterable[Fetched], rows: Sequence[Delayed], end: int) -> Iterator[Entry]:
+    """Cuts the items at the borders of the rows, and at ``end``. Both are in the order of their offsets."""
+    ahead = deque(rows)
+    for item in items:
+        at, until = item.base, min(item.end, end)
+        while at < until:
+            while ahead and ahead[0].end <= at:
+                ahead.popleft()
+            row = ahead[0] if ahead and ahead[0].offset <= at else None
+            border = min(until, ahead[0].end if row else ahead[0].offset) if ahead else until
+            part = item.batch.part(at - item.base, border - at)
+            yield Entry(Fetched(item.partition, at, part, item.stored_ms), row)
+            at = border
