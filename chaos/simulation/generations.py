@@ -26,9 +26,9 @@ from typing import Any, cast
 from msgspec.structs import replace
 
 import oncekeeper.chaos.simulation.world
-import oncekeeper.node.node
 import oncekeeper.node.recovery.recovery
 import oncekeeper.node.session.generation
+import oncekeeper.node.wiring
 from oncekeeper.chaos.simulation.machines.agents import SimulatedAgents
 from oncekeeper.chaos.simulation.machines.disk import Disk
 from oncekeeper.chaos.simulation.machines.files import SimulatedFiles
@@ -440,7 +440,7 @@ def _tell(
     story: Callable[[_Run], None], loss: Disaster, seed: int, plant: Callable[[], Any]
 ) -> GenerationOutcome:
     shared: list[tuple[Any, str, Any]] = [
-        (oncekeeper.node.node, "plugin_of", lambda _: SimpleNamespace(is_of_one_machine=False)),
+        (oncekeeper.node.wiring, "plugin_of", lambda _: SimpleNamespace(is_of_one_machine=False)),
         (SimulatedRestoreNote, "is_exact", False),
         (oncekeeper.node.session.generation, "LEASE_MS", LEASE_MS),
         (oncekeeper.node.recovery.recovery, "LEASE_MS", LEASE_MS),

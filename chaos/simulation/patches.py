@@ -22,14 +22,16 @@ import oncekeeper.node.leader.merge_lister
 import oncekeeper.node.leader.schedule_firer
 import oncekeeper.node.leader.task_requeuer
 import oncekeeper.node.leader.version_raiser
-import oncekeeper.node.node
 import oncekeeper.node.operations.reschedule
 import oncekeeper.node.pools.pools
 import oncekeeper.node.pools.pulled
+import oncekeeper.node.pools.report_receiver
 import oncekeeper.node.pools.slot
 import oncekeeper.node.pools.supervisor
 import oncekeeper.node.pools.watchdog
+import oncekeeper.node.pools.work_dispatcher
 import oncekeeper.node.session.ledger_comparison
+import oncekeeper.node.wiring
 import oncekeeper.raft.consensus.pysyncobj
 import oncekeeper.raft.storage.snapshot_store
 from oncekeeper.chaos.simulation.expected_firings import BACKLOG_MAX
@@ -112,6 +114,8 @@ def patched(seed: int, options: RunOptions) -> Iterator[None]:
     settings = None
     places: list[tuple[Any, str, Any]] = [
         (oncekeeper.node.pools.pools, "time", MachineTime),
+        (oncekeeper.node.pools.work_dispatcher, "time", MachineTime),
+        (oncekeeper.node.pools.report_receiver, "time", MachineTime),
         (oncekeeper.node.pools.pools, "WorkerSupervisor", SimulatedSupervisor),
         (oncekeeper.node.pools.supervisor, "time", MachineTime),
         (oncekeeper.node.pools.watchdog, "time", MachineTime),
@@ -167,7 +171,7 @@ def patched(seed: int, options: RunOptions) -> Iterator[None]:
         places.append((value_table, "UNCLAIMED_MAX", draw.choice((2, value_table.UNCLAIMED_MAX))))
         places.append((value_shelf, "BITS", draw.choice((2, 1024))))
     places.append(
-        (oncekeeper.node.node, "CoordinatorSettings", functools.partial(CoordinatorSettings, **bounds))
+        (oncekeeper.node.wiring, "CoordinatorSettings", functools.partial(CoordinatorSettings, **bounds))
     )
     # Dependents go to the store after this time, or nearly at once.
     places.append((oncekeeper.node.coordinator.waiting.dependents, "HERE_MS", (500, 50)[seed // 6 % 2]))
@@ -185,7 +189,7 @@ def patched(seed: int, options: RunOptions) -> Iterator[None]:
             (oncekeeper.node.operations.reschedule, "HOLD_MS", FORGET_MS // 3),
             (oncekeeper.node.leader.task_requeuer, "SWEEP_MS", FORGET_MS // 3),
         ]
-    places.append((oncekeeper.node.node, "Ledger", functools.partial(Ledger, settings=settings)))
+    places.append((oncekeeper.node.wiring, "Ledger", functools.partial(Ledger, settings=settings)))
     level = logging.root.manager.disable
     logging.disable(logging.CRITICAL)
     try:

@@ -118,7 +118,7 @@ class LogReader:
             asyncio.get_running_loop().call_later(REST_MS / 1000, self._has_rested)
         # A read that stayed far below its limits has reached the partition's end, so the next read waits for a
         # wake-up. (A very large row may also end a read early. Then the node finds the rest when it looks again
-        # after LOOK_MS of node/node.py.)
+        # after TICK_MS of node/node.py.)
         few_tasks = max(min(SMALL_READ_TASKS, effect.tasks_max), effect.tasks_max - BATCH_TASKS_MAX)
         exhausted = tasks < few_tasks and len(items) < READ_ITEMS_MAX // 2 and size < ROW_BYTES_MAX
         self._pacer.count(len(items) if tasks == len(items) else sum(map(_is_load, items)))

@@ -288,7 +288,7 @@ async def test_evidence_of_doubts_is_forgotten_once_the_ledger_has_closed_them(t
         doubts = it.pools._supervisor.doubts
         number = it.submit("bad.checked", [body(answer="")])
         await it.ends(number, 1)
-        handed = it.pools._handed[number]
+        handed = it.pools._dispatcher._handed[number]
         for fence in range(1, 2 * ENTRY_COUNT):
             handed.work = msgspec.structs.replace(handed.work, fence=fence)
             doubts.keep(handed, Part(0, 1, CRASHED))

@@ -11,7 +11,7 @@ import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.node.pools import pools, supervisor
+from oncekeeper.node.pools import report_receiver, supervisor
 from oncekeeper.node.pools import slot as slots
 from oncekeeper.node.pools.events import PoolSettings, Printed, WorkerFailed, WorkerStartError
 from oncekeeper.node.pools.process import WorkerProcess
@@ -41,7 +41,7 @@ async def test_a_program_that_starts_no_task_is_not_asked_for_ever(tmp_path: Pat
     async with bench(tmp_path / "work", app="letters:app", app_dir=tmp_path, program="worker.py") as it:
         it.pools.set_lease(2**60)
         # As the coordinator does with tasks that have not started. All come back before the process dies.
-        for _ in range(pools.REFUSED_MAX + 1):
+        for _ in range(report_receiver.REFUSED_MAX + 1):
             it.submit("letters.send", [body(to="ann")])
         (ended, *_) = await ended_workers(it)
         assert "no task starts, although the node's lease is valid" in ended.why

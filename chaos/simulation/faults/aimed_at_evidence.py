@@ -166,7 +166,9 @@ class AimedAtEvidence(Strikes):
                 if process is not None:
                     process.die()
             # A recovery waits only for grace_ms. So backup.md says to stop workers with longer tasks.
-            for agent in self.agents.those(lambda each: any(map(outlasts, each.pools._handed.values()))):
+            for agent in self.agents.those(
+                lambda each: any(map(outlasts, each.pools._dispatcher._handed.values()))
+            ):
                 agent.die()
 
         def outlasts(handed: Handed) -> bool:

@@ -46,15 +46,15 @@ from oncekeeper.node.coordinator.waiting.resumed import ResumedTasks
 from oncekeeper.node.effects.proposer import Proposer, Window
 from oncekeeper.node.leader import schedule_firer, task_requeuer
 from oncekeeper.node.leader.silent_nodes import SilentNodes
-from oncekeeper.node.node import Node
 from oncekeeper.node.operations import reschedule
-from oncekeeper.node.pools.pools import WorkerPools
+from oncekeeper.node.pools.work_dispatcher import WorkDispatcher
 from oncekeeper.node.recovery.recovery import Recovery
 from oncekeeper.node.remote.gateway import Gateway
 from oncekeeper.node.session import testimony
 from oncekeeper.node.session.session import SessionKeeper
 from oncekeeper.node.shutdown import Shutdown
 from oncekeeper.node.views.attention.blocked import BlockedTasks
+from oncekeeper.node.wiring import Wiring
 from oncekeeper.node.writer import rounds
 from oncekeeper.raft.consensus.durability import Durability
 from oncekeeper.raft.consensus.election import Elections
@@ -107,7 +107,7 @@ PLANTS = (
     Plant(
         "poison-stays-shared",
         "a task that has killed a shared process runs in such a process again",
-        edit(WorkerPools, "_lane", "if work.runs_apart and", "if False and"),
+        edit(WorkDispatcher, "_lane", "if work.runs_apart and", "if False and"),
         {"poison": True},
     ),
     Plant(
@@ -511,7 +511,7 @@ PLANTS = (
             edit(task_requeuer.TaskRequeuer, "_sweep", "while not await self._barrier():", "while False:"),
             # A node that has just started also waits until it has compared its ledger with the log, both before it
             # leads and before it reads parked tasks. Its ledger catches up meanwhile.
-            edit(Node, "_replica_status", "self.guard.is_admitted", "not self.is_restored"),
+            edit(Wiring, "_replica_status", "self.guard.is_admitted", "not self.is_restored"),
             edit(task_requeuer.TaskRequeuer, "all", "self._log.run(", "self._log._log.run("),
         ),
         {"fault": "power loss of all"},

@@ -5,15 +5,15 @@ from __future__ import annotations
 from oncekeeper.chaos.simulation.faults.pauses import ABSENT
 from oncekeeper.chaos.simulation.mutants.plant import Plant, edit
 from oncekeeper.node.coordinator import claimer
-from oncekeeper.node.node import Node
-from oncekeeper.node.pools.pools import WorkerPools
+from oncekeeper.node.pools.work_dispatcher import WorkDispatcher
+from oncekeeper.node.wiring import Wiring
 from oncekeeper.raft.ledger import absences
 
 PLANTS_IN_PAUSES = (
     Plant(
         "a-pause-kills",
         "a node kills its running tasks when its lease ends",
-        edit(Node, "_fenced", "return_waiting", "kill_all"),
+        edit(Wiring, "_fenced", "return_waiting", "kill_all"),
         {"fault": ABSENT},
     ),
     Plant(
@@ -31,7 +31,7 @@ PLANTS_IN_PAUSES = (
     Plant(
         "runs-after-its-grace",
         "a task is not killed at its deadline",
-        edit(WorkerPools, "_note", "grace_ms=work.grace_ms", "grace_ms=60_000"),
+        edit(WorkDispatcher, "_note", "grace_ms=work.grace_ms", "grace_ms=60_000"),
         {"fault": ABSENT},
     ),
 )
