@@ -78,6 +78,6 @@ def test_tasks_outlive_changes_of_the_application(seed: int) -> None:
     assert (counts.dead, counts.suspect, counts.claimed) == (0, 0, 0)
     assert set(world.effects.values()) <= {1}
     for node in nodes:
-        for lane in node.coordinator.scheduling.lanes:
+        for lane in node.coordinator.lanes:
             assert not lane.by_queue
             assert not any(flow.outstanding or flow.by_queue for flow in lane._handlers.values())

@@ -29,7 +29,7 @@ def test_tasks_behind_a_flood_are_read_at_once_and_the_flood_later() -> None:
     assert mail == [241, 242]
     views = node.coordinator.partition_views()
     assert sum(view.waiting + view.running for view in views) == 247  # those that were left are still counted
-    assert node.coordinator.scheduling.lanes.ready_tasks(frozenset()) <= READY_MAX
+    assert node.coordinator.lanes.ready_tasks(frozenset()) <= READY_MAX
     settle_all(world)
     assert set(world.effects.values()) == {1}
     assert len(world.effects) == 247

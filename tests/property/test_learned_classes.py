@@ -43,13 +43,13 @@ def play(seed: int) -> None:
             run_schedule(world, 30, kills=0.005)
             world.pass_time(1_000)
             seen |= {
-                node.coordinator.scheduling.lanes.computes("app.turns")
+                node.coordinator.lanes.computes("app.turns")
                 for node in world.nodes.values()
                 if node.alive
             }
     settle_all(world)
     assert seen == {False, True}, "its class has changed"
-    assert not any(node.coordinator.scheduling.lanes.computes("app.waits") for node in world.nodes.values())
+    assert not any(node.coordinator.lanes.computes("app.waits") for node in world.nodes.values())
     assert set(world.effects.values()) == {1}
     assert len(world.effects) == TASKS
     for name in ("n1", "n2"):
