@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import time
 from collections.abc import Iterator
 from datetime import datetime
@@ -25,13 +24,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
         yield running
 
 
-def submit(
-    cluster: RealCluster, count: int, due_ms: int, then: str = "", handler: str = "once"
-) -> list[TaskId]:
-    bodies = [json.dumps({"name": cluster.name()}).encode() for _ in range(count)]
-    ids = cluster.client.send(f"real.{handler}", bodies, due_ms=due_ms, then=then)
-    cluster.acknowledged(ids, handler)
-    return list(ids)
+def submit(cluster: RealCluster, count: int, due_ms: int, then: str = "") -> list[TaskId]:
+    return list(cluster.submit(count=count, due_ms=due_ms, then=then))
 
 
 def started_ms(cluster: RealCluster, task_id: TaskId) -> int:
@@ -148,8 +142,7 @@ def test_a_paused_queue_holds_no_position_and_gets_its_tasks_back_from_whichever
     eventually("the ledger is raised", lambda: api.get("/v1/status")["nodes"][0]["ledger_version"] == NEWEST)
     api.post("/v1/queues/shelf/pause", {"by": "ann"})
     before = api.get("/v1/status")["tasks"]["executed"]
-    bodies = [json.dumps({"name": cluster.name()}).encode() for _ in range(40)]
-    cluster.acknowledged(cluster.client.send("real.once", bodies, queue="shelf"), "once")
+    cluster.submit(count=40, queue="shelf")
     submit(cluster, 40, 0)
 
     def others_have_passed() -> bool:

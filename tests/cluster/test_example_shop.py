@@ -24,6 +24,7 @@ from tests.support.cli_shop import oncekeeper, whole_answer
 from tests.support.docs import examples
 from tests.support.postgres import running_postgres
 from tests.support.programs import run_program
+from tests.support.worker_pool import is_running
 
 SHOP = Path(__file__).resolve().parents[2] / "examples" / "shop"
 ORDERS = 30
@@ -204,13 +205,6 @@ def children_of(pid: int) -> list[int]:
         for file in Path(f"/proc/{pid}/task").glob("*/children")
         for each in file.read_text().split()
     ]
-
-
-def is_running(pid: int) -> bool:
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0] != "Z"
-    except OSError:
-        return False
 
 
 @pytest.mark.parametrize(

@@ -14,6 +14,7 @@ import psutil
 import pytest
 
 from tests.support.cli_shop import oncekeeper
+from tests.support.places import up_and_down
 
 pytestmark = pytest.mark.nightly
 
@@ -39,8 +40,7 @@ def test_each_letter_is_written_once_although_workers_are_killed(
     wanted = [f"person {number:03}" for number in range(LETTERS)]
     tasks = [json.dumps({"handler": "letters.send", "body": {"to": name}}) for name in [*wanted, ""]]
     (tmp_path / "tasks.jsonl").write_text("\n".join(tasks))
-    oncekeeper(tmp_path, "cluster", "up", "--app", "letters:app", "--nodes", "1", "--detach")
-    try:
+    with up_and_down(tmp_path, "--app", "letters:app", "--nodes", "1"):
         oncekeeper(tmp_path, "submit", "--file", "tasks.jsonl")
         time.sleep(0.1)  # in which some letters are written
         kill_workers(tmp_path)
@@ -48,8 +48,6 @@ def test_each_letter_is_written_once_although_workers_are_killed(
         assert (counts["executed"], counts["dead"], counts["suspect"]) == (LETTERS, 1, 0)
         (dead,) = oncekeeper(tmp_path, "task", "list", "--state", "dead")["tasks"]
         assert "a letter needs an address" in json.dumps(dead)
-    finally:
-        oncekeeper(tmp_path, "cluster", "down", "--timeout", "5")
     assert sorted(path.read_text() for path in tmp_path.glob("*.letter")) == [
         f"Dear {name}\n" for name in wanted
     ]

@@ -6,7 +6,6 @@ process itself costs more (chaos/scenarios/handlers.py). docs/guides/handlers.md
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator
 
 import pytest
@@ -36,12 +35,7 @@ def cluster(
 
 
 def submit(cluster: RealCluster, handler: str, deeds: list[str]) -> Ids:
-    names = [cluster.name() for _ in deeds]
-    bodies = [json.dumps({"name": name, "do": do}).encode() for name, do in zip(names, deeds, strict=True)]
-    ids = cluster.client.send(f"real.{handler}", bodies)
-    cluster.acknowledged(ids, "careful")
-    cluster.keys |= dict(zip(ids, names, strict=True))
-    return ids
+    return cluster.send(handler, [{"name": cluster.name(), "do": do} for do in deeds])
 
 
 def ended(cluster: RealCluster, task_id: TaskId) -> str:

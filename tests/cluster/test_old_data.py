@@ -21,6 +21,7 @@ from oncekeeper.node.cluster.spawning import child_environment
 from tests.support import old_rules
 from tests.support.cli_shop import command, oncekeeper, show_task, whole_answer
 from tests.support.old_data import QUESTIONS, differences, give_free_ports, set_clock
+from tests.support.places import up_and_down
 from tests.support.releases import LAST, SECOND
 
 OLD_DATA = Path(__file__).resolve().parents[1] / "data" / "written-by-107214b.tar.xz"
@@ -37,8 +38,7 @@ def test_an_old_data_directory_opens_and_its_tasks_are_what_they_were(
     shutil.unpack_archive(OLD_DATA, tmp_path)
     give_free_ports(tmp_path)
 
-    oncekeeper(tmp_path, "cluster", "up", "--detach")
-    try:
+    with up_and_down(tmp_path):
         tasks = {
             "waiting": 0,
             "delayed": 1,
@@ -62,8 +62,6 @@ def test_an_old_data_directory_opens_and_its_tasks_are_what_they_were(
         # Executed are now 302, the suspect, and carl's. The key "bob" is still known, so his does not run again.
         eventually("both are executed", lambda: oncekeeper(tmp_path, "status")["tasks"]["executed"] == 304)
         assert show_task(tmp_path, IN_DOUBT)["state"] == "executed"
-    finally:
-        oncekeeper(tmp_path, "cluster", "down")
 
 
 @pytest.fixture(params=[pytest.param(SECOND, marks=pytest.mark.nightly), LAST])
@@ -87,8 +85,7 @@ def test_all_that_a_release_stored_is_what_it_was_and_its_tasks_go_on(tmp_path: 
 
     give_free_ports(tmp_path)
     oncekeeper(tmp_path, "cluster", "restored", "--nothing-ran")
-    oncekeeper(tmp_path, "cluster", "up", "--detach")
-    try:
+    with up_and_down(tmp_path):
         counts = told["status"]["tasks"]
         counts["executed"] += 2  # the rows in the outbox
         eventually(f"the tasks are {counts}", lambda: oncekeeper(tmp_path, "status")["tasks"] == counts)
@@ -112,8 +109,6 @@ def test_all_that_a_release_stored_is_what_it_was_and_its_tasks_go_on(tmp_path: 
         oncekeeper(tmp_path, "wait", "--idle", "--timeout", "60")
         after = show_task(tmp_path, told["tasks"]["after"]["id"])
         assert after["attempts"][-1]["result"] == "sent to carl by deployed code"
-    finally:
-        oncekeeper(tmp_path, "cluster", "down")
     assert sorted((tmp_path / "sent.txt").read_text().split()) == [
         "ann",
         "bob",
@@ -135,11 +130,8 @@ def test_a_backup_of_a_release_is_restored(tmp_path: Path, told: dict) -> None:
     # In a process of its own, which has the nodes' clock.
     subprocess.run(command("backup", "restore", "backup"), cwd=tmp_path, env=child_environment(), check=True)
     give_free_ports(tmp_path)
-    oncekeeper(tmp_path, "cluster", "up", "--detach")
-    try:
+    with up_and_down(tmp_path):
         for name in ("executed", "dead", "cancelled"):
             assert show_task(tmp_path, told["tasks"][name]["id"])["state"] == name
         now, then = oncekeeper(tmp_path, "schedule", "list"), told["schedule list"]
         assert [each["name"] for each in now["schedules"]] == [each["name"] for each in then["schedules"]]
-    finally:
-        oncekeeper(tmp_path, "cluster", "down")

@@ -14,18 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.programs import run_program
-from tests.support.releases import (
-    FIRST,
-    LAST,
-    RELEASES,
-    ROOT,
-    SECOND,
-    TODAY,
-    Installation,
-    build_wheel,
-    check_out,
-)
+from tests.support.programs import ROOT, run_program
+from tests.support.releases import FIRST, LAST, RELEASES, SECOND, TODAY, Installation, build_wheel, check_out
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
 

@@ -7,16 +7,22 @@ is told otherwise; others send it to the main process, or again and again; and a
 from __future__ import annotations
 
 import signal
+import subprocess
 from collections.abc import Iterator
 from contextlib import suppress
+from pathlib import Path
 
 import psutil
 import pytest
 
+from oncekeeper import Client
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import Ids, ids_of
 from oncekeeper.raft.ledger.versions import NEWEST
+from tests.support.cli_shop import command, oncekeeper
+from tests.support.places import cluster_up
 from tests.support.real_cluster import RealCluster
+from tests.support.recorder import lines, write_module
 
 
 @pytest.fixture(scope="module")
@@ -119,3 +125,57 @@ def test_a_running_task_is_stopped_without_harm_to_its_neighbours(cluster: RealC
         cluster.release(task_id)
     cluster.check()
     assert cluster.effects_of(ids_of(ids)) == [1] * len(ids)
+
+
+@pytest.mark.nightly
+def test_handlers_that_wait_for_their_children_do_not_hold_up_a_stop(tmp_path: Path) -> None:
+    names = ("rerun", "retried")
+    with RealCluster(tmp_path, nodes=1, app="tests.support.stopped_app:app") as cluster:
+        cluster.up()
+        tasks = [cluster.client.submit(f"stopped.{name}", {"name": name}) for name in names]
+        eventually("both run", lambda: all((cluster.home / f"{name} runs").exists() for name in names))
+        cluster.processes["n1"].terminate()
+        eventually("it stops", lambda: "stopping" in cluster.log_text("n1"))
+        (cluster.home / "stops").touch()
+        assert cluster.stop() == {"n1": 0}
+
+        cluster.up()
+        assert [task.result(60) for task in tasks] == [None, None]
+        assert [(cluster.home / f"{name} effects").read_text() for name in names] == ["child\n"] * 2
+
+
+APP = """
+from oncekeeper import App
+from recorder import record, wait_for_file
+
+app = App("long", ttr="none", retries=0)
+
+
+@app.task
+def export(name: str) -> None:
+    record("effects", name)
+    wait_for_file(name)
+"""
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("how", ["restart", "down"])
+def test_a_node_that_stops_waits_for_them_and_leaves_the_rest_in_doubt(tmp_path: Path, how: str) -> None:
+    write_module(tmp_path, "long", APP)
+    data, names = tmp_path / "oncekeeper-data", ["cancelled", "endless", "ending"]
+    with cluster_up(tmp_path, "long:app", drain_ms_max=10_000), Client(str(data)) as client:
+        handles = [client.submit("long.export", {"name": name}) for name in names]
+        eventually("all run", lambda: len(lines(tmp_path / "effects")) == 3)
+        with subprocess.Popen(command("cluster", how), cwd=tmp_path) as stopping:
+            eventually("it drains", lambda: not oncekeeper(tmp_path, "nodes")["nodes"][0]["takes_work"])
+            (tmp_path / "ending").touch()
+            handles[0].cancel(running=True)
+        assert stopping.returncode == 0
+        if how == "down":
+            oncekeeper(tmp_path, "cluster", "up", "--detach")
+        wanted = ["suspect", "suspect", "executed"]
+        eventually("all have ended", lambda: [handle.status() for handle in handles] == wanted)
+        stories = [str(oncekeeper(tmp_path, "why", handle.id)["story"]) for handle in handles]
+        assert "stopped while it ran" in stories[0]
+        assert "the node stopped" in stories[1]
+    assert sorted(lines(tmp_path / "effects")) == sorted(names)

@@ -22,18 +22,9 @@ from oncekeeper.node.cluster.directory import open_cluster
 from oncekeeper.node.cluster.locks import lock_holder
 from oncekeeper.raft.ledger.versions import NEWEST
 from tests.support.postgres import running_postgres
+from tests.support.programs import ROOT
 from tests.support.real_postgres import log_url
-from tests.support.releases import (
-    FIRST,
-    LAST,
-    RELEASES,
-    ROOT,
-    SECOND,
-    TODAY,
-    Installation,
-    build_wheel,
-    has_rules,
-)
+from tests.support.releases import FIRST, LAST, RELEASES, SECOND, TODAY, Installation, build_wheel, has_rules
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
 

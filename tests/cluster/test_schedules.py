@@ -40,7 +40,7 @@ def test_each_time_takes_effect_once_though_the_leader_is_killed(tmp_path: Path)
 
 @pytest.mark.nightly
 def test_the_schedules_of_the_code_are_those_of_the_code_that_started_last(tmp_path: Path) -> None:
-    with RealCluster(tmp_path, nodes=1, app="tests.support.scheduled_app:app") as cluster:
+    with RealCluster(tmp_path, nodes=1) as cluster:
 
         def deploy(schedule: str) -> None:
             cluster.stop(*cluster.running())
@@ -59,9 +59,9 @@ def test_the_schedules_of_the_code_are_those_of_the_code_that_started_last(tmp_p
         declared("every 300ms")
         fired = len(cluster.sink.read())
         eventually("it fires", lambda: len(cluster.sink.read()) >= fired + 3)
-        refused = cluster.cli("schedule", "delete", "timed.tick", expect=1)
+        refused = cluster.cli("schedule", "delete", "real.tick", expect=1)
         assert "is declared by the application" in refused["error"]
-        cluster.cli("schedule", "pause", "timed.tick")
+        cluster.cli("schedule", "pause", "real.tick")
         deploy("0 0 29 2 *")
         declared("0 0 29 2 *")
         assert shown() == [("0 0 29 2 *", "code", True)], "what people paused stays paused"

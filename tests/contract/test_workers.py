@@ -16,7 +16,6 @@ import uvloop
 from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.node.pools.events import PoolSettings, Printed, WorkerEnded, WorkerFailed, WorkerStartError
-from oncekeeper.node.pools.pools import WorkerPools
 from oncekeeper.node.pools.supervisor import WorkerSupervisor
 from oncekeeper.worker.deadlines import LIFE_AT
 from oncekeeper.worker.messages import Ended, Mode, Part, Work
@@ -129,11 +128,6 @@ async def test_handlers_run_in_the_applications_directory(it: Bench, tmp_path: P
     assert end.results == (f'"{ROOT}"'.encode(),)
 
 
-async def test_results_of_io_tasks_come_in_several_frames_too(it: Bench) -> None:
-    ends = await it.run("bad.giant_async", *[body(size=250_000)] * 200)
-    assert all(end.results is not None and len(end.results[0]) == 250_002 for end in ends)
-
-
 async def test_what_handlers_print_becomes_lines_with_the_task_and_never_frames(it: Bench) -> None:
     assert [end.ended for end in await it.run("bad.chatter", body(lines=2000), start=42)] == [DONE]
     await eventually_async("the flood is cut", lambda: any("dropped" in line for _, line in printed(it)))
@@ -179,9 +173,10 @@ async def test_a_result_that_is_too_large_or_no_json_is_dropped_and_the_task_is_
     assert none.error.startswith("the result was dropped")
 
 
-async def test_many_large_results_come_in_several_frames(it: Bench) -> None:
-    ends = await it.run("bad.giant", *[body(size=200_000)] * 200)
-    assert all(end.results is not None and len(end.results[0]) == 200_002 for end in ends)
+@pytest.mark.parametrize("handler", ["bad.giant", "bad.giant_async"])
+async def test_many_large_results_come_in_several_frames(it: Bench, handler: str) -> None:
+    ends = await it.run(handler, *[body(size=250_000)] * 200)
+    assert all(end.results is not None and len(end.results[0]) == 250_002 for end in ends)
 
 
 async def test_an_unknown_handler_and_bodies_that_do_not_fit_are_invalid_one_by_one(it: Bench) -> None:
@@ -353,23 +348,12 @@ async def test_an_application_that_cannot_be_imported_is_an_error_and_no_loop(
     tmp_path: Path, source: str, error: str
 ) -> None:
     (tmp_path / "broken_application.py").write_text(source)
-    events: list[object] = []
-    pools = WorkerPools(
-        "broken_application:app",
-        str(tmp_path),
-        PoolSettings(),
-        tmp_path / "work",
-        1,
-        lambda _: None,
-        events.append,
-    )
+    pools = Bench(tmp_path / "work", PoolSettings(), "broken_application:app", tmp_path, 1).pools
     with pytest.raises(WorkerStartError, match=error):
         await pools.start()
 
 
-async def test_workers_that_fail_to_start_later_are_tried_again_ever_more_slowly(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_workers_that_fail_to_start_later_are_tried_again_ever_more_slowly(tmp_path: Path) -> None:
     source = tmp_path / "fragile.py"
     good = "from oncekeeper import App\nimport os\napp = App('f')\n@app.task\ndef die() -> None:\n    os._exit(1)\n"
     source.write_text(good)
@@ -377,9 +361,7 @@ async def test_workers_that_fail_to_start_later_are_tried_again_ever_more_slowly
     def failures(it: Bench) -> list[WorkerFailed]:
         return [event for event in it.events if isinstance(event, WorkerFailed)]
 
-    # bench() gives the repository as the application's directory: workers find the module by the environment.
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
-    async with bench(tmp_path / "work", app="fragile:app", restart_delay_s=0.05) as it:
+    async with bench(tmp_path / "work", app="fragile:app", app_dir=tmp_path, restart_delay_s=0.05) as it:
         source.write_text("raise RuntimeError('half deployed')\n")
         it.submit("f.die", [b"{}"])
         await eventually_async("three attempts", lambda: len(failures(it)) >= 3)
@@ -397,3 +379,28 @@ async def test_work_beyond_the_bounds_is_refused(it: Bench) -> None:
     large = msgspec.structs.replace(work, ids=Ids(((1, 1),)), bodies=(b"x" * (17 << 20),))
     with pytest.raises(ValueError, match="work_bytes_max"):
         it.pools.submit(large)
+
+
+async def test_checks_answer_true_false_or_unsure(it: Bench) -> None:
+    answers = [body(answer=text) for text in ("yes", "no", "", "raise")]
+    ends = await it.run("bad.checked", *answers, mode=Mode.CHECK)
+    assert [end.ended for end in ends] == [Ended.TRUE, Ended.FALSE, Ended.UNSURE, Ended.UNSURE]
+    assert ends[3].error == "RuntimeError: the database is away"
+    (end,) = await it.run("bad.checked", body(answer="id"), mode=Mode.CHECK, start=77)
+    assert end.ended is Ended.TRUE, "a check sees the task's id and fence"
+    assert await it.states("bad.nothing", b"{}", mode=Mode.CHECK) == [Ended.UNSURE]
+
+
+async def test_an_async_check_runs_on_the_loop_of_the_handlers_whose_clients_it_may_use(it: Bench) -> None:
+    assert await it.states("bad.uses_loop", b"{}") == [Ended.DONE]
+    assert await it.states("bad.uses_loop", b"{}", mode=Mode.CHECK) == [Ended.TRUE]
+
+
+async def test_a_task_can_end_by_signals_what_it_has_started(it: Bench) -> None:
+    assert [end.results for end in await it.run("bad.end_children", b"{}")] == [(b"[15,15]",)]
+
+
+async def test_a_time_to_run_is_one_tasks_and_not_the_batchs(it: Bench, tmp_path: Path) -> None:
+    bodies = tuple(body(path=str(tmp_path / "e"), n=n, pause_s=0.1) for n in range(8))
+    number = it.submit("bad.effect", bodies, ttr_ms=400)
+    assert [end.ended for end in await it.ends(number, 8)] == [DONE] * 8

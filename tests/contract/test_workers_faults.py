@@ -10,22 +10,16 @@ import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.context import TaskProgress
-from oncekeeper.dedup.ids import Ids
 from oncekeeper.node.pools import questions, slot
 from oncekeeper.node.pools.evidence import read_testimony
-from oncekeeper.worker.messages import Ended, Mode, Part, Work
+from oncekeeper.worker.messages import Culprit, Ended, Mode, Part
 from oncekeeper.worker.work_journal import ENTRY_COUNT
+from tests.support.hostile_deeds import ASYNC_DEEDS
 from tests.support.recorder import lines, record
-from tests.support.worker_pool import bench, body, ended_workers, is_running
+from tests.support.worker_pool import Bench, bench, body, ended_workers, is_running
 
 DONE, RAISED = Ended.DONE, Ended.RAISED
 CRASHED, TIMED_OUT, NOT_STARTED = Ended.CRASHED, Ended.TIMED_OUT, Ended.NOT_STARTED
-
-
-async def test_nobody_says_when_the_task_of_a_dead_worker_started(tmp_path: Path) -> None:
-    async with bench(tmp_path) as it:
-        await it.run("bad.leave", body(how="kill"))
-        assert (it.reports[-1].started_ms, it.reports[-1].busy_us) == (0, 0)
 
 
 @pytest.mark.parametrize(
@@ -69,6 +63,7 @@ async def test_what_was_running_when_the_worker_was_killed_is_in_doubt_and_the_r
         ends = [end.ended for end in await it.run("bad.effect", *bodies)]
         assert ends == [DONE] * 6 + [CRASHED] + [NOT_STARTED] * 3
         assert lines(effects) == [str(n) for n in range(7)]
+        assert (it.reports[-1].started_ms, it.reports[-1].busy_us) == (0, 0), "nobody knows when it started"
 
 
 async def test_an_interpreter_that_is_held_for_ever_is_killed_at_its_time_to_run(tmp_path: Path) -> None:
@@ -94,13 +89,6 @@ async def test_what_a_handler_spawned_dies_with_its_worker(tmp_path: Path) -> No
         assert [is_running(int(pid)) for pid in lines(pid_file)] == [False] * 3
 
 
-async def test_a_time_to_run_is_one_tasks_and_not_the_batchs(tmp_path: Path) -> None:
-    async with bench(tmp_path / "work") as it:
-        bodies = tuple(body(path=str(tmp_path / "e"), n=n, pause_s=0.1) for n in range(8))
-        it.pools.submit(Work(9, Mode.RUN, "bad.effect", Ids(((1, 8),)), 1, 1, 400, bodies))
-        assert [end.ended for end in await it.ends(9, 8)] == [DONE] * 8
-
-
 async def test_tasks_behind_one_that_hangs_go_to_another_process_long_before_its_time_is_over(
     tmp_path: Path,
 ) -> None:
@@ -114,12 +102,6 @@ async def test_tasks_behind_one_that_hangs_go_to_another_process_long_before_its
         assert [end.ended for end in await it.ends(behind, 1)] == [NOT_STARTED]
         assert [end.ended for end in await it.ends(hung, 3)] == [CRASHED, NOT_STARTED, NOT_STARTED]
         assert lines(tmp_path / "e") == ["0"]
-
-
-async def test_a_thread_that_hangs_costs_its_process(tmp_path: Path) -> None:
-    async with bench(tmp_path) as it:
-        assert await it.states("bad.hang", b"{}") == [TIMED_OUT]
-        assert await it.states("bad.async_which", b"{}") == [DONE]
 
 
 async def test_the_neighbours_of_a_thread_that_hangs_finish_first_and_what_waits_comes_back(
@@ -306,6 +288,59 @@ async def test_without_a_bound_memory_is_unlimited(tmp_path: Path) -> None:
         assert (end.ended, end.results) == (DONE, (str(own_limit).encode(),))
 
 
-async def test_a_task_can_end_by_signals_what_it_has_started(tmp_path: Path) -> None:
+async def test_a_check_that_kills_its_worker_is_unsure(tmp_path: Path) -> None:
     async with bench(tmp_path) as it:
-        assert [end.results for end in await it.run("bad.end_children", b"{}")] == [(b"[15,15]",)]
+        (end,) = await it.run("bad.checked", body(answer="die"), mode=Mode.CHECK)
+        assert (end.ended, end.error) == (Ended.UNSURE, "the worker exited with status 9")
+
+
+async def test_a_strategy_that_answers_with_a_number_cannot_tell(tmp_path: Path) -> None:
+    async with bench(tmp_path, io_threads=1) as it:
+        ends = await it.run("bad.counted", b"{}", b"{}", mode=Mode.CHECK)
+        assert [(end.ended, end.error) for end in ends] == [
+            (Ended.UNSURE, "TypeError: bad.counted: the check must answer True, False or None, not 2")
+        ] * 2
+
+
+async def test_a_handler_whose_subtask_another_one_cancelled_is_in_doubt_and_has_not_failed(
+    tmp_path: Path,
+) -> None:
+    async with bench(tmp_path / "work") as it:
+        disturbed = it.submit("bad.nap_in_subtask", [body(path=str(tmp_path / "met"))])
+        await eventually_async("it runs", lambda: lines(tmp_path / "met"))
+        assert await it.states("bad.cancel_all", b"{}") == [Ended.DONE]
+        assert [end.ended for end in await it.ends(disturbed, 1)] == [Ended.TIMED_OUT]
+
+
+async def test_handlers_that_run_on_uvloop_cannot_harm_it_either(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("ONCE_TEST_UVLOOP", "1")
+    deeds = [deed for deed in ASYNC_DEEDS if not deed.startswith("raises")]
+    async with bench(tmp_path / "work") as it:
+        for deed in deeds:
+            (end,) = await it.run("bad.misbehave", body(path=str(tmp_path / "effects"), do=deed))
+            assert (end.ended, end.results) == (Ended.DONE, (b'"uvloop"',))
+        assert lines(tmp_path / "effects") == deeds
+
+
+def blame(it: Bench, number: int) -> list[tuple[Ended, Culprit]]:
+    return [(part.ended, part.culprit) for each in it.reports if each.number == number for part in each.parts]
+
+
+async def test_a_crash_in_a_process_apart_is_the_tasks_own_and_harms_no_other(tmp_path: Path) -> None:
+    """Without CPU workers, a CPU handler runs on threads like any other."""
+    go = tmp_path / "go"
+    async with bench(tmp_path / "work", cpu_workers=0, isolated_workers=2) as it:
+        shared = it.submit("bad.leave", [body(how="_exit")])
+        await it.ends(shared, 1)
+        ordinary = it.submit("bad.wait_for", [body(path=str(go))])
+        innocent = it.submit("bad.wait_for", [body(path=str(go))], runs_apart=True)
+        poison = it.submit("bad.leave", [body(how="_exit")], runs_apart=True)
+        await it.ends(poison, 1)
+        go.touch()
+        coroutine = it.submit("bad.nap_async", [body(pause_s=0.0)], runs_apart=True)
+        for number in (ordinary, innocent, coroutine):
+            assert [part.ended for part in await it.ends(number, 1)] == [Ended.DONE]
+        assert blame(it, shared) == [(Ended.CRASHED, Culprit.ANY_TASK)]
+        assert blame(it, poison) == [(Ended.CRASHED, Culprit.ITSELF)]

@@ -21,7 +21,6 @@ from oncekeeper.dedup.ids import Ids
 from oncekeeper.node.pools.evidence import Evidence, read_testimony
 from oncekeeper.raft.ledger.commands import Fact
 from oncekeeper.worker.deadlines import LOOK_NS
-from oncekeeper.worker.work_journal import BOOT_ID_VARIABLE
 from tests.support.recorder import lines
 from tests.support.worker_node import NodeProcess
 from tests.support.worker_pool import is_running
@@ -33,9 +32,11 @@ Start = Callable[..., NodeProcess]
 def start(tmp_path: Path) -> Iterator[Start]:
     started: list[NodeProcess] = []
 
-    def begin(**settings: int) -> NodeProcess:
+    def begin(lease_ms: int = 0, **settings: int) -> NodeProcess:
         node = NodeProcess(tmp_path / "work", **{"cpu_workers": 2, **settings})
         started.append(node)
+        if lease_ms:
+            node.tell(lease_ms=lease_ms)
         return node
 
     yield begin
@@ -53,8 +54,7 @@ def effects_of(path: Path) -> list[int]:
 
 
 def test_after_kill_9_of_the_node_its_journal_agrees_with_the_effects(tmp_path: Path, start: Start) -> None:
-    node, effects = start(), tmp_path / "effects"
-    node.tell(lease_ms=600_000)
+    node, effects = start(lease_ms=600_000), tmp_path / "effects"
     for number in range(20):
         bodies = [{"path": str(effects), "n": 1 + 100 * number + n} for n in range(100)]
         node.submit(number, "bad.effect", bodies, 1 + 100 * number, fence=1000 + number)
@@ -77,8 +77,7 @@ def test_after_kill_9_of_the_node_its_journal_agrees_with_the_effects(tmp_path: 
 def test_however_often_workers_are_killed_each_task_is_told_once_and_truly(
     tmp_path: Path, start: Start
 ) -> None:
-    node, effects = start(), tmp_path / "effects"
-    node.tell(lease_ms=600_000)
+    node, effects = start(lease_ms=600_000), tmp_path / "effects"
     dice = random.Random(3)
     for number in range(40):
         bodies = [{"path": str(effects), "n": 100 * number + n, "pause_s": 0.001} for n in range(100)]
@@ -104,8 +103,7 @@ def test_however_often_workers_are_killed_each_task_is_told_once_and_truly(
 
 
 def test_workers_and_what_they_spawned_die_with_the_node(tmp_path: Path, start: Start) -> None:
-    node, child = start(), tmp_path / "child"
-    node.tell(lease_ms=600_000)
+    node, child = start(lease_ms=600_000), tmp_path / "child"
     node.submit(1, "bad.spawn_child", [{"path": str(child)}], 1, fence=1)
     eventually("the children run", lambda: len(lines(child)) == 3, pause_s=0.005)
     node.kill()
@@ -118,8 +116,7 @@ def test_workers_and_what_they_spawned_die_with_the_node(tmp_path: Path, start: 
 def test_what_workers_spawned_has_ended_before_testimony_also_if_their_reapers_died_with_the_node(
     tmp_path: Path, start: Start
 ) -> None:
-    node, child = start(cpu_workers=1), tmp_path / "child"
-    node.tell(lease_ms=600_000)
+    node, child = start(lease_ms=600_000, cpu_workers=1), tmp_path / "child"
     node.submit(1, "bad.spawn_child", [{"path": str(child)}], 1, fence=1)
     eventually("the children run", lambda: len(lines(child)) == 3, pause_s=0.005)
     node.signal(signal.SIGSTOP)
@@ -131,8 +128,7 @@ def test_what_workers_spawned_has_ended_before_testimony_also_if_their_reapers_d
 
 
 def test_a_released_task_is_forgotten_and_a_doubtful_one_is_not(tmp_path: Path, start: Start) -> None:
-    node, effects = start(cpu_workers=1), tmp_path / "effects"
-    node.tell(lease_ms=600_000)
+    node, effects = start(lease_ms=600_000, cpu_workers=1), tmp_path / "effects"
     bodies = [{"path": str(effects), "n": n, "die_at": 3} for n in range(1, 6)]
     node.submit(1, "bad.effect", bodies, 1, fence=8)
     node.hear(lambda: len(node.ends(1)) == 5, "all are reported")
@@ -149,24 +145,10 @@ def test_a_released_task_is_forgotten_and_a_doubtful_one_is_not(tmp_path: Path, 
     ]
 
 
-def test_after_a_power_loss_the_journal_says_nothing(
-    tmp_path: Path, start: Start, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    node = start()
-    node.tell(lease_ms=600_000)
-    node.submit(1, "bad.double", [{"n": 1}], 1, fence=8)
-    node.hear(lambda: node.ends(1), "it is reported")
-    node.kill()
-    monkeypatch.setenv(BOOT_ID_VARIABLE, "after the power loss")
-    evidence = read_testimony(tmp_path / "work", 1)
-    assert (evidence.complete, evidence.facts) == (False, ())
-
-
 def test_a_paused_nodes_running_task_is_killed_when_the_lease_runs_out_and_none_starts(
     tmp_path: Path, start: Start
 ) -> None:
-    node, effects = start(cpu_workers=1), tmp_path / "effects"
-    node.tell(lease_ms=1500)
+    node, effects = start(lease_ms=1500, cpu_workers=1), tmp_path / "effects"
     one = {"path": str(effects)}
     node.submit(1, "bad.hold_interpreter_long", [one, one, one], 1, fence=8)
     eventually("the first one holds the interpreter", lambda: lines(effects), pause_s=0.005)
@@ -251,8 +233,7 @@ def timer_ns(pid: int) -> int:
 def test_a_lease_that_is_renewed_lets_a_task_that_holds_the_interpreter_live(
     tmp_path: Path, start: Start
 ) -> None:
-    node, effects = start(cpu_workers=1), tmp_path / "effects"
-    node.tell(lease_ms=2000)
+    node, effects = start(lease_ms=2000, cpu_workers=1), tmp_path / "effects"
     node.submit(1, "bad.hold_interpreter_long", [{"path": str(effects)}], 1, fence=8)
     eventually("it runs", lambda: lines(effects), pause_s=0.005)
     first_is_over = time.monotonic() + 2.1

@@ -12,11 +12,10 @@ import pytest
 from oncekeeper.chaos.harness.waiting import eventually, eventually_async
 from oncekeeper.host.systems import BOOT_CLOCK
 from oncekeeper.node.pools import watchdog
-from oncekeeper.node.pools.events import PoolSettings, WorkerFailed
+from oncekeeper.node.pools.events import WorkerFailed
 from oncekeeper.worker.messages import APART, Culprit, Ended
-from tests.support.programs import ROOT
 from tests.support.recorder import lines
-from tests.support.worker_pool import APP, LEASE_FOR_EVER, Bench, bench, body, is_running
+from tests.support.worker_pool import LEASE_FOR_EVER, Bench, bench, body, is_running
 
 
 def now_ns() -> int:
@@ -28,9 +27,7 @@ def workers(it: Bench, kind: str) -> list[int]:
 
 
 async def test_a_worker_outlives_the_ends_of_leases_until_it_has_got_a_task(tmp_path: Path) -> None:
-    it = Bench(tmp_path / "work", PoolSettings(cpu_workers=0), APP, ROOT, 1)
-    await it.pools.start()
-    try:
+    async with bench(tmp_path / "work", cpu_workers=0, lease_ns=0) as it:
         (worker,) = workers(it, "io")
         it.pools.set_lease(now_ns() + 1)  # it ends while the node says nothing
         reaper = psutil.Process(worker).parent()
@@ -49,8 +46,6 @@ async def test_a_worker_outlives_the_ends_of_leases_until_it_has_got_a_task(tmp_
         assert [end.ended for end in await it.ends(number, 1)] == [Ended.CRASHED]
         assert not is_running(worker)
         assert not [event for event in it.events if isinstance(event, WorkerFailed)]
-    finally:
-        await it.pools.stop(grace_s=0.0)
 
 
 @pytest.mark.parametrize("watchdog_looks", [False, True])
@@ -83,9 +78,7 @@ async def test_a_task_runs_on_for_its_grace_and_a_finished_one_is_no_reason_to_k
 
 @pytest.mark.parametrize("first", ["reaper", "node"])
 async def test_a_new_lease_does_not_save_a_task_after_its_deadline_and_the_kill_is_no_crash(tmp_path, first):
-    it = Bench(tmp_path / "work", PoolSettings(cpu_workers=0), APP, ROOT, 1)
-    await it.pools.start()
-    try:
+    async with bench(tmp_path / "work", cpu_workers=0, lease_ns=0) as it:
         (worker,) = workers(it, "io")
         reaper = psutil.Process(worker).parent()
         reaper.suspend()
@@ -99,8 +92,6 @@ async def test_a_new_lease_does_not_save_a_task_after_its_deadline_and_the_kill_
         await it.ends(number, 1)
         (part,) = it.reports[-1].parts
         assert (part.ended, part.culprit, "grace_ms" in part.error) == (Ended.CRASHED, Culprit.NODE, True)
-    finally:
-        await it.pools.stop(grace_s=0.0)
 
 
 async def test_the_time_in_which_the_machine_stands_still_is_not_time_to_run(tmp_path, monkeypatch):

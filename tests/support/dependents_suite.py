@@ -3,8 +3,6 @@ log."""
 
 from __future__ import annotations
 
-import json
-
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import Ids, id_text, united
 from tests.support.real_cluster import RealCluster
@@ -16,12 +14,8 @@ def kill_between_dependents(cluster: RealCluster, group_size: int) -> None:
 
     def submit(count: int, *after: Ids) -> Ids:
         before = united(Ids(tuple(run for ids in after for run in ids.runs)))
-        names = [cluster.name() for _ in range(count)]
         results = [cluster.keys[task_id] for task_id in before]  # "link" fails unless it gets them
-        bodies = [json.dumps({"name": name, "before": results}).encode() for name in names]
-        ids = cluster.client.send("real.link", bodies, after=before)
-        cluster.acknowledged(ids, "link")
-        cluster.keys.update(zip(ids, names, strict=True))
+        ids = cluster.send("link", cluster.bodies(count, before=results), after=before)
         pairs.append((before, ids))
         return ids
 

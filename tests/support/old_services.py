@@ -37,6 +37,7 @@ from tests.support.kafka_broker import (
     topics,
 )
 from tests.support.old_data import differences, give_free_ports, set_clock
+from tests.support.places import up_and_down
 from tests.support.postgres import running_postgres
 from tests.support.programs import ROOT, tool
 from tests.support.releases import FIRST, Installation, build_wheel, has_rules
@@ -311,8 +312,7 @@ def go_on(folder: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     for name, value in old_rules.NODES_SERVE.items() if rules else ():
         monkeypatch.setenv(name, value)
     oncekeeper(folder, "cluster", "restored", "--nothing-ran")
-    oncekeeper(folder, "cluster", "up", "--detach")
-    try:
+    with up_and_down(folder):
         for name, then in tasks.items():
             wanted = {field: then[field] for field in COMPARED if then.get(field) is not None}
             until_same(folder, then["id"], wanted, name)
@@ -336,8 +336,6 @@ def go_on(folder: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
             old_rules.go_on(folder, rules, clock, told["written_s"])
             ended = {state: count + old_rules.ENDED.get(state, 0) for state, count in ended.items()}
         eventually(f"the tasks are {ended}", lambda: oncekeeper(folder, "status")["tasks"] == ended)
-    finally:
-        oncekeeper(folder, "cluster", "down")
     return sorted((folder / "effects.txt").read_text().split())
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 import sys
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 from types import ModuleType
 
@@ -64,10 +64,18 @@ def cluster_up(
         create(folder / "oncekeeper-data", nodes=1, app_dir=folder, settings=ALONE | settings, **place)
     else:
         options += place_options(app, is_remote)
-    with ExitStack() as stack:
-        oncekeeper(folder, "cluster", "up", *options, "--detach")
-        stack.callback(oncekeeper, folder, "cluster", "down", "--timeout", "5")
-        yield stack.enter_context(remote_workers(folder, app, workers))
+    with up_and_down(folder, *options), remote_workers(folder, app, workers) as started:
+        yield started
+
+
+@contextmanager
+def up_and_down(folder: Path, *options: str) -> Iterator[None]:
+    """Runs the cluster of this folder, from `cluster up` to `cluster down`."""
+    oncekeeper(folder, "cluster", "up", *options, "--detach")
+    try:
+        yield
+    finally:
+        oncekeeper(folder, "cluster", "down", "--timeout", "5")
 
 
 @contextmanager

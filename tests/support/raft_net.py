@@ -325,6 +325,11 @@ class Net:
         self.isolate(name)
         self[name].journal = self[name].journal.after_power_cut()
 
+    def lose_journal(self, name: str) -> None:
+        self.crash(name)
+        self[name].journal = MemoryJournal()
+        self[name].journal.rejoining = True
+
     def restart(self, name: str) -> None:
         self.down.discard(name)
         self[name].start()

@@ -143,3 +143,10 @@ if "ONCE_TEST_NEW_APP" in os.environ:
     def novel(name: str, wait: str = "") -> None:
         """Only the application's next version has it."""
         effect(name, wait)
+
+
+if "ONCE_TEST_SCHEDULE" in os.environ:
+
+    @checked(schedule=os.environ["ONCE_TEST_SCHEDULE"] or None)
+    def tick() -> None:
+        effect("tick")

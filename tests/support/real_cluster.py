@@ -38,7 +38,8 @@ SETTINGS: dict[str, object] = {
 }
 WORKER = "w1"
 WORKER_OPTIONS = "--cpu-workers", "1", "--async-tasks", "1024"
-POLICIES = dict.fromkeys(("careful", "careful_cpu", "careful_async"), "hold") | {"falters": "rerun"}
+HELD = "careful careful_cpu careful_async threaded computed awaited hidden_async hidden_generator"
+POLICIES = dict.fromkeys(HELD.split(), "hold") | {"falters": "rerun"}
 
 
 class Effects(Sink):
@@ -48,6 +49,7 @@ class Effects(Sink):
 
 
 class RealCluster(NodeProcesses):
+    watch_s = 0.1
     origin = b""
     """A snapshot of the ledger with which the history begins, if that is no empty one."""
 
@@ -210,25 +212,22 @@ class RealCluster(NodeProcesses):
         return f"t{self._names}"
 
     def submit(
-        self,
-        handler: str = "once",
-        *,
-        count: int = 1,
-        wait: str = "",
-        key: str = "",
-        queue: str = "default",
+        self, handler: str = "once", *, count: int = 1, wait: str = "", key: str = "", **options: Any
     ) -> Ids:
         """Acknowledged when this returns. With ``wait``, each waits "before" or "after" its effect."""
+        return self.send(handler, self.bodies(count, wait, key), keys=[key] * count if key else (), **options)
+
+    def bodies(self, count: int, wait: str = "", key: str = "", **more: object) -> list[dict[str, Any]]:
         names = [key or self.name() for _ in range(count)]  # the same key asks for the same work
-        if wait:
-            for name in names:
-                (self.home / "traps" / name).touch()
-        bodies = [json.dumps({"name": name, **({"wait": wait} if wait else {})}).encode() for name in names]
-        keys = [key] * count if key else ()
-        ids = self.client.send(f"real.{handler}", bodies, keys=keys, queue=queue)
+        for name in names if wait else ():
+            (self.home / "traps" / name).touch()
+        return [{"name": name, **({"wait": wait} if wait else {}), **more} for name in names]
+
+    def send(self, handler: str, bodies: list[dict[str, Any]], queue: str = "default", **options: Any) -> Ids:
+        texts = [json.dumps(body).encode() for body in bodies]
+        ids = self.client.send(f"real.{handler}", texts, queue=queue, **options)
         self.acknowledged(ids, handler)
-        for task_id, name in zip(ids, names, strict=True):
-            self.keys[task_id] = name
+        self.keys.update(zip(ids, (body["name"] for body in bodies), strict=True))
         return ids
 
     def acknowledged(self, ids: Iterable[TaskId], handler: str, acknowledged: bool = True) -> None:
@@ -259,7 +258,7 @@ class RealCluster(NodeProcesses):
     # --- judging --------------------------------------------------------------------------------------------
 
     def _watch_positions(self) -> None:
-        while not self._watching.wait(0.1):
+        while not self._watching.wait(self.watch_s):
             self._look_at_positions()
 
     def _look_at_positions(self) -> None:
@@ -279,8 +278,7 @@ class RealCluster(NodeProcesses):
         ``open_suspects``: tasks that wait for a person may be there; else each acknowledged one has ended.
         ``troubled``: nodes whose logs may tell of grave trouble; the others' must not.
         """
-        status = self.wait_idle()
-        self.wait_committed()
+        status = self.wait_idle(committed=True)
         history = self.history
         tasks = status["tasks"]
         history.counted = h.Counted(tasks["executed"], tasks["dead"], tasks["cancelled"], tasks["suspect"])

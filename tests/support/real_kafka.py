@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Self
+from typing import Any
 
 from oncekeeper.chaos.local_kafka.broker import Kafka
 from oncekeeper.chaos.scenarios.gather import read_said
@@ -36,9 +36,6 @@ class KafkaCluster(ServedCluster):
         self._highest: dict[int, int] = {}
         made = {"partitions": wanted["partitions"], "replication": wanted["kafka_replication"]}
         self.open_log(create=True, **made).close()
-
-    def __enter__(self) -> Self:
-        return self
 
     @property
     def topic(self) -> str:
@@ -84,11 +81,7 @@ class KafkaCluster(ServedCluster):
         self, partition: int, count: int = 1, *, handler: str = "once", wait: str = ""
     ) -> list[TaskId]:
         """Tasks without an id, as a client of any language sends them, to one partition of the default queue."""
-        names = [self.name() for _ in range(count)]
-        if wait:
-            for name in names:
-                (self.home / "traps" / name).touch()
-        bodies = [{"name": name, **({"wait": wait} if wait else {})} for name in names]
+        bodies = self.bodies(count, wait)
         values = [json.dumps({"handler": f"real.{handler}", "body": body}).encode() for body in bodies]
         stored = produce(self.direct, self.topic, values, partition)
         ids: list[TaskId] = [
@@ -96,7 +89,7 @@ class KafkaCluster(ServedCluster):
             for each in stored
         ]
         self.acknowledged(ids, handler)
-        self.keys.update(zip(ids, names, strict=True))
+        self.keys.update(zip(ids, (body["name"] for body in bodies), strict=True))
         return ids
 
 

@@ -22,8 +22,9 @@ def record(file: str | Path, *words: object) -> None:
 
 
 def lines(file: str | Path) -> list[str]:
+    """Returns the whole lines of a file, which another process may be writing."""
     path = home() / file
-    return path.read_text().splitlines() if path.exists() else []
+    return path.read_text().split("\n")[:-1] if path.exists() else []
 
 
 def wait_for_file(file: str | Path) -> None:

@@ -62,7 +62,7 @@ class RemoteCluster:
         eventually(f"{worker} says {words!r}", lambda: words in self.workers.log_text(worker))
 
     def events(self):
-        whole = (self.home / "events").read_text().split("\n")[:-1]
+        whole = lines(self.home / "events")
         return [Event(kind, int(n), int(f), int(at), by) for kind, n, f, at, by in map(str.split, whole)]
 
     def noted(self, kind, among):
@@ -110,7 +110,6 @@ def remote_cluster(folder, log_settings=None, nodes=3, coordinate_only=True, **s
         log_settings=log_settings,
         settings=settings,
     ) as cluster:
-        (cluster.home / "events").touch()
         cluster.up()
         cluster.stop_watching()
         yield RemoteCluster(cluster)

@@ -26,6 +26,8 @@ PROGRESS_S = 60.0  # on a machine that is busy with other things, with a group t
 
 
 class ServedCluster(RealCluster):
+    watch_s = 0.25
+
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self._watched: TaskLog | None = None
@@ -52,10 +54,6 @@ class ServedCluster(RealCluster):
             return log.committed()
 
     # --- positions ------------------------------------------------------------------------------------------
-
-    def _watch_positions(self) -> None:
-        while not self._watching.wait(0.25):
-            self._look_at_positions()
 
     def _look_at_positions(self) -> None:
         with self._looking:

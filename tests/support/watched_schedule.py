@@ -6,7 +6,6 @@ Effects are counted from outside (chaos/workload/sink.py), and told apart by the
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from collections.abc import Mapping
 from datetime import datetime
@@ -14,15 +13,12 @@ from typing import Any
 
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import id_text, parse_id
+from oncekeeper.message.times import wall_ms
 from oncekeeper.node.leader.schedule_firer import firing_id
 from tests.support.real_cluster import RealCluster
 from tests.support.stamps import boot_ns
 
 EVERY_MS = 200
-
-
-def wall_ms() -> int:
-    return time.time_ns() // 1_000_000
 
 
 def first_time_ms(put: Mapping[str, Any], every_ms: int) -> int:

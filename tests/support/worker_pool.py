@@ -95,12 +95,18 @@ class Bench:
 
 @asynccontextmanager
 async def bench(
-    directory: Path, *, app: str = APP, app_dir: Path = ROOT, incarnation: int = 1, **settings: float
+    directory: Path,
+    *,
+    app: str = APP,
+    app_dir: Path = ROOT,
+    incarnation: int = 1,
+    lease_ns: int = LEASE_FOR_EVER,
+    **settings: float,
 ) -> AsyncIterator[Bench]:
     chosen = PoolSettings(**{"cpu_workers": 1, **settings})  # type: ignore[arg-type]
     found = Bench(directory, chosen, app, app_dir, incarnation)
     await found.pools.start()
-    found.pools.set_lease(LEASE_FOR_EVER)
+    found.pools.set_lease(lease_ns)
     try:
         yield found
     finally:

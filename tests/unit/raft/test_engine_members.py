@@ -247,12 +247,6 @@ def test_a_node_that_hangs_gets_no_vote_although_its_link_is_open():
 # --- voters that lost their journals ----------------------------------------------------------------------------
 
 
-def lose_journal(net: Net, name: str) -> None:
-    net.crash(name)
-    net[name].journal = MemoryJournal()
-    net[name].journal.rejoining = True
-
-
 def test_a_voter_that_lost_its_journal_and_knows_only_two_voters_does_not_elect_the_other_one_alone():
     net = Net(2)
     led_by(net, "n1")
@@ -261,7 +255,7 @@ def test_a_voter_that_lost_its_journal_and_knows_only_two_voters_does_not_elect_
     assert promote(net, "n1", "n3") is True
     net.propose("n1", b"kept")
     net.crash("n3")
-    lose_journal(net, "n1")
+    net.lose_journal("n1")
     net.restart("n1")
     net.run(5)
     assert net.leaders() == []
@@ -275,7 +269,7 @@ def test_two_voters_go_on_after_one_lost_its_journal_however_many_observers_ther
     led_by(net, "n1")
     net.propose("n1", b"kept")
     net.settle()
-    lose_journal(net, "n1")
+    net.lose_journal("n1")
     net.restart("n1")
     net.run(10, lambda: net.leaders() == ["n2"] and not net["n1"].journal.rejoining)
     assert net["n1"].machine.counts == {b"kept": 1}
@@ -312,7 +306,7 @@ def test_a_deposed_leader_that_wants_to_remove_a_voter_finds_no_majority_in_one_
     net["n1"].propose(encode_change(MembersChange(0, net["n1"].engine.members[1].without("n3"))), MEMBERS)
     net.run(0.9, lambda: len(net.leaders()) == 2)
     net.propose(net.leaders()[1], b"kept")
-    lose_journal(net, "n2")
+    net.lose_journal("n2")
     net.crash("n3")
     assert net.leaders() == ["n1"]
     net.restart("n2")

@@ -21,17 +21,11 @@ def deposed(net: Net) -> tuple[str, str, str]:
     return old, new, third
 
 
-def lose_journal(net: Net, name: str) -> None:
-    net.crash(name)
-    net[name].journal = MemoryJournal()
-    net[name].journal.rejoining = True
-
-
 @pytest.mark.parametrize("seed", range(tries(10)))
 def test_a_deposed_leader_finds_no_majority_in_a_voter_that_forgot_who_deposed_it(seed: int):
     net = Net(seed=seed)
     old, new, third = deposed(net)
-    lose_journal(net, third)
+    net.lose_journal(third)
     net.crash(new)
     net[old].propose(b"never")
     net.restart(third)
@@ -50,7 +44,7 @@ def test_it_votes_again_when_a_majority_without_it_has_taken_what_it_asked_for()
     leader = net.elect()
     net.propose(leader, b"kept")
     loser, other = (name for name in net.voters if name != leader)
-    lose_journal(net, loser)
+    net.lose_journal(loser)
     net.restart(loser)
     net.run(5, lambda: net[loser].machine.counts == {b"kept": 1})
     net.run(5, lambda: not net[loser].journal.rejoining)
@@ -65,7 +59,7 @@ def test_what_it_acknowledges_while_it_learns_commits_nothing():
     leader = net.elect()
     net.propose(leader, b"kept")
     loser, other = (name for name in net.voters if name != leader)
-    lose_journal(net, loser)
+    net.lose_journal(loser)
     net.crash(other)
     net.restart(loser)
     net[leader].propose(b"not yet")
@@ -124,7 +118,7 @@ def test_of_two_voters_the_one_that_lost_its_journal_votes_for_the_other_one_and
     net.propose(leader, b"kept")
     loser, other = net.voters if seed % 2 else reversed(net.voters)
     net.crash(other)
-    lose_journal(net, loser)
+    net.lose_journal(loser)
     net.restart(loser)
     net.run(3)
     assert not net.leaders()
@@ -142,7 +136,7 @@ def test_of_voters_that_all_lost_their_journals_none_leads(voters: int):
     net = Net(voters)
     net.propose(net.elect(), b"kept")
     for name in net.voters:
-        lose_journal(net, name)
+        net.lose_journal(name)
     for name in net.voters:
         net.restart(name)
     net.run(10)
@@ -167,7 +161,7 @@ def test_of_two_voters_a_newborn_one_does_not_lead_the_one_that_lost_its_journal
     net = Net(2)
     net.propose(net.elect(), b"kept")
     lost, replaced = net.voters
-    lose_journal(net, lost)
+    net.lose_journal(lost)
     newborn(net, replaced)
     net.restart(lost)
     net.restart(replaced)
@@ -208,7 +202,7 @@ def test_a_stall_makes_no_leader_of_a_voter_that_has_not_got_its_journal_back():
     net.isolate(behind)
     net.propose(leader, b"acknowledged")
     net.crash(leader)
-    lose_journal(net, loser)
+    net.lose_journal(loser)
     journal = net[loser].journal
     journal.entries, journal.term = (
         list(net[behind].journal.entries),

@@ -97,14 +97,6 @@ async def test_who_is_not_a_peer_gets_no_link(changes: dict[str, Any]):
         assert (ear_one.heard, ear_other.heard) == ([], [])
 
 
-async def test_an_acceptor_without_the_secret_is_not_believed_by_its_dialler():
-    ports = two()
-    (one, _), (other, ear_other) = make("n1", ports, secret=b"x" * 32), make("n2", ports)
-    async with running(one, other):
-        await eventually_async("it is refused twice", lambda: one.strangers >= 2)
-        assert ear_other.events == []
-
-
 @pytest.mark.parametrize(
     "data",
     [
