@@ -14,7 +14,7 @@ from itertools import islice
 
 import msgspec
 
-from oncekeeper.dedup.claims import merged
+from oncekeeper.dedup.claims import merged, single_parts
 from oncekeeper.dedup.ids import Ids, TaskId
 
 # A node that restarts again and again testifies "started" each time. More than a few of them add no information.
@@ -63,7 +63,7 @@ def ordered(found: Iterator[tuple[Ids, Suspect]]) -> list[SuspectRun]:
     """Returns the suspects in canonical order, split into single runs and single keys.
 
     Neighbouring runs with an equal ``Suspect`` are joined."""
-    entries = [(part, suspect) for ids, suspect in found for part in _pieces(ids)]
+    entries = [(part, suspect) for ids, suspect in found for part in single_parts(merged([ids]))]
     entries.sort(key=lambda entry: place(next(iter(entry[0]))))
     listing: list[SuspectRun] = []
     for part, suspect in entries:
@@ -98,11 +98,3 @@ def page(listing: list[SuspectRun], after: TaskId | None, limit: int) -> tuple[S
 def _last(entry: SuspectRun) -> tuple[int, int, bytes]:
     ids = entry.ids
     return place(sum(ids.runs[0]) - 1 if ids.runs else ids.keys[0])
-
-
-def _pieces(ids: Ids) -> Iterator[Ids]:
-    whole = merged([ids])
-    for run in whole.runs:
-        yield Ids((run,))
-    for key in whole.keys:
-        yield Ids((), (key,))

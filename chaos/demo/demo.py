@@ -112,9 +112,7 @@ class Demo:
         self._trial = trial
         self._shop = home / "shop"
         self._count = count
-        self._quiet = quiet
         self._outcome = DemoResult(on_kafka=trial.is_kafka, restarts_wanted=int(trial.broker is not None))
-        self._receipt_ids: dict[str, str] = {}
         self._asked_s = 0.0
         self._console: Any = None if quiet else console()
 

@@ -17,12 +17,12 @@ from functools import partial
 from pathlib import Path
 from typing import Self
 
-from oncekeeper.chaos.harness.waiting import WAIT_S, NotInTime, eventually
+from oncekeeper.chaos.harness.node_processes import END_S_MAX
+from oncekeeper.chaos.harness.waiting import NotInTime, eventually
 from oncekeeper.connection import discovery
 from oncekeeper.node.cluster.directory import ClusterDirectory
 from oncekeeper.node.cluster.spawning import spawn
 
-END_S_MAX = 60.0
 _COMMAND = """import signal, sys
 from oncekeeper.cli import main
 from oncekeeper.node.cluster.spawning import die_with
@@ -95,7 +95,7 @@ class WorkerProcesses:
         """Returns the nodes to which the worker has connected, in order."""
         return re.findall(r"is connected to node ([\w-]+)", self.log_text(name))
 
-    def wait_connected(self, *names: str, seconds: float = WAIT_S) -> None:
+    def wait_connected(self, *names: str) -> None:
         """Waits until these workers (by default all) have a lease. Fails at once if one of them has ended."""
 
         def is_connected(name: str) -> bool:
@@ -106,7 +106,7 @@ class WorkerProcesses:
             return bool(self.gateways(name))
 
         for name in names or tuple(self.processes):
-            eventually(f"{name} is connected", partial(is_connected, name), seconds)
+            eventually(f"{name} is connected", partial(is_connected, name))
 
     def signal(self, name: str, number: int) -> None:
         self.processes[name].send_signal(number)

@@ -244,10 +244,6 @@ class Broker:
         self.kill()
         return False
 
-    def restart(self, *, attached: bool = True, timeout_s: float = START_S_MAX) -> None:
-        self.stop()
-        self.start(attached=attached, timeout_s=timeout_s)
-
     def signal(self, number: signal.Signals) -> None:
         """Sends a signal, such as SIGSTOP or SIGCONT. Does nothing if the broker does not run."""
         if self._process is not None and self._process.poll() is None:

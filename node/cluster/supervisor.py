@@ -77,7 +77,6 @@ class Supervisor:
         die_with_us: bool = False,
         command: NodeCommand | None = None,
         on_event: Callable[[Event], None] = ignore,
-        drain_s_max: float | None = None,
         reaps_orphans: bool | None = None,
     ) -> None:
         self.cluster = cluster
@@ -86,7 +85,6 @@ class Supervisor:
         self._command = command or node_command
         self._die_with = os.getpid() if die_with_us else 0
         self._on_event = on_event
-        self._drain_s_max = drain_s_max
         self._children: dict[str, subprocess.Popen[bytes]] = {}
         self._stopping = asyncio.Event()
         self._reaps = os.getpid() == 1 if reaps_orphans is None else reaps_orphans
@@ -266,7 +264,7 @@ class Supervisor:
             return
         self._on_event(Event("draining", node, pid))
         send(signal.SIGTERM)
-        drain = StopTime(self.cluster, node, self._drain_s_max)
+        drain = StopTime(self.cluster, node)
         while not has_ended() and not self._hurry and not drain.is_over():
             await asyncio.sleep(END_POLL_S)
         if not has_ended():
@@ -303,10 +301,10 @@ class StopTime:
     file. Such a node has lost its lease, and runs no tasks. A time that a person has set always counts in
     full."""
 
-    def __init__(self, cluster: ClusterDirectory, node: str, seconds: float | None = None) -> None:
+    def __init__(self, cluster: ClusterDirectory, node: str) -> None:
         self._lock = cluster.node_lock(node)
         self._heard_s = time.monotonic()
-        self._deadline = self._heard_s + (drain_s(cluster, node) if seconds is None else seconds)
+        self._deadline = self._heard_s + drain_s(cluster, node)
         self._touched_ns = 0
         self._needs_pulse = False
         with contextlib.suppress(ConfigError, ClusterError, OSError):  # then ``drain_s`` is short

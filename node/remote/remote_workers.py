@@ -70,7 +70,6 @@ class RemoteWorkers:
     ) -> None:
         self._config = config
         self._ledger = ledger
-        self._clock_ms = clock_ms
         self._catalog = catalog
         self._feed = feed
         self._take_load = take_load

@@ -62,13 +62,8 @@ def decode_proposal(data: bytes) -> Proposal:
         raise CodecError(f"not a proposal: {_short(error)}") from None
 
 
-def seal_snapshot(body: bytes, version: int) -> bytes:
-    """Returns ``body`` behind a header, by which ``open_snapshot`` notices a torn or damaged snapshot."""
-    return b"".join(seal_pieces(version, lambda: iter((body,))))
-
-
 def seal_pieces(version: int, pieces: Callable[[], Iterator[bytes]]) -> Iterator[bytes]:
-    """Like ``seal_snapshot``, but piece by piece, for a body that may not fit into memory.
+    """Yields a header, by which ``open_snapshot`` notices damage, and then the body, which may not fit into memory.
 
     The header contains the checksum, so ``pieces`` is called twice, and must return equal bytes each time.
     """

@@ -59,18 +59,15 @@ async def test_nodes_of_a_killed_supervisor_are_adopted_and_drained(cluster):
     assert await orphan.wait() == 0
 
 
-async def test_a_node_that_does_not_drain_in_time_is_killed(cluster):
-    async with supervised(cluster, STUBBORN, drain_s_max=0.1) as (_, _, events):
-        await eventually_async("both run", lambda: len(cluster.running()) == 2)
-    assert {event.node for event in of(events, "killed")} == {"n1", "n2"}
-    assert cluster.running() == {}
-
-
-async def test_a_node_that_shows_no_life_does_not_get_the_long_default_time(cluster, monkeypatch):
-    monkeypatch.setattr("oncekeeper.node.cluster.supervisor.SILENT_S_MAX", 0.1)
+@pytest.mark.parametrize(("limit", "short"), [("drain_s", lambda *_: 0.1), ("SILENT_S_MAX", 0.1)])
+async def test_a_node_that_does_not_drain_in_time_or_shows_no_life_is_killed(
+    cluster, monkeypatch, limit, short
+):
+    monkeypatch.setattr(f"oncekeeper.node.cluster.supervisor.{limit}", short)
     async with supervised(cluster, STUBBORN) as (_, _, events):
         await eventually_async("both run", lambda: len(cluster.running()) == 2)
     assert {event.node for event in of(events, "killed")} == {"n1", "n2"}
+    assert cluster.running() == {}
 
 
 async def test_only_a_person_in_a_hurry_cuts_the_drain_short(cluster):

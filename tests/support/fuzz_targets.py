@@ -38,7 +38,6 @@ from oncekeeper.raft.ledger.codec import (
     decode_proposal,
     encode_proposal,
     open_snapshot,
-    seal_snapshot,
 )
 from oncekeeper.raft.ledger.commands import (
     Advance,
@@ -61,6 +60,7 @@ from oncekeeper.raft.transport.tls import TlsRefused, certified_node
 from oncekeeper.worker import frames
 from oncekeeper.worker import work_journal as layout
 from oncekeeper.worker.messages import Mode
+from tests.support.ledger_driver import seal_snapshot
 from tests.support.raft_bomb import BOMB
 
 

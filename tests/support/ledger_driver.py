@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from oncekeeper.dedup.ids import Ids
+from oncekeeper.raft.ledger.codec import seal_pieces
 from oncekeeper.raft.ledger.commands import (
     Advance,
     AllocateIds,
@@ -96,3 +97,7 @@ def run_of(start: int, count: int = 1) -> Ids:
 
 
 KEY = b"k" * 16
+
+
+def seal_snapshot(body: bytes, version: int) -> bytes:
+    return b"".join(seal_pieces(version, lambda: iter((body,))))

@@ -10,13 +10,14 @@ from oncekeeper.errors import InvalidTask
 from oncekeeper.message.decoding_errors import explain
 from oncekeeper.message.wire import validate_message
 from oncekeeper.node.pools.evidence import Manifest, weigh
-from oncekeeper.raft.ledger.codec import CodecError, seal_snapshot
+from oncekeeper.raft.ledger.codec import CodecError
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.snapshot import _Body
 from oncekeeper.raft.storage.format import SegmentHeader, decode_segment_header
 from oncekeeper.worker import work_journal as layout
 from oncekeeper.worker.messages import Mode
 from tests.support.fuzz_targets import ledger_state, work_file
+from tests.support.ledger_driver import seal_snapshot
 
 
 @pytest.mark.parametrize(("text", "field", "rule"), [

@@ -9,7 +9,6 @@ from oncekeeper.raft.ledger.codec import (
     decode_proposal,
     encode_proposal,
     open_snapshot,
-    seal_snapshot,
 )
 from oncekeeper.raft.ledger.commands import (
     Claim,
@@ -22,6 +21,7 @@ from oncekeeper.raft.ledger.commands import (
     Settle,
     Settlement,
 )
+from tests.support.ledger_driver import seal_snapshot
 
 PROPOSAL = Proposal(
     2**64 - 1,

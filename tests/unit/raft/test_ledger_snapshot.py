@@ -6,7 +6,7 @@ import pytest
 from oncekeeper.dedup.ids import KEY_BYTES, Ids
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.raft.ledger import snapshot
-from oncekeeper.raft.ledger.codec import CodecError, open_snapshot, seal_snapshot
+from oncekeeper.raft.ledger.codec import CodecError, open_snapshot
 from oncekeeper.raft.ledger.commands import (
     Admit,
     Cancel,
@@ -29,7 +29,7 @@ from oncekeeper.raft.ledger.commands import (
 from oncekeeper.raft.ledger.ledger import Ledger, LedgerSettings
 from oncekeeper.raft.ledger.limits import Limit
 from oncekeeper.raft.ledger.versions import NEWEST
-from tests.support.ledger_driver import KEY, Driver, run_of
+from tests.support.ledger_driver import KEY, Driver, run_of, seal_snapshot
 
 
 def full() -> Driver:

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from oncekeeper.raft.ledger import versions
-from oncekeeper.raft.ledger.codec import CodecError, open_snapshot, seal_snapshot
+from oncekeeper.raft.ledger.codec import CodecError, open_snapshot
 from oncekeeper.raft.ledger.commands import (
     Allocated,
     AllocateIds,
@@ -20,7 +20,7 @@ from oncekeeper.raft.ledger.commands import (
     StartIds,
 )
 from oncekeeper.raft.ledger.ledger import Ledger, LedgerSettings, NewerLedger
-from tests.support.ledger_driver import Driver
+from tests.support.ledger_driver import Driver, seal_snapshot
 
 
 def raised() -> Driver:
