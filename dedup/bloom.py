@@ -1,4 +1,4 @@
-"""A Bloom filter (Bloom 1970). It says of a key that it was *surely not added*, or that it was *perhaps added*.
+"""A Bloom filter (Bloom 1970). It says of a key that it was surely not added, or that it was perhaps added.
 
 Double hashing (Kirsch & Mitzenmacher 2006): one 128-bit MurmurHash3 of a key gives two 64-bit numbers a and b, and
 the key's k positions are (a + i*b) mod m. This is asymptotically as good as k independent hashes, and needs only
@@ -91,17 +91,17 @@ class BloomFilter:
     def add(self, hashes: Hashes) -> None:
         size, bits = len(self._bits), self._bits
         views = list(self._views)
-        places = [x % size for x in hashes.a]
+        bit_indices = [x % size for x in hashes.a]
         steps = [y % size for y in hashes.b]  # small numbers are added faster
         for probe in range(self._probes):
             if probe:
-                places = [(place + step) % size for place, step in zip(places, steps, strict=True)]
+                bit_indices = [(bit + step) % size for bit, step in zip(bit_indices, steps, strict=True)]
             if views:
-                unset = list(compress(places, ~bits[places]))
+                unset = list(compress(bit_indices, ~bits[bit_indices]))
                 for view in views:
                     view.about_to_set(unset)
-            bits[places] = 1
-        self.added += len(places)
+            bits[bit_indices] = 1
+        self.added += len(bit_indices)
 
     def query(self, hashes: Hashes, gain_min: float = 0.0) -> bitarray:
         """Returns one bit for each key: 0 = surely not added, 1 = perhaps added.
@@ -111,18 +111,18 @@ class BloomFilter:
         """
         size, bits = len(self._bits), self._bits
         steps = hashes.b
-        places = [x % size for x in hashes.a]
-        perhaps = hits = bits[places]
+        bit_indices = [x % size for x in hashes.a]
+        perhaps = hits = bits[bit_indices]
         possible: Sequence[int] | None = None  # positions of the keys that ``hits`` is about; None = all keys
         for _ in range(1, self._probes):
             hit_count = hits.count()
             if hit_count == 0 or len(hits) - hit_count < gain_min * len(hits):
                 break
             if hit_count < len(hits):
-                places, steps = list(compress(places, hits)), list(compress(steps, hits))
+                bit_indices, steps = list(compress(bit_indices, hits)), list(compress(steps, hits))
                 possible = list(compress(range(len(hits)) if possible is None else possible, hits))
-            places = [(place + step) % size for place, step in zip(places, steps, strict=True)]
-            hits = bits[places]
+            bit_indices = [(bit + step) % size for bit, step in zip(bit_indices, steps, strict=True)]
+            hits = bits[bit_indices]
             if possible is None:
                 perhaps = hits
             else:
@@ -170,10 +170,10 @@ class FilterView:
         """The bits as they were at that moment; None: not copied yet."""
         self._set_since: list[list[int]] = []
 
-    def about_to_set(self, places: list[int]) -> None:
+    def about_to_set(self, bit_indices: list[int]) -> None:
         """The filter calls this before it changes these bits from 0 to 1."""
         if self._bits is None:
-            self._set_since.append(places)
+            self._set_since.append(bit_indices)
 
     def pieces(self) -> Iterator[bytes]:
         if self._bits is None:
@@ -181,8 +181,8 @@ class FilterView:
             # were set since the view was taken.
             bits = clear_bits(len(self._source))
             _copy(memoryview(self._source), bits)
-            for places in self._set_since:
-                bits[places] = 0
+            for bit_indices in self._set_since:
+                bits[bit_indices] = 0
             self._bits = bits
             self._set_since = []
         yield self._header

@@ -209,16 +209,16 @@ class ExecutedSet:
 
         Searches the newest generation first, because most duplicates come soon after the first one."""
         known = zeros(len(keys), endian="little")
-        places: Sequence[int] = range(len(keys))  # positions of the keys that are not found yet
+        missing: Sequence[int] = range(len(keys))  # positions of the keys that are not found yet
         for generation in reversed(self._generations):
             found = generation.find(keys, hashes)
             if not found.any():
                 continue
-            known[list(compress(places, found))] = 1
+            known[list(compress(missing, found))] = 1
             if found.all():
                 break
             found.invert()
-            places, keys = list(compress(places, found)), list(compress(keys, found))
+            missing, keys = list(compress(missing, found)), list(compress(keys, found))
             hashes = hashes.pick(found)
         return known
 

@@ -1,6 +1,6 @@
 """The executed keyed ids of one generation: an exact hash table, with a Bloom filter in front of it.
 
-The table uses *linear hashing* (Litwin 1980): it grows by one bucket at a time. A bucket is a ``bytes`` object that
+The table uses linear hashing (Litwin 1980): it grows by one bucket at a time. A bucket is a ``bytes`` object that
 holds its keys end to end, and ``bytes.find`` searches it in C. The low bits of a key's hash select its bucket. The
 hash is seeded, because a client may send any 16 bytes as a keyed id, and could otherwise fill one bucket on
 purpose. MurmurHash3 of one 16-byte block is a bijection, so no two keys have the same hash. When the buckets hold
@@ -80,12 +80,12 @@ class KeyGeneration:
         # memory at the same time, and at ten million keys waiting for memory is most of the work. (The extra 0
         # makes ``itemgetter`` return a tuple even if there is only one number.)
         buckets = itemgetter(*numbers, 0)(self._buckets)
-        places = list(map(bytes.find, buckets, looked_for))
+        offsets = list(map(bytes.find, buckets, looked_for))
         # A key that is here was found at a multiple of the key's size. Other places are -1 (not found), or a match
         # across the border of two keys, behind which the key itself may still follow.
-        doubtful = [at for at, place in enumerate(places) if place & _KEY_MASK]
+        doubtful = [at for at, offset in enumerate(offsets) if offset & _KEY_MASK]
         for at in doubtful:
-            if not _holds(buckets[at], looked_for[at], places[at]):
+            if not _holds(buckets[at], looked_for[at], offsets[at]):
                 found[at if likely is None else likely[at]] = 0
         return found
 
@@ -247,13 +247,13 @@ class GenerationView:
             yield [known(number, bucket) for number, bucket in enumerate(buckets, start)]
 
 
-def _holds(bucket: bytes, key: bytes, place: int) -> bool:
+def _holds(bucket: bytes, key: bytes, offset: int) -> bool:
     """Whether ``bucket`` holds ``key`` at a multiple of the key's size.
 
-    ``place`` is the first match of its bytes."""
-    while place & _KEY_MASK and place >= 0:
-        place = bucket.find(key, place + 1)
-    return place >= 0
+    ``offset`` is the first match of its bytes."""
+    while offset & _KEY_MASK and offset >= 0:
+        offset = bucket.find(key, offset + 1)
+    return offset >= 0
 
 
 def _keys_of(bucket: bytes) -> list[bytes]:

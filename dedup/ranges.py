@@ -1,4 +1,4 @@
-"""The executed range ids: an exact set, stored like *Roaring bitmaps* (Lemire et al. 2016), and made for runs.
+"""The executed range ids: an exact set, stored like Roaring bitmaps (Lemire et al. 2016), and made for runs.
 
 The ids are divided into containers of 65,536. What a container holds decides how it is stored:
 

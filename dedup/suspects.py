@@ -1,4 +1,4 @@
-"""Suspects, and the evidence about them. A suspect is a task that may have run, but whose claim's holder was lost.
+"""Tasks in doubt (``Suspect``), and the evidence about them. Such a task may have run, but its holder was lost.
 
 A suspect stays until evidence closes it: testimony of the holder's node, the handler's check or policy, or a
 person's decision. The testimony "started" closes nothing, so it is recorded in the suspect. Any other testimony
@@ -54,7 +54,7 @@ class SuspectRun(msgspec.Struct, frozen=True):
     suspect: Suspect
 
 
-def place(task_id: TaskId) -> tuple[int, int, bytes]:
+def sort_key(task_id: TaskId) -> tuple[int, int, bytes]:
     """Returns the sort key for the canonical order of ids: range ids ascending, then keys ascending."""
     return (0, task_id, b"") if isinstance(task_id, int) else (1, 0, task_id)
 
@@ -64,7 +64,7 @@ def ordered(found: Iterator[tuple[Ids, Suspect]]) -> list[SuspectRun]:
 
     Neighbouring runs with an equal ``Suspect`` are joined."""
     entries = [(part, suspect) for ids, suspect in found for part in single_parts(merged([ids]))]
-    entries.sort(key=lambda entry: place(next(iter(entry[0]))))
+    entries.sort(key=lambda entry: sort_key(next(iter(entry[0]))))
     listing: list[SuspectRun] = []
     for part, suspect in entries:
         if listing and part.runs and listing[-1].ids.runs and listing[-1].suspect == suspect:
@@ -80,7 +80,7 @@ def page(listing: list[SuspectRun], after: TaskId | None, limit: int) -> tuple[S
     """Returns the first ``limit`` ids of a listing that come after ``after`` in canonical order."""
     taken: list[SuspectRun] = []
     room = limit
-    first = 0 if after is None else bisect_right(listing, place(after), key=_last)
+    first = 0 if after is None else bisect_right(listing, sort_key(after), key=_last)
     for entry in islice(listing, first, None):
         if room <= 0:
             break
@@ -97,4 +97,4 @@ def page(listing: list[SuspectRun], after: TaskId | None, limit: int) -> tuple[S
 
 def _last(entry: SuspectRun) -> tuple[int, int, bytes]:
     ids = entry.ids
-    return place(sum(ids.runs[0]) - 1 if ids.runs else ids.keys[0])
+    return sort_key(sum(ids.runs[0]) - 1 if ids.runs else ids.keys[0])

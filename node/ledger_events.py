@@ -78,7 +78,7 @@ class LedgerEvents:
             return
         if result.answers and isinstance(result.answers[0], Renewed | Joined):
             self._jobs.silent.heard()
-            asyncio.get_running_loop().call_soon(self._assignment.look)
+            asyncio.get_running_loop().call_soon(self._assignment.refresh)
         at_ms = self._entry_times.of(result.proposal)
         if result.events:
             events = recorded(result, at_ms)
@@ -99,12 +99,12 @@ class LedgerEvents:
         self._comparison.restored()
         asyncio.get_running_loop().call_soon(self._assignment.assign)
         asyncio.get_running_loop().call_soon(self._performer.feed, m.TasksCancelled(None))
-        asyncio.get_running_loop().call_soon(self._runners.look)
+        asyncio.get_running_loop().call_soon(self._runners.refresh)
 
     def _noticed(self, event: object, proposal: Proposal) -> None:
         match event:
             case LeaseOpened(lease) | LeaseClosed(lease) | ReachChanged(lease) if lease > LEASES_FROM:
-                asyncio.get_running_loop().call_soon(self._runners.look, (lease,))
+                asyncio.get_running_loop().call_soon(self._runners.refresh, (lease,))
             case SessionOpened() | SessionClosed() | ReachChanged():
                 asyncio.get_running_loop().call_soon(self._assignment.assign)
             case Suspected() | QueueChanged() | LimitChanged():

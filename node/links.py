@@ -2,8 +2,8 @@
 them.
 
 The renewals of a worker's lease share its connection with tasks of many megabytes, and must not wait behind them.
-So a channel that is *paced* sends large packets in pieces, and urgent messages between these. That is not enough,
-because the buffers of kernels and proxies would take all pieces at once. So the receiver sends *receipts*, and the
+So after ``pace``, a channel sends large packets in pieces, and urgent messages between these. That is not enough,
+because the buffers of kernels and proxies would take all pieces at once. So the receiver sends receipts, and the
 sender has only as much on its way as has arrived in the last AHEAD_S.
 
 Pieces and receipts begin with a byte that MessagePack never uses. Earlier releases do not know them, so one side

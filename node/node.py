@@ -182,9 +182,9 @@ class Node(Wiring):
             self.counts.loop_lags.add(max(0.0, self.clock.monotonic_ms() - wake_ms) / 1000)
             self._woken(None)
             self._compare_ledgers()
-            self._assignment.look()
+            self._assignment.refresh()
             _ = self.parts.ring.writes  # reads the keys again if it is time, also while there are no tasks
-            self.runners.look_after_pauses()
+            self.runners.release_after_pauses()
             self.pools.forget_doubts(self._open_fences)
 
     def _open_fences(self) -> set[int]:
@@ -192,7 +192,7 @@ class Node(Wiring):
         return left | {fence for _, fence, _ in self.ledger.open_claims(self.session.session)}
 
     def _compare_ledgers(self) -> None:
-        differing = self._comparison.look()
+        differing = self._comparison.compare()
         if differing and "ledger" not in self.notes:
             text = f"the ledger of {differing} differs from that of this node"
             self.notes["ledger"] = text

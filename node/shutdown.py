@@ -31,7 +31,7 @@ _log = logging.getLogger("oncekeeper.node")
 
 SETTLE_S_MAX = 5.0
 FAILED_STOP_S = 1.0
-STOP_LOOK_S = 0.1
+STOP_POLL_S = 0.1
 
 
 @define(eq=False, slots=False)
@@ -127,7 +127,7 @@ class Shutdown:
             fences = (fence for each in others for _, fence, _ in self._ledger.open_claims(each))
             if have_majority or all(fence > last_fence for fence in fences):
                 return
-            await asyncio.sleep(STOP_LOOK_S)
+            await asyncio.sleep(STOP_POLL_S)
 
     async def _stop_pools(self) -> None:
         """Stops the workers. When it returns, they have reported on all their tasks.
@@ -138,8 +138,8 @@ class Shutdown:
         stopping = asyncio.ensure_future(self._pools.stop(self._parts.config.drain_ms_max / 1000))
         failed_s = 0.0
         while not stopping.done() and failed_s < FAILED_STOP_S:
-            await asyncio.wait((stopping,), timeout=STOP_LOOK_S)
-            failed_s += STOP_LOOK_S if self.exit_code else 0.0
+            await asyncio.wait((stopping,), timeout=STOP_POLL_S)
+            failed_s += STOP_POLL_S if self.exit_code else 0.0
         if not stopping.done():
             stopping.cancel()
         await asyncio.gather(stopping, return_exceptions=self.exit_code != 0)

@@ -94,13 +94,13 @@ class NobodyWakes:
 
 
 def log_parts(config: NodeConfig, wake_ports: Collection[int]) -> tuple[LogPart, WakePart]:
-    plugin, place = plugin_of(config.log), config.log_place
+    plugin, log_address = plugin_of(config.log), config.log_place
     if plugin.is_of_one_machine:
-        return LogThread(lambda: plugin.open(place, create=True)), LoopbackWake(config.wake, wake_ports)
+        return LogThread(lambda: plugin.open(log_address, create=True)), LoopbackWake(config.wake, wake_ports)
     if (news_of := getattr(plugin, "news", None)) is not None:
-        news: LogNews = news_of(place)
-        return RemoteLog(plugin, place, news), news
-    return GroupLog(plugin, place), NobodyWakes()
+        news: LogNews = news_of(log_address)
+        return RemoteLog(plugin, log_address, news), news
+    return GroupLog(plugin, log_address), NobodyWakes()
 
 
 class WorkJournals:

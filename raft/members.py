@@ -9,7 +9,7 @@ Of two nodes, the one that was added later dials, because the other one may not 
 A name that was removed is never used again. The removed node may still run somewhere, and give votes under that
 name.
 
-An *observer* has no vote. It does everything else that other members do, and no command has to wait for it. Each
+An observer has no vote. It does everything else that other members do, and no command has to wait for it. Each
 new node is an observer until it has caught up, and some stay observers permanently.
 
 People do not give or take votes themselves. They write into the list what shall happen (``Member.wish``), and the

@@ -6,7 +6,7 @@ length is checked against its limit before any of the body is stored. Bytes that
 ``Malformed``, and the connection is closed. A message may get new fields at its end, with defaults: older programs
 ignore them.
 
-Terms and indices are those of Raft (Ongaro, dissertation, figure 3.1); ``PreVote`` is in its section 9.6. A *token*
+Terms and indices are those of Raft (Ongaro, dissertation, figure 3.1); ``PreVote`` is in its section 9.6. A token
 is 16 bytes that identify a forwarded command (origin and sequence), so that a refusal need not repeat the command.
 """
 

@@ -3,12 +3,13 @@
 The outcomes are ``Applied``, ``ProposalRefused`` (it is not in the log, and never will be) and ``Unknown`` (it was
 sent, but there was no certain answer in time).
 
-How we know that a sent proposal was lost: Each is sent under a *key*, which is the term and the generation of
-links. Our proposals get into the log in the order of their keys, because a leader accepts only proposals of its own
-term, a link delivers in order, and a new link drops what the old one had not delivered. So when an entry of a later
-term is applied, or one of our own with a later key, every proposal with an earlier key that was not applied yet
-never will be. It is put into the queue again, if its time is not over, and cannot take effect twice. After a
-leader's snapshot was installed, all sent proposals are ``Unknown``, because the snapshot may contain them.
+How we know that a sent proposal was lost: Each is sent under a key: the term, and a number that grows with
+each new link. Our proposals get into the log in the order of their keys, because a leader accepts only proposals
+of its own term, a link delivers in order, and a new link drops what the old one had not delivered. So when an
+entry of a later term is applied, or one of our own with a later key, every proposal with an earlier key that was
+not applied yet never will be. It is put into the queue again, if its time is not over, and cannot take effect
+twice. After a leader's snapshot was installed, all sent proposals are ``Unknown``, because the snapshot may
+contain them.
 """
 
 from __future__ import annotations

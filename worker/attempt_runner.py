@@ -1,9 +1,9 @@
 """Attaches a RunningAttempt to each task, and at the handler's end stores its result and its submits.
 
 oncekeeper/submits/owned.py says what becomes of a submit. The worker stores the result first. Then it stores the
-submits, together with a *mark* in the log that says that the handler has returned. Only then does it record the
-task as finished in the work journal. The mark keeps the handler from running again, so nothing may be left to store
-after the mark.
+submits, together with a row in the log (the mark) that says that the handler has returned. Only then does it
+record the task as finished in the work journal. The mark keeps the handler from running again, so nothing may be
+left to store after the mark.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ Run = Callable[[CurrentTask, Any], Any]
 Check = Callable[..., bool | None]
 
 NO_RESULT: Any = object()
-_LOOK_S = 1.0  # how often a task that waits for a thread of ``_keepers`` gets more time
+_POLL_S = 1.0  # how often a task that waits for a thread of ``_keepers`` gets more time
 _RESULT_LOST = "its result may be lost, though it took effect"
 _log = logging.getLogger("oncekeeper.worker")
 _keepers = [ThreadPoolExecutor(32, "oncekeeper-keep")]
@@ -382,6 +382,6 @@ async def _in_keeper(task: CurrentTask, function: Callable[..., T], *arguments: 
     This task then gets more time while it waits, for up to OUTAGE_S."""
     done = asyncio.get_running_loop().run_in_executor(_keepers[0], function, *arguments)
     until = time.monotonic() + OUTAGE_S
-    while not (await asyncio.wait((done,), timeout=_LOOK_S))[0] and time.monotonic() < until:
+    while not (await asyncio.wait((done,), timeout=_POLL_S))[0] and time.monotonic() < until:
         task.extend(EXTEND_S)
     return await done

@@ -1,8 +1,8 @@
 """The CPU worker's loop: runs one task at a time, one Work after the other.
 
-The marks in the journal are evidence, so their order matters. The start mark is stored after the lease was checked,
-and before the body is decoded, because that may crash the process, too. The end mark is stored right after the
-call. If this process dies, the node learns from the marks how the tasks ended that were not reported yet.
+The state bytes in the journal are evidence, so their order matters. "Started" is stored after the lease was
+checked, and before the body is decoded, because that may crash the process, too. The end is stored right after the
+call. If this process dies, the node learns from the state bytes how the tasks ended that were not reported yet.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from oncekeeper.host.systems import BOOT_CLOCK, IS_LINUX
 from oncekeeper.raised.reading import one_line
 from oncekeeper.submits.owned_writes import OUTAGE_S
 from oncekeeper.worker.causes import Cause
-from oncekeeper.worker.failures import MARKS, failure_of
+from oncekeeper.worker.failures import STATE_BYTES, failure_of
 from oncekeeper.worker.forks import end_child, forked
 from oncekeeper.worker.frames import REPORT_BYTES_MAX, Job
 from oncekeeper.worker.handlers import Calls, encode_result, task_fields
@@ -224,7 +224,7 @@ class CpuRunner:
         started, finished, failed = int(State.STARTED), int(State.FINISHED), int(State.FAILED)
         cells[1] = job.entry << 32 | SOME_POSITION
         held = None if calls.writer is None else HeldResults(calls.writer, self._stored.extend)
-        marks = SimpleNamespace(states=states)
+        record_states = SimpleNamespace(states=states)
         # The tally takes the tasks in their order. So call catch_up before giving it any later task.
         catch_up = partial(self._catch_up, held, tally)
         now = clock(boot)
@@ -278,7 +278,7 @@ class CpuRunner:
                 if child:
                     end_child(error)
                 failure = failure_of(error, calls.is_final, body)
-                states[position] = MARKS[failure.ended]
+                states[position] = STATE_BYTES[failure.ended]
                 cells[0] = 0
                 catch_up()
                 tally.add(position, 1, *failure)
@@ -288,9 +288,9 @@ class CpuRunner:
                 end_child()
             if held is not None:
                 if type(value) is HeldResult:
-                    cells[0] = 0  # its mark stays "started": see Slot.not_started
+                    cells[0] = 0  # its state byte stays "started": see Slot.not_started
                     began, now = now, clock(boot)
-                    if not held.hold(value, marks, position, began, now):
+                    if not held.hold(value, record_states, position, began, now):
                         catch_up()
                         now = clock(boot)
                     continue

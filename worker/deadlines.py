@@ -21,7 +21,7 @@ GRACE_IN_ENTRY = 40
 UNBOUND = 2**64 - 1
 """The grace of a check, which has no effect, and of a record whose tasks have all been reported."""
 ID_BYTES = 16  # of a run, and of a key
-LOOK_NS = 100_000_000
+POLL_NS = 100_000_000
 """How often to look while there is no lease. The node does not announce a new one, which lasts longer than this."""
 _FINISHED = 2  # the states below it are those of tasks that run, or may start
 
@@ -32,7 +32,7 @@ def time_left_ns(journal: memoryview, now_ns: int) -> int:
     lease_ns = words[LIFE_AT // 8]
     if lease_ns > now_ns:
         return lease_ns - now_ns
-    left_ns = LOOK_NS
+    left_ns = POLL_NS
     are_valid = bytes(journal[ENTRIES_AT : ENTRIES_AT + ENTRY_BYTES * ENTRY_COUNT : ENTRY_BYTES])
     entry = -1
     while lease_ns and (entry := are_valid.find(1, entry + 1)) >= 0:
@@ -40,7 +40,7 @@ def time_left_ns(journal: memoryview, now_ns: int) -> int:
         _, _, data_at, runs, keys, count, _ = ENTRY.unpack_from(journal, at + 8)
         states_at = data_at + ID_BYTES * (runs + keys)
         until_ns = lease_ns + 1_000_000 * words[(at + GRACE_IN_ENTRY) // 8]
-        # A task without a start mark counts, too: the worker may have been paused after it read the lease.
+        # A task that has not started counts, too: the worker may have been paused after it read the lease.
         if until_ns < now_ns + left_ns and min(journal[states_at : states_at + count], default=0) < _FINISHED:
             left_ns = until_ns - now_ns
     # The node may have written a new lease meanwhile, and then new records.

@@ -25,7 +25,7 @@ from oncekeeper.host.systems import try_lock, wait_for_lock
 from oncekeeper.retries import GiveUp
 from oncekeeper.text.cutting import cut
 
-LOOK_S = 0.2
+POLL_S = 0.2
 MORE_TIME = "1d"
 _log = logging.getLogger("oncekeeper.debugger")
 
@@ -38,9 +38,9 @@ def stop_at(frame: FrameType) -> None:
     except OSError:
         terminal = None  # it was closed, or belongs to another user
     if task is None or terminal is None:
-        place = f"{frame.f_code.co_filename}:{frame.f_lineno}"
+        location = f"{frame.f_code.co_filename}:{frame.f_lineno}"
         _log.warning(
-            "breakpoint() at %s is ignored: it stops only tasks of `oncekeeper dev` in a terminal", place
+            "breakpoint() at %s is ignored: it stops only tasks of `oncekeeper dev` in a terminal", location
         )
         return
     task.extend(MORE_TIME)
@@ -73,7 +73,7 @@ class Terminal:
         """Returns "" when `dev` ends. From then on, all that is typed is meant for the shell."""
         with suppress(OSError):
             while _has_person(self.directory):
-                if select.select([self._file], [], [], LOOK_S)[0] and _has_person(self.directory):
+                if select.select([self._file], [], [], POLL_S)[0] and _has_person(self.directory):
                     return self._file.read(4096).decode(errors="replace")
         return ""
 

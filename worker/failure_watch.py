@@ -44,7 +44,7 @@ class FailureWatch:
             found.tasks += tasks
             found.failed += failed
 
-    def look(self, now_s: float, slow: int) -> bool:
+    def is_unusual(self, now_s: float, slow: int) -> bool:
         """Returns whether some handler fails unusually often. Then the caller must call ``begin_anew``.
 
         ``slow``: how many tasks have been running for some time without failing. Bad input fails long before they

@@ -38,7 +38,7 @@ _OURS = (os.path.dirname(__file__), handlers.__file__)
 _NO_THREAD = "can't start new thread"  # the text of CPython's RuntimeError
 
 
-MARKS = {
+STATE_BYTES = {
     Ended.DONE: State.FINISHED,
     Ended.RAISED: State.FAILED,
     Ended.INVALID: State.REFUSED,
@@ -72,7 +72,8 @@ def failure_of(error: BaseException, is_final: Callable[[BaseException], bool], 
 
 
 def leave(error: BaseException) -> NoReturn:
-    """Ends this worker at once, because it cannot report how a task ended. The node reads its marks instead."""
+    """Ends this worker at once, because it cannot report how a task ended. The node reads its state bytes
+    instead."""
     try:
         traceback.print_exception(error)
     finally:

@@ -1,8 +1,8 @@
 """Lets quick tasks go on while their results wait for a shared write (``keep_result=True``).
 
-A write takes as long as a hundred quick tasks. So a thread *holds* the results of such tasks, runs the next ones,
-and stores all results together after a few milliseconds. Until then the marks of these tasks stay "started", and
-they are not reported. If the worker dies, they are in doubt, like any task whose result is not stored yet.
+A write takes as long as a hundred quick tasks. So a thread buffers the results of such tasks, runs the next ones,
+and stores all results together after a few milliseconds. Until then the state bytes of these tasks stay "started",
+and they are not reported. If the worker dies, they are in doubt, like any task whose result is not stored yet.
 
 Coroutines hold nothing. Each waits for its result, and those that end in one turn of the event loop share a write.
 
@@ -37,14 +37,14 @@ HELD_BYTES_MAX = 1 << 20
 HOLD_NS = 5_000_000
 QUICK_NS = 1_000_000  # after a task that took longer, the results are stored at once
 WATCH_S = 0.02  # if the next task is slow, held results wait at most twice this long
-LOOK_S = 1.0  # a coroutine that waits so long for the log gets more time
+POLL_S = 1.0  # a coroutine that waits so long for the log gets more time
 
 
 class HeldResult(Unstored):
     """What an attempt returns in place of the handler's value, if the result is not stored yet."""
 
     job: Any = None
-    """An object whose ``states`` are the marks of this task's Work in the work journal."""
+    """An object whose ``states`` are the state bytes of this task's Work in the work journal."""
     position: int = 0
     started_ns: int = 0
     ended_ns: int = 0
@@ -180,7 +180,7 @@ class AwaitedResults:
                 if not over.done():  # otherwise its task was cancelled
                     over.set_result(None)
 
-        timer = loop.call_later(LOOK_S, give_time)
+        timer = loop.call_later(POLL_S, give_time)
         work = partial(writer.store, [one for _, one, _ in turn], give_time)
         try:
             loop.run_in_executor(self._threads(), work).add_done_callback(lambda done: end(done.exception()))

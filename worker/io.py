@@ -3,9 +3,10 @@
 The event loop reads jobs and sends reports. The threads are in worker/threads.py.
 
 Whatever a handler returns, raises or does to the event loop, the node learns correctly how its task ended. If a
-report cannot be sent, the process exits at once (``leave``), and the node reads the marks in the journal instead.
+report cannot be sent, the process exits at once (``leave``), and the node reads the state bytes in the journal
+instead.
 
-A coroutine is cancelled at its time-to-run, and a thread is interrupted, but this does not end its task. What the
+A coroutine is cancelled at its time limit, and a thread is interrupted, but this does not end its task. What the
 handler has left behind could still take effect after a check had said "no effect". So the task ends with this
 process, which the node kills when its other tasks have ended (node/pools/watchdog.py). Those other tasks may run
 for hours. So the worker reports the interrupted task earlier if no check must wait for the end of the process, and
@@ -32,7 +33,7 @@ from oncekeeper.errors import InDoubt
 from oncekeeper.host.systems import BOOT_CLOCK, rss_bytes
 from oncekeeper.raised.reading import one_line
 from oncekeeper.worker.ends import Batch, End, reports_of
-from oncekeeper.worker.failures import MARKS, failure_of, leave
+from oncekeeper.worker.failures import STATE_BYTES, failure_of, leave
 from oncekeeper.worker.forks import end_child, forked
 from oncekeeper.worker.frames import Job
 from oncekeeper.worker.handlers import Calls, encode_result, task_fields
@@ -53,11 +54,11 @@ MEASURE_S = 0.05
 CALM_MEASURE_S = 0.25  # while a few threads only wait, measuring would cost more than they do
 CALM_SHARE = 0.05
 PULSE_S = 1.0
-DOUBT_LOOK_S = (
+DOUBT_POLL_S = (
     2.0  # how often to look whether an interrupted task can be reported; usually the process ends first
 )
 COLLECT_S = 0.2  # how long after the end of a thread the garbage is collected
-LOOK_S = 0.001  # how soon the worker notices a task that keeps others waiting
+POLL_S = 0.001  # how soon the worker notices a task that keeps others waiting
 
 
 class HandlerTask(asyncio.Task[None]):
@@ -118,7 +119,7 @@ class IoRunner:
         self._collecting = False
         self._left_behind = LeftBehind()
         self._left_behind.watch(loop)
-        self._looking = False
+        self._is_polling = False
         self._measured_s = 0.0  # when the room was measured last; 0: it is not measured now
         self._measure_after_s = MEASURE_S
         self._computed_s = 0.0  # processor time of this process until then
@@ -126,7 +127,7 @@ class IoRunner:
         self._waiting: deque[Batch] = deque()  # with coroutines that have not started
         self._free_cells = list(range(CELL_COUNT - 1, CELL_COUNT - 1 - async_tasks_max, -1))
         self._coroutines: dict[int, asyncio.Task[None]] = {}  # by cell
-        self._cancelled: set[int] = set()  # cells of coroutines that have exceeded their time-to-run
+        self._cancelled: set[int] = set()  # cells of coroutines that have exceeded their time limit
         self._doubts: list[tuple[CurrentTask, End]] = []  # interrupted, ended, and not reported
         self._batches: set[Batch] = set()
         self._busy = threading.Event()  # set while there are batches
@@ -165,15 +166,15 @@ class IoRunner:
             self._start_coroutines()
         else:
             is_waiting = self._threads.submit(batch)
-            if is_waiting and not self._looking:
-                self._looking = True
-                self._loop.call_later(LOOK_S, self._look)
+            if is_waiting and not self._is_polling:
+                self._is_polling = True
+                self._loop.call_later(POLL_S, self._pass_slow_tasks)
         if not self._measured_s:
             self._measure()
 
     def use_threads(self, count: int) -> None:
         self._room.allowed = count
-        self._threads.look()
+        self._threads.wake_for_waiting()
 
     def _on_thread_stop(self) -> None:
         """Runs on a thread that is about to end."""
@@ -224,7 +225,7 @@ class IoRunner:
 
     def _apply_throttle(self) -> None:
         now_s = time.clock_gettime_ns(BOOT_CLOCK) / 1e9
-        self._throttle.look(now_s, *self._threads.load(int(SLOW_S * 1e9)))
+        self._throttle.adapt(now_s, *self._threads.load(int(SLOW_S * 1e9)))
         self._room.limit_to(self._throttle.limit)
         self._threads.end_surplus()
 
@@ -236,11 +237,11 @@ class IoRunner:
         began_s = time.clock_gettime_ns(BOOT_CLOCK) / 1e9 - max(0.0, age_s)
         self._throttle.ended(handler, began_s, done, failed, report.busy_us / 1e6)
 
-    def _look(self) -> None:
+    def _pass_slow_tasks(self) -> None:
         """Lets waiting tasks run beside slow ones, and reports tasks that ended before a slow one began."""
-        self._looking = self._threads.look()
-        if self._looking:
-            self._loop.call_later(LOOK_S, self._look)
+        self._is_polling = self._threads.wake_for_waiting()
+        if self._is_polling:
+            self._loop.call_later(POLL_S, self._pass_slow_tasks)
         self.flush()
 
     def _wait(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
@@ -291,7 +292,7 @@ class IoRunner:
                 end_child(error)
             if mine.is_disturbed and issubclass(type(error), asyncio.CancelledError):
                 # Another handler cancelled what this one waited for. So the error does not say that nothing took
-                # effect. The task is in doubt at its time-to-run, or at once if it has none.
+                # effect. The task is in doubt at its time limit, or at once if it has none.
                 if not task.ttr_ms and cell not in self._cancelled:
                     doubt = InDoubt("another handler cancelled what it waited for")
                     return self._raised(batch, position, cell, started_ns, doubt)
@@ -304,7 +305,7 @@ class IoRunner:
             end_child()
         if cell not in self._cancelled:
             return self._returned(batch, position, cell, started_ns, value)
-        # Neither a return nor an error of this handler says whether it took effect. Its mark stays "started".
+        # Neither a return nor an error of this handler says whether it took effect. Its state byte stays "started".
         self._cancelled.discard(cell)
         self._journal.cells[2 * cell] = 0  # so the node kills the process without waiting for it
         now = time.clock_gettime_ns(BOOT_CLOCK)
@@ -337,14 +338,14 @@ class IoRunner:
 
     def _keep_doubt(self, task: CurrentTask, end: End) -> None:
         if not self._doubts:
-            self._loop.call_later(DOUBT_LOOK_S, self._tell_doubts)
+            self._loop.call_later(DOUBT_POLL_S, self._tell_doubts)
         self._doubts.append((task, end))
 
     def _tell_doubts(self) -> None:
         try:
-            is_at_work = self._left_behind.look()
+            is_at_work = self._left_behind.scan()
         except OSError:  # for example, no descriptor is free: look again later
-            self._loop.call_later(DOUBT_LOOK_S, self._tell_doubts)
+            self._loop.call_later(DOUBT_POLL_S, self._tell_doubts)
             return
         doubts, self._doubts = self._doubts, []
         for task, end in doubts:
@@ -390,7 +391,7 @@ class IoRunner:
         ended, line, trace, cause, again_ms = failure_of(
             error, batch.calls.is_final, batch.work.bodies[position]
         )
-        batch.states[position] = MARKS[ended]
+        batch.states[position] = STATE_BYTES[ended]
         self._journal.cells[2 * cell] = 0
         return End(batch, position, started_ns, now, ended, None, line, trace, cause, again_ms)
 

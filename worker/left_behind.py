@@ -61,9 +61,9 @@ class LeftBehind:
             with suppress(TypeError):  # a subclass of Thread that cannot be hashed
                 self._owners[started] = task.fence, task.id
 
-    def look(self) -> Callable[[CurrentTask, int], bool]:
+    def scan(self) -> Callable[[CurrentTask, int], bool]:
         """Finds out what is running now. Returns a function that takes a task and its start (CLOCK_BOOTTIME, ns),
-        and says whether something of that task was running. Use the function for many tasks, because each look
+        and says whether something of that task was running. Use the function for many tasks, because each scan
         reads /proc."""
         if not IS_LINUX:  # orphans cannot be found, so only the worker's end is a proof
             return lambda task, started_ns: True

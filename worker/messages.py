@@ -174,7 +174,7 @@ class Ended(IntEnum):
     INVALID = 3
     # The process died, or was killed, after this task had started, or its COMMIT was not answered: in doubt.
     CRASHED = 4
-    TIMED_OUT = 5  # killed at its time-to-run: in doubt
+    TIMED_OUT = 5  # killed at its time limit: in doubt
     NOT_STARTED = 6  # the process died, or was killed, before this task had started
     TRUE = 7  # CHECK: the task has taken effect
     FALSE = 8  # CHECK: it has not

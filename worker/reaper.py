@@ -11,7 +11,8 @@ The reaper also kills the worker when a task has reached its deadline, some time
 worker cannot always stop itself: while a handler holds the interpreter lock, no other thread of its process runs.
 
 On macOS no process can adopt orphans. There the reaper kills the worker's process group, and the programs that
-have its mark (worker/strays.py). On macOS the worker also survives its reaper, so the worker holds the lock, too.
+have its variable (worker/strays.py). On macOS the worker also survives its reaper, so the worker holds the lock,
+too.
 
 The worker is forked off before most modules are imported, and before any thread is started.
 """
@@ -31,7 +32,7 @@ from functools import partial
 
 from oncekeeper.host.systems import BOOT_CLOCK, IS_LINUX, LOOK_S, USER_SIGNAL, kill_marked, wait_for_lock
 from oncekeeper.worker import strays
-from oncekeeper.worker.deadlines import LOOK_NS, REAPED_AT, time_left_ns
+from oncekeeper.worker.deadlines import POLL_NS, REAPED_AT, time_left_ns
 
 PR_SET_PDEATHSIG = 1  # linux/prctl.h
 PR_SET_DUMPABLE = 4
@@ -86,15 +87,15 @@ def fork_worker(journal: str, node: int, output: int, while_alive: int) -> None:
     unreaped = [worker]
     kill = partial(_kill, reaper, unreaped)
     _outlive_all(node, kill)
-    look = partial(_kill_at_deadline, memoryview(mmap.mmap(lock, 0)), kill)
+    check_deadline = partial(_kill_at_deadline, memoryview(mmap.mmap(lock, 0)), kill)
     if IS_LINUX:
-        _guard(worker, look)
+        _guard(worker, check_deadline)
         unreaped.clear()  # once it is reaped, another process may get its pid
         status = _reap(worker)
     else:
-        status = _guard_by_looking(worker, node, kill, look)
+        status = _guard_by_polling(worker, node, kill, check_deadline)
         unreaped.clear()
-        kill_marked(f"{strays.VARIABLE}={strays.mark_of(lock)}", group=reaper)
+        kill_marked(f"{strays.VARIABLE}={strays.variable_of(lock)}", group=reaper)
     _end_as(status)
 
 
@@ -105,17 +106,17 @@ def _outlive_all(node: int, kill: Callable[[], None]) -> None:
     ends, it gets SIGTERM from the kernel, and kills the worker.
     """
 
-    def look_for_the_node(*_: object) -> None:
+    def check_the_node(*_: object) -> None:
         if os.getppid() != node:
             kill()
 
     for number in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP, signal.SIGCHLD, signal.SIGTERM}:
         signal.signal(number, signal.SIG_IGN)
     signal.signal(KILL_WORKER, lambda *_: kill())
-    signal.signal(signal.SIGTERM, look_for_the_node)
+    signal.signal(signal.SIGTERM, check_the_node)
     prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
     _begin_group()
-    look_for_the_node()
+    check_the_node()
 
 
 def _begin_group() -> None:
@@ -143,11 +144,12 @@ def _kill_at_deadline(journal: memoryview, kill: Callable[[], None]) -> int:
     if not (left_ns := time_left_ns(journal, now_ns)):
         journal[REAPED_AT] = 1
         kill()
-    return now_ns + (left_ns or LOOK_NS)
+    return now_ns + (left_ns or POLL_NS)
 
 
-def _guard(worker: int, look: Callable[[], int]) -> None:
-    """Returns when the worker has ended. Until then it calls ``look`` at each time that the last call returned."""
+def _guard(worker: int, check_deadline: Callable[[], int]) -> None:
+    """Returns when the worker has ended. Until then it calls ``check_deadline`` at each time that the last call
+    returned."""
     libc = ctypes.CDLL(None, use_errno=True)
     timer = libc.timerfd_create(BOOT_CLOCK, 0)  # it also goes on while the machine is suspended
     if timer < 0:
@@ -164,16 +166,18 @@ def _guard(worker: int, look: Callable[[], int]) -> None:
             if ended.si_pid == worker:
                 return
             os.waitpid(ended.si_pid, 0)  # an orphan, which has become our child
-        spec = struct.pack("=qqqq", 0, 0, *divmod(min(look(), 2**62), 10**9))
+        spec = struct.pack("=qqqq", 0, 0, *divmod(min(check_deadline(), 2**62), 10**9))
         libc.timerfd_settime(timer, TFD_TIMER_ABSTIME, spec, None)
         if (ends, select.POLLIN) in poll.poll():
             os.read(ends, 4096)
 
 
-def _guard_by_looking(worker: int, node: int, kill: Callable[[], None], look: Callable[[], int]) -> int:
+def _guard_by_polling(
+    worker: int, node: int, kill: Callable[[], None], check_deadline: Callable[[], int]
+) -> int:
     """Like ``_guard``, but by polling, for systems other than Linux. Returns the worker's wait status."""
     while not (ended := os.waitpid(worker, os.WNOHANG))[0]:
-        look()
+        check_deadline()
         if os.getppid() != node:
             kill()
         time.sleep(LOOK_S)

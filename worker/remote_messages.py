@@ -1,6 +1,6 @@
 """The messages between a remote worker (node/agent/) and the nodes (node/remote/).
 
-A worker is connected to one node, its *gateway*. The gateway renews its lease, and passes on what it and the other
+A worker is connected to one node, its gateway. The gateway renews its lease, and passes on what it and the other
 nodes say to each other. Any message may be lost with a connection, and nothing is ever sent again:
 
 - A node sends a ``RunWork`` once. If it is unsure what came of it, it sends an ``Ask``, which never starts a task.

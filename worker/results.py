@@ -69,7 +69,7 @@ class KeptResults:
     # --- the task before --------------------------------------------------------------------------------------
 
     def keep(self, task: CurrentTask, text: bytes) -> str:
-        """Stores a result durably. While the log cannot be reached, tries again until the task's time to run is
+        """Stores a result durably. While the log cannot be reached, tries again until the task's time limit is
         over; then the task is in doubt. The task gets at least OUTAGE_S for that. Returns a note if the result is
         too large for the log."""
         mine = Unstored(TaskResult(task.id, task.handler, text))

@@ -17,7 +17,7 @@ USED_SHARE = 0.75  # of the room: with fewer running tasks, nothing is learned
 MEMORY_SHARE = 0.5  # of memory_bytes_max that running tasks may need together
 SHARES = 3
 """The largest of so many measurements counts. A single one may miss that threads wait for the interpreter."""
-QUIET_LOOKS = 200  # after so many measurements in a row with few tasks, the room is halved
+QUIET_SAMPLES = 200  # after so many measurements in a row with few tasks, the room is halved
 
 
 class Room:
@@ -45,7 +45,7 @@ class Room:
         self._shares.append(share)
         if running < USED_SHARE * self.tasks:
             self._quiet = self._quiet + 1 if running < self.tasks / 4 else 0
-            if self._quiet >= QUIET_LOOKS:
+            if self._quiet >= QUIET_SAMPLES:
                 self._quiet = 0
                 self.tasks = min(self.most, max(self._least, self.tasks // 2))
             return

@@ -21,19 +21,19 @@ from oncekeeper.host.systems import IS_LINUX, kill_marked
 VARIABLE = "OK_WORK_JOURNAL"
 
 
-def mark_of(journal: str | int) -> str:
+def variable_of(journal: str | int) -> str:
     """Returns the variable's value for a journal (its path or descriptor). It is the device and inode, because two
     containers may use the same path."""
     found = os.stat(journal)
     return f"{found.st_dev}:{found.st_ino}"
 
 
-def kill_strays(mark: str, wait_s: float) -> bool:
+def kill_strays(variable: str, wait_s: float) -> bool:
     """Kills all processes with this mark, and blocks until they have ended. Returns False if some are left after
     ``wait_s``. Call it only while the journal has no worker."""
     if not IS_LINUX:
-        return kill_marked(f"{VARIABLE}={mark}", wait_s=wait_s)
-    entry = f"\0{VARIABLE}={mark}\0".encode()
+        return kill_marked(f"{VARIABLE}={variable}", wait_s=wait_s)
+    entry = f"\0{VARIABLE}={variable}\0".encode()
     deadline = time.monotonic() + wait_s
     # Look again after each round, because a process may have forked meanwhile.
     while found := [pid for pid in map(int, filter(str.isdecimal, os.listdir("/proc"))) if _has(pid, entry)]:

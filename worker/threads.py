@@ -7,7 +7,7 @@ for the thread in which a task blocks, because the next thread continues with th
 How many threads are awake depends on how much of its time the handler waits (``Pace``). One thread is enough for
 handlers that only compute, because only one thread at a time can hold Python's interpreter lock. More threads would
 only take the lock from each other. A task that is suddenly slow is noticed after a millisecond, and then another
-thread is woken (``look``).
+thread is woken (``wake_for_waiting``).
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from oncekeeper.raised.reading import one_line
 from oncekeeper.submits.owned_writes import OUTAGE_S
 from oncekeeper.worker.attempt_runner import hosts
 from oncekeeper.worker.ends import Batch, End
-from oncekeeper.worker.failures import MARKS, failure_of, is_by_interruption, leave
+from oncekeeper.worker.failures import STATE_BYTES, failure_of, is_by_interruption, leave
 from oncekeeper.worker.forks import end_child, forked
 from oncekeeper.worker.handlers import encode_result, task_fields
 from oncekeeper.worker.held_results import HeldResult, HeldResults
@@ -150,7 +150,7 @@ class HandlerThreads:
         return self._paces.setdefault((handler, mode), Pace())
 
     def submit(self, batch: Batch) -> bool:
-        """Queues a batch. Returns whether ``look`` must be called soon."""
+        """Queues a batch. Returns whether ``wake_for_waiting`` must be called soon."""
         pace = self.pace(batch.work.handler, batch.work.mode)
         with self._lock:
             at = len(self._queue)
@@ -203,7 +203,7 @@ class HandlerThreads:
                     return True
         return False
 
-    def look(self) -> bool:
+    def wake_for_waiting(self) -> bool:
         """Wakes threads for tasks that wait behind slow ones. Returns whether tasks wait."""
         now = time.clock_gettime_ns(BOOT_CLOCK)
         cells = self._journal.cells
@@ -497,8 +497,8 @@ class HandlerThreads:
                     # It was raised only now, because the handler ended in a call that is not written in Python.
                     was_interrupted = self._was_interrupted(thread)
                 if was_interrupted and not is_check and is_by_interruption(error):
-                    # The handler was interrupted somewhere, so nobody knows whether it took effect. Its mark stays
-                    # "started", as for coroutines.
+                    # The handler was interrupted somewhere, so nobody knows whether it took effect. Its state byte
+                    # stays "started", as for coroutines.
                     with self._lock:
                         self._forget_slow(thread)
                     self._on_doubt(task, End(batch, position, now, clock(boot), Ended.TIMED_OUT))
@@ -507,7 +507,7 @@ class HandlerThreads:
                 how, note, trace, cause, again_ms = failure_of(error, calls.is_final, bodies[position])
                 if is_check:
                     how, note = done, note or one_line(error)
-                states[position] = MARKS.get(how, failed)
+                states[position] = STATE_BYTES.get(how, failed)
                 until = clock(boot)
             else:
                 if held is not None and type(value) is HeldResult:

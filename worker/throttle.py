@@ -100,8 +100,8 @@ class Throttle:
             times.tasks += done
             times.busy_s += done * took_s
 
-    def look(self, now_s: float, running: int, slow: int) -> None:
-        """Adapts the limit. ``running``: the most tasks that ran at once since the last look. ``slow``: how many
+    def adapt(self, now_s: float, running: int, slow: int) -> None:
+        """Adapts the limit. ``running``: the most tasks that ran at once since the last call. ``slow``: how many
         have been running for SLOW_S now."""
         if now_s - self._full_s > QUIET_S:
             self._forget_trouble()
@@ -114,7 +114,7 @@ class Throttle:
             self._full_s, self._was_full = now_s, True
         else:
             self._moved_s = now_s
-        if self._failures.look(now_s, slow):
+        if self._failures.is_unusual(now_s, slow):
             self._cut(now_s, running)
         elif is_full and self.limit < self._most and self._is_stalled(now_s, slow):
             self._needs_all |= self._before is not None and self._before.limit > self.limit

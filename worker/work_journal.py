@@ -5,19 +5,19 @@ Each worker slot has one file, which the node and the worker map into their memo
 stored there belongs to the page cache at once, so it survives the death of both processes. It may not survive the
 death of the machine, so the header has the machine's boot id.
 
-- The node writes *records*: an entry in the directory (fence, ids, place of the state bytes). It writes a record
+- The node writes records: an entry in the directory (fence, ids, offset of the state bytes). It writes a record
   before it sends the work. The last store, of one aligned word, makes the record valid. The node clears that word
   only after the ledger has confirmed the settlement. Which parts of the data area are free is known only in the
   node's memory.
-- The worker stores one *state byte* for each task, before and after it runs. In the *cells* it stores when each
-  of its running tasks began. So the node finds tasks that exceed their time-to-run, without a message for each
+- The worker stores one state byte for each task, before and after it runs. In ``cells`` it stores when each
+  of its running tasks began. So the node finds tasks that exceed their time limit, without a message for each
   task. The cells are at the end of the file, and are no evidence.
-- A thread of the worker stores the *pulse* once a second while tasks run: the time, and the processor time of its
-  process. If the process keeps computing but the pulse stops, a task is holding Python's interpreter lock. The
-  event loop stores a time of its own. If only the loop's time is old, a coroutine is blocking the loop.
-- The node stores the *lease*: until when (CLOCK_BOOTTIME, ns) tasks may be started. Workers read it before each
+- A thread of the worker stores a heartbeat (the pulse) once a second while tasks run: the time, and the processor
+  time of its process. If the process keeps computing but the pulse stops, a task is holding Python's interpreter
+  lock. The event loop stores a time of its own. If only the loop's time is old, a coroutine is blocking the loop.
+- The node stores the lease: until when (CLOCK_BOOTTIME, ns) tasks may be started. Workers read it before each
   task. So no task starts after the lease has ended, even if the node was paused and could not tell the workers.
-  Running tasks go on for the *grace* in their record. Then the reaper kills the worker (worker/deadlines.py).
+  Running tasks go on for the grace period in their record. Then the reaper kills the worker (worker/deadlines.py).
 
 The reaper holds an flock on the file until all programs that the worker has started are gone.
 """

@@ -63,9 +63,9 @@ APP = "oncekeeper.examples.shop:app"
 NODES = 3
 SUBMIT_TASKS = 2_000
 RECEIPT_EACH = 100  # one receipt for this many orders
-LOOK_S = 0.02
+POLL_S = 0.02
 STATUS_S = 0.3  # the pause between two status requests, because each makes work for all nodes
-FAILOVER_LOOK_S = 0.005
+FAILOVER_POLL_S = 0.005
 FAILOVER_S_MAX = 30.0
 SPARE_ORDERS, SPARE_S = 12, 0.5
 """The surviving nodes may have finished their tasks before the leader is killed. So some orders are kept back, one
@@ -251,7 +251,7 @@ class Demo:
                 return
             if time.monotonic() - moved > patience_s:
                 raise CliError(f"nothing has moved for {patience_s:g} s; {standing} orders are charged")
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
 
     def _kill_caught(self) -> dict[str, int]:
         """Kills the workers that wait to be killed, and returns their pids by the place where each waited."""
@@ -290,7 +290,7 @@ class Demo:
                 give_work()
                 spare_at = time.monotonic() + SPARE_S
             self._kill_caught()
-            time.sleep(FAILOVER_LOOK_S)
+            time.sleep(FAILOVER_POLL_S)
         raise CliError(f"no task was settled within {FAILOVER_S_MAX:g} s of the leader's end")
 
     # --- the evidence --------------------------------------------------

@@ -153,7 +153,7 @@ class NodeProcesses:
     def leader(self, among: tuple[str, ...] = ()) -> str:
         """Waits until a node reports that it is the leader. If several do, returns the one with the latest term."""
 
-        def look() -> str | None:
+        def latest_leader() -> str | None:
             led = [
                 (term, node)
                 for node, (role, term) in self.roles().items()
@@ -161,7 +161,7 @@ class NodeProcesses:
             ]
             return max(led)[1] if led else None
 
-        return eventually("a leader", look, self.wait_s)
+        return eventually("a leader", latest_leader, self.wait_s)
 
     def wait_up(self, *nodes: str, seconds: float = 0.0) -> None:
         """Waits until these nodes (by default all that were started) take work. Fails at once if one of them has

@@ -38,7 +38,7 @@ TIMEOUTS: dict[str, object] = {
 SETTINGS = TIMEOUTS | {"cpu_workers": 1, "io_workers": 1, "io_threads": 4}
 OWN_APP = "oncekeeper.chaos.workload.app:app"
 ROOT = Path(oncekeeper.__file__).resolve().parents[1]
-LOOK_S = 0.1
+POLL_S = 0.1
 WAIT_S = 60.0
 
 
@@ -190,12 +190,12 @@ class Nodes(NodeProcesses):
 
     def _watch_node(self, node: str) -> None:
         led = 0
-        while not self._watching.wait(LOOK_S):
+        while not self._watching.wait(POLL_S):
             if not self.is_running(node):
                 answer = None
             else:
                 answer = self.ask(node, "/v1/status?local=1", 0.5)
-                self._look_at_memory(node)
+                self._record_memory(node)
             term = int(answer["term"]) if answer and answer["role"] == "leader" else 0
             if term != led:
                 if led:
@@ -204,16 +204,16 @@ class Nodes(NodeProcesses):
                     self.history.leaders.append(h.Led(now_ns(), node, term))
                 led = term
 
-    def _look_at_memory(self, node: str) -> None:
+    def _record_memory(self, node: str) -> None:
         process = self.processes.get(node)  # a scenario may have killed it in the meantime
         if process is not None and (held := rss_bytes(process.pid)):
             self.history.memory.append(h.Memory(now_ns(), node, held))
 
     def _watch_log(self) -> None:
-        while not self._watching.wait(LOOK_S):
-            self.look_at_positions()
+        while not self._watching.wait(POLL_S):
+            self.record_positions()
 
-    def look_at_positions(self) -> None:
+    def record_positions(self) -> None:
         at_ns = now_ns()
         known = self._positions
         for partition, committed in read_positions(self.cluster):

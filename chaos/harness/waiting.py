@@ -17,21 +17,23 @@ class NotInTime(AssertionError):
     """A condition did not become true in time. The message says what was seen last."""
 
 
-def eventually(what: str, look: Callable[[], T | None], seconds: float = WAIT_S, pause_s: float = 0.0) -> T:
-    """Calls ``look`` until it returns something true, and returns that. Raises NotInTime at the deadline.
+def eventually(
+    what: str, condition: Callable[[], T | None], seconds: float = WAIT_S, pause_s: float = 0.0
+) -> T:
+    """Calls ``condition`` until it returns something true, and returns that. Raises NotInTime at the deadline.
 
     Without ``pause_s`` the pauses grow from 20 to 100 ms, because a question to the nodes slows them."""
     began = time.monotonic()
-    while not (seen := look()):
+    while not (seen := condition()):
         waited = _waited(began, seconds, what, seen)
         time.sleep(pause_s or min(0.02 + waited / 20, 0.1))
     return seen
 
 
-async def eventually_async(what: str, look: Callable[[], T | None], seconds: float = WAIT_S) -> T:
+async def eventually_async(what: str, condition: Callable[[], T | None], seconds: float = WAIT_S) -> T:
     """Like ``eventually``, but lets the event loop run meanwhile, for conditions that depend on the loop."""
     began = time.monotonic()
-    while not (seen := look()):
+    while not (seen := condition()):
         _waited(began, seconds, what, seen)
         await asyncio.sleep(0.005)
     return seen

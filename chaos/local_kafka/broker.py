@@ -1,13 +1,13 @@
 """Creates, starts, checks, stops and kills the Kafka brokers of one directory.
 
 A broker is a Java process that is also its own controller (KRaft). A few lines of Python start it: they lock the
-broker's lock file, write their pid into it, and then *become* Java (exec). So the Java process keeps the lock as
+broker's lock file, write their pid into it, and then exec Java. So the Java process keeps the lock as
 long as it lives. Any process can test the lock to find out whether the broker runs, without searching for processes
 by name. ``oncekeeper.node.cluster.locks`` does the same for nodes.
 
-An *attached* broker is killed by the kernel when the process that started it ends. Linux actually does this as soon
-as the *thread* that started the broker has ended. So each broker is started by a thread of its own, which waits
-until the broker has ended.
+A broker that is started with ``attached`` is killed by the kernel when the process that started it ends. Linux
+actually does this as soon as the *thread* that started the broker has ended. So each broker is started by a thread
+of its own, which waits until the broker has ended.
 """
 
 from __future__ import annotations

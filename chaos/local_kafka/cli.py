@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from oncekeeper.chaos.local_kafka.broker import Kafka
 
 PORT = 9092  # Kafka's default
-LOOK_S = 0.2
+POLL_S = 0.2
 
 kafka_app = typer.Typer(help="Kafka brokers of this machine, for trying out.", no_args_is_help=True)
 
@@ -109,7 +109,7 @@ def _stand_by(kafka: Kafka, stops: Sequence[int]) -> int:
 
     ended = None
     while ended is None and not stops:
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)
         ended = next((each for each in kafka.brokers.values() if each.exit_code is not None), None)
     killed = kafka.stop()
     if killed:

@@ -1,12 +1,12 @@
-"""The events of a run, as data. Together they are the *history* of a cluster under test.
+"""The events of a run, as data. Together they are the history of a cluster under test.
 
 Independent sources add events to one history:
 
-- the *clients*: what was acknowledged;
-- the *sink*: what took effect, recorded outside of the system;
+- the clients: what was acknowledged;
+- the file of effects (``Sink``): what took effect, recorded outside of the system;
 - the *ledger's log*: what was decided, in the order of the Raft index;
-- the *nodes*: when they asked the ledger, and got an answer;
-- the *driver* of the test: faults and leaders.
+- the nodes: when they asked the ledger, and got an answer;
+- the driver of the test: faults and leaders.
 
 This module does not judge anything; chaos/invariants does, and only reads the history. So a history that was
 written to a file can be judged again.
@@ -130,7 +130,7 @@ class Testified(HistoryEvent, frozen=True):
 
 class Ruled(HistoryEvent, frozen=True):
     """A suspect was closed, or must wait for a person. ``by`` is "testimony" if a work journal closed it. ``fence``
-    is the suspect's fence. (An Operation of kind RULE has the fence that the ruling named.)
+    is the suspect's fence. (An Operation of kind RULE has the fence that the resolution named.)
     """
 
     index: int
@@ -224,9 +224,9 @@ class Operation(HistoryEvent, frozen=True):
     called_ns: int
     returned_ns: int = 0
     fence: int = 0
-    """For a settlement or ruling: the fence that it named. For a claim: the fence that was granted."""
+    """For a settlement or resolution: the fence that it named. For a claim: the fence that was granted."""
     result: Result | Verdict | None = None
-    """The result in a settlement, or the verdict of a ruling."""
+    """The result in a settlement, or the verdict of a resolution."""
     outcome: Outcome | None = None
     index: int = 0
     """The index of the entry that gave the answer, which is the first one with this proposal; 0: unknown."""

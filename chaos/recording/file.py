@@ -22,7 +22,7 @@ from oncekeeper.message.formats import too_new
 from oncekeeper.raft.ledger.commands import Fact, Outcome, Result, Verdict
 from oncekeeper.text.text_files import lines_in
 
-PLACES: Final[Mapping[type[h.HistoryEvent], str]] = {
+FIELDS: Final[Mapping[type[h.HistoryEvent], str]] = {
     h.Submitted: "submitted",
     h.SubmitFailed: "refused",
     h.Started: "starts",
@@ -43,7 +43,7 @@ PLACES: Final[Mapping[type[h.HistoryEvent], str]] = {
     h.Promise: "promises",
 }
 """The attribute of the history that has the events of each class."""
-CLASSES: Final = {each.__name__: each for each in PLACES}
+CLASSES: Final = {each.__name__: each for each in FIELDS}
 FORMAT: Final = 2
 """A first line without a number also means 2. Format 1 has no such line (chaos/recording/first_format.py)."""
 HISTORY: Final = "History"
@@ -65,8 +65,8 @@ def write(history: History, path: Path) -> None:
 
 
 def _events(history: History) -> Iterator[h.HistoryEvent]:
-    for place in dict.fromkeys(PLACES.values()):
-        match getattr(history, place):
+    for field_name in dict.fromkeys(FIELDS.values()):
+        match getattr(history, field_name):
             case dict() as by_id:
                 yield from by_id.values()
             case list() as several:
@@ -140,14 +140,14 @@ def _events_in(lines: Iterator[Any], history: History) -> Iterator[h.HistoryEven
 
 
 def _add(history: History, event: Any) -> None:
-    place = PLACES[type(event)]
-    match getattr(history, place):
+    field_name = FIELDS[type(event)]
+    match getattr(history, field_name):
         case dict() as by_id:
             by_id[event.id] = event
         case list() as several:
             several.append(event)
         case _:
-            setattr(history, place, event)
+            setattr(history, field_name, event)
 
 
 def _value(name: str, value: Any) -> Any:

@@ -1,7 +1,7 @@
 """Reads a copy of a node's Raft journal, and applies it to the ledger, to find out what was decided.
 
 So the history does not depend on what the nodes report about themselves. It gets every claim, settlement, suspect,
-testimony and ruling in the order of the Raft index, and the digest that each replica must have had at each index.
+testimony and resolution in Raft's order, and the digest that each replica must have had at each index.
 """
 
 from __future__ import annotations

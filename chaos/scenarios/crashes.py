@@ -106,13 +106,13 @@ AROUND = (
 )
 def killed_around_effect(stage: Stage) -> None:
     nodes = stage.nodes
-    for handler, place in AROUND:
-        task_id = stage.taken(stage.trap(handler, place, "kill_node"))
+    for handler, moment in AROUND:
+        task_id = stage.taken(stage.trap(handler, moment, "kill_node"))
         with stage.during(nodes.killed(nodes.died())):
             stage.hold(0.3)
         nodes.wait_up()
         stage.were_suspects([task_id])
-        stage.notes.append(f"{handler}: the node of task {id_text(task_id)} died {place} its effect")
+        stage.notes.append(f"{handler}: the node of task {id_text(task_id)} died {moment} its effect")
 
 
 @scenario(21, "a node dies each time that it comes back to testify", "one ruling")

@@ -69,7 +69,7 @@ def gather(nodes: Nodes, status: dict[str, Any]) -> None:
     tell_log(history, open_log(nodes.cluster.dir, cluster_id=nodes.cluster.cluster_id))
     settings = load_config(nodes.cluster.config_path(nodes.names[0]))
     history.kept = h.Kept(RETENTION_MS, settings.log_keep_ms, 0, RETRIES_MS)
-    nodes.look_at_positions()
+    nodes.record_positions()
 
 
 def _sink(nodes: Nodes) -> None:

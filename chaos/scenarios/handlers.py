@@ -87,7 +87,7 @@ def _befall(stage: Stage, handlers: tuple[str, ...], deed: str) -> list[TaskId]:
     nodes = stage.nodes
     pids = {node: nodes.pid(node) for node in nodes.names}
     term = nodes.term()
-    traps = [stage.trap(handler, place, deed) for handler in handlers for place in ("before", "after")]
+    traps = [stage.trap(handler, moment, deed) for handler in handlers for moment in ("before", "after")]
     traps = [stage.taken(task_id) for task_id in traps]
     stage.flow()
     stage.expect(

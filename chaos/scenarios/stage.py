@@ -1,7 +1,7 @@
 """The stage of a scenario: the nodes, the load, and the findings.
 
-There are three kinds of findings. *Invariants* hold in every run (chaos/invariants). *Expectations* belong to one
-scenario, such as "the old leader confirms nothing". *Bounds* say how long something took, and how long it may take.
+There are three kinds of findings. Invariants hold in every run (chaos/invariants). Expectations belong to one
+scenario, such as "the old leader confirms nothing". Bounds say how long something took, and how long it may take.
 A missed bound is reported, but does not make the run a failure, because the machine may be busy. So bounds need not
 be made longer for slow machines.
 """
@@ -81,16 +81,16 @@ class Stage:
             return Kind(f"chaos.{handler}", policies.get(handler, "check"))
         return next((each for each in self.kinds if each.policy == "check"), self.kinds[0])
 
-    def trap(self, handler: str, place: str, deed: str) -> TaskId:
-        """Submits a task that has the fault ``deed`` once, at ``place`` (chaos/workload/traps.py)."""
+    def trap(self, handler: str, moment: str, deed: str) -> TaskId:
+        """Submits a task that has the fault ``deed`` once, at ``moment`` (chaos/workload/traps.py)."""
 
         def allocated() -> int:
             status, answer = self.nodes.post("/v1/ids", {"count": 1})
             return int(answer["start"]) if status == 200 else 0
 
         number = eventually("an id is allocated", allocated, WAIT_S)
-        set_trap(self.nodes.home, id_text(number), place, deed)
-        self._traps[number] = handler, place, deed
+        set_trap(self.nodes.home, id_text(number), moment, deed)
+        self._traps[number] = handler, moment, deed
         self.load.submit(self.kind(handler), ids=Ids(((number, 1),)))
         return number
 
@@ -141,16 +141,16 @@ class Stage:
         if not true:
             self.wrong.append(otherwise)
 
-    def within(self, what: str, bound_s: float, look: Callable[[], object], since: float) -> None:
-        """Waits until ``look()`` is true, and records how long that took since ``since`` (monotonic) as a bound."""
-        eventually(what, lambda: bool(look()), WAIT_S, 0.02)
+    def within(self, what: str, bound_s: float, is_so: Callable[[], object], since: float) -> None:
+        """Waits until ``is_so()`` is true. Records how long that took since ``since`` (monotonic) as a bound."""
+        eventually(what, is_so, WAIT_S, 0.02)
         self.bounds.append(Bound(what, (time.monotonic() - since) * 1000, bound_s * 1000))
 
     def confirms_nothing(self, node: str, since_ns: int, until_ns: int) -> None:
         """Expects that the ledger accepted no claim or settlement of this node that was both requested and answered
         between ``since_ns`` and ``until_ns``."""
 
-        def look(history: History) -> list[str]:
+        def find_violations(history: History) -> list[str]:
             return [
                 f"{each.process} heard {each.outcome.name} for {id_text(each.id)} while it was cut off"
                 for each in history.operations
@@ -160,16 +160,16 @@ class Stage:
                 and each.returned_ns < until_ns
             ]
 
-        self.afterwards.append(look)
+        self.afterwards.append(find_violations)
 
     def were_suspects(self, tasks: Iterable[TaskId]) -> None:
         """Expects that each of these tasks, whose worker or node died in the middle of it, became a suspect."""
 
-        def look(history: History) -> list[str]:
+        def find_violations(history: History) -> list[str]:
             suspects = {each.id for each in history.decisions if isinstance(each, h.Suspected)}
             return [f"{id_text(each)} was never a suspect" for each in tasks if each not in suspects]
 
-        self.afterwards.append(look)
+        self.afterwards.append(find_violations)
 
     @contextmanager
     def no_submit_fails(self) -> Iterator[None]:
@@ -199,8 +199,8 @@ class Stage:
             if bound_ms:
                 self.bounds.append(Bound(f"claims are granted again after {name}", after_ms, bound_ms))
         self.notes.append(f"the slowest submit took {_ms(self.load.slowest_ns / MS)}")
-        for look in self.afterwards:
-            self.wrong += look(history)
+        for find_violations in self.afterwards:
+            self.wrong += find_violations(history)
 
     def promise(self, tasks: int) -> None:
         self.nodes.history.promises.append(h.Promise(now_ns(), int(PROGRESS_S * S), tasks, MEMORY_BYTES_MAX))

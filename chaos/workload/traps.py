@@ -1,7 +1,7 @@
 """Faults for single tasks. Each strikes one task once, at one step of its handler; the next attempt runs
 undisturbed.
 
-A trap is a file with the task's id as its name and PLACE:DEED as its content. The handler deletes the file just
+A trap is a file with the task's id as its name and MOMENT:DEED as its content. The handler deletes the file just
 before the fault happens. A task without a trap only costs one failing system call.
 """
 
@@ -14,14 +14,14 @@ import time
 from pathlib import Path
 
 BEFORE, AFTER = "before", "after"
-"""The places: before and after the task's effect."""
+"""The moments: before and after the task's effect."""
 HOME = "CHAOS_HOME"
 """The environment variable with the directory of traps and sink."""
 
 
-def set_trap(home: Path, id_text: str, place: str, deed: str) -> None:
+def set_trap(home: Path, id_text: str, moment: str, deed: str) -> None:
     part = home / "traps" / f".{id_text}"
-    part.write_text(f"{place}:{deed}")
+    part.write_text(f"{moment}:{deed}")
     part.rename(home / "traps" / id_text)
 
 
@@ -30,11 +30,11 @@ def release(home: Path, id_text: str) -> None:
     (home / "released" / id_text).touch()
 
 
-def befall(home: Path, id_text: str, place: str) -> None:
+def befall(home: Path, id_text: str, moment: str) -> None:
     trap = home / "traps" / id_text
     try:
         where, _, deed = trap.read_text().partition(":")
-        if where != place:
+        if where != moment:
             return
         trap.unlink()
     except FileNotFoundError:

@@ -45,10 +45,10 @@ IN_USE = "in-use"
 @contextmanager
 def journal_folder() -> Iterator[Path]:
     """Makes a temporary folder for the work journals, and deletes those of workers that were killed."""
-    for mark in Path(tempfile.gettempdir()).glob(f"{FOLDER_PREFIX}*/{IN_USE}"):
-        with suppress(OSError), mark.open("rb") as other:
-            if mark.parent.lstat().st_uid == os.geteuid() and try_lock(other.fileno()):
-                shutil.rmtree(mark.parent, ignore_errors=True)
+    for lock_file in Path(tempfile.gettempdir()).glob(f"{FOLDER_PREFIX}*/{IN_USE}"):
+        with suppress(OSError), lock_file.open("rb") as other:
+            if lock_file.parent.lstat().st_uid == os.geteuid() and try_lock(other.fileno()):
+                shutil.rmtree(lock_file.parent, ignore_errors=True)
     with tempfile.TemporaryDirectory(prefix=FOLDER_PREFIX, ignore_cleanup_errors=True) as name:
         folder = Path(name)
         with (folder / "new").open("wb") as lock:

@@ -44,7 +44,7 @@ SETTLE_S_MAX: Final = 5.0
 """How long a worker that stops waits until the nodes have settled its last tasks. Then it testifies instead."""
 LEAVE_S_MAX: Final = 10.0
 LEASE_OVER: Final = "the remote worker's lease ran out"
-LOOK_S: Final = 0.02
+POLL_S: Final = 0.02
 OUTBOX_S: Final = 5.0
 UNCOLLECTED_MS: Final = 30_000
 """The least time that the nodes have to settle a task. Only they can put its result into the history."""
@@ -94,14 +94,14 @@ class Agent:
         self._channel: LinkChannel[r.ToWorker] | None = None  # only after the Welcome
         self._confirmed_ms = 0  # when the last confirmed ping was sent
         self._open_claims = 0  # as of the last renewal
-        self._uncollected_look_ms = 0
+        self._uncollected_check_ms = 0
         self._rooms: dict[str, int] = {}
         self._has_reached = asyncio.Event()
         self._is_loaded = asyncio.Event()
         self._stop = asyncio.Event()
         self._is_leaving = False
         self._trouble = ""
-        self._looks: dict[str, asyncio.Task[None]] = {}  # at the outbox, for each node
+        self._outbox_questions: dict[str, asyncio.Task[None]] = {}  # at the outbox, for each node
 
     # --- start and stop -----------------------------------------------------------------------------------------
 
@@ -124,7 +124,7 @@ class Agent:
             await asyncio.wait((connecting, working), return_when=asyncio.FIRST_COMPLETED)
             (connecting if connecting.done() else working).result()
         finally:
-            for task in (connecting, working, *self._looks.values()):
+            for task in (connecting, working, *self._outbox_questions.values()):
                 task.cancel()
             await asyncio.gather(connecting, working, return_exceptions=True)
             # A worker that is refused later lets its tasks run for the rest of its lease.
@@ -168,15 +168,15 @@ class Agent:
                 while self.lease and (not self._held.is_empty or self._open_claims or not asked_ms):
                     asked_ms = self._clock_ms()
                     self._send(r.LeasePing(asked_ms, is_urgent=True))
-                    await asyncio.sleep(LOOK_S)
+                    await asyncio.sleep(POLL_S)
                     while self.lease and self._confirmed_ms < asked_ms:
-                        await asyncio.sleep(LOOK_S)
+                        await asyncio.sleep(POLL_S)
         self._is_leaving = True
         self._say_goodbye()
         try:
             async with asyncio.timeout(LEAVE_S_MAX):
                 while self.lease or self._former is not None:
-                    await asyncio.sleep(LOOK_S)
+                    await asyncio.sleep(POLL_S)
         except TimeoutError:
             _log.warning("no node could be told that this worker ends: its lease will lapse")
 
@@ -323,12 +323,12 @@ class Agent:
             self._fence_timer.cancel()
         self._deadline_ms = deadline_ms
         self.pools.set_lease(deadline_ms * 1_000_000)
-        self._look_at_lease()
+        self._check_lease()
         self._tell_rooms()
 
-    def _look_at_lease(self) -> None:
+    def _check_lease(self) -> None:
         if (left_ms := self._deadline_ms - self._clock_ms()) > 0:
-            self._fence_timer = asyncio.get_running_loop().call_later(left_ms / 1000, self._look_at_lease)
+            self._fence_timer = asyncio.get_running_loop().call_later(left_ms / 1000, self._check_lease)
             return
         _log.warning("no node has renewed the lease in time: running tasks go on, and no others start")
         self._fence()
@@ -347,7 +347,7 @@ class Agent:
         self.pools.kill_all(LEASE_OVER)
         self._fence()
         while not self._held.is_idle:  # the pools report when the processes and their programs are gone
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
         if self.lease and not self._is_told:
             self._former = r.Statement(self.lease, self._held.outcomes())
         self._held, self.lease, self._open_claims, self._has_lapsed = HeldWorks(), 0, 0, False
@@ -378,9 +378,9 @@ class Agent:
                 held_ms = self._held.held_ms(task_id, self._clock_ms())
                 self._say(node, r.ToldProgress(number, self.pools.progress(task_id), held_ms))
             case r.AskOutbox(number):
-                if (earlier := self._looks.get(node)) is not None:
+                if (earlier := self._outbox_questions.get(node)) is not None:
                     earlier.cancel()
-                self._looks[node] = asyncio.ensure_future(self._tell_of_outbox(node, number))
+                self._outbox_questions[node] = asyncio.ensure_future(self._tell_of_outbox(node, number))
             case r.AskAtWork():
                 self._say(node, r.ToldAtWork(packed(self.pools.at_work())))
             case _:
@@ -388,14 +388,14 @@ class Agent:
 
     async def _tell_of_outbox(self, node: str, number: int) -> None:
         while not self.pools.slots("io"):  # until then the pools may not know that there is an outbox
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
         self._say(node, r.ToldOutbox(number, await self.pools.outbox.look(OUTBOX_S)))
 
     def _tell_uncollected(self, renewed: r.LeaseRenewed) -> None:
         if self._channel is not None and self._channel.is_receiving:
             return  # on a slow link, tasks that seem to be lost may be on their way
-        if (now_ms := self._clock_ms()) >= self._uncollected_look_ms:
-            self._uncollected_look_ms = now_ms + UNCOLLECTED_MS
+        if (now_ms := self._clock_ms()) >= self._uncollected_check_ms:
+            self._uncollected_check_ms = now_ms + UNCOLLECTED_MS
             if outcomes := self._held.uncollected(renewed.open):
                 _log.warning("no node has settled some tasks of this worker: the gateway closes their claims")
                 self._send(r.Uncollected(outcomes))

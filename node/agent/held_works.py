@@ -115,22 +115,22 @@ class HeldWorks:
         """Reports on these tasks to ``node`` from now on. Returns the reports of those that have ended; None if
         another node follows some of them."""
         helds = self._claims.get(ask.fence, ())
-        places: dict[TaskId, tuple[_Held, int]] = {
+        locations: dict[TaskId, tuple[_Held, int]] = {
             task_id: (held, at) for held in helds for at, task_id in enumerate(held.ids)
         }
-        found = [places.get(task_id) for task_id in ask.ids]
+        found = [locations.get(task_id) for task_id in ask.ids]
         for held, at in filter(None, found):
             session = held.moved.get(at, (held.follower, 0))[0].session
             if session != ask.session and (session in ask.live or session > ask.last_session):
                 return None
         follower = Follower(node, ask.session, ask.number)
         unknown = []
-        for asked_at, place in enumerate(found):
-            if place is None:
+        for asked_at, location in enumerate(found):
+            if location is None:
                 unknown.append(Part(asked_at, 1, Ended.NOT_STARTED, None, NEVER_GOT))
             else:
-                place[0].moved.pop(place[1], None)  # so that the newest is last
-                place[0].moved[place[1]] = follower, asked_at
+                location[0].moved.pop(location[1], None)  # so that the newest is last
+                location[0].moved[location[1]] = follower, asked_at
         told = (each for held in helds for report in held.ends for each in _one_by_one(held, report))
         reports = [report for to, report in told if to == follower]
         if unknown:

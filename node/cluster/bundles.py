@@ -1,6 +1,6 @@
 """Deployed code: wheels that the owner of a key has signed, and where a node keeps them.
 
-A *deployment* says which wheels the cluster runs. Its number is signed with it, and each new one has a higher
+A deployment says which wheels the cluster runs. Its number is signed with it, and each new one has a higher
 number. So the nodes need no vote: the deployment with the highest number counts, no matter which node reports it,
 and nobody can replay an old one. To go back, the owner of the key signs a new deployment with the old wheels.
 
@@ -160,8 +160,8 @@ def unpack(wheels: Mapping[str, bytes], target: Path) -> None:
                             f"{name}: unpacked, the wheels have more than {UNPACKED_BYTES_MAX} bytes "
                             f"or {FILES_MAX} files"
                         )
-                    if (place := _place(name, entry)) is not None:
-                        _extract(archive, entry, target / place)
+                    if (relative := _installed_path(name, entry)) is not None:
+                        _extract(archive, entry, target / relative)
         except FileExistsError as error:
             raise RefusedCode(f"{name}: {Path(error.filename).relative_to(target)} is there twice") from error
         except (zipfile.BadZipFile, zlib.error, NotImplementedError, RuntimeError, EOFError) as error:
@@ -186,7 +186,7 @@ def _check_platform(name: str) -> None:
         raise RefusedCode(f"{name}: is for another platform; this machine takes wheels for {known[0]}")
 
 
-def _place(name: str, entry: zipfile.ZipInfo) -> PurePosixPath | None:
+def _installed_path(name: str, entry: zipfile.ZipInfo) -> PurePosixPath | None:
     """Returns where a file of a wheel goes; None if Python does not import it."""
     path = PurePosixPath(entry.filename)
     if path.is_absolute() or ".." in path.parts or "\\" in entry.filename or not path.parts:

@@ -4,7 +4,7 @@ A container cannot join by a token, because all containers are started from the 
 the same directory, which they only read: Kubernetes mounts it from a Secret. The variable ONCEKEEPER_NODE_ID says
 which node a container runs, and the node's data is in a volume of its own.
 
-Remote workers and an autoscaler reach any node by the name of a *service*. Each certificate has these names, so
+Remote workers and an autoscaler reach any node by the name of a service. Each certificate has these names, so
 each node accepts them in the Host header, too.
 """
 

@@ -340,12 +340,12 @@ def keep_members(directory: Path, index: int, peers: Mapping[str, PeerAddress]) 
 @contextmanager
 def _only_writer(directory: Path) -> Iterator[None]:
     """Waits for others that change ``cluster.json`` at the same time. Otherwise one change could be lost."""
-    place = os.open(directory, os.O_RDONLY | os.O_CLOEXEC)
+    folder_fd = os.open(directory, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        wait_for_lock(place)
+        wait_for_lock(folder_fd)
         yield
     finally:
-        os.close(place)
+        os.close(folder_fd)
 
 
 def _node_toml(node: str, settings: Mapping[str, object]) -> str:

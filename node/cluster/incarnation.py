@@ -1,4 +1,4 @@
-"""Numbers the *incarnations* of a node (its runs), and notices when the node's directory is a copy.
+"""Numbers the runs of a node (its incarnations), and notices when the node's directory is a copy.
 
 A copy may be older than what the node did last. Then it lacks votes, claims and started tasks.
 

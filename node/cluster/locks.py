@@ -19,7 +19,7 @@ from oncekeeper.node.cluster.files import ClusterError
 
 RESTART_LOCK = "restart.lock"
 """In a node's directory. A command holds it while it restarts the node (cli/turns.py)."""
-LOOK_S_MAX = 1.0
+POLL_S_MAX = 1.0
 """How long to try for a lock. ``is_held`` takes the lock for a moment, so one failed try proves nothing. A lock
 that is still taken after this time has a real holder."""
 
@@ -34,7 +34,7 @@ def hold_lock(path: Path, what: str) -> Iterator[None]:
     process holds it. ``what`` names the holder in the message."""
     file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
-        deadline = time.monotonic() + LOOK_S_MAX
+        deadline = time.monotonic() + POLL_S_MAX
         while not try_lock(file):
             if is_held(path) or time.monotonic() > deadline:
                 holder = _pid_in(path)
@@ -85,7 +85,7 @@ def signal_holder(path: Path, number: signal.Signals) -> bool:
     We first open a pidfd, which always refers to the same process, and only then do we check that this process
     has the lock file open. So the signal cannot reach another process that was given the same pid in between.
     """
-    deadline = time.monotonic() + LOOK_S_MAX
+    deadline = time.monotonic() + POLL_S_MAX
     while not (pid := live_holder(path)) and is_held(path) and time.monotonic() < deadline:
         time.sleep(0.001)  # the holder has just taken the lock, and not written its pid yet
     if not pid:

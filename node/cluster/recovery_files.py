@@ -58,14 +58,14 @@ def refuse_if_used(cluster: ClusterDirectory) -> None:
     """Raises ClusterError if nodes take tasks from the log, or if it cannot tell. A recovery would end them."""
     # Open the log without encryption keys: a backup does not have them, and we read no tasks.
     config = load_config(cluster.config_path(cluster.here[0]))
-    place = replace(config.log_place, encryption_keys="", index_dir=None)
+    target = replace(config.log_place, encryption_keys="", index_dir=None)
     try:
-        nodes = _working_nodes(place)
+        nodes = _working_nodes(target)
     except LogMissing:
         return  # the log was lost, too, and has not been created again
     except (LogUnusable, Unsent, UnknownAppend) as error:
         first = "First bring it back, or an empty database or broker in its place"
-        if plugin_of(place.url).is_of_one_machine:
+        if plugin_of(target.url).is_of_one_machine:
             first = "To go back to a backup, first run `oncekeeper cluster down`"
         raise ClusterError(
             f"nothing was changed, because the task log cannot tell whether nodes still work with it. {first}. "
@@ -73,17 +73,17 @@ def refuse_if_used(cluster: ClusterDirectory) -> None:
         ) from error
     if nodes:
         raise ClusterError(
-            f"nodes of this cluster still run, and take tasks from {place.url}: at {', '.join(nodes)}. A cluster "
+            f"nodes of this cluster still run, and take tasks from {target.url}: at {', '.join(nodes)}. A cluster "
             "with a majority needs no recovery. To go back to a backup, first run `oncekeeper cluster down` on "
             "every machine"
         )
 
 
-def _working_nodes(place: LogAddress) -> list[str]:
+def _working_nodes(target: LogAddress) -> list[str]:
     """Returns addresses of nodes that still work with the log. Writes a question into the log, which such nodes
     answer. The server's list of connections is less exact: it has machines that have vanished, and lacks those
     behind a pooler."""
-    with suppress(LogMissing), closing(open_place(place)) as log:
+    with suppress(LogMissing), closing(open_place(target)) as log:
         if (record := log.generation()) is not None:
             asked = log.put_generation(replace(record, asked=record.asked + 1)).asked
             until = time.monotonic() + ANSWER_S
@@ -94,8 +94,8 @@ def _working_nodes(place: LogAddress) -> list[str]:
                     return [address]
             if record.ledger_version >= ANSWERS_SINCE:
                 return []
-    nodes_at = getattr(plugin_of(place.url), "nodes_at", None)
-    return [] if nodes_at is None else list(nodes_at(place))
+    nodes_at = getattr(plugin_of(target.url), "nodes_at", None)
+    return [] if nodes_at is None else list(nodes_at(target))
 
 
 def check_host(cluster: ClusterDirectory, host: str) -> None:

@@ -1,6 +1,6 @@
 """Renews the certificates of all nodes, and replaces their authority, on the machine that has ``ca.key``.
 
-A node of another machine gets one file, its *parcel*, with the authorities, its certificate and its key. So a
+A node of another machine gets one file: a bundle of the authorities, its certificate and its key. So a
 node that shows the certificate of one step also trusts the authorities of that step. Before the next step, the
 command can therefore check that it cuts no node off.
 """
@@ -27,7 +27,7 @@ from oncekeeper.node.cluster.tls import load_tls
 from oncekeeper.text.text_files import BadText, read_json
 
 OUTGOING: Final = "outgoing"
-"""The folder with the parcels, and with a copy of the certificate in each."""
+"""The folder with the bundles, and with a copy of the certificate in each."""
 NEXT_KEY: Final = "ca.next.key"
 """The key of an authority that nodes trust already, and that signs nothing yet."""
 ASK_S: Final = 5.0
@@ -43,14 +43,14 @@ class Step(StrEnum):
     NOW = "now"
 
 
-PARCEL_FORMAT = 1
+BUNDLE_FORMAT = 1
 
 
 class _Numbered(msgspec.Struct, frozen=True):
     format: int
 
 
-class Parcel(_Numbered, frozen=True):
+class CertBundle(_Numbered, frozen=True):
     node: str
     authorities: str
     certificate: str
@@ -107,7 +107,7 @@ def check_order(cluster: ClusterDirectory, step: Step) -> None:
 def renew(
     cluster: ClusterDirectory, step: Step, hosts: Mapping[str, list[str]], days: int
 ) -> dict[str, Path]:
-    """Makes a key and a certificate for each node. Returns the parcels for other machines, by node.
+    """Makes a key and a certificate for each node. Returns the bundles for other machines, by node.
 
     A certificate names the node's ``hosts``, and those of its former one if that is known here."""
     files = CertFiles(cluster.certs_dir)
@@ -117,15 +117,15 @@ def renew(
         for node in cluster.peers
     }
     _change_authority(files, cluster.cluster_id, step, days)
-    parcels = {}
+    bundles = {}
     for node in cluster.peers:
         if not is_elsewhere(cluster, node):
             certs.issue(files, cluster.cluster_id, node, names[node], days=days, replace=True)
             continue
         key = certs.new_key()
         certificate = certs.certify(files, cluster.cluster_id, node, names[node], key.public_key(), days=days)
-        parcel = Parcel(
-            PARCEL_FORMAT,
+        bundle = CertBundle(
+            BUNDLE_FORMAT,
             node,
             certs.pem_in(files.authority, "CERTIFICATE").decode(),
             certificate.decode(),
@@ -133,10 +133,10 @@ def renew(
         )
         kept = _kept(cluster, node)
         kept.dir.mkdir(mode=0o700, exist_ok=True)
-        parcels[node] = kept.dir / f"{node}.certs"
-        write_atomically(parcels[node], msgspec.json.encode(parcel), mode=0o600)
+        bundles[node] = kept.dir / f"{node}.certs"
+        write_atomically(bundles[node], msgspec.json.encode(bundle), mode=0o600)
         write_atomically(kept.certificate(node), certificate)
-    return parcels
+    return bundles
 
 
 def _change_authority(files: CertFiles, cluster_id: str, step: Step, days: int) -> None:
@@ -153,32 +153,32 @@ def _change_authority(files: CertFiles, cluster_id: str, step: Step, days: int) 
 
 
 def install(cluster: ClusterDirectory, path: Path) -> str:
-    """Puts the files of a parcel into place, and returns the name of its node.
+    """Puts the files of a bundle into place, and returns the name of its node.
 
     Raises ClusterError, and changes nothing, if the node could not start with them."""
     try:
         content = read_json(path)
-        if why := too_new(msgspec.convert(content, _Numbered).format, PARCEL_FORMAT):
+        if why := too_new(msgspec.convert(content, _Numbered).format, BUNDLE_FORMAT):
             raise ClusterError(f"{path}: {why}")
-        parcel = msgspec.convert(content, Parcel)
+        bundle = msgspec.convert(content, CertBundle)
     except OSError as error:
         raise ClusterError(f"{path}: cannot be read: {error.strerror}") from error
     except (msgspec.MsgspecError, BadText) as error:
         raise ClusterError(f"{path}: is no file of `oncekeeper certs renew`: {error}") from error
-    if parcel.node not in cluster.here:
-        raise ClusterError(f"{path}: is for {parcel.node!r}, and this machine has {', '.join(cluster.here)}")
-    config = load_config(cluster.config_path(parcel.node))
+    if bundle.node not in cluster.here:
+        raise ClusterError(f"{path}: is for {bundle.node!r}, and this machine has {', '.join(cluster.here)}")
+    config = load_config(cluster.config_path(bundle.node))
     with tempfile.TemporaryDirectory(dir=config.certs_dir) as trial:
-        _unpack(parcel, CertFiles(Path(trial)))
+        _unpack(bundle, CertFiles(Path(trial)))
         try:
             load_tls(replace(config, certs_dir=Path(trial)))
         except ConfigError as error:
             raise ClusterError(f"{path}: nothing was changed: {error}".replace(f"{trial}/", "")) from error
-    _unpack(parcel, CertFiles(config.certs_dir))
-    return parcel.node
+    _unpack(bundle, CertFiles(config.certs_dir))
+    return bundle.node
 
 
-def _unpack(parcel: Parcel, files: CertFiles) -> None:
-    write_atomically(files.authority, parcel.authorities)
-    write_atomically(files.key(parcel.node), parcel.key, mode=0o600)
-    write_atomically(files.certificate(parcel.node), parcel.certificate)
+def _unpack(bundle: CertBundle, files: CertFiles) -> None:
+    write_atomically(files.authority, bundle.authorities)
+    write_atomically(files.key(bundle.node), bundle.key, mode=0o600)
+    write_atomically(files.certificate(bundle.node), bundle.certificate)

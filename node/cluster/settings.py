@@ -282,15 +282,15 @@ def refuse_shown_password(flags: Mapping[str, object]) -> None:
         )
 
 
-def check_log(place: LogAddress) -> None:
+def check_log(log_address: LogAddress) -> None:
     """The scheme of the URL must name an installed plugin, and the plugin must accept the other settings."""
     from oncekeeper.errors import LogUnusable
     from oncekeeper.log.plugins import plugin_of, refuse_plain
 
     try:
-        plugin = plugin_of(place.url)
-        plugin.check(place)
-        refuse_plain(plugin, place)
+        plugin = plugin_of(log_address.url)
+        plugin.check(log_address)
+        refuse_plain(plugin, log_address)
     except (LogUnusable, ValueError) as error:
         field = str(error).partition("=")[0]
         raise ConfigError(str(error), field if field in SETTINGS else "log") from None

@@ -3,7 +3,7 @@ If it is asked to, it also keeps the web console running.
 
 Each node has a terminal session of its own. So Ctrl-C reaches only the supervisor, which then lets the nodes
 drain: they finish their running tasks and stop. If a supervisor is killed, its nodes go on. The next supervisor
-finds that their locks are held, and *adopts* them: it watches them, and starts a node again when its lock is
+finds that their locks are held, watches them, and starts a node again when its lock is
 free. A pid is used only while its process holds the node's lock, so no signal can reach a wrong process.
 """
 
@@ -38,7 +38,7 @@ BACKOFF_S_MIN = 0.1
 BACKOFF_S_MAX = 5.0
 STEADY_S = 10.0  # a node that lived so long starts with the shortest backoff again
 LOCK_POLL_S = 0.2
-MEMBERS_LOOK_S = 0.5
+MEMBERS_POLL_S = 0.5
 CONSOLE = "console"  # the console's name among our child processes
 END_POLL_S = 0.05
 REAP_S = 1.0
@@ -140,7 +140,7 @@ class Supervisor:
                 if node not in kept:
                     kept.add(node)
                     group.create_task(self._noted(self._keep(node)))
-            await self._pause(MEMBERS_LOOK_S)
+            await self._pause(MEMBERS_POLL_S)
             self._read_members()
             rotate_own(self.cluster.dir / "supervisor.log")
 

@@ -32,7 +32,7 @@ from oncekeeper.worker.messages import HandlerInfo
 
 _log = logging.getLogger("oncekeeper.node")
 
-LOOK_S: Final = 5.0
+POLL_S: Final = 5.0
 ASK_MS: Final = 1_500
 FETCH_MS: Final = 30_000
 AGAIN_S: Final = 60.0
@@ -111,7 +111,7 @@ class Deployer:
                 except (WorkerStartError, RefusedCode, ClusterError, OSError) as error:
                     self._complain(newest, error)
             try:
-                async with asyncio.timeout(LOOK_S):
+                async with asyncio.timeout(POLL_S):
                     await self._changed.wait()
             except TimeoutError:
                 if others := sorted(self._others):

@@ -63,7 +63,7 @@ class WorkerStarted(msgspec.Struct, frozen=True):
 
 
 KILLED_FOR = ("ttr", "memory", "fenced", "crashed")
-"""Why a worker ended: a task exceeded its time-to-run, the process took too much memory, the node lost its lease,
+"""Why a worker ended: a task exceeded its time limit, the process took too much memory, the node lost its lease,
 or nobody killed it."""
 
 
@@ -161,7 +161,7 @@ class HandlerStats(msgspec.Struct):
     tasks: int = 0
     errors: int = 0
     run_us: float = 0.0  # of a task, on average
-    killed: int = 0  # at their time-to-run
+    killed: int = 0  # at their time limit
     durations: Histogram = msgspec.field(default_factory=Histogram)
     _run_us: RecentMean = msgspec.field(default_factory=RecentMean)
 
@@ -199,7 +199,7 @@ class Lengthy(msgspec.Struct, frozen=True):
 
 
 class OftenStopped(msgspec.Struct, frozen=True):
-    """A handler whose tasks were stopped at their time to run several times in the last hour."""
+    """A handler whose tasks were stopped at their time limit several times in the last hour."""
 
     handler: str
     task: TaskId  # the last of them
@@ -221,7 +221,7 @@ class Frozen(msgspec.Struct, frozen=True):
 
 class AtWork(msgspec.Struct, frozen=True):
     handlers: frozenset[str] = frozenset()
-    """The handlers with tasks that a worker or a program has got, and that are within their time-to-run. Also the
+    """The handlers with tasks that a worker or a program has got, and that are within their time limit. Also the
     handlers whose tasks wait for a worker that is busy with such tasks."""
     overdue: dict[str, list[TaskId]] = {}
     """For each handler: the tasks that have outrun their time, and have not ended."""

@@ -33,12 +33,12 @@ import msgspec
 from oncekeeper.dedup.ids import KEY_BYTES, Ids, TaskId, ids_of
 from oncekeeper.host.systems import UNKNOWN_BOOT, try_lock
 from oncekeeper.message.decoding_errors import UNDECODABLE
-from oncekeeper.node.pools.mounts import mount_mark
+from oncekeeper.node.pools.mounts import mount_identity
 from oncekeeper.raft.ledger.commands import Fact, Testimony
 from oncekeeper.raft.storage.files import birth_ns
 from oncekeeper.worker import work_journal as layout
 from oncekeeper.worker.messages import Mode
-from oncekeeper.worker.strays import kill_strays, mark_of
+from oncekeeper.worker.strays import kill_strays, variable_of
 from oncekeeper.worker.work_journal import State
 
 MANIFEST = "manifest.json"
@@ -66,7 +66,7 @@ class Manifest(msgspec.Struct, frozen=True):
     boot_id: str
     files: tuple[str, ...]
     births: tuple[int, ...] = ()  # when each file was made; unknown if 0 or missing
-    mount: str = ""  # see mount_mark; "": unknown
+    mount: str = ""  # see mount_identity; "": unknown
 
 
 @dataclass(frozen=True)
@@ -87,7 +87,7 @@ def write_manifest(directory: Path, incarnation: int, boot_id: str, files: tuple
     if not (directory / ALSO).exists():
         (directory / ALSO).write_text(f"{NAMED_HERE}\n")
     births = tuple(birth_ns(directory / name) for name in files)
-    text = msgspec.json.encode(Manifest(1, incarnation, boot_id, files, births, mount_mark(directory)))
+    text = msgspec.json.encode(Manifest(1, incarnation, boot_id, files, births, mount_identity(directory)))
     draft = directory / (MANIFEST + ".draft")
     draft.write_bytes(text)
     draft.rename(directory / MANIFEST)
@@ -159,7 +159,7 @@ def read_testimony(work_dir: Path, incarnation: int, wait_s: float = 10.0) -> Ev
     if (
         manifest.mount
         and manifest.boot_id == layout.read_boot_id()
-        and manifest.mount != mount_mark(directory)
+        and manifest.mount != mount_identity(directory)
     ):
         return Evidence(False, (), "their volume was mounted anew since: unsynced marks prove nothing")
     deadline = time.monotonic() + wait_s
@@ -207,7 +207,7 @@ def _read_file(path: Path, deadline: float) -> bytes:
     try:
         _await_lock(fd, deadline)
         # The reaper may have been killed together with the node.
-        if not kill_strays(mark_of(fd), max(1.0, deadline - time.monotonic())):
+        if not kill_strays(variable_of(fd), max(1.0, deadline - time.monotonic())):
             raise Unsound("programs that its worker has started do not end")
         return os.pread(fd, os.fstat(fd).st_size, 0)
     finally:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from enum import Enum
 
-LOOK_S, LOOK_S_MAX = 0.05, 0.25
+SCAN_S, SCAN_S_MAX = 0.05, 0.25
 GROWTH_BYTES_PER_S = 4 << 30  # about as fast as a process can fill new memory
 RETIRE_SHARE = 0.9  # of the bound: a larger process gets no new tasks
 GRACE_S = 1.0  # how long the running tasks of a process above its bound may take to end
@@ -42,7 +42,7 @@ class MemoryBound:
         is_runaway = resident_bytes > 2 * bound + RUNAWAY_BYTES
         return Size.KILL if is_runaway or now_s - self._over_since_s >= GRACE_S else Size.OVER
 
-    def look_s(self, resident_bytes: int) -> float:
-        """Returns how soon the process could come near its bound. Each look wakes a process that may be idle."""
+    def next_scan_s(self, resident_bytes: int) -> float:
+        """Returns how soon the process could come near its bound. Each scan wakes a process that may be idle."""
         left_bytes = RETIRE_SHARE * self._bytes - resident_bytes
-        return min(LOOK_S_MAX, max(LOOK_S, left_bytes / GROWTH_BYTES_PER_S))
+        return min(SCAN_S_MAX, max(SCAN_S, left_bytes / GROWTH_BYTES_PER_S))

@@ -17,7 +17,7 @@ SYS = Path("/sys")
 MOUNTS = Path("/proc/self/mountinfo")
 
 
-def mount_mark(path: Path) -> str:
+def mount_identity(path: Path) -> str:
     """Returns a text that changes when the volume with this path is mounted anew; "" if that cannot be known."""
     if not IS_LINUX:
         return ""

@@ -52,7 +52,7 @@ from oncekeeper.worker.messages import (
     Work,
 )
 
-CHECK_MS = 300_000  # the time to run of a check whose handler has no limit
+CHECK_MS = 300_000  # the time limit of a check whose handler has no limit
 LEASE_OVER = "the node's lease ran out"
 NODE_FAILED = "the node has failed"
 CHANGED = "the application was changed"
@@ -189,7 +189,7 @@ class WorkerPools:
                 self._dispatcher.put(work, info)
 
     def release(self, number: int, at: int, count: int) -> None:
-        """Frees the marks of these positions, because the ledger has confirmed their settlement.
+        """Frees the state bytes of these positions, because the ledger has confirmed their settlement.
 
         Positions that ended NOT_STARTED, and checks, are released without this call. A second release does no harm.
         """
@@ -266,7 +266,7 @@ class WorkerPools:
         self._dispatcher.worker_is_ready(is_changed)
 
     def stop_task(self, task_id: TaskId) -> None:
-        """Stops a task in the way in which it would be stopped at its time-to-run. If it still waits for a worker,
+        """Stops a task in the way in which it would be stopped at its time limit. If it still waits for a worker,
         it is reported as not started."""
         self.pulled.stop_task(task_id)
         for lane in self._dispatcher.lanes.values():
@@ -277,7 +277,7 @@ class WorkerPools:
                 ids = handed.work.ids
                 if handed.work.mode is Mode.RUN and task_id in ids:
                     handed.stopped.add(list(ids).index(task_id))
-                    self._supervisor.watchdog.look_soon()
+                    self._supervisor.watchdog.scan_soon()
 
     def progress(self, task_id: TaskId) -> TaskProgress | None:
         """Returns the progress that a running task has reported, if any."""

@@ -135,7 +135,7 @@ class WorkerProcess(asyncio.Protocol):
         self._output: OutputPipe | None = None
         self._process: subprocess.Popen[bytes] | None = None
         self._until_end = -1  # a descriptor that is readable when the reaper has ended
-        self._mark = ""
+        self._stray_variable = ""
         self._has_strays = False  # whether programs of the worker may have outlived the reaper
         self._hung_up = False
         self._buried = False
@@ -150,7 +150,7 @@ class WorkerProcess(asyncio.Protocol):
             )
         if spec.program and not os.access(os.path.join(spec.app_dir, spec.program), os.X_OK):
             raise OSError(f"worker={spec.program} is no program in {spec.app_dir}")
-        self._mark = strays.mark_of(spec.journal)
+        self._stray_variable = strays.variable_of(spec.journal)
         ours, theirs = socket.socketpair()
         read_end, write_end = os.pipe()
         until_end, while_alive = os.pipe()
@@ -165,7 +165,7 @@ class WorkerProcess(asyncio.Protocol):
                 stdout=write_end,
                 stderr=write_end,
                 pass_fds=(theirs.fileno(), read_end, while_alive),
-                env={**os.environ, strays.VARIABLE: self._mark},
+                env={**os.environ, strays.VARIABLE: self._stray_variable},
                 umask=spec.umask,
                 process_group=0,  # a group of its own: programs that a handler starts are killed with it
             )
@@ -285,7 +285,7 @@ class WorkerProcess(asyncio.Protocol):
 
     def _kill_strays(self) -> None:
         """Runs in a thread, because reading /proc may block."""
-        while not strays.kill_strays(self._mark, LAST_WORDS_S):
+        while not strays.kill_strays(self._stray_variable, LAST_WORDS_S):
             pass  # one of them hangs in the kernel: wait, as the reaper would
         with contextlib.suppress(RuntimeError):  # the event loop is closed, because the node has ended
             self._loop.call_soon_threadsafe(self._await_last_words)

@@ -5,7 +5,7 @@ The node claims tasks only for requests that are open, and gives back those that
 ends. A program may go away at any time, and a claimed task can neither expire nor be cancelled or paused.
 
 A task that waits here has never started. The node first marks tasks as started in the work journal, and then sends
-them. From then on each has its time to run. If no answer comes within it, the task is in doubt, because this node
+them. From then on each has its time limit. If no answer comes within it, the task is in doubt, because this node
 cannot stop that program. If the node gives the task up before that time is over, it tells the ledger how much time
 is left, so that no other program gets the task meanwhile.
 
@@ -45,9 +45,9 @@ from oncekeeper.worker.work_journal import State
 
 PULLED = "pulled"
 FETCH_BYTES_MAX = 4 << 20  # of the arguments in one answer; one task always fits
-LOOK_S = 0.1  # how often to look for tasks whose time to run is over
+POLL_S = 0.1  # how often to look for tasks whose time limit is over
 CLAIM_S = 2.0  # how long even a request that does not want to wait waits for the claim of its tasks
-CLAIM_LOOK_S = 0.02
+CLAIM_POLL_S = 0.02
 
 _STATES = {Ended.DONE: State.FINISHED, Ended.RAISED: State.FAILED, Ended.INVALID: State.REFUSED}
 
@@ -114,7 +114,7 @@ class PulledTasks:
     _wanted: Counter[str] = field(factory=Counter, init=False)
     _room: Counter[str] = field(factory=Counter, init=False)
     _news: asyncio.Event = field(factory=asyncio.Event, init=False)
-    _looking: asyncio.TimerHandle | None = field(default=None, init=False)
+    _overdue_timer: asyncio.TimerHandle | None = field(default=None, init=False)
     _stopping = False
 
     @property
@@ -169,7 +169,7 @@ class PulledTasks:
                     # Also wake up each second without news: the program may be gone.
                     await _wait(news, min(wait_s - waited_s, 1.0))
                 elif waited_s < CLAIM_S and is_coming():
-                    await _wait(news, CLAIM_LOOK_S)
+                    await _wait(news, CLAIM_POLL_S)
                 else:
                     return []
         finally:
@@ -229,8 +229,8 @@ class PulledTasks:
             found.append(task)
             if len(found) == tasks_max:
                 break
-        if found and self._looking is None:
-            self._looking = asyncio.get_running_loop().call_later(LOOK_S, self._look)
+        if found and self._overdue_timer is None:
+            self._overdue_timer = asyncio.get_running_loop().call_later(POLL_S, self._time_out_overdue)
         return found
 
     def _next(self, handlers: Sequence[str]) -> Iterator[PulledTask]:
@@ -276,16 +276,16 @@ class PulledTasks:
             del self._handed[work.number]
         self._tell(handed, Report(work.number, parts, 0, time.time_ns() // 1_000_000, 0, 0))
 
-    def _look(self) -> None:
-        """Looks for tasks whose time to run is over."""
-        self._looking = None
+    def _time_out_overdue(self) -> None:
+        """Looks for tasks whose time limit is over."""
+        self._overdue_timer = None
         now_ns = _now_ns()
         for task in [task for task in self._out.values() if task.until_ns and task.until_ns <= now_ns]:
             self._lose(
                 task, f"the program that fetched it did not answer within {ttr_text(task.work.ttr_ms)}"
             )
         if self._out:
-            self._looking = asyncio.get_running_loop().call_later(LOOK_S, self._look)
+            self._overdue_timer = asyncio.get_running_loop().call_later(POLL_S, self._time_out_overdue)
 
     def _lose(self, task: PulledTask, why: str, culprit: Culprit = Culprit.ITSELF) -> None:
         ended = Ended.UNSURE if task.work.mode is Mode.CHECK else Ended.TIMED_OUT
@@ -326,8 +326,8 @@ class PulledTasks:
         while self._out and time.monotonic() < deadline_s:
             await asyncio.sleep(0.01)
         self.lose_all(why)
-        if self._looking is not None:
-            self._looking.cancel()
+        if self._overdue_timer is not None:
+            self._overdue_timer.cancel()
 
     # --- how many are claimed for them ---------------------------------------------------------------------------
 

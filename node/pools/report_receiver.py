@@ -1,7 +1,7 @@
 """Takes the reports of workers, and of the programs that pull tasks.
 
 Workers are not trusted, because they run the user's code: their reports are checked. When a worker dies, its
-marks in the journal say what became of its tasks.
+state bytes in the journal say what became of its tasks.
 """
 
 from __future__ import annotations
@@ -100,8 +100,8 @@ class ReportReceiver:
             slot.process.gather(min(rest_us, GATHER_US_MAX) / 1e6)
         self._tell(told)
         if wrong and slot.process is not None:
-            # Its valid reports are kept. Its marks in the journal tell the rest. A retiring worker may report tasks
-            # that it had not started and that other workers have got since. That is no fault.
+            # Its valid reports are kept. Its state bytes in the journal tell the rest. A retiring worker may
+            # report tasks that it had not started and that other workers have got since. That is no fault.
             slot.process.kill(slot.ailing if slot.retiring else f"it reported nonsense: {wrong}")
 
     def _refusal(self, slot: Slot, handed: Handed, report: Report) -> str:

@@ -1,4 +1,4 @@
-"""Finds handlers whose time to run does not fit, so that a person is told (node/views/attention/stalls.py).
+"""Finds handlers whose time limit does not fit, so that a person is told (node/views/attention/stalls.py).
 
 If the limit is too short, tasks are stopped again and again. If there is none, a task that hangs never ends.
 """

@@ -1,12 +1,12 @@
 """A worker slot: a journal, and the process that writes it now. The next process takes the journal over.
 
-A process *retires* when a task in it has exceeded its time-to-run, or when it uses too much memory. Then no more
-tasks start in it, and it is killed when its other tasks have ended. If it were killed at once, all its tasks
-would be in doubt, and for most handlers each of them would need a check or a person.
+A process is drained (``retiring``) when a task in it has exceeded its time limit, or when it uses too much memory.
+Then no more tasks start in it, and it is killed when its other tasks have ended. If it were killed at once, all
+its tasks would be in doubt, and for most handlers each of them would need a check or a person.
 
 A process for isolated tasks gets one Work at a time, which may hold several quick tasks. If one is slow, the
-node *recalls* the others: it takes the lease away, and then reports those that have not started. The process
-stays, and gets the lease again when it has given up the same tasks.
+node takes the others back (``recalled``): it takes the lease away, and then reports those that have not started.
+The process stays, and gets the lease again when it has given up the same tasks.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ class Handed:
         self.untold = len(work.bodies)
         self.progress: dict[str, TaskProgress] = {}  # what running tasks have told, by id
         self.stopped: set[int] = set()  # positions of tasks that somebody wants to be stopped
-        self.timed_out: set[int] = set()  # positions of tasks that have exceeded their time-to-run
+        self.timed_out: set[int] = set()  # positions of tasks that have exceeded their time limit
 
     @property
     def is_on_loop(self) -> bool:
@@ -82,7 +82,7 @@ class Handed:
         """Returns the position of the task that a cell of the journal means by ``position``; -1: none."""
         if position < len(self.told):
             return position
-        # The last one that has started. Earlier ones may have ended in doubt, and keep their mark.
+        # The last one that has started. Earlier ones may have ended in doubt, and keep their state byte.
         return bytes(self.record.states).rfind(State.STARTED)
 
     def is_stopped(self, position: int) -> bool:
@@ -105,20 +105,20 @@ class Handed:
         return True
 
     def hung(self) -> int:
-        """Returns how many tasks have exceeded their time-to-run and not ended."""
+        """Returns how many tasks have exceeded their time limit and not ended."""
         return sum(self.told[position] == UNTOLD for position in self.timed_out)
 
     def release(self, at: int, count: int) -> bool:
-        """Releases the marks of some positions. Returns True if the record is not needed any more."""
-        # Release only positions that were reported. The marks of the others are still needed.
+        """Releases the state bytes of some positions. Returns True if the record is not needed any more."""
+        # Release only positions that were reported. The state bytes of the others are still needed.
         self.told[at : at + count] = self.told[at : at + count].translate(_RELEASE)
         return self.told.count(RELEASED) == len(self.told)
 
 
-class Look(msgspec.Struct):
-    """What a look at one process has found."""
+class Scan(msgspec.Struct):
+    """What a scan at one process has found."""
 
-    in_time: int = 0  # running tasks that have not exceeded their time-to-run
+    in_time: int = 0  # running tasks that have not exceeded their time limit
     in_vain: int = 0  # those of them that cannot go on, because another task holds up the process
     next_s: float = math.inf  # until one of them exceeds it
     cancelled: int = 0  # coroutines that have exceeded it, and still run
@@ -139,7 +139,7 @@ class Slot:
         self.is_shared = kind in ("io", COMPUTING)  # whether several tasks run in its process at once
         self.room_min = 1 if kind in (COMPUTING, APART) else ROOM_MIN
         self.was_held_up = False  # whether a task has kept the others in its process from going on
-        self.held_up_by = ""  # how one did that at the last look; "": none did
+        self.held_up_by = ""  # how one did that at the last scan; "": none did
         self.is_spare = False  # its process was told to end, because it is not needed
         self.journal = journal
         self.process: WorkerProcess | None = None
@@ -155,7 +155,7 @@ class Slot:
         self.retiring = False
         self.is_recalling = False  # whether no task may start in its process, until that has ended its Work
         self.recalled = 0  # the Work whose recalled tasks the process has not given up yet; 0: none
-        self.quiet_looks = 0  # looks in a row that found only tasks that have exceeded their time-to-run
+        self.quiet_scans = 0  # scans in a row that found only tasks that have exceeded their time limit
         self.room = 0  # how many synchronous tasks may run at once in its process
         self.threads = 0  # App(threads=...), as its process has told it; 0: no limit
         self.threads_most = 0  # the most threads that its process ever runs tasks on
@@ -223,9 +223,9 @@ class Slot:
         self.woke_ns = began_ns + pause_ns
         self.paused_ns = {each: self.paused_ns.get(each, 0) + pause_ns for each in starts}
 
-    def look(self, now_ns: int) -> Look:
-        """Finds the running tasks, and marks those that have exceeded their time-to-run."""
-        found = Look()
+    def scan(self, now_ns: int) -> Scan:
+        """Finds the running tasks, and marks those that have exceeded their time limit."""
+        found = Scan()
         is_running, on_loop = False, 0
         for cell, started_ns, handed, position in self._running():
             is_running = True
@@ -273,25 +273,25 @@ class Slot:
             return False  # the process has ended
 
     def last_words(self, pid: int, why: str, is_by_node: bool = False) -> Iterator[tuple[Handed, Report]]:
-        """Makes reports for the tasks that a dead process did not report, from its marks in the journal.
+        """Makes reports for the tasks that a dead process did not report, from its state bytes in the journal.
 
         ``is_by_node``: it was killed because the node stops, or has lost its lease."""
         now_ms = time.time_ns() // 1_000_000
         for handed in list(self.handed.values()):
             parts = tuple(self._untold_parts(handed, why, is_by_node))
-            # The marks do not tell when the tasks started, so start and run time are reported as unknown.
+            # The state bytes do not tell when the tasks started, so start and run time are reported as unknown.
             yield handed, Report(handed.work.number, parts, 0, now_ms, 0, pid)
 
     def not_started(self, pid: int) -> Iterator[tuple[Handed, Report]]:
         """Makes reports for the tasks that have not started, in a process that runs one at a time. Yields nothing
         if one of them may still start.
 
-        Call it only if the lease was taken away at an earlier look. If a task is running now, the process reads the
+        Call it only if the lease was taken away at an earlier scan. If a task is running now, the process reads the
         lease before it starts the next one. But a process that was paused between two tasks may have read the lease
         already. There are two signs of that state: the last mark says how a task ended, or (if that task is in
         doubt) the cell is empty."""
-        started_ns, place = self.journal.cells[:2]
-        running = next((each for each in self.handed.values() if each.record.entry == place >> 32), None)
+        started_ns, location = self.journal.cells[:2]
+        running = next((each for each in self.handed.values() if each.record.entry == location >> 32), None)
         if not started_ns or running is None:
             return
         if bytes(running.record.states).rstrip(bytes((State.NOT_STARTED,)))[-1:] != bytes((State.STARTED,)):
@@ -301,7 +301,7 @@ class Slot:
                 yield handed, msgspec.structs.replace(report, parts=parts)
 
     def recall(self, pid: int) -> list[tuple[Handed, Report]]:
-        """Call it at each look at which the process is blocked. Returns the reports of the recalled tasks."""
+        """Call it at each scan at which the process is blocked. Returns the reports of the recalled tasks."""
         if not self.is_recalling:
             self.is_recalling = True
             self.journal.forbid_starts()

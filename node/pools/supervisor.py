@@ -54,7 +54,7 @@ _log = logging.getLogger("oncekeeper.node")
 @define(eq=False, slots=False)
 class WorkerSupervisor:
     """``on_reports`` gets the reports of live workers; ``on_dead`` gets those that are made
-    from a dead worker's marks."""
+    from a dead worker's state bytes."""
 
     _spec: Spec
     _settings: PoolSettings
@@ -310,7 +310,7 @@ class WorkerSupervisor:
         slot.is_spare = False
         slot.retiring = False
         slot.is_recalling, slot.recalled = False, 0
-        slot.quiet_looks = 0
+        slot.quiet_scans = 0
         slot.was_held_up, slot.held_up_by = False, ""
         slot.room = min(slot.room_min, self._settings.io_threads)
         slot.greeted = False

@@ -1,6 +1,6 @@
 """Divides ``App(threads=N)`` among the worker processes of a node.
 
-Each process is told how many threads it may use. It *uses* that many, or fewer if it has fewer tasks. A process
+Each process is told how many threads it may use. It uses that many, or fewer if it has fewer tasks. A process
 gets more tasks only with a share that the others do not use. So at most N tasks run, also while a former process
 finishes its tasks beside its successor.
 """

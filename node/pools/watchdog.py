@@ -1,4 +1,4 @@
-"""Looks at the worker processes while they have work: for tasks that exceed their time-to-run or hold up the
+"""Looks at the worker processes while they have work: for tasks that exceed their time limit or hold up the
 others, and for too much memory. Such a process retires (node/pools/slot.py), and is killed when its other tasks
 have ended.
 """
@@ -12,7 +12,7 @@ from collections.abc import Callable
 from attrs import define, field
 
 from oncekeeper.host.systems import BOOT_CLOCK, rss_bytes
-from oncekeeper.node.pools.memory_bound import LOOK_S, Size
+from oncekeeper.node.pools.memory_bound import SCAN_S, Size
 from oncekeeper.node.pools.process import LAST_WORDS_S, WorkerProcess
 from oncekeeper.node.pools.slot import ISOLATED, Handed, Slot
 from oncekeeper.worker.frames import CancelTask
@@ -21,7 +21,7 @@ from oncekeeper.worker.messages import Report
 SCAN_S_MIN, SCAN_S_MAX = 0.05, 1.0
 SCANS_PER_TTR = 20
 PAUSE_NS = 1_000_000_000
-"""If a look comes so much too late, the whole machine may have stood still. That time is not the tasks' fault."""
+"""If a scan comes so much too late, the whole machine may have stood still. That time is not the tasks' fault."""
 
 
 @define(eq=False, slots=False)
@@ -34,36 +34,36 @@ class WorkerWatchdog:
     _retire: Callable[[Slot, bool], None]
     _on_dead: Callable[[Slot, list[tuple[Handed, Report]]], None]
 
-    _scan: asyncio.TimerHandle | None = field(default=None, init=False)
-    _is_slow: bool = field(default=False, init=False)  # whether the next look may be far off
-    _due_ns: int = field(default=0, init=False)  # of the next look
+    _timer: asyncio.TimerHandle | None = field(default=None, init=False)
+    _is_slow: bool = field(default=False, init=False)  # whether the next scan may be far off
+    _due_ns: int = field(default=0, init=False)  # of the next scan
     _weighing: asyncio.TimerHandle | None = field(default=None, init=False)
 
     def stop(self) -> None:
-        for timer in (self._scan, self._weighing):
+        for timer in (self._timer, self._weighing):
             if timer is not None:
                 timer.cancel()
 
     def watch(self, slot: Slot) -> None:
         """Call it when the slot has got work. From then on the processes are looked at until all work has ended."""
-        if self._scan is None or (self._is_slow and slot.kind == ISOLATED and slot.tasks > 1):
-            self._look_in(SCAN_S_MIN)
+        if self._timer is None or (self._is_slow and slot.kind == ISOLATED and slot.tasks > 1):
+            self._scan_in(SCAN_S_MIN)
         if self._weighing is None and self._memory_bytes_max:
-            self._weighing = asyncio.get_running_loop().call_later(LOOK_S, self._weigh)
+            self._weighing = asyncio.get_running_loop().call_later(SCAN_S, self._weigh)
 
-    def look_soon(self) -> None:
+    def scan_soon(self) -> None:
         """Looks in the next turn of the event loop, because a task must be stopped."""
-        self._look_in(0)
+        self._scan_in(0)
 
-    def _look_in(self, wait_s: float) -> None:
+    def _scan_in(self, wait_s: float) -> None:
         now_ns = time.clock_gettime_ns(BOOT_CLOCK)
-        if self._scan is not None:
+        if self._timer is not None:
             if now_ns - self._due_ns > PAUSE_NS:
-                return  # the look that is overdue must notice the pause
-            self._scan.cancel()
+                return  # the scan that is overdue must notice the pause
+            self._timer.cancel()
         self._due_ns = now_ns + int(wait_s * 1e9)
         self._is_slow = wait_s > SCAN_S_MIN
-        self._scan = asyncio.get_running_loop().call_later(wait_s, self._look)
+        self._timer = asyncio.get_running_loop().call_later(wait_s, self._scan_all)
 
     def _weigh(self) -> None:
         """Looks for processes that use too much memory. Also checks idle ones, because short tasks may have made
@@ -74,7 +74,7 @@ class WorkerWatchdog:
             if slot.process is None or slot.memory is None or not (slot.handed or slot.ready):
                 continue
             rss = rss_bytes(slot.process.pid)
-            waits_s.append(slot.memory.look_s(rss))
+            waits_s.append(slot.memory.next_scan_s(rss))
             declared = max((each.info.memory_bytes for each in slot.handed.values()), default=0)
             size = slot.memory.judge(
                 rss, declared if slot.is_single else 0, asyncio.get_running_loop().time()
@@ -85,14 +85,14 @@ class WorkerWatchdog:
             elif size is not Size.FITS and not slot.retiring:
                 slot.ailing = slot.ailing or f"{rss} bytes resident come near {bound}"
                 self._retire(slot, size is Size.NEAR and bool(slot.handed))
-                if self._scan is None:
-                    self._look_in(SCAN_S_MIN)
+                if self._timer is None:
+                    self._scan_in(SCAN_S_MIN)
         if any(slot.handed for slot in self._slots()):
-            self._weighing = asyncio.get_running_loop().call_later(min(waits_s, default=LOOK_S), self._weigh)
+            self._weighing = asyncio.get_running_loop().call_later(min(waits_s, default=SCAN_S), self._weigh)
 
-    def _look(self) -> None:
-        """Looks for tasks that have exceeded their time-to-run, and ends processes that have retired."""
-        self._scan = None
+    def _scan_all(self) -> None:
+        """Looks for tasks that have exceeded their time limit, and ends processes that have retired."""
+        self._timer = None
         now_ns = time.clock_gettime_ns(BOOT_CLOCK)
         if (pause_ns := now_ns - self._due_ns) > PAUSE_NS:
             for slot in self._slots():
@@ -101,7 +101,7 @@ class WorkerWatchdog:
         for slot in self._slots():
             if slot.process is None or not (slot.handed or slot.retiring):
                 continue
-            wait_s = min(wait_s, slot.kill_at_deadline(now_ns), self._look_at(slot, slot.process, now_ns))
+            wait_s = min(wait_s, slot.kill_at_deadline(now_ns), self._scan_slot(slot, slot.process, now_ns))
             if slot.retiring or (slot.kind == ISOLATED and slot.tasks > 1):
                 wait_s = SCAN_S_MIN
             for handed in slot.handed.values():
@@ -110,11 +110,11 @@ class WorkerWatchdog:
                 elif handed.work.ttr_ms:
                     wait_s = min(wait_s, handed.work.ttr_ms / 1000 / SCANS_PER_TTR)
         if any(slot.handed or slot.retiring for slot in self._slots()):
-            self._look_in(max(SCAN_S_MIN, wait_s))
+            self._scan_in(max(SCAN_S_MIN, wait_s))
 
-    def _look_at(self, slot: Slot, process: WorkerProcess, now_ns: int) -> float:
-        """Returns after how many seconds the next running task exceeds its time-to-run."""
-        found = slot.look(now_ns)
+    def _scan_slot(self, slot: Slot, process: WorkerProcess, now_ns: int) -> float:
+        """Returns after how many seconds the next running task exceeds its time limit."""
+        found = slot.scan(now_ns)
         for cell, started_ns in found.to_cancel:
             process.send(CancelTask(cell, started_ns))
         # If the process was killed and is still here, its reaper waits for a program that cannot be killed (it
@@ -134,14 +134,14 @@ class WorkerWatchdog:
             # Its lease was taken away at an earlier look, so no task can have started since.
             if slot.is_single and slot.tasks > 1:
                 self._on_dead(slot, list(slot.not_started(process.pid)))
-            slot.quiet_looks = 0 if is_busy else slot.quiet_looks + 1
+            slot.quiet_scans = 0 if is_busy else slot.quiet_scans + 1
             nothing_else = hung == slot.tasks and not found.interrupted
             if hung and found.is_silent:
                 process.kill(f"{slot.ailing}, and lets no other task of its process run", "ttr")
             # Give ended tasks some time to be reported, because their results would be lost, and give interrupted
             # tasks some time to clean up.
-            if slot.quiet_looks and (
-                nothing_else or (hung and slot.is_single) or slot.quiet_looks * SCAN_S_MIN > LAST_WORDS_S
+            if slot.quiet_scans and (
+                nothing_else or (hung and slot.is_single) or slot.quiet_scans * SCAN_S_MIN > LAST_WORDS_S
             ):
                 process.kill(slot.ailing, "ttr" if hung else "")
         elif slot.ailing:

@@ -73,11 +73,11 @@ from oncekeeper.node.session.generation import (
     HORIZONS_SINCE,
     LEAP_MIN,
     LEASE_MS,
-    look_at,
     progress_of,
     put,
-    put_mark,
+    put_restored_ids,
     reach_from_now,
+    read_state,
 )
 from oncekeeper.raft.ledger.commands import (
     AllocateIds,
@@ -185,7 +185,7 @@ class Recovery:
                 await asyncio.sleep(WAIT_S)
 
     async def _begin_generation(self, noted_ms: int, now_ms: int) -> None:
-        seen = await self.log.run(look_at)
+        seen = await self.log.run(read_state)
         former = seen.record or Generation()
         if self._is_done_elsewhere(former, noted_ms):
             return
@@ -229,7 +229,7 @@ class Recovery:
             recovery_entries=(before, self.ledger.applied_index),
         )
         if seen.life:
-            await self.log.run(lambda log: put_mark(log, done.progress.allocated))
+            await self.log.run(lambda log: put_restored_ids(log, done.progress.allocated))
         await self.log.run(lambda log: put(log, done))
 
     def _is_done_elsewhere(self, record: Generation, noted_ms: int) -> bool:

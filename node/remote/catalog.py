@@ -34,7 +34,7 @@ class Catalog:
         """Those of all codes. Of two with the same name, that of the newer code counts, unless its token
         is not for the handler's queue."""
 
-    def look(self) -> bool:
+    def refresh(self) -> bool:
         """Follows the ledger. Returns whether the codes have changed."""
         codes = self._ledger.codes
         counting = codes.keys() if self._keeps_unused else {lease.code for lease in self._ledger.all_leases()}
@@ -57,5 +57,5 @@ class Catalog:
         return {lane: rooms.get(lane, 0) for lane in lanes or ("io",)}
 
     def takes(self, code: bytes) -> Mapping[str, str] | None:
-        """Returns ``HandlerInfo.takes`` of each handler; None until ``look`` has found the code."""
+        """Returns ``HandlerInfo.takes`` of each handler; None until ``refresh`` has found the code."""
         return self._takes.get(code)

@@ -38,13 +38,13 @@ from oncekeeper.worker.output import PrintedLine
 
 _log = logging.getLogger("oncekeeper.node")
 
-FOLLOWED_LOOK_MS: Final = 1_000
+FOLLOWED_POLL_MS: Final = 1_000
 NO_WORKER_S: Final = 0.5
 """How long a check waits for a worker before it is returned, to be asked again."""
 LOAD_S: Final = 0.01
 """The news of this node's load gathers for so long, and longer if it is large."""
 LOAD_S_EACH: Final = 0.000_1
-LOOK_S: Final = 1.0
+POLL_S: Final = 1.0
 STOP_S: Final = 1.0
 
 _from_worker = msgspec.msgpack.Decoder(r.WorkerSays)
@@ -91,7 +91,7 @@ class RemoteWorkers:
         self._load = m.NodeLoad()
         self._others: dict[str, m.NodeLoad] = {}
         self._turns = itertools.count()
-        self._looks: dict[tuple[int, int], asyncio.Future[r.ToldProgress]] = {}
+        self._progress_requests: dict[tuple[int, int], asyncio.Future[r.ToldProgress]] = {}
         self._events: list[m.Event] = []
         self._is_stopped = False
 
@@ -113,7 +113,7 @@ class RemoteWorkers:
         self.resumed_at = self._ledger.applied_index if session == self._session else 0
         self._session = session
 
-    def look_after_pauses(self) -> None:
+    def release_after_pauses(self) -> None:
         for lease, sent in list(self.sent) if self.resumed_at or self._ledger.absent else ():
             if lease in self._ledger.absent:
                 if not self._is_open(sent.work):
@@ -124,7 +124,7 @@ class RemoteWorkers:
     def _is_open(self, work: Work) -> bool:
         return work.mode is Mode.RUN and self._ledger.holds(work.ids, work.fence)
 
-    def look(self, leases: Collection[int] | None = None) -> None:
+    def refresh(self, leases: Collection[int] | None = None) -> None:
         """Follows the ledger, in which these leases have begun or ended; None: perhaps any."""
         for lease in sorted(
             {*self.routes.known, *self.workers, *self.sent.leases()} if leases is None else leases
@@ -266,15 +266,15 @@ class RemoteWorkers:
                         self._report(readable(found[1]))
             case r.Followed(session, number) if session == self._session:
                 if (sent := self.sent.remove(lease, number)) is not None:
-                    self._give_up(lease, sent, FOLLOWED_LOOK_MS)
-            case r.ToldOutbox(number, look) if number == self._outbox_number:
-                self.outbox.answered(lease, look)
+                    self._give_up(lease, sent, FOLLOWED_POLL_MS)
+            case r.ToldOutbox(number, refresh) if number == self._outbox_number:
+                self.outbox.answered(lease, refresh)
             case r.ToldAtWork():
                 self.watch.heard(lease, message)
             case r.Output(line):
                 self._on_line(line)
             case r.ToldProgress(number) if (
-                seen := self._looks.pop((lease, number), None)
+                seen := self._progress_requests.pop((lease, number), None)
             ) is not None and not seen.done():
                 seen.set_result(message)
             case _:
@@ -305,12 +305,12 @@ class RemoteWorkers:
         if lease not in self.routes.known:
             return None
         seen: asyncio.Future[r.ToldProgress] = asyncio.get_running_loop().create_future()
-        self._looks[lease, number] = seen
+        self._progress_requests[lease, number] = seen
         self.routes.send(lease, r.AskProgress(number, task_id))
         try:
-            async with asyncio.timeout(LOOK_S):
+            async with asyncio.timeout(POLL_S):
                 return await seen
         except TimeoutError:
             return None
         finally:
-            self._looks.pop((lease, number), None)
+            self._progress_requests.pop((lease, number), None)

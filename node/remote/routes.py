@@ -21,7 +21,7 @@ _log = logging.getLogger("oncekeeper.node")
 
 CONNECT_S: Final = 3.0
 PAUSE_S: Final = 0.25
-MEMBERS_LOOK_S: Final = 1.0
+MEMBERS_POLL_S: Final = 1.0
 
 _from_gateway = msgspec.msgpack.Decoder(list[relay.FromGateway])
 
@@ -74,7 +74,7 @@ class Routes:
                     tasks.pop(peer).cancel()
                 for peer in sorted(set(self._peers) - tasks.keys()):
                     tasks[peer] = group.create_task(self._stay_connected(peer))
-                await asyncio.sleep(MEMBERS_LOOK_S)
+                await asyncio.sleep(MEMBERS_POLL_S)
 
     async def _stay_connected(self, peer: str) -> None:
         while True:

@@ -84,13 +84,13 @@ class Runners:
         """Call it when this node's ledger has caught up."""
         self._has_begun = True
         self._spawn(self.gateway.keeper.run())
-        self.look()
+        self.refresh()
 
-    def look(self, leases: Sequence[int] | None = None) -> None:
+    def refresh(self, leases: Sequence[int] | None = None) -> None:
         """Follows the ledger, in which these leases have begun or ended; None: perhaps any."""
         if not self._has_begun or not self._ledger.codes:
             return
-        if self._catalog.look():
+        if self._catalog.refresh():
             if self._config.coordinate_only:
                 handlers = self._catalog.handlers.items()
                 self._pools.handlers = {name: info for name, info in handlers if info.kind == PULLED}
@@ -99,12 +99,12 @@ class Runners:
         if not self._is_connected:  # a cluster that has never had a remote worker needs no relay
             self._is_connected = True
             self._spawn(self.remote.routes.run())
-        self.remote.look(leases)
+        self.remote.refresh(leases)
 
-    def look_after_pauses(self) -> None:
+    def release_after_pauses(self) -> None:
         """Lets go of tasks elsewhere whose claims have changed while their holder, or this node, was absent.
         Call it at intervals."""
-        self.remote.look_after_pauses()
+        self.remote.release_after_pauses()
         if resumed_at := self.remote.resumed_at:
             self._pools.pulled.lose_closed(
                 lambda fence, task_id: fence > resumed_at or self._ledger.holds(ids_of([task_id]), fence)

@@ -1,1 +1,1 @@
-"""Keeps this node's place in the cluster: its session and lease, its partitions, its testimony after a restart."""
+"""Keeps this node in the cluster: its session and lease, its partitions, its testimony after a restart."""

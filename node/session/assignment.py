@@ -53,7 +53,7 @@ class Assignment:
     _seen: object = field(default=None, init=False)
     _turn = 0
 
-    def look(self) -> None:
+    def refresh(self) -> None:
         """Assigns again if the ledger's version changed, or a node said with a heartbeat which queues it serves.
 
         The ledger tells nobody of these changes, so call this at intervals."""
@@ -81,11 +81,11 @@ class Assignment:
         if not takes_part:
             self._feed(m.Assigned({}))
             return
-        places = owners(self._log.partitions, nodes, even=self._ledger.version >= EVEN)
-        owned = frozenset(number for number, node in places.items() if node == self._config.node_id)
+        owner_of = owners(self._log.partitions, nodes, even=self._ledger.version >= EVEN)
+        owned = frozenset(number for number, node in owner_of.items() if node == self._config.node_id)
         served: dict[int, frozenset[str]] = {}
         if self._config.served_queues:
-            served = {number: nodes[node] for number, node in places.items()}
+            served = {number: nodes[node] for number, node in owner_of.items()}
 
         def answer(committed: Mapping[int, int]) -> None:
             if turn == self._turn:  # else the owners have changed while we waited for the log

@@ -28,10 +28,10 @@ from oncekeeper.raft.ledger.ledger import Ledger
 
 _log = logging.getLogger("oncekeeper.node")
 
-LOOKS: Final = 8
-"""How many looks there are in one ``session_timeout_ms``."""
-FAILED_LOOKS, SILENT_LOOKS = 4, 6
-"""The node is unfit after so many looks in a row that find an error, or no answer of the log. Looks are counted,
+CHECKS: Final = 8
+"""How many checks there are in one ``session_timeout_ms``."""
+FAILED_CHECKS, SILENT_CHECKS = 4, 6
+"""The node is unfit after so many checks in a row that find an error, or no answer of the log. Checks are counted,
 and not seconds: if this process was suspended, the log has not been silent."""
 _NOTES: Final = {"log": "the task log cannot be reached", "workers": "no worker can start"}
 
@@ -51,8 +51,8 @@ class Fitness:
 
     lacks = ""
     """Why this node cannot work: "log" or "workers"; "" if it can."""
-    _failed_looks = 0
-    _silent_looks = 0
+    _failed_checks = 0
+    _silent_checks = 0
     _log_error = ""
     _asked: asyncio.Future[None] | None = field(default=None, init=False)
     _worker_errors: dict[str, str] = field(factory=dict, init=False)
@@ -60,7 +60,7 @@ class Fitness:
     @property
     def is_log_silent(self) -> bool:
         """Whether a question to the log would hang now."""
-        return self._silent_looks >= SILENT_LOOKS or (self.lacks == "log" and self._silent_looks > 1)
+        return self._silent_checks >= SILENT_CHECKS or (self.lacks == "log" and self._silent_checks > 1)
 
     def noticed(self, event: PoolEvent) -> None:
         if isinstance(event, WorkerFailed) and event.kind in ("io", "cpu"):
@@ -71,17 +71,17 @@ class Fitness:
     async def run(self) -> None:
         try:
             while True:
-                await asyncio.sleep(self._config.session_timeout_ms / LOOKS / 1000)
-                await self.look()
+                await asyncio.sleep(self._config.session_timeout_ms / CHECKS / 1000)
+                await self.check()
         finally:
             if self._asked is not None:
                 self._asked.cancel()
 
-    async def look(self) -> None:
+    async def check(self) -> None:
         errors = {"log": self._error_of_log(), "workers": self._error_of_workers()}
         lacks, error = next(((what, error) for what, error in errors.items() if error), ("", ""))
-        self._failed_looks = self._failed_looks + 1 if lacks else 0
-        if self._failed_looks < FAILED_LOOKS and self._silent_looks < SILENT_LOOKS:
+        self._failed_checks = self._failed_checks + 1 if lacks else 0
+        if self._failed_checks < FAILED_CHECKS and self._silent_checks < SILENT_CHECKS:
             lacks = ""
         if lacks:
             self._notes["unfit"] = f"{_NOTES[lacks]}: {error}"
@@ -100,9 +100,9 @@ class Fitness:
         if not self._is_log_remote:
             return ""
         if self._asked is not None and not self._asked.done():
-            self._silent_looks += 1
-            return self._log_error or ("it does not answer" if self._silent_looks >= SILENT_LOOKS else "")
-        self._silent_looks = 0
+            self._silent_checks += 1
+            return self._log_error or ("it does not answer" if self._silent_checks >= SILENT_CHECKS else "")
+        self._silent_checks = 0
         self._asked = asyncio.ensure_future(self._ask())
         return self._log_error
 

@@ -3,7 +3,7 @@
 A ledger that is empty, or an older copy, would give out ids again and run tasks again. So would the old nodes of a
 cluster that has been recovered elsewhere. Therefore the nodes write into the log how far their ledger has come
 (oncekeeper/log/generation.py), and no node works with a ledger that is behind that record. A recovery begins a new
-*generation*: it makes the ledger's ids leap (node/recovery/recovery.py), so all former ledgers are behind for ever.
+generation: it skips a large range of ids (node/recovery/recovery.py), so all former ledgers are behind for ever.
 
 - **Admission.** Until a node has compared its ledger with the record, it gives out no ids, opens no session and
   does not move the ledger's clock. So a ledger that is behind stays behind. A node that cannot reach the log is
@@ -15,7 +15,7 @@ cluster that has been recovered elsewhere. Therefore the nodes write into the lo
   present. So a recovery knows that later tasks have never started. The horizon counts only if the log can prove
   that it was not restored from a backup itself. PostgreSQL can.
 - **The reach.** In PostgreSQL the record also says how far the tasks of each handler have started, so that a
-  backlog is not in doubt (node/session/reach.py). A restart of the database (a new *life* of the log) may lose a
+  backlog is not in doubt (node/session/reach.py). A restart of the database (which changes ``log.life``) may lose a
   part of the reach. Then the record names a ledger time by which all nodes have noticed the restart, and the reach
   counts only for ledgers that have passed this time.
 - **The ledger's time.** With PostgreSQL, a node also starts tasks only until LEASE_MS after the ledger's time in
@@ -46,7 +46,7 @@ T = TypeVar("T")
 
 _log = logging.getLogger("oncekeeper.node")
 
-LOOK_S: Final = 1.0
+COMPARE_S: Final = 1.0
 LEASE_MS: Final = 10_000
 HORIZON_MS: Final = 1_000
 """How far ahead a node sets the horizon. It sets the next one when half of that is left."""
@@ -85,7 +85,7 @@ class LedgerBehind(Exception):
         super().__init__(text)
 
 
-class LogLook(NamedTuple):
+class LogState(NamedTuple):
     """What a look at the log has found."""
 
     record: Generation | None
@@ -109,12 +109,12 @@ def reach_from_now(ledger: Ledger) -> Reach:
     return Reach(since=(ledger.counts().allocated, ledger.now_ms + 2 * LEASE_MS))
 
 
-def look_at(log: TaskLog) -> LogLook:
+def read_state(log: TaskLog) -> LogState:
     life, record = log.life, log.generation()
     progress = record.progress if record else Progress(last_session=int(_has_passed_tasks(log)))
-    if life and (mark := read_mark(log)) > progress.allocated:
-        return LogLook(record and replace(record, life=""), life, Progress(mark))
-    return LogLook(record, life, progress, getattr(log, "bases", {}))
+    if life and (restored := read_restored_ids(log)) > progress.allocated:
+        return LogState(record and replace(record, life=""), life, Progress(restored))
+    return LogState(record, life, progress, getattr(log, "bases", {}))
 
 
 def _has_passed_tasks(log: TaskLog) -> bool:
@@ -130,13 +130,13 @@ def _has_passed_tasks(log: TaskLog) -> bool:
     return False
 
 
-def read_mark(log: TaskLog) -> int:
+def read_restored_ids(log: TaskLog) -> int:
     """Returns how many ids were given out as of the last recovery; 0 if there was no recovery. Releases that know
     no generations use this mark in PostgreSQL instead."""
     return next((int(each.text) for each in log.kept_results(ids_of([RESTORE_MARK]))), 0)
 
 
-def put_mark(log: TaskLog, allocated: int) -> None:
+def put_restored_ids(log: TaskLog, allocated: int) -> None:
     log.keep_results([TaskResult(RESTORE_MARK, "", b"%d" % allocated)])
 
 
@@ -159,7 +159,7 @@ class GenerationGuard:
     _address: str
 
     is_admitted = False
-    seen: LogLook | None = field(default=None, init=False)
+    seen: LogState | None = field(default=None, init=False)
     """The last look at which the ledger belonged to the log."""
     _sure_until_ms = -inf
     _knows_until_ms = -inf  # by the ledger's clock
@@ -169,7 +169,7 @@ class GenerationGuard:
     _has_claimed = False
     _wants_horizon = False
     _hurry: asyncio.Event = field(factory=asyncio.Event, init=False)
-    _looked: asyncio.Event = field(factory=asyncio.Event, init=False)
+    _refreshed: asyncio.Event = field(factory=asyncio.Event, init=False)
 
     # --- what the node asks -------------------------------------------------------------------------------------
 
@@ -193,13 +193,13 @@ class GenerationGuard:
         until_ms = min(self._knows_until_ms, self.record.progress.now_ms + LEASE_MS)
         return self.is_sure and self._ledger.now_ms < until_ms
 
-    async def until_looked(self) -> None:
+    async def until_refreshed(self) -> None:
         """Returns when ``record`` may have changed."""
-        await self._looked.wait()
+        await self._refreshed.wait()
 
     async def until_sure(self) -> None:
         while not self.is_sure:
-            await self._looked.wait()
+            await self._refreshed.wait()
 
     async def until_admitted(self) -> None:
         """Returns when the node may take part, or when there is a note that it must recover first."""
@@ -214,7 +214,7 @@ class GenerationGuard:
     async def recovered_until(self) -> int:
         """Returns the ledger's last entry before its latest recovery; 0 if there was none."""
         while self.seen is None and self._ledger.counts().allocated >= LEAP_MIN:
-            await self._looked.wait()
+            await self._refreshed.wait()
         return self.record.recovery_entries[0]
 
     @property
@@ -238,7 +238,7 @@ class GenerationGuard:
             with suppress(TimeoutError):
                 async with asyncio.timeout(CLAIM_WAIT_S):
                     while not self._covers(needed_ms):
-                        await self._looked.wait()
+                        await self._refreshed.wait()
         return self._covers(needed_ms)
 
     def hurry(self) -> None:
@@ -263,22 +263,22 @@ class GenerationGuard:
             self._hurry.clear()
             wait_s = WAIT_S
             if not self._note.at_ms():
-                wait_s = LOOK_S
+                wait_s = COMPARE_S
                 try:
-                    await self._look()
+                    await self._compare()
                 except (Unsent, UnknownAppend, LogUnusable) as error:
                     self._hurry.clear()
                     if not self.is_sure or self._wants_horizon:
                         self._tell(f"the task log cannot be reached: {' '.join(str(error).split())}")
-                    await asyncio.sleep(LOOK_S / 4)
-                    wait_s = LOOK_S / 4
+                    await asyncio.sleep(COMPARE_S / 4)
+                    wait_s = COMPARE_S / 4
             with suppress(TimeoutError):
                 async with asyncio.timeout(wait_s):
                     await self._hurry.wait()
 
-    async def _look(self) -> None:
+    async def _compare(self) -> None:
         asked_ms, ledger_ms = self._clock.lease_ms(), self._ledger.now_ms
-        seen = await self._ask(look_at)
+        seen = await self._ask(read_state)
         if not await self._fits(seen) or self._note.at_ms():
             return
         self.seen, self.is_admitted, self._is_refused = seen, True, False
@@ -289,7 +289,7 @@ class GenerationGuard:
             await self._write()
         self._notes.pop("generation", None)
 
-    async def _fits(self, seen: LogLook) -> bool:
+    async def _fits(self, seen: LogState) -> bool:
         if seen.record is not None and seen.record.is_recovering:
             self._refuse(
                 f"{seen.record.recovered_by} recovers the cluster. If that node is gone for good, run `{COMMAND}`"
@@ -319,8 +319,8 @@ class GenerationGuard:
         self._notes["generation"] = why
 
     def _announce(self) -> None:
-        looked, self._looked = self._looked, asyncio.Event()
-        looked.set()
+        refreshed, self._refreshed = self._refreshed, asyncio.Event()
+        refreshed.set()
 
     # --- writing ------------------------------------------------------------------------------------------------
 
@@ -371,7 +371,8 @@ class GenerationGuard:
         return any((counts.executed, counts.claimed, counts.suspect, counts.dead, counts.retrying))
 
     async def put_reach(self, more: Reach) -> None:
-        """Adds to the record's reach. If that fails, the tasks are given back, and the next look tells why."""
+        """Adds to the record's reach. If that fails, the tasks are given back, and the next comparison tells
+        why."""
         seen = self.seen
         if seen is None or not self.is_sure:
             return
@@ -382,7 +383,7 @@ class GenerationGuard:
             self._wants_horizon = True
             self.hurry()
 
-    def _written(self, seen: LogLook, stands: Generation) -> None:
+    def _written(self, seen: LogState, stands: Generation) -> None:
         if stands.stage != (seen.record or Generation()).stage:  # a recovery has begun since we looked
             self._sure_until_ms = -inf
             self.hurry()

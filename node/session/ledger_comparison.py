@@ -67,7 +67,7 @@ class LedgerComparison:
     def heartbeat(self, session: int) -> Heartbeat:
         return Heartbeat(session, self._ledger.speaks, self._index, self._ours)
 
-    def look(self) -> str:
+    def compare(self) -> str:
         """Compares the checksums that have arrived. Returns the names of the nodes whose ledger differs, or "".
 
         Raises LedgersDiffer if a majority has another ledger than this node.

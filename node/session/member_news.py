@@ -19,7 +19,7 @@ from attrs import define
 from oncekeeper.node.api import PeerAnswer, PeerUnreachable
 from oncekeeper.raft.members import Members
 
-LOOK_S = 2.0
+POLL_S = 2.0
 ASK_MS = 1_000
 
 
@@ -34,7 +34,7 @@ class MemberNews:
 
     async def run(self) -> None:
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
             if not self._has_leader():
                 heard = await asyncio.gather(*map(self._ask, sorted(self._others)))
                 index, members = max(heard, key=lambda each: each[0], default=(0, Members(())))

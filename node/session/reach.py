@@ -1,10 +1,10 @@
-"""Moves the fronts in the log (oncekeeper/log/reach.py) over the tasks that this node is about to start.
+"""Records in the log how far tasks may have started, before this node starts them (oncekeeper/log/reach.py).
 
-A *line* is the tasks of one handler in one queue. Its *front* marks how far its tasks may have started. The node
-writes the front after the ledger has granted the tasks, so tasks that a limit holds back stay beyond the front. A
-line with few claims costs one write for each claim, and its front is exact. A busy line sets its front ahead by as
+The tasks of one handler in one queue form a stream, and each stream has a high-water mark: its ``Front``. The node
+writes the front after the ledger has granted the tasks, so tasks that a limit holds back stay beyond it. A stream
+with few claims costs one write for each claim, and its front is exact. A busy stream sets its front ahead by as
 many offsets as it has advanced in the last second, and writes the next front before it reaches this one. So it does
-not wait for the log. One such write moves the front in all partitions in which the line is busy.
+not wait for the log. One such write moves the front in all partitions in which the stream is busy.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ from oncekeeper.node.session.generation import GenerationGuard
 
 PACE_MS: Final = 1_000
 BUSY_CLAIMS: Final = 10
-"""A line is busy if this node got this many claims of it in PACE_MS."""
+"""A stream is busy if this node got this many claims of it in PACE_MS."""
 OFFSETS_A_TASK_MAX: Final = 64
-"""A line's pace counts at most this many offsets for each of its tasks. Tasks of other lines lie in between, but a
-jump over very many of them says nothing about the pace."""
+"""A stream's pace counts at most this many offsets for each of its tasks. Tasks of other streams lie in between,
+but a jump over very many of them says nothing about the pace."""
 
 
 @dataclass(slots=True)
 class _Span:
-    """The tasks of one line in one claim."""
+    """The tasks of one stream in one claim."""
 
     newest_ms: int = 0
     moved_ms: int = 0
@@ -43,7 +43,7 @@ class _Span:
 
 @dataclass(slots=True)
 class _Pace:
-    """How far a line has come on this node since ``began_ms``, and in the PACE_MS before."""
+    """How far a stream has come on this node since ``began_ms``, and in the PACE_MS before."""
 
     began_ms: int
     began: dict[int, int] = field(default_factory=dict)
@@ -83,38 +83,40 @@ class ReachKeeper:
         guard = self._guard
         if guard.seen is None or not guard.keeps_reach:
             return guard.is_sure
-        look = guard.seen
-        spans = _spans(granted, look.bases)
-        for line, span in spans.items():
-            self._want(line, span)
+        seen = guard.seen
+        spans = _spans(granted, seen.bases)
+        for stream, span in spans.items():
+            self._want(stream, span)
         if not self._covers(spans):
             with suppress(TimeoutError):
                 async with asyncio.timeout(generation.CLAIM_WAIT_S):
                     while not self._covers(spans):
-                        await guard.until_looked()
-        return self._covers(spans) and guard.seen.life == look.life
+                        await guard.until_refreshed()
+        return self._covers(spans) and guard.seen.life == seen.life
 
     def _covers(self, spans: dict[str, _Span]) -> bool:
         reach = self._guard.record.reach
-        return self._guard.knows_reach and all(_has(reach, line, span, 0, 0) for line, span in spans.items())
+        return self._guard.knows_reach and all(
+            _has(reach, stream, span, 0, 0) for stream, span in spans.items()
+        )
 
-    def _want(self, line: str, span: _Span) -> None:
-        pace = self._pace(line, span)
+    def _want(self, stream: str, span: _Span) -> None:
+        pace = self._pace(stream, span)
         ahead = pace.ahead
-        if _has(self._guard.record.reach, line, span, ahead // 2, PACE_MS // 2 if ahead else 0):
+        if _has(self._guard.record.reach, stream, span, ahead // 2, PACE_MS // 2 if ahead else 0):
             return
         until_ms = max(span.newest_ms, self._clock.wall_ms()) + PACE_MS
         ends = pace.ends_before | pace.ends if ahead else span.ends
         front = Front(until_ms, {at: end + ahead for at, end in ends.items()}, span.moved_ms)
-        self._wanted[line] = front.merged(self._wanted.get(line, front))
+        self._wanted[stream] = front.merged(self._wanted.get(stream, front))
         self._is_wanted.set()
 
-    def _pace(self, line: str, span: _Span) -> _Pace:
+    def _pace(self, stream: str, span: _Span) -> _Pace:
         now_ms = self._clock.monotonic_ms()
-        pace = self._paces.get(line)
+        pace = self._paces.get(stream)
         if pace is None or now_ms - pace.began_ms >= PACE_MS:
-            last = self._paces.pop(line, None)  # so that the oldest is first
-            pace = self._paces[line] = _Pace(int(now_ms))
+            last = self._paces.pop(stream, None)  # so that the oldest is first
+            pace = self._paces[stream] = _Pace(int(now_ms))
             if last is not None and now_ms - last.began_ms < 2 * PACE_MS:
                 pace.before, pace.ends_before = last.own, last.ends
             while now_ms - self._paces[oldest := next(iter(self._paces))].began_ms >= 2 * PACE_MS:
@@ -135,8 +137,8 @@ def _spans(pieces: Iterable[TaskSlice], bases: Mapping[int, int]) -> dict[str, _
     spans: dict[str, _Span] = {}
     for piece in pieces:
         batch, partition = piece.batch, piece.partition
-        line = line_of(batch.queue, batch.handler)
-        span = spans.get(line) or spans.setdefault(line, _Span())
+        stream = line_of(batch.queue, batch.handler)
+        span = spans.get(stream) or spans.setdefault(stream, _Span())
         if piece.offset < bases.get(partition, 0):
             span.moved_ms = max(span.moved_ms, batch.submitted_ms + 1)
             continue
@@ -147,10 +149,10 @@ def _spans(pieces: Iterable[TaskSlice], bases: Mapping[int, int]) -> dict[str, _
     return spans
 
 
-def _has(reach: Reach, line: str, span: _Span, offsets: int, ms: int) -> bool:
+def _has(reach: Reach, stream: str, span: _Span, offsets: int, ms: int) -> bool:
     """Whether the reach covers the tasks, and this many offsets and milliseconds more."""
     needed: Sequence[tuple[int, float, int]] = [
         *((at, end + offsets, span.newest_ms + ms) for at, end in span.ends.items()),
         *([(0, float("inf"), span.moved_ms - 1)] if span.moved_ms else []),
     ]
-    return all(reach.end(line, at, submitted_ms) >= end for at, end, submitted_ms in needed)
+    return all(reach.end(stream, at, submitted_ms) >= end for at, end, submitted_ms in needed)

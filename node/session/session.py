@@ -29,7 +29,7 @@ _log = logging.getLogger("oncekeeper.session")
 HAND_ON_MS = 500
 LATE_BEATS = 1.1
 LEAVE_MS = 2_000
-LEAVE_LOOK_S = 0.05
+LEAVE_POLL_S = 0.05
 
 
 class Lease:
@@ -157,7 +157,7 @@ class SessionKeeper:
         asking = asyncio.ensure_future(self._proposer.propose((Leave(session),), timeout_ms=LEAVE_MS))
         # The other nodes may be stopping too. Without a majority nobody can answer, so the last node does not wait.
         while not asking.done() and self._proposer.reaches_majority:
-            await asyncio.wait({asking}, timeout=LEAVE_LOOK_S)
+            await asyncio.wait({asking}, timeout=LEAVE_POLL_S)
         if not asking.done():
             asking.cancel()
             _log.info("no majority is left to close this node's session; it will lapse, which does no harm")

@@ -91,10 +91,10 @@ def testimonies(
 
     ``version``: that of the ledger."""
     older = OLDER_FACTS if version < PASTS_SINCE else {}
-    marks: dict[int, RunMap[Fact]] = {}
+    facts_by_fence: dict[int, RunMap[Fact]] = {}
     for each in evidence.values():
         for one in each.facts:
-            marks.setdefault(one.fence, RunMap()).set(one.ids, one.fact)
+            facts_by_fence.setdefault(one.fence, RunMap()).set(one.ids, one.fact)
     said: list[Testimony] = []
     for run in suspects:
         found = evidence.get(run.suspect.incarnation)
@@ -102,7 +102,7 @@ def testimonies(
         if found is not None and found.complete:
             unnamed = Fact.NEVER_STARTED
         at = 0
-        for count, fact in marks.get(run.suspect.fence, RunMap[Fact]()).spans(run.ids):
+        for count, fact in facts_by_fence.get(run.suspect.fence, RunMap[Fact]()).spans(run.ids):
             told = fact or unnamed
             said.append(Testimony(run.suspect.fence, run.ids.part(at, count), older.get(told, told)))
             at += count

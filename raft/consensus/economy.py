@@ -4,18 +4,18 @@ With small entries, the cost of an entry is that of its messages and syncs. With
 entry, syncs it, answers, and gets a second message with the commit index. But only the proposer waits for the
 commit. So in economy:
 
-- An entry goes at once only to its proposer, and to as many *helpers* as a majority needs. If their answers are
-  late, all followers get the entry, and another follower becomes a helper.
-- All else waits for the next *round*, at most ``Timings.round_ms``: entries for the other followers, and the commit
-  index for followers that have proposed nothing.
+- An entry goes at once only to its proposer, and to as many other followers ("helpers") as a majority needs. If
+  their answers are late, all followers get the entry, and another follower becomes a helper.
+- All else waits for the next periodic flush (a "round"), at most ``Timings.round_ms``: entries for the other
+  followers, and the commit index for followers that have proposed nothing.
 - If the leader and one follower are a majority, and the leader's disk is quick, the leader syncs a follower's entry
   before it sends it, and says so. Then the follower commits the entry itself, and answers only when it is asked
   (raft/consensus/replication.py has the argument).
 
 This module decides only when a message is sent, so it cannot make Raft unsafe. But a replica that has proposed
-nothing may learn of a commit up to three rounds later. So there is economy only while all voters say that they are
-*patient*. A node stops saying so when a caller there waits for another node's entries, and that ends the economy at
-once. Older releases do not know economy, and never say that they are patient.
+nothing may learn of a commit up to three rounds later. So there is economy only while all voters say that they can
+wait (``patient``). A node stops saying so when a caller there waits for another node's entries, and that ends the
+economy at once. Older releases do not know economy, and never say that they are patient.
 """
 
 from __future__ import annotations

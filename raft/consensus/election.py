@@ -14,10 +14,10 @@ count for a commit (AppendReply.learning). It is not enough that it has caught u
 have replaced that one in a term that the voter has forgotten, and with the voter's help the old leader would have a
 majority again.
 
-So the voter makes up a new entry, the *proof*, and asks the leader to append it. When the proof is committed, a
+So the voter makes up a unique entry, and asks the leader to append it. When that entry is committed, a
 majority that does not include this voter has stored it. They stored it after all the events that the voter has
 forgotten. That majority has a member in common with every majority to which the voter ever belonged. So the voter
-never took part in a term above this leader's. And the leader's log, which the voter now has up to the proof,
+never took part in a term above this leader's. And the leader's log, which the voter now has up to that entry,
 contains every entry that was committed with the voter's help. (Recovery in Viewstamped Replication uses the same
 argument: Liskov and Cowling 2012, section 4.3.) In a cluster of three voters, both others are needed for this.
 

@@ -11,7 +11,7 @@ A session may also claim ids for a remote worker. Then the worker's lease holds 
 it in the lease's name (raft/ledger/leases.py).
 
 A claim may be granted only in part, because a limit allows no more (raft/ledger/limits.py), or because a
-task has no place for its value (raft/ledger/values.py).
+task has no permit for its value (raft/ledger/values.py).
 
 The fence of a claim is the index of its log entry. One entry never grants an id twice: if the same entry freed the
 id, the claim gets EARLY. So the fences of an id strictly grow. A settle closes only the claim whose fence and
@@ -46,11 +46,11 @@ from oncekeeper.raft.ledger.commands import (
     Testified,
 )
 from oncekeeper.raft.ledger.leases import LEASES_SINCE
+from oncekeeper.raft.ledger.limit_queue import TICKET_MS, Ticket, Waiter
 from oncekeeper.raft.ledger.limits import ANY_REVISION, NO_LIMIT, START_WITHIN_MS_MAX
 from oncekeeper.raft.ledger.state import LedgerCorrupt, LedgerState, TaskValue, check_number, put, reject
 from oncekeeper.raft.ledger.suspects import Word, standing, take_word
 from oncekeeper.raft.ledger.value_table import VALUES_SINCE
-from oncekeeper.raft.ledger.waiting_line import PLACE_MS, LinePlace, Waiter
 
 _WORDS = {
     Result.DONE: Word(Fact.FINISHED),
@@ -93,8 +93,8 @@ def claim(state: LedgerState, command: Claim) -> Answered:
     _claim_parts(state, command, budget, spans)
     if command.scopes and state.version >= 2:
         if budget.refused:
-            until_ms = state.now_ms + budget.wait_ms + PLACE_MS
-            state.limits.refused(LinePlace(waiter, turn, until_ms), budget.granted, state.version)
+            until_ms = state.now_ms + budget.wait_ms + TICKET_MS
+            state.limits.refused(Ticket(waiter, turn, until_ms), budget.granted, state.version)
         else:
             state.limits.satisfied(waiter)
     return Answered(tuple(spans))

@@ -30,7 +30,7 @@ class Outcome(IntEnum):
     EARLY = 8  # a retry that is not due, or an id that this entry freed; detail = ms of ledger time to wait
     UNALLOCATED = 9  # a range id outside every allocated range
     LAPSED = 10  # the session is not live; if the command was a settle, it was taken as testimony
-    FENCED = 11  # a settle, testimony or ruling names another fence than the ledger has
+    FENCED = 11  # a settle, testimony or resolution names another fence than the ledger has
     SETTLED = 12  # the command was accepted, and did what it asks for
     NEW = 13  # never claimed (answers of reads only), or the id has no state that the command could change
     BUSY = 14  # a cancel or revive came while a claim is open or a suspect is unresolved
@@ -69,7 +69,7 @@ class Lost(IntEnum):
 
 
 class Verdict(IntEnum):
-    """A ruling about a suspect. All but HELD close it."""
+    """A resolution about a suspect. All but HELD close it."""
 
     EXECUTED = 1
     NOT_EXECUTED = 2
@@ -190,8 +190,8 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     scopes: tuple[str, ...] = ()  # the scopes whose limits apply to these ids (raft/ledger/limits.py)
     revision: int = 0  # the last change of the limits that the node knew. Version 2
     start_within_ms: int = 0  # how long after it proposed this the node may start the tasks. Version 2
-    lane: int = 0  # for which of the node's pools of workers (raft/ledger/waiting_line.py). Version 6
-    since_ms: int = 0  # with ``rank``: the turn of the oldest task, in the line for the limits. Version 6
+    lane: int = 0  # for which of the node's pools of workers (raft/ledger/limit_queue.py). Version 6
+    since_ms: int = 0  # with ``rank``: the turn of the oldest task, in the limit queue. Version 6
     rank: int = 0
     lease: int = 0  # the remote worker that shall hold the claim; 0: the session holds it. Version 6
     needs_place: bool = False  # whether the tasks have a rule for their values (``Admit``). Version 6
@@ -199,9 +199,9 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
 
 
 class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
-    """Asks for a place for each task, under the rule for its value (raft/ledger/values.py). Version 6.
+    """Asks for a permit for each task, under the rule for its value (raft/ledger/values.py). Version 6.
 
-    SETTLED means that the task has a place, now or from before. LIMITED: its value has none free."""
+    SETTLED means that the task has a permit, now or from before. LIMITED: its value has none free."""
 
     ids: Ids
     handler: str
@@ -216,7 +216,7 @@ class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
 
 
 class ChangeRule(msgspec.Struct, frozen=True, array_like=True, tag="CU"):
-    """The places of these tasks get this rule, if they do not run and theirs is like it. Version 7."""
+    """The permits of these tasks get this rule, if they do not run and theirs is like it. Version 7."""
 
     ids: Ids
     rule: ValueRule
@@ -258,7 +258,7 @@ class Testify(msgspec.Struct, frozen=True, array_like=True, tag="T"):
 class Rule(msgspec.Struct, frozen=True, array_like=True, tag="R"):
     """Closes suspects, or holds them until a person decides. NOT_EXECUTED allows the next attempt.
 
-    The ruling is only about the claim with this fence. ``fence`` 0 means the present suspect, whatever its fence.
+    It is only about the claim with this fence. ``fence`` 0 means the present suspect, whatever its fence.
     """
 
     ids: Ids
@@ -614,7 +614,7 @@ class LimitChanged(msgspec.Struct, frozen=True, array_like=True, tag="li"):
 
 
 class ValuesFreed(msgspec.Struct, frozen=True, array_like=True, tag="vf"):
-    """These values may have a free place now."""
+    """These values may have a free permit now."""
 
     keys: tuple[bytes, ...]
 
@@ -624,7 +624,7 @@ class TasksMerged(msgspec.Struct, frozen=True, array_like=True, tag="tm"):
 
     ids: Ids
     into: TaskId
-    had_place: bool = False  # with debounce: they had the place that ``into`` has now
+    had_place: bool = False  # with debounce: they had the permit that ``into`` has now
 
 
 class MergeEnded(msgspec.Struct, frozen=True, array_like=True, tag="me"):

@@ -1,7 +1,7 @@
 """Limits for the whole cluster: how many tasks of a queue or handler run at once, and start within a time.
 
 The ledger sees every claim, so it grants no more than a limit allows. The other ids of the claim are answered
-``LIMITED``. A limit belongs to a *scope*, ``queue:NAME`` or ``handler:NAME``. The ledger does not know the queue
+``LIMITED``. A limit belongs to a scope, ``queue:NAME`` or ``handler:NAME``. The ledger does not know the queue
 and the handler of an id, so a claim names the scopes whose limits hold for its ids. It also names the last change
 of the limits that its node knew (``revision``). A claim that was made under older limits is answered LIMITED as a
 whole.
@@ -22,8 +22,8 @@ in that time (a sliding window log). Two things could make the tasks start close
 So the ledger remembers each grant for W + ``start_within_ms`` after the second step. The price is that a queue that
 always has work starts slightly fewer than N tasks in a window.
 
-**The oldest task is next.** A session that is refused gets a place in a line (raft/ledger/waiting_line.py). Before
-version 6, each scope has a line of its own, in which sessions take turns (``Usage.line``).
+**The oldest task is next.** A session that is refused gets a ticket in a queue (raft/ledger/limit_queue.py). Before
+version 6, each scope has a queue of its own, in which sessions take turns (``Usage.line``).
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ import msgspec
 
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.runmap import RunMap
-from oncekeeper.raft.ledger.waiting_line import LinePlace, Turn, Waiter, WaitingLine
-from oncekeeper.raft.ledger.waiting_line import Scopes as Scopes
+from oncekeeper.raft.ledger.limit_queue import LimitQueue, Ticket, Turn, Waiter
+from oncekeeper.raft.ledger.limit_queue import Scopes as Scopes
 
-ONE_LINE_SINCE = 6
+LIMIT_QUEUE_SINCE = 6
 SLICES = 50
 """A window has this many slices. Grants in the same slice are merged, and get the time of the last one."""
 NO_LIMIT = 1 << 40
@@ -90,7 +90,7 @@ class Usage(msgspec.Struct, array_like=True):
     running: int = 0
     grants: list[Grants] = []
     line: dict[int, int] = {}
-    """Before version 6: the refused sessions in order, and until when each keeps its place."""
+    """Before version 6: the refused sessions in order, and until when each keeps its ticket."""
 
     @property
     def is_empty(self) -> bool:
@@ -116,7 +116,7 @@ class LimitTable:
         self.usage: dict[str, Usage] = {}
         self.charged: RunMap[Scopes] = RunMap()
         """The ids of open claims that count for a limit."""
-        self.line = WaitingLine()
+        self.queue = LimitQueue()
 
     def put(self, index: int, scope: str, limit: Limit | None) -> None:
         """Sets the limit of a scope; None: removes it."""
@@ -147,8 +147,8 @@ class LimitTable:
             tuple(self.charged.items()),
         )
 
-    def load(self, row: LimitsRow, places: Iterable[LinePlace]) -> None:
-        self.line = WaitingLine(places)
+    def load(self, row: LimitsRow, tickets: Iterable[Ticket]) -> None:
+        self.queue = LimitQueue(tickets)
         self.revision = row.revision
         self.by_scope = dict(row.by_scope)
         self.usage = dict(row.usage)
@@ -181,8 +181,8 @@ class LimitTable:
         """
         if not waiter.scopes:
             return NO_LIMIT, 0
-        if version >= ONE_LINE_SINCE:
-            room = self.line.share(waiter, turn, lambda scope: self.free(scope, now_ms)[0])
+        if version >= LIMIT_QUEUE_SINCE:
+            room = self.queue.share(waiter, turn, lambda scope: self.free(scope, now_ms)[0])
         else:
             room = min(self._share_in_scope(scope, waiter.session, now_ms) for scope in waiter.scopes)
         return room, 0 if room else self.wait_ms(waiter.scopes, now_ms)
@@ -191,11 +191,11 @@ class LimitTable:
         free, usage = self.free(scope, now_ms)[0], self.usage.get(scope)
         return free if usage is None or free >= NO_LIMIT // 2 else free // (_ahead(usage.line, session) + 1)
 
-    def place_until_ms(self, waiter: Waiter, turn: Turn, version: int) -> int:
-        """Returns until when the waiter keeps its place in the line; 0: it has none, or one for a later turn."""
-        if version >= ONE_LINE_SINCE:
-            place = self.line.place_of(waiter)
-            return place.until_ms if place is not None and place.turn <= turn else 0
+    def ticket_until_ms(self, waiter: Waiter, turn: Turn, version: int) -> int:
+        """Returns until when the waiter keeps its ticket; 0: it has none, or one for a later turn."""
+        if version >= LIMIT_QUEUE_SINCE:
+            ticket = self.queue.ticket_of(waiter)
+            return ticket.until_ms if ticket is not None and ticket.turn <= turn else 0
         lines = [usage.line for scope in waiter.scopes if (usage := self.usage.get(scope)) is not None]
         return min((line.get(waiter.session, 0) for line in lines), default=0)
 
@@ -214,19 +214,19 @@ class LimitTable:
             before = usage.grants.pop().count if usage.grants and usage.grants[-1].fence == fence else 0
             usage.grants.append(Grants(fence, fence, before + count, within_ms=within_ms))
 
-    def refused(self, place: LinePlace, got: int, version: int) -> None:
-        """A session got fewer tasks than it asked for. If it got some, it loses the place that it had."""
+    def refused(self, ticket: Ticket, got: int, version: int) -> None:
+        """A session got fewer tasks than it asked for. If it got some, it loses the ticket that it had."""
         if got:
-            self.satisfied(place.waiter)
-        if version >= ONE_LINE_SINCE:
-            self.line.enter(place)
+            self.satisfied(ticket.waiter)
+        if version >= LIMIT_QUEUE_SINCE:
+            self.queue.enter(ticket)
             return
-        for scope in place.waiter.scopes:
-            self._usage(scope).line[place.waiter.session] = place.until_ms
+        for scope in ticket.waiter.scopes:
+            self._usage(scope).line[ticket.waiter.session] = ticket.until_ms
 
     def satisfied(self, waiter: Waiter) -> None:
         """A session got all that it asked for."""
-        self.line.leave(waiter)
+        self.queue.leave(waiter)
         for scope in waiter.scopes:
             if scope in self.usage:
                 self.usage[scope].line.pop(waiter.session, None)
@@ -238,7 +238,7 @@ class LimitTable:
             for scope in scopes or ():
                 usage = self.usage[scope]
                 usage.running -= count
-                if scope not in awaited and (usage.line or self.line.awaits(scope)):
+                if scope not in awaited and (usage.line or self.queue.awaits(scope)):
                     awaited.append(scope)
         self.charged.remove(ids)
         return awaited
@@ -269,7 +269,7 @@ class LimitTable:
             }
             if usage.is_empty:
                 del self.usage[scope]
-        self.line.tick(now_ms, sessions, lambda scopes: self.wait_ms(scopes, now_ms))
+        self.queue.tick(now_ms, sessions, lambda scopes: self.wait_ms(scopes, now_ms))
 
     def _usage(self, scope: str) -> Usage:
         usage = self.usage.get(scope)

@@ -1,8 +1,8 @@
 """Commands for id ranges, queues and handler classes, and for cancelling, closing, reviving and holding tasks.
 
-A command for tasks answers with *spans*: an outcome for each run of its ids (``put`` appends one). ``state.parts``
-splits the ids into runs with the same entry in the ledger. None is the entry of new and of executed tasks, which
-``state.unknown`` tells apart.
+A command for tasks answers with a list of ``Span``: an outcome for each run of its ids (``put`` appends one).
+``state.parts`` splits the ids into runs with the same entry in the ledger. None is the entry of new and of
+executed tasks, which ``state.unknown`` tells apart.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 A task that was claimed before and waits again has not ended: its queue may be paused for months. If it were
 forgotten, it would begin at attempt 1, with all its retries, and its worker would not look for what an earlier
-attempt has left. Nor is a task forgotten that has a place for its value, such as a dead letter that holds back its
+attempt has left. Nor is a task forgotten that has a permit for its value, such as a dead letter that holds back its
 account.
 """
 
@@ -57,8 +57,8 @@ def _retire_failed(state: LedgerState, step: int, entries_max: int) -> None:
 
 
 def _forget(state: LedgerState, ids: Ids, value: TaskValue) -> None:
-    """Forgets the tasks, except those that have a place. Their retention begins anew."""
-    # A cancelled run may have a million ids, and none of them has a place.
+    """Forgets the tasks, except those that have a permit. Their retention begins anew."""
+    # A cancelled run may have a million ids, and none of them has a permit.
     if isinstance(value, Cancelled) or not state.values.places or not any(state.values.of(ids)):
         state.forget(ids, len(ids), value)
         return

@@ -38,6 +38,7 @@ from oncekeeper.dedup.runmap import batches
 from oncekeeper.dedup.views import in_pieces
 from oncekeeper.raft.ledger.absences import GRACES_SINCE
 from oncekeeper.raft.ledger.codec import CodecError, seal_pieces
+from oncekeeper.raft.ledger.limit_queue import Ticket
 from oncekeeper.raft.ledger.limits import LimitsRow
 from oncekeeper.raft.ledger.state import (
     FAILED_APART_SINCE,
@@ -58,7 +59,6 @@ from oncekeeper.raft.ledger.state import (
 )
 from oncekeeper.raft.ledger.tokens import ProposerRow
 from oncekeeper.raft.ledger.value_table import ValuesRow, ValueTable
-from oncekeeper.raft.ledger.waiting_line import LinePlace
 
 
 class _Body(msgspec.Struct, frozen=True, array_like=True):
@@ -89,7 +89,7 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     stopped: tuple[tuple[Ids, str], ...] = ()
     access: tuple[tuple[str, Access], ...] = ()
     pasts: tuple[tuple[Ids, Past], ...] = ()
-    places: tuple[LinePlace, ...] = ()
+    places: tuple[Ticket, ...] = ()
     leases: tuple[WorkerLease, ...] = ()
     leases_given: int = 0
     codes: tuple[tuple[bytes, WorkerCode], ...] = ()
@@ -202,7 +202,7 @@ def freeze(state: LedgerState) -> FrozenState:
         limits=state.limits.row(),
         stopped=tuple(state.stopped.items()),
         access=tuple(sorted(state.access.items())),
-        places=tuple(state.limits.line.places),
+        places=tuple(state.limits.queue.tickets),
         leases=tuple(state.leases[number] for number in sorted(state.leases)),
         leases_given=state.leases_given,
         codes=tuple(sorted(state.codes.items())),

@@ -1,18 +1,19 @@
-"""Suspects: how a claim becomes a suspect, what evidence counts, and what closes a suspect.
+"""Tasks in doubt (``Suspect``): how a claim becomes one, what evidence counts, and what resolves it.
 
     claimed --its session closes, or its grace is over--> suspect
-    suspect --testimony: finished--> executed        suspect --ruling: executed-->     executed
-            --testimony: never started--> waiting            --ruling: not executed--> waiting (next attempt)
-            --testimony: failed--> waiting (next)            --ruling: held-->         suspect, for a person
+    suspect --testimony: finished--> executed        suspect --resolve: executed-->     executed
+            --testimony: never started--> waiting            --resolve: not executed--> waiting (next attempt)
+            --testimony: failed--> waiting (next)            --resolve: held-->         suspect, for a person
             --testimony: started, unknown--> suspect
 
 Only the node that had the claim can testify, in the same incarnation or a later one. Each incarnation can testify
 once; a different testimony later is refused. A late settle of the lost session counts as the testimony of its
-incarnation. Only testimony and rulings free a suspect, so no task runs again merely because of a timeout.
+incarnation. Only testimony and resolutions (``Rule``) free a suspect, so no task runs again merely because of a
+timeout.
 
 The ledger does not know how many retries a handler allows, and must not call a task dead before its message is
 parked. So a task becomes waiting even after its last allowed failure. The node that claims it next learns of the
-failures from the task's *past* (dedup/pasts.py).
+failures from the record of its earlier attempts (dedup/pasts.py).
 """
 
 from __future__ import annotations
@@ -198,7 +199,7 @@ def _rule_suspect(state: LedgerState, command: Rule, ids: Ids, count: int, suspe
     if command.verdict is Verdict.HELD:
         held = suspect.held_for(command.by, command.reason)
         if held == suspect:
-            return  # a repeated ruling changes nothing
+            return  # a repeated resolution changes nothing
         state.amend(ids, count, suspect, held)
     state.events.append(Resolved(ids, suspect.fence, command.verdict, command.by, command.reason))
     if command.verdict is Verdict.EXECUTED:

@@ -1,7 +1,8 @@
 """The handlers that remote workers have declared.
 
-Nodes without an application learn the handlers from the workers' *codes*. The last code stays when its workers have
-gone, so that a cluster without workers still takes tasks and fires schedules.
+Each version of the workers' application (a "code") has a list of handlers. Nodes without an application use these
+lists. The last one stays when its workers have gone, so that a cluster without workers still takes tasks and fires
+schedules.
 """
 
 from __future__ import annotations

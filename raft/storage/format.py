@@ -183,7 +183,7 @@ def batch_beyond(data: bytes, segment: int, offset: int) -> int | None:
     return None
 
 
-class Mark(NamedTuple):
+class SyncMark(NamedTuple):
     """Says that segment ``segment`` is synced up to ``offset``. ``commit_index`` is only a hint.
 
     ``turn`` grows with every mark."""
@@ -201,13 +201,13 @@ class Mark(NamedTuple):
 MARK_SLOT_BYTES = 512  # one sector for each slot, so that an interrupted write damages only one of them
 
 
-def decode_marks(data: bytes) -> Mark:
+def decode_marks(data: bytes) -> SyncMark:
     """Returns the newer mark of the two slots. A slot with a wrong checksum is ignored."""
-    best = Mark(0, 0, 0, 0)
+    best = SyncMark(0, 0, 0, 0)
     for at in (0, MARK_SLOT_BYTES):
         if at + _MARK.size > len(data):
             continue
         magic, crc, *fields = _MARK.unpack_from(data, at)
         if magic == MARK_MAGIC and crc == crc32c(data[at + 8 : at + _MARK.size]):
-            best = max(best, Mark(*fields))
+            best = max(best, SyncMark(*fields))
     return best

@@ -1,6 +1,6 @@
 """The journal: a replica's log entries, its term and its vote, durable in append-only files.
 
-The journal is a sequence of files (*segments*). Every change is a record that is appended to the newest one: an
+The journal is a sequence of files (segments). Every change is a record that is appended to the newest one: an
 entry, a new term and vote, or the deletion of entries (because they conflict with the leader's, or because a
 snapshot covers them). Nothing is overwritten, and nothing is copied to shrink the journal: segments without needed
 entries are deleted. ``sync`` writes all new records as one batch, and waits for the disk once. After ``sync`` has

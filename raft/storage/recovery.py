@@ -11,8 +11,8 @@ The bytes look the same in both cases. It is damage if something proves that the
 
 - a later batch in the same file, because it was written only after the sync of the earlier one had returned;
 - a later segment, because it was made only after the earlier one was closed; it also contains that one's length;
-- the *mark*, a file that records after each sync how far the journal is synced. It survives any crash of the
-  process, and also a power loss once it is a second old (``RaftJournal.onOneSecondTimer``).
+- the file "synced" (``SyncMark``), which records after each sync how far the journal is synced. It survives any
+  crash of the process, and also a power loss once it is a second old (``RaftJournal.onOneSecondTimer``).
 
 One case remains: if a bit of the very last batch is damaged, and the power fails within that second, we take the
 damage for a torn tail.
@@ -29,9 +29,9 @@ from oncekeeper.raft.storage.files import OS_FILES, Files
 from oncekeeper.raft.storage.format import (
     FORMAT_VERSION,
     JournalRecord,
-    Mark,
     RecordKind,
     SegmentHeader,
+    SyncMark,
     batch_beyond,
     decode_batches,
     decode_marks,
@@ -151,7 +151,7 @@ class Recovered:
     proven_end: int
     doubtful: bytes
     file_bytes: int  # size of the last segment's file, with the torn tail
-    mark: Mark
+    mark: SyncMark
     segment_sizes: dict[int, int]
     obsolete: list[str]
 

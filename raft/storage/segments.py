@@ -9,8 +9,8 @@ from oncekeeper.raft.storage.files import File, Files
 from oncekeeper.raft.storage.format import (
     BATCH_HEADER_BYTES,
     MARK_SLOT_BYTES,
-    Mark,
     SegmentHeader,
+    SyncMark,
     encode_batch_header,
 )
 from oncekeeper.raft.storage.recovery import MARK_NAME, Recovered, segment_name
@@ -109,7 +109,7 @@ class Segments:
         """Records in the mark how far the journal is synced."""
         assert self._mark is not None
         self._mark_turn += 1
-        mark = Mark(self._mark_turn, self.number, self.sizes[self.number], commit_index)
+        mark = SyncMark(self._mark_turn, self.number, self.sizes[self.number], commit_index)
         self._mark.pwrite(mark.encode(), self._mark_turn % 2 * MARK_SLOT_BYTES)
         self._mark_is_synced = False
 

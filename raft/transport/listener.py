@@ -1,4 +1,4 @@
-"""Accepts connections, and limits the resources that unauthenticated clients (*strangers*) can use.
+"""Accepts connections, and limits the resources that unauthenticated clients ("strangers") can use.
 
 Anybody on the network can connect to a port. So a new connection goes through three stages:
 
@@ -8,7 +8,7 @@ Anybody on the network can connect to a port. So a new connection goes through t
            connection of an address is served first. Most strangers connect again only after an answer, so a queue
            full of their old connections does not delay a new client.
   heard    Its protocol runs: TLS, a handshake, a first request. ``heard_per_s`` connections a second may enter this
-           stage, and ``burst`` of them at once. A connection that authenticates gives its place back, so
+           stage, and ``burst`` of them at once (a token bucket). One that authenticates returns its token, so
            authenticated clients never have to wait for each other.
 
 Each stage has a deadline. The owner calls ``proven`` when a connection has authenticated.
@@ -31,8 +31,8 @@ TOO_SLOW: Final = "too_slow"
 
 BACKLOG: Final = 1024
 ACCEPTS_PER_TURN: Final = 32
-LOOK_S: Final = 0.02
-CLOSED_PER_LOOK: Final = 16
+SWEEP_S: Final = 0.02
+CLOSED_PER_SWEEP: Final = 16
 """The most connections that one check of the deadlines closes in each stage.
 
 Strangers that are closed together connect again together, which would stall the loop."""
@@ -77,10 +77,10 @@ class Listener:
         self._heard: dict[int, tuple[socket.socket, float]] = {}
         self._waiting: dict[str, dict[int, None]] = {}
         """The waiting descriptors of each source address, the newest last. The first address is served next."""
-        self._places = float(limits.burst)
+        self._tokens = float(limits.burst)
         self._counted_at = self._loop.time()
         self._timer: asyncio.TimerHandle | None = None
-        self._looking: asyncio.TimerHandle | None = None
+        self._sweep_timer: asyncio.TimerHandle | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def start(self, host: str, port: int) -> int:
@@ -99,7 +99,7 @@ class Listener:
 
     def close(self) -> None:
         """Stops listening, and closes the connections that were not heard yet. The owner must close the others."""
-        for timer in (self._timer, self._looking):
+        for timer in (self._timer, self._sweep_timer):
             if timer is not None:
                 timer.cancel()
         for each in self._ports:
@@ -117,7 +117,7 @@ class Listener:
     def proven(self, transport: asyncio.BaseTransport | None) -> None:
         """Ends the limits for a connection that has authenticated. May be called twice."""
         if self._heard.pop(_number(transport), None) is not None:
-            self._places = min(self._limits.burst, self._places + 1)
+            self._tokens = min(self._limits.burst, self._tokens + 1)
             self._hear()
 
     # --- the stages ---------------------------------------------------------------------------------------------
@@ -139,8 +139,8 @@ class Listener:
             fd = end.fileno()
             self._unheard[fd] = (end, self._loop.time(), source[0])
             self._loop.add_reader(fd, self._spoke, fd, source[0])
-            if self._looking is None:
-                self._looking = self._loop.call_later(LOOK_S, self._look)
+            if self._sweep_timer is None:
+                self._sweep_timer = self._loop.call_later(SWEEP_S, self._sweep)
 
     def _resume(self, port: socket.socket) -> None:
         if port in self._ports:
@@ -153,23 +153,23 @@ class Listener:
 
     def _hear(self) -> None:
         now, limits = self._loop.time(), self._limits
-        self._places = min(limits.burst, self._places + (now - self._counted_at) * limits.heard_per_s)
+        self._tokens = min(limits.burst, self._tokens + (now - self._counted_at) * limits.heard_per_s)
         self._counted_at = now
-        while self._waiting and self._places >= 1:
+        while self._waiting and self._tokens >= 1:
             source = next(iter(self._waiting))
             numbers = self._waiting.pop(source)
             fd, _ = numbers.popitem()
             if numbers:
                 self._waiting[source] = numbers  # its next turn comes after the other addresses
             end, *_ = self._unheard.pop(fd)
-            self._places -= 1
+            self._tokens -= 1
             self._heard.pop(fd, None)  # an earlier connection with this descriptor, closed since
             self._heard[fd] = (end, now)
             task = self._loop.create_task(self._run(end))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
         if self._waiting and self._timer is None:
-            self._timer = self._loop.call_later((1 - self._places) / limits.heard_per_s, self._hear_next)
+            self._timer = self._loop.call_later((1 - self._tokens) / limits.heard_per_s, self._hear_next)
 
     def _hear_next(self) -> None:
         self._timer = None
@@ -182,17 +182,17 @@ class Listener:
 
     # --- deadlines ----------------------------------------------------------------------------------------------
 
-    def _look(self) -> None:
-        self._looking = None
+    def _sweep(self) -> None:
+        self._sweep_timer = None
         if self._unheard or self._heard:
-            self._looking = self._loop.call_later(LOOK_S, self._look)
+            self._sweep_timer = self._loop.call_later(SWEEP_S, self._sweep)
         now, limits = self._loop.time(), self._limits
-        for fd, (_, since, _) in list(islice(self._unheard.items(), CLOSED_PER_LOOK)):
+        for fd, (_, since, _) in list(islice(self._unheard.items(), CLOSED_PER_SWEEP)):
             if now - since < limits.unheard_ms / 1000:
                 break
             self._drop(fd)
             self._refused(TOO_SLOW)
-        for fd, (end, since) in list(islice(self._heard.items(), CLOSED_PER_LOOK)):
+        for fd, (end, since) in list(islice(self._heard.items(), CLOSED_PER_SWEEP)):
             if now - since < limits.heard_ms / 1000:
                 break
             del self._heard[fd]

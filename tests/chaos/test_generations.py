@@ -117,7 +117,7 @@ PLANTS: dict[str, tuple[PutIn, Callable[[int, PutIn], GenerationOutcome], str]] 
         "took effect twice",
     ),
     "a node without the log keeps its partitions": (
-        edit(Fitness, "look", "await self._step_aside()", "pass"),
+        edit(Fitness, "check", "await self._step_aside()", "pass"),
         run_cut,
         "tasks wait for a node",
     ),

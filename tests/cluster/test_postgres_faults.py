@@ -13,7 +13,7 @@ import pytest
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import parse_id
 from oncekeeper.node.cluster.supervisor import EXIT_BAD_CONFIG
-from oncekeeper.node.session.generation import read_mark
+from oncekeeper.node.session.generation import read_restored_ids
 from tests.support.cli_shop import ask_nodes
 from tests.support.postgres import PostgresServer, pooled, running_server
 from tests.support.real_postgres import PostgresCluster, log_url
@@ -143,7 +143,7 @@ def test_nodes_in_whose_place_others_were_restored_stay_down(server: PostgresSer
         cluster.cli("backup", "restore", backup)
         cluster.up()
         log = cluster.open_log()
-        eventually("the restored cluster has left its mark", lambda: read_mark(log))
+        eventually("the restored cluster has left its mark", lambda: read_restored_ids(log))
         log.close()
         cluster.stop()
         shutil.rmtree(data)

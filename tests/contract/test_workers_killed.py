@@ -20,7 +20,7 @@ from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.node.pools.evidence import Evidence, read_testimony
 from oncekeeper.raft.ledger.commands import Fact
-from oncekeeper.worker.deadlines import LOOK_NS
+from oncekeeper.worker.deadlines import POLL_NS
 from tests.support.recorder import lines
 from tests.support.worker_node import NodeProcess
 from tests.support.worker_pool import is_running
@@ -238,7 +238,7 @@ def test_a_lease_that_is_renewed_lets_a_task_that_holds_the_interpreter_live(
     eventually("it runs", lambda: lines(effects), pause_s=0.005)
     first_is_over = time.monotonic() + 2.1
     reaper = psutil.Process(int(lines(effects)[0])).ppid()
-    eventually("the reaper's timer is set for the first lease", lambda: timer_ns(reaper) > LOOK_NS)
+    eventually("the reaper's timer is set for the first lease", lambda: timer_ns(reaper) > POLL_NS)
     node.tell(lease_ms=600_000)
     eventually("the first lease is over", lambda: time.monotonic() > first_is_over, pause_s=0.005)
     assert is_running(int(lines(effects)[0]))

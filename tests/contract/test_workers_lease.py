@@ -54,7 +54,7 @@ async def test_processes_apart_that_end_with_the_lease_come_back_only_when_neede
         number = await start_nap(it, tmp_path / "marks", runs_apart=True)
         it.pools.kill_all()
         if watchdog_looks:  # between the kill and the end
-            it.pools._supervisor.watchdog._look()
+            it.pools._supervisor.watchdog._scan_all()
         await it.ends(number, 1)
         assert not workers(it, APART)
         it.pools.set_lease(LEASE_FOR_EVER)
@@ -97,7 +97,7 @@ async def test_a_new_lease_does_not_save_a_task_after_its_deadline_and_the_kill_
 async def test_the_time_in_which_the_machine_stands_still_is_not_time_to_run(tmp_path, monkeypatch):
     async with bench(tmp_path / "work", cpu_workers=0) as it:
         number = await start_nap(it, tmp_path / "marks", 0.5, ttr_ms=60_000)
-        it.pools._supervisor.watchdog.look_soon()
+        it.pools._supervisor.watchdog.scan_soon()
         monkeypatch.setattr(
             watchdog, "time", SimpleNamespace(clock_gettime_ns=lambda _: now_ns() + 100 * 10**9)
         )

@@ -163,9 +163,9 @@ def test_a_program_counts_as_left_behind_while_it_runs() -> None:
         time.sleep(0.02)  # the kernel tells the start of a process in hundredths of a second
         task, began = CurrentTask(1, "shop.pay", 1), time.clock_gettime_ns(time.CLOCK_BOOTTIME)
         program = subprocess.Popen(["cat"], stdin=subprocess.PIPE)
-        print(LeftBehind().look()(task, began))
+        print(LeftBehind().scan()(task, began))
         program.communicate()
-        print(LeftBehind().look()(task, began))
+        print(LeftBehind().scan()(task, began))
     """
     said = run_program([sys.executable, "-c", script])
     assert said.stdout.split() == ["True", "False"]

@@ -116,5 +116,5 @@ async def test_a_journal_with_a_wrong_position_and_no_pulse_is_read(
     slot.process = WorkerProcess(*[lambda *_: None] * 4)  # type: ignore[arg-type]
     slot.process.pid = 1
     slot.journal.cells[0], slot.journal.cells[1] = 1, record.entry << 32 | 77
-    found = slot.look(10**18)
+    found = slot.scan(10**18)
     assert (len(found.to_cancel), found.is_silent, handed.hung()) == (1, False, 2)

@@ -259,9 +259,9 @@ class RealCluster(NodeProcesses):
 
     def _watch_positions(self) -> None:
         while not self._watching.wait(self.watch_s):
-            self._look_at_positions()
+            self._record_positions()
 
-    def _look_at_positions(self) -> None:
+    def _record_positions(self) -> None:
         self.history.positions += [h.Position(*each) for each in read_positions(self.cluster)]
 
     def stop_watching(self) -> None:
@@ -283,10 +283,10 @@ class RealCluster(NodeProcesses):
         tasks = status["tasks"]
         history.counted = h.Counted(tasks["executed"], tasks["dead"], tasks["cancelled"], tasks["suspect"])
         history.effects = [h.Effect(parse_id(name), fence, pid) for name, fence, pid in self.sink.read()]
-        self._look_at_digests()
+        self._record_digests()
         tell_decisions(history, self.cluster, origin=self.origin)
         tell_log(history, self.open_log())
-        self._look_at_positions()
+        self._record_positions()
         wanted = tuple(
             checker
             for checker in checkers.ALL
@@ -306,7 +306,7 @@ class RealCluster(NodeProcesses):
 
         eventually("every position is committed up to the end", all_passed)
 
-    def _look_at_digests(self) -> None:
+    def _record_digests(self) -> None:
         """The running replicas' own digests, several looks each; the replay below is held against them."""
         for _ in range(3):
             for node in self.processes:

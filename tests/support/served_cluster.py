@@ -55,7 +55,7 @@ class ServedCluster(RealCluster):
 
     # --- positions ------------------------------------------------------------------------------------------
 
-    def _look_at_positions(self) -> None:
+    def _record_positions(self) -> None:
         with self._looking:
             try:
                 if self._watched is None:

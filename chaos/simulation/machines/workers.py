@@ -27,12 +27,12 @@ from oncekeeper.chaos.simulation.machines.machine import (
     WorkerParent,
 )
 from oncekeeper.dedup.ids import TaskId
-from oncekeeper.dedup.suspects import place
+from oncekeeper.dedup.suspects import sort_key
 from oncekeeper.node.pools.evidence import Evidence, Manifest, Unsound, weigh
 from oncekeeper.node.pools.pools import NODE_FAILED
 from oncekeeper.node.pools.slot import Slot
 from oncekeeper.node.pools.supervisor import DOUBTS, WorkerSupervisor
-from oncekeeper.worker.deadlines import LOOK_NS, REAPED_AT
+from oncekeeper.worker.deadlines import POLL_NS, REAPED_AT
 from oncekeeper.worker.frames import Down, Job, LookAtOutbox, OutboxSeen, ReportFrame, Stop, WorkerHello
 from oncekeeper.worker.messages import APART, Ended, Mode, Part, Report, Work
 from oncekeeper.worker.work_journal import State
@@ -127,7 +127,7 @@ class SimulatedWorker(MachineProcess):
             self.journal.data[REAPED_AT] = 1
             self.fenced()
             self.die(-9)
-        wait_s = (left_ns or LOOK_NS) / 1e9 / machine.clock.rate
+        wait_s = (left_ns or POLL_NS) / 1e9 / machine.clock.rate
         late_s = 0.002 * machine.scheduler.random.random()
         machine.scheduler.after(wait_s + late_s, machine.kernel, self._look_at_lease)
 
@@ -137,7 +137,7 @@ class SimulatedWorker(MachineProcess):
         runs = (work for work, _ in self.sent.values() if work.mode is Mode.RUN)
         deadline_ms = self.journal.life_ns / 1e6 + min(map(world.promised_grace_ms, runs), default=0)
         early_ms = deadline_ms - 1000 * self.machine.clock.time()
-        world.judge.expected_workers.fenced(self.machine.name, sorted(self._started, key=place), early_ms)
+        world.judge.expected_workers.fenced(self.machine.name, sorted(self._started, key=sort_key), early_ms)
 
     def _hello(self) -> None:
         self._say(WorkerHello(self.pid, self.machine.world.handlers))

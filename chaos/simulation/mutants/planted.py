@@ -553,7 +553,7 @@ PLANTS = (
     Plant(
         "a-line-for-each-limit",
         "each limit has a waiting line of its own, so nodes can wait for each other",
-        functools.partial(replaced, limits, "ONE_LINE_SINCE", 1_000),
+        functools.partial(replaced, limits, "LIMIT_QUEUE_SINCE", 1_000),
         LIMITS,
     ),
     Plant(
@@ -633,7 +633,7 @@ PLANTS = (
         "a remote worker lets its tasks run after its lease has ended",
         several(
             edit(Agent, "_confirmed", "set_lease(deadline_ms", "set_lease(2 * deadline_ms"),
-            edit(Agent, "_look_at_lease", "self._fence()", "pass"),
+            edit(Agent, "_check_lease", "self._fence()", "pass"),
         ),
         {"fault": OUTLIVES},
     ),

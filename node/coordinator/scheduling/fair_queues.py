@@ -10,7 +10,7 @@ waiting (Jackson, "Some Problems in Queueing with Dynamic Priorities", 1960). So
 those of higher ones, but only for those that arrive within that time: it is never starved for ever.
 
 Usually a task has waited since this node has read it. Under a limit, it has waited since it could have run, because
-the nodes compare their tasks with each other (raft/ledger/waiting_line.py).
+the nodes compare their tasks with each other (raft/ledger/limit_queue.py).
 
 Each handler of a queue has a *line* of its own. If no task of a handler may be claimed now, the others go on.
 """
@@ -26,7 +26,7 @@ import msgspec
 
 from oncekeeper.log.delay_port import ENQUEUE, has_no_time
 from oncekeeper.node.coordinator.base.slices import LineName, SliceState, TaskSlice, is_delayed, line_name
-from oncekeeper.raft.ledger.waiting_line import Turn
+from oncekeeper.raft.ledger.limit_queue import Turn
 
 PRIORITY_MS = 10_000
 DUE_MS = 3_600_000

@@ -15,13 +15,13 @@ from collections.abc import Mapping
 from oncekeeper.node.coordinator.base.messages import LedgerReads
 from oncekeeper.node.coordinator.base.slices import TaskSlice
 from oncekeeper.raft.ledger.commands import PutLimit
+from oncekeeper.raft.ledger.limit_queue import TICKET_MS, Scopes, Turn, Waiter
 from oncekeeper.raft.ledger.limits import (
     NO_LIMIT,
     START_WITHIN_MS_MAX,
     Limit,
     usual_start_within_ms,
 )
-from oncekeeper.raft.ledger.waiting_line import PLACE_MS, Scopes, Turn, Waiter
 from oncekeeper.worker.messages import HandlerInfo
 
 LIMITED_SINCE = 2
@@ -190,7 +190,7 @@ class LimitGate:
         room, wait_ms = limits.room(waiter, turn, ledger.now_ms, ledger.version)
         if room > asked:
             return room - asked
-        has_place = limits.place_until_ms(waiter, turn, ledger.version) >= ledger.now_ms + PLACE_MS // 2
+        has_place = limits.ticket_until_ms(waiter, turn, ledger.version) >= ledger.now_ms + TICKET_MS // 2
         if not has_place and (lane, scopes) not in self._asked:
             return 1
         look_ms = self._now_ms + min(max(wait_ms, LOOK_MS_MIN), LOOK_MS_MAX)

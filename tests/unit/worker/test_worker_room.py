@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from oncekeeper.worker.room import QUIET_LOOKS, ROOM_MIN, Room, SharedMemory
+from oncekeeper.worker.room import QUIET_SAMPLES, ROOM_MIN, Room, SharedMemory
 from oncekeeper.worker.threads import Pace
 
 MOST = 128
@@ -47,7 +47,7 @@ def test_running_tasks_get_no_more_than_half_of_the_memory() -> None:
 def test_room_that_is_not_used_for_long_is_halved() -> None:
     room = Room(MOST, 0)
     used(room, 5, computes_ms=0.1, waits_ms=50)
-    for _ in range(QUIET_LOOKS):
+    for _ in range(QUIET_SAMPLES):
         assert room.tasks == MOST
         room.measured(1, 0.01, 0)
     assert room.tasks == MOST // 2
@@ -56,7 +56,7 @@ def test_room_that_is_not_used_for_long_is_halved() -> None:
 def test_a_process_for_handlers_that_compute_rests_at_its_least_room_again() -> None:
     room = Room(MOST, 0, least=1)
     used(room, 2, computes_ms=0.1, waits_ms=50)
-    for _ in range(3 * QUIET_LOOKS):
+    for _ in range(3 * QUIET_SAMPLES):
         room.measured(0, 0.0, 0)
     assert room.is_least  # otherwise it would be measured twenty times a second for ever
 

@@ -91,7 +91,7 @@ class Threads:
         while not condition():
             assert time.monotonic() < deadline, f"{list(self.ended)} ended"
             time.sleep(0.001)
-            self.threads.look()
+            self.threads.wake_for_waiting()
 
 
 def test_a_single_task_behind_a_slow_one_is_looked_after_and_gets_a_thread(tmp_path: Path) -> None:

@@ -54,7 +54,7 @@ class Pool:
             self.running = [task for task in self.running if task.left_s >= 1e-9]
             if self.ticks % TICKS_PER_LOOK == 0:
                 slow = sum(now_s - task.began_s >= SLOW_S for task in self.running)
-                self.throttle.look(now_s, count, slow)
+                self.throttle.adapt(now_s, count, slow)
                 seen.limits.append(self.throttle.limit)
         return seen
 
@@ -153,7 +153,7 @@ def test_a_database_that_was_full_is_not_filled_again_for_minutes_not_even_by_th
     assert pool.run(5).failed
     assert not pool.run(60).failed
     pool.running, pool.ticks = [], pool.ticks + round(60 / TICK_S)
-    pool.throttle.look(pool.ticks * TICK_S, 0, 0)
+    pool.throttle.adapt(pool.ticks * TICK_S, 0, 0)
     assert not pool.run(60).failed
 
 
@@ -208,7 +208,7 @@ def test_tasks_that_wait_for_others_get_all_threads_whatever_came_before(
 def test_a_burst_after_a_quiet_time_begins_with_few_threads() -> None:
     pool = Pool(sleeping(0.05))
     pool.run(2)
-    pool.throttle.look(100, 1, 0)
+    pool.throttle.adapt(100, 1, 0)
     assert pool.throttle.limit == 16
 
 

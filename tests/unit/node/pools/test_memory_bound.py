@@ -30,4 +30,4 @@ def test_an_application_that_is_larger_than_the_bound_has_room_for_its_tasks() -
 
 def test_a_process_is_looked_at_more_often_the_nearer_it_is_to_its_bound() -> None:
     bound = MemoryBound(2000 * MIB, 50 * MIB)
-    assert [bound.look_s(size * MIB) for size in (50, 1288, 1700, 3000)] == [0.25, 0.125, 0.05, 0.05]
+    assert [bound.next_scan_s(size * MIB) for size in (50, 1288, 1700, 3000)] == [0.25, 0.125, 0.05, 0.05]

@@ -35,7 +35,7 @@ def test_a_token_for_one_queue_changes_nothing_for_others_whatever_its_worker_sa
     command = enlisted(hello(info("send", "mail", queues=limits), *lies), ["mail"], known=[charge])
     driver.do(command)
     catalog = Catalog(driver.ledger, keeps_unused=True)
-    catalog.look()
+    catalog.refresh()
     send = info("send", "mail", queues=limits[:1])
     assert catalog.handlers == {"charge": charge, "refund": info("refund", "pay"), "send": send}
     # It may still run the tasks of all its handlers that are submitted to its queue.
@@ -65,11 +65,11 @@ def test_the_newer_code_counts_and_only_a_node_without_an_application_keeps_it_w
     bare, with_app = Catalog(driver.ledger, keeps_unused=True), Catalog(driver.ledger, keeps_unused=False)
     old, new = hello(info("a", "q"), info("gone", "q")), hello(info("a", "q", "rerun"), secret=b"t" * 16)
     leases = [driver.do(enlisted(each)).session for each in (old, new)]
-    assert [bare.look(), with_app.look(), bare.look()] == [True, True, False]
+    assert [bare.refresh(), with_app.refresh(), bare.refresh()] == [True, True, False]
     assert bare.handlers == with_app.handlers == {"a": info("a", "q", "rerun"), "gone": info("gone", "q")}
     for lease in leases:
         driver.do(Leave(lease))
-    assert [bare.look(), with_app.look()] == [True, True]
+    assert [bare.refresh(), with_app.refresh()] == [True, True]
     assert (bare.handlers, with_app.handlers) == ({"a": info("a", "q", "rerun")}, {})
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from oncekeeper.errors import LogUnusable
 from oncekeeper.node.pools.events import WorkerFailed, WorkerStarted
-from oncekeeper.node.session.fitness import FAILED_LOOKS, SILENT_LOOKS, Fitness
+from oncekeeper.node.session.fitness import FAILED_CHECKS, SILENT_CHECKS, Fitness
 
 
 class Judged:
@@ -39,7 +39,7 @@ class Judged:
 
     async def after(self, looks: int) -> tuple[str, bool]:
         for _ in range(looks):
-            await self.fitness.look()
+            await self.fitness.check()
             await asyncio.sleep(0)
         return self.fitness.lacks, self.session.is_aside
 
@@ -47,7 +47,7 @@ class Judged:
 async def test_a_short_outage_moves_no_partition_and_a_long_one_does_until_it_is_over() -> None:
     node = Judged("n2")
     node.log_is = "refused"
-    assert await node.after(FAILED_LOOKS) == ("", False)
+    assert await node.after(FAILED_CHECKS) == ("", False)
     assert await node.after(1) == ("log", True)
     assert node.notes == {"unfit": "the task log cannot be reached: connection refused"}
     node.log_is = "well"
@@ -57,7 +57,7 @@ async def test_a_short_outage_moves_no_partition_and_a_long_one_does_until_it_is
 async def test_a_log_that_does_not_answer_counts_as_lost() -> None:
     node = Judged("n2")
     node.log_is = "silent"
-    assert await node.after(SILENT_LOOKS) == ("", False)
+    assert await node.after(SILENT_CHECKS) == ("", False)
     assert (await node.after(1), node.fitness.is_log_silent) == (("log", True), True)
     node.log_is = "well"
     assert (await node.after(2), node.fitness.is_log_silent) == (("", False), False)
@@ -80,6 +80,6 @@ async def test_a_worker_that_cannot_start_counts_only_if_no_other_is_ready() -> 
     node.fitness.noticed(WorkerFailed("io", "ImportError: shop\nTraceback", 1.0))
     assert await node.after(20) == ("", False)
     node.ready_workers = 0
-    assert await node.after(FAILED_LOOKS) == ("workers", True)
+    assert await node.after(FAILED_CHECKS) == ("workers", True)
     node.fitness.noticed(WorkerStarted(17, "io"))
     assert await node.after(1) == ("", False)

@@ -19,7 +19,13 @@ from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.cluster.restored import RestoreNote
 from oncekeeper.node.coordinator.base.slices import TaskSlice
 from oncekeeper.node.session import generation
-from oncekeeper.node.session.generation import LEASE_MS, GenerationGuard, LedgerBehind, progress_of, put_mark
+from oncekeeper.node.session.generation import (
+    LEASE_MS,
+    GenerationGuard,
+    LedgerBehind,
+    progress_of,
+    put_restored_ids,
+)
 from oncekeeper.node.session.reach import ReachKeeper
 from oncekeeper.raft.ledger.commands import Advance, AllocateIds
 from oncekeeper.raft.ledger.versions import NEWEST
@@ -75,39 +81,39 @@ def log_with_a_task(*, is_settled: bool) -> MemoryLog:
 async def test_the_log_of_an_older_release_gets_its_record_from_the_ledger_that_worked_with_it() -> None:
     log = log_with_a_task(is_settled=True)
     node = Node(log)
-    await node.guard._look()
+    await node.guard._compare()
     assert node.guard.is_admitted
     assert log.generation() == Generation(progress=progress_of(node.driver.ledger), ledger_version=1)
 
 
 async def test_without_a_record_a_new_ledger_is_refused_only_if_tasks_were_settled() -> None:
-    await Node(log_with_a_task(is_settled=False), has_run=False).guard._look()
+    await Node(log_with_a_task(is_settled=False), has_run=False).guard._compare()
     with pytest.raises(LedgerBehind, match=r"ledger is empty.*oncekeeper cluster recover"):
-        await Node(log_with_a_task(is_settled=True), has_run=False).guard._look()
+        await Node(log_with_a_task(is_settled=True), has_run=False).guard._compare()
 
 
 async def test_the_mark_of_a_restore_by_an_older_release_ends_the_nodes_of_before() -> None:
     log = LogWithLives(1)
     node = Node(log)
-    await node.guard._look()
-    put_mark(log, 1 << 50)
+    await node.guard._compare()
+    put_restored_ids(log, 1 << 50)
     with pytest.raises(LedgerBehind, match="the restored one takes the tasks now"):
-        await node.guard._look()
+        await node.guard._compare()
 
 
 async def test_a_replica_that_may_only_be_behind_the_others_waits_and_does_not_end() -> None:
     log = MemoryLog(1)
-    await Node(log).guard._look()
+    await Node(log).guard._compare()
     late = Node(log, has_run=False)
     late.has_majority = False
-    await late.guard._look()
+    await late.guard._compare()
     assert (late.guard.is_admitted, late.guard.is_sure) == (False, False)
 
 
 async def test_a_node_claims_nothing_when_its_last_look_is_too_old(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(generation, "CLAIM_WAIT_S", 0)
     node = Node(MemoryLog(1))
-    await node.guard._look()
+    await node.guard._compare()
     node.lease_ms = LEASE_MS - 1
     assert await node.guard.may_claim()
     node.lease_ms = LEASE_MS
@@ -117,12 +123,12 @@ async def test_a_node_claims_nothing_when_its_last_look_is_too_old(monkeypatch: 
 async def test_the_horizon_is_past_a_task_before_it_is_claimed_whatever_its_programs_clock_says() -> None:
     log = LogWithLives(1)
     node = Node(log, version=NEWEST)
-    await node.guard._look()
+    await node.guard._compare()
     node.guard.has_read(NOW_MS + 3_600_000)
     claiming = asyncio.ensure_future(node.guard.may_claim())
     await asyncio.sleep(0)
     assert not claiming.done()
-    await node.guard._look()
+    await node.guard._compare()
     assert await claiming
     assert (log.generation() or Generation()).horizon_ms > NOW_MS + 3_600_000
 
@@ -134,7 +140,7 @@ def test_a_record_of_a_newer_format_is_refused() -> None:
 
 async def working(log: MemoryLog) -> Node:
     node = Node(log, version=NEWEST)
-    await node.guard._look()
+    await node.guard._compare()
     return node
 
 
@@ -194,7 +200,7 @@ async def test_after_a_new_life_the_reach_counts_only_for_ledgers_that_have_all_
     await late.starts(0)
     assert (log.generation() or Generation()).reach.is_whole_for(0, 0)
     log.life = "second"
-    await noticing.guard._look()
+    await noticing.guard._compare()
     reach = (log.generation() or Generation()).reach
     while await late.starts(0):
         assert not reach.is_whole_for(10, late.driver.ledger.now_ms + 1000)
@@ -217,16 +223,16 @@ async def test_no_task_starts_long_after_the_ledgers_time_in_the_record(
     node = await working(log := LogWithLives(1))
     node.guard.has_read(NOW_MS + 3_600_000)
     await node.guard.may_claim()
-    await node.guard._look()
+    await node.guard._compare()
     node.guard._newest_ms = 0  # as on another node, for which this horizon is far ahead
     await node.starts(0)
     assert await node.starts(0)
     while node.driver.ledger.now_ms < LEASE_MS:
         node.driver.do(Advance("n1", 1000))
-    await node.guard._look()
+    await node.guard._compare()
     assert not await node.starts(0)
     assert await node.guard.may_claim()
     assert node.guard._hurry.is_set()
-    await node.guard._look()
+    await node.guard._compare()
     assert await node.starts(0)
     assert (log.generation() or Generation()).progress.now_ms == LEASE_MS

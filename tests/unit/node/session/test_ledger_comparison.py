@@ -56,7 +56,7 @@ def test_equal_ledgers_are_found_equal() -> None:
     for _ in range(3):
         replicas.pass_ms(EVERY_MS)
         replicas.beat(*NODES)
-        assert [each.look() for each in replicas.comparisons.values()] == ["", "", ""]
+        assert [each.compare() for each in replicas.comparisons.values()] == ["", "", ""]
     assert all(driver.ledger.heard[1].checked > 0 for driver in replicas.drivers.values())
 
 
@@ -75,10 +75,10 @@ def test_the_node_with_another_ledger_than_the_majority_stops_and_the_others_nam
     replicas.drift("n3")
     replicas.pass_ms(EVERY_MS)
     replicas.beat(*NODES)
-    assert replicas.comparisons["n1"].look() == "n3"
-    assert replicas.comparisons["n2"].look() == "n3"
+    assert replicas.comparisons["n1"].compare() == "n3"
+    assert replicas.comparisons["n2"].compare() == "n3"
     with pytest.raises(LedgersDiffer, match="this node's ledger differs from that of n1 and n2 after entry"):
-        replicas.comparisons["n3"].look()
+        replicas.comparisons["n3"].compare()
     replicas.pass_ms(EVERY_MS - 1000)  # the majority goes on
 
 
@@ -87,7 +87,7 @@ def test_without_a_majority_for_either_ledger_both_nodes_stop_at_the_next_compar
     replicas.drift("n2")
     replicas.pass_ms(EVERY_MS)
     replicas.beat("n1", "n2")
-    assert [replicas.comparisons[node].look() for node in ("n1", "n2")] == ["n2", "n1"]
+    assert [replicas.comparisons[node].compare() for node in ("n1", "n2")] == ["n2", "n1"]
     for node in ("n1", "n2"):
         with pytest.raises(LedgersDiffer):
             replicas.comparisons[node].take(is_member=True)
@@ -101,4 +101,4 @@ def test_a_node_that_restarts_takes_its_next_checksum_after_the_same_entry_as_th
     replicas.beat(*NODES)
     checked = {each.checked for each in replicas.drivers["n1"].ledger.heard.values()}
     assert len(checked) == 1
-    assert [each.look() for each in replicas.comparisons.values()] == ["", "", ""]
+    assert [each.compare() for each in replicas.comparisons.values()] == ["", "", ""]

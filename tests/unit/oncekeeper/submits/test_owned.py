@@ -843,7 +843,7 @@ def test_async_tasks_have_time_while_others_keep_all_threads_that_store(
     steward, may_end = mock.Mock(), threading.Event()
     steward.extend.side_effect = lambda *_: may_end.set()
     attempt_runner.hosts[-1].steward = steward
-    monkeypatch.setattr(attempt_runner, "_LOOK_S", 0.01)
+    monkeypatch.setattr(attempt_runner, "_POLL_S", 0.01)
     with ThreadPoolExecutor(1) as pool:
         monkeypatch.setattr(attempt_runner, "_keepers", [pool])
         pool.submit(may_end.wait, 30)

@@ -6,9 +6,9 @@ import itertools
 
 from oncekeeper.raft.ledger.commands import Claim, Outcome, PutLimit, Result
 from oncekeeper.raft.ledger.ledger import Ledger
+from oncekeeper.raft.ledger.limit_queue import TICKET_MS
 from oncekeeper.raft.ledger.limits import Limit
 from oncekeeper.raft.ledger.versions import NEWEST
-from oncekeeper.raft.ledger.waiting_line import PLACE_MS
 from tests.support.ledger_driver import Driver, run_of
 
 QUEUE, HANDLER = "queue:q", "handler:h"
@@ -82,7 +82,7 @@ def test_a_place_for_tomorrow_ends_soon_when_the_rate_is_raised_and_its_session_
     it.driver.do(PutLimit(HANDLER, Limit(100, 1_000)))
     assert not it.gets(3, BOTH, 3)
     it.driver.pass_ms(100)
-    it.driver.pass_ms(PLACE_MS)
+    it.driver.pass_ms(TICKET_MS)
     assert it.gets(3, BOTH, 3)
 
 
@@ -91,5 +91,5 @@ def test_a_snapshot_keeps_the_line() -> None:
     assert [it.gets(1, BOTH, 1), it.gets(2, BOTH, 9), it.gets(3, (QUEUE,), 2)] == [True, False, False]
     restored = Ledger(3)
     restored.restore(it.driver.ledger.snapshot())
-    assert [place.waiter.session for place in restored.limits.line.places] == [3, 2]
+    assert [place.waiter.session for place in restored.limits.queue.tickets] == [3, 2]
     assert restored.digest() == it.driver.ledger.digest()

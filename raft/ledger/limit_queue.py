@@ -1,0 +1,100 @@
+"""The queue in which sessions wait for limits, oldest task first. It exists from ledger version 6 on.
+
+If a limit refuses a session's claim, the session gets a ``Ticket``. It names all limited queues and handlers that
+the tasks need (``scopes``), and since when the oldest of these tasks could run (``turn``). Tickets are sorted by
+that time, and all scopes share this one order. With an order for each scope, two sessions could each be first in
+one scope, and wait for each other for ever.
+
+A ticket counts only while all of its scopes have something free. So tasks that wait a day for their handler's rate
+take nothing from the other handlers of their queue. The first ticket that counts may take all that is free. So
+whenever the limits allow a waiting task to start, at least one session is allowed to start a task.
+
+A session further back gets the same share as those in front of it, if enough is free. A strict order would need a
+Raft entry for each task.
+"""
+
+from __future__ import annotations
+
+import bisect
+from collections.abc import Callable, Container, Iterable
+from typing import Final
+
+import msgspec
+
+TICKET_MS: Final = 2_000
+"""How long a session keeps its ticket after it could have asked again."""
+
+Scopes = tuple[str, ...]
+Turn = tuple[int, int]
+"""The time from which a task could run (epoch, by the log's clock), and a number that orders tasks of the same
+millisecond."""
+
+
+class Waiter(msgspec.Struct, frozen=True, array_like=True):
+    """The tasks that wait under the same limits for one pool of workers of a session."""
+
+    session: int
+    lane: int
+    scopes: Scopes
+
+
+class Ticket(msgspec.Struct, frozen=True, array_like=True):
+    waiter: Waiter
+    turn: Turn
+    until_ms: int
+
+
+class LimitQueue:
+    def __init__(self, tickets: Iterable[Ticket] = ()) -> None:
+        self.tickets = list(tickets)
+        """Sorted by turn. Of equal turns, the one that came first is in front."""
+
+    def ticket_of(self, waiter: Waiter) -> Ticket | None:
+        return next((ticket for ticket in self.tickets if ticket.waiter == waiter), None)
+
+    def awaits(self, scope: str) -> bool:
+        return any(scope in ticket.waiter.scopes for ticket in self.tickets)
+
+    def share(self, waiter: Waiter, turn: Turn, free: Callable[[str], int]) -> int:
+        """Returns how many tasks the waiter may start now. ``free``: how many a scope allows in total."""
+        if not all(map(free, waiter.scopes)):
+            return 0
+        known: dict[str, int] = {}
+        rivals: dict[str, int] = {}
+        for ticket in self.tickets:
+            if ticket.turn > turn or ticket.waiter == waiter:
+                break
+            scopes = ticket.waiter.scopes
+            known.update((scope, free(scope)) for scope in scopes if scope not in known)
+            if all(rivals.get(scope, 0) < known[scope] for scope in scopes):
+                for scope in scopes:
+                    rivals[scope] = rivals.get(scope, 0) + 1
+        return min(free(scope) // (rivals.get(scope, 0) + 1) for scope in waiter.scopes)
+
+    def enter(self, new: Ticket) -> None:
+        """Gives the waiter this ticket instead of the one that it had."""
+        for at, ticket in enumerate(self.tickets):
+            if ticket.waiter == new.waiter and ticket.turn == new.turn:
+                self.tickets[at] = new
+                return
+        self.leave(new.waiter)
+        bisect.insort(self.tickets, new, key=lambda ticket: ticket.turn)
+
+    def leave(self, waiter: Waiter) -> None:
+        self.tickets = [ticket for ticket in self.tickets if ticket.waiter != waiter]
+
+    def tick(self, now_ms: int, sessions: Container[int], wait_ms: Callable[[Scopes], int]) -> None:
+        """Ends the tickets that were not renewed. ``wait_ms``: how long it takes until the rates allow a start.
+
+        That time may have become shorter, for example because a person has raised the rate. Then the ticket ends
+        earlier, too. Otherwise a session that has no such tasks any more could hold up the others for a day.
+        """
+        self.tickets = [
+            Ticket(
+                ticket.waiter,
+                ticket.turn,
+                min(ticket.until_ms, now_ms + wait_ms(ticket.waiter.scopes) + TICKET_MS),
+            )
+            for ticket in self.tickets
+            if ticket.until_ms > now_ms and ticket.waiter.session in sessions
+        ]
