@@ -17,6 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
 
 from oncekeeper.client import Client
+from oncekeeper.connection.dev_follower import DevFollower
 from oncekeeper.conversion.parameters import called, is_method
 from oncekeeper.declarations.hooks import FailureHook, Hook, Middleware, check_middleware, failure_middleware
 from oncekeeper.declarations.includes import check_include, import_included
@@ -225,7 +226,7 @@ class App:
         self._middleware: list[Middleware] = []
         self._cluster = cluster
         self._clients: dict[str, Client] = {}  # one at most
-        self._follows_dev: Client | None = None  # makes that client again if `oncekeeper dev` starts again
+        self._dev: DevFollower[Client] | None = None  # replaces the client if `dev` starts again
 
     @overload
     def task(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncTask[P, R]: ...  # type: ignore[overload-overlap]
@@ -471,11 +472,11 @@ class App:
         client = self._clients.get("")
         if client is None:
             made = Client(self._cluster)
-            client = self._clients.setdefault("", working := made._newest())
-            if client is working and working is not made:
-                self._follows_dev = made
-        elif (follower := self._follows_dev) is not None and client is follower._of_dev:
-            client = self._clients[""] = follower._newest()
+            client = self._clients.setdefault("", working := made._dev.current if made._dev else made)
+            if client is working and made._dev:
+                self._dev = made._dev
+        elif self._dev is not None and client is self._dev.current:
+            client = self._clients[""] = self._dev.newest()
         return client
 
     def handle(
@@ -493,12 +494,12 @@ class App:
             raise TypeError("handle() takes either an id, or key= and perhaps queue=")
         if self.outbox is None:
             return self.client.handle(task_id)
-        if not self.outbox.takes_submits:
+        task_id = parse_id(task_id) if isinstance(task_id, str) else task_id
+        if isinstance(task_id, int) and not self.outbox.takes_submits:  # ``submit_in`` gives each task a key
             with suppress(NoCluster):
                 return self.client.handle(task_id)
         # The task may still be a row, or the program has only the database. It can use the handle in ``after``.
-        client = self.outbox.late_client(lambda: self.client)
-        return Handle(client, parse_id(task_id) if isinstance(task_id, str) else task_id)
+        return Handle(self.outbox.row_client(lambda: self.client), task_id)
 
     def _handle_of_key(self, key: str) -> Handle[Any]:
         queues = sorted({"default", *(handler.queue for handler in self.handlers.values())})

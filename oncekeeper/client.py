@@ -1,9 +1,5 @@
 """The client, which submits tasks and asks nodes about them.
 
-A client that knows the cluster's data directory can write to the task log itself, also when all nodes are down. A
-client that has only addresses sends its tasks to a node. In a remote worker it uses the log through a node, so that
-handlers have the same guarantees there. All three ways are in oncekeeper/storing/.
-
 The ids of the tasks are chosen before the first attempt to store them. So the client can store them again when it
 does not know whether an attempt succeeded: the cluster runs each id once.
 """
@@ -12,23 +8,22 @@ from __future__ import annotations
 
 import os
 import socket
-import threading
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, TypeVar, Unpack, cast
 from urllib.parse import urlencode
 
 import msgspec
+from msgspec.structs import replace
 
 from oncekeeper.connection.cluster_watch import ClusterWatch
-from oncekeeper.connection.discovery import Cluster, find_cluster, tls_context
+from oncekeeper.connection.dev_follower import DevFollower
+from oncekeeper.connection.discovery import Cluster, find_cluster
 from oncekeeper.connection.known_handlers import KnownHandlers
 from oncekeeper.connection.queries import TaskQueries
-from oncekeeper.context import running_task
+from oncekeeper.context import CurrentTask, running_task
 from oncekeeper.dedup.ids import NO_IDS, Ids, TaskId, id_text, ids_of, keyed_id
 from oncekeeper.dedup.value_rules import parse_rule
-from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.errors import (
     InvalidTask,
     LogUnusable,
@@ -39,19 +34,22 @@ from oncekeeper.errors import (
 )
 from oncekeeper.handle import Handle, Handles, program
 from oncekeeper.host import fork_safety
-from oncekeeper.host.systems import IS_LINUX
 from oncekeeper.log.finding import handlers_of
-from oncekeeper.log.group_commit import Outcome
 from oncekeeper.log.plugins import LogPlugin, plugin_of
 from oncekeeper.log.port import (
     KeyedLog,
-    NarrowLog,
+    OnceLog,
+    ReturnMark,
     TaskLog,
-    TooLarge,
-    UnknownAppend,
-    Unsent,
 )
-from oncekeeper.message.envelope import AFTER_MAX, SMALL_BODY_BYTES, SUBMITTED_BY_CHARS_MAX, TaskBatch
+from oncekeeper.message.envelope import (
+    AFTER_MAX,
+    SMALL_BODY_BYTES,
+    SUBMITTED_BY_CHARS_MAX,
+    Header,
+    TaskBatch,
+    ids_in,
+)
 from oncekeeper.message.validation import (
     check_after,
     check_bodies,
@@ -60,13 +58,11 @@ from oncekeeper.message.validation import (
     check_priority,
     check_tracestate,
 )
-from oncekeeper.storing.committer import Committer
-from oncekeeper.storing.log_handle import LogHandle
 from oncekeeper.storing.posting import post_tasks
-from oncekeeper.storing.writer_link import WriterLink
+from oncekeeper.storing.routes import ClientRoutes, known_or_raise
 from oncekeeper.submits import inherited
 from oncekeeper.submits.id_source import IdSource
-from oncekeeper.submits.options import ONE_KEY, Options, SubmitOptions, check_queue, checked
+from oncekeeper.submits.options import ONE_KEY, Options, SubmitOptions, check_queue, checked, store_arguments
 from oncekeeper.submits.owned import Numbers, Submit, SubmitRoute, SubmitState, batches_of, drop_late
 from oncekeeper.submits.owned_records import mark_of
 from oncekeeper.submits.owned_writes import OwnedWrites
@@ -75,13 +71,11 @@ from oncekeeper.submits.together import NOT_TOGETHER, Together, block_of, route_
 from oncekeeper.submits.unique import FirstIds, takes_first_id
 from oncekeeper.submits.value_order import ValueOrder
 from oncekeeper.text.cutting import cut
-from oncekeeper.tracing import trace_context
 
 if TYPE_CHECKING:
     from concurrent.futures import ThreadPoolExecutor
     from datetime import datetime
 
-    from oncekeeper.connection.api_client import ApiClient
     from oncekeeper.conversion.signature import Signature
 
 T = TypeVar("T")
@@ -93,14 +87,7 @@ CONNECT_TIMEOUT_S = 1.0
 IDS_TIMEOUT_S = 1.0
 _IN_LOG_MS = 3_600_000  # the log keeps a task for at least so long, unless log_keep_ms was set lower
 
-# All other methods reach the cluster through these.
-_OF_NEWEST = (
-    *("submit", "submit_many", "store", "together", "put_together", "put_owned"),
-    *("handle", "queue_of", "request", "with_log", "wake"),
-)
-
 _encode = msgspec.json.Encoder().encode
-_abandoned: list[object] = []
 
 
 class Stored(NamedTuple):
@@ -115,7 +102,7 @@ class Stored(NamedTuple):
         return None if self.known is None else self.known == 0
 
 
-class Client(TaskQueries, OwnedWrites):
+class Client(TaskQueries):
     """Submits tasks by the names of their handlers, and asks about tasks. It is safe for threads and in a forked
     child, and opens the log and connections only when it needs them.
 
@@ -127,9 +114,7 @@ class Client(TaskQueries, OwnedWrites):
     """Called before a client without ``cluster`` looks for one. Each may raise NoCluster: so a framework can keep
     its tests away from the real cluster."""
 
-    _of_dev: Client | None = None
-    """If `oncekeeper dev` has made the cluster: the client that does the work, and that handles refer to. Each
-    start of `dev` gets a new one, because in a new cluster the id of an old handle means another task."""
+    _dev: DevFollower[Client] | None = None
 
     def __init__(
         self,
@@ -152,90 +137,36 @@ class Client(TaskQueries, OwnedWrites):
         self._start()
         fork_safety.watch(self)
         if self.cluster.is_of_dev and not isinstance(cluster, Cluster) and type(self) is Client:
-            self._of_dev = Client(self.cluster, timeout_s=timeout_s)
-            for name in _OF_NEWEST:
-                setattr(self, name, partial(self._call_newest, name))
-
-    def _call_newest(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
-        return getattr(self._newest(), name)(*args, **kwargs)
-
-    def _newest(self) -> Client:
-        """Returns the client for the cluster that `dev` runs now; without `dev`, this one."""
-        if self._of_dev is None:
-            return self
-        if self.cluster.is_of_dev:
-            with suppress(NoCluster):  # `dev` does not run, and the old client refuses to submit
-                if (found := find_cluster(self.cluster.directory)).cluster_id != self._of_dev.cluster_id:
-                    self._of_dev, self.cluster = Client(found, timeout_s=self._timeout_s), found
-        return self._of_dev
+            self._dev = DevFollower(self, partial(Client, timeout_s=timeout_s))
 
     def _start(self) -> None:
-        self._is_forking = False
-        self._log: LogHandle | None = None
-        self._committer: Committer | None = None
-        if self._plugin is not None:
-            directory = self.cluster.directory
-            writer = WriterLink(directory, self.cluster_id) if IS_LINUX and directory is not None else None
-            self._log = LogHandle(self._plugin, self._watch)
-            self._committer = Committer(self._log, writer)
-        elif self.cluster.own is not None:
-            self._log = LogHandle(self._remote_log(self.cluster.own.has_marks), self._watch)
-            self._committer = Committer(self._log, None)
-        self._lock = threading.RLock() if self._log is None else self._log.lock  # also for making connections
-        self._http: ApiClient | None = None
+        self._routes = ClientRoutes(self._plugin, self._watch)
+        self._owned_writes = OwnedWrites(self)
         self._asking: ThreadPoolExecutor | None = None
         self._ids = IdSource(self._allocate)
         self._known = KnownHandlers()
         self._firsts = FirstIds(self.request)
         self._by = cut(f"{socket.gethostname()}:{os.getpid()} {program()}", SUBMITTED_BY_CHARS_MAX)
 
-    def _remote_log(self, has_marks: bool) -> TaskLog:
-        # Not at the top: only remote workers need it, and they have imported it before any fork.
-        from oncekeeper.storing.remote_log import WorkersLog, WorkersTableLog
-
-        return cast(TaskLog, (WorkersTableLog if has_marks else WorkersLog)(self._nodes))
-
-    def _present_cluster(self) -> Cluster:
-        """Returns the cluster, with the present nodes from ``cluster.json`` if some were added or removed."""
-        if (found := self._watch.present()) is not self.cluster:
-            self.cluster = found
-            if self._http is not None:
-                self._http.addresses = found.addresses
-        return found
-
     def before_fork(self) -> None:
-        """Takes the lock, and closes the log's file. oncekeeper/host/fork_safety.py calls this, and says why."""
-        self._lock.acquire()
-        self._is_forking = True
-        if self._log is not None:
-            self._log.close_file()
+        """Takes the client's lock, and closes the log's file. Oncekeeper calls this by itself before each fork."""
+        self._routes.before_fork()
 
     def after_fork_in_parent(self) -> None:
-        self._is_forking = False
-        self._lock.release()
+        self._routes.after_fork_in_parent()
 
     def begin_in_child(self) -> bool:
-        has_open_file = self._log is not None and self._log.has_open_file
-        # Not after a fork that Python did not notice: the socket's number may mean another file by now.
-        if self._is_forking and self._committer is not None:
-            self._committer.close_in_child()
-        # Keep references to the inherited objects. Otherwise Python would close them, and so disturb the parent,
-        # which still uses them.
-        _abandoned.extend((self._log, self._committer, self._http))
+        has_open_file = self._routes.abandon_in_child()
         self._start()
         return has_open_file
 
     def close(self) -> None:
         """Closes files and connections. The client can still be used; it then opens them again."""
         fork_safety.check()
-        if self._of_dev is not None:
-            self._of_dev.close()
-        with self._lock:
-            for part in (self._committer, self._log, self._http):
-                if part is not None:
-                    part.close()
-            self._http = None
-            self._asking = None  # its threads end after the last call of result_async
+        if self._dev is not None:
+            self._dev.current.close()
+        self._routes.close()
+        self._asking = None  # its threads end after the last call of result_async
 
     def __enter__(self) -> Client:
         return self
@@ -262,20 +193,13 @@ class Client(TaskQueries, OwnedWrites):
         """
         chosen = checked(lambda: self, **options)
         text = body if isinstance(body, bytes) else _encode(body)
-        if chosen.queue is not None:
-            check_options(handler, chosen.queue, chosen.ttr_ms, chosen.key)
+        check_options(handler, "default" if chosen.queue is None else chosen.queue, chosen.ttr_ms, chosen.key)
         check_bodies([text])
         queue, per = (chosen.queue, per) if chosen.queue and per else self._queue_and_rule(handler, chosen)
 
         def store() -> Handle[Any]:
-            if chosen.queue is not None and not (traceparent or tracestate):
-                task = self._single(handler, queue, text, chosen, per, is_traced=False)
-                if task is not None:
-                    was_new = Stored(task.ids, self._put((task,))).was_new
-                    return Handle(self, next(iter(task.ids)), was_new=was_new)
-            keys = () if chosen.key is None else (chosen.key,)
-            stored = self._submit(handler, queue, per, [text], keys, chosen, traceparent, tracestate)
-            return Handle(self, next(iter(stored.ids)), was_new=stored.was_new)
+            header = chosen.header(handler, queue, per, self.wall_ms, (traceparent, tracestate))
+            return self._store_one(header, text, chosen)
 
         return self._submit_unique(handler, text, store) if takes_first_id(per, chosen) else store()
 
@@ -319,35 +243,9 @@ class Client(TaskQueries, OwnedWrites):
         if chosen.key is not None:
             raise InvalidTask("key", ONE_KEY, handler)
         queue, per = self._queue_and_rule(handler, chosen)
-        return Handles(self, [self._submit(handler, queue, per, bodies, keys, chosen).ids])
-
-    def _submit(
-        self,
-        handler: str,
-        queue: str,
-        per: str,
-        bodies: Iterable[Mapping[str, Any] | bytes],
-        keys: Sequence[str],
-        chosen: Options,
-        traceparent: str = "",
-        tracestate: str = "",
-    ) -> Stored:
-        return self.store(
-            handler,
-            [body if isinstance(body, bytes) else _encode(body) for body in bodies],
-            queue=queue,
-            ttr_ms=chosen.ttr_ms,
-            keys=keys,
-            traceparent=traceparent,
-            tracestate=tracestate,
-            due_ms=chosen.when(self.wall_ms()),
-            then=chosen.then,
-            after=chosen.after,
-            if_fails=chosen.if_fails,
-            submit_now=chosen.submit_now,
-            priority=chosen.priority,
-            per=per,
-        )
+        texts = [body if isinstance(body, bytes) else _encode(body) for body in bodies]
+        header = chosen.header(handler, queue, per, self.wall_ms)
+        return Handles(self, [self._store_many(header, texts, keys, chosen.submit_now).ids])
 
     def has_key(self, key: str, *, queue: str = "default", since: datetime | None = None) -> bool:
         """Returns whether a task with this idempotency key was submitted to the queue. It may have ended.
@@ -365,9 +263,8 @@ class Client(TaskQueries, OwnedWrites):
                 raise SubmitFailed(f"the log cannot be read: {error}") from error
             if since is not None and self.wall_ms() - since.timestamp() * 1000 < _IN_LOG_MS:
                 return False
-        if (
-            self._log is not None
-        ):  # the ledger alone answers, and calls every id that it does not know "waiting"
+        if self._routes.log is not None:
+            # The ledger alone answers, and calls every id that it does not know "waiting".
             answer = self.request("POST", "/v1/tasks/states", json={"ids": [id_text(task_id)]})
             return "waiting" not in answer["states"]
         try:
@@ -377,8 +274,8 @@ class Client(TaskQueries, OwnedWrites):
         return True
 
     def has_returned(self, task_id: TaskId | str) -> bool:
-        """Returns whether the log has stored what the handler of this task submitted. A person may have ruled that
-        the task was executed, and then its handler may or may not have got that far. Always False on Kafka, and for
+        """Returns whether the log has stored what the handler of this task submitted. A person may have resolved
+        the task as executed, and then its handler may or may not have got that far. Always False on Kafka, and for
         a client that has only addresses, except in a remote worker."""
         marks = ids_of([mark_of(self.handle(task_id).task_id, "").id])
         return self.has_marks and bool(self.with_log(lambda log: log.kept_results(marks)))
@@ -420,7 +317,7 @@ class Client(TaskQueries, OwnedWrites):
     ) -> Stored:
         """Stores tasks durably, all or none. ``bodies`` are JSON texts; the returned ids have the same order.
 
-        In a handler, the tasks are stored when the handler has returned (oncekeeper/submits/owned.py), unless
+        In a handler, the tasks are stored when the handler has returned, unless
         ``submit_now`` is True.
 
         ``due_ms``: when the tasks are due, in milliseconds of the epoch; 0: at once. ``keys``: an idempotency key
@@ -431,16 +328,78 @@ class Client(TaskQueries, OwnedWrites):
         Raises InvalidTask, KeyConflict, SubmitFailed or ClusterUnreachable if nothing was stored. Raises
         UnknownSubmit if the tasks may have been stored: store them again with the error's ``ids``.
         """
+        header = Header(
+            handler,
+            queue,
+            ttr_ms,
+            due_ms,
+            then,
+            traceparent=traceparent,
+            submitted_ms=submitted_ms,
+            after=after,
+            if_fails=if_fails,
+            tracestate=tracestate,
+            priority=check_priority(priority),
+            per=per,
+        )
+        return self._store(header, bodies, keys, submit_now, ids)
+
+    def _store_many(
+        self, header: Header, bodies: Sequence[bytes], keys: Sequence[str], submit_now: bool
+    ) -> Stored:
+        """Does ``store``. A subclass or a test that has replaced that method gets every submit."""
+        if self._has_own_store():
+            return self._store(header, bodies, keys, submit_now)
+        return self.store(header.handler, bodies, keys=keys, submit_now=submit_now, **store_arguments(header))
+
+    def _has_own_store(self) -> bool:
+        return getattr(self.store, "__func__", None) is _STORE
+
+    def _store_one(
+        self, header: Header, body: bytes, options: Options, signature: Signature | None = None
+    ) -> Handle[Any]:
+        """Does ``store`` for one task whose body and options were checked."""
+        if (task := self._single(header, body, options.key)) is not None:
+            return self._handle_of(task.ids, self._put((task,)), signature)
+        keys = () if options.key is None else (options.key,)
+        stored = self._store_many(header, [body], keys, options.submit_now)
+        return self._handle_of(stored.ids, stored.known, signature)
+
+    def _handle_of(self, ids: Ids, known: int | None, signature: Signature | None) -> Handle[Any]:
+        task_id = ids.keys[0] if ids.keys else ids.runs[0][0]
+        return Handle(self, task_id, signature, None if known is None else not known)
+
+    def _single(self, header: Header, body: bytes, key: str | None) -> TaskBatch | None:
+        """The fast path: returns the task for ``_put``, or None if it must go through ``_store``. Most of a
+        submit's time would go into checking it again, and into the rules for handlers and blocks."""
         fork_safety.check()
-        check_options(handler, queue, ttr_ms, None)
+        is_plain = running_task() is None and inherited.open_block.get() is inherited.pool_call.get() is None
+        if not (is_plain and self._has_own_store()) or len(body) > SMALL_BODY_BYTES:
+            return None
+        if header.tracestate != "":
+            check_tracestate(header.tracestate)
+        ids = self._ids.take(1) if key is None else Ids((), (keyed_id(header.queue, key),))
+        header = replace(header, submitted_ms=self.wall_ms(), submitted_by=self._by)
+        return header.with_tasks(ids, (body,), () if key is None else (key,))
+
+    def _store(
+        self,
+        header: Header,
+        bodies: Sequence[bytes],
+        keys: Sequence[str],
+        submit_now: bool,
+        ids: Ids | None = None,
+    ) -> Stored:
+        fork_safety.check()
+        handler, queue, per = header.handler, header.queue, header.per
+        check_options(handler, queue, header.ttr_ms, None)
         has_large = check_bodies(bodies)
         if keys and len(keys) != len(bodies):
             raise InvalidTask("keys", f"must be as many as the tasks: {len(keys)} keys, {len(bodies)} tasks")
         for key in keys:
             check_key(key)
-        check_after(if_fails, bool(after))
-        check_tracestate(tracestate)
-        priority = check_priority(priority)
+        check_after(header.if_fails, bool(header.after))
+        check_tracestate(header.tracestate)
         if not bodies:
             return Stored(Ids(), 0)
         order = None
@@ -462,32 +421,11 @@ class Client(TaskQueries, OwnedWrites):
             ids = owned.ids_of(self, queue, handler, bodies, self._ids.take)
         elif ids is None:
             ids = self._ids.take(len(bodies))
-        batches, at = [], 0
-        for part in [Ids((run,)) for run in ids.runs] + ([Ids(keys=ids.keys)] if ids.keys else []):
-            batches.append(
-                TaskBatch(
-                    queue=queue,
-                    handler=handler,
-                    ids=part,
-                    bodies=tuple(bodies[at : (at := at + len(part))]),
-                    ttr_ms=ttr_ms,
-                    due_ms=due_ms,
-                    then=then,
-                    keys=tuple(keys),
-                    traceparent=traceparent,
-                    tracestate=tracestate,
-                    submitted_ms=submitted_ms or self.wall_ms(),
-                    submitted_by=submitter(self._by, self.cluster_id),
-                    after=after,
-                    if_fails=if_fails,
-                    priority=priority,
-                    per=per,
-                )
-            )
+        batches = self._batches(header, ids, tuple(bodies), tuple(keys))
         submit = Submit(self, [as_child(batch, self.cluster_id) for batch in batches], numbers)
         try:
             if has_large:
-                self._check_large(batches)
+                self._routes.check_large(batches)
             if block is not None and block.add([submit]):
                 known = None
             else:
@@ -504,17 +442,24 @@ class Client(TaskQueries, OwnedWrites):
             owned.join_transactions(submit)
         return Stored(ids if order is None else order.as_given(ids), known)
 
-    def _check_large(self, batches: Sequence[TaskBatch]) -> None:
-        """Raises InvalidTask if the tasks are too large for the log. This must be checked now: a handler's tasks
-        are stored after the handler has returned, when it can no longer get an error."""
-        if self._log is None or self._log.is_file:
-            return
-        try:
-            self.with_log(lambda log: log.check_large(batches) if isinstance(log, NarrowLog) else None)
-        except TooLarge as error:
-            raise InvalidTask("body", str(error)) from error
-        except (Unsent, LogUnusable) as error:
-            raise SubmitFailed(f"nothing was stored: {error}") from error
+    def _batches(
+        self, header: Header, ids: Ids, bodies: tuple[bytes, ...], keys: tuple[str, ...]
+    ) -> list[TaskBatch]:
+        """Returns a batch for each run of ids, and one for all keyed ids."""
+        by = submitter(self._by, self.cluster_id)
+        header = replace(header, submitted_ms=header.submitted_ms or self.wall_ms(), submitted_by=by)
+        if len(ids.runs) + bool(ids.keys) == 1:
+            return [header.with_tasks(ids, bodies[: len(ids)], keys)]
+        parts = [Ids((run,)) for run in ids.runs] + ([Ids(keys=ids.keys)] if ids.keys else [])
+        at = 0
+        return [header.with_tasks(part, bodies[at : (at := at + len(part))], keys) for part in parts]
+
+    def put_owned(
+        self, batches: Sequence[TaskBatch], mark: ReturnMark | None, waiting: CurrentTask | None = None
+    ) -> bool:
+        """Stores what a handler has submitted, and tries until it succeeds. Workers call this. Returns False if
+        another attempt has stored its submits already."""
+        return self._owned_writes.put(batches, mark, waiting)
 
     def put_together(self, batches: Sequence[TaskBatch], submit_now: bool) -> None:
         """Stores tasks of several handlers, all or none. Raises InvalidTask if that is not possible, and otherwise
@@ -544,55 +489,20 @@ class Client(TaskQueries, OwnedWrites):
 
     def _put(self, batches: Sequence[TaskBatch], together: bool = False) -> int | None:
         """Stores tasks. Returns how many of them had been submitted before; None if the log cannot tell."""
-        if self._log is None or self._committer is None or not self._log.may_open:
-            return self._post(batches, _ids_of(batches), together)
+        if (committer := self._routes.direct()) is None:
+            return self._post(batches, ids_in(batches), together)
         if together and not self.with_log(lambda log: isinstance(log, KeyedLog)):
             raise InvalidTask("together", NOT_TOGETHER)
-        return _known(self._committer.store(batches), batches)
-
-    def _single(
-        self, handler: str, queue: str, body: bytes, options: Options, per: str = "", is_traced: bool = True
-    ) -> TaskBatch | None:
-        """The fast path of ``Task.submit``: returns the task for ``_put``, or None if it must go through ``store``.
-
-        ``Task`` has checked the body and the options. Most of a submit's time would go into doing that again, and
-        into the rules for handlers and blocks."""
-        fork_safety.check()
-        is_plain = running_task() is None and inherited.open_block.get() is inherited.pool_call.get() is None
-        is_replaced = getattr(self.store, "__func__", None) is not _STORE  # by a subclass or the test kit
-        if not is_plain or is_replaced or len(body) > SMALL_BODY_BYTES:
-            return None
-        traceparent, tracestate = trace_context() if is_traced else ("", "")
-        if tracestate:
-            check_tracestate(tracestate)
-        key, now_ms = options.key, self.wall_ms()
-        return TaskBatch(
-            queue=queue,
-            handler=handler,
-            ids=self._ids.take(1) if key is None else Ids((), (keyed_id(queue, key),)),
-            bodies=(body,),
-            ttr_ms=options.ttr_ms,
-            due_ms=options.when(now_ms),
-            then=options.then,
-            keys=() if key is None else (key,),
-            traceparent=traceparent,
-            tracestate=tracestate,
-            submitted_ms=now_ms,
-            submitted_by=self._by,
-            after=options.after,
-            if_fails=options.if_fails,
-            priority=options.priority,
-            per=per,
-        )
+        return known_or_raise(committer.store(batches), batches)
 
     def _never_waits(self, options: Options) -> bool:
         """Whether ``_single`` would return at once, and ``_put_async`` can store its task."""
         fork_safety.check()
-        return self._log is not None and self._log.may_open and (options.key is not None or self._ids.has_one)
+        return self._routes.direct() is not None and (options.key is not None or self._ids.has_one)
 
     async def _put_async(self, batches: Sequence[TaskBatch]) -> int | None:
-        assert self._committer is not None
-        return _known(await self._committer.store_async(batches), batches)
+        assert self._routes.committer is not None
+        return known_or_raise(await self._routes.committer.store_async(batches), batches)
 
     def together(self, once: bool = False, submit_now: bool = False) -> Together:
         """Returns a context manager. The tasks that its block submits are stored at the block's end, all or none.
@@ -607,28 +517,30 @@ class Client(TaskQueries, OwnedWrites):
 
     @property
     def has_marks(self) -> bool:
-        """Whether the log can store tasks together with a mark, which prevents storing them twice. Opens the
-        log."""
-        return self._log is not None and self._log.may_open and self.with_log(_takes_marks)
+        """Whether the log can store tasks together with a record that their parent has returned, which prevents
+        storing them twice. Opens the log."""
+        return self._routes.direct() is not None and self.with_log(_takes_marks)
 
     def with_log(self, act: Callable[[TaskLog], T]) -> T:
         """Calls ``act`` with the task log. Only for a client that knows the cluster's directory, or in a remote
         worker."""
         fork_safety.check()
-        assert self._log is not None
-        return self._log.use(act)
+        assert self._routes.log is not None
+        return self._routes.log.use(act)
 
     def wake(self, partitions: Collection[int] = ()) -> None:
         """Tells the nodes of this machine that there are new tasks in these partitions (in any, if none are named).
 
         If the datagram is lost, the nodes find the tasks a little later by themselves.
         """
-        if self._log is not None:
-            self._log.wake(partitions)
+        if self._routes.log is not None:
+            self._routes.log.wake(partitions)
 
-    def _grown(self, partitions: Collection[int]) -> None:
-        if self._log is not None and self._log.is_file:
-            self._log.wake(partitions)
+    def _append_once(self, batches: Sequence[TaskBatch], mark: ReturnMark) -> bool:
+        appended = self.with_log(lambda log: cast(OnceLog, log).append_once(batches, mark))
+        if appended and self._routes.log is not None and self._routes.log.is_file:
+            self.wake({each.partition for each in appended})
+        return appended is not None
 
     def _post(self, batches: Sequence[TaskBatch], ids: Ids, together: bool = False) -> int | None:
         """Sends the tasks to a node. Returns how many of them had been submitted before."""
@@ -653,7 +565,9 @@ class Client(TaskQueries, OwnedWrites):
     ) -> dict[str, Any]:
         """Sends a request to one node after the other until one answers, and returns its JSON answer."""
         fork_safety.check()
-        return self._connection().ask(
+        nodes = self._routes.nodes()
+        self.cluster = self._watch.cluster  # nodes may have been added or removed
+        return nodes.ask(
             method,
             f"{path}?{urlencode(params)}" if params else path,
             _encode(json) if json is not None else content,
@@ -662,50 +576,9 @@ class Client(TaskQueries, OwnedWrites):
             connect_s=CONNECT_TIMEOUT_S,
         )
 
-    def _connection(self) -> ApiClient:
-        if self.cluster.directory is None and (http := self._http) is not None:
-            return http  # its addresses never change
-        with fork_safety.none_meanwhile():
-            # Not at the top: it takes 0.03 s to import, and a program that only submits may not need it.
-            import oncekeeper.connection.api_client  # noqa: F401
-
-        return self._nodes()
-
-    def _nodes(self) -> ApiClient:
-        """Does ``_connection`` once its module is imported. A caller that holds ``_lock`` must use this, because a
-        fork takes ``none_meanwhile`` first, and then waits for ``_lock``."""
-        from oncekeeper.connection.api_client import ApiClient
-
-        with self._lock:
-            self._present_cluster()
-            if self._http is None:
-                secure = any(url.startswith("https") for url in self.cluster.urls)
-                tls = tls_context(self.cluster.ca) if secure else None
-                self._http = ApiClient(self.cluster.addresses, self.cluster.token, tls, str(self.cluster))
-                # A failed submit would cost a handler of a remote worker a retry.
-                self._http.is_balanced = self.cluster.own is not None and len(self.cluster.urls) == 1
-            return self._http
-
 
 _STORE = Client.store
 
 
-def _ids_of(batches: Sequence[TaskBatch]) -> Ids:
-    runs = tuple(run for batch in batches for run in batch.ids.runs)
-    return Ids(runs, tuple(key for batch in batches for key in batch.ids.keys))
-
-
 def _takes_marks(log: TaskLog) -> bool:
     return hasattr(log, "append_once")  # as OnceLog; isinstance would take 10 microseconds for each submit
-
-
-def _known(outcome: Outcome, batches: Sequence[TaskBatch]) -> int | None:
-    """Returns the outcome of a submit that was stored. If the submit failed, raises the matching public error."""
-    if not isinstance(outcome, Exception):
-        return outcome
-    if isinstance(outcome, Unsent | KeyMissing):
-        raise SubmitFailed(f"nothing was stored: {outcome}") from outcome
-    if isinstance(outcome, UnknownAppend):
-        text = f"the tasks may or may not have been stored: {outcome}"
-        raise UnknownSubmit(text, _ids_of(batches)) from outcome
-    raise outcome

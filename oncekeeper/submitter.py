@@ -9,6 +9,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar
 
 from oncekeeper.client import Client, Stored
+from oncekeeper.connection.dev_follower import DevFollower
 from oncekeeper.dedup.ids import Ids, keyed_id
 from oncekeeper.errors import (
     InvalidHandler,
@@ -19,9 +20,10 @@ from oncekeeper.errors import (
 )
 from oncekeeper.handle import Handle, Handles
 from oncekeeper.handlers import Handler
-from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.envelope import Header
 from oncekeeper.message.validation import check_key
 from oncekeeper.submits.options import ONE_KEY, Options
+from oncekeeper.submits.parent import parent_here
 from oncekeeper.submits.unique import takes_first_id
 from oncekeeper.tracing import trace_context
 
@@ -43,7 +45,7 @@ class SubmittingApp(Protocol):
     name: str
     outbox: DatabaseOutbox | None
     _clients: dict[str, Client]
-    _follows_dev: Client | None
+    _dev: DevFollower[Client] | None
 
     @property
     def client(self) -> Client: ...
@@ -84,18 +86,18 @@ class Submitter(Generic[P, R]):
             return client._submit_unique(self.handler.name, body, store, signature)
         return self._store_one(client, body)
 
+    def _header(self, clock_ms: Callable[[], int]) -> Header:
+        return self._options.header(
+            self.handler.name, self._queue, self.handler.per, clock_ms, trace_context()
+        )
+
     def _store_one(self, client: Client, body: bytes) -> Handle[R]:
-        options, signature = self._options, self.handler.signature
-        if (
-            task := client._single(self.handler.name, self._queue, body, options, self.handler.per)
-        ) is not None:
+        header, key = self._header(client.wall_ms), self._options.key
+        while True:
             try:
-                return self._handle(client, task, client._put((task,)))
+                return client._store_one(header, body, self._options, self.handler.signature)
             except KeyConflict as conflict:
-                (body,) = self._as_first(conflict, task.keys, task.bodies)
-        keys = () if options.key is None else (options.key,)
-        stored = self._store(client, [body], keys, options.when(client.wall_ms()))
-        return Handle(client, next(iter(stored.ids)), signature, stored.was_new)
+                (body,) = self._as_first(conflict, [key] if key else [], [body])
 
     def submit_in(self, transaction: object, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Submits a task that exists if and only if ``transaction`` commits. Needs ``App(..., outbox=engine)``.
@@ -119,9 +121,9 @@ class Submitter(Generic[P, R]):
     def _put_one(self, transaction: object, body: bytes) -> Handle[R]:
         key = self._options.key or uuid.uuid4().hex
         outbox = self._put(transaction, [body], [key])
-        own_row = partial(outbox.refusal, self.handler.name, self._queue, key, body.decode())
+        row = self.handler.name, self._queue, key, body.decode()
         # The program may have no access to the cluster, so make the client only when it is needed.
-        client = outbox.late_client(lambda: self._app.client, own_row, has_key=bool(self._options.key))
+        client = outbox.row_client(lambda: self._app.client, row, has_key=bool(self._options.key))
         return Handle(client, keyed_id(self._queue, key), self.handler.signature)
 
     def _put_many(self, transaction: object, bodies: list[bytes], keys: Iterable[str] | None) -> Handles[R]:
@@ -132,19 +134,14 @@ class Submitter(Generic[P, R]):
             check_key(key)
         outbox = self._put(transaction, bodies, chosen)
         ids = Ids(keys=tuple(keyed_id(self._queue, key) for key in chosen))
-        return Handles(outbox.late_client(lambda: self._app.client), [ids], self.handler.signature)
+        return Handles(outbox.row_client(lambda: self._app.client), [ids], self.handler.signature)
 
     def _put(self, transaction: object, bodies: list[bytes], keys: list[str]) -> DatabaseOutbox:
         """Inserts tasks into the outbox, and returns it."""
-        outbox, options, now_ms = self._app.outbox, self._options, self._app.wall_ms()
+        outbox, now_ms = self._app.outbox, self._app.wall_ms()
         assert outbox is not None
-        traceparent, tracestate = trace_context()
-        names = self._app.name, self.handler.name, self._queue
-        shared = options.ttr_ms, options.when(now_ms), options.then, traceparent
-        further = options.after, options.if_fails, now_ms, tracestate, options.priority
-        pairs = zip(keys, bodies, strict=True)
         outbox.put(
-            transaction, [outbox.row((*names, key, body.decode(), *shared), *further) for key, body in pairs]
+            transaction, outbox.rows(self._header(lambda: now_ms), keys, bodies, now_ms, parent_here())
         )
         return outbox
 
@@ -161,14 +158,16 @@ class Submitter(Generic[P, R]):
             client = None
         is_mocked = getattr(self.submit, "__func__", None) is not _SUBMIT
         asks_node = self.handler.per and takes_first_id(self.handler.per, self._options)
-        is_plain = not (is_mocked or asks_node) and self._app._follows_dev is None
+        is_plain = not (is_mocked or asks_node) and self._app._dev is None
         if client is not None and is_plain and client._never_waits(self._options):
             # Only the storing leaves the event loop. A thread for each call would cost more than the other steps.
             body = self.handler.signature.encode(self.handler.signature.bind(args, kwargs))
-            task = client._single(self.handler.name, self._queue, body, self._options, self.handler.per)
+            task = client._single(self._header(client.wall_ms), body, self._options.key)
             if task is not None:
                 try:
-                    return self._handle(client, task, await client._put_async((task,)))
+                    return client._handle_of(
+                        task.ids, await client._put_async((task,)), self.handler.signature
+                    )
                 except KeyConflict as conflict:
                     self._as_first(conflict, task.keys, task.bodies)  # raises, unless ``submit`` can store it
         return await self._in_thread(lambda: self.submit(*args, **kwargs))
@@ -195,14 +194,14 @@ class Submitter(Generic[P, R]):
         if isinstance(items, Sequence):
             chunks = list(chunks)
         client, signature = self._app.client, self.handler.signature
-        due_ms = self._options.when(client.wall_ms())
+        header = self._header(client.wall_ms)
         wanted = iter(keys) if keys is not None else None
         try:
             for bodies in chunks:
                 some = tuple(islice(wanted, len(bodies))) if wanted is not None else ()
                 if wanted is not None and len(some) < len(bodies):
                     raise InvalidTask("keys", "are fewer than the tasks", self.handler.name)
-                parts.append(self._store(client, bodies, some, due_ms).ids)
+                parts.append(self._store(client, header, bodies, some).ids)
         except (KeyConflict, SubmitFailed, UnknownSubmit) as error:
             error.submitted = Handles(client, parts, signature)
             raise
@@ -217,30 +216,10 @@ class Submitter(Generic[P, R]):
         """Like ``submit_many``, but runs in a thread."""
         return await self._in_thread(lambda: self.submit_many(items, keys=keys))
 
-    def _handle(self, client: Client, task: TaskBatch, known: int | None) -> Handle[R]:
-        task_id = task.ids.keys[0] if task.ids.keys else task.ids.runs[0][0]
-        return Handle(client, task_id, self.handler.signature, None if known is None else not known)
-
-    def _store(self, client: Client, bodies: list[bytes], keys: tuple[str, ...], due_ms: int) -> Stored:
-        traceparent, tracestate = trace_context()
+    def _store(self, client: Client, header: Header, bodies: list[bytes], keys: tuple[str, ...]) -> Stored:
         while True:
             try:
-                return client.store(
-                    self.handler.name,
-                    bodies,
-                    queue=self._queue,
-                    ttr_ms=self._options.ttr_ms,
-                    keys=keys,
-                    traceparent=traceparent,
-                    tracestate=tracestate,
-                    due_ms=due_ms,
-                    then=self._options.then,
-                    after=self._options.after,
-                    if_fails=self._options.if_fails,
-                    submit_now=self._options.submit_now,
-                    priority=self._options.priority,
-                    per=self.handler.per,
-                )
+                return client._store_many(header, bodies, keys, self._options.submit_now)
             except KeyConflict as conflict:
                 bodies = self._as_first(conflict, keys, bodies)
 
@@ -249,6 +228,8 @@ class Submitter(Generic[P, R]):
 
         The log compares JSON texts, and does not know the handler's types. If the arguments mean the same (a set in
         another order, for example), the text of the first task is submitted again."""
+        if not keys:
+            raise conflict
         first, are_equal = conflict.standing, self.handler.signature.are_equal
         again = [
             first[key] if key in first and are_equal(first[key], body) else body

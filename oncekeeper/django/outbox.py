@@ -88,13 +88,8 @@ class DjangoOutbox(DatabaseOutbox):
         ):
             insert_rows(database.execute, rows)
 
-    def late_client(
-        self,
-        client: Callable[[], Client],
-        refusal: Callable[[], str | None] = lambda: None,
-        has_key: bool = False,
-    ) -> RowClient:
-        return _RowClient(lambda: [each.database for each in self._in_reach()], client, refusal, has_key)
+    def row_client(self, client: Callable[[], Client], row: Any = None, has_key: bool = False) -> RowClient:
+        return _RowClient(self._in_reach, client, row, has_key)
 
     async def call_async(self, submit: Callable[[], T]) -> T:
         found: T = await sync_to_async(submit)()
@@ -113,6 +108,8 @@ class DjangoOutbox(DatabaseOutbox):
 
 
 class _RowClient(RowClient):
+    read_errors = ()
+
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self.in_test = is_testing()

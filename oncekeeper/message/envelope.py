@@ -72,7 +72,12 @@ class Header(msgspec.Struct, frozen=True):
     """The handler's ValueRule as the submitter knew it. The log stores all tasks of one value in one partition."""
 
     def with_tasks(self, ids: Ids, bodies: tuple[bytes, ...], keys: tuple[str, ...] = ()) -> TaskBatch:
-        return TaskBatch(*header_of(self), ids=ids, bodies=bodies, keys=keys)
+        # Each submit does this, and ``*header_of(self)`` or keywords would be much slower.
+        return TaskBatch(
+            self.handler, self.queue, self.ttr_ms, self.due_ms, self.then, self.attempt, self.traceparent,
+            self.submitted_ms, self.submitted_by, self.after, self.if_fails, self.tracestate, self.priority,
+            self.per, ids=ids, bodies=bodies, keys=keys,
+        )  # fmt: skip
 
 
 header_of = attrgetter(*Header.__struct_fields__)
@@ -154,6 +159,11 @@ def parse_time(text: str | None, field: str) -> int:
     if not 0 < (epoch_ms := (time - EPOCH) // MS) <= TIME_MS_MAX:
         raise InvalidTask(field, f"must lie after 1970 and before 10000, not {quoted(text)}")
     return epoch_ms
+
+
+def ids_in(batches: Sequence[TaskBatch]) -> Ids:
+    runs = tuple(run for batch in batches for run in batch.ids.runs)
+    return Ids(runs, tuple(key for batch in batches for key in batch.ids.keys))
 
 
 def batch_of(messages: list[Message]) -> TaskBatch:

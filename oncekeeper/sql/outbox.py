@@ -9,22 +9,21 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from oncekeeper.dedup.ids import Ids
+from msgspec.structs import replace
+
 from oncekeeper.errors import InvalidTask
-from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.envelope import Header, TaskBatch
 from oncekeeper.message.parent_names import parent_text
 from oncekeeper.sql.database import UserDatabase
-from oncekeeper.sql.late_client import LateClient
 from oncekeeper.sql.outbox_look import OutboxLook, OutboxRows, first_line
-from oncekeeper.sql.outbox_rows import Entry, StoredRow, row_of, rows_of_group, store_rows
+from oncekeeper.sql.outbox_rows import StoredRow, row_of, rows_of_group, store_rows
 from oncekeeper.sql.outbox_table import OutboxTable
+from oncekeeper.sql.row_client import OwnRow, RowClient
 from oncekeeper.submits.owned import Submit, batches_of
 from oncekeeper.submits.owned_records import submitted_at
-from oncekeeper.submits.parent import parent_here
 
 if TYPE_CHECKING:
     from oncekeeper.client import Client
@@ -71,38 +70,23 @@ class DatabaseOutbox:
 
         return await asyncio.to_thread(submit)
 
-    def late_client(
-        self,
-        client: Callable[[], Client],
-        refusal: Callable[[], str | None] = lambda: None,
-        has_key: bool = False,
-    ) -> LateClient:
+    def row_client(
+        self, client: Callable[[], Client], row: OwnRow | None = None, has_key: bool = False
+    ) -> RowClient:
         """Returns the client for the handles of tasks that may still be in the outbox."""
-        return LateClient(client, refusal, has_key)
+        return RowClient(lambda: self._tables, client, row, has_key)
 
-    def row(
-        self,
-        entry: Entry,
-        after: Ids,
-        if_fails: str,
-        submitted_ms: int,
-        tracestate: str,
-        priority: int | None,
-        parent: str | None = None,
-        per: str | None = None,
-    ) -> dict[str, Any]:
-        """Returns the row of a task. Only the row of a task that may expire has the time of its submit. The other
-        rows stay plain, and more of them share one write to the log. ``parent``: None for the running task.
-        ``per``: None for the rule of the application's handler."""
-        if "\0" in entry[3]:
+    def rows(
+        self, header: Header, keys: Sequence[str], bodies: Sequence[bytes], now_ms: int, parent: str
+    ) -> list[dict[str, Any]]:
+        """Returns the rows of tasks. Only the row of a task that may expire has the time of its submit. The other
+        rows stay plain, and more of them share one write to the log."""
+        if "\0" in "".join(keys):
             raise InvalidTask("key", "must have no NUL character, because databases cannot store it")
-        handler = self._handlers.get(entry[1])
+        handler = self._handlers.get(header.handler)
         may_expire = handler is None or handler.expires_ms
-        parent = parent_here() if parent is None else parent
-        if per is None:
-            per = "" if handler is None else handler.per
-        submitted_ms = submitted_ms if may_expire else 0
-        return row_of(entry, after, if_fails, submitted_ms, tracestate, priority, parent, per)
+        header = replace(header, submitted_ms=now_ms if may_expire else 0, submitted_by=parent)
+        return [row_of(self._app, header, key, body) for key, body in zip(keys, bodies, strict=True)]
 
     def rows_of_owned(self, ours: Client, submits: list[Submit]) -> tuple[list[Submit], list[dict[str, Any]]]:
         """Returns those of a handler's submits that the outbox can take, and their rows.
@@ -118,15 +102,10 @@ class DatabaseOutbox:
         batches = submitted_at(batches_of(submitted), ours.wall_ms())
         return submitted, [row for batch in batches for row in self._rows_of(ours, batch)]
 
-    def _rows_of(self, ours: Client, batch: TaskBatch) -> Iterator[dict[str, Any]]:
+    def _rows_of(self, ours: Client, batch: TaskBatch) -> Iterable[dict[str, Any]]:
         if not batch.keys:
-            yield from rows_of_group(self._app, ours.cluster_id, batch)
-            return
-        names, shared = (self._app, batch.handler, batch.queue), (batch.ttr_ms, batch.due_ms, batch.then)
-        further = batch.after, batch.if_fails, ours.wall_ms(), batch.tracestate, batch.priority
-        for key, body in zip(batch.keys, batch.bodies, strict=True):
-            entry = (*names, key, body.decode(), *shared, batch.traceparent)
-            yield self.row(entry, *further, parent_text(batch.submitted_by), batch.per)
+            return rows_of_group(self._app, ours.cluster_id, batch)
+        return self.rows(batch, batch.keys, batch.bodies, ours.wall_ms(), parent_text(batch.submitted_by))
 
     def store(self, client: Client, rows: Sequence[Mapping[str, Any]]) -> None:
         """Stores the tasks of rows that are in no table. Raises InvalidTask for the first that is refused."""
@@ -169,14 +148,6 @@ class DatabaseOutbox:
             return OutboxLook(trouble=first_line(str(error)), is_unknown=True)
         trouble = first_line(max((each.trouble for each in self._tables), default=""))
         return OutboxLook(tuple(found), trouble, numbers=numbers)
-
-    def refusal(self, handler: str, queue: str, key: str, body: str) -> str | None:
-        """Returns why the cluster has refused this task; "" while its row waits; None if it has no row."""
-        reasons: list[str] = []
-        for table in self._tables:
-            with suppress(Exception):  # this program may have the right only to insert
-                reasons += table.refusals(handler, queue, key, body)
-        return max(reasons, default=None)
 
 
 def _turn(table: OutboxTable, client: Client, prepared: set[OutboxTable]) -> int:

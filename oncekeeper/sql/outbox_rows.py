@@ -13,15 +13,16 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import msgspec
 
-from oncekeeper.dedup.ids import NO_IDS, Ids, id_text, keyed_id
+from oncekeeper.dedup.ids import NO_IDS, id_text, keyed_id
 from oncekeeper.dedup.value_rules import parse_rule, rule_in_force
 from oncekeeper.errors import InvalidTask, KeyConflict
 from oncekeeper.message.decoding_errors import UNDECODABLE, explain
-from oncekeeper.message.envelope import THENS, TIME_MS_MAX, TaskBatch
+from oncekeeper.message.envelope import THENS, TIME_MS_MAX, Header, TaskBatch
 from oncekeeper.message.flows import after_texts, parents_in, parse_after
 from oncekeeper.message.rows import decode_batch, encode_batch
-from oncekeeper.message.validation import check_number_after, check_traceparent
+from oncekeeper.message.validation import check_number_after, check_per, check_traceparent
 from oncekeeper.message.value_keys import value_keys
+from oncekeeper.submits.options import store_arguments
 from oncekeeper.submits.owned import Submit, SubmitRoute
 from oncekeeper.submits.parent import as_child, moving_rows
 from oncekeeper.text.cutting import quoted
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
 
 DEPENDENT = "+after"
 """Follows the application's name in the rows of tasks that wait for others, expire, or have a ``tracestate``, a
-priority, a parent or a rule. Their ``body`` is a Dependent. So the table needs no new column. And nodes of older
+priority, a parent or a rule. Their ``body`` is an ExtendedBody, so the table needs no new column. Nodes of older
 releases, which would start such a task too early, leave its row to newer ones."""
 FLOW = "+flow" + DEPENDENT
 """Stands in its place if the task waits for a flow. Older releases leave such a row, too."""
@@ -48,10 +49,12 @@ _Time = Annotated[int, msgspec.Meta(ge=0, le=TIME_MS_MAX)]
 
 
 WITH_RULE = '{"per":'
-"""How the text of a Dependent begins if it has a rule."""
+"""How the text of an ExtendedBody begins if it has a rule."""
 
 
-class Dependent(msgspec.Struct, omit_defaults=True, kw_only=True):
+class ExtendedBody(msgspec.Struct, omit_defaults=True, kw_only=True):
+    """A task's arguments, with the options that have no column."""
+
     per: str = ""  # release 0.2.0 ignores it, and takes the rule from its own code
     after: list[str]
     if_fails: str
@@ -62,9 +65,9 @@ class Dependent(msgspec.Struct, omit_defaults=True, kw_only=True):
     parent: str = ""  # oncekeeper/submits/parent.py
 
 
-Entry = tuple[str, str, str, str, str, int, int, str, str]
+_PLAIN = ExtendedBody(after=[], if_fails="", body=msgspec.Raw())
 COLUMNS = ("app", "handler", "queue", "task_key", "body", "ttr_ms", "due_ms", "then", "traceparent")
-"""The columns of a row that the submitter fills, in the order of ``Entry``."""
+"""The columns of a row that the submitter fills."""
 
 
 class StoredRow(NamedTuple):
@@ -83,39 +86,39 @@ class StoredRow(NamedTuple):
     refused: str | None = None
 
 
-def row_of(
-    entry: Entry,
-    after: Ids,
-    if_fails: str,
-    submitted_ms: int = 0,
-    tracestate: str = "",
-    priority: int | None = None,
-    parent: str = "",
-    per: str = "",
-) -> dict[str, Any]:
-    """Returns the row of a task, by column. ``submitted_ms``: only for a task that expires."""
-    values: dict[str, Any] = dict(zip(COLUMNS, entry, strict=True))
-    if after or submitted_ms or tracestate or priority is not None or parent or per:
-        body = msgspec.Raw(values["body"].encode())
-        dependent = Dependent(
-            per=per,
-            after=after_texts(after),
-            if_fails=if_fails,
-            body=body,
-            submitted_ms=submitted_ms,
-            tracestate=tracestate,
-            priority=priority,
-            parent=parent,
-        )
-        values["app"] += FLOW if parents_in(after) else DEPENDENT
-        values["body"] = msgspec.json.encode(dependent).decode()
-    return values
+def row_of(app: str, header: Header, key: str, body: bytes) -> dict[str, Any]:
+    """Returns the row of a task, by column. In the outbox, a header's ``submitted_by`` has only the parent."""
+    extended = ExtendedBody(
+        per=header.per,
+        after=after_texts(header.after) if header.after else [],
+        if_fails=header.if_fails,
+        body=_PLAIN.body,
+        submitted_ms=header.submitted_ms,
+        tracestate=header.tracestate,
+        priority=header.priority,
+        parent=header.submitted_by,
+    )
+    if extended != _PLAIN:
+        app += FLOW if parents_in(header.after) else DEPENDENT
+        extended.body = msgspec.Raw(body)
+        body = msgspec.json.encode(extended)
+    return {
+        "app": app,
+        "handler": header.handler,
+        "queue": header.queue,
+        "task_key": key,
+        "body": body.decode(),
+        "ttr_ms": header.ttr_ms,
+        "due_ms": header.due_ms,
+        "then": header.then,
+        "traceparent": header.traceparent,
+    }
 
 
 def arguments_text(app: str, body: str) -> bytes:
     """Returns the JSON text of a task's arguments, from the columns ``app`` and ``body`` of its row."""
     text = body.encode()
-    return bytes(msgspec.json.decode(text, type=Dependent).body) if app.endswith(DEPENDENT) else text
+    return bytes(msgspec.json.decode(text, type=ExtendedBody).body) if app.endswith(DEPENDENT) else text
 
 
 def id_of_key(queue: str, key: str) -> str:
@@ -125,8 +128,8 @@ def id_of_key(queue: str, key: str) -> str:
 
 def rows_of_group(app: str, cluster_id: str, batch: TaskBatch) -> Iterator[dict[str, Any]]:
     for at in range(0, len(batch), _GROUP_TASKS):
-        body = encode_batch(batch.part(at, min(_GROUP_TASKS, len(batch) - at))).decode()
-        yield row_of((app + GROUP, batch.handler, batch.queue, cluster_id, body, 0, 0, "", ""), NO_IDS, "")
+        body = encode_batch(batch.part(at, min(_GROUP_TASKS, len(batch) - at)))
+        yield row_of(app + GROUP, Header(batch.handler, batch.queue), cluster_id, body)
 
 
 def _store_group(client: Client, row: StoredRow) -> None:
@@ -150,24 +153,6 @@ class _Columns(msgspec.Struct):
     traceparent: str
 
 
-class _Shared(msgspec.Struct, frozen=True):
-    """The options that all tasks in one call of ``Client.store`` share."""
-
-    handler: str
-    queue: str
-    ttr_ms: int
-    due_ms: int
-    then: str
-    traceparent: str
-    after: Ids
-    if_fails: str
-    submitted_ms: int
-    tracestate: str
-    priority: int | None
-    parent: str
-    per: str
-
-
 class _Task(msgspec.Struct):
     number: int
     key: str
@@ -184,17 +169,17 @@ class _Writes:
     """Gathers tasks into few calls of ``Client.store``, so that the tasks of each value keep their order."""
 
     def __init__(self) -> None:
-        self.calls: list[tuple[_Shared, list[_Task]]] = []
-        self._by_options: dict[_Shared, int] = {}  # the last call with these options
+        self.calls: list[tuple[Header, list[_Task]]] = []
+        self._by_options: dict[Header, int] = {}  # the last call with these options
         self._by_value: dict[bytes, int] = {}  # the last call with a task of this value
 
-    def add(self, shared: _Shared, task: _Task) -> None:
-        rule = parse_rule(shared.per)
-        value = value_keys(rule, shared.handler, [task.body])[0] if rule and rule.keeps_order else None
-        at = self._by_options.get(shared)
+    def add(self, header: Header, task: _Task) -> None:
+        rule = parse_rule(header.per)
+        value = value_keys(rule, header.handler, [task.body])[0] if rule and rule.keeps_order else None
+        at = self._by_options.get(header)
         if at is None or (value is not None and at < self._by_value.get(value, 0)):
-            at = self._by_options[shared] = len(self.calls)
-            self.calls.append((shared, []))
+            at = self._by_options[header] = len(self.calls)
+            self.calls.append((header, []))
         self.calls[at][1].append(task)
         if value is not None:
             self._by_value[value] = at
@@ -215,30 +200,27 @@ def store_rows(client: Client, rows: Iterable[StoredRow], handlers: Mapping[str,
                 if is_group:
                     _store_group(client, row)
                     continue
-                shared, task = _task_of(row, handlers)
+                header, task = _task_of(row, handlers)
             except (InvalidTask, KeyConflict) as error:
                 refused[row.number] = str(error)
                 continue
-            is_repeat = (shared.queue, task.key) in seen
-            (repeats if is_repeat else firsts).add(shared, task)
-            seen.add((shared.queue, task.key))
-        for shared, tasks in (*firsts.calls, *repeats.calls):
-            refused.update(_store(client, shared, tasks, handlers.get(shared.handler)))
+            is_repeat = (header.queue, task.key) in seen
+            (repeats if is_repeat else firsts).add(header, task)
+            seen.add((header.queue, task.key))
+        for header, tasks in (*firsts.calls, *repeats.calls):
+            refused.update(_store(client, header, tasks, handlers.get(header.handler)))
     return refused
 
 
-def _task_of(row: StoredRow, handlers: Mapping[str, Handler]) -> tuple[_Shared, _Task]:
+def _task_of(row: StoredRow, handlers: Mapping[str, Handler]) -> tuple[Header, _Task]:
     """Raises InvalidTask for mistakes that ``Client.store`` does not look for."""
     try:
         found = msgspec.convert(row._asdict(), _Columns)
-        body, after, if_fails, submitted_ms, tracestate = found.body.encode(), NO_IDS, "", 0, ""
-        priority, parent, per = None, "", ""
+        body, extended = found.body.encode(), _PLAIN
         if found.app.endswith(DEPENDENT):
-            dependent = msgspec.json.decode(body, type=Dependent)
-            body, after, if_fails = bytes(dependent.body), parse_after(dependent.after), dependent.if_fails
-            submitted_ms = -(-dependent.submitted_ms // SUBMITTED_STEP_MS) * SUBMITTED_STEP_MS
-            tracestate, priority, parent = dependent.tracestate, dependent.priority, dependent.parent
-            per = dependent.per
+            extended = msgspec.json.decode(body, type=ExtendedBody)
+            body = bytes(extended.body)
+        after = parse_after(extended.after) if extended.after else NO_IDS
     except UNDECODABLE as error:
         raise InvalidTask(*explain(error, "body")) from None
     except ValueError as error:
@@ -248,36 +230,37 @@ def _task_of(row: StoredRow, handlers: Mapping[str, Handler]) -> tuple[_Shared, 
             "then", f"must be empty, or one of {', '.join(THENS)}, not {quoted(found.then, 40)}"
         )
     check_traceparent(found.traceparent)
-    if per and parse_rule(per) is None:
-        raise InvalidTask("per", f"is no rule for values: {quoted(per, 40)}")
     handler = handlers.get(found.handler)
-    options = found.handler, found.queue, found.ttr_ms, found.due_ms, found.then, found.traceparent
-    shared = _Shared(
-        *options,
-        check_number_after(after),
-        if_fails,
-        min(submitted_ms, TIME_MS_MAX),
-        tracestate,
-        priority,
-        parent,
-        rule_in_force(handler.per if handler else "", per),
+    header = Header(
+        found.handler,
+        found.queue,
+        found.ttr_ms,
+        found.due_ms,
+        found.then,
+        traceparent=found.traceparent,
+        submitted_ms=min(-(-extended.submitted_ms // SUBMITTED_STEP_MS) * SUBMITTED_STEP_MS, TIME_MS_MAX),
+        submitted_by=extended.parent,
+        after=check_number_after(after),
+        if_fails=extended.if_fails,
+        tracestate=extended.tracestate,
+        priority=extended.priority,
+        per=rule_in_force(handler.per if handler else "", extended.per and check_per(extended.per)),
     )
-    return shared, _Task(found.number, found.task_key, body)
+    return header, _Task(found.number, found.task_key, body)
 
 
 def _store(
-    client: Client, shared: _Shared, tasks: list[_Task], handler: Handler | None
+    client: Client, header: Header, tasks: list[_Task], handler: Handler | None
 ) -> Iterator[tuple[int, str]]:
     """Yields the number of each refused row, with the reason."""
     bodies, keys = [task.body for task in tasks], [task.key for task in tasks]
-    options = msgspec.structs.asdict(shared)
     try:
-        with moving_rows(options.pop("parent")):
-            client.store(bodies=bodies, keys=keys, **options)
+        with moving_rows(header.submitted_by):
+            client.store(header.handler, bodies, keys=keys, **store_arguments(header))
     except (KeyConflict, InvalidTask) as error:
         if half := len(tasks) // 2:
-            yield from _store(client, shared, tasks[:half], handler)
-            yield from _store(client, shared, tasks[half:], handler)
+            yield from _store(client, header, tasks[:half], handler)
+            yield from _store(client, header, tasks[half:], handler)
             return
         # The log compares JSON texts. As for ``submit``, the same set in another order is no conflict.
         first = error.standing.get(keys[0]) if isinstance(error, KeyConflict) else None

@@ -18,6 +18,7 @@ from oncekeeper.sql.outbox_rows import (
     GROUP,
     WITH_RULE,
     StoredRow,
+    id_of_key,
     needs_order,
     store_rows,
 )
@@ -67,6 +68,8 @@ _DROP = f"DELETE FROM {TABLE} WHERE number = :number AND task_key = :task_key"
 _OLDEST = f"SELECT number, app, handler, task_key, refused FROM {TABLE} ORDER BY number LIMIT {LOOKED_AT}"
 _END = f"(SELECT number FROM {TABLE} WHERE {_WANTED} ORDER BY number {{}} LIMIT 1)"
 _ENDS = f"SELECT {_END.format('ASC')}, {_END.format('DESC')}"
+_KEYS = f"SELECT number, queue, task_key FROM {TABLE} {{}} ORDER BY number"
+_ROW = f"SELECT {_ALL} FROM {TABLE} WHERE number = :number AND task_key = :key"
 _ALIKE = f"SELECT body, refused FROM {TABLE} WHERE task_key = :key AND queue = :queue AND handler = :handler"
 
 _log = logging.getLogger("oncekeeper.outbox")
@@ -159,6 +162,17 @@ class OutboxTable:
         """Returns the lowest and the highest number of the rows that wait to be moved."""
         ((lowest, highest),) = self.database.read(_ENDS, self._wanted)
         return None if lowest is None else (lowest, highest)
+
+    def find(self, task_id: str, key: str | None) -> StoredRow | None:
+        """Returns the first row of a task. The table has no ids, so without ``key`` this reads all keys. But the
+        table is almost empty while a cluster answers."""
+        where, given = ("WHERE task_key = :key", {"key": key}) if key else ("", {})
+        for number, queue, its_key in self.database.read(_KEYS.format(where), given, is_apart=True):
+            if id_of_key(queue, its_key) == task_id:
+                for values in self.database.read(_ROW, {"number": number, "key": its_key}, is_apart=True):
+                    row = StoredRow(*values)
+                    return row._replace(refused=None) if OLD_SIZE_REFUSAL in (row.refused or "") else row
+        return None
 
     def refusals(self, handler: str, queue: str, key: str, body: str) -> list[str]:
         """Returns why the cluster has refused each row of this task; "" for a row that waits."""

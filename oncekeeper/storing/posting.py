@@ -12,7 +12,6 @@ from oncekeeper.dedup.ids import Ids
 from oncekeeper.errors import ClusterUnreachable, InvalidTask, KeyConflict, Refused, UnknownSubmit
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.wire import encode_task
-from oncekeeper.text.hints import IS_NEW
 
 POST_TASKS = 2000
 POST_BYTES = 2 * 1024 * 1024
@@ -64,12 +63,21 @@ def _post(request: Callable[..., dict[str, Any]], content: bytes, params: dict[s
     try:
         return post(params=params or None)
     except Refused as error:
-        if error.status != 400 or IS_NEW not in str(error) or _may_be_stored(error):
+        if (
+            error.status != 400
+            or (error.field or "").rpartition(".")[2] != "handler"
+            or _may_be_stored(error)
+        ):
             raise
-    # No remote worker has declared the handler yet. The caller knows its queue, so the tasks may wait, as they
-    # would if this client wrote to the log itself. Nodes of earlier releases refuse the parameter, so it is not
-    # sent at first.
-    return post(params=params | {"is_new": 1})
+        unknown_handler = error
+    # A remote worker may declare the handler later. The caller knows its queue, so the tasks may wait, as they
+    # would if this client wrote to the log itself. A cluster without remote workers refuses them again.
+    try:
+        return post(params=params | {"is_new": 1})
+    except Refused as error:
+        if error.field == "is_new" and not _may_be_stored(error):  # releases before 0.2.0 lack the parameter
+            raise unknown_handler from None
+        raise
 
 
 def _lines(batches: Sequence[TaskBatch]) -> Iterator[bytes]:

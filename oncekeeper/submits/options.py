@@ -5,7 +5,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable
 from datetime import datetime
-from typing import Literal, TypedDict
+from typing import Any, Literal, TypedDict
 
 import msgspec
 
@@ -14,6 +14,7 @@ from oncekeeper.dedup.ids import NO_IDS, Ids
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.errors import InvalidTask, NoCluster
 from oncekeeper.handle import Before, cluster_id_of, ids_before
+from oncekeeper.message.envelope import Header
 from oncekeeper.message.times import Delay, Duration, check_chosen, delay_ms, due_ms, duration_ms, wall_ms
 from oncekeeper.message.validation import check_after, check_priority
 from oncekeeper.text.hints import either
@@ -53,11 +54,38 @@ class Options(msgspec.Struct, frozen=True):
     submit_now: bool = False
     priority: int | None = None
 
-    def when(self, now_ms: int) -> int:
-        """Returns when a task that is submitted at ``now_ms`` is due, in milliseconds of the epoch; 0: at once."""
-        if self.due_ms and self.due_ms <= now_ms:
+    def header(
+        self,
+        handler: str,
+        queue: str,
+        per: str,
+        clock_ms: Callable[[], int],
+        trace: tuple[str, str] = ("", ""),
+    ) -> Header:
+        """Returns the header of tasks that are submitted now. Every submit builds its header here. The
+        client adds ``submitted_ms`` and ``submitted_by`` when it stores them. ``trace``: as ``trace_context``."""
+        if self.due_ms and self.due_ms <= clock_ms():
             warnings.warn("due lies in the past: the task runs now", stacklevel=users_level())
-        return self.due_ms if self.delay_ms is None else now_ms + self.delay_ms
+        return Header(
+            handler,
+            queue,
+            self.ttr_ms,
+            self.due_ms if self.delay_ms is None else clock_ms() + self.delay_ms,
+            self.then,
+            traceparent=trace[0],
+            after=self.after,
+            if_fails=self.if_fails,
+            tracestate=trace[1],
+            priority=self.priority,
+            per=per,
+        )
+
+
+def store_arguments(header: Header) -> dict[str, Any]:
+    """Returns a header as the keyword arguments of ``Client.store``."""
+    fields = msgspec.structs.asdict(header)
+    del fields["handler"], fields["attempt"], fields["submitted_by"]
+    return fields
 
 
 def checked(

@@ -4,56 +4,45 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Collection, Sequence
-from typing import TypeVar, cast
+from collections.abc import Sequence
+from typing import Protocol, cast
 
 from oncekeeper.context import CurrentTask
 from oncekeeper.errors import ClusterUnreachable, KeyConflict, LogUnusable, SubmitFailed, UnknownSubmit
-from oncekeeper.log.port import KeyedLog, OnceLog, ReturnMark, TaskLog, TooLarge, UnknownAppend, Unsent
+from oncekeeper.log.port import KeyedLog, ReturnMark, TooLarge, UnknownAppend, Unsent
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.submits.owned_records import submitted_at
-
-T = TypeVar("T")
+from oncekeeper.submits.owned_records import OwnedStore, submitted_at
 
 _AGAIN_S = 0.2  # between two tries to store what a handler has submitted
 OUTAGE_S = 600.0
-"""How much more time to run a task gets if its handler has returned, and the log cannot store what it submitted.
+"""How much more time a task gets if its handler has returned, and the log cannot store what it submitted.
 Otherwise a short outage of the log would put the task in doubt."""
 
 _log = logging.getLogger("oncekeeper.client")
 
 
+class _Writer(OwnedStore, Protocol):
+    """The client's single tries to store tasks."""
+
+    def wall_ms(self) -> int: ...
+    def _put(self, batches: Sequence[TaskBatch]) -> int | None: ...
+    def _append_once(self, batches: Sequence[TaskBatch], mark: ReturnMark) -> bool: ...
+
+
 class OwnedWrites:
-    """A base class of ``Client``. The client implements the methods that reach the log."""
+    def __init__(self, client: _Writer) -> None:
+        self._client = client
 
-    @property
-    def has_marks(self) -> bool:
-        raise NotImplementedError
-
-    def wall_ms(self) -> int:
-        raise NotImplementedError
-
-    def with_log(self, act: Callable[[TaskLog], T]) -> T:
-        raise NotImplementedError
-
-    def _grown(self, partitions: Collection[int]) -> None:
-        raise NotImplementedError
-
-    def _put(self, batches: Sequence[TaskBatch], together: bool = False) -> int | None:
-        raise NotImplementedError
-
-    def put_owned(
-        self, batches: Sequence[TaskBatch], mark: ReturnMark | None, waiting: CurrentTask | None = None
-    ) -> bool:
-        """See ``OwnedStore.put_owned``. Without ``waiting``, the worker is ended at the task's time to run."""
-        is_told = False
-        batches = submitted_at(batches, self.wall_ms())
+    def put(self, batches: Sequence[TaskBatch], mark: ReturnMark | None, waiting: CurrentTask | None) -> bool:
+        """See ``OwnedStore.put_owned``. Without ``waiting``, the worker is ended at the task's time limit."""
+        has_warned = False
+        batches = submitted_at(batches, self._client.wall_ms())
         while True:
             try:
-                if mark is not None and self.has_marks:
+                if mark is not None and self._client.has_marks:
                     if any(batch.keys for batch in batches):
                         batches = self._without_conflicts(batches)
-                    return not batches or self._append_once(batches, mark)
+                    return not batches or self._client._append_once(batches, mark)
                 self._put_each(batches)
                 return True
             except (
@@ -66,23 +55,17 @@ class OwnedWrites:
             ) as error:
                 if any(isinstance(each, TooLarge) for each in (error, error.__cause__)):
                     raise SubmitFailed(f"the tasks are too large to be stored: {error}") from error
-                if not is_told:
+                if not has_warned:
                     _log.warning("what a handler has submitted cannot be stored yet: %s", error)
                     if waiting is not None:
                         waiting.extend(OUTAGE_S)
-                is_told = True
+                has_warned = True
             time.sleep(_AGAIN_S)
-
-    def _append_once(self, batches: Sequence[TaskBatch], mark: ReturnMark) -> bool:
-        appended = self.with_log(lambda log: cast(OnceLog, log).append_once(batches, mark))
-        if appended:
-            self._grown({each.partition for each in appended})
-        return appended is not None
 
     def _without_conflicts(self, batches: Sequence[TaskBatch]) -> Sequence[TaskBatch]:
         """Leaves out tasks whose key another task got while the handler ran."""
         try:
-            self.with_log(lambda log: cast(KeyedLog, log).known(batches))
+            self._client.with_log(lambda log: cast(KeyedLog, log).known(batches))
         except KeyConflict as error:
             if len(batches) > 1:
                 return [each for batch in batches for each in self._without_conflicts([batch])]
@@ -96,7 +79,7 @@ class OwnedWrites:
     def _put_each(self, batches: Sequence[TaskBatch]) -> None:
         """Stores tasks, except those whose key another task got in the meantime."""
         try:
-            self._put(batches)
+            self._client._put(batches)
         except KeyConflict as error:
             if len(batches) == len(batches[0]) == 1:
                 _log.warning("a task was not submitted: %s", error)

@@ -75,7 +75,7 @@ def did_you_mean(name: str, known: Collection[str]) -> str:
 
 NEW_WORKER = "If it is new, start a remote worker that has it"
 IS_NEW = f"{NEW_WORKER}, or name its queue and say --new (is_new=true)."
-"""Clients look for this text, and then submit again (oncekeeper/storing/posting.py)."""
+"""Never change this text: clients of release 0.2.0 search for it, and then submit again."""
 
 
 def not_registered(handler: str, known: Collection[str], remedy: str = RESTART) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import socket
 from collections.abc import Callable, Mapping
-from contextlib import closing
+from contextlib import closing, nullcontext
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
 from pathlib import Path
@@ -22,13 +22,16 @@ from oncekeeper import (
     Refused,
     UnknownSubmit,
 )
+from oncekeeper.connection.discovery import Cluster
 from oncekeeper.dedup.ids import Ids, TaskId, keyed_id
 from oncekeeper.encryption.keyring import keys_in
 from oncekeeper.log.embedded.log import open_log
 from oncekeeper.log.kafka.log import KafkaLog
 from oncekeeper.log.port import Fetched
+from oncekeeper.text.hints import IS_NEW
 from tests.support.key_files import key_ring
 from tests.support.log_cluster import (
+    TOKEN,
     Answer,
     Route,
     ScriptedNode,
@@ -180,6 +183,27 @@ def test_tasks_that_are_submitted_together_exist_all_or_not_at_all(
 def test_wrong_options_of_a_dependent_are_named(tmp_path: Path, options: dict[str, Any], said: str) -> None:
     with pytest.raises(InvalidTask, match=said):
         submitter(shop(tmp_path)).options(**options)
+
+
+@pytest.mark.parametrize(
+    "refused", [None, "tasks[0].handler", "is_new"], ids=["waits", "unknown", "old node"]
+)
+def test_a_task_of_an_unknown_handler_is_offered_again_as_new(start: Start, refused: str | None) -> None:
+    first = 400, {"error": "any words", "field": "tasks[0].handler"}
+    route, seen = answering(first, (400, first[1] | {"field": refused}) if refused else (201, {}))
+    with (
+        Client(Cluster(directory=None, urls=(f"http://{start(route).address}",), token=TOKEN)) as client,
+        pytest.raises(InvalidTask, match="handler: any words") if refused else nullcontext(),
+    ):
+        client.store("shop.new", [b"{}"], keys=["k"])
+    assert len(seen) == 2
+
+
+def test_the_words_that_released_clients_search_for_stay() -> None:
+    assert (
+        IS_NEW
+        == "If it is new, start a remote worker that has it, or name its queue and say --new (is_new=true)."
+    )
 
 
 def test_a_bad_item_of_a_sequence_stores_nothing(tmp_path: Path, start: Start) -> None:

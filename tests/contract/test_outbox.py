@@ -36,6 +36,7 @@ from oncekeeper import (
     InvalidHandler,
     InvalidTask,
     KeyConflict,
+    ResultTimeout,
     SubmitFailed,
     UnknownTask,
     tables,
@@ -45,7 +46,7 @@ from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.cli.program import run
 from oncekeeper.django.database import DjangoDatabase
 from oncekeeper.message.times import wall_ms
-from oncekeeper.sql import late_client, outbox
+from oncekeeper.sql import outbox, row_client
 from oncekeeper.sql.outbox_table import TABLE, OutboxTable
 from tests.support.docs import DOCS
 from tests.support.postgres import CommitProxy, not_as_guest, running_postgres
@@ -235,7 +236,7 @@ def test_a_handle_waits_until_its_row_is_moved(
 ) -> None:
     oncekeeper_cluster.use(shop.app)
     nodes_take = SimpleNamespace(monotonic=time.monotonic, sleep=lambda _: oncekeeper_cluster.run())
-    monkeypatch.setattr(late_client, "time", nodes_take)
+    monkeypatch.setattr(row_client, "time", nodes_take)
     acts = [Handle.status, Handle.why, lambda each: each.reschedule(delay="2h"), Handle.cancel]
     states = []
     with sa.create_engine(f"sqlite:///{tmp_path}/shop.db").connect() as connection:
@@ -249,6 +250,25 @@ def test_a_handle_waits_until_its_row_is_moved(
     assert states == ["delayed", "delayed", "delayed", "cancelled"]
     with pytest.raises(UnknownTask):
         never.status()
+
+
+@pytest.mark.parametrize("key", [None, "order 7"])
+def test_a_task_has_a_status_while_its_row_waits(
+    shop: Any,
+    tmp_path: Path,
+    oncekeeper_cluster: InMemoryCluster,
+    monkeypatch: pytest.MonkeyPatch,
+    key: str | None,
+) -> None:
+    monkeypatch.setattr(oncekeeper_cluster, "_take_outbox", lambda app: 0)
+    with sa.create_engine(f"sqlite:///{tmp_path}/shop.db").begin() as connection:
+        handle = shop.options(key=key, priority=3).submit_in(connection, 7)
+    for each in (handle, shop.app.handle(handle.id)):
+        assert (each.status(), each.info().arguments) == ("waiting", {"order_id": 7})
+        with pytest.raises(ResultTimeout, match="still in the outbox"):
+            each.result(0)
+        with pytest.raises(ResultTimeout, match="still in the outbox"):
+            asyncio.run(each.result_async(0))
 
 
 def test_the_handle_of_a_refused_row_does_not_cancel_the_task_that_has_its_key(

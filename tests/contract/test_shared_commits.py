@@ -37,10 +37,10 @@ __all__ = ["shop", "writer"]
 def test_threads_that_wait_for_the_log_share_one_commit_and_a_conflict_fails_alone(shop):
     shop.charge.options(key="taken").submit(0)
     with own_writes(shop) as write, ThreadPoolExecutor(21) as pool:
-        with shop.client._lock:
+        with shop.client._routes.lock:
             good = [pool.submit(shop.charge.submit, n) for n in range(1, 21)]
             bad = pool.submit(shop.charge.options(key="taken").submit, 99)
-            eventually("all lined up", lambda: len(shop.client._committer._line) == 21)
+            eventually("all lined up", lambda: len(shop.client._routes.committer._line) == 21)
             assert not any(each.done() for each in good)
         assert [each.result().was_new for each in good] == [True] * 20
         assert isinstance(bad.exception(), KeyConflict)
@@ -50,10 +50,10 @@ def test_threads_that_wait_for_the_log_share_one_commit_and_a_conflict_fails_alo
 
 async def test_coroutines_share_a_commit_and_leave_the_loop_free(shop):
     with own_writes(shop) as write:
-        with shop.client._lock:
+        with shop.client._routes.lock:
             submits = [asyncio.ensure_future(shop.charge.submit_async(n)) for n in range(30)]
             await asyncio.sleep(0)
-            assert len(shop.client._committer._line) == 30
+            assert len(shop.client._routes.committer._line) == 30
             submits.pop().cancel()
         handles = await asyncio.gather(*submits)
     assert (write.call_count, len({each.id for each in handles})) == (1, 29)
@@ -80,7 +80,7 @@ async def test_the_thread_of_the_line_ends_when_it_is_idle_and_comes_back(shop, 
     monkeypatch.setattr(committer, "IDLE_S", 0.001)
     for order in range(20):
         await shop.charge.submit_async(order)
-        eventually("its end", lambda: not shop.client._committer._serving.locked())
+        eventually("its end", lambda: not shop.client._routes.committer._serving.locked())
     assert shop.orders() == Counter(range(20))
 
 
@@ -88,7 +88,7 @@ def test_a_program_that_can_start_no_thread_stores_its_tasks_all_the_same(shop):
     with ThreadPoolExecutor(1) as pool:
         pool.submit(int).result()
         refusing = mock.patch.object(threading.Thread, "start", side_effect=RuntimeError("at shutdown"))
-        with refusing as start, shop.client._lock:
+        with refusing as start, shop.client._routes.lock:
             submitted = pool.submit(shop.charge.submit, 1)
             eventually("its try", lambda: start.called)
         submitted.result()
@@ -113,7 +113,7 @@ def test_the_writer_stores_the_same_tasks_as_the_program_would(shop, writer):
 
 
 def test_the_greeting_changes_with_the_fields_of_a_request():
-    fields = "queue handler ttr_ms due_ms then attempt traceparent submitted_ms submitted_by after if_fails"
+    fields = "handler queue ttr_ms due_ms then attempt traceparent submitted_ms submitted_by after if_fails"
     assert (protocol.GREETING, TaskBatch.__struct_fields__) == (
         b"oncekeeper writer 3",
         (*fields.split(), "tracestate", "priority", "per", "ids", "bodies", "keys"),

@@ -71,8 +71,8 @@ def busy_log(shop):
     taken, over = threading.Event(), threading.Event()
 
     def hold():
-        line = shop.client._committer._line
-        with shop.client._lock:
+        line = shop.client._routes.committer._line
+        with shop.client._routes.lock:
             before = len(line)  # an interrupted submit may still be there
             taken.set()
             while len(line) == before and not over.wait(0.0005):
@@ -124,12 +124,16 @@ def test_an_interrupt_at_any_step_of_a_submit_harms_no_later_one(shop, way):
 
 def test_closing_stores_a_submit_that_was_interrupted_before_it_woke_the_thread_of_the_line(shop):
     """Otherwise that thread would find it seconds later, and open the log of the closed client again."""
-    committer = shop.client._committer
+    committer = shop.client._routes.committer
     interrupt = mock.patch.object(committer, "_bell", **{"locked.side_effect": TimeIsUp})
     with busy_log(shop), interrupt, pytest.raises(TimeIsUp):
         shop.charge.submit(1)
     shop.client.close()
-    assert (shop.orders(), len(committer._line), shop.client._log.has_open_file) == (Counter([1]), 0, False)
+    assert (shop.orders(), len(committer._line), shop.client._routes.log.has_open_file) == (
+        Counter([1]),
+        0,
+        False,
+    )
 
 
 def test_a_signal_handler_that_submits_at_any_step_of_a_submit_is_told_the_truth_and_harms_none(shop, way):
@@ -215,9 +219,9 @@ def test_threads_that_fail_together_get_errors_of_their_own(shop):
     """``submit_many`` writes into the error which tasks it has stored."""
     broken = mock.patch.object(EmbeddedPlugin, "open", side_effect=LogUnusable("it is damaged"))
     with broken, ThreadPoolExecutor(2) as pool:
-        with shop.client._lock:
+        with shop.client._routes.lock:
             submits = [pool.submit(shop.charge.submit, n) for n in range(2)]
-            eventually("both lined up", lambda: len(shop.client._committer._line) == 2)
+            eventually("both lined up", lambda: len(shop.client._routes.committer._line) == 2)
         one, other = (each.exception() for each in submits)
     assert (str(one), str(other), one is other) == ("it is damaged", "it is damaged", False)
 
@@ -300,14 +304,14 @@ def test_submits_for_which_no_coroutine_waits_any_more_are_stored_before_the_pro
     ending = """
 import atexit
 app.client._ids._runs[:] = [(1000, 10**5)]
-app.client._lock.acquire()  # as if the disk were slow
+app.client._routes.lock.acquire()  # as if the disk were slow
 
 async def main():
     submits = [asyncio.create_task(charge.submit_async(order)) for order in range(1, 1000)]
     await asyncio.sleep(0)
 
 asyncio.run(main())
-atexit.register(app.client._lock.release)
+atexit.register(app.client._routes.lock.release)
 """
     run_program(shop, PROGRAM + ending)
     assert shop.orders() == Counter(range(1000))
@@ -320,10 +324,10 @@ def test_threads_and_greenlets_of_gevent_use_the_writer(shop, writer, patches_th
 from oncekeeper.storing import writer_link
 writer_link.ANSWER_S = writer_link.ALONE_MAX = 1000
 app.client._ids._runs[:] = [(1000, 10**5)]
-link = app.client._committer._writer
+link = app.client._routes.committer._writer
 while link.want() or not link.is_ready:
     time.sleep(0.01)
-app.client._log.commit = None  # so it cannot write by itself
+app.client._routes.log.commit = None  # so it cannot write by itself
 threads = [threading.Thread(target=charge.submit, args=(order,)) for order in range(1, 50)]
 for act in (threading.Thread.start, threading.Thread.join):
     for thread in threads:

@@ -42,7 +42,7 @@ async def main():
         await asyncio.gather(submit(first), submit(first + 1))
 
 writer_link.ANSWER_S = writer_link.ALONE_MAX = 1000
-link = app.client._committer._writer
+link = app.client._routes.committer._writer
 while link.want() or not link.is_ready:
     time.sleep(0.01)
 print(flush=True)

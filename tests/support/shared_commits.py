@@ -30,7 +30,7 @@ class Shop:
 
         self.charge = charge
         self.client = self.app.client
-        self.link = self.client._committer._writer
+        self.link = self.client._routes.committer._writer
 
     def use_writer(self):
         eventually("the greeting", lambda: self.link.want() or self.link.is_ready)

@@ -26,7 +26,16 @@ from oncekeeper.dedup.ids import (
     run_texts,
 )
 from oncekeeper.errors import InvalidTask
-from oncekeeper.message.envelope import BODY_BYTES_MAX, TTR_MS_MAX, Message, TaskBatch, batch_of, batches_of
+from oncekeeper.message.envelope import (
+    BODY_BYTES_MAX,
+    TTR_MS_MAX,
+    Header,
+    Message,
+    TaskBatch,
+    batch_of,
+    batches_of,
+    header_of,
+)
 from oncekeeper.message.rows import decode_batch, decode_single, encode_batch
 from oncekeeper.message.wire import decode_task, encode_task, validate_message
 
@@ -356,6 +365,11 @@ def test_a_text_that_is_no_priority_stays_in_submitted_by(text: str) -> None:
     by = f"me\tpriority={text}"
     message = validate_message(json.dumps(GOOD | {"submitted_by": by}).encode())
     assert (message.submitted_by, message.priority) == (by, None)
+
+
+def test_a_batch_gets_each_field_of_its_header() -> None:
+    header = Header(*Header.__struct_fields__)
+    assert header_of(header.with_tasks(Ids(), ())) == Header.__struct_fields__
 
 
 def test_the_field_per_goes_before_the_text_and_is_written_as_every_release_reads_it() -> None:
