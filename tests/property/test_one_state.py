@@ -33,7 +33,7 @@ from oncekeeper.node.views.graph.tree import tree_of
 from oncekeeper.node.views.search import search_waiting
 from oncekeeper.node.views.search.search import search
 from oncekeeper.node.views.search.wanted_tasks import PART_OF, WantedTasks
-from oncekeeper.node.views.task import current_states
+from oncekeeper.node.views.task import current_states, dependencies
 from oncekeeper.node.views.task.lookup import gather
 from oncekeeper.node.views.task.results import wait_until_ended
 from oncekeeper.node.views.task.state import Reason, ShownState
@@ -53,7 +53,7 @@ def act(value: int, end: str = "") -> None:
 
 
 def handler(name: str, **options: Any) -> Any:
-    return app.task(name=f"views.{name}", on_doubt="hold", **options)(act)
+    return app.task(name=name, on_doubt="hold", **options)(act)
 
 
 plain, mail = handler("plain"), handler("mail", queue="mail")
@@ -150,7 +150,7 @@ def scene(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Scene]:
     node = FakeNode(tmp_path)
     with InMemoryCluster(nodes=2, partitions=3) as cluster, closing(node.records):
         monkeypatch.setattr(times, "time", SimpleNamespace(time_ns=lambda: cluster.wall_ms * 1_000_000))
-        monkeypatch.setattr(search_waiting, "WALK_S", 3600)
+        monkeypatch.setattr(dependencies, "BRIEF_S", 3600)
         cluster.use(app)
         yield Scene(cluster, node)
 

@@ -32,6 +32,7 @@ from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import LedgerAndLog
 from oncekeeper.node.views.task.dependencies import Dependencies
 from oncekeeper.node.views.task.state import PENDING, Circumstances, Reason, ShownState, due_ms_of, statuses
+from oncekeeper.raft.ledger.ledger import Ledger
 
 ROWS_AT_ONCE = 500
 TASKS_AT_ONCE = 20_000
@@ -80,7 +81,8 @@ async def take_census(
     have read them before. Otherwise a task that moves from the log to the store meanwhile would be missed.
     ``only_due``: leaves out the rows of the store whose time is ahead. There may be millions of them.
     """
-    census, seen = Census(), RunMap[bool]()
+    census, seen, dependencies = Census(), RunMap[bool](), Dependencies(node)
+    last: list[tuple[_Alike, Ids]] = []
     size, until_s = 0, time.monotonic() + budget.seconds
     async for page in _pages(node, starts, only_due):
         if not page.entries:
@@ -91,8 +93,14 @@ async def take_census(
         size += page.size
         census.entries += page.entries
         for alike, ids in page.tasks.items():
-            _count(node, census, alike, ids, seen)
+            if alike.due_ms and alike.row is None:
+                last.append((alike, ids))  # a copy that was enqueued overrules them
+            else:
+                await _count(node.ledger, dependencies, census, alike, ids, seen)
         await asyncio.sleep(0)  # a log in memory never lets the event loop run
+    for alike, ids in last:
+        await _count(node.ledger, dependencies, census, alike, ids, seen)
+        await asyncio.sleep(0)
     return census
 
 
@@ -102,7 +110,7 @@ class _Alike(NamedTuple):
     due_ms: int
     after: Ids
     if_fails: str
-    waits_for_flow: bool
+    row: WaitsFor | None  # None: they are not in the store
 
 
 class _Page(NamedTuple):
@@ -138,9 +146,9 @@ class _Grouping(NamedTuple):
         for item, row in found:
             batch = item.batch
             due_ms = EVER_MS if due_ms_of(batch, row) > now_ms else 0  # the exact time would split the groups
-            # Only the owner of a flow's dependent knows whether it waits. If so, it soon gets such a row.
-            in_flow = row is not None and row.reason is WaitsFor.TASKS and bool(parents_in(batch.after))
-            alike = _Alike(item.partition, batch.queue, due_ms, batch.after, batch.if_fails, in_flow)
+            alike = _Alike(
+                item.partition, batch.queue, due_ms, batch.after, batch.if_fails, row.reason if row else None
+            )
             runs, keys = parts.setdefault(alike, ([], []))
             runs += batch.ids.runs
             keys += batch.ids.keys
@@ -150,13 +158,21 @@ class _Grouping(NamedTuple):
         return page, None if following is None else _Grouping(following)
 
 
-def _count(node: LedgerAndLog, census: Census, alike: _Alike, ids: Ids, seen: RunMap[bool]) -> None:
-    """A task may be in the store and in the log, or twice in the log. Only its first copy counts."""
+async def _count(
+    ledger: Ledger, dependencies: Dependencies, census: Census, alike: _Alike, ids: Ids, seen: RunMap[bool]
+) -> None:
+    """Counts only the first copy of a task. The copies come in the order of ``Whereabouts.current``."""
     head = TaskBatch(handler="", ids=ids, bodies=(), after=alike.after, if_fails=alike.if_fails)
-    dependency = Reason.DEPENDENCY if alike.waits_for_flow else Dependencies(node).reason(head)
+    dependency = dependencies.reason(head)
+    if parents_in(alike.after) and not alike.due_ms:
+        if alike.row is WaitsFor.TASKS:
+            dependency = Reason.DEPENDENCY  # the partition's owner has walked the flow
+        elif not dependency:
+            await dependencies.load_briefly([head])
+            dependency = dependencies.reason(head)
     known, now_ms = Circumstances(alike.queue, alike.due_ms, dependency), wall_ms()
     for some, _, was_seen in cut(ids, seen.spans(ids)):
-        for part, (state, reason, _) in () if was_seen else statuses(node.ledger, some, known, now_ms):
+        for part, (state, reason, _) in () if was_seen else statuses(ledger, some, known, now_ms):
             if state in PENDING or state is ShownState.RUNNING:
                 main = Reason.DEPENDENCY if Reason.DEPENDENCY in reason else reason
                 census.groups[CensusGroup(alike.partition, alike.queue, state, main)] += len(part)

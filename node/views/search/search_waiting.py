@@ -3,10 +3,8 @@ positions."""
 
 from __future__ import annotations
 
-import asyncio
 import heapq
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from functools import partial
 from itertools import islice
 from typing import NamedTuple
@@ -49,10 +47,6 @@ LOOKED_AT_BYTES_MAX = 256 << 20  # of their bodies
 READ_BYTES_MAX = 4 << 20
 ROWS_LOOKED_AT = 1000
 """Rows of the store in one page, if few of them may be wanted."""
-
-
-WALK_S = 0.3
-"""How long a list of waiting tasks may walk flows, to say which of its tasks are blocked."""
 
 
 class _Match(NamedTuple):
@@ -169,8 +163,7 @@ class _Lister:
         }
         if self._wanted.state != ShownState.WAITING or not dependents:
             return matches
-        with suppress(TimeoutError):  # then a blocked task may be called waiting, which is true as well
-            await asyncio.wait_for(self._dependencies.load(dependents.values()), WALK_S)
+        await self._dependencies.load_briefly(list(dependents.values()))
         return first()
 
     def _matching(self, entry: Entry) -> Iterator[_Match]:

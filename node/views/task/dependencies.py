@@ -7,7 +7,9 @@ and do not wait for the outbox. No task starts because of them.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 
 from oncekeeper.dedup.ids import TaskId, id_text
@@ -33,6 +35,7 @@ from oncekeeper.node.views.task.task_facts import Awaited, DeadEnd
 from oncekeeper.raft.ledger.commands import Outcome
 from oncekeeper.text.words import in_state
 
+BRIEF_S = 0.1
 CIRCLE_MAX = 50
 CHAIN_MAX = 20
 """How many tasks of a chain are followed. Each costs a search of the log."""
@@ -44,6 +47,7 @@ class Dependencies:
 
     def __init__(self, node: LedgerAndLog) -> None:
         self._node = node
+        self._left_s = BRIEF_S
         self._flows: dict[Flow, FlowState] = {}
         self._forgotten: set[TaskId] = set()
         """Dead letters that the ledger has forgotten. They block a task whatever its ``if_fails`` is, because
@@ -56,6 +60,14 @@ class Dependencies:
         new = [each for each in awaited if each is not None and node.ledger.describe(each).state == "new"]
         for at in range(0, len(new), LOADED_AT_ONCE):
             self._forgotten |= await node.with_log(partial(forgotten_letters, new[at : at + LOADED_AT_ONCE]))
+
+    async def load_briefly(self, batches: Sequence[TaskBatch]) -> None:
+        """Does ``load`` for BRIEF_S in all. A flow may be huge, and lists and counts are asked for each second."""
+        if batches and self._left_s > 0:
+            began_s = time.monotonic()
+            with suppress(TimeoutError):  # the states are right without the log; only reasons may be missing
+                await asyncio.wait_for(self.load(batches), self._left_s)
+            self._left_s -= time.monotonic() - began_s
 
     def reason(self, batch: TaskBatch | None) -> Reason:
         if batch is None or not batch.after or (before := self._before(batch)).awaited is None:
