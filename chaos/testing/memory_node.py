@@ -15,7 +15,8 @@ from oncekeeper.chaos.testing.world import STEP_MS_MAX, MemoryWorld
 from oncekeeper.context import CurrentTask
 from oncekeeper.dedup.ids import ids_of
 from oncekeeper.errors import TimeIsUp
-from oncekeeper.log.delay_port import when_admitted
+from oncekeeper.log.delay_port import WHEN_RESUMED_MS, when_admitted
+from oncekeeper.log.pages import EVER_MS
 from oncekeeper.message.times import wall_ms
 from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.coordinator.base import messages as m
@@ -37,7 +38,6 @@ LIVE_TIMEOUT_MS = 2 * STEP_MS_MAX
 """The timeout of a live node's session. It is long, so that the clock can move in large steps between
 heartbeats."""
 SLOTS = {"cpu": 2, "io": 4, "async": 4, "isolated": 2, "pulled": 2}
-FOR_EVER_MS = 1 << 47
 _CHECKED = {True: Ended.TRUE, False: Ended.FALSE, None: Ended.UNSURE}
 _FACTS = {
     Ended.DONE: Fact.FINISHED,
@@ -219,7 +219,7 @@ class MemoryNode(CoordinatorDriver[MemoryWorld]):
         if (at_ms := self.coordinator.next_look_ms()) is not None:
             yield at_ms
         world = self.world
-        later = world.log.delays.due(range(world.log.partitions), FOR_EVER_MS, None, 1_000)
+        later = world.log.delays.due(range(world.log.partitions), WHEN_RESUMED_MS, None, 1_000)
         soonest = next((row.due_ms for row in later if row.due_ms > world.wall_ms), None)
         if soonest is not None:  # due tasks that the coordinator has not loaded yet
             yield world.now_ms + soonest - world.wall_ms
@@ -233,7 +233,7 @@ class MemoryNode(CoordinatorDriver[MemoryWorld]):
         the ledger wakes it."""
         world = self.world
         waiting = {
-            row.line for row in world.log.delays.due(range(world.log.partitions), 1 << 48, None, 1 << 30)
+            row.line for row in world.log.delays.due(range(world.log.partitions), EVER_MS, None, 1 << 30)
         }
         for piece in self.coordinator.in_hand():
             if (rule := self.coordinator.lanes.rule_of(piece)) is not None and rule.starts:

@@ -32,8 +32,9 @@ from attrs import define, field
 
 from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.delay_port import Delayed, DelayStore, LogPosition, fetch_heads
-from oncekeeper.log.port import Fetched, TaskLog, Undecodable, UnknownAppend, Unsent
+from oncekeeper.log.delay_port import LogPosition, fetch_heads
+from oncekeeper.log.pages import Entry, StoreCursor, decoded, pages
+from oncekeeper.log.port import TaskLog, UnknownAppend, Unsent
 from oncekeeper.node.effects.retrying_log import RetryingLog
 from oncekeeper.raft.ledger.commands import Outcome
 from oncekeeper.raft.ledger.ledger import Ledger
@@ -47,32 +48,28 @@ FIRST_MS = 600_000
 PASS_MS = 6 * 3_600_000
 """The time from the end of a complete pass to the next one."""
 STEP_MS = 1_000
-PAGE_ROWS, STEP_ROWS = 2_048, 256
+STEP_ROWS = 256
 REPLACED_MAX = 100_000
 """The rows of further replaced tasks stay until they are due."""
-_FOR_EVER_MS = 1 << 60
 _CLOSED = (Outcome.EXECUTED, Outcome.CANCELLED, Outcome.DEAD, Outcome.MERGED)
 
 
-def closed_places(
-    ledger: Ledger, found: Iterable[tuple[Delayed, Fetched | Undecodable]]
-) -> list[LogPosition]:
+def closed_places(ledger: Ledger, found: Iterable[Entry]) -> list[LogPosition]:
     """Returns the places of those tasks in the rows that are executed, cancelled, dead or merged."""
     places: list[LogPosition] = []
-    for row, item in found:
-        if isinstance(item, Undecodable):
-            continue  # it becomes a dead letter when it is due
-        offset = row.offset
+    for item, _ in found:
+        offset = item.base
         for span in ledger.classify(item.batch.ids):
             if span.outcome in _CLOSED:
-                places.append(LogPosition(row.partition, offset, span.count))
+                places.append(LogPosition(item.partition, offset, span.count))
             offset += span.count
     return places
 
 
-def _rows_of(ids: Sequence[TaskId], store: DelayStore) -> list[Delayed]:
-    stored = store.having_rows(ids)
-    return sorted(row for task_id in ids if task_id in stored for row in store.find(task_id))
+def _entries_of(ids: Sequence[TaskId], log: TaskLog) -> list[Entry]:
+    stored = log.delays.having_rows(ids)
+    rows = sorted(row for task_id in ids if task_id in stored for row in log.delays.find(task_id))
+    return decoded(fetch_heads(log.delays, rows))
 
 
 class _Unreadable(Exception):
@@ -110,8 +107,8 @@ class DelayCleaner:
             ids, self._replaced = self._replaced, []
             with suppress(_Unreadable):  # then the rows stay until they are due
                 for at in range(0, len(ids), STEP_ROWS):
-                    if rows := await self._ask(partial(_rows_of, ids[at : at + STEP_ROWS])):
-                        await self._step(rows)
+                    if found := await self._ask(partial(_entries_of, ids[at : at + STEP_ROWS])):
+                        await self._step(found)
 
     async def _passes(self) -> None:
         wait_ms = FIRST_MS
@@ -122,36 +119,29 @@ class DelayCleaner:
     async def sweep(self) -> bool:
         """Makes one pass. Returns False if it was given up: another node leads, or the store cannot be read."""
         try:
-            for partition in await self._ask(lambda store: sorted(store.counts())):
-                after: Delayed | None = None
-                while page := await self._page(partition, after):
-                    for at in range(0, len(page), STEP_ROWS):
-                        if not self._is_leader():
-                            return False
-                        await asyncio.sleep(self._step_ms / 1000)
-                        await self._step(page[at : at + STEP_ROWS])
-                    after = page[-1]
+            partitions = await self._ask(lambda log: sorted(log.delays.counts()))
+            async for found in pages(self._ask, *(StoreCursor(STEP_ROWS, [each]) for each in partitions)):
+                if not self._is_leader():
+                    return False
+                await self._step(found)
+                await asyncio.sleep(self._step_ms / 1000)
         except _Unreadable as error:
             _log.info("looking for rows that outlived their tasks was given up: %s", error)
             return False
         return True
 
-    async def _page(self, partition: int, after: Delayed | None) -> list[Delayed]:
-        return await self._ask(lambda store: store.due((partition,), _FOR_EVER_MS, after, PAGE_ROWS))
-
-    async def _step(self, rows: Sequence[Delayed]) -> None:
-        found = await self._ask(lambda store: fetch_heads(store, rows))
+    async def _step(self, found: Sequence[Entry]) -> None:
         # A replica that is behind may show a task as dead although it was retried since, and needs this row.
         is_sure = bool(closed_places(self._ledger, found)) and await self._barrier()
         if is_sure and (places := closed_places(self._ledger, found)):
-            self.dropped += await self._ask(lambda store: store.drop(places))
+            self.dropped += await self._ask(lambda log: log.delays.drop(places))
 
-    async def _ask(self, question: Callable[[DelayStore], T]) -> T:
+    async def _ask(self, question: Callable[[TaskLog], T]) -> T:
         """Asks the store, in the log's thread. An error ends this pass, because the next pass may do the work."""
 
         def asked(log: TaskLog) -> T | _Unreadable:
             try:
-                return question(log.delays)
+                return question(log)
             except (LogUnusable, Unsent, UnknownAppend) as error:
                 return _Unreadable(str(error))
 

@@ -9,8 +9,7 @@ queue, or for a person. When it goes on, it needs
 - if it waits for flows: the ends of all their tasks, and the lists of these (oncekeeper/log/children.py). Without a
   list it would start too early;
 - from the log, if it has run before: the records of what its handler has submitted
-(oncekeeper/submits/owned_records.py).
-  Without them these tasks would be lost, or submitted twice.
+  (oncekeeper/submits/owned_records.py). Without them these tasks would be lost, or submitted twice.
 
 So the leader goes through all tasks that wait, four times a day, and renews what is getting old. It only repeats
 what is known. If its replica is behind, or a pass is given up, a later pass does the rest in time.
@@ -21,19 +20,18 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 
 from attrs import define, field
 
 from oncekeeper.dedup.claims import cut
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of, united
-from oncekeeper.errors import InvalidTask, LogUnusable
+from oncekeeper.errors import LogUnusable
 from oncekeeper.log.children import children_of, link_ids, list_id, mark_ids
-from oncekeeper.log.delay_port import Delayed, fetch_heads
+from oncekeeper.log.locating import parked_messages
+from oncekeeper.log.pages import ParkedCursor, PartitionCursor, StoreCursor, pages
 from oncekeeper.log.port import (
     LOADED_AT_ONCE,
-    Fetched,
     OnceLog,
     TaskLog,
     TaskResult,
@@ -42,7 +40,6 @@ from oncekeeper.log.port import (
 )
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.flows import parents_in
-from oncekeeper.message.wire import decode_task
 from oncekeeper.node.api import OutcomeUnknown, Unavailable
 from oncekeeper.node.coordinator.base.flow_walk import FlowTasks
 from oncekeeper.node.leader.key_keeper import results_kept_ms
@@ -64,7 +61,6 @@ IDS_AT_ONCE = 1_000
 SEEN_MAX = 10_000
 IN_LOG_MS = 86_400_000
 """Tasks that have waited in the log for less than this are an ordinary backlog, and are not read."""
-_FOR_EVER_MS = 1 << 60
 _FAILURES = (LogUnusable, Unsent, UnknownAppend, Unavailable, OutcomeUnknown)
 
 
@@ -91,9 +87,9 @@ class MemoryRenewer:
         """Makes one pass. Returns whether it was complete."""
         self._seen, self._failure = set(), None
         sources = self._in_store(), self._in_log(), self._parked("suspect"), self._parked("dead")
-        for pages in sources:
+        for source in sources:
             try:
-                async for batches, has_run in pages:
+                async for batches, has_run in source:
                     if not self._is_leader():
                         return False
                     await self._renew(batches, has_run)
@@ -107,43 +103,24 @@ class MemoryRenewer:
     # --- the tasks that wait, page by page; and whether all of them have run before -----------------------------
 
     async def _in_store(self) -> AsyncIterator[tuple[list[TaskBatch], bool]]:
-        def page(
-            partition: int, after: Delayed | None, log: TaskLog
-        ) -> tuple[list[Delayed], list[TaskBatch]]:
-            store = log.delays
-            rows = store.due((partition,), _FOR_EVER_MS, after, PAGE_ROWS)
-            return rows, [item.batch for _, item in fetch_heads(store, rows) if isinstance(item, Fetched)]
-
-        for partition in await self._log.look(lambda log: sorted(log.ends())):
-            rows, batches = await self._log.look(partial(page, partition, None))
-            while rows:
-                yield batches, False
-                rows, batches = await self._log.look(partial(page, partition, rows[-1]))
+        partitions = await self._log.look(lambda log: sorted(log.delays.counts()))
+        async for entries in pages(self._log.look, *(StoreCursor(PAGE_ROWS, [each]) for each in partitions)):
+            yield [item.batch for item, _ in entries], False
 
     async def _in_log(self) -> AsyncIterator[tuple[list[TaskBatch], bool]]:
-        def page(partition: int, offset: int, log: TaskLog) -> tuple[int, list[Fetched]]:
-            items = log.read(partition, offset, 16 * PAGE_ROWS, PAGE_BYTES)
-            return items[-1].end if items else 0, [item for item in items if isinstance(item, Fetched)]
-
         before_ms = self._wall_ms() - IN_LOG_MS
         committed, ends = await self._log.look(lambda log: (log.committed(), log.ends()))
         for partition, end in sorted(ends.items()):
-            offset = committed.get(partition, 0)
-            while offset < end:
-                following, found = await self._log.look(partial(page, partition, offset))
-                old = [item.batch for item in found if item.stored_ms < before_ms]
-                if old:
+            cursor = PartitionCursor(partition, committed.get(partition, 0), 16 * PAGE_ROWS, PAGE_BYTES, end)
+            async for entries in pages(self._log.look, cursor):
+                if old := [item.batch for item, _ in entries if item.stored_ms < before_ms]:
                     yield old, False
-                offset = following if following and len(old) == len(found) else end
+                if len(old) < len(entries):
+                    break
 
     async def _parked(self, kind: str) -> AsyncIterator[tuple[list[TaskBatch], bool]]:
-        after = 0
-        while page := await self._log.look(lambda log: log.parked(kind, after, PAGE_ROWS)):  # noqa: B023
-            after, batches = page[-1][0], []
-            for _, task in page:
-                with suppress(InvalidTask):  # it cannot run again
-                    batches.append(decode_task(task.message))
-            yield batches, True
+        async for tasks in pages(self._log.look, ParkedCursor(PAGE_ROWS, (kind,))):
+            yield list(parked_messages(tasks)), True
 
     # --- what they need ---------------------------------------------------------------------------------------
 

@@ -27,6 +27,7 @@ from attrs import define
 from oncekeeper.dedup.ids import NO_IDS, Ids, ids_of
 from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.errors import InvalidTask
+from oncekeeper.log.pages import ParkedCursor, pages
 from oncekeeper.log.port import LOADED_AT_ONCE, PAGE_BYTES, ParkedTask, TaskLog
 from oncekeeper.message.envelope import ENQUEUED, TaskBatch
 from oncekeeper.message.wire import decode_task
@@ -34,7 +35,6 @@ from oncekeeper.node.effects.retrying_log import RetryingLog
 from oncekeeper.raft.ledger.ledger import Ledger
 
 SWEEP_MS = 60_000
-KINDS = ("dead", "suspect")
 FREED = frozenset({"revived", "ruled", "testimony", "released", "retry"})
 """Why a parked task may run again, in the words of ``Ledger.describe``.
 
@@ -70,11 +70,8 @@ class TaskRequeuer:
 
     async def all(self) -> None:
         """Looks at all parked tasks."""
-        for kind in KINDS:
-            after = 0
-            while page := await self._log.run(lambda log: log.parked(kind, after, PAGE)):  # noqa: B023
-                after = page[-1][0]
-                await self._sweep([task for _, task in page])
+        async for tasks in pages(self._log.run, ParkedCursor(PAGE)):
+            await self._sweep(tasks)
 
     async def those(self, ids: Ids) -> None:
         """Looks at these tasks, because the ledger may have freed them."""

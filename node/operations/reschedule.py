@@ -44,8 +44,8 @@ from oncekeeper.log.delay_port import (
     Deferral,
     Delayed,
     LogPosition,
+    WaitsFor,
     fetch_heads,
-    has_no_time,
     waits_for_value,
 )
 from oncekeeper.log.port import Fetched, KeyedLog, Located, TaskLog, UnknownAppend, Unsent
@@ -165,7 +165,7 @@ async def _refuse_near_retry(node: NodeApi, task_id: TaskId, delay_ms: int) -> N
     if left_ms <= HOLD_MS:
         return
     rows = await node.with_log(lambda log: log.delays.find(task_id))
-    if any(row.due_ms > wall_ms() and not has_no_time(row.due_ms) for row in rows):
+    if any(row.due_ms > wall_ms() and row.reason is WaitsFor.TIME for row in rows):
         return
     if rows and delay_ms >= left_ms:
         return  # the node asks the store again before it starts the retry
@@ -434,7 +434,7 @@ def _known(log: TaskLog, task_id: TaskId, may_have_copies: bool) -> _Known:
     if rows := delays.find(task_id):
         copies = log.find(task_id) if may_have_copies or isinstance(log, KeyedLog) else []
         open_places = [place for place in copies if place.offset >= committed.get(place.partition, 0)]
-        if not all(has_no_time(row.due_ms) for row in rows):
+        if not all(row.reason is not WaitsFor.TIME for row in rows):
             return _Known(in_store=True, open_places=open_places)
         # Its queue is paused. The task counts as delayed only if it was submitted with a due time. The same rule
         # holds for tasks in memory.
@@ -450,7 +450,7 @@ def _due_message(log: TaskLog, task_id: TaskId, known: _Known, now_ms: int) -> T
     """Returns the message of a delayed task if its time has come."""
     delays = log.delays
     rows = delays.find(task_id)
-    if timed := [row for row in rows if not has_no_time(row.due_ms)]:
+    if timed := [row for row in rows if row.reason is WaitsFor.TIME]:
         found = fetch_heads(delays, timed) if all(row.due_ms <= now_ms for row in timed) else []
         return next((item.batch for _, item in found if isinstance(item, Fetched)), None)
     is_in_line = any(waits_for_value(row.due_ms) for row in rows)

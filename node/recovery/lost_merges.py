@@ -8,8 +8,7 @@ must then decide when the dependent starts.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Iterator, Mapping
 from functools import partial
 
 from attrs import define, field
@@ -18,14 +17,15 @@ from msgspec.structs import replace
 from oncekeeper.dedup.claims import cut
 from oncekeeper.dedup.ids import KEY_BYTES, Ids, TaskId, id_text
 from oncekeeper.dedup.value_rules import parse_rule
-from oncekeeper.errors import InvalidTask
 from oncekeeper.log.children import children_of
-from oncekeeper.log.delay_port import WHEN_RESUMED_MS, Delayed, enqueued, fetch_page, has_no_time
-from oncekeeper.log.port import PAGE_BYTES, Fetched, Item, ParkedTask, TaskLog
+from oncekeeper.log.delay_port import Delayed, WaitsFor, enqueued
+from oncekeeper.log.locating import parked_messages
+from oncekeeper.log.pages import ParkedCursor, PartitionCursor, StoreCursor, pages
+from oncekeeper.log.port import PAGE_BYTES, ParkedTask
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.flows import parents_in
 from oncekeeper.message.value_keys import value_keys
-from oncekeeper.message.wire import decode_task, encode_task
+from oncekeeper.message.wire import encode_task
 from oncekeeper.node.coordinator.base.flow_walk import FlowTasks
 from oncekeeper.node.effects.retrying_log import RetryingLog
 from oncekeeper.raft.ledger.commands import Outcome
@@ -106,27 +106,19 @@ class LostMerges:
     # --- the tasks that have not ended ------------------------------------------------------------------------
 
     async def _waiting(self, committed: Mapping[int, int]) -> AsyncIterator[TaskBatch]:
-        for partition, offset in committed.items():
-            while items := await self._log.run(partial(_read, partition, offset)):
-                offset = items[-1].end
-                for item in items:
-                    for batch in self._unended(item.batch) if isinstance(item, Fetched) else ():
-                        yield batch
-        last: Delayed | None = None
-        while page := await self._log.run(partial(_stored, tuple(committed), last)):
-            last, batches = page
-            for batch in (part for each in batches for part in self._unended(each)):
-                yield batch
+        partitions = (PartitionCursor(*start, 10 * PAGE, PAGE_BYTES) for start in committed.items())
+        async for entries in pages(
+            self._log.run, *partitions, StoreCursor(PAGE, committed, with_bodies=True)
+        ):
+            for item, row in entries:
+                for batch in self._unended(_as_due(row, item.batch)):
+                    yield batch
 
     async def _parked(self) -> AsyncIterator[TaskBatch]:
-        for kind in ("dead", "suspect"):
-            after = 0
-            while rows := await self._log.run(partial(_parked, kind, after)):
-                after = rows[-1][0]
-                for _, task in rows:
-                    with suppress(InvalidTask):  # such a task has no value
-                        for batch in self._unended(decode_task(task.message)):
-                            yield batch
+        async for tasks in pages(self._log.run, ParkedCursor(PAGE)):
+            for message in parked_messages(tasks):
+                for batch in self._unended(message):
+                    yield batch
 
     def _unended(self, batch: TaskBatch) -> Iterator[TaskBatch]:
         at = 0
@@ -141,27 +133,8 @@ def _merging_keys(batch: TaskBatch) -> list[bytes]:
     return value_keys(rule, batch.handler, batch.bodies) if rule is not None and rule.merges else []
 
 
-def _read(partition: int, offset: int, log: TaskLog) -> Sequence[Item]:
-    return log.read(partition, offset, 10 * PAGE, PAGE_BYTES)
-
-
-def _parked(kind: str, after: int, log: TaskLog) -> list[tuple[int, ParkedTask]]:
-    return log.parked(kind, after, PAGE)
-
-
-def _stored(
-    partitions: Sequence[int], after: Delayed | None, log: TaskLog
-) -> tuple[Delayed, list[TaskBatch]] | None:
-    """Returns the last row of the next page, and the page's tasks; None at the end."""
-    store = log.delays
-    if not (rows := store.due(partitions, 2 * WHEN_RESUMED_MS, after, PAGE)):
-        return None
-    found, count = fetch_page(store, rows)
-    return rows[count - 1], [_as_due(row, item.batch) for row, item in found if isinstance(item, Fetched)]
-
-
-def _as_due(row: Delayed, batch: TaskBatch) -> TaskBatch:
+def _as_due(row: Delayed | None, batch: TaskBatch) -> TaskBatch:
     """The row says when a delayed task is due, because somebody may have rescheduled it."""
-    if not batch.due_ms:
+    if row is None or not batch.due_ms:
         return batch
-    return enqueued(batch) if has_no_time(row.due_ms) else replace(batch, due_ms=row.due_ms)
+    return enqueued(batch) if row.reason is not WaitsFor.TIME else replace(batch, due_ms=row.due_ms)

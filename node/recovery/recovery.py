@@ -57,9 +57,10 @@ from oncekeeper.dedup.claims import cut
 from oncekeeper.dedup.executed import ExecutedSet
 from oncekeeper.dedup.ids import NO_IDS, Ids, TaskId, ids_of
 from oncekeeper.dedup.runmap import RunMap
-from oncekeeper.log.delay_port import WHEN_RESUMED_MS, Delayed, LogPosition, fetch_heads
+from oncekeeper.log.delay_port import WHEN_RESUMED_MS, Delayed
 from oncekeeper.log.generation import Generation
-from oncekeeper.log.port import Fetched, Item, ParkedTask, TaskLog
+from oncekeeper.log.pages import Entry, PageCursor, ParkedCursor, PartitionCursor, StoreCursor, pages
+from oncekeeper.log.port import Fetched, ParkedTask, TaskLog
 from oncekeeper.log.reach import Reach, line_of
 from oncekeeper.node.cluster.config import NodeConfig
 from oncekeeper.node.cluster.locks import Locked
@@ -320,46 +321,25 @@ class Recovery:
     # --- tasks that wait ----------------------------------------------------------------------------------------
 
     async def _doubt_partition(self, partition: int, offset: int, lost: _LostTime) -> None:
-        while items := await self.log.run(
-            lambda log, at=offset: log.read(partition, at, PAGE_TASKS, PAGE_BYTES)  # type: ignore[misc]
-        ):
-            fetched = [item for item in items if isinstance(item, Fetched)]
-            self._find(item.batch.ids for item in fetched)
-            await self._doubt_begun(((item, lost.begun(item)) for item in fetched), lost)
-            offset = items[-1].end
+        async for items in self._read(PartitionCursor(partition, offset, PAGE_TASKS, PAGE_BYTES)):
+            await self._doubt_begun(((item, lost.begun(item)) for item in items), lost)
 
     async def _doubt_delayed(self, partitions: Sequence[int], lost: _LostTime) -> None:
         """Puts stored tasks in doubt if they were due in the lost time, or if their queue was paused: it may have
         been resumed in the lost time. The other stored tasks were not due, so they have not run."""
         # If a row was due, ignore the ledger's due time for the retry: somebody may have rescheduled the retry.
         by_rows = _LostTime(lost.until_ms, lost.due_ms, lost.reach)
-        await self._doubt_stored(partitions, None, lost.due_ms, by_rows)
-        untimed = Delayed(WHEN_RESUMED_MS, 0, 0)
-        await self._doubt_stored(partitions, untimed, 2 * WHEN_RESUMED_MS, lost)
+        due = StoreCursor(PAGE, partitions, until_ms=lost.due_ms)
+        untimed = StoreCursor(PAGE, partitions, after=Delayed(WHEN_RESUMED_MS, 0, 0))
+        for cursor, period in (due, by_rows), (untimed, lost):
+            async for items in self._read(cursor):
+                await self._doubt_begun(((item, period.reached(item)) for item in items), period)
 
-    async def _doubt_stored(
-        self, partitions: Sequence[int], after: Delayed | None, until_ms: int, lost: _LostTime
-    ) -> None:
-        async for items in self._stored(partitions, after, until_ms):
-            await self._doubt_begun(((item, lost.reached(item)) for item in items), lost)
-
-    async def _stored(
-        self, partitions: Sequence[int], after: Delayed | None, until_ms: int
-    ) -> AsyncIterator[list[Fetched]]:
-        """Yields the stored tasks page by page, and notes them as found."""
-
-        def page(log: TaskLog, after: Delayed | None) -> tuple[list[Delayed], list[Fetched]]:
-            store = log.delays
-            rows = store.due(partitions, until_ms, after, PAGE)
-            return rows, [item for _, item in fetch_heads(store, rows) if isinstance(item, Fetched)]
-
-        while True:
-            rows, items = await self.log.run(lambda log, after=after: page(log, after))  # type: ignore[misc]
-            if not rows:
-                return
-            self._find(item.batch.ids for item in items)
-            yield items
-            after = rows[-1]
+    async def _read(self, cursor: PageCursor[list[Entry]]) -> AsyncIterator[list[Fetched]]:
+        """Yields waiting tasks page by page, and notes them as found."""
+        async for entries in pages(self.log.run, cursor):
+            self._find(item.batch.ids for item, _ in entries)
+            yield [item for item, _ in entries]
 
     async def _doubt_begun(self, found: Iterable[tuple[Fetched, Ids]], lost: _LostTime) -> None:
         """``found``: entries of the log, each with those of its tasks that may have started."""
@@ -386,16 +366,12 @@ class Recovery:
 
     async def _restore_parked(self, partition: int) -> None:
         """Makes the ledger know the parked tasks. It may have forgotten why they were parked, or that they were."""
-        for kind in ("dead", "suspect"):
-            after = 0
-            while rows := await self.log.run(lambda log, after=after: log.parked(kind, after, PAGE)):  # type: ignore[misc] # noqa: B023
-                after = rows[-1][0]
-                tasks = [task for _, task in rows]
-                self._find([ids := ids_of(task.id for task in tasks)])
-                self._parked.add(ids, 0)
-                await self._restore_page(tasks, WAS_PARKED)
-                for admit in admissions_of(tasks, partition) if self.ledger.version >= VALUES_SINCE else ():
-                    await self.proposer.propose((admit,))
+        async for tasks in pages(self.log.run, ParkedCursor(PAGE)):
+            self._find([ids := ids_of(task.id for task in tasks)])
+            self._parked.add(ids, 0)
+            await self._restore_page(tasks, WAS_PARKED)
+            for admit in admissions_of(tasks, partition) if self.ledger.version >= VALUES_SINCE else ():
+                await self.proposer.propose((admit,))
 
     async def _restore_page(self, tasks: Sequence[ParkedTask], reason: str) -> None:
         dead, held = [], []
@@ -424,23 +400,11 @@ class Recovery:
         ledger. They have ended, or were stored elsewhere. Each pair has some of these ids, and those among them
         that may have started."""
         found: list[tuple[Ids, Ids]] = []
-        offset = 0
-
-        def page(log: TaskLog, offset: int) -> tuple[list[Item], list[Delayed]]:
-            items = log.read(partition, offset, PAGE_TASKS, PAGE_BYTES)
-            if not items:
-                return items, []
-            first = items[0].base
-            return items, log.delays.standing(LogPosition(partition, first, items[-1].end - first))
-
-        while offset < end:
-            items, rows = await self.log.run(lambda log, offset=offset: page(log, offset))  # type: ignore[misc]
-            if not items:
-                break
-            offset = items[-1].end
-            for item, waits in _split(items, rows, end):
+        cursor = PartitionCursor(partition, 0, PAGE_TASKS, PAGE_BYTES, end, with_rows=True)
+        async for entries in pages(self.log.run, cursor):
+            for item, row in entries:
                 ids = item.batch.ids
-                if waits:
+                if row is not None:
                     self._find([ids])
                     continue
                 outcomes = [(span.count, span.outcome) for span in self.ledger.classify(ids)]
@@ -504,7 +468,9 @@ class Recovery:
             return list(_merged(self._among([ids_of(self.ledger.values.places)], is_found=False)))
 
         if missing():  # they may be among the stored tasks that were not due
-            async for _ in self._stored(partitions, Delayed(lost.due_ms, 0, 0), WHEN_RESUMED_MS):
+            async for _ in self._read(
+                StoreCursor(PAGE, partitions, Delayed(lost.due_ms, 0, 0), WHEN_RESUMED_MS)
+            ):
                 pass
         for ids in missing():
             await self.proposer.propose((Cancel(ids, BY), Close(ids, BY, NOT_IN_LOG)))
@@ -557,24 +523,6 @@ def _merged(found: Iterable[Ids]) -> Iterator[Ids]:
     ids = Ids(tuple(run for ids in some for run in ids.runs), tuple(key for ids in some for key in ids.keys))
     for at in range(0, len(ids), CLAIM_IDS):
         yield ids.part(at, CLAIM_IDS)
-
-
-def _split(items: Sequence[Item], rows: Sequence[Delayed], end: int) -> Iterator[tuple[Fetched, bool]]:
-    """Yields the tasks of these items that are below ``end``, and whether they wait in one of the rows.
-    Both are in the order of their places."""
-    at_row = 0
-    for item in items:
-        at, until = item.base, min(item.end, end)
-        while at < until:
-            while at_row < len(rows) and rows[at_row].end <= at:
-                at_row += 1
-            waits = at_row < len(rows) and rows[at_row].offset <= at
-            bound = until
-            if at_row < len(rows):
-                bound = min(until, rows[at_row].end if waits else rows[at_row].offset)
-            if isinstance(item, Fetched):
-                yield Fetched(item.partition, at, item.batch.part(at - item.base, bound - at)), waits
-            at = bound
 
 
 def _park(tasks: Sequence[ParkedTask], log: TaskLog) -> None:

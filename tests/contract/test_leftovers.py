@@ -100,7 +100,6 @@ def test_a_dead_task_loses_its_row_unless_it_turns_out_to_be_retried(log: Any) -
 
 
 def test_a_pass_goes_over_page_after_page(log: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("oncekeeper.node.leader.delay_cleaner.PAGE_ROWS", 30)
     monkeypatch.setattr("oncekeeper.node.leader.delay_cleaner.STEP_ROWS", 7)
     book = Book()
     for task_id in range(1, 401):

@@ -512,7 +512,7 @@ PLANTS = (
             # A node that has just started also waits until it has compared its ledger with the log, both before it
             # leads and before it reads parked tasks. Its ledger catches up meanwhile.
             edit(Wiring, "_replica_status", "self.guard.is_admitted", "not self.is_restored"),
-            edit(task_requeuer.TaskRequeuer, "all", "self._log.run(", "self._log._log.run("),
+            edit(task_requeuer.TaskRequeuer, "all", "self._log.run,", "self._log._log.run,"),
         ),
         {"fault": "power loss of all"},
     ),

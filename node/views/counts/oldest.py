@@ -7,7 +7,8 @@ from itertools import groupby, islice
 from operator import attrgetter
 
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.delay_port import WHEN_ADMITTED_MS, WHEN_RESUMED_MS, Delayed, fetch_heads
+from oncekeeper.log.delay_port import WHEN_ADMITTED_MS, Delayed, fetch_heads
+from oncekeeper.log.pages import EVER_MS
 from oncekeeper.log.port import Fetched, TaskLog
 from oncekeeper.node.api import NodeApi, PartitionStatus
 from oncekeeper.raft.ledger.commands import Outcome
@@ -67,7 +68,7 @@ def _of_lines(
     if not (partitions := sorted(delays.paused_counts().keys() & partitions)):
         return [], (0, [])
     start = Delayed(max(from_ms, WHEN_ADMITTED_MS), -1, 0)
-    page = delays.due(partitions, 2 * WHEN_RESUMED_MS, start, ROWS)
+    page = delays.due(partitions, EVER_MS, start, ROWS)
     # The first row of a line may be that of its running task, so take two.
     lines = [list(islice(some, 2)) for _, some in islice(groupby(page, attrgetter("line")), LOOKED_AT)]
     next_ms = lines[-1][0].line + 2 if len(page) == ROWS or len(lines) == LOOKED_AT else 0
