@@ -29,7 +29,7 @@ from oncekeeper.node.links import Link
 from oncekeeper.node.pools.events import HandlerStats
 from oncekeeper.node.pools.pulled import PulledTasks
 from oncekeeper.node.telemetry.activity import Activity
-from oncekeeper.node.telemetry.metrics import NodeCounts
+from oncekeeper.node.telemetry.node_counts import NodeCounts
 from oncekeeper.node.telemetry.stall import Stall
 from oncekeeper.raft.ledger.commands import Answer, Command
 from oncekeeper.raft.ledger.ledger import Ledger
@@ -298,6 +298,11 @@ class NodeApi(LedgerAndLog, Protocol):
     def counts(self) -> NodeCounts: ...
 
     @property
+    def caches(self) -> dict[type, Any]:
+        """What views keep between requests. Use ``cache_of``."""
+        ...
+
+    @property
     def peers(self) -> Mapping[str, str]:
         """The HTTP address (host:port) of each other node of the cluster, whether it is up or not."""
         ...
@@ -413,6 +418,12 @@ class NodeApi(LedgerAndLog, Protocol):
         """Waits until our replica has the task executed, dead or cancelled.
         Returns False if it is not after ``timeout_ms``."""
         ...
+
+
+def cache_of(node: NodeApi, kind: type[T]) -> T:
+    """Returns the node's only object of this class."""
+    cache: T = node.caches.setdefault(kind, kind())
+    return cache
 
 
 async def fresh(node: LedgerAndLog) -> bool:

@@ -64,6 +64,7 @@ class LocalNodeApi:
         self.ledger = node.ledger
         self.records = cast(HistoryStore, node.records)  # HTTP is served on real parts only
         self.counts = node.counts
+        self.caches: dict[type, Any] = {}
         self.ring = node.parts.ring
         self.peers = node.parts.roster.http
         self.barrier = node.barrier

@@ -25,7 +25,7 @@ from oncekeeper.node.links import Link
 from oncekeeper.node.pools.events import PoolEvent
 from oncekeeper.node.pools.evidence import Evidence
 from oncekeeper.node.pools.pools import WorkerPools
-from oncekeeper.node.telemetry.metrics import NodeCounts
+from oncekeeper.node.telemetry.node_counts import NodeCounts
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.replica import Replica, ReplicaStatus
 from oncekeeper.worker.messages import Report

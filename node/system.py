@@ -51,7 +51,7 @@ from oncekeeper.node.ports import LogNews, LogPart, Parts, ShippingPart, WakePar
 from oncekeeper.node.recovery.copied import forget_copied
 from oncekeeper.node.remote.relay_messages import RELAY_PATH
 from oncekeeper.node.telemetry.logs import set_up_logging
-from oncekeeper.node.telemetry.metrics import NodeCounts
+from oncekeeper.node.telemetry.node_counts import NodeCounts
 from oncekeeper.node.writer.starter import WriterStarter
 from oncekeeper.raft.consensus.base import Limits
 from oncekeeper.raft.ledger.ledger import Ledger

@@ -30,7 +30,7 @@ from oncekeeper.node.effects.proposer import Proposer
 from oncekeeper.node.effects.retrying_log import RetryingLog
 from oncekeeper.node.pools.pools import WorkerPools
 from oncekeeper.node.ports import Clock, GuardPart, RecordsPart
-from oncekeeper.node.telemetry.metrics import NodeCounts
+from oncekeeper.node.telemetry.node_counts import NodeCounts
 from oncekeeper.node.telemetry.outcome_logger import OutcomeLogger
 from oncekeeper.node.telemetry.task_output import TaskOutputs
 from oncekeeper.node.telemetry.value_logger import ValueLogger

@@ -159,7 +159,7 @@ async def test_a_busy_cluster_estimates_what_a_calm_one_counts(
     await call.post("/v1/tasks", {"tasks": [TASK] * 3})
     node.reports = {p: PartitionStatus(p, 0, 0) for p in node.log.ends()}
     for executed_since, is_estimated in ((1_000_000, True), (1, False)):
-        node.counts.pace = time.monotonic() - 1, -executed_since, False
+        node.caches[backlog._Pace] = backlog._Pace(time.monotonic() - 1, -executed_since)
         status = (await call.get("/v1/status")).body
         assert (status["tasks"]["waiting"], status["estimated"]) == (3, is_estimated)
 

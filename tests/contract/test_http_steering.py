@@ -346,7 +346,7 @@ async def test_a_queue_tells_since_when_its_oldest_task_waits_that_was_never_beg
     node: FakeNode, call: Caller
 ) -> None:
     async def oldest_ms(call: Caller) -> int | None:
-        node.counts.oldest = 0, {}  # the answer is kept for some seconds
+        node.caches.clear()  # the answer is kept for some seconds
         (row,) = (await call.get("/v1/queues")).body["queues"]
         ms_ago: int | None = row["oldest_ms_ago"]
         return ms_ago if ms_ago is None else round(time.time() * 1000 - ms_ago)

@@ -14,7 +14,8 @@ from oncekeeper.cli.program import run as run_command
 from oncekeeper.connection.discovery import role_token
 from oncekeeper.node.history.model import Ending
 from oncekeeper.node.pools.events import HandlerStats, Histogram
-from oncekeeper.node.telemetry.metrics import METRICS, PREFIX, NodeCounts, prometheus_text
+from oncekeeper.node.telemetry.metrics import METRICS, PREFIX, prometheus_text
+from oncekeeper.node.telemetry.node_counts import NodeCounts
 from oncekeeper.raft.ledger.commands import Result, Rule, Verdict
 from tests.contract.test_http import attempt
 from tests.support.http_node import TOKEN, Caller, FakeNode, one

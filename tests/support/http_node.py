@@ -41,7 +41,7 @@ from oncekeeper.node.leader.task_requeuer import Verdicts, append_again
 from oncekeeper.node.pools.events import HandlerStats
 from oncekeeper.node.pools.pulled import PulledTasks
 from oncekeeper.node.telemetry.activity import Activity
-from oncekeeper.node.telemetry.metrics import NodeCounts
+from oncekeeper.node.telemetry.node_counts import NodeCounts
 from oncekeeper.node.telemetry.stall import Stall
 from oncekeeper.node.telemetry.task_output import TaskOutputs
 from oncekeeper.raft.ledger.codec import encode_proposal
@@ -128,6 +128,7 @@ class FakeNode:
         self.log_keep_ms = 86_400_000
         self.deploys: Any = None
         self.counts = NodeCounts()
+        self.caches: dict[type, Any] = {}
         self.handler_stats: dict[str, HandlerStats] = {}
         self.pulled = PulledTasks(lambda *_: None, lambda *_: None, lambda: True, lambda _: None)
         self._sequence = 0

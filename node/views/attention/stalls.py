@@ -42,7 +42,7 @@ from oncekeeper.node.coordinator.base.messages import CoordinatorSettings, Parti
 from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
 from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.pools.events import AtWork, Frozen
-from oncekeeper.node.telemetry.metrics import NodeCounts
+from oncekeeper.node.telemetry.node_counts import NodeCounts
 from oncekeeper.node.telemetry.stall import OF_VALUES, Stall, by_cause
 from oncekeeper.node.views.attention.blocked import BlockedTasks
 from oncekeeper.node.views.attention.held_values import HeldValues

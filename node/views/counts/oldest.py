@@ -6,11 +6,13 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby, islice
 from operator import attrgetter
 
+import msgspec
+
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.delay_port import WHEN_ADMITTED_MS, Delayed, fetch_heads
 from oncekeeper.log.pages import EVER_MS
 from oncekeeper.log.port import Fetched, TaskLog
-from oncekeeper.node.api import NodeApi, PartitionStatus
+from oncekeeper.node.api import NodeApi, PartitionStatus, cache_of
 from oncekeeper.raft.ledger.commands import Outcome
 from oncekeeper.raft.ledger.ledger import Ledger
 
@@ -20,25 +22,28 @@ ROWS = 1000
 BYTES_MAX = 1 << 20
 
 
+class _Oldest(msgspec.Struct):
+    at_ms: int = 0
+    by_queue: dict[str, int] = {}
+    lines: tuple[int, Sequence[int]] = 0, ()  # see ``_of_lines``
+
+
 async def oldest_waiting(node: NodeApi, now_ms: int) -> dict[str, int]:
     """Returns for each queue the time (epoch milliseconds) since which its oldest unstarted task could run.
 
     Queues without such tasks are left out. It reads the log, so the answer is kept for some seconds."""
-    looked_ms, found = node.counts.oldest
-    if not 0 <= now_ms - looked_ms < KEPT_MS:
+    kept = cache_of(node, _Oldest)
+    if not 0 <= now_ms - kept.at_ms < KEPT_MS:
         views = node.local_status().partitions
-        numbers, before = [view.partition for view in views], node.counts.oldest_lines
+        numbers, before = [view.partition for view in views], kept.lines
         try:
             first = await node.with_log(lambda log: list(_first_unsettled(log, views)))
-            heads, node.counts.oldest_lines = await node.with_log(
-                lambda log: _of_lines(log, numbers, *before)
-            )
+            heads, kept.lines = await node.with_log(lambda log: _of_lines(log, numbers, *before))
             first += heads
         except LogUnusable:
             first = []  # the node says elsewhere what is wrong with its log
-        found = by_queue(node.ledger, first, now_ms)
-        node.counts.oldest = now_ms, found
-    return found
+        kept.at_ms, kept.by_queue = now_ms, by_queue(node.ledger, first, now_ms)
+    return kept.by_queue
 
 
 def _first_unsettled(log: TaskLog, views: Sequence[PartitionStatus]) -> Iterator[Fetched]:

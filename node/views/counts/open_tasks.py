@@ -17,7 +17,7 @@ import msgspec
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.delay_port import WHEN_ADMITTED_MS, WHEN_EXECUTED_MS, when_resumed
 from oncekeeper.log.port import LogByQueue, TaskLog
-from oncekeeper.node.api import NodeApi, PartitionStatus
+from oncekeeper.node.api import NodeApi, PartitionStatus, cache_of
 from oncekeeper.node.views.counts.census import Budget, Census, take_census
 from oncekeeper.node.views.task.state import Reason, ShownState
 
@@ -51,6 +51,16 @@ class OpenTasks(NamedTuple):
     dependent: int = 0
 
 
+class _Pace(msgspec.Struct):
+    since_s: float = 0.0
+    executed: int = 0  # at that time
+    is_busy: bool = False
+
+
+class _UntimedShares(dict[tuple[int, int], tuple[float, float]]):
+    """For a partition and a special due time: until when the share is used again, and the share."""
+
+
 def positions_of(log: TaskLog) -> Positions:
     """Reads the store before the ends: the proof in node/views/cluster/status.py needs this order. Runs in the
     log's thread."""
@@ -71,12 +81,12 @@ def estimate(view: PartitionStatus, at: Positions) -> OpenTasks:
 def counted_max(node: NodeApi) -> int:
     """Returns how many tasks one request may count. Counting takes processor time from running tasks, and the
     console asks each second, so it is fewer while the cluster executes many."""
-    since_s, before, is_busy = node.counts.pace
-    if (now_s := time.monotonic()) - since_s >= 1:
+    pace, now_s = cache_of(node, _Pace), time.monotonic()
+    if (passed_s := now_s - pace.since_s) >= 1:
         executed = node.ledger.counts().executed
-        is_busy = bool(since_s) and executed - before >= BUSY_TASKS_PER_S * (now_s - since_s)
-        node.counts.pace = now_s, executed, is_busy
-    return COUNTED_MAX_IF_BUSY if is_busy else COUNTED_MAX
+        pace.is_busy = bool(pace.since_s) and executed - pace.executed >= BUSY_TASKS_PER_S * passed_s
+        pace.since_s, pace.executed = now_s, executed
+    return COUNTED_MAX_IF_BUSY if pace.is_busy else COUNTED_MAX
 
 
 async def backlogs(
@@ -135,7 +145,7 @@ async def _stored(node: NodeApi, at: Positions, partition: int, low_ms: int, hig
     at a time, and a large count is used again for a while, as a share of all tasks without a due time."""
     if not (untimed := at.untimed.get(partition, 0)):
         return 0
-    kept, now_s = node.counts.untimed_shares, time.monotonic()
+    kept, now_s = cache_of(node, _UntimedShares), time.monotonic()
     until_s, share = kept.get((partition, low_ms), (0.0, 0.0))
     if now_s < until_s:
         return round(share * untimed)

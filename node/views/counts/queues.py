@@ -13,7 +13,7 @@ from msgspec import Meta
 from oncekeeper.declarations.limits import rate_text
 from oncekeeper.errors import LogUnusable
 from oncekeeper.message.times import wall_ms
-from oncekeeper.node.api import NodeApi, ask_all, fresh
+from oncekeeper.node.api import NodeApi, ask_all, cache_of, fresh
 from oncekeeper.node.views.counts.census import Budget, Census, take_census
 from oncekeeper.node.views.counts.oldest import oldest_waiting
 from oncekeeper.node.views.counts.open_tasks import Positions, counted_max, positions_of, stored_of_paused
@@ -65,6 +65,10 @@ class QueuesAnswer(msgspec.Struct):
 class _Kept(NamedTuple):
     at_ms: int
     census: Census
+
+
+class _LargeCensus:
+    last: asyncio.Task[_Kept] | None = None
 
 
 async def list_queues(node: NodeApi, local: bool = False, counts: bool = True) -> QueuesAnswer:
@@ -134,13 +138,14 @@ async def _census(node: NodeApi, at: Positions, now_ms: int) -> _Kept:
     async def take() -> _Kept:
         return _Kept(now_ms, await take_census(node, starts, BUDGET))
 
+    cache = cache_of(node, _LargeCensus)
     starts = {number: at.committed.get(number, 0) for number in at.ends}
     if sum(at.ends.values()) - sum(starts.values()) + sum(at.stored.values()) <= counted_max(node):
-        node.counts.census = None
+        cache.last = None
         return await take()
-    last: asyncio.Task[_Kept] | None = node.counts.census
+    last = cache.last
     if last is None or (last.done() and not _is_recent(last, now_ms)):
-        last = node.counts.census = asyncio.create_task(take())
+        last = cache.last = asyncio.create_task(take())
     return await asyncio.shield(last)  # other requests may wait for it, too
 
 

@@ -23,7 +23,7 @@ from oncekeeper.node.coordinator.waiting import value_lines
 from oncekeeper.node.coordinator.waiting.delays import RELOAD_MS
 from oncekeeper.node.coordinator.waiting.value_lines import ValueLines
 from oncekeeper.node.pools.events import AtWork, Frozen, Lengthy
-from oncekeeper.node.telemetry.metrics import NodeCounts
+from oncekeeper.node.telemetry.node_counts import NodeCounts
 from oncekeeper.node.telemetry.stall import Stall, by_cause
 from oncekeeper.node.views.attention import blocked, stalls
 from oncekeeper.node.views.attention.needs import KnownCause, NodeSummary, Queue, Status, name_of, needs
