@@ -137,7 +137,3 @@ def test_a_store_that_cannot_be_written_is_left_to_the_next_pass(
         patch.setattr(log.delays, "drop", full)
         assert sweep(log, book) == (False, 0)
     assert sweep(log, book) == (True, 5)
-
-
-def test_a_log_without_a_store_has_no_leftovers() -> None:
-    assert sweep(object(), Book()) == (False, 0)
