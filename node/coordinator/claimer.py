@@ -68,7 +68,7 @@ class Claimer:
         """Whether there may be anything to propose. After most events there is not, and ``_propose`` is slow."""
         if self._lanes.counts or self._closings or self._learned or self._state.holders.changes:
             return True
-        if self._state.lines and self._state.admissions.has_business:
+        if self._state.lines.is_used and self._state.admissions.has_business:
             return True
         return self._gate.has_business or self._suspects.has_rulings or self._dependents.has_cancels
 
@@ -121,7 +121,9 @@ class Claimer:
                 commands.append(Cancel(gather_ids(pieces), by))
                 ticket.rulings.append(pieces)
             admits = (
-                self._state.admissions.gather(self._closings, self._state.now_ms) if self._state.lines else []
+                self._state.admissions.gather(self._closings, self._state.now_ms)
+                if self._state.lines.is_used
+                else []
             )
             claims += self._claims_at_once(admits)
             ticket.admits = admits
@@ -197,7 +199,7 @@ class Claimer:
         waits for these. That saves an entry of the ledger."""
         claims: _Claims = {}
         for admitting in admits:
-            pieces = admitting.pieces()
+            pieces = admitting.pieces
             if admitting.rule.merges or not self._lanes.takes_now(pieces, self._gate, self._state.now_ms):
                 continue
             for piece in self._intake.ready_at_once(pieces):
@@ -253,7 +255,7 @@ class Claimer:
         early = [(admitting, next(rest)) for admitting in ticket.admits if admitting.goes_first]
         for admitting, answer in early:
             if admitting.is_claimed:  # the answer to the claim says what happens with the tasks
-                self._state.admissions.ended(admitting, answer, self._state.now_ms)
+                self._state.admissions.answered(admitting, answer, self._state.now_ms)
         for claiming in ticket.claims:
             self._claim_answered(ticket.session, claiming, next(rest))
         late = [(admitting, next(rest)) for admitting in ticket.admits if not admitting.goes_first]
@@ -264,10 +266,13 @@ class Claimer:
             self._gate.declared()
 
     def _admit_answered(self, admitting: Admitting, answer: object) -> None:
-        placed = []
-        for piece, span in self._state.admissions.answered(admitting, answer, self._state.now_ms):
+        placed, spans = [], self._state.admissions.answered(admitting, answer, self._state.now_ms)
+        for piece, span in share_out(admitting.pieces, spans) if spans else ():
+            piece.enter(SliceState.SORTING)
             if span.outcome is Outcome.SETTLED:
                 placed.append(piece)
+            elif span.outcome is Outcome.LIMITED:
+                self._intake.line_up(piece)
             elif span.outcome is Outcome.UNALLOCATED:
                 self._dispatcher.park("dead", *under_own_ids(piece))
             else:
@@ -277,7 +282,7 @@ class Claimer:
     def _refused(self, claiming: Claiming, piece: TaskSlice) -> None:
         """The claim was refused for a reason that is not about the tasks."""
         if claiming.is_at_once:
-            self._intake.line_up(piece)  # it may have got no place, and then no other task may overtake it
+            self._intake.line_up(piece)  # it may have got no permit, and then its line waits for it
         else:
             self._intake.wait(piece, self._settings.held_look_ms, Outcome.HELD)
 

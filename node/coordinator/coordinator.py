@@ -112,6 +112,7 @@ class Coordinator:
                 self._reading.lines_loaded(self._reading.unconfirmed.pop(ticket))
             case m.Confirmed(ticket):
                 intake.confirmed(ticket)
+                state.line_loads.hurry()
             case (
                 m.Deferred()
                 | m.DelayedMoved()
@@ -192,7 +193,7 @@ class Coordinator:
         times.append(state.delays.next_look_ms(state.now_ms, state.wall_ms))
         times.append(state.dependents.next_look_ms())
         times.append(state.holders.next_look_ms())
-        if state.lines:
+        if state.lines.is_used:
             times.append(state.line_loads.next_look_ms())
         return min([time for time in times if time is not None], default=None)
 

@@ -65,7 +65,7 @@ class Intake:
             self.line_up(piece)
         self._look_at_dependents()
         self._state.holders.look(now_ms, self._state.wall_ms)
-        self.sort_now(self._lines.placed.take())
+        self.sort_now(self._state.holders.found.take())
 
     def session_opened(self) -> None:
         for _, pieces in self._dependents.take_cancels():
@@ -83,7 +83,8 @@ class Intake:
         self._suspects.handlers = self._lanes.handlers
         for piece in waiting:
             self.back(piece)
-        self.sort_now(self._lines.take_all())
+        self.sort_now(taken := self._lines.take_all())
+        self._lines.list_absent(taken)
 
     def reached(self, event: m.WorkerReached) -> None:
         if self._state.fleet.know(event.lease, event.worker) and self._settings.served:
@@ -104,7 +105,7 @@ class Intake:
             self._lanes.take_out(lambda piece: piece.partition in gone)
             self._suspects.drop(gone)
             self._other_apps.forget_unfit()
-        self._lines.assign(self._partitions.all_epochs())
+        self._lines.assign()
         self._dependents.assign(self._partitions.epochs())
         self._delays.assign()
 
@@ -131,7 +132,7 @@ class Intake:
     # --- sorting ------------------------------------------------------------------------------------------------
 
     def sort_now(self, pieces: Iterable[TaskSlice]) -> None:
-        """Unlike ``back``, this lets no other task overtake the pieces."""
+        """Unlike ``back``, this fetches nothing from the store again."""
         for piece in pieces:
             piece.enter(SliceState.SORTING)
             self.sort(piece)
@@ -174,6 +175,8 @@ class Intake:
             case Outcome.EXECUTED | Outcome.DEAD | Outcome.CANCELLED | Outcome.MERGED:
                 # A dead task was parked before it was settled, so the position may pass it.
                 self.settled(piece)
+                if piece.is_sure:
+                    self._lines.ended(piece)
                 # A former owner may have written a row. On Kafka the row at this place may be another task's.
                 if due_by_message(piece) and not self._partitions.queues:
                     self._delays.ended(piece)

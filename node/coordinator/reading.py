@@ -3,7 +3,7 @@ intake (intake.py) (pure)."""
 
 from __future__ import annotations
 
-from oncekeeper.log.delay_port import has_no_time
+from oncekeeper.log.delay_port import FetchedRows, WaitsFor, has_no_time
 from oncekeeper.log.port import Fetched, Gap
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.body_room import weight_of
@@ -27,6 +27,7 @@ class Reading:
         self._lanes = state.lanes
         self._ledger = state.ledger
         self._lines = state.lines
+        self._loads = state.line_loads
         self._delays = state.delays
         self._partitions = state.partitions
         self.unconfirmed: dict[int, m.LinesLoaded] = {}
@@ -55,8 +56,7 @@ class Reading:
             piece.ready_ms = stored_ms if stored_ms > batch.due_ms else batch.due_ms
             piece.weight = weight_of(batch)
             pieces.append(piece)
-        if line is None:
-            self._lines.expect(pieces)
+        read = pieces if line is None else ()
         if self._partitions.queues and (doubled := [*filter(may_have_copies, pieces)]):
             for piece in doubled:
                 self._bodies.add(piece)
@@ -69,7 +69,7 @@ class Reading:
             if line is None
             else self._backlog.admit_again(line, event.partition, pieces, event.next_offset)
         )
-        self._lines.note_absent(self._lanes.rule_of)
+        self._lines.list_absent(read)
         self._partitions.had_rules(event.partition, self._lines.entered - entered)
 
     def _join_and_sort(self, pieces: list[TaskSlice]) -> None:
@@ -85,6 +85,7 @@ class Reading:
         """Handles an answer of the store of delayed tasks."""
         match event:
             case m.Deferred(ticket):
+                self._loads.hurry()
                 for piece in self._delays.deferred(ticket):
                     self._intake.doubt_our_replica(piece)
             case m.DelayedMoved(ticket):
@@ -92,7 +93,7 @@ class Reading:
             case m.DueLoaded():
                 self._delays.loaded(event)
                 for partition, shelf in self._delays.found_shelves():
-                    self._lines.found(partition, shelf)
+                    self._loads.found(partition, shelf)
             case m.LinesLoaded() if event.has_dependents:
                 self.unconfirmed[ticket := next(self._state.numbers)] = event
                 self._state.effects.append(m.Confirm(ticket))
@@ -114,13 +115,20 @@ class Reading:
             self._lines.written(piece, due_ms & ~1)
 
     def lines_loaded(self, event: m.LinesLoaded) -> None:
-        for found in self._state.line_loads.loaded(event):
-            piece = _piece_of(found)
-            if has_no_time(found.row.due_ms):
-                self._bodies.add(piece)
-                self._intake.sort(piece)
-            else:  # a new rule has ended its debounce
-                self._delays.hand_on(piece, min(found.row.due_ms, self._state.wall_ms))
+        if self._partitions.is_current(event.load.partition, event.load.epoch):
+            self._loads.loaded(event, lambda rows: self._sort_loaded(rows, event.load.epoch))
+
+    def _sort_loaded(self, rows: FetchedRows, epoch: int) -> None:
+        pieces = [_piece_of(DueEntry(row, epoch, item)) for row, item in rows]
+        for (row, _), whole in zip(rows, pieces, strict=True):
+            for part in self._delays.take_in_hand(row):
+                piece = whole.part(part.offset - row.offset, part.count)
+                if row.reason is WaitsFor.TIME:  # a new rule has ended its debounce
+                    self._delays.hand_on(piece, min(row.due_ms, self._state.wall_ms))
+                else:
+                    self._bodies.add(piece)
+                    self._intake.sort(piece)
+        self._lines.list_absent(pieces)
 
     def _take_due(self, due: list[DueEntry]) -> None:
         pieces: list[TaskSlice] = []
@@ -138,25 +146,28 @@ class Reading:
         for piece in self._partitions.take_early(partitions):
             self._intake.back(piece)
         self._delays.changed(partitions)
-        self._lines.look_again(partitions)
+        self._lines.wake_all(partitions)
 
     # --- reading on ---------------------------------------------------------------------------------------------
 
     def read_more(self) -> None:
         is_open = bool(self._state.session and not self._state.draining and self._lanes.handlers)
         room = self._backlog.free() - self._forwarding.tasks - self._copies.tasks
-        if self._lines:
-            self._lines.look()
-            self._state.line_loads.end_rests()
+        is_behind = False
+        if self._lines.is_used:
+            self._loads.release_absent()
+            self._state.line_cache.examine()
+            self._state.line_cache.evict_idle()
             if is_open and room > 0:
-                self._state.effects.extend(self._state.line_loads.loads())
-            room -= self._lines.overflow
+                self._state.effects.extend(self._loads.loads())
+            is_behind = self._loads.is_behind
+            room -= 0 if self._lines.may_store else self._lines.tasks
         if is_open:
             self._delays.fetch_left(self._backlog.wanted_from_store)
         self._state.effects.extend(self._delays.look(self._state.now_ms, self._state.wall_ms, is_open, room))
         room -= self._delays.tasks
         is_open = is_open and self._delays.keeps_up
-        if is_open and not self._lines.waits_for_loads:
+        if is_open and not is_behind:
             self._state.effects.extend(
                 self._partitions.reads(room, self._backlog.needs, self._backlog.wanted_from_log)
             )

@@ -25,6 +25,7 @@ from oncekeeper.node.coordinator.waiting.dependents import Dependents
 from oncekeeper.node.coordinator.waiting.due_queue import DueQueue, DueSettings
 from oncekeeper.node.coordinator.waiting.forwarder import Forwarder
 from oncekeeper.node.coordinator.waiting.second_copies import SecondCopies
+from oncekeeper.node.coordinator.waiting.value_cache import ValueCache
 from oncekeeper.node.coordinator.waiting.value_holders import ValueHolders
 from oncekeeper.node.coordinator.waiting.value_lines import ValueLines
 from oncekeeper.node.coordinator.waiting.value_loads import ValueLoads
@@ -59,12 +60,13 @@ class CoordinatorState:
         self.dependents = Dependents(ledger, self.partitions)
         due = DueQueue(DueSettings(), 0)
         self.delays = Delays(self.partitions, self.numbers, due, self.dependents, ledger)
-        self.lines = ValueLines(
-            settings.values, ledger, self.partitions, self.bodies, self.dependents, self.delays
+        self.lines = ValueLines(ledger, self.partitions, self.dependents, self.delays, self.lanes.rule_of)
+        self.line_cache = ValueCache(settings.values, ledger, self.bodies, self.lines)
+        self.line_loads = ValueLoads(
+            settings.values, self.partitions, self.delays, self.lines, self.line_cache
         )
-        self.line_loads = ValueLoads(settings.values, self.partitions, self.lines)
-        self.holders = ValueHolders(settings.values, ledger, self.lanes, self.lines)
-        self.admissions = Admissions(settings.values, ledger, self.lines)
+        self.holders = ValueHolders(settings.values, ledger, self.lanes, self.lines, self.delays)
+        self.admissions = Admissions(settings.values, ledger, self.lines, self.line_cache)
         self.forwarding = Forwarder(settings.served, self.numbers, self.fleet.serves)
         self.other_apps = OtherApps()
         self.claimed_ids = ClaimedIds()

@@ -23,10 +23,11 @@ from oncekeeper.dedup.value_rules import ValueRule, parse_rule
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.base import messages as m
-from oncekeeper.node.coordinator.base.slices import TaskSlice
+from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
 from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.coordinator.waiting import delays, dependents
 from oncekeeper.node.coordinator.waiting.resumed import is_look
+from oncekeeper.node.coordinator.waiting.value_line import slices_of
 from oncekeeper.raft.ledger import commands as c
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.versions import NEWEST
@@ -50,7 +51,7 @@ WRITES = m.Defer | m.MoveDelayed | m.EnqueueDue
 READS = m.LoadLines | m.LoadDue | m.FetchDue | m.LookUp
 STEPS = ["Read", "LoadLines", "LoadDue", "FetchDue", "LookUp", "Defer", "MoveDelayed", "Confirm"]
 STEPS += ["propose", "apply", "work", "commit", "assign", "index"]
-MISHAPS = ["kill", "stop", "pause", "cancel", "remedy", "deploy", "copy", "forget"]
+MISHAPS = ["kill", "stop", "pause", "cancel", "remedy", "deploy", "copy", "forget", "misplace"]
 FAR_SWEEP_MS = 600_000
 STALL_MS_MAX = delays.RELOAD_MS + 5_000
 """After the faults, some task must end in this time. A late write of a former owner is found after RELOAD_MS."""
@@ -81,10 +82,6 @@ class StormNode(FakeNode):
         if isinstance(event, m.SessionBegan):
             self.apply_all()
         super().feed(event)
-        for owned in self.coordinator._state.lines.owned.values():
-            for line in owned.lines.values():
-                offsets = [entry.piece.offset for entry in line.entries]
-                assert offsets == sorted(offsets), "a task could be overtaken"
 
     def assign(self):
         if self.alive and self.session:
@@ -405,6 +402,13 @@ class Storm(World):
         elif mishap == "forget" and node.alive:  # all that it has in memory
             node.feed(m.Assigned({}, node.queues))
             node.assign()
+        elif mishap == "misplace":  # as a bug could: the first task of each line goes astray for a while
+            lines, intake = node.coordinator._state.lines, node.coordinator._intake
+            for line in lines.all():
+                for piece in slices_of(lines.take(line, [*line.present()][:1])):
+                    piece.enter(SliceState.SORTING)
+                    intake.wait(piece, draw.choice((10, 2_000)), c.Outcome.HELD)
+                    lines.wake(line)
         elif mishap == "copy":  # a program has lost the answer to its submit
             self.append(self.tasks[task_id])
 

@@ -74,22 +74,27 @@ _IN_COORDINATOR = (
     _plant(
         "stored-line-overtaken",
         "a node that opens a line does not look for its earlier tasks in the store",
-        edit(ValueLines, "_line", "ALL if owned.is_bare", "ALL if True"),
+        edit(ValueLines, "open", "ALL if owned.is_bare", "ALL if True"),
     ),
     _plant(
         "stored-tail-forgotten",
         "a line goes on with new tasks, although some before them have gone to the store",
-        edit(ValueLine, "missed", "min(self.known_to, offset)", "self.known_to"),
+        edit(ValueLine, "release", "min(self.known_to, first)", "self.known_to"),
     ),
     _plant(
         "reservation-ignored",
         "a task starts before an earlier one whose wait is over, and which is still in the store",
-        edit(ValueLines, "is_waiting", "due_ms = reservation.row.due_ms", "return True"),
+        edit(
+            ValueLines,
+            "is_waiting",
+            "if reservation.row.reason",
+            "return True\n    if reservation.row.reason",
+        ),
     ),
     _plant(
         "absent-task-overtaken",
         "a task starts before an earlier one that was read, and has not come to its line yet",
-        edit(ValueLines, "expect", "if piece.batch.per and", "if False and"),
+        edit(ValueLines, "list_absent", "in pieces:", "in ():"),
     ),
     Plant(
         "stored-tail-goes-first",
@@ -121,7 +126,7 @@ _IN_COORDINATOR = (
     _plant(
         "offsets-left-out",
         "a node does not tell the ledger which of two debounced tasks is newer",
-        edit(Admitting, "command", "[offset for piece", "[0 for piece"),
+        edit(Admitting, "command", "[offset for offset", "[0 for offset"),
     ),
     _plant(
         "debounce-not-awaited",
@@ -131,7 +136,7 @@ _IN_COORDINATOR = (
     Plant(
         "stored-lines-not-found",
         "the new owner of a partition does not look for lines in the store",
-        edit(ValueLines, "found", "self._is_used = True", "return"),
+        edit(ValueLoads, "found", "self._lines.is_used,", "return; _,"),
         {"values": True, "fault": "cluster restored"},
     ),
 )

@@ -15,12 +15,11 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
-from oncekeeper.log.delay_port import has_order
 from oncekeeper.log.port import Fetched, Gap
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.left_tasks import LeftLine, LeftTasks
 from oncekeeper.node.coordinator.base.messages import CoordinatorSettings, PartitionView
-from oncekeeper.node.coordinator.base.slices import Left, LineName, SliceState, TaskSlice, line_name
+from oncekeeper.node.coordinator.base.slices import LineName, SliceState, TaskSlice, line_name
 from oncekeeper.node.coordinator.base.timed_waits import TimedWaits
 from oncekeeper.raft.ledger.commands import Outcome
 
@@ -132,8 +131,6 @@ class Partitions:
         """The queue of each partition. Empty if the log mixes the queues in its partitions."""
         self.paused: frozenset[str] = frozenset()
         """The queues that are paused now."""
-        self.passed_in_order: Left[TaskSlice] = Left()
-        """Tasks with an order that the position may pass now. Their lines may be waiting for them."""
 
     def assign(self, positions: Mapping[int, int]) -> frozenset[int]:
         """Owns exactly these partitions from now on, new ones from the given positions.
@@ -184,8 +181,6 @@ class Partitions:
             offsets = self._owned[piece.partition].offsets
             for first, count in piece.places():
                 offsets.settle(first, count)
-            if piece.batch.per and has_order(piece.batch):
-                self.passed_in_order.append(piece)
 
     def is_in_hand(self, number: int, offset: int) -> bool:
         """Whether the task was read, and the position may not pass it yet."""

@@ -142,10 +142,10 @@ class TaskSlice(msgspec.Struct, eq=False):
             self._ids = self.batch.ids if is_whole else self.batch.ids.part(self.at, self.count)
         return self._ids
 
-    @property
-    def first_id(self) -> TaskId:
-        ids = self.ids
-        return ids.runs[0][0] if ids.runs else ids.keys[0]
+    def id_at(self, offset: int) -> TaskId:
+        """Returns the id of one task of a slice that is not joined."""
+        ids, at = self.batch.ids, self.at + offset - self.offset
+        return ids.keys[at] if ids.keys else ids.runs[0][0] + at
 
     @property
     def offsets(self) -> Sequence[int]:

@@ -8,19 +8,21 @@ after that one has ended.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
+from operator import itemgetter
 
 import msgspec
 from attrs import define, field
 
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.dedup.value_rules import ValueRule
-from oncekeeper.log.delay_port import when_admitted
 from oncekeeper.message.parent_names import parent_anywhere
 from oncekeeper.node.coordinator.base.messages import LedgerReads, ValueSettings
 from oncekeeper.node.coordinator.base.settlements import Closing
-from oncekeeper.node.coordinator.base.slices import SliceState, SpanReader, TaskSlice, gather_ids, is_keyed
-from oncekeeper.node.coordinator.waiting.value_line import InLine, ValueLine
+from oncekeeper.node.coordinator.base.slices import TaskSlice, gather_ids, is_keyed
+from oncekeeper.node.coordinator.waiting.value_cache import ValueCache
+from oncekeeper.node.coordinator.waiting.value_line import InLine, ValueLine, slices_of
 from oncekeeper.node.coordinator.waiting.value_lines import Turns, ValueLines
 from oncekeeper.raft.ledger.commands import Admit, Answered, Outcome, Result, Span
 from oncekeeper.raft.ledger.value_table import VALUES_SINCE
@@ -38,7 +40,9 @@ class Admitting(msgspec.Struct):
     handler: str
     rule: ValueRule
     queue: str  # "" unless the ledger needs it
-    entries: list[tuple[ValueLine, InLine]] = []
+    tasks: list[tuple[int, InLine]] = []  # by offset
+    lines: dict[bytes, ValueLine] = {}
+    pieces: list[TaskSlice] = []
     counted: int = 0
     """How many of them will probably add to the places."""
     is_claimed: bool = False
@@ -50,16 +54,12 @@ class Admitting(msgspec.Struct):
         a task that the proposal claims."""
         return self.is_claimed or bool(self.rule.unique)
 
-    def pieces(self) -> list[TaskSlice]:
-        return [entry.piece for _, entry in self.entries]
-
     def unclaimed(self) -> list[TaskSlice]:
-        return [] if self.is_claimed else self.pieces()
+        return [] if self.is_claimed else self.pieces
 
     def command(self, wall_ms: int) -> Admit:
-        pieces = self.pieces()
-        keys = b"".join([entry.key * entry.piece.count for _, entry in self.entries])
-        offsets = tuple([offset for piece in pieces for offset in piece.offsets])
+        pieces, keys = self.pieces, b"".join([entry.key for _, entry in self.tasks])
+        offsets = tuple([offset for offset, _ in self.tasks])
         times: list[int] = []
         for piece in pieces if self.rule.debounce_ms else ():
             times += [min(wall_ms, max(piece.ready_ms, piece.batch.submitted_ms) or wall_ms)] * piece.count
@@ -69,7 +69,7 @@ class Admitting(msgspec.Struct):
         )
 
 
-_Found = dict[tuple[int, str, ValueRule, str, bool], Admitting]
+_Found = dict[object, Admitting]
 
 
 def _parents(pieces: Iterable[TaskSlice]) -> tuple[TaskId, ...]:
@@ -84,6 +84,7 @@ class Admissions:
     _settings: ValueSettings
     _ledger: LedgerReads
     _lines: ValueLines
+    _cache: ValueCache
 
     rest_ms: int | None = None
     """Until when no request is made."""
@@ -91,7 +92,7 @@ class Admissions:
 
     @property
     def has_business(self) -> bool:
-        return self._lines.has_changes or bool(self._lines.ready) or self.rest_ms is not None
+        return bool(self._lines.changed or self._lines.ready) or self.rest_ms is not None
 
     def gather(self, closings: Iterable[Closing], now_ms: int) -> list[Admitting]:
         """Takes from the lines what may ask now. The proposal must settle the ``closings`` before it asks."""
@@ -102,20 +103,25 @@ class Admissions:
             return []
         if lines.tasks:
             lines.ending = Counter(self._given_up(closings))
-            lines.wake_lines([*map(when_admitted, lines.ending)])
+            lines.freed(lines.ending)
         found: _Found = {}
         left = TASKS_MAX
         for _ in range(2):  # a line may have changed while it waited for its turn, and then needs a new one
-            lines.examine()
+            self._cache.examine()
             for turns in list(lines.ready):
                 if left <= 0 or len(found) >= COMMANDS_MAX:
                     break
                 left -= self._take(turns, left, found)
                 if waiting := lines.ready.pop(turns):
                     lines.ready[turns] = waiting  # at the end, so that the others go first next time
-            if not lines.has_changes:
+            if not lines.changed:
                 break
         lines.ending = {}
+        for admitting in found.values():
+            admitting.tasks.sort(
+                key=itemgetter(0)
+            )  # neighbours in the log are then claimed and run as one slice
+            admitting.pieces += slices_of(admitting.tasks)
         return list(found.values())
 
     def _given_up(self, closings: Iterable[Closing]) -> Iterator[bytes]:
@@ -138,60 +144,40 @@ class Admissions:
                 room = (self._settings.merging_max if head.rule.merges else self._settings.placed_max) - used
                 if room <= 0:
                     break
-                count = count if head.rule.merges else min(count, room)
+                count = count if head.rule.merges or count < room else room
             waiting.popleft()
-            line.is_ready = False
-            if head is None or lines.turns_of(head) != turns or not (free := lines.free(line)):
+            if head is None or lines.turns_of(head) != turns or not (free := lines.free(line, head)):
+                line.has_turn = False
                 lines.wake(line)
                 continue
-            line.is_asking = True
-            for at, entry in enumerate(lines.take(line, count if head.rule.merges else min(count, free))):
-                queue = entry.piece.batch.queue if entry.rule.unique == "waiting" else ""
-                alike = partition, handler, entry.rule, queue, is_keyed(entry.piece)
-                admitting = found.get(alike)
-                if admitting is None:
-                    admitting = found[alike] = Admitting(partition, handler, entry.rule, queue)
-                admitting.entries.append((line, entry))
-                added = int(adds and at == 0) if entry.rule.merges else entry.piece.count
-                admitting.counted += added
-                self._asked[where] += added
-                used += added
-                total += entry.piece.count
+            rule = head.rule
+            tasks = lines.take(line, line.next_tasks(head, count if rule.merges or count < free else free))
+            alike = partition, handler, rule, head.piece.batch.queue if rule.unique == "waiting" else ""
+            kind = alike, is_keyed(head.piece)
+            admitting = found.get(kind) or found.setdefault(kind, Admitting(*alike))
+            admitting.tasks += tasks
+            admitting.lines[head.key] = line
+            admitting.counted += (added := adds if rule.merges else len(tasks))
+            used, total = used + added, total + len(tasks)
+        self._asked[where] = used - self._ledger.values.unclaimed[where]
         return total
 
-    def ended(self, admitting: Admitting, answer: object, now_ms: int) -> bool:
-        """Lets the lines ask again. The caller must at once put back the tasks that have got no place. Returns
-        False if the lines are not ours any more."""
-        where = admitting.partition, admitting.handler
-        self._asked[where] -= admitting.counted
-        if not self._asked[where]:
-            del self._asked[where]
+    def answered(self, admitting: Admitting, answer: object, now_ms: int) -> Sequence[Span]:
+        """Lets the lines ask again, and returns the answer for the tasks. Those that are LIMITED keep their
+        positions as absent tasks. Returns nothing if the partition is not ours any more."""
+        self._asked -= Counter({(admitting.partition, admitting.handler): admitting.counted})
         if not isinstance(answer, Answered):
-            self.rest_ms = now_ms + REST_MS
-        if not self._lines.has(admitting.entries[0][0]):
-            return False
-        has_moved = isinstance(answer, Answered) and any(
-            each.outcome is not Outcome.LIMITED for each in answer.spans
-        )
-        for line, _ in admitting.entries:
-            line.is_asking = False
-            if has_moved:
-                line.active_ms = now_ms
-            self._lines.wake(line)
-        return True
-
-    def answered(self, admitting: Admitting, answer: object, now_ms: int) -> list[tuple[TaskSlice, Span]]:
-        """Puts the tasks that were refused back into their lines. Returns the others, each with its answer."""
-        if not self.ended(admitting, answer, now_ms):
-            return []
-        if not isinstance(answer, Answered):
-            answer = Answered((Span(sum(piece.count for piece in admitting.pieces()), Outcome.LIMITED),))
-        reader, others = SpanReader(answer.spans), []
-        for line, entry in admitting.entries:
-            for piece, span in reader.take(entry.piece):
-                if span.outcome is Outcome.LIMITED:
-                    self._lines.add(line, InLine(piece, entry.key, entry.rule))
-                else:
-                    piece.enter(SliceState.SORTING)
-                    others.append((piece, span))
-        return others
+            answer, self.rest_ms = Answered((Span(len(admitting.tasks), Outcome.LIMITED),)), now_ms + REST_MS
+        owned, tasks = self._lines.owned.get(admitting.partition), iter(admitting.tasks)
+        if owned is None or owned.epoch != admitting.pieces[0].epoch:
+            return ()
+        for span in answer.spans:
+            is_refused = span.outcome is Outcome.LIMITED
+            for offset, entry in islice(tasks, span.count):
+                line = admitting.lines[entry.key]
+                line.has_turn = False
+                if not is_refused:
+                    line.active_ms = now_ms
+                    line.finish(offset)
+                self._lines.wake(line)
+        return answer.spans

@@ -24,7 +24,6 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
-import msgspec
 from attrs import define, field
 
 from oncekeeper.log.delay_port import (
@@ -412,16 +411,12 @@ class Delays:
     def not_in_hand(self, rows: Iterable[Delayed]) -> Iterator[Delayed]:
         return (part for row in rows for part in self._due_queue.not_busy(row))
 
-    def take_in_hand(
-        self, found: Iterable[tuple[Delayed, Fetched | Undecodable]], epoch: int
-    ) -> list[DueEntry]:
-        """Returns those of the fetched tasks that this node does not have in memory yet."""
-        entries = []
-        for row, item in found:
-            for part in self._due_queue.not_busy(row):
-                self._due_queue.take(part)
-                entries.append(DueEntry(part, epoch, item if part is row else _part_of_item(item, part)))
-        return entries
+    def take_in_hand(self, row: Delayed) -> list[Delayed]:
+        """Returns the parts of a fetched row that this node did not have in memory yet."""
+        parts = self._due_queue.not_busy(row)
+        for part in parts:
+            self._due_queue.take(part)
+        return parts
 
     def fetched(self, event: m.DueFetched) -> list[DueEntry]:
         self._fetching -= sum(row.count for row in (*event.fetch.rows, *event.rest))
@@ -568,12 +563,6 @@ def _standing(store: DelayStore, read: Fetched) -> Iterator[Delayed]:
             or item.batch.ids == read.batch.part(row.offset - read.base, row.count).ids
         ):
             yield row
-
-
-def _part_of_item(item: Fetched | Undecodable, row: Delayed) -> Fetched | Undecodable:
-    if isinstance(item, Undecodable):
-        return msgspec.structs.replace(item, base=row.offset, count=row.count)
-    return Fetched(row.partition, row.offset, item.batch.part(row.offset - item.base, row.count))
 
 
 def _rows_of(piece: TaskSlice) -> list[Delayed]:

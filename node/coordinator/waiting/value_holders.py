@@ -13,9 +13,12 @@ from attrs import define, field
 
 from oncekeeper.dedup.ids import TaskId, ids_of
 from oncekeeper.dedup.value_rules import ValueRule, parse_rule
+from oncekeeper.log.delay_port import when_admitted
 from oncekeeper.node.coordinator.base.messages import LedgerReads, ValueSettings
-from oncekeeper.node.coordinator.base.slices import Left
+from oncekeeper.node.coordinator.base.slices import Left, TaskSlice
 from oncekeeper.node.coordinator.scheduling.lanes import Lanes
+from oncekeeper.node.coordinator.waiting.delays import Delays
+from oncekeeper.node.coordinator.waiting.value_line import slices_of
 from oncekeeper.node.coordinator.waiting.value_lines import ValueLines
 from oncekeeper.raft.ledger.commands import ChangeRule, Outcome
 from oncekeeper.raft.ledger.value_table import IN_TURNS_SINCE, ValuePlace
@@ -30,7 +33,10 @@ class ValueHolders:
     _ledger: LedgerReads
     _lanes: Lanes
     _lines: ValueLines
+    _store: Delays
 
+    found: Left[TaskSlice] = field(factory=Left, init=False)
+    """Holders that were taken out of their lines, and must be sorted."""
     changes: Left[ChangeRule] = field(factory=Left, init=False)
     """For the next proposal. If they are lost, the next round finds them again."""
     _look_ms = 0
@@ -81,4 +87,16 @@ class ValueHolders:
             del self._sought[place.id]
         else:
             self._sought[place.id] = first_ms, now_ms
-            self._lines.seek(place)
+            self._find(place)
+
+    def _find(self, place: ValuePlace) -> None:
+        owned = self._lines.owned[place.partition]
+        line = owned.lines.get(when_admitted(place.key))
+        if line and (
+            tasks := [(at, each) for at, each in line.present() if each.piece.id_at(at) == place.id]
+        ):
+            self.found += slices_of(self._lines.take(line, tasks))
+            self._lines.wake(line)
+        elif not self._store.is_in_hand(place.partition, place.offset):
+            self._lines.is_used = True
+            owned.sought[place.id] = bool(place.rule.debounce_ms) and not place.was_claimed

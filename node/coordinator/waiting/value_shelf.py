@@ -30,10 +30,8 @@ class ValueShelf:
         """Whether to begin a sweep as soon as possible."""
         self.round_ms = round_ms
         self.was_swept = False
-        self.crowded: set[str] = set()
-        """Handlers that had too many lines in memory. The sweep waits for them."""
-        self.heavy: set[str] = set()
-        """The same for handlers whose bodies took too much memory."""
+        self.crowded: dict[str, bool] = {}
+        """Handlers that had too many lines in memory, or (True) too large tasks. The sweep waits for them."""
         self._lines = 0
         self._is_urgent = False
 

@@ -41,6 +41,7 @@ from oncekeeper.node.api import LedgerAndLog
 from oncekeeper.node.coordinator.base.messages import CoordinatorSettings, PartitionView
 from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
 from oncekeeper.node.coordinator.coordinator import Coordinator
+from oncekeeper.node.coordinator.waiting.value_line import slices_of
 from oncekeeper.node.pools.events import AtWork, Frozen
 from oncekeeper.node.telemetry.node_counts import NodeCounts
 from oncekeeper.node.telemetry.stall import OF_VALUES, Stall, by_cause
@@ -176,8 +177,7 @@ class StallWatch:
             by_partition.setdefault(first.partition, []).append(first)
         for at, line in enumerate(lines, 1):
             near = by_partition.get(line.partition, [])
-            for entry in line.entries:
-                piece = entry.piece
+            for piece in slices_of(line.present()):
                 counts[name := (piece.batch.queue, piece.batch.handler)] += 1
                 if counts[name] <= IN_LINE_MAX or (near and _overlaps(piece, near)):
                     found.append(piece)

@@ -1,0 +1,163 @@
+"""Decides for each line of a value whether it gets a turn, needs a load, or leaves the memory (pure).
+
+Every task is read, however many wait before it, so a flood of one value hides no other value. What does not fit
+into memory goes to the store: the tail of a long line, lines that are blocked for long, and further lines of a
+handler that has many already. The order depends on none of this.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from itertools import filterfalse, islice
+from operator import attrgetter
+
+from attrs import define
+from oncekeeper.node.coordinator.base.store_requests import ALL
+
+from oncekeeper.log.delay_port import shelf_of
+from oncekeeper.node.coordinator.base.body_room import BodyRoom
+from oncekeeper.node.coordinator.base.messages import LedgerReads, ValueSettings
+from oncekeeper.node.coordinator.base.slices import line_name
+from oncekeeper.node.coordinator.waiting.value_line import InLine, ValueLine
+from oncekeeper.node.coordinator.waiting.value_lines import OwnedLines, Turns, ValueLines
+from oncekeeper.node.coordinator.waiting.value_shelf import ValueShelf
+
+READY_IDLE = 120
+"""A line that is not blocked stays in memory this many times as long as a blocked one."""
+LEAVING_MAX = 1_024  # idle lines in one turn of the event loop
+
+
+@define(eq=False, slots=False)
+class ValueCache:
+    _settings: ValueSettings
+    _ledger: LedgerReads
+    _bodies: BodyRoom
+    _lines: ValueLines
+
+    _idle_check_ms = 0
+
+    def examine(self) -> None:
+        lines = self._lines
+        changed, lines.changed = lines.changed, {}
+        for line in changed:
+            owned = lines.owned[line.partition]
+            if not (line.has_turn or line.is_leaving):
+                self._go_on(owned, line)
+            if line.count > 1:
+                self._cut(line, self.kept_tasks(line))
+            if line.has_turn:
+                continue
+            if len(line.tasks) > line.count:
+                owned.incomplete[line.number] = line
+            elif not line.tasks and line.load_to is None and (line.is_leaving or line.known_to == ALL):
+                self._forget(owned, line)
+
+    def _go_on(self, owned: OwnedLines, line: ValueLine) -> None:
+        lines = self._lines
+        head = lines.head(line)
+        if head is not None and not lines.free(line, head):
+            if lines.tasks > self._settings.tasks_max or (head.piece.weight and self._lacks_bytes(head)):
+                self.evict(line, needs_sweep=False)
+        elif (first := head or _first(line)) and self._is_crowded(
+            line, first, turns := lines.turns_of(first)
+        ):
+            self.evict(line, needs_sweep=True)
+        elif head is not None:
+            line.has_turn = True
+            (lines.ready.get(turns) or lines.ready.setdefault(turns, deque())).append(line)
+        elif line.needs_load():
+            owned.wanted[line.number] = line
+
+    def _is_crowded(self, line: ValueLine, first: InLine, turns: Turns) -> bool:
+        is_heavy = first.piece.weight > 0 and turns[2] and self._lacks_bytes(first)
+        if self.has_room(turns, is_heavy) or not self._lines.may_store:
+            return False
+        self.shelf(line.partition, line.number).crowded[turns[1]] = is_heavy
+        # Lines from a sweep have waited, so they get some more room.
+        return not (line.is_swept and self.has_room(turns, is_heavy, 2 * self._settings.sweep_rows))
+
+    def has_room(self, turns: Turns, is_heavy: bool, more: int = 0) -> bool:
+        """Whether a further line may wait for its turn. One with large tasks may if nothing else waits."""
+        waiting = len(self._lines.ready.get(turns, ()))
+        if is_heavy:
+            return not (waiting or self._ledger.values.unclaimed[turns[:2]])
+        return waiting < self._settings.ready_max + more
+
+    def _lacks_bytes(self, entry: InLine | None) -> bool:
+        if entry is None or not entry.piece.weight:
+            return False
+        return not self._bodies.wants(line_name(entry.piece.batch), entry.piece.partition)
+
+    def kept_tasks(self, line: ValueLine) -> int:
+        """Returns how many tasks the line may keep in memory."""
+        settings, tasks, bodies = self._settings, self._lines.tasks, self._bodies
+        if tasks > settings.tasks_max:
+            return 1
+        if bodies.total and bodies.free < bodies.total and (first := _first(line)) and first.piece.weight:
+            return 1
+        kept = settings.line_tasks if 2 * tasks < settings.tasks_max else settings.line_tasks // 16
+        if line.count > kept and line.has_turn and (first := _first(line)) and first.rule.merges:
+            kept = settings.tasks_max // 4  # they all go at once
+        return kept or 1
+
+    def _cut(self, line: ValueLine, kept: int) -> None:
+        if line.count > kept and self._lines.may_store:
+            self._lines.store(line, self._lines.take(line, [*islice(line.present(), kept, None)]))
+
+    def evict(self, line: ValueLine, needs_sweep: bool) -> None:
+        if self._lines.may_store:
+            self._cut(line, 0)
+            line.is_leaving, line.needs_sweep = True, needs_sweep
+            self._lines.owned[line.partition].wanted.pop(line.number, None)
+            self._lines.changed[line] = None
+
+    def _forget(self, owned: OwnedLines, line: ValueLine) -> None:
+        self._lines.changed.pop(line, None)
+        for lines in owned.lines, owned.wanted, owned.incomplete:
+            lines.pop(line.number, None)
+        if line.known_to != ALL:
+            shelf = self.shelf(line.partition, line.number)
+            shelf.note(line.number)
+            shelf.is_due |= line.needs_sweep  # only now: a sweep during the write could miss the line
+
+    def shelf(self, partition: int, number: int) -> ValueShelf:
+        shelves = self._lines.owned[partition].shelves
+        if (first := shelf_of(number)) not in shelves:
+            shelves[first] = ValueShelf(first, self._lines.now_ms + self._settings.sweep_ms)
+        return shelves[first]
+
+    def evict_idle(self) -> None:
+        """Stores lines that make no progress, because their tasks hold back the position of the partition."""
+        lines, idle_ms = self._lines, self._settings.idle_ms
+        if lines.now_ms < self._idle_check_ms or not lines.may_store:
+            return
+        idle = [*islice(self._idle(), LEAVING_MAX)]
+        for line, needs_sweep in idle:
+            line.has_turn = False
+            self.evict(line, needs_sweep)
+        self._idle_check_ms = lines.now_ms + (idle_ms if len(idle) < LEAVING_MAX else idle_ms // 20)
+        self.examine()
+
+    def _idle(self) -> Iterator[tuple[ValueLine, bool]]:
+        lines, idle_ms = self._lines, self._settings.idle_ms
+        for waiting in filter(None, lines.ready.values()):
+            # Large tasks that have a permit come back from the store only if their handler has room for them.
+            since_ms = lines.now_ms - (1 if self._lacks_bytes(_first(waiting[0])) else READY_IDLE) * idle_ms
+            while waiting and waiting[0].active_ms < since_ms:
+                yield waiting.popleft(), True
+        for line in filter(attrgetter("count"), filterfalse(attrgetter("has_turn"), lines.all())):
+            if line.number in lines.owned[line.partition].wanted:
+                if (
+                    self._bodies.free <= 0
+                ):  # nothing is loaded now, and these lines may be what takes the room
+                    yield line, True
+            elif line.active_ms < lines.now_ms - idle_ms:
+                if (head := line.head()) is not None and lines.free(line, head):
+                    lines.wake(line)
+                else:
+                    yield line, head is None
+
+
+def _first(line: ValueLine) -> InLine | None:
+    return next(line.present())[1] if line.count else None
