@@ -284,6 +284,9 @@ class Coordinator:
         """Returns the lines in memory. They may be too many to go through in one turn of the event loop."""
         return self._state.lines.all()
 
+    def absent_from_lines(self) -> Iterator[tuple[int, int]]:
+        return self._state.line_loads.longest_absent()
+
     def outside_of_lines(self) -> Iterator[TaskSlice]:
         """Yields the slices in memory that stand in no line of a value."""
         yield from (piece for piece, _ in self._state.partitions.waiting())

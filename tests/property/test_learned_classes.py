@@ -43,9 +43,7 @@ def play(seed: int) -> None:
             run_schedule(world, 30, kills=0.005)
             world.pass_time(1_000)
             seen |= {
-                node.coordinator.lanes.computes("app.turns")
-                for node in world.nodes.values()
-                if node.alive
+                node.coordinator.lanes.computes("app.turns") for node in world.nodes.values() if node.alive
             }
     settle_all(world)
     assert seen == {False, True}, "its class has changed"

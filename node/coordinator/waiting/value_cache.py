@@ -13,12 +13,12 @@ from itertools import filterfalse, islice
 from operator import attrgetter
 
 from attrs import define
-from oncekeeper.node.coordinator.base.store_requests import ALL
 
 from oncekeeper.log.delay_port import shelf_of
 from oncekeeper.node.coordinator.base.body_room import BodyRoom
 from oncekeeper.node.coordinator.base.messages import LedgerReads, ValueSettings
 from oncekeeper.node.coordinator.base.slices import line_name
+from oncekeeper.node.coordinator.base.store_requests import ALL
 from oncekeeper.node.coordinator.waiting.value_line import InLine, ValueLine
 from oncekeeper.node.coordinator.waiting.value_lines import OwnedLines, Turns, ValueLines
 from oncekeeper.node.coordinator.waiting.value_shelf import ValueShelf

@@ -52,6 +52,13 @@ class ValueLoads:
     def next_look_ms(self) -> int | None:
         return self._absent_ms if any(owned.incomplete for owned in self._running()) else None
 
+    def longest_absent(self) -> Iterator[tuple[int, int]]:
+        """Yields each partition that has an absent task, with the lowest such offset."""
+        for owned in self._running():
+            offset = min((next(line.absent(), ALL) for line in owned.incomplete.values()), default=ALL)
+            if offset < self._partitions.read_to(owned.partition):
+                yield owned.partition, offset
+
     def hurry(self) -> None:
         """Tasks may just have gone to the store."""
         self._absent_ms = 0

@@ -199,6 +199,7 @@ class StallWatch:
                 ("overdue", handler), ids[0], Stall("overdue", len(ids), (handler,), (), id_text(ids[0]))
             )
         yield from _of_run_times(at_work)
+        yield from self._of_lost(pieces)
         for (queue, handler, state), some in alike.items():
             if state is SliceState.IN_LINE:
                 some = [piece for piece in some[:IN_LINE_MAX] if self._could_get_place(piece)]
@@ -214,6 +215,16 @@ class StallWatch:
             if not is_well:
                 yield self._group((queue, handler, state), some, state)
         yield from self._of_log(firsts, pieces)
+
+    def _of_lost(self, pieces: Sequence[TaskSlice]) -> Iterator[_Group]:
+        """Yields a group for a task that its line waits for, and that no part of the coordinator has."""
+        for partition, offset in self._coordinator.absent_from_lines():
+            if not any(each.partition == partition and offset in each.offsets for each in pieces):
+                detail = (
+                    f"It has lost track of the task at offset {offset} of partition {partition}, which holds "
+                    "back the later tasks of its value. Restart the node."
+                )
+                yield _Group(("lost", partition), offset, Stall("step", 1, detail=detail))
 
     def _moved(self) -> set[_Line]:
         """Returns each pair of queue and handler that has had a task end on this node since the last look."""

@@ -19,9 +19,8 @@ from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.flows import with_flows
 from oncekeeper.node.coordinator.base.partitions import Partitions
 from oncekeeper.node.coordinator.scheduling.limit_gate import LimitGate
-from oncekeeper.node.coordinator.waiting import value_lines
+from oncekeeper.node.coordinator.waiting import value_cache
 from oncekeeper.node.coordinator.waiting.delays import RELOAD_MS
-from oncekeeper.node.coordinator.waiting.value_lines import ValueLines
 from oncekeeper.node.pools.events import AtWork, Frozen, Lengthy
 from oncekeeper.node.telemetry.node_counts import NodeCounts
 from oncekeeper.node.telemetry.stall import Stall, by_cause
@@ -33,7 +32,7 @@ from oncekeeper.raft.ledger.limits import Limit
 from oncekeeper.raft.ledger.value_table import VALUES_SINCE
 from oncekeeper.sql.outbox_look import OutboxLook, OutboxRows
 from oncekeeper.submits.owned_records import mark_of
-from tests.support.coordinated import RescheduleCaller, World, handler
+from tests.support.coordinated import RescheduleCaller, World, handler, settle_all
 from tests.support.counted_lines import lines_of
 
 STALL_MS = 3_000
@@ -109,9 +108,24 @@ def test_a_line_behind_a_running_task_of_its_value_is_not_stuck_but_one_with_a_f
     one.world.submit("pay", 3)
     assert (one.after(STALL_MS + 1000), len(one.node.works)) == ([], 1)
     one = Watched(per="n ordered=n", version=VALUES_SINCE)
-    monkeypatch.setattr(ValueLines, "_goes_on", lambda *_: True)  # no line gets its turn
+    monkeypatch.setattr(value_cache.ValueCache, "_go_on", lambda *_: None)  # no line gets its turn
     one.world.submit("pay", 3)
     assert one.after(STALL_MS + 1000) == [("step", 3)]
+
+
+def test_a_task_that_a_bug_loses_from_its_line_is_shown_and_never_overtaken() -> None:
+    one = Watched(per="n ordered=n", version=VALUES_SINCE)
+    first, *_ = ids = one.world.submit("pay", 4)
+    one.after(500)
+    (line,) = one.node.coordinator.value_lines()
+    one.node.coordinator._state.lines.take(line, [next(line.present())])
+    one.node.work_one()
+    one.after(20 * STALL_MS)
+    assert any("has lost track of the task at offset 1" in stall.detail for stall in one.watch.stalls)
+    assert ([*one.world.starts], len(one.node.works)) == ([first], 0)
+    one.world.start("n1")
+    settle_all(one.world)
+    assert [*one.world.starts] == [*ids]
 
 
 def with_lines(count: int) -> Watched:
@@ -141,7 +155,7 @@ def test_no_turn_of_a_look_grows_with_the_lines_of_values(monkeypatch: pytest.Mo
 
 
 def test_idle_lines_leave_the_memory_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(value_lines, "LEAVING_MAX", 100)
+    monkeypatch.setattr(value_cache, "LEAVING_MAX", 100)
     one = with_lines(1_500)
     lines = one.node.coordinator.value_lines()
     for line in lines:
@@ -149,7 +163,7 @@ def test_idle_lines_leave_the_memory_a_few_at_a_time(monkeypatch: pytest.MonkeyP
     left = [0]
     for _ in range(40):
         one.world.pass_time(500)
-        left.append(sum(line.is_leaving or not line.entries for line in lines))
+        left.append(sum(line.is_leaving or not line.count for line in lines))
     assert (max(after - before for before, after in itertools.pairwise(left)), left[-1]) == (100, len(lines))
 
 
