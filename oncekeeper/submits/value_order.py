@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import groupby
 from typing import TypeVar
 
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of
@@ -12,6 +13,8 @@ from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.value_keys import sort_key, value_keys
 
 T = TypeVar("T")
+ROUND_VALUES_MIN = 1_024
+"""A round has a row in each partition, so smaller rounds would make many small rows."""
 
 
 class ValueOrder:
@@ -19,13 +22,23 @@ class ValueOrder:
     order. Raises InvalidTask if ``per`` is no rule.
 
     A row of the log has consecutive ids, and all its tasks are in one partition. Unsorted, nearly each marked task
-    would need a row of its own."""
+    would need a row of its own.
+
+    With many values, the first task of each comes first, then the second of each, and so on. Nodes run them in
+    such rounds, and consecutive ids cost the ledger and the history much less than scattered ones."""
 
     def __init__(self, per: str, handler: str, bodies: Sequence[bytes]) -> None:
         if (rule := parse_rule(per)) is None:
             raise InvalidTask("per", f"must be the rule of a handler, not {per!r}")
         keys = list(map(sort_key, value_keys(rule, handler, bodies)))
-        self._positions = sorted(range(len(keys)), key=keys.__getitem__)
+        self._positions: list[int] = []
+        by_value = sorted(range(len(keys)), key=keys.__getitem__)
+        values, done = [[*same] for _, same in groupby(by_value, keys.__getitem__)], 0
+        while len(values) >= ROUND_VALUES_MIN:
+            self._positions += [each[done] for each in values]
+            done += 1
+            values = [each for each in values if len(each) > done]
+        self._positions += [at for each in values for at in each[done:]]
 
     def sorted(self, items: Sequence[T]) -> list[T]:
         """``items``: one for each task, in the caller's order."""
