@@ -11,7 +11,7 @@ are compared as in Python (value_forms.py).
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
 from hashlib import blake2b
@@ -42,14 +42,20 @@ def values_of(rule: ValueRule, body: bytes) -> tuple[object, ...]:
         return (body.decode(errors="replace"),)
 
 
-def value_keys(rule: ValueRule, handler: str, bodies: Iterable[bytes]) -> list[bytes]:
+def _values_of_all(rule: ValueRule, bodies: Sequence[bytes]) -> list[tuple[object, ...]]:
+    if len(bodies) > 1 and not rule.call:
+        with suppress(*UNDECODABLE):
+            return [*map(_reader(rule.per, rule.defaults), bodies)]
+    return [values_of(rule, body) for body in bodies]
+
+
+def value_keys(rule: ValueRule, handler: str, bodies: Sequence[bytes]) -> list[bytes]:
     """Returns 16 bytes for each task. They are equal for tasks that have the same value, and the same handler or
     order. The first byte depends only on the handler or order."""
     first, begun = _group(f"order {rule.ordered}" if rule.ordered else f"handler {handler}")
     keys = []
     known: dict[object, bytes] = {}  # only of single numbers and texts, because True equals 1 in a dict
-    for body in bodies:
-        values = values_of(rule, body)
+    for body, values in zip(bodies, _values_of_all(rule, bodies), strict=True):
         if rule.call and rule.merges and (own := calls.own_id(body)):
             values = (*values, own.hex())
         is_simple = len(values) == 1 and type(values[0]) in (int, str)

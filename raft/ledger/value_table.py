@@ -125,6 +125,8 @@ class ValueTable:
         if rule.merges:
             return 1
         value = self._values.get(key)
+        if value is None and rule.ordered and not (rule.starts or ending):
+            return 1
         held = 0 if value is None else len(value.places)
         waiting = 0 if value is None else held - value.running
         free = UNCLAIMED_MAX - waiting
@@ -142,6 +144,8 @@ class ValueTable:
         if rule.starts and self.starts.of(place.key) + granted >= rule.starts:
             return min(max(rule.window_ms // rule.starts // 10, RUNNING_LOOK_MS), RATE_LOOK_MS_MAX)
         value = self._values[place.key]
+        if not (value.running or granted) and len(value.places) == 1:
+            return 0
         is_full = 0 < rule.at_once <= value.running + granted
         # The retry of a debounced task could otherwise undo a later run, with older arguments.
         if rule.debounce_ms or (rule.takes_turns and version >= IN_TURNS_SINCE):
