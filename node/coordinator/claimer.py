@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from oncekeeper.log.delay_port import has_no_time
+from oncekeeper.log.delay_port import WaitsFor
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.pasts import by_past
 from oncekeeper.node.coordinator.base.settlements import Closing
@@ -238,7 +238,7 @@ class Claimer:
         if info is None or not info.expires_ms:
             return False
         since_ms = max(piece.batch.submitted_ms, piece.batch.due_ms)
-        if piece.batch.due_ms and piece.row is not None and not has_no_time(piece.row.due_ms):
+        if piece.batch.due_ms and piece.row is not None and piece.row.reason is WaitsFor.TIME:
             since_ms = max(since_ms, piece.row.due_ms)  # it may have been rescheduled
         return 0 < since_ms < self._state.wall_ms - info.expires_ms
 

@@ -25,7 +25,7 @@ from operator import attrgetter
 import msgspec
 
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of
-from oncekeeper.log.delay_port import waits_for_queue, waits_for_value
+from oncekeeper.log.delay_port import WaitsFor
 from oncekeeper.message.firings import scheduled_ms
 from oncekeeper.node.coordinator.base.slices import JoinedSlice, TaskSlice
 
@@ -77,7 +77,7 @@ def join(
             continue
         task_id = ids.keys[0] if ids.keys else ids.runs[0][0]
         row = piece.row
-        if task_id in seen or piece.weight > TASK_BYTES_MAX or (row and not waits_for_queue(row.due_ms)):
+        if task_id in seen or piece.weight > TASK_BYTES_MAX or (row and row.reason is not WaitsFor.QUEUE):
             seen.add(task_id)
             found.append(piece)
             continue
@@ -120,7 +120,7 @@ def join_placed(pieces: Sequence[TaskSlice], may_join: Callable[[TaskSlice], boo
         is_plain = not (
             piece.weight or batch.due_ms or batch.after.runs or batch.after.keys or scheduled_ms(batch)
         )
-        if not is_plain or piece.count > SPLIT_TASKS_MAX or (row and not waits_for_value(row.due_ms)):
+        if not is_plain or piece.count > SPLIT_TASKS_MAX or (row and row.reason is not WaitsFor.VALUE):
             found.append(piece)
             continue
         alike = _options_of(batch), not batch.traceparent, row is None

@@ -3,7 +3,7 @@ intake (intake.py) (pure)."""
 
 from __future__ import annotations
 
-from oncekeeper.log.delay_port import FetchedRows, WaitsFor, has_no_time
+from oncekeeper.log.delay_port import FetchedRows, WaitsFor
 from oncekeeper.log.port import Fetched, Gap
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.body_room import weight_of
@@ -176,7 +176,7 @@ class Reading:
 def _piece_of(found: DueEntry) -> TaskSlice:
     row, batch = found.row, batch_of(found.item)
     piece = TaskSlice(row.partition, found.epoch, row.offset, batch, 0, row.count, row)
-    if not has_no_time(row.due_ms):
+    if row.reason is WaitsFor.TIME:
         piece.ready_ms = row.due_ms
     piece.weight = weight_of(batch)
     return piece

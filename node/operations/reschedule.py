@@ -46,7 +46,7 @@ from oncekeeper.log.delay_port import (
     LogPosition,
     WaitsFor,
     fetch_heads,
-    waits_for_value,
+    waits_for,
 )
 from oncekeeper.log.port import Fetched, KeyedLog, Located, TaskLog, UnknownAppend, Unsent
 from oncekeeper.message.envelope import ENQUEUED, TaskBatch
@@ -453,7 +453,7 @@ def _due_message(log: TaskLog, task_id: TaskId, known: _Known, now_ms: int) -> T
     if timed := [row for row in rows if row.reason is WaitsFor.TIME]:
         found = fetch_heads(delays, timed) if all(row.due_ms <= now_ms for row in timed) else []
         return next((item.batch for _, item in found if isinstance(item, Fetched)), None)
-    is_in_line = any(waits_for_value(row.due_ms) for row in rows)
+    is_in_line = any(row.reason is WaitsFor.VALUE for row in rows)
     batches = (place.batch for place in known.places)
     return next((batch for batch in batches if is_in_line or batch.due_ms <= now_ms), None)
 

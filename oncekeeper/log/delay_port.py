@@ -114,24 +114,6 @@ def shelf_of(due_ms: int) -> int:
     return due_ms - due_ms % SHELF_NUMBERS
 
 
-def has_no_time(due_ms: int) -> bool:
-    """Whether the tasks wait for their queue to be resumed, for other tasks or for their value, instead of for a
-    time."""
-    return due_ms >= WHEN_RESUMED_MS
-
-
-def waits_for_tasks(due_ms: int) -> bool:
-    return WHEN_EXECUTED_MS <= due_ms < WHEN_ADMITTED_MS
-
-
-def waits_for_value(due_ms: int) -> bool:
-    return due_ms >= WHEN_ADMITTED_MS
-
-
-def waits_for_queue(due_ms: int) -> bool:
-    return WHEN_RESUMED_MS <= due_ms < WHEN_EXECUTED_MS
-
-
 class Deferral(msgspec.Struct, frozen=True):
     """Tasks to store until ``due_ms`` (epoch). They are at the offsets offset to offset + len(batch) - 1."""
 
@@ -168,7 +150,7 @@ class Delayed(msgspec.Struct, frozen=True, order=True, gc=False):
     def may_have_run(self) -> bool:
         """Whether these tasks were already so old when they were stored that the ledger may have forgotten that
         they ran."""
-        return has_no_time(self.due_ms) and self.due_ms % 2 == 1
+        return self.reason is not WaitsFor.TIME and self.due_ms % 2 == 1
 
 
 FetchedRows = list[tuple[Delayed, Fetched | Undecodable]]
@@ -237,7 +219,7 @@ class DelayReads(Protocol):
         ...
 
     def paused_counts(self) -> dict[int, int]:
-        """Like ``counts``, but only for tasks without a due time (``has_no_time``)."""
+        """Like ``counts``, but only for tasks without a due time."""
         ...
 
     def untimed_count(self, partition: int, low_ms: int, high_ms: int) -> int:

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any, Protocol
 
-from oncekeeper.log.delay_port import WAYS, Delayed, LogPosition, after_in, has_no_time
+from oncekeeper.log.delay_port import WAYS, Delayed, LogPosition, WaitsFor, after_in, waits_for
 from oncekeeper.message.envelope import BATCH_TASKS_MAX
 
 SHIFT = 44
@@ -264,7 +264,11 @@ def _put(database: Database, rows: Iterable[Row], now_ms: int) -> None:
     # Tasks of a paused queue all have the same due time, so they are added at one place of the index. They need no
     # span.
     database.executemany(
-        _INSERT, [(*row, None if span <= near or has_no_time(row[3]) else span) for row, span in spans]
+        _INSERT,
+        [
+            (*row, None if span <= near or waits_for(row[3]) is not WaitsFor.TIME else span)
+            for row, span in spans
+        ],
     )
 
 
@@ -275,7 +279,7 @@ def _asking(database: Database) -> Ask:
 def _count(database: Database, rows: Iterable[Row], sign: int) -> None:
     tasks: dict[int, int] = {}
     for _, count, partition, due_ms, _ in rows:
-        number = ~partition if has_no_time(due_ms) else partition
+        number = ~partition if waits_for(due_ms) is not WaitsFor.TIME else partition
         tasks[number] = tasks.get(number, 0) + sign * count
     database.executemany(
         "INSERT INTO delayed_counts VALUES (?, ?) ON CONFLICT (partition)"

@@ -10,7 +10,7 @@ import pytest
 
 from oncekeeper.dedup.ids import Ids, ids_of, keyed_id
 from oncekeeper.encryption.keyring import KeyMissing
-from oncekeeper.log.delay_port import RUN, Deferral, has_no_time, when_admitted
+from oncekeeper.log.delay_port import RUN, Deferral, WaitsFor, when_admitted
 from oncekeeper.message.envelope import TIME_MS_MAX, TaskBatch
 from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.coordinator.base import messages as m
@@ -39,7 +39,7 @@ def test_a_due_time_in_the_year_9999_is_not_taken_for_a_value():
     world.start("n1")
     world.work(3)
     (row,) = world.log.delays.find(1)
-    assert (world.started, has_no_time(row.due_ms)) == ([], False)
+    assert (world.started, row.reason is not WaitsFor.TIME) == ([], False)
 
 
 @pytest.mark.parametrize("seed", [8, 55])

@@ -24,7 +24,7 @@ import msgspec
 
 from oncekeeper.declarations.limits import parse_rate
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, ids_of, keyed_id
-from oncekeeper.log.delay_port import has_no_time
+from oncekeeper.log.delay_port import WaitsFor, waits_for
 from oncekeeper.log.locating import stored_positions
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.message.envelope import TaskBatch
@@ -332,7 +332,7 @@ class Story(World):
                 return f"session={self._sessions[value]}"
             case int() if name == "fence":
                 return f"fence={self._fences.setdefault(value, len(self._fences) + 1)}"
-            case int() if has_no_time(value):
+            case int() if waits_for(value) is not WaitsFor.TIME:
                 return f"{name[:-3]}=resumed"
             case int() if name in ("due_ms", "at_ms"):
                 return f"{name[:-3]}={(value - self.wall_ms) / 1000:g}s" if value != self.wall_ms else ""

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 from oncekeeper.chaos.simulation.machines.loop import Killed
 from oncekeeper.chaos.simulation.world import NodeIncarnation, World
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.delay_port import DelayStore, waits_for_value
+from oncekeeper.log.delay_port import DelayStore, WaitsFor, waits_for
 from oncekeeper.log.port import TaskLog, UnknownAppend, Unsent
 from oncekeeper.node.effects.log_access import NearLog
 from oncekeeper.node.ports import OnRead, ReadSpan
@@ -125,7 +125,7 @@ class _DelayWriter:
 
         starts = self._writer.world.judge.expected_starts
         self._writer.write("defer", store)
-        if any(waits_for_value(each.due_ms) for each in tasks):
+        if any(waits_for(each.due_ms) is WaitsFor.VALUE for each in tasks):
             self._writer.world.happened("line stored", self._writer.process)
 
     def move(self, places: Any, due_ms: int, was_ms: int | None = None) -> Any:

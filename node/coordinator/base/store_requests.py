@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from oncekeeper.dedup.ids import TaskId
-from oncekeeper.log.delay_port import Delayed, Reservation, waits_for_tasks
+from oncekeeper.log.delay_port import Delayed, Reservation, WaitsFor
 from oncekeeper.log.port import Fetched, Undecodable
 
 ALL: Final = 1 << 62
@@ -77,7 +77,7 @@ class LinesLoaded(msgspec.Struct, frozen=True):
 
     @property
     def has_dependents(self) -> bool:
-        return any(waits_for_tasks(each.row.due_ms) for _, some in self.reserved.values() for each in some)
+        return any(each.row.reason is WaitsFor.TASKS for _, some in self.reserved.values() for each in some)
 
     @property
     def needs_log_end(self) -> bool:

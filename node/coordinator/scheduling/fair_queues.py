@@ -24,7 +24,7 @@ from collections.abc import Callable, Container, Iterator
 
 import msgspec
 
-from oncekeeper.log.delay_port import ENQUEUE, has_no_time
+from oncekeeper.log.delay_port import ENQUEUE, WaitsFor
 from oncekeeper.node.coordinator.base.slices import LineName, SliceState, TaskSlice, is_delayed, line_name
 from oncekeeper.raft.ledger.limit_queue import Turn
 
@@ -108,7 +108,7 @@ class FairQueues:
         if piece.turn is None and since_ms is not None:
             # Tasks that have only waited in the store for their turn are not ahead of those in the log.
             is_timed = is_delayed(piece.batch) or (
-                piece.row is not None and not has_no_time(piece.row.due_ms)
+                piece.row is not None and piece.row.reason is WaitsFor.TIME
             )
             rank = piece.ids.runs[0][0] if piece.ids.runs else piece.offset
             piece.turn = since_ms - priority * PRIORITY_MS - (is_due and is_timed) * DUE_MS, rank

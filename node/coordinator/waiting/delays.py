@@ -34,12 +34,10 @@ from oncekeeper.log.delay_port import (
     Delayed,
     DelayStore,
     LogPosition,
+    WaitsFor,
     fetch_page,
-    has_no_time,
     has_order,
-    waits_for_queue,
-    waits_for_tasks,
-    waits_for_value,
+    waits_for,
     when_executed,
     when_resumed,
 )
@@ -262,19 +260,21 @@ class Delays:
         have run before the write, and missed them."""
         self._note_dependents(written)
         self.lines_written += [
-            kept for kept in written if waits_for_value(kept[1]) and self._partitions.is_ours(kept[0])
+            kept
+            for kept in written
+            if waits_for(kept[1]) is WaitsFor.VALUE and self._partitions.is_ours(kept[0])
         ]
         self._due_queue.resumed(
             Delayed(due_ms, piece.partition, piece.offset, piece.count)
             for piece, due_ms in written
-            if waits_for_queue(due_ms)
+            if waits_for(due_ms) is WaitsFor.QUEUE
             and piece.batch.queue not in self._paused
             and self._partitions.is_ours(piece)
         )
 
     def _note_dependents(self, written: list[_Kept]) -> None:
         for piece, due_ms in written:
-            if waits_for_tasks(due_ms) and self._partitions.is_ours(piece):
+            if waits_for(due_ms) is WaitsFor.TASKS and self._partitions.is_ours(piece):
                 self._dependents.stored(Delayed(due_ms, piece.partition, piece.offset, piece.count), piece)
 
     def deferred(self, ticket: int) -> list[TaskSlice]:
@@ -293,7 +293,7 @@ class Delays:
                 (Delayed(due_ms, piece.partition, piece.offset, piece.count, _way(piece.batch)),)
             )
             self._unconfirmed[piece] = None
-            if has_no_time(due_ms):
+            if waits_for(due_ms) is not WaitsFor.TIME:
                 self.confirmed(piece)
             else:
                 unsure.append(piece)
@@ -485,7 +485,7 @@ class Delays:
         piece.enter(SliceState.PASSED)
         if piece.row is None or not self._partitions.is_ours(piece):
             return
-        if waits_for_value(piece.row.due_ms):  # each task of a joined slice has the number of its own value
+        if piece.row.reason is WaitsFor.VALUE:  # each task of a joined slice has the number of its own value
             for row in _rows_of(piece):
                 self._due_queue.settled(row, row.offset, row.count)
         else:
@@ -575,5 +575,7 @@ def _way(batch: TaskBatch) -> str:
 
 
 def _deferral(piece: TaskSlice, due_ms: int) -> Deferral:
-    way = RUN if has_no_time(due_ms) else _way(piece.batch)  # the task has waited in its queue already
+    way = (
+        RUN if waits_for(due_ms) is not WaitsFor.TIME else _way(piece.batch)
+    )  # the task has waited in its queue already
     return Deferral(piece.partition, piece.offset, due_ms, way, piece.own_batch)

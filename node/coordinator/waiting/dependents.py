@@ -34,9 +34,8 @@ from oncekeeper.log.delay_port import (
     WHEN_EXECUTED_MS,
     Delayed,
     Reservation,
-    has_no_time,
+    WaitsFor,
     has_order,
-    waits_for_tasks,
     when_executed,
 )
 from oncekeeper.message.envelope import TaskBatch
@@ -94,8 +93,7 @@ def failed_before(ledger: LedgerReads, batch: TaskBatch) -> Ids:
 
 def _could_start(piece: TaskSlice) -> bool:
     """Whether the piece was free to start already, and then waited for its queue."""
-    due_ms = piece.row.due_ms if piece.row is not None else 0
-    return has_no_time(due_ms) and not waits_for_tasks(due_ms)
+    return piece.row is not None and piece.row.reason in (WaitsFor.QUEUE, WaitsFor.VALUE)
 
 
 def _at(ids: Ids, at: int) -> TaskId | None:

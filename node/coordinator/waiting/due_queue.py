@@ -31,7 +31,7 @@ import msgspec
 
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.runmap import RunMap
-from oncekeeper.log.delay_port import ENQUEUE, Delayed, LogPosition, gathered, has_no_time
+from oncekeeper.log.delay_port import ENQUEUE, Delayed, LogPosition, WaitsFor, gathered, waits_for
 from oncekeeper.node.coordinator.base.store_requests import ALL, EnqueueDue, FetchDue, LoadDue
 from oncekeeper.node.coordinator.waiting.timing_wheel import TimingWheel
 
@@ -241,7 +241,7 @@ class DueQueue:
         due = self._due[way]
         while due and room > 0 and len(taken) < rows_max:
             row = due.popleft()
-            if row.due_ms > wall_ms and not has_no_time(row.due_ms):  # the clock was set back meanwhile
+            if row.due_ms > wall_ms and row.reason is WaitsFor.TIME:  # the clock was set back meanwhile
                 self._busy.remove(row)
                 self._insert(self._known[row.partition], row)
             else:
@@ -355,7 +355,9 @@ class DueQueue:
     def untimed_by_partition(self) -> dict[int, int]:
         """Counts the tasks in hand whose rows have no due time: they waited for their queue, or for other tasks."""
         return {
-            number: sum(len(offsets) for offsets, due_ms in busy.items() if has_no_time(due_ms))
+            number: sum(
+                len(offsets) for offsets, due_ms in busy.items() if waits_for(due_ms) is not WaitsFor.TIME
+            )
             for number, busy in self._busy.by_partition.items()
         }
 

@@ -19,8 +19,8 @@ from oncekeeper.log.delay_port import (
     SHELF_NUMBERS,
     WHEN_RESUMED_MS,
     Delayed,
+    WaitsFor,
     shelf_of,
-    waits_for_value,
     when_resumed,
 )
 from oncekeeper.node.coordinator.base.slices import Left
@@ -93,7 +93,7 @@ class ResumedTasks:
             return ()
         if len(rows) == load.limit:
             last = rows[-1]
-            is_of_value = waits_for_value(last.due_ms)
+            is_of_value = last.reason is WaitsFor.VALUE
             look.after = (
                 _before(last.partition, shelf_of(last.due_ms) + SHELF_NUMBERS) if is_of_value else last
             )
@@ -102,9 +102,9 @@ class ResumedTasks:
             look.after = _before(load.partition, load.until_ms + 3)
         else:
             del self._looks[load.partition]
-        firsts = {shelf_of(row.due_ms): None for row in rows if waits_for_value(row.due_ms)}
+        firsts = {shelf_of(row.due_ms): None for row in rows if row.reason is WaitsFor.VALUE}
         self.shelves += [(load.partition, first) for first in firsts]
-        return [row for row in rows if not waits_for_value(row.due_ms)] if firsts else rows
+        return [row for row in rows if row.reason is not WaitsFor.VALUE] if firsts else rows
 
 
 def is_look(load: LoadDue) -> bool:

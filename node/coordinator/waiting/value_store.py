@@ -14,9 +14,8 @@ from oncekeeper.log.delay_port import (
     Delayed,
     DelayReads,
     LogPosition,
+    WaitsFor,
     fetch_page,
-    has_no_time,
-    waits_for_value,
 )
 from oncekeeper.node.coordinator.base.store_requests import ALL, LinesLoaded, LineWanted, LoadLines
 from oncekeeper.node.coordinator.waiting.due_queue import part_of
@@ -54,7 +53,7 @@ def load_lines(store: DelayReads, load: LoadLines) -> LinesLoaded:
         for task_id, may_be_timed in load.holders
         for row in store.find(task_id)
         if row.partition == load.partition
-        and (waits_for_value(row.due_ms) or (may_be_timed and not has_no_time(row.due_ms)))
+        and (row.reason is WaitsFor.VALUE or (may_be_timed and row.reason is WaitsFor.TIME))
     ]
     return LinesLoaded(
         load,

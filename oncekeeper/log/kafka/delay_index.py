@@ -47,10 +47,11 @@ from oncekeeper.log.delay_port import (
     LinesInStore,
     LogPosition,
     Reservation,
+    WaitsFor,
     counted,
     fetched_up_to,
     gathered,
-    has_no_time,
+    waits_for,
 )
 from oncekeeper.log.delay_table import OFFSETS, SHIFT, Row
 from oncekeeper.log.embedded.file import transaction
@@ -134,7 +135,7 @@ class DelayChange(msgspec.Struct, frozen=True, gc=False):
 def usual_due_ms(batch: TaskBatch, waits_for_ms: int) -> int:
     """Returns the due time with which tasks were submitted, if their records name none. A task with ``then`` must
     have one."""
-    if not has_no_time(waits_for_ms):
+    if waits_for(waits_for_ms) is WaitsFor.TIME:
         return waits_for_ms
     return max(1, batch.submitted_ms) if batch.then else 0
 
