@@ -1,22 +1,22 @@
 """Decides which waiting tasks a node keeps in memory (pure).
 
-A node has room for ``ready_max`` tasks that wait for a claim. The tasks of one handler in one queue are a *line*.
-No line may take all of the room, or the node would not even read the tasks that stand behind it. So a line may keep
-only as many tasks as there is room still unused (Choudhury and Hahne, "Dynamic Queue Length Thresholds for
+A node has room for ``ready_max`` tasks that wait for a claim. The tasks of one handler in one queue are a *stream*.
+No stream may take all of the room, or the node would not even read the tasks that stand behind it. So a stream may
+keep only as many tasks as there is room still unused (Choudhury and Hahne, "Dynamic Queue Length Thresholds for
 Shared-Memory Packet Switches", IEEE/ACM Transactions on Networking 6 (2), 1998).
 
-Tasks that were submitted with a priority are a line for each priority. So the node finds them behind any number of
-other tasks of their handler.
+Tasks that were submitted with a priority are a stream for each priority. So the node finds them behind any number
+of other tasks of their handler.
 
-A line is *slow* if it has a limit, or its tasks are long or pulled. It may keep its room for days, so it gets much
-less, and an equal part for each partition. Thus the oldest tasks of all partitions are in memory.
+A stream is *slow* if it has a limit, or its tasks are long or pulled. It may keep its room for days, so it gets
+much less, and an equal part for each partition. Thus the oldest tasks of all partitions are in memory.
 
     tasks beyond the room        stay                     and come back
     that were just read          in the log               by another read
     that came from the store     in the store             by another fetch
     that have waited in memory   go to the store first    by a fetch
 
-A line also has no room while its bodies take too much memory (base/body_room.py).
+A stream also has no room while its bodies take too much memory (base/body_room.py).
 
 A task in the log holds the position of its partition. The next owner reads all tasks above it again, and the ledger
 must still know how they ended. So tasks that have waited for a day go to the store, too, and the position moves on.
@@ -29,20 +29,20 @@ from collections.abc import Iterable, Iterator
 from attrs import define, field
 
 from oncekeeper.node.coordinator.base.body_room import BodyRoom
-from oncekeeper.node.coordinator.base.left_tasks import LeftLine
+from oncekeeper.node.coordinator.base.left_tasks import LeftStream
 from oncekeeper.node.coordinator.base.messages import CoordinatorSettings, LedgerReads
 from oncekeeper.node.coordinator.base.partitions import Partitions
-from oncekeeper.node.coordinator.base.slices import LineName, TaskSlice, is_delayed, line_name
+from oncekeeper.node.coordinator.base.slices import StreamName, TaskSlice, is_delayed, stream_name
 from oncekeeper.node.coordinator.scheduling.lanes import Lanes
 from oncekeeper.node.coordinator.scheduling.limit_gate import LimitGate
 from oncekeeper.node.coordinator.waiting.delays import Delays
 
 SLOW_PART = 16
-"""A slow line gets 1 / SLOW_PART of the free room."""
+"""A slow stream gets 1 / SLOW_PART of the free room."""
 PRIORITY_PART = 256
-"""A line of tasks with a priority of their own gets at least 1 / PRIORITY_PART of all room. So the lines of all
+"""A stream of tasks with a priority of their own gets at least 1 / PRIORITY_PART of all room. So the streams of all
 priorities of a handler cannot fill it."""
-SLOW_TASKS_MIN = 2  # of each partition: one is claimed, and the next one gets a place in the ledger's line
+SLOW_TASKS_MIN = 2  # of each partition: one is claimed, and the next one gets a place in the ledger's queue
 OLD_MS = 86_400_000
 OLD_LOOKS = 288
 """How often in OLD_MS a node looks for tasks that have waited so long."""
@@ -63,8 +63,8 @@ class Backlog:
     _old_ms: int = field(default=0, init=False)
     """Tasks that have been ready to run since before this time (epoch) go to the store."""
     _old_look_ms: int | None = field(default=None, init=False)
-    _stored_bytes: dict[LineName, int] = field(factory=dict, init=False)
-    """The size of a task of each line that has left heavy tasks in the store."""
+    _stored_bytes: dict[StreamName, int] = field(factory=dict, init=False)
+    """The size of a task of each stream that has left heavy tasks in the store."""
 
     @property
     def _may_store(self) -> bool:
@@ -75,7 +75,7 @@ class Backlog:
     def free(self) -> int:
         """How many more tasks may be read or fetched.
 
-        Slow lines never stop the reading while their further tasks have another place to wait. If queues have
+        Slow streams never stop the reading while their further tasks have another place to wait. If queues have
         partitions of their own, those of paused queues are not read. Their tasks that were read before the pause
         are not counted, so that other queues can still be read.
         """
@@ -84,54 +84,56 @@ class Backlog:
         free, half = self._unused(), self._settings.ready_max // 2
         if free > half or (self.store is not None and not self._may_store):
             return free
-        slow = sum(self._lanes.counts.of(line) for line in self._lanes.counts if self._overflows(line))
+        slow = sum(self._lanes.counts.of(stream) for stream in self._lanes.counts if self._overflows(stream))
         return min(self._settings.ready_max, free + max(0, slow - half))
 
     def _unused(self) -> int:
         still = self._partitions.paused if self._partitions.queues else frozenset()
         return self._settings.ready_max - self._lanes.ready_tasks(still)
 
-    def _overflows(self, line: LineName) -> bool:
-        """Whether the line is slow, and its tasks beyond its room wait elsewhere.
+    def _overflows(self, stream: StreamName) -> bool:
+        """Whether the stream is slow, and its tasks beyond its room wait elsewhere.
 
         A log that gives each queue partitions of its own cannot be read again. There the tasks must be copied to
         the store. Copying pays only if this handler has a limit of its own.
         """
         if self._partitions.queues:
-            return self.store is not None and self._gate.limits_handler(line[1])
-        return self._gate.is_limited(line[0], line[1]) or self._lanes.is_slow(line[1])
+            return self.store is not None and self._gate.limits_handler(stream[1])
+        return self._gate.is_limited(stream[0], stream[1]) or self._lanes.is_slow(stream[1])
 
-    def _share(self, line: LineName, partition: int) -> tuple[int, int]:
-        """Returns how many tasks the line may keep in memory, and how many it has."""
+    def _share(self, stream: StreamName, partition: int) -> tuple[int, int]:
+        """Returns how many tasks the stream may keep in memory, and how many it has."""
         unused, counts = self._unused(), self._lanes.counts
-        if self._overflows(line):
+        if self._overflows(stream):
             share = unused // SLOW_PART // max(1, len(self._partitions))
-            return max(SLOW_TASKS_MIN, share), counts.in_partition(line, partition)
-        part = SLOW_PART if line[2] is None else PRIORITY_PART
-        return max(1, unused, self._settings.ready_max // part), counts.of(line)
+            return max(SLOW_TASKS_MIN, share), counts.in_partition(stream, partition)
+        part = SLOW_PART if stream[2] is None else PRIORITY_PART
+        return max(1, unused, self._settings.ready_max // part), counts.of(stream)
 
-    def wanted(self, line: LineName, partition: int) -> int:
-        """Returns how many tasks the line wants back from the log or the store; 0 while it has more than half of
+    def wanted(self, stream: StreamName, partition: int) -> int:
+        """Returns how many tasks the stream wants back from the log or the store; 0 while it has more than half of
         its share."""
-        share, waiting = self._share(line, partition)
-        return share - waiting if 2 * waiting <= share and self._bodies.wants(line, partition) else 0
+        share, waiting = self._share(stream, partition)
+        return share - waiting if 2 * waiting <= share and self._bodies.wants(stream, partition) else 0
 
-    def wanted_from_store(self, line: LineName, partition: int) -> int:
+    def wanted_from_store(self, stream: StreamName, partition: int) -> int:
         """Like ``wanted``, but no more than fit into the room for bodies. Further tasks would be fetched in
         vain."""
-        wanted = self.wanted(line, partition)
-        if size := self._stored_bytes.get(line):
+        wanted = self.wanted(stream, partition)
+        if size := self._stored_bytes.get(stream):
             return min(wanted, max(1, self._bodies.free // 4 // size // max(1, len(self._partitions))))
         return wanted
 
-    def wanted_from_log(self, line: LineName, partition: int, left: LeftLine) -> int:
-        return self._settings.read_max if self._is_old(left.since_ms) else self.wanted(line, partition)
+    def wanted_from_log(self, stream: StreamName, partition: int, left: LeftStream) -> int:
+        return self._settings.read_max if self._is_old(left.since_ms) else self.wanted(stream, partition)
 
     def needs(self, queue: str) -> bool:
         """Whether a queue that has partitions of its own should get more tasks from them."""
         counts, may_store = self._lanes.counts, self._may_store
-        lines = (line for line in counts if line[0] == queue and not (may_store and self._overflows(line)))
-        return 2 * sum(map(counts.of, lines)) < self.free() and self._bodies.queue_wants(queue)
+        streams = (
+            stream for stream in counts if stream[0] == queue and not (may_store and self._overflows(stream))
+        )
+        return 2 * sum(map(counts.of, streams)) < self.free() and self._bodies.queue_wants(queue)
 
     # --- tasks in the log -------------------------------------------------------------------------------------
 
@@ -143,50 +145,50 @@ class Backlog:
             yield piece
 
     def _admitted(self, partition: int, pieces: Iterable[TaskSlice]) -> Iterator[TaskSlice]:
-        left = self._partitions.left(partition).lines
-        rooms: dict[LineName, int] = {}
+        left = self._partitions.left(partition).streams
+        rooms: dict[StreamName, int] = {}
         for piece in pieces:
-            line = line_name(piece.batch)
-            # Once tasks of a line were left, all further ones must be: the second read takes all of them.
-            if not _may_stay(piece) or (line not in left and self._lanes.rule_of(piece) is not None):
+            stream = stream_name(piece.batch)
+            # Once tasks of a stream were left, all further ones must be: the second read takes all of them.
+            if not _may_stay(piece) or (stream not in left and self._lanes.rule_of(piece) is not None):
                 yield piece
                 continue
-            room = rooms.get(line)
+            room = rooms.get(stream)
             if room is None:
-                share, waiting = self._share(line, partition)
-                room = 0 if line in left else max(0, share - waiting)
-            if piece.weight and not self._bodies.takes(line, partition):
+                share, waiting = self._share(stream, partition)
+                room = 0 if stream in left else max(0, share - waiting)
+            if piece.weight and not self._bodies.takes(stream, partition):
                 room = 0
             if room >= piece.count:
-                rooms[line] = room - piece.count
+                rooms[stream] = room - piece.count
                 yield piece
                 continue
-            rooms[line] = 0
+            rooms[stream] = 0
             self._partitions.leave(piece.part(room, piece.count - room))
             if room:
                 yield piece.part(0, room)
 
     def admit_again(
-        self, line: LineName, partition: int, pieces: Iterable[TaskSlice], end: int
+        self, stream: StreamName, partition: int, pieces: Iterable[TaskSlice], end: int
     ) -> list[TaskSlice]:
-        """Returns the tasks that the line gets back from a second read, which went up to the offset ``end``."""
-        left = self._partitions.left(partition).lines[line]
-        share, waiting = self._share(line, partition)
-        # The read was no larger than the free room. A line that is not slow takes all its tasks, so that none is
+        """Returns the tasks that the stream gets back from a second read, which went up to the offset ``end``."""
+        left = self._partitions.left(partition).streams[stream]
+        share, waiting = self._share(stream, partition)
+        # The read was no larger than the free room. A stream that is not slow takes all its tasks, so that none is
         # read a third time.
-        room = share - waiting if self._overflows(line) else self._settings.ready_max
+        room = share - waiting if self._overflows(stream) else self._settings.ready_max
         since_ms = left.since_ms
         first, last = left.first, left.ranges[-1][1]
         taken: list[TaskSlice] = []
         for piece in pieces:
             low, high = max(first, piece.offset), min(last, piece.offset + piece.count)
-            if low >= high or line_name(piece.batch) != line or not _may_stay(piece):
+            if low >= high or stream_name(piece.batch) != stream or not _may_stay(piece):
                 continue
             since_ms, count = piece.ready_ms, high - low
             if not self._is_old(since_ms):  # old tasks take no room, because they go to the store
                 count = max(0, min(room, count))
                 room -= count
-                if piece.weight and not self._bodies.takes(line, partition):
+                if piece.weight and not self._bodies.takes(stream, partition):
                     count = 0
             if count:
                 self._bodies.add(piece)
@@ -194,18 +196,18 @@ class Backlog:
             if low + count < high:
                 end = low + count
                 break
-        self._partitions.take_back(partition, line, taken, end, since_ms)
+        self._partitions.take_back(partition, stream, taken, end, since_ms)
         return taken
 
     # --- tasks for the store ----------------------------------------------------------------------------------
 
     def admit_due(self, piece: TaskSlice) -> bool:
         """Whether there is room for the bodies of tasks that were fetched from the store. Else they stay there."""
-        line = line_name(piece.batch)
+        stream = stream_name(piece.batch)
         if not piece.weight:
-            self._stored_bytes.pop(line, None)
-        elif self._may_store and not self._bodies.takes(line, piece.partition):
-            self._stored_bytes[line] = piece.weight // piece.count
+            self._stored_bytes.pop(stream, None)
+        elif self._may_store and not self._bodies.takes(stream, piece.partition):
+            self._stored_bytes[stream] = piece.weight // piece.count
             return False
         self._bodies.add(piece)
         return True
@@ -214,11 +216,11 @@ class Backlog:
         """Divides tasks that may be claimed into those that wait in memory, and those that wait in the store."""
         if self._must_go(piece):
             return None, piece
-        line = line_name(piece.batch)
+        stream = stream_name(piece.batch)
         # A piece that has a turn comes back from a claim that a limit has refused.
-        if piece.turn is not None or not self._overflows(line) or not self._may_store:
+        if piece.turn is not None or not self._overflows(stream) or not self._may_store:
             return piece, None
-        share, waiting = self._share(line, piece.partition)
+        share, waiting = self._share(stream, piece.partition)
         # Twice the share, so that tasks which were just admitted from the log or fetched again are not sent away.
         room = 2 * share - waiting
         if room >= piece.count:

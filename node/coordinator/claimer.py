@@ -53,6 +53,9 @@ class Claimer:
         """Whether the cluster is in economy (raft/consensus/economy.py)."""
         self._next_claim_ms = 0
 
+    def pieces(self) -> Iterator[TaskSlice]:
+        return (piece for ticket in self.tickets.values() for piece in ticket.pieces())
+
     def propose(self) -> None:
         while self._may_propose and self._has_business and self._propose():
             pass
@@ -66,7 +69,7 @@ class Claimer:
     @property
     def _has_business(self) -> bool:
         """Whether there may be anything to propose. After most events there is not, and ``_propose`` is slow."""
-        if self._lanes.counts or self._closings or self._learned or self._state.holders.changes:
+        if self._lanes.counts or self._closings or self._learned or self._state.permit_watch.changes:
             return True
         if self._state.lines.is_used and self._state.admissions.has_business:
             return True
@@ -148,7 +151,7 @@ class Claimer:
             declared = self._gate.declarations()
             ticket.declares = len(declared)
             commands += declared
-            commands += *self._learned, *self._state.holders.changes.take()  # the answers do not matter
+            commands += *self._learned, *self._state.permit_watch.changes.take()  # the answers do not matter
             self._learned = []
         if ticket.claims:
             self._next_claim_ms = self._state.now_ms + self._settings.next_claim_ms

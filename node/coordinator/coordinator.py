@@ -44,7 +44,7 @@ from oncekeeper.node.coordinator.claimer import Claimer
 from oncekeeper.node.coordinator.dispatcher import Dispatcher
 from oncekeeper.node.coordinator.intake import Intake
 from oncekeeper.node.coordinator.reading import Reading
-from oncekeeper.node.coordinator.state import CoordinatorState
+from oncekeeper.node.coordinator.state import CoordinatorState, TaskHolder
 from oncekeeper.node.coordinator.waiting.flows import Flows
 from oncekeeper.node.coordinator.waiting.value_line import ValueLine
 
@@ -57,7 +57,14 @@ class Coordinator:
         self._reading = Reading(self._state, self._intake)
         self._dispatcher = Dispatcher(self._state, self._intake)
         self._claimer = Claimer(self._state, self._intake, self._dispatcher)
-        self._owes_look = self._tells_load = False
+        state = self._state
+        self._queued: tuple[TaskHolder, ...] = state.lanes, state.forwarding, state.dependents, state.copies
+        waiting = state.partitions, *self._queued, state.suspects, state.delays
+        # The running slices come last, because they list their finished tasks until all of them have ended.
+        self._holders: tuple[TaskHolder, ...] = (
+            *waiting, state.closings, self._claimer, state.parking, self._intake, state.working
+        )  # fmt: skip
+        self._owes_poll = self._tells_load = False
 
     # --- events -------------------------------------------------------------------------------------------------
 
@@ -69,16 +76,16 @@ class Coordinator:
         share a proposal.
         """
         state = self._state
-        if type(event) is m.MoreToRead and not (state.partitions.more(event.partitions) or self._owes_look):
+        if type(event) is m.MoreToRead and not (state.partitions.more(event.partitions) or self._owes_poll):
             return []  # every node is told of every task, so this must be quick
         state.set_clocks(now_ms, wall_ms)
         if state.stops:
-            state.stops.look()
+            state.stops.poll()
         self._intake.look_at_pauses()
         self._pass_on(event)
-        self._owes_look = not is_last
+        self._owes_poll = not is_last
         if is_last:
-            self._look()
+            self._poll()
         effects, state.effects = state.effects, []
         return effects
 
@@ -153,13 +160,13 @@ class Coordinator:
             case _:
                 assert_never(event)
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         """Lets each duty do what has become possible. The order matters: later steps act on the results of earlier
         ones."""
         state, intake = self._state, self._intake
-        intake.look()
+        intake.poll()
         self._claimer.look_at_classes()
-        state.effects += state.suspects.look(state.now_ms, state.session)
+        state.effects += state.suspects.poll(state.now_ms, state.session)
         state.effects += state.forwarding.moves()
         state.effects += state.suspects.unsure.take()
         if unknown := state.other_apps.to_ask():
@@ -171,7 +178,7 @@ class Coordinator:
         intake.confirm()
         self._claimer.propose()
         state.effects += state.dependents.flows.walks()
-        state.bodies.look(self.in_hand, state.now_ms)
+        state.bodies.poll(self.in_hand, state.now_ms)
         self._reading.read_more()
         if state.fleet.has_news and not self._tells_load:
             self._tells_load = True
@@ -192,7 +199,7 @@ class Coordinator:
             times.append(state.suspects.next_look_ms())
         times.append(state.delays.next_look_ms(state.now_ms, state.wall_ms))
         times.append(state.dependents.next_look_ms())
-        times.append(state.holders.next_look_ms())
+        times.append(state.permit_watch.next_look_ms())
         if state.lines.is_used:
             times.append(state.line_loads.next_look_ms())
         return min([time for time in times if time is not None], default=None)
@@ -228,15 +235,9 @@ class Coordinator:
     @property
     def idle(self) -> bool:
         """Whether no task of this node is running, being settled or being stored."""
-        writing = self._state.delays.is_writing
-        writing = writing or self._state.forwarding.tasks > 0
-        return not (
-            self._state.working
-            or self._claimer.tickets
-            or self._state.closings
-            or self._state.parking
-            or writing
-        )
+        state = self._state
+        is_writing = state.delays.is_writing or state.forwarding.tasks or state.parking
+        return not (is_writing or state.working or state.closings or self._claimer.tickets)
 
     @property
     def has_dependents(self) -> bool:
@@ -289,37 +290,15 @@ class Coordinator:
 
     def outside_of_lines(self) -> Iterator[TaskSlice]:
         """Yields the slices in memory that stand in no line of a value."""
-        yield from (piece for piece, _ in self._state.partitions.waiting())
-        yield from self.lanes.waiting()
-        yield from self._state.suspects.pieces()
-        yield from self._state.delays.on_their_way()
-        yield from self._state.closings.pieces()
-        for ticket in self._claimer.tickets.values():
-            yield from ticket.pieces()
-        yield from self._state.parking.pieces()
-        yield from self._state.forwarding.pieces()
-        yield from self._state.dependents.pieces()
-        yield from self._state.copies.pieces()
-        yield from self._intake.unconfirmed()
-        yield from self._state.orphans
-        # These come last, because a running slice still lists its finished tasks until all of them have ended.
-        yield from self._state.working.pieces()
+        for holder in self._holders:
+            yield from holder.pieces()
 
     def partition_views(self) -> list[PartitionView]:
-        ready = (
-            *self.lanes.waiting(),
-            *self._state.forwarding.pieces(),
-            *self._state.dependents.pieces(),
-            *(
-                piece
-                for each in self._claimer.tickets.values()
-                for some in each.admits
-                for piece in some.unclaimed()
-            ),
-            *self._state.copies.pieces(),
-        )
+        ready = [piece for holder in self._queued for piece in holder.pieces()]
+        for ticket in self._claimer.tickets.values():
+            ready += [piece for admitting in ticket.admits for piece in admitting.unclaimed()]
         doubted, in_lines = self._state.suspects.pieces(), self._state.lines.tasks_by_partition()
-        kept, in_hand = self._state.delays.on_their_way(), self._state.delays.in_hand()
+        kept, in_hand = self._state.delays.pieces(), self._state.delays.in_hand()
         further = in_lines + Counter(self._state.delays.left.tasks)
         views = self._state.partitions.views(ready, kept, doubted, in_hand, further)
         untimed = self._state.delays.in_hand_untimed()

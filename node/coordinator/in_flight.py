@@ -65,7 +65,7 @@ class Claiming(msgspec.Struct):
     """How long after ``asked_ms`` the tasks may start; 0: at any time."""
     lane: int = 0
     turn: tuple[int, int] = (0, 0)
-    """The turn of the first piece in the ledger's line for these limits."""
+    """The turn of the first piece in the ledger's queue for these limits."""
     lease: int = 0
     needs_place: bool = False
     grace_ms: int = 0

@@ -1,7 +1,7 @@
 """Decides where each task that was read (reading.py) waits until it is claimed (pure).
 
-A piece is *sorted* by what our replica of the ledger says of it: the position may pass it, it is a suspect, it
-waits for a time or in the store, or it *lines up* for a claim. A piece that has waited, or that the ledger has
+``sort`` routes each slice by what our replica of the ledger says of it: it has ended, it is in doubt, it waits for
+a time or in the store, or it is queued for a claim (``line_up``). A slice that has waited, or that the ledger has
 refused, comes ``back`` and is sorted again.
 """
 
@@ -55,7 +55,7 @@ class Intake:
         self._unsure: list[TaskSlice] = []
         self._confirming: dict[int, list[TaskSlice]] = {}
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Sorts pieces again if their time has come, if they were cancelled, or if they have waited for too
         long."""
         now_ms = self._state.now_ms
@@ -64,8 +64,8 @@ class Intake:
         for piece in self._backlog.take_old(now_ms, self._state.wall_ms):
             self.line_up(piece)
         self._look_at_dependents()
-        self._state.holders.look(now_ms, self._state.wall_ms)
-        self.sort_now(self._state.holders.found.take())
+        self._state.permit_watch.poll(now_ms, self._state.wall_ms)
+        self.sort_now(self._state.permit_watch.found.take())
 
     def session_opened(self) -> None:
         for _, pieces in self._dependents.take_cancels():
@@ -138,7 +138,8 @@ class Intake:
             self.sort(piece)
 
     def may_join(self, piece: TaskSlice) -> bool:
-        """Whether tasks of this line may be joined: nothing depends on their submit times or their exact order."""
+        """Whether tasks of this stream may be joined: nothing depends on their submit times or their exact
+        order."""
         queue, handler, info = piece.batch.queue, piece.batch.handler, self._lanes.info(piece)
         if info is None or info.expires_ms or self.may_have_run(piece):
             return False
@@ -410,8 +411,8 @@ class Intake:
             self._confirming[number], self._unsure = self._unsure, []
             self._state.effects.append(m.Confirm(number))
 
-    def unconfirmed(self) -> Iterator[TaskSlice]:
-        return itertools.chain(self._unsure, *self._confirming.values())
+    def pieces(self) -> Iterator[TaskSlice]:
+        return itertools.chain(self._unsure, *self._confirming.values(), self._state.orphans)
 
     def confirmed(self, ticket: int) -> None:
         """Sorts pieces after a Confirm: our replica now has all that the ledger decided before we read them."""

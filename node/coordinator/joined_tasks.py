@@ -14,7 +14,7 @@ Joining must not change what users see:
 - only tasks that were stored at nearly the same time change places;
 - the second copy of a task is not joined, so it stays behind the first one;
 - tasks are not joined if their own times decide what happens to them: delayed ones, those of schedules,
-  dependents, and those of lines for which ``may_join`` says no.
+  dependents, and those of streams for which ``may_join`` says no.
 """
 
 from __future__ import annotations

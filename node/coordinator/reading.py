@@ -36,13 +36,13 @@ class Reading:
     def was_read(self, event: m.WasRead) -> None:
         if not self._partitions.was_read(event):
             return
-        line = self._partitions.read_again(event.partition)
+        stream = self._partitions.read_again(event.partition)
         kept_ms = self._ledger.keys_kept_ms
         old_ms = self._state.wall_ms - kept_ms if kept_ms else 0
         pieces: list[TaskSlice] = []
         for item in event.items:
             if isinstance(item, Gap):
-                if line is None:
+                if stream is None:
                     self._partitions.passed(event.partition, item)
                 continue
             if isinstance(item, Fetched):
@@ -56,7 +56,7 @@ class Reading:
             piece.ready_ms = stored_ms if stored_ms > batch.due_ms else batch.due_ms
             piece.weight = weight_of(batch)
             pieces.append(piece)
-        read = pieces if line is None else ()
+        read = pieces if stream is None else ()
         if self._partitions.queues and (doubled := [*filter(may_have_copies, pieces)]):
             for piece in doubled:
                 self._bodies.add(piece)
@@ -66,8 +66,8 @@ class Reading:
         entered = self._lines.entered
         self._join_and_sort(
             list(self._backlog.admit(event.partition, pieces))
-            if line is None
-            else self._backlog.admit_again(line, event.partition, pieces, event.next_offset)
+            if stream is None
+            else self._backlog.admit_again(stream, event.partition, pieces, event.next_offset)
         )
         self._lines.list_absent(read)
         self._partitions.had_rules(event.partition, self._lines.entered - entered)
@@ -164,7 +164,7 @@ class Reading:
             room -= 0 if self._lines.may_store else self._lines.tasks
         if is_open:
             self._delays.fetch_left(self._backlog.wanted_from_store)
-        self._state.effects.extend(self._delays.look(self._state.now_ms, self._state.wall_ms, is_open, room))
+        self._state.effects.extend(self._delays.poll(self._state.now_ms, self._state.wall_ms, is_open, room))
         room -= self._delays.tasks
         is_open = is_open and self._delays.keeps_up
         if is_open and not is_behind:

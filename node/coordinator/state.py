@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import itertools
+from collections.abc import Iterable
+from typing import Protocol
 
 from oncekeeper.node.coordinator.backlog import Backlog
 from oncekeeper.node.coordinator.base import messages as m
@@ -10,7 +12,7 @@ from oncekeeper.node.coordinator.base.body_room import BodyRoom
 from oncekeeper.node.coordinator.base.messages import CoordinatorSettings, LedgerReads
 from oncekeeper.node.coordinator.base.partitions import Partitions
 from oncekeeper.node.coordinator.base.settlements import Closings
-from oncekeeper.node.coordinator.base.slices import Left, TaskSlice
+from oncekeeper.node.coordinator.base.slices import Mailbox, TaskSlice
 from oncekeeper.node.coordinator.dead_letters import Parking
 from oncekeeper.node.coordinator.in_flight import ClaimedIds
 from oncekeeper.node.coordinator.other_apps import OtherApps
@@ -32,7 +34,15 @@ from oncekeeper.node.coordinator.waiting.value_loads import ValueLoads
 from oncekeeper.node.coordinator.working import Working
 
 
+class TaskHolder(Protocol):
+    def pieces(self) -> Iterable[TaskSlice]:
+        """Returns the slices that this part has in memory."""
+
+
 class CoordinatorState:
+    """The parts are never replaced. ``Coordinator`` sets the clocks, the session and ``draining``, and ``Intake``
+    sets ``paused``."""
+
     def __init__(self, ledger: LedgerReads, settings: CoordinatorSettings) -> None:
         self.ledger = ledger
         self.settings = settings
@@ -65,13 +75,13 @@ class CoordinatorState:
         self.line_loads = ValueLoads(
             settings.values, self.partitions, self.delays, self.lines, self.line_cache
         )
-        self.holders = ValueHolders(settings.values, ledger, self.lanes, self.lines, self.delays)
+        self.permit_watch = ValueHolders(settings.values, ledger, self.lanes, self.lines, self.delays)
         self.admissions = Admissions(settings.values, ledger, self.lines, self.line_cache)
         self.forwarding = Forwarder(settings.served, self.numbers, self.fleet.serves)
         self.other_apps = OtherApps()
         self.claimed_ids = ClaimedIds()
         self.working = Working(self.numbers)
-        self.orphans: Left[TaskSlice] = Left()
+        self.orphans: Mailbox[TaskSlice] = Mailbox()
         """Tasks that a remote worker holds, and that perhaps no node follows."""
         self.stops = Stops(ledger)
         self.closings = Closings()

@@ -27,7 +27,7 @@ class Stops:
     def holds(self, piece: TaskSlice) -> bool:
         return any(piece.holds(task_id) for task_id in self._stopped)
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Forgets the tasks whose claim has ended. Call it at each event."""
         self._stopped = {
             task_id

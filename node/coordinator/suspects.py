@@ -1,9 +1,10 @@
-"""Decides what becomes of the suspects in this node's partitions (pure).
+"""Decides what becomes of the tasks in doubt (``Suspect``) in this node's partitions (pure).
 
-A task is a suspect if the node or worker that had claimed it was lost before it settled the claim: the task may
+A task is in doubt if the node or worker that had claimed it was lost before it settled the claim: the task may
 have run. Evidence decides. It is gathered in this order:
 
-1. *Testimony*: the lost node starts again, reads its work journals and tells the ledger "never started" or
+1. *The crash report* (``Testify``): the lost node starts again, reads its work journals and tells the ledger
+"never started" or
    "finished", which closes the suspect in the ledger, or "started". We wait ``testimony_wait_ms`` for that, or less
    if the node has testified. The task is surely not running any more: it was killed before the grace of its
    claim was over, or the node's next incarnation holds the locks of the workers' journals.
@@ -39,7 +40,7 @@ from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.messages import CoordinatorSettings, LedgerReads
 from oncekeeper.node.coordinator.base.pasts import by_past, divided
 from oncekeeper.node.coordinator.base.settlements import make_work, retry_delay_ms
-from oncekeeper.node.coordinator.base.slices import Left, SliceState, TaskSlice, gather_ids, is_keyed
+from oncekeeper.node.coordinator.base.slices import Mailbox, SliceState, TaskSlice, gather_ids, is_keyed
 from oncekeeper.node.coordinator.other_apps import OtherApps
 from oncekeeper.raft.ledger.commands import Rule, Verdict
 from oncekeeper.worker.messages import Culprit, Ended, HandlerInfo, Mode, Part, Report
@@ -96,13 +97,13 @@ class Suspects:
     _submitted_ms: dict[int, int] = field(factory=dict, init=False)
     """For each fence in doubt, the earliest submit of its tasks. The claim came after that. A task's own time will
     not do: the log may have a second copy of it, which was submitted after the claim."""
-    returned: Left[TaskSlice] = field(factory=Left, init=False)
+    returned: Mailbox[TaskSlice] = field(factory=Mailbox, init=False)
     """The pieces that are not suspects any more."""
-    to_park: Left[tuple[TaskSlice, str]] = field(factory=Left, init=False)
+    to_park: Mailbox[tuple[TaskSlice, str]] = field(factory=Mailbox, init=False)
     """The pieces that a person must decide about, each with the reason."""
-    held: Left[TaskSlice] = field(factory=Left, init=False)
+    held: Mailbox[TaskSlice] = field(factory=Mailbox, init=False)
     """The pieces that are held for a person. They were parked before, so the position may pass them."""
-    unsure: Left[m.CheckUnsure] = field(factory=Left, init=False)
+    unsure: Mailbox[m.CheckUnsure] = field(factory=Mailbox, init=False)
     """One effect for each piece whose check has just failed to tell for the first time."""
 
     def add(self, piece: TaskSlice, fence: int, now_ms: int) -> None:
@@ -127,7 +128,7 @@ class Suspects:
 
     # --- looking at the evidence ------------------------------------------------------------------------------
 
-    def look(self, now_ms: int, session: int) -> list[m.Effect]:
+    def poll(self, now_ms: int, session: int) -> list[m.Effect]:
         """Decides about the suspects whose time to look has come. Returns the checks to dispatch.
 
         Without a session it decides nothing.

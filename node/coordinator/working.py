@@ -29,7 +29,7 @@ class _Running(msgspec.Struct):
     """Whether ``stuck`` has found this work unfinished after later work of its handler had come back."""
 
     @property
-    def line(self) -> tuple[str, int]:
+    def stream(self) -> tuple[str, int]:
         """Its handler, and the lease of its remote worker (0: this node's own workers)."""
         return self.piece.batch.handler, 0 if self.piece.seat is None else self.piece.seat.lease
 
@@ -41,7 +41,7 @@ class Working:
         self._numbers = numbers
         self._running: dict[int, _Running] = {}
         self._fronts: dict[tuple[str, int], int] = {}
-        """For each ``_Running.line``: the highest number of a Work that was reported on."""
+        """For each ``_Running.stream``: the highest number of a Work that was reported on."""
         self._reported_ms: dict[str, int] = {}  # by handler
 
     def __bool__(self) -> bool:
@@ -89,7 +89,7 @@ class Working:
         handler long for all others, until its lease has lapsed.
         """
         oldest = next(iter(self._running), inf)
-        self._fronts = {line: number for line, number in self._fronts.items() if number >= oldest}
+        self._fronts = {stream: number for stream, number in self._fronts.items() if number >= oldest}
         before_ms = now_ms - STUCK_MS
         found = set()
         for number, running in self._running.items():
@@ -98,7 +98,7 @@ class Working:
             handler = running.piece.batch.handler
             if self._reported_ms.get(handler, before_ms) <= before_ms or running.is_overtaken:
                 found.add(handler)
-            elif number < self._fronts.get(running.line, 0):
+            elif number < self._fronts.get(running.stream, 0):
                 running.is_overtaken = True
         return frozenset(found)
 
@@ -116,8 +116,8 @@ class Working:
     def reported(self, report: Report, now_ms: int) -> list[tuple[Closing, Ended]]:
         """Returns, for each part of the report, the claim that can be settled now, and how the part ended."""
         running = self._running[report.number]
-        line = running.line
-        self._fronts[line] = max(self._fronts.get(line, 0), report.number)
+        stream = running.stream
+        self._fronts[stream] = max(self._fronts.get(stream, 0), report.number)
         self._reported_ms[running.piece.batch.handler] = now_ms
         running.remaining -= sum(part.count for part in report.parts)
         if running.remaining == 0:

@@ -23,7 +23,7 @@ from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.store_requests import ALL
 from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.coordinator.waiting.delays import RELOAD_MS, answer_of_store
-from oncekeeper.node.coordinator.waiting.resumed import is_look
+from oncekeeper.node.coordinator.waiting.resumed import is_scan
 from oncekeeper.node.coordinator.waiting.value_store import load_lines
 from oncekeeper.node.effects.bulk_turns import BulkTurns
 from oncekeeper.node.effects.retrying_log import DISK_RETRY_MS, RetryingLog
@@ -128,7 +128,7 @@ class DelayEffects:
         if self._log.group is None or effect.epoch <= self._current_epoch:
             return False
         self._asked_epoch = max(self._asked_epoch, effect.epoch)
-        return isinstance(effect, m.LoadLines) or is_look(effect)
+        return isinstance(effect, m.LoadLines) or is_scan(effect)
 
     async def look_when_current(self, effect: m.LoadDue | m.LoadLines) -> None:
         async with self._catching_up:

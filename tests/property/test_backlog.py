@@ -215,7 +215,7 @@ def test_tasks_with_a_priority_overtake_a_backlog_that_is_larger_than_the_memory
     world.read()
     while len(world.started) < len(late) + len(plain) + len(urgent):
         node.answer_all()
-        assert sum(piece.count for piece in node.coordinator.lanes.waiting()) <= 2 * READY_MAX
+        assert sum(piece.count for piece in node.coordinator.lanes.pieces()) <= 2 * READY_MAX
         if node.works:
             node.work_one()
         else:

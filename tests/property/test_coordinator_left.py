@@ -48,12 +48,12 @@ def test_left_tasks_run_once_whatever_dies_meanwhile(seed: int) -> None:
 
 def test_ranges_are_noted_in_order_and_given_back_in_parts() -> None:
     left, a, b = LeftTasks(), ("q", "a"), ("q", "b")
-    for line, start, count in ((a, 10, 5), (a, 15, 5), (b, 20, 1), (a, 30, 2)):
-        left.leave(line, start, count, 0)
-    assert (list(left.lines[a].ranges), left.tasks) == ([(10, 20), (30, 32)], 13)
+    for stream, start, count in ((a, 10, 5), (a, 15, 5), (b, 20, 1), (a, 30, 2)):
+        left.leave(stream, start, count, 0)
+    assert (list(left.streams[a].ranges), left.tasks) == ([(10, 20), (30, 32)], 13)
     left.taken(a, 18, 8, 0)
-    assert (left.lines[a].first, left.tasks) == (18, 5)
+    assert (left.streams[a].first, left.tasks) == (18, 5)
     left.taken(a, 25, 2, 0)
-    assert (left.lines[a].first, left.tasks) == (30, 3)
+    assert (left.streams[a].first, left.tasks) == (30, 3)
     left.taken(a, 99, 2, 0)
-    assert list(left.lines) == [b]
+    assert list(left.streams) == [b]

@@ -59,9 +59,9 @@ class Play:
     def later(self, answer: Callable[[], None]) -> None:
         self.answers.append(answer)
 
-    def look(self) -> None:
+    def poll(self) -> None:
         asked_ms = self.wall_ms  # the clock may be set back before the answer
-        for effect in self.dues.look(self.wall_ms, self.draw.choice([0, 3, 50])):
+        for effect in self.dues.poll(self.wall_ms, self.draw.choice([0, 3, 50])):
             match effect:
                 case LoadDue(partition, _, until_ms, after, limit):
                     rows = self.log.delays.due((partition,), until_ms, after, limit)
@@ -154,7 +154,7 @@ class Play:
         else:
             self.wall_ms += self.draw.choice([0, 1, 5, 40, 40, -30])
             self.latest_ms = max(self.latest_ms, self.wall_ms)
-            self.look()
+            self.poll()
 
     def finish(self) -> None:
         for partition in range(3):
@@ -164,7 +164,7 @@ class Play:
             while self.answers:
                 self.answers.pop(0)()
             self.drop()
-            self.look()
+            self.poll()
             if not self.answers and not self.log.delays.counts():
                 break
             self.wall_ms += 10
@@ -204,12 +204,12 @@ def test_tasks_in_hand_are_not_fetched_again_when_the_rest_of_their_row_is_loade
     it, row = DueQueue(dues.DueSettings(), 1_000), Delayed(1_000, 0, 0, 10)
     it.assign({0: 1})
     it.resumed([row])
-    (fetch,) = (each for each in it.look(1_000, 50) if isinstance(each, FetchDue))
+    (fetch,) = (each for each in it.poll(1_000, 50) if isinstance(each, FetchDue))
     it.fetched(fetch, [(row, None)])
     it.settled(row, 0, 3)
     it.left(row, 8, 2)
     it.resumed([Delayed(1_000, 0, 2, 8)])
-    assert it.look(1_000, 50) == [FetchDue((Delayed(1_000, 0, 8, 2),))]
+    assert it.poll(1_000, 50) == [FetchDue((Delayed(1_000, 0, 8, 2),))]
 
 
 def _holds_nothing(self: object, row: Delayed) -> bool:
@@ -232,7 +232,7 @@ _LOADED, _LOOK = DueQueue.loaded, DueQueue.look
     [
         (dues._Known, "holds", _holds_nothing),
         (DueQueue, "loaded", _forgets_what_is_cut),
-        (DueQueue, "look", _early),
+        (DueQueue, "poll", _early),
     ],
 )
 def test_a_planted_bug_is_seen(

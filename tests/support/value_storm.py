@@ -26,7 +26,7 @@ from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
 from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.coordinator.waiting import delays, dependents
-from oncekeeper.node.coordinator.waiting.resumed import is_look
+from oncekeeper.node.coordinator.waiting.resumed import is_scan
 from oncekeeper.node.coordinator.waiting.value_line import slices_of
 from oncekeeper.raft.ledger import commands as c
 from oncekeeper.raft.ledger.ledger import Ledger
@@ -185,7 +185,7 @@ class StormNode(FakeNode):
     def look(self, effect):
         """Does what node/effects/delay_effects.py does."""
         is_load = isinstance(effect, m.LoadLines)
-        must_be_current = is_load or (isinstance(effect, m.LoadDue) and is_look(effect))
+        must_be_current = is_load or (isinstance(effect, m.LoadDue) and is_scan(effect))
         if self.world.is_kafka and must_be_current and effect.epoch > self.current_epoch:
             self.catch_up()
             self.current_epoch = effect.epoch

@@ -4,12 +4,12 @@ All other limits of the coordinator count tasks, which is enough while they are 
 tasks have more than LIGHT_BYTES on average. The bytes of heavy batches are counted here, in whatever state their
 tasks are: ready, running, waiting for a retry, or in doubt.
 
-As with the number of tasks (node/coordinator/backlog.py), a line may take only as many bytes as are still unused.
-Its further tasks stay in the log or the store, and the node goes on to the tasks of other lines behind them.
+As with the number of tasks (node/coordinator/backlog.py), a stream may take only as many bytes as are still unused.
+Its further tasks stay in the log or the store, and the node goes on to the tasks of other streams behind them.
 
 Tasks are added when they come, but not subtracted when they go: tasks leave in many ways, and if the code missed
 one, the sum would grow until the node stops for ever. Instead the node counts again what it has, when the sum is
-high enough to hold a line back.
+high enough to hold a stream back.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.node.coordinator.base.slices import LineName, TaskSlice, line_name
+from oncekeeper.node.coordinator.base.slices import StreamName, TaskSlice, stream_name
 
 LIGHT_BYTES = 1024
 PIECES_PER_MS = 100
@@ -36,30 +36,30 @@ class BodyRoom:
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
         self.total = 0
-        self._lines: Counter[LineName] = Counter()
-        self._places: set[tuple[LineName, int]] = set()
-        """The partitions of which each line has heavy tasks here."""
+        self._streams: Counter[StreamName] = Counter()
+        self._places: set[tuple[StreamName, int]] = set()
+        """The partitions of which each stream has heavy tasks here."""
         self._count_ms = 0
         self.look_ms: int | None = None
-        """When ``look`` must be called, because it has put off a count."""
+        """When ``poll`` must be called, because it has put off a count."""
 
     def add(self, piece: TaskSlice) -> None:
         """Adds the bytes of the piece's whole batch, because a piece keeps that batch in memory."""
         if piece.weight:
-            line = line_name(piece.batch)
+            stream = stream_name(piece.batch)
             self.total += piece.weight
-            self._lines[line] += piece.weight
-            self._places.add((line, piece.partition))
+            self._streams[stream] += piece.weight
+            self._places.add((stream, piece.partition))
 
-    def look(self, in_hand: Callable[[], Iterable[TaskSlice]], now_ms: int) -> None:
+    def poll(self, in_hand: Callable[[], Iterable[TaskSlice]], now_ms: int) -> None:
         """Counts again, if the result may matter. ``in_hand`` yields all pieces that the node has."""
         self.look_ms = None
-        if 3 * self.total <= self._bytes_max:  # no line is held back, even if it has all these bytes
+        if 3 * self.total <= self._bytes_max:  # no stream is held back, even if it has all these bytes
             return
         if now_ms < self._count_ms:
             self.look_ms = self._count_ms
             return
-        self.total, self._lines, self._places = 0, Counter(), set()
+        self.total, self._streams, self._places = 0, Counter(), set()
         pieces = list(in_hand())
         for piece in {id(piece.batch): piece for piece in pieces if piece.weight}.values():
             self.add(piece)
@@ -69,19 +69,20 @@ class BodyRoom:
     def free(self) -> int:
         return self._bytes_max - self.total
 
-    def takes(self, line: LineName, partition: int) -> bool:
-        """Whether the line has room for another heavy batch."""
-        return self._lines[line] < self.free or self._is_left_out(line, partition)
+    def takes(self, stream: StreamName, partition: int) -> bool:
+        """Whether the stream has room for another heavy batch."""
+        return self._streams[stream] < self.free or self._is_left_out(stream, partition)
 
-    def wants(self, line: LineName, partition: int) -> bool:
-        """Whether the line should get more tasks from the log or the store: only when half of its room is free."""
-        return 2 * self._lines[line] <= self.free or self._is_left_out(line, partition)
+    def wants(self, stream: StreamName, partition: int) -> bool:
+        """Whether the stream should get more tasks from the log or the store: only when half of its room is
+        free."""
+        return 2 * self._streams[stream] <= self.free or self._is_left_out(stream, partition)
 
-    def _is_left_out(self, line: LineName, partition: int) -> bool:
-        """Whether the partition gets one batch beyond the line's room, because it has none in memory. Otherwise the
-        partitions that are read first could take all of the room."""
-        return (line, partition) not in self._places and 4 * self.free > self._bytes_max
+    def _is_left_out(self, stream: StreamName, partition: int) -> bool:
+        """Whether the partition gets one batch beyond the stream's room, because it has none in memory. Otherwise
+        the partitions that are read first could take all of the room."""
+        return (stream, partition) not in self._places and 4 * self.free > self._bytes_max
 
     def queue_wants(self, queue: str) -> bool:
         """The same as ``wants`` for a queue that has partitions of its own."""
-        return 2 * sum(size for line, size in self._lines.items() if line[0] == queue) <= self.free
+        return 2 * sum(size for stream, size in self._streams.items() if stream[0] == queue) <= self.free

@@ -17,15 +17,15 @@ from dataclasses import dataclass, field
 
 from oncekeeper.log.port import Fetched, Gap
 from oncekeeper.node.coordinator.base import messages as m
-from oncekeeper.node.coordinator.base.left_tasks import LeftLine, LeftTasks
+from oncekeeper.node.coordinator.base.left_tasks import LeftStream, LeftTasks
 from oncekeeper.node.coordinator.base.messages import CoordinatorSettings, PartitionView
-from oncekeeper.node.coordinator.base.slices import LineName, SliceState, TaskSlice, line_name
+from oncekeeper.node.coordinator.base.slices import SliceState, StreamName, TaskSlice, stream_name
 from oncekeeper.node.coordinator.base.timed_waits import TimedWaits
 from oncekeeper.raft.ledger.commands import Outcome
 
 _WAITING = {Outcome.HELD: SliceState.HELD, None: SliceState.ELSEWHERE}
 READ_AGAIN_MIN = 256
-"""A second read asks for at least this many tasks, because most of them may belong to other lines."""
+"""A second read asks for at least this many tasks, because most of them may belong to other streams."""
 
 
 class Offsets:
@@ -103,8 +103,8 @@ class _Partition:
     has_grown: bool = False
     """Whether tasks were appended while the partition was being read. The read may have missed them."""
     left: LeftTasks = field(default_factory=LeftTasks)
-    reads_again: LineName | None = None
-    """During a second read: the line whose left tasks are being read. None if the read continues at
+    reads_again: StreamName | None = None
+    """During a second read: the stream whose left tasks are being read. None if the read continues at
     ``next_offset``."""
     left_hidden: bool = False
     """Whether the log did not return tasks that had been left there."""
@@ -114,7 +114,7 @@ class _Partition:
     @property
     def position(self) -> int:
         """All tasks below this offset are settled."""
-        return min([self.offsets.position, *(line.first for line in self.left.lines.values())])
+        return min([self.offsets.position, *(stream.first for stream in self.left.streams.values())])
 
     def in_memory(self) -> int:
         """Returns how many tasks were read, and are neither settled nor left."""
@@ -240,8 +240,8 @@ class Partitions:
 
         return self._waiting.take_if(is_meant)
 
-    def waiting(self) -> list[tuple[TaskSlice, Outcome | None]]:
-        return list(self._waiting)
+    def pieces(self) -> list[TaskSlice]:
+        return [piece for piece, _ in self._waiting]
 
     def due(self, now_ms: int) -> Iterable[TaskSlice]:
         return self._waiting.due(now_ms)
@@ -269,27 +269,27 @@ class Partitions:
         return self._owned[number].left
 
     def leave(self, piece: TaskSlice) -> None:
-        """Leaves tasks in the log that were just read. They are read again when their line needs them."""
+        """Leaves tasks in the log that were just read. They are read again when their stream needs them."""
         partition = self._owned[piece.partition]
-        partition.left.leave(line_name(piece.batch), piece.offset, piece.count, piece.ready_ms)
+        partition.left.leave(stream_name(piece.batch), piece.offset, piece.count, piece.ready_ms)
         partition.offsets.settle(piece.offset, piece.count)
 
     def take_back(
-        self, number: int, line: LineName, pieces: list[TaskSlice], end: int, since_ms: int
+        self, number: int, stream: StreamName, pieces: list[TaskSlice], end: int, since_ms: int
     ) -> None:
-        """Notes that ``pieces`` are in memory again. They are all that the line had left in the log below
+        """Notes that ``pieces`` are in memory again. They are all that the stream had left in the log below
         ``end``."""
         partition = self._owned[number]
         for piece in pieces:
             partition.offsets.reopen(piece.offset, piece.count)
-        partition.left.taken(line, end, sum(piece.count for piece in pieces), since_ms)
+        partition.left.taken(stream, end, sum(piece.count for piece in pieces), since_ms)
 
     def reads(
-        self, room: int, needs: Callable[[str], bool], wanted: Callable[[LineName, int, LeftLine], int]
+        self, room: int, needs: Callable[[str], bool], wanted: Callable[[StreamName, int, LeftStream], int]
     ) -> list[m.Read]:
         """Returns what to read next, for at most about ``room`` tasks.
 
-        ``needs``: whether a queue that has partitions of its own needs tasks. ``wanted``: how many tasks a line
+        ``needs``: whether a queue that has partitions of its own needs tasks. ``wanted``: how many tasks a stream
         wants back, of those that it has left in a partition.
         """
         reads = []
@@ -303,15 +303,15 @@ class Partitions:
             may_go_on = not partition.exhausted and in_memory < self._settings.window_max
             may_go_on = may_go_on and (not self.queues or needs(self.queues.get(number, "")))
             offset, count, again = partition.next_offset, room if may_go_on else 0, None
-            # Second reads take turns with reading on, so that a busy line does not hide the tasks behind it.
+            # Second reads take turns with reading on, so that a busy stream does not hide the tasks behind it.
             if (
-                partition.left.lines
+                partition.left.streams
                 and not partition.left_hidden
                 and not (may_go_on and partition.reads_again)
             ):
-                for line, left in partition.left.lines.items():
-                    if (tasks := wanted(line, number, left)) > 0:
-                        offset, count, again = left.first, max(tasks, READ_AGAIN_MIN), line
+                for stream, left in partition.left.streams.items():
+                    if (tasks := wanted(stream, number, left)) > 0:
+                        offset, count, again = left.first, max(tasks, READ_AGAIN_MIN), stream
                         break
             if count:
                 partition.reading, partition.reads_again = True, again
@@ -330,7 +330,7 @@ class Partitions:
         partition.reading = False
         if partition.reads_again:
             # If the log does not show them, look again when it has changed.
-            is_hidden = event.next_offset <= partition.left.lines[partition.reads_again].first
+            is_hidden = event.next_offset <= partition.left.streams[partition.reads_again].first
             partition.left_hidden = is_hidden and not has_grown
         else:
             # A small read may have stopped before a large row.
@@ -345,8 +345,8 @@ class Partitions:
     def read_to(self, number: int) -> int:
         return self._owned[number].next_offset
 
-    def read_again(self, number: int) -> LineName | None:
-        """Returns the line for which the partition was read last, if that was a second read."""
+    def read_again(self, number: int) -> StreamName | None:
+        """Returns the stream for which the partition was read last, if that was a second read."""
         return self._owned[number].reads_again
 
     # --- what people see --------------------------------------------------------------------------------------

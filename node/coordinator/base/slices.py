@@ -24,9 +24,9 @@ from oncekeeper.message.envelope import ENQUEUED, TaskBatch
 from oncekeeper.raft.ledger.commands import Span
 
 T = TypeVar("T")
-LineName = tuple[str, str, int | None]
+StreamName = tuple[str, str, int | None]
 """A queue, a handler, and the priority with which the tasks were submitted."""
-line_name: Callable[[TaskBatch], LineName] = attrgetter("queue", "handler", "priority")
+stream_name: Callable[[TaskBatch], StreamName] = attrgetter("queue", "handler", "priority")
 
 
 class SliceState(Enum):
@@ -286,7 +286,7 @@ def is_delayed(batch: TaskBatch) -> bool:
     return bool(batch.due_ms) and batch.then != ENQUEUED
 
 
-class Left(list[T]):
+class Mailbox(list[T]):
     """A list that one part of the coordinator fills, and another part empties with ``take``."""
 
     def take(self) -> Sequence[T]:

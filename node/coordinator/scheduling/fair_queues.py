@@ -1,9 +1,10 @@
 """The tasks that wait for one pool of workers, and which of them is next (pure).
 
-Between queues: start-time fair queueing (Goyal, Vin and Cheng, SIGCOMM 1996). Each queue has a *start*, which grows
-by the slot time that its tasks take, divided by the queue's weight. The queue with the lowest start is next. So
-queues that have tasks waiting share the workers' time by their weights, however many tasks one of them has. A queue
-that was empty begins at the start of the queue that was served last. So it neither saves up time nor owes any.
+Between queues: start-time fair queueing (Goyal, Vin and Cheng, SIGCOMM 1996). Each queue has a virtual start time,
+which grows by the slot time that its tasks take, divided by the queue's weight. The queue with the lowest start is
+next. So queues that have tasks waiting share the workers' time by their weights, however many tasks one of them
+has. A queue that was empty begins at the start of the queue that was served last. So it neither saves up time nor
+owes any.
 
 Within a queue: the task that has waited longest is next, where each step of ``priority`` counts like PRIORITY_MS of
 waiting (Jackson, "Some Problems in Queueing with Dynamic Priorities", 1960). So a task of a low priority waits for
@@ -12,7 +13,8 @@ those of higher ones, but only for those that arrive within that time: it is nev
 Usually a task has waited since this node has read it. Under a limit, it has waited since it could have run, because
 the nodes compare their tasks with each other (raft/ledger/limit_queue.py).
 
-Each handler of a queue has a *line* of its own. If no task of a handler may be claimed now, the others go on.
+The tasks of each handler wait in a list of their own (``Stream``). If no task of a handler may be claimed now, the
+others go on.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ from collections.abc import Callable, Container, Iterator
 import msgspec
 
 from oncekeeper.log.delay_port import ENQUEUE, WaitsFor
-from oncekeeper.node.coordinator.base.slices import LineName, SliceState, TaskSlice, is_delayed, line_name
+from oncekeeper.node.coordinator.base.slices import SliceState, StreamName, TaskSlice, is_delayed, stream_name
 from oncekeeper.raft.ledger.limit_queue import Turn
 
 PRIORITY_MS = 10_000
@@ -33,8 +35,8 @@ DUE_MS = 3_600_000
 """Delayed tasks that are due go ahead of tasks of their queue that have waited for less than this."""
 
 
-class Line(msgspec.Struct, eq=False):
-    """The waiting tasks of one handler in one queue, the oldest first. Delayed ones have a line of their own."""
+class Stream(msgspec.Struct, eq=False):
+    """The waiting tasks of one handler in one queue, the oldest first. Delayed ones have a stream of their own."""
 
     queue: _Queue
     handler: str
@@ -50,24 +52,24 @@ class _Queue(msgspec.Struct, eq=False):
     name: str
     start: float
     tasks: int = 0
-    lines: dict[tuple[str, bool], Line] = {}
+    streams: dict[tuple[str, bool], Stream] = {}
     """None of them is empty."""
 
 
-class LineCounts:
-    """How many tasks wait, by LineName and by partition. The lanes of a node share one."""
+class StreamCounts:
+    """How many tasks wait, by StreamName and by partition. The lanes of a node share one."""
 
     def __init__(self) -> None:
-        self._counts: dict[LineName, dict[int, int]] = {}
+        self._counts: dict[StreamName, dict[int, int]] = {}
 
-    def __iter__(self) -> Iterator[LineName]:
+    def __iter__(self) -> Iterator[StreamName]:
         return iter(self._counts)
 
     def __bool__(self) -> bool:
         return bool(self._counts)
 
     def add(self, piece: TaskSlice, count: int) -> None:
-        name = line_name(piece.batch)
+        name = stream_name(piece.batch)
         counts = self._counts.get(name)
         if counts is None:
             counts = self._counts[name] = {}
@@ -77,16 +79,16 @@ class LineCounts:
             if not counts:
                 del self._counts[name]
 
-    def of(self, name: LineName) -> int:
+    def of(self, name: StreamName) -> int:
         return sum(self._counts.get(name, {}).values())
 
-    def in_partition(self, name: LineName, partition: int) -> int:
+    def in_partition(self, name: StreamName, partition: int) -> int:
         return self._counts.get(name, {}).get(partition, 0)
 
 
 class FairQueues:
-    def __init__(self, counts: LineCounts | None = None) -> None:
-        self._counts = LineCounts() if counts is None else counts
+    def __init__(self, counts: StreamCounts | None = None) -> None:
+        self._counts = StreamCounts() if counts is None else counts
         self._queues: dict[str, _Queue] = {}
         self._served = 0.0  # the start of the queue that was served last
         self._numbers = itertools.count()
@@ -98,7 +100,7 @@ class FairQueues:
     def push(
         self, piece: TaskSlice, handler: str, now_ms: int, priority: int = 0, since_ms: int | None = None
     ) -> None:
-        """Adds the piece to its line. A piece that comes back before it ran gets its old place again.
+        """Adds the piece to its stream. A piece that comes back before it ran gets its old place again.
 
         ``since_ms`` is given only under a limit: the time since which the piece is ready, by the clock of
         ``now_ms``.
@@ -119,20 +121,20 @@ class FairQueues:
             queue = self._queues[piece.batch.queue] = _Queue(piece.batch.queue, self._served)
         elif not queue.tasks:
             queue.start = max(queue.start, self._served)
-        line = queue.lines.get((handler, is_due))
-        if line is None:
-            line = queue.lines[handler, is_due] = Line(queue, handler, is_due)
-        if not line.pieces or piece.turn > _turn_of(line.pieces[-1]):
-            line.pieces.append(piece)
+        stream = queue.streams.get((handler, is_due))
+        if stream is None:
+            stream = queue.streams[handler, is_due] = Stream(queue, handler, is_due)
+        if not stream.pieces or piece.turn > _turn_of(stream.pieces[-1]):
+            stream.pieces.append(piece)
         else:  # a piece with an equal turn is the rest of this piece, and stays behind it
-            bisect.insort_left(line.pieces, piece, key=_turn_of)
+            bisect.insort_left(stream.pieces, piece, key=_turn_of)
         self._counts.add(piece, piece.count)
         queue.tasks += piece.count
 
-    def next_line(self, paused: Container[str], blocked: Container[tuple[str, str]]) -> Line | None:
-        """Returns the line whose first task is next. Skips ``paused`` queues, and ``blocked`` pairs of queue and
+    def next_stream(self, paused: Container[str], blocked: Container[tuple[str, str]]) -> Stream | None:
+        """Returns the stream whose first task is next. Skips ``paused`` queues, and ``blocked`` pairs of queue and
         handler."""
-        best: Line | None = None
+        best: Stream | None = None
         for queue in self._queues.values():
             if (
                 not queue.tasks
@@ -140,29 +142,35 @@ class FairQueues:
                 or (best is not None and queue.start >= best.queue.start)
             ):
                 continue
-            open_lines = [line for line in queue.lines.values() if (queue.name, line.handler) not in blocked]
-            if open_lines:
-                best = open_lines[0] if len(open_lines) == 1 else min(open_lines, key=lambda line: line.turn)
+            open_streams = [
+                stream for stream in queue.streams.values() if (queue.name, stream.handler) not in blocked
+            ]
+            if open_streams:
+                best = (
+                    open_streams[0]
+                    if len(open_streams) == 1
+                    else min(open_streams, key=lambda stream: stream.turn)
+                )
         return best
 
-    def take(self, line: Line, count: int, cost: float, weight: int = 1) -> TaskSlice:
-        """Takes up to ``count`` tasks of the line's first piece. ``cost``: the slot time of one task."""
-        queue = line.queue
-        piece = line.pieces.popleft()
+    def take(self, stream: Stream, count: int, cost: float, weight: int = 1) -> TaskSlice:
+        """Takes up to ``count`` tasks of the stream's first piece. ``cost``: the slot time of one task."""
+        queue = stream.queue
+        piece = stream.pieces.popleft()
         if count < piece.count:
-            line.pieces.appendleft(piece.part(count, piece.count - count))
+            stream.pieces.appendleft(piece.part(count, piece.count - count))
             piece = piece.part(0, count)
         self._served = max(self._served, queue.start)
         queue.start += piece.count * cost / weight
         queue.tasks -= piece.count
         self._counts.add(piece, -piece.count)
-        if not line.pieces:
-            self._ended(line)
+        if not stream.pieces:
+            self._ended(stream)
         return piece
 
-    def _ended(self, line: Line) -> None:
-        del line.queue.lines[line.handler, line.is_due]
-        if not line.queue.tasks:
+    def _ended(self, stream: Stream) -> None:
+        del stream.queue.streams[stream.handler, stream.is_due]
+        if not stream.queue.tasks:
             # The start of an empty queue matters only while it is ahead of the others.
             queues = self._queues.values()
             for name in [each.name for each in queues if not each.tasks and each.start <= self._served]:
@@ -174,23 +182,26 @@ class FairQueues:
 
     def pieces(self) -> list[TaskSlice]:
         return [
-            piece for queue in self._queues.values() for line in queue.lines.values() for piece in line.pieces
+            piece
+            for queue in self._queues.values()
+            for stream in queue.streams.values()
+            for piece in stream.pieces
         ]
 
     def take_out(self, is_meant: Callable[[TaskSlice], bool]) -> list[TaskSlice]:
         """Takes out and returns all pieces for which ``is_meant`` is true."""
         dropped: list[TaskSlice] = []
         for queue in list(self._queues.values()):
-            for line in list(queue.lines.values()):
-                taken = [piece for piece in line.pieces if is_meant(piece)]
+            for stream in list(queue.streams.values()):
+                taken = [piece for piece in stream.pieces if is_meant(piece)]
                 if taken:
-                    line.pieces = deque(piece for piece in line.pieces if not is_meant(piece))
+                    stream.pieces = deque(piece for piece in stream.pieces if not is_meant(piece))
                     dropped.extend(taken)
                     for piece in taken:
                         queue.tasks -= piece.count
                         self._counts.add(piece, -piece.count)
-                    if not line.pieces:
-                        self._ended(line)
+                    if not stream.pieces:
+                        self._ended(stream)
         return dropped
 
 

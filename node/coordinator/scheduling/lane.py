@@ -11,7 +11,7 @@ the rate stops growing, and so does the claim.
 
 Handlers with ``on_doubt="rerun"`` get a longer horizon, because their suspects cost a rerun and no check.
 
-*Long* tasks (learned_classes.py) are claimed only for a slot that is free, and never for the last slots of a pool:
+Long tasks (learned_classes.py) are claimed only for a slot that is free, and never for the last slots of a pool:
 these slots are kept for short tasks, so that they never wait behind long ones. While a task does not come back from
 the workers (``Working.stuck`` in node/coordinator/working.py), its handler counts as long, too.
 """
@@ -77,7 +77,7 @@ class Lane:
     _settings: CoordinatorSettings
     _learned: LearnedClasses
     _ahead: int = 0  # how many of the slots only hold tasks that are claimed ahead, and run nothing
-    number: int = 0  # its name in the ledger's line for limits
+    number: int = 0  # its name in the ledger's queue for limits
 
     name: str = field(default="", kw_only=True)
     waiting: FairQueues = field(factory=FairQueues, kw_only=True)

@@ -5,7 +5,7 @@ lane.py says how much may be claimed for a pool.
 An I/O handler that turns out to compute moves to the lane COMPUTING, and moves back when it stops computing. All
 its tasks move with it, those that wait and those that run. So their counts stay right.
 
-Tasks that must run *apart*, each in a process of its own, have their own lane, because there are few such
+Tasks that must each run in a process of their own have their own lane, because there are few such
 processes. Otherwise they would take the slots of other tasks while they wait for a process.
 
 Tasks for which the node's own pool has no room go to remote workers, if there are any (fleet.py).
@@ -25,7 +25,7 @@ from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.value_rules import ValueRule, parse_rule, rule_in_force
 from oncekeeper.node.coordinator.base.messages import CoordinatorSettings, LedgerReads, RemoteWorker
 from oncekeeper.node.coordinator.base.slices import Seat, TaskSlice
-from oncekeeper.node.coordinator.scheduling.fair_queues import FairQueues, Line, LineCounts
+from oncekeeper.node.coordinator.scheduling.fair_queues import FairQueues, Stream, StreamCounts
 from oncekeeper.node.coordinator.scheduling.fleet import Fleet, parts_of
 from oncekeeper.node.coordinator.scheduling.lane import HandlerFlow, Lane
 from oncekeeper.node.coordinator.scheduling.learned_classes import IO, LONG, SHORT, UNKNOWN, LearnedClasses
@@ -80,7 +80,7 @@ class Lanes:
         self._learned_look_ms = 0
         self._computing: set[str] = set()
         """The handlers that were moved to the lane COMPUTING."""
-        self.counts = LineCounts()
+        self.counts = StreamCounts()
         self._numbers = itertools.count()
         self._lanes = {UNKNOWN_KIND: self._lane(UNKNOWN_KIND, UNKNOWN_SLOTS)}
         self._cancelled: list[Ids | None] = []
@@ -152,10 +152,10 @@ class Lanes:
         return handler in self._computing
 
     def flow(self, piece: TaskSlice) -> HandlerFlow:
-        return self.of(piece).handler(self._line(piece))
+        return self.of(piece).handler(self._stream(piece))
 
-    def _line(self, piece: TaskSlice) -> str:
-        """All handlers that no worker knows share a line. There may be thousands, and none of them is run."""
+    def _stream(self, piece: TaskSlice) -> str:
+        """All handlers that no worker knows share a stream. There may be thousands, and none of them is run."""
         return piece.batch.handler if piece.batch.handler in self._ever else UNKNOWN_KIND
 
     def is_slow(self, handler: str) -> bool:
@@ -173,7 +173,7 @@ class Lanes:
         if priority is None:
             info = self.info(piece)
             priority = info.priority if info is not None else 0
-        self.of(piece).waiting.push(piece, self._line(piece), now_ms, priority, since_ms)
+        self.of(piece).waiting.push(piece, self._stream(piece), now_ms, priority, since_ms)
 
     def claims(
         self, paused: frozenset[str], gate: LimitGate, now_ms: int, enough: set[str]
@@ -190,28 +190,28 @@ class Lanes:
         self, lane: Lane, paused: frozenset[str], gate: LimitGate, now_ms: int, enough: set[str]
     ) -> Iterator[TaskSlice]:
         blocked: set[tuple[str, str]] = set()
-        before: Line | None = None
+        before: Stream | None = None
         room, seat = 0, None
-        while (line := lane.waiting.next_line(paused, blocked)) is not None:
-            queue, handler = line.queue.name, line.handler
+        while (stream := lane.waiting.next_stream(paused, blocked)) is not None:
+            queue, handler = stream.queue.name, stream.handler
             if (
-                line is not before or room <= 0 or self._fleet.workers
-            ):  # else ``room`` is what the line has left
-                seat, room = self._room(lane, line, gate, now_ms)
+                stream is not before or room <= 0 or self._fleet.workers
+            ):  # else ``room`` is what the stream has left
+                seat, room = self._room(lane, stream, gate, now_ms)
                 if room <= 0:
                     blocked.add((queue, handler))
                     continue
-            before = line
-            taken = lane.waiting.take(line, room, lane.handler(handler).run_us, gate.weight(queue))
+            before = stream
+            taken = lane.waiting.take(stream, room, lane.handler(handler).run_us, gate.weight(queue))
             taken.seat = seat
             room -= taken.count
             yield taken
             if handler in enough:
                 return
 
-    def _room(self, lane: Lane, line: Line, gate: LimitGate, now_ms: int) -> tuple[Seat | None, int]:
-        """Returns who runs the next tasks of the line (None: this node's own pool), and how many of them."""
-        queue, handler, first = line.queue.name, line.handler, line.pieces[0]
+    def _room(self, lane: Lane, stream: Stream, gate: LimitGate, now_ms: int) -> tuple[Seat | None, int]:
+        """Returns who runs the next tasks of the stream (None: this node's own pool), and how many of them."""
+        queue, handler, first = stream.queue.name, stream.handler, stream.pieces[0]
         room = 0
         if lane.name == UNKNOWN_KIND or self.is_own(first):
             room = lane.room(
@@ -221,10 +221,10 @@ class Lanes:
             count, unfit = self._fleet.unfit(first)
             room = 0 if takes in unfit else min(room, count)
         if room > 0:
-            return None, min(room, gate.room(queue, handler, lane.number, line.turn))
+            return None, min(room, gate.room(queue, handler, lane.number, stream.turn))
         if not self._fleet.workers or lane.name == UNKNOWN_KIND:
             return None, 0
-        if (allowed := gate.room(queue, handler, lane.number, line.turn)) <= 0:
+        if (allowed := gate.room(queue, handler, lane.number, stream.turn)) <= 0:
             return None, 0
         found = self._fleet.seat(first, lane.name, self._parts(lane, handler), gate.reserved)
         if found is None:
@@ -267,12 +267,12 @@ class Lanes:
         self._count(piece, piece.count)
 
     def _count(self, piece: TaskSlice, count: int) -> None:
-        line, queue = self._line(piece), piece.batch.queue
+        stream, queue = self._stream(piece), piece.batch.queue
         if piece.seat is not None:
             self._fleet.count(piece.seat, queue, count)
             return
-        self.of(piece).claimed(queue, line, count)
-        if line == UNKNOWN_KIND:
+        self.of(piece).claimed(queue, stream, count)
+        if stream == UNKNOWN_KIND:
             stray = piece.batch.handler, queue
             self._strays[stray] += count
             if not self._strays[stray]:
@@ -364,5 +364,5 @@ class Lanes:
     def ready_tasks(self, but: frozenset[str]) -> int:
         return sum([lane.waiting.tasks(but) for lane in self]) if self.counts else 0
 
-    def waiting(self) -> list[TaskSlice]:
+    def pieces(self) -> list[TaskSlice]:
         return [piece for lane in self for piece in lane.waiting.pieces()]

@@ -1,11 +1,11 @@
 """How the tasks of a handler are classed, learned from how long they run and compute (pure).
 
 **Short or long.** Long tasks never get the last slots of a pool (lane.py), so short ones need not wait for them. A
-handler is *long* if its last tasks took more than LONG_US on average, and *short* if they took less than SHORT_US.
+handler is long if its last tasks took more than LONG_US on average, and short if they took less than SHORT_US.
 A handler that was declared ``length="long"`` is long, whatever is measured. One that nobody has measured yet counts
 as long, but may try one of the last slots.
 
-**I/O or CPU.** A handler on threads is a *CPU* handler if its tasks need more than CPU_US of processor time each.
+**I/O or CPU.** A handler on threads is a CPU handler if its tasks need more than CPU_US of processor time each.
 Then they run in other processes than those of I/O handlers, because only one thread of a process at a time can run
 Python code. The share of its run time that a task computes would be a bad measure: while many tasks compute in a
 process, each of them mostly waits for the others.

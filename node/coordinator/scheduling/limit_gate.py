@@ -1,7 +1,7 @@
 """How much the cluster's limits let this node claim now (pure).
 
 The ledger enforces the limits (raft/ledger/limits.py). This node reads its own replica first, so that it rarely
-asks in vain. If nothing is free, it asks once for one task, to get a place in the ledger's line, and then waits for
+asks in vain. If nothing is free, it asks once for one task, to get a rank in the ledger's queue, and then waits for
 its turn. Each lane asks for itself, so that none of them can starve another.
 
 The application's code may declare limits. They are proposed when the node has a session. Until the ledger has

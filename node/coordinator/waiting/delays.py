@@ -48,18 +48,18 @@ from oncekeeper.node.coordinator.base.flow_walk import Before
 from oncekeeper.node.coordinator.base.left_tasks import LeftRows
 from oncekeeper.node.coordinator.base.partitions import Partitions
 from oncekeeper.node.coordinator.base.slices import (
-    Left,
-    LineName,
+    Mailbox,
     SliceState,
+    StreamName,
     TaskSlice,
     is_delayed,
-    line_name,
     share_out,
+    stream_name,
 )
 from oncekeeper.node.coordinator.base.store_requests import EnqueueDue, FetchDue
 from oncekeeper.node.coordinator.waiting.dependents import Dependents
 from oncekeeper.node.coordinator.waiting.due_queue import DueQueue, part_of
-from oncekeeper.node.coordinator.waiting.resumed import ResumedTasks, is_look
+from oncekeeper.node.coordinator.waiting.resumed import ResumedTasks, is_scan
 from oncekeeper.node.coordinator.waiting.value_store import load_lines
 from oncekeeper.raft.ledger.commands import Outcome
 
@@ -131,7 +131,7 @@ class Delays:
     tasks = 0
     """How many tasks are on their way to the store, or being looked up there."""
     left: LeftRows = field(factory=LeftRows, init=False)
-    lines_written: Left[_Kept] = field(factory=Left, init=False)
+    lines_written: Mailbox[_Kept] = field(factory=Mailbox, init=False)
     """Pieces from ``until_admitted`` that the store has now."""
     _wanted: set[Delayed] = field(factory=set, init=False)
     """Rows that were left, and are being fetched again."""
@@ -211,7 +211,7 @@ class Delays:
         self._without_time(piece, when_resumed(piece.batch.queue) + may_have_run)
 
     def until_needed(self, piece: TaskSlice, may_have_run: bool) -> None:
-        """Lets a piece that may run wait in the store until its line has room.
+        """Lets a piece that may run wait in the store until its stream has room.
 
         A new row says that its tasks wait for their queue, which is not paused. So every owner of the partition
         finds them due.
@@ -222,10 +222,10 @@ class Delays:
         piece.enter(SliceState.STORING)
         if self._partitions.is_ours(piece):
             for row in _rows_of(piece):
-                self.left.leave(line_name(piece.batch), row)
+                self.left.leave(stream_name(piece.batch), row)
 
-    def fetch_left(self, wanted: Callable[[LineName, int], int]) -> None:
-        """Fetches rows that were left in the store, if their lines have room again. Waits until the rows of the
+    def fetch_left(self, wanted: Callable[[StreamName, int], int]) -> None:
+        """Fetches rows that were left in the store, if their streams have room again. Waits until the rows of the
         last call have arrived, because ``wanted`` does not count them."""
         if self.left.tasks and not self._wanted:
             for row in self.left.take(wanted):
@@ -351,7 +351,7 @@ class Delays:
 
     # --- from the store ---------------------------------------------------------------------------------------
 
-    def look(self, now_ms: int, wall_ms: int, is_open: bool, room: int) -> Iterator[m.Effect]:
+    def poll(self, now_ms: int, wall_ms: int, is_open: bool, room: int) -> Iterator[m.Effect]:
         """Yields the writes to the store. If ``is_open``, also yields fetches of due tasks, about ``room`` at
         most."""
         if self._to_defer or self._to_move:
@@ -363,7 +363,7 @@ class Delays:
             self._reload_ms = now_ms
             self._wanted.clear()  # they are not fetched if the clock was set back
             self._to_reload = list(self._partitions.epochs())
-            self._resumed.look_through(self._partitions.epochs())
+            self._resumed.scan(self._partitions.epochs())
         given_up = 0
         while self._to_reload and given_up < RELOAD_ROWS:
             given_up += self._due_queue.reload(self._to_reload.pop())
@@ -372,7 +372,7 @@ class Delays:
         if self._dependents.due:
             self._due_queue.resumed(self._dependents.due.take())
         # One fetch at a time, so that the event loop can do other work between two of them.
-        for effect in self._due_queue.look(wall_ms, 0 if self._fetching else room):
+        for effect in self._due_queue.poll(wall_ms, 0 if self._fetching else room):
             if isinstance(effect, FetchDue):
                 self._fetching += sum(row.count for row in effect.rows)
             if isinstance(effect, EnqueueDue):
@@ -393,7 +393,7 @@ class Delays:
         return (EnqueueDue(tuple(rows)) for rows in parts.values())
 
     def loaded(self, event: m.DueLoaded) -> None:
-        if is_look(event.load):
+        if is_scan(event.load):
             self._due_queue.resumed(self._dependents.unknown(self._resumed.loaded(event.load, event.rows)))
         else:
             self._due_queue.loaded(event.load, event.rows)
@@ -507,7 +507,7 @@ class Delays:
     def is_writing(self) -> bool:
         return bool(self._to_defer or self._to_move or self._deferring or self._moving)
 
-    def on_their_way(self) -> list[TaskSlice]:
+    def pieces(self) -> list[TaskSlice]:
         """Returns the pieces that are being stored, moved to another time in the store, or looked up there."""
         kept = (self._to_defer, self._to_move, *self._deferring.values(), *self._moving.values())
         looked = (self._to_look, *self._looking.values(), self._unconfirmed)

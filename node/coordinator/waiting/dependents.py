@@ -42,7 +42,7 @@ from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.base.flow_walk import FAILED, Before, key_of
 from oncekeeper.node.coordinator.base.messages import FlowsWalked, LedgerReads
 from oncekeeper.node.coordinator.base.partitions import Partitions
-from oncekeeper.node.coordinator.base.slices import Left, SliceState, TaskSlice, is_keyed
+from oncekeeper.node.coordinator.base.slices import Mailbox, SliceState, TaskSlice, is_keyed
 from oncekeeper.node.coordinator.waiting.flows import Flows, flow_of
 from oncekeeper.raft.ledger.commands import Effects, MergeEnded, Outcome, Resolved, Result, Settle
 
@@ -140,9 +140,9 @@ class Dependents:
         self._rows: dict[int, dict[Delayed, _Awaited]] = {}
         """By awaited key."""
         self._known = 0
-        self.due: Left[Delayed] = Left()
+        self.due: Mailbox[Delayed] = Mailbox()
         """The rows of the store whose tasks have to be looked at again."""
-        self.freed: Left[TaskSlice] = Left()
+        self.freed: Mailbox[TaskSlice] = Mailbox()
         """The pieces from memory that have to be looked at again."""
         self._cancels: dict[tuple[str, bool], list[TaskSlice]] = {}
         self._epochs: dict[int, int] = {}
@@ -155,7 +155,7 @@ class Dependents:
         """Returns what this piece has to wait for. Asks the ledger each time."""
         if _could_start(piece):
             return Before(None, None)
-        found = self._look(piece)
+        found = self._awaited_by(piece)
         if flow_of(piece.batch) is not None:
             return found  # a flow may have grown since, by the retry of a failed task
         if not isinstance(found.awaited, bytes) or self._ledger.describe(found.awaited).state != "new":
@@ -164,7 +164,7 @@ class Dependents:
         # before it had been executed.
         return Before(None, None) if self._has_started(piece) else found
 
-    def _look(self, piece: TaskSlice) -> Before:
+    def _awaited_by(self, piece: TaskSlice) -> Before:
         if (flow := flow_of(piece.batch)) is None:
             return look_before(self._ledger, piece.batch)
         return self.flows.before(flow, piece.ids) or _NOT_WALKED
@@ -225,7 +225,7 @@ class Dependents:
 
     def stored(self, row: Delayed, piece: TaskSlice) -> None:
         """The store has this row of a dependent. If the awaited task ended during the write, it is due now."""
-        before = self._look(piece)
+        before = self._awaited_by(piece)
         if not before.awaited or when_executed(before.key, row.may_have_run) != row.due_ms:
             self.due.append(row)
         elif self._known < ROWS_MAX or has_order(piece.batch):

@@ -4,8 +4,8 @@
                             `--due--> EnqueueDue (appended anew, and no longer here)
 
 The wheel holds rows, not messages: those that are due within the horizon, and at most about ``rows_max`` for
-each partition. The rows of a partition are loaded in due order. The *frontier* is the last row that was
-loaded. A row that is stored later and is due before the frontier goes directly into the wheel, because no
+each partition. The rows of a partition are loaded in due order. The cursor is the last row that was
+loaded. A row that is stored later and is due before the cursor goes directly into the wheel, because no
 later page will contain it.
 
 A message is fetched when its row is due. The store returns it only if it still waits for that time. So other nodes
@@ -53,20 +53,20 @@ Effect = LoadDue | FetchDue | EnqueueDue
 
 
 class _Known(msgspec.Struct):
-    """How far a partition was loaded: up to the row ``after``, its frontier."""
+    """How far a partition was loaded: up to the row ``after``, its cursor."""
 
     epoch: int
     after: Delayed | None = None
-    cut: bool = True  # more rows may follow soon after the frontier: the last page was full, or none came yet
+    cut: bool = True  # more rows may follow soon after the cursor: the last page was full, or none came yet
     loading: bool = False
     stale: bool = False  # somebody moved rows while a page was being loaded
     rows: set[Delayed] = msgspec.field(default_factory=set)  # in the wheel
     late: list[Delayed] = msgspec.field(default_factory=list)
     """Rows that were stored while a page was being loaded. The page may have been read before they were stored, and
-    so lack them, although its end moves the frontier past them."""
+    so lack them, although its end moves the cursor past them."""
 
     def holds(self, row: Delayed) -> bool:
-        """Whether a row that is stored now is before the frontier, so that no later page will contain it."""
+        """Whether a row that is stored now is before the cursor, so that no later page will contain it."""
         return self.after is not None and row <= self.after
 
 
@@ -173,11 +173,11 @@ class DueQueue:
         for number, known in self._known.items():
             if known.loading or len(known.rows) > s.rows_max // 2:
                 continue
-            frontier_ms = known.after.due_ms if known.after is not None else 0
-            if not known.cut and frontier_ms >= wall_ms + s.horizon_ms // 2:
+            cursor_ms = known.after.due_ms if known.after is not None else 0
+            if not known.cut and cursor_ms >= wall_ms + s.horizon_ms // 2:
                 continue
             known.loading = True
-            until_ms = max(frontier_ms, wall_ms + s.horizon_ms)
+            until_ms = max(cursor_ms, wall_ms + s.horizon_ms)
             yield LoadDue(number, known.epoch, until_ms, known.after, s.rows_max - len(known.rows))
 
     def loaded(self, load: LoadDue, rows: Sequence[Delayed]) -> None:
@@ -191,14 +191,14 @@ class DueQueue:
             return
         known.cut = len(rows) >= load.limit
         # If the page was not full, it holds all rows up to ``until_ms``:
-        # the frontier is after the last possible one.
+        # the cursor is after the last possible one.
         known.after = rows[-1] if known.cut else Delayed(load.until_ms, load.partition, ALL)
         for row in rows:
             self._insert(known, row)
         self.stored(late)
 
     def stored(self, rows: Iterable[Delayed]) -> None:
-        """This node has written these rows to the store. Those before the frontier go into the wheel."""
+        """This node has written these rows to the store. Those before the cursor go into the wheel."""
         for row in rows:
             known = self._known.get(row.partition)
             if known is None:
@@ -217,7 +217,7 @@ class DueQueue:
 
     # --- time -----------------------------------------------------------------------------------------------
 
-    def look(self, wall_ms: int, room: int) -> list[Effect]:
+    def poll(self, wall_ms: int, room: int) -> list[Effect]:
         """Returns what to do now. The tasks to run are at most about ``room``."""
         for row in self._wheel.advance(wall_ms):
             self._known[row.partition].rows.discard(row)

@@ -1,13 +1,13 @@
 """When a queue is resumed, finds its tasks that have waited in the log's store (pure).
 
 Their rows have a due time that stands for the queue (``when_resumed`` in oncekeeper/log/delay_port.py), so the
-rows of one queue lie beside each other in due order. A *look* goes through all such rows of a partition, page by
+rows of one queue lie beside each other in due order. A scan goes through all such rows of a partition, page by
 page, and leaves out the queues that are paused: their rows are not even read, however many there are.
 
-A partition is looked through when this node gets it, when a queue was paused or resumed, and again at intervals,
-because a write of the partition's former owner may reach the store late. A look also finds the tasks that wait for
+A partition is scanned when this node gets it, when a queue was paused or resumed, and again at intervals,
+because a write of the partition's former owner may reach the store late. A scan also finds the tasks that wait for
 other tasks (node/coordinator/waiting/dependents.py): their rows come after those of the queues. The rows of values
-come last. There may be millions, so a look only finds out which shelves have some (value_shelf.py).
+come last. There may be millions, so a scan only finds out which shelves have some (value_shelf.py).
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from oncekeeper.log.delay_port import (
     shelf_of,
     when_resumed,
 )
-from oncekeeper.node.coordinator.base.slices import Left
+from oncekeeper.node.coordinator.base.slices import Mailbox
 from oncekeeper.node.coordinator.base.store_requests import ALL, LoadDue
 
 PAGE_ROWS = 1_024
@@ -31,7 +31,7 @@ _END_MS = 2 * WHEN_RESUMED_MS
 
 
 @dataclass(slots=True)
-class _Look:
+class _Scan:
     epoch: int
     after: Delayed
     loading: bool = False
@@ -42,72 +42,72 @@ class _Look:
 
 class ResumedTasks:
     def __init__(self) -> None:
-        self._looks: dict[int, _Look] = {}
+        self._scans: dict[int, _Scan] = {}
         self._epochs: dict[int, int] = {}  # of the partitions that this node owns
         self._paused: list[int] = []  # the due times of paused queues, ascending
-        self.shelves: Left[tuple[int, int]] = Left()
+        self.shelves: Mailbox[tuple[int, int]] = Mailbox()
         """Partitions, each with a shelf that has rows there."""
 
     def pause(self, queues: Iterable[str], epochs: Mapping[int, int]) -> None:
         """Exactly these queues are paused now."""
         self._paused = sorted(map(when_resumed, queues))
-        self.look_again(epochs)
+        self.scan_again(epochs)
 
-    def look_again(self, epochs: Mapping[int, int]) -> None:
-        """Looks through these partitions from the beginning. A look that is under way begins again."""
-        for number in epochs.keys() & self._looks.keys():
-            look = self._looks[number]
-            look.anew = look.loading
-            look.after = _before(number, WHEN_RESUMED_MS)
-        self.look_through(epochs)
+    def scan_again(self, epochs: Mapping[int, int]) -> None:
+        """Scans these partitions from the beginning. A scan that is under way begins again."""
+        for number in epochs.keys() & self._scans.keys():
+            scan = self._scans[number]
+            scan.anew = scan.loading
+            scan.after = _before(number, WHEN_RESUMED_MS)
+        self.scan(epochs)
 
-    def look_through(self, epochs: Mapping[int, int]) -> None:
-        """Looks through these partitions. A look that is under way continues."""
+    def scan(self, epochs: Mapping[int, int]) -> None:
+        """Scans these partitions. A scan that is under way continues."""
         for number, epoch in epochs.items():
-            look = self._looks.get(number)
-            if look is None or look.epoch != epoch:
-                self._looks[number] = _Look(epoch, _before(number, WHEN_RESUMED_MS))
+            scan = self._scans.get(number)
+            if scan is None or scan.epoch != epoch:
+                self._scans[number] = _Scan(epoch, _before(number, WHEN_RESUMED_MS))
 
     def assign(self, epochs: Mapping[int, int]) -> None:
-        """Looks through the partitions that this node has just got: their queues may have been resumed before."""
+        """Scans the partitions that this node has just got: their queues may have been resumed before."""
         new = {number: epoch for number, epoch in epochs.items() if self._epochs.get(number) != epoch}
         self._epochs = dict(epochs)
-        self._looks = {number: look for number, look in self._looks.items() if number in epochs}
-        self.look_through(new)
+        self._scans = {number: scan for number, scan in self._scans.items() if number in epochs}
+        self.scan(new)
 
     def loads(self) -> Iterator[LoadDue]:
-        for number, look in self._looks.items():
-            if not look.loading:
-                look.loading = True
-                paused_ms = next((due_ms for due_ms in self._paused if due_ms > look.after.due_ms), _END_MS)
-                yield LoadDue(number, look.epoch, paused_ms - 1, look.after, PAGE_ROWS)
+        for number, scan in self._scans.items():
+            if not scan.loading:
+                scan.loading = True
+                paused_ms = next((due_ms for due_ms in self._paused if due_ms > scan.after.due_ms), _END_MS)
+                yield LoadDue(number, scan.epoch, paused_ms - 1, scan.after, PAGE_ROWS)
 
     def loaded(self, load: LoadDue, rows: Sequence[Delayed]) -> Sequence[Delayed]:
         """Returns those of the rows that may run now."""
-        look = self._looks.get(load.partition)
-        if look is None or look.epoch != load.epoch:
+        scan = self._scans.get(load.partition)
+        if scan is None or scan.epoch != load.epoch:
             return ()
-        look.loading = False
-        if look.anew:
-            look.anew = False
+        scan.loading = False
+        if scan.anew:
+            scan.anew = False
             return ()
         if len(rows) == load.limit:
             last = rows[-1]
             is_of_value = last.reason is WaitsFor.VALUE
-            look.after = (
+            scan.after = (
                 _before(last.partition, shelf_of(last.due_ms) + SHELF_NUMBERS) if is_of_value else last
             )
         elif load.until_ms < _END_MS - 1:
             # Skip the paused queue. Its rows have two due times, with and without ``may_have_run``.
-            look.after = _before(load.partition, load.until_ms + 3)
+            scan.after = _before(load.partition, load.until_ms + 3)
         else:
-            del self._looks[load.partition]
+            del self._scans[load.partition]
         firsts = {shelf_of(row.due_ms): None for row in rows if row.reason is WaitsFor.VALUE}
         self.shelves += [(load.partition, first) for first in firsts]
         return [row for row in rows if row.reason is not WaitsFor.VALUE] if firsts else rows
 
 
-def is_look(load: LoadDue) -> bool:
+def is_scan(load: LoadDue) -> bool:
     return load.until_ms > WHEN_RESUMED_MS
 
 

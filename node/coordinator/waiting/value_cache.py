@@ -17,7 +17,7 @@ from attrs import define
 from oncekeeper.log.delay_port import shelf_of
 from oncekeeper.node.coordinator.base.body_room import BodyRoom
 from oncekeeper.node.coordinator.base.messages import LedgerReads, ValueSettings
-from oncekeeper.node.coordinator.base.slices import line_name
+from oncekeeper.node.coordinator.base.slices import stream_name
 from oncekeeper.node.coordinator.base.store_requests import ALL
 from oncekeeper.node.coordinator.waiting.value_line import InLine, ValueLine
 from oncekeeper.node.coordinator.waiting.value_lines import OwnedLines, Turns, ValueLines
@@ -87,7 +87,7 @@ class ValueCache:
     def _lacks_bytes(self, entry: InLine | None) -> bool:
         if entry is None or not entry.piece.weight:
             return False
-        return not self._bodies.wants(line_name(entry.piece.batch), entry.piece.partition)
+        return not self._bodies.wants(stream_name(entry.piece.batch), entry.piece.partition)
 
     def kept_tasks(self, line: ValueLine) -> int:
         """Returns how many tasks the line may keep in memory."""

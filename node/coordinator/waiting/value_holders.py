@@ -15,7 +15,7 @@ from oncekeeper.dedup.ids import TaskId, ids_of
 from oncekeeper.dedup.value_rules import ValueRule, parse_rule
 from oncekeeper.log.delay_port import when_admitted
 from oncekeeper.node.coordinator.base.messages import LedgerReads, ValueSettings
-from oncekeeper.node.coordinator.base.slices import Left, TaskSlice
+from oncekeeper.node.coordinator.base.slices import Mailbox, TaskSlice
 from oncekeeper.node.coordinator.scheduling.lanes import Lanes
 from oncekeeper.node.coordinator.waiting.delays import Delays
 from oncekeeper.node.coordinator.waiting.value_line import slices_of
@@ -35,9 +35,9 @@ class ValueHolders:
     _lines: ValueLines
     _store: Delays
 
-    found: Left[TaskSlice] = field(factory=Left, init=False)
+    found: Mailbox[TaskSlice] = field(factory=Mailbox, init=False)
     """Holders that were taken out of their lines, and must be sorted."""
-    changes: Left[ChangeRule] = field(factory=Left, init=False)
+    changes: Mailbox[ChangeRule] = field(factory=Mailbox, init=False)
     """For the next proposal. If they are lost, the next round finds them again."""
     _look_ms = 0
     _rest: list[ValuePlace] = field(factory=list, init=False)
@@ -48,7 +48,7 @@ class ValueHolders:
     def next_look_ms(self) -> int | None:
         return self._look_ms if self._rest else None
 
-    def look(self, now_ms: int, wall_ms: int) -> None:
+    def poll(self, now_ms: int, wall_ms: int) -> None:
         if now_ms < self._look_ms:
             return
         if not self._rest:

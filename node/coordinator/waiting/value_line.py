@@ -1,6 +1,6 @@
 """The tasks of one value that wait for a permit. This file alone decides which of them is next (pure).
 
-A line lists the *offsets* of its tasks, wherever in the node the tasks themselves are. Only the first offset may
+A line lists the offsets of its tasks, wherever in the node the tasks themselves are. Only the first offset may
 ask for a permit. An offset leaves the list in two ways: the ledger has dealt with its task (``finish``), or the
 store must be asked about it again (``release``). So if any other part of the node delays, misplaces or loses a
 task, the later ones wait for it. They cannot overtake it (docs/internals/order.md).

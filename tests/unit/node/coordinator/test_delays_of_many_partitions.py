@@ -11,7 +11,7 @@ from oncekeeper.node.coordinator.base.store_requests import LoadDue
 from oncekeeper.node.coordinator.waiting.delays import RELOAD_MS, RELOAD_ROWS, Delays
 from oncekeeper.node.coordinator.waiting.dependents import Dependents
 from oncekeeper.node.coordinator.waiting.due_queue import DueQueue, DueSettings
-from oncekeeper.node.coordinator.waiting.resumed import is_look
+from oncekeeper.node.coordinator.waiting.resumed import is_scan
 from oncekeeper.raft.ledger.ledger import Ledger
 
 WALL_MS = 1_800_000_000_000
@@ -25,16 +25,16 @@ def test_pages_are_loaded_anew_a_few_partitions_at_a_time() -> None:
     delays = Delays(partitions, itertools.count(1), dues, Dependents(ledger, partitions), ledger)
     delays.assign()
 
-    def look(now_ms: int) -> set[int]:
+    def poll(now_ms: int) -> set[int]:
         """The partitions whose pages are loaded at this moment."""
-        effects = delays.look(now_ms, WALL_MS, True, 1_000)
-        asked = [each for each in effects if isinstance(each, LoadDue) and not is_look(each)]
+        effects = delays.poll(now_ms, WALL_MS, True, 1_000)
+        asked = [each for each in effects if isinstance(each, LoadDue) and not is_scan(each)]
         for load in asked:
             rows = tuple(Delayed(WALL_MS + 30_000 + at, load.partition, at) for at in range(ROWS))
             delays.loaded(DueLoaded(load, rows))
         return {load.partition for load in asked}
 
-    assert look(RELOAD_MS + 1) == set(range(PARTITIONS))  # there is nothing to give up yet
-    pages = [look(2 * RELOAD_MS + 2 + n) for n in range(PARTITIONS)]
+    assert poll(RELOAD_MS + 1) == set(range(PARTITIONS))  # there is nothing to give up yet
+    pages = [poll(2 * RELOAD_MS + 2 + n) for n in range(PARTITIONS)]
     assert max(map(len, pages)) == RELOAD_ROWS // ROWS
     assert sorted(itertools.chain(*pages)) == list(range(PARTITIONS))

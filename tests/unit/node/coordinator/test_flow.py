@@ -119,7 +119,7 @@ def waiting(*pieces: TaskSlice) -> FairQueues:
 
 def drained(queues: FairQueues, count: int = 1_000_000, paused: str = "") -> list[TaskSlice]:
     taken = []
-    while (line := queues.next_line({paused}, ())) is not None:
+    while (line := queues.next_stream({paused}, ())) is not None:
         taken.append(queues.take(line, count, 1.0))
     return taken
 
@@ -134,7 +134,7 @@ def test_queues_share_the_time_of_the_workers_by_their_weights() -> None:
     queues = waiting(*(piece(queue, 10_000, queue) for queue in ("quick", "slow", "heavy")))
     time_us = Counter[str]()
     while sum(time_us.values()) < 5_000:
-        line = queues.next_line((), ())
+        line = queues.next_stream((), ())
         assert line is not None
         cost = 10 if line.handler == "slow" else 1
         taken = queues.take(line, 1, cost, weight=3 if line.handler == "heavy" else 1)
@@ -145,7 +145,7 @@ def test_queues_share_the_time_of_the_workers_by_their_weights() -> None:
 def test_a_queue_that_was_empty_gets_its_share_from_now_on_and_not_what_it_missed() -> None:
     queues = waiting(piece("always", 100))
     for _ in range(50):
-        line = queues.next_line((), ())
+        line = queues.next_stream((), ())
         assert line is not None
         queues.take(line, 1, cost=1)
     queues.push(piece("late", 50), "app.work", now_ms=0)
@@ -177,7 +177,7 @@ def test_a_high_priority_goes_first_but_a_low_one_does_not_wait_for_ever() -> No
 
 def test_a_handler_that_may_not_be_claimed_does_not_hold_up_the_others_of_its_queue() -> None:
     queues = waiting(piece("q", 5, "long"), piece("q", 1, "short"))
-    line = queues.next_line((), {("q", "long")})
+    line = queues.next_stream((), {("q", "long")})
     assert line is not None
     assert line.handler == "short"
 

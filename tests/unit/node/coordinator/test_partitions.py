@@ -7,7 +7,7 @@ from oncekeeper.log.port import Gap
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.base.messages import CoordinatorSettings, Read, WasRead
 from oncekeeper.node.coordinator.base.partitions import Partitions
-from oncekeeper.node.coordinator.base.slices import TaskSlice, line_name
+from oncekeeper.node.coordinator.base.slices import TaskSlice, stream_name
 
 
 def owning(position: int) -> Partitions:
@@ -46,7 +46,7 @@ def test_the_position_passes_no_task_that_was_left_in_the_log_or_taken_back() ->
     partitions.leave(piece.part(2, 8))
     partitions.settled(piece.part(0, 2))
     assert partitions.moved() == {0: 7}
-    partitions.take_back(0, line_name(batch), [piece.part(2, 3)], 10, 0)
+    partitions.take_back(0, stream_name(batch), [piece.part(2, 3)], 10, 0)
     partitions.settled(piece.part(3, 2))
     assert partitions.moved() == {}
     partitions.settled(piece.part(2, 1))
