@@ -46,7 +46,6 @@ from oncekeeper.log.delay_port import (
     LogPosition,
     WaitsFor,
     fetch_heads,
-    waits_for,
 )
 from oncekeeper.log.port import Fetched, KeyedLog, Located, TaskLog, UnknownAppend, Unsent
 from oncekeeper.message.envelope import ENQUEUED, TaskBatch

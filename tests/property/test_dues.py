@@ -221,10 +221,10 @@ def _forgets_what_is_cut(self: DueQueue, load: LoadDue, rows: list[Delayed]) -> 
 
 
 def _early(self: DueQueue, wall_ms: int, room: int) -> list[dues.Effect]:
-    return _LOOK(self, wall_ms + 7, room)
+    return _POLL(self, wall_ms + 7, room)
 
 
-_LOADED, _LOOK = DueQueue.loaded, DueQueue.look
+_LOADED, _POLL = DueQueue.loaded, DueQueue.poll
 
 
 @pytest.mark.parametrize(

@@ -67,7 +67,10 @@ def test_many_mixed_values_are_stored_in_few_rows_and_handles_keep_the_callers_o
     rows = rows_of(shop)
     bodies = {task_id: body for row in rows for task_id, body in zip(row.ids, row.bodies, strict=True)}
     assert max(map(len, rows)) == MARKED_TASKS_MAX
-    assert len(rows) <= 10_000 // MARKED_TASKS_MAX + shop.app.client.with_log(lambda log: log.partitions)
+    assert len(rows) <= 10_000 // MARKED_TASKS_MAX + 4 * shop.app.client.with_log(lambda log: log.partitions)
+    assert [(each.task_id - 1) // 3000 for each in handles] == [number // 3000 for _, number in items], (
+        "4 rounds"
+    )
     assert [bodies[each.task_id] for each in handles] == [
         b'{"account":%d,"number":%d}' % each for each in items
     ]
