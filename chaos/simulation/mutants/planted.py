@@ -417,7 +417,7 @@ PLANTS = (
     Plant(
         "resumed-and-not-found",
         "when a queue is resumed, nobody looks for its tasks in the store",
-        edit(ResumedTasks, "loads", "if not look.loading:", "if False:"),
+        edit(ResumedTasks, "loads", "if not scan.loading:", "if False:"),
         {"long_lives": True, "fault": LONG_PAUSE},
     ),
     Plant(
