@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, Annotated, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
@@ -178,6 +178,17 @@ Faults = Annotated[
 class PeerAnswer(msgspec.Struct, frozen=True):
     status: int
     body: Any  # decoded JSON
+
+
+class NoAnswer(NamedTuple):
+    """Why a node's part of a merged view is missing."""
+
+    why: str
+    status: int = 0  # of its HTTP answer; 0: it gave none
+
+    @property
+    def lacks_route(self) -> bool:
+        return self.status == 404
 
 
 class DeployedCode(msgspec.Struct, frozen=True):
@@ -437,51 +448,39 @@ async def fresh(node: LedgerAndLog) -> bool:
 
 async def ask_all(
     node: NodeApi, path: str | Callable[[str], str], kind: type[T], timeout_ms: int = FAN_OUT_MS
-) -> tuple[dict[str, T], dict[str, str]]:
+) -> tuple[dict[str, T], dict[str, NoAnswer]]:
     """Sends GET ``path`` (or the path for each name) to all other nodes at once.
 
     Returns the good answers, which are of ``kind``, and for each node that gave none the reason. A node that is
     down never makes a merged view fail: the view is made of the other answers, and names the silent nodes.
     """
     good: dict[str, T] = {}
-    silent: dict[str, str] = {}
+    silent: dict[str, NoAnswer] = {}
 
     async def ask(name: str) -> None:
         try:
             # This limit also holds if an implementation of ``ask_peer`` ignores its timeout.
             async with asyncio.timeout(timeout_ms / 1000 + 0.5):
-                place = path if isinstance(path, str) else path(name)
-                answer = await node.ask_peer(name, "GET", place, timeout_ms=timeout_ms)
+                own = path if isinstance(path, str) else path(name)
+                answer = await node.ask_peer(name, "GET", own, timeout_ms=timeout_ms)
             if answer.status == 200:
                 good[name] = msgspec.convert(answer.body, kind)
             else:
-                silent[name] = fault_of(answer)
+                said = answer.body.get("error") if isinstance(answer.body, dict) else None
+                why = f"it answered with status {answer.status}" + (f": {said}" if said else "")
+                silent[name] = NoAnswer(why, answer.status)
         except (PeerUnreachable, TimeoutError) as error:
-            silent[name] = str(error) or "no answer in time"
+            silent[name] = NoAnswer(str(error) or "no answer in time")
         except msgspec.ValidationError as error:  # from a node of another release
-            silent[name] = f"{_ANSWERED} what cannot be read: {error}"
+            silent[name] = NoAnswer(f"it answered with what cannot be read: {error}", 200)
 
     await asyncio.gather(*map(ask, node.peers))
     return dict(sorted(good.items())), silent
 
 
-_ANSWERED = "it answered with"
-
-
-def fault_of(answer: PeerAnswer) -> str:
-    """Returns the reason for which an answer whose status is not 200 is left out."""
-    error = answer.body.get("error") if isinstance(answer.body, dict) else None
-    return f"{_ANSWERED} status {answer.status}" + (f": {error}" if error else "")
-
-
-def lacks_route(why: str) -> bool:
-    """Whether ``ask_all`` has given this reason for a node whose release does not have the route."""
-    return why.startswith(f"{_ANSWERED} status 404")
-
-
-def faults_of(silent: Mapping[str, str]) -> dict[str, str]:
+def faults_of(silent: Mapping[str, NoAnswer]) -> dict[str, str]:
     """Of the nodes without a good answer, returns those that did answer, with an error."""
-    return {name: why for name, why in sorted(silent.items()) if why.startswith(_ANSWERED)}
+    return {name: each.why for name, each in sorted(silent.items()) if each.status}
 
 
 async def tell_all(

@@ -32,7 +32,8 @@ class DeploymentsAnswer(msgspec.Struct):
 async def deployments(node: NodeApi, local: bool) -> DeploymentsAnswer:
     found, silent = [deploys_of(node).state()], dict[str, str]()
     if not local:
-        answers, silent = await ask_all(node, "/v1/deployments?local=1", DeploymentsAnswer)
+        answers, missing = await ask_all(node, "/v1/deployments?local=1", DeploymentsAnswer)
+        silent = {name: each.why for name, each in missing.items()}
         found += [answer.nodes[0] for answer in answers.values()]
     return DeploymentsAnswer(node.identity.cluster_id, sorted(found, key=lambda each: each.node), silent)
 

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
+from oncekeeper.node.telemetry.notes import NoteTopic, blocked_partitions, topic_of
 from oncekeeper.node.telemetry.stall import OF_OUTBOX, WAY_OUT, Stall, told
 from oncekeeper.text.words import counted
 
@@ -152,10 +153,8 @@ COMMANDS = {
 }
 """The command that helps, or that shows more, for each kind of need."""
 
-_SKIPPABLE = re.compile(r"oncekeeper queue skip (\d+)")  # how a node's note ends if a partition waits
-_OF_LOG = re.compile(r"(the task log|delayed tasks) cannot be \w+: |Kafka: |the consumer group: ")
-_TELLS_OF = {"elsewhere": re.compile(r"tasks of .* wait: "), "log": re.compile("tasks wait: ")}
-"""A node reports these causes of stalls at once, in a note that matches the pattern."""
+_TELLS_OF = {"elsewhere": NoteTopic.HANDLER, "log": NoteTopic.KEY}
+"""A node reports these causes of stalls at once, in a note with this topic."""
 
 
 def needs(
@@ -172,7 +171,7 @@ def needs(
             f"No task starts, and nothing can be changed, until a majority of {who} is back{names}. {WAY_OUT}.",
         )
     for node in status.nodes:
-        for partition in _SKIPPABLE.findall("; ".join(node.notes)):
+        for partition in blocked_partitions(node.notes):
             title = f"Partition {partition} waits until a person accepts that tasks are lost"
             yield Need("partition", title, "; ".join(node.notes), search=partition)
     yield from _of_log(status)
@@ -217,7 +216,7 @@ def needs(
     for node in status.nodes:
         for note in node.notes:
             # Each is a need of its own. If all were one, nobody would hear of a second trouble of the node.
-            if not _SKIPPABLE.search(note) and not _OF_LOG.match(note):
+            if topic_of(note) not in (NoteTopic.LOST_TASKS, NoteTopic.LOG):
                 yield Need("note", f"Node {node.node}: {note}")
     for name in status.unserved_queues:
         what = "Its tasks wait until a node starts whose setting `queues` names it, or is empty."
@@ -255,20 +254,20 @@ def _of_schedules(status: Status) -> Iterator[Need]:
 
 def _of_log(status: Status) -> Iterator[Need]:
     """Yields a single entry for all errors of the task log, on all nodes."""
-    errors = {node.node: found for node in status.nodes if (found := list(filter(_OF_LOG.match, node.notes)))}
-    if errors:
-        first = next(iter(errors.values()))[0]
+    notes = ((node.node, note) for node in status.nodes for note in reversed(node.notes))
+    if errors := {name: note for name, note in notes if topic_of(note) is NoteTopic.LOG}:
+        first = next(iter(errors.values()))
         yield Need("note", f"The task log cannot be used by {', '.join(errors)}", first)
 
 
 def _of_stuck(status: Status) -> Iterator[Need]:
-    notes = [note for node in status.nodes for note in node.notes]
-    has_no_log = any(map(_OF_LOG.match, notes))
+    topics = {topic_of(note) for node in status.nodes for note in node.notes} - {None}
     for stall in status.stuck:
-        tells = _TELLS_OF.get(stall.cause)
-        if tells is not None and any(map(tells.match, notes)):
+        if _TELLS_OF.get(stall.cause) in topics:
             continue
-        if stall.cause in ("log", "start", "step", "outbox") and (has_no_log or not status.fresh):
+        if stall.cause in ("log", "start", "step", "outbox") and (
+            NoteTopic.LOG in topics or not status.fresh
+        ):
             continue  # they move again when that is mended
         if stall.cause == "worker" and any(node.lacks == "workers" for node in status.nodes):
             continue  # that node has a note

@@ -19,6 +19,7 @@ from oncekeeper.node.api import LocalStatus, NodeApi
 from oncekeeper.node.cluster.cores import usable_memory_bytes
 from oncekeeper.node.pools.events import KILLED_FOR, HandlerStats, Histogram
 from oncekeeper.node.telemetry.metrics import Found
+from oncekeeper.node.telemetry.notes import blocked_partitions
 from oncekeeper.node.telemetry.stall import CAUSES
 from oncekeeper.node.views.cluster.disks import disks, stored_bytes
 from oncekeeper.node.views.cluster.workers import worker_rows
@@ -160,7 +161,7 @@ def _of_node(node: NodeApi, status: LocalStatus) -> Found:
         "proposal_seconds": counts.proposals,
         "journal_sync_seconds": counts.syncs,
         "loop_lag_seconds": counts.loop_lags,
-        "partitions_blocked": sum(note.count("oncekeeper queue skip") for note in status.notes),
+        "partitions_blocked": len(blocked_partitions(status.notes)),
         "workers_busy": workers.pop("busy", 0),
         "worker_restarts_total": workers.pop("restarts", 0),
         "workers": workers,

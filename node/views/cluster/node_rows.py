@@ -96,7 +96,7 @@ async def all_nodes(node: NodeApi, refused: Counter[str]) -> NodesAnswer:
         rows[name] = rows[name] | {"notes": [*rows[name]["notes"], note]}
     rows |= {
         name: NodeRow(node=name, up=False, http=node.peers.get(name), error=why)
-        for name, why in silent.items()
+        for name, (why, _) in silent.items()
     }
     sessions = {
         session.node: SessionRow(number, session.incarnation, session.consumes)

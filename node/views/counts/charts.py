@@ -11,7 +11,7 @@ from urllib.parse import urlencode
 import msgspec
 from msgspec import Meta
 
-from oncekeeper.node.api import Faults, NodeApi, ask_all, faults_of
+from oncekeeper.node.api import Faults, NoAnswer, NodeApi, ask_all, faults_of
 from oncekeeper.node.history.sums import PERIODS, LocalSums, Period, PeriodName, Sum
 from oncekeeper.node.views.task.texts import when
 
@@ -67,14 +67,14 @@ async def charts(
     own, (answers, silent) = await asyncio.gather(
         own_sums(node, period, now_ms, queue, handler), ask_all(node, f"/v1/charts?{query}", LocalSums)
     )
-    for name, why in silent.items():
-        if why.endswith("Not Found"):
-            silent[name] = f"{why}. Its release has no charts"
+    for name, missing in silent.items():
+        if missing.lacks_route:
+            silent[name] = missing._replace(why=f"{missing.why}. Its release has no charts")
     return united({node.identity.node: own, **answers}, silent, PERIODS[period], now_ms, limit)
 
 
 def united(
-    found: Mapping[str, LocalSums], silent: Mapping[str, str], period: Period, now_ms: int, limit: int
+    found: Mapping[str, LocalSums], silent: Mapping[str, NoAnswer], period: Period, now_ms: int, limit: int
 ) -> ChartsAnswer:
     total = Sum()
     queues: dict[str, Sum] = defaultdict(Sum)

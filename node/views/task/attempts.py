@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 import msgspec
 
 from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.node.api import NodeApi, ask_all
+from oncekeeper.node.api import NoAnswer, NodeApi, ask_all
 from oncekeeper.node.history.model import Attempt
 from oncekeeper.raft.ledger.ledger import TaskState
 from oncekeeper.text.words import is_worker, named
@@ -44,10 +44,10 @@ async def attempts_of(node: NodeApi, ids: Sequence[TaskId]) -> dict[TaskId, list
 
 async def attempts_and_silent(
     node: NodeApi, ids: Sequence[TaskId]
-) -> tuple[dict[TaskId, list[Attempt]], dict[str, str]]:
+) -> tuple[dict[TaskId, list[Attempt]], dict[str, NoAnswer]]:
     """Also returns, for each node that gave no good answer, the reason."""
     found: dict[TaskId, list[Attempt]] = {task_id: [] for task_id in ids}
-    silent: dict[str, str] = {}
+    silent: dict[str, NoAnswer] = {}
     for at in range(0, len(ids), ASKED_MAX):
         some = ids[at : at + ASKED_MAX]
         path = f"/v1/attempts?ids={','.join(map(id_text, some))}"

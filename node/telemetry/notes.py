@@ -1,0 +1,27 @@
+"""Says what a node's note is about (pure).
+
+Released nodes send notes only as text, and released nodes and consoles search that text. So the words below are
+part of the protocol (tests/unit/test_fixed_texts.py), and no other module reads them.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from enum import Enum
+
+
+class NoteTopic(Enum):
+    LOST_TASKS = re.compile(r"oncekeeper queue skip (\d+)")
+    LOG = re.compile(r"^((the task log|delayed tasks) cannot be \w+|Kafka|the consumer group): ")
+    HANDLER = re.compile(r"^tasks of .* wait: ")  # only other nodes have it
+    KEY = re.compile("^tasks wait: ")  # it is needed to decrypt them
+
+
+def topic_of(note: str) -> NoteTopic | None:
+    return next((topic for topic in NoteTopic if topic.value.search(note)), None)
+
+
+def blocked_partitions(notes: Iterable[str]) -> list[str]:
+    """Returns the partitions that wait until a person accepts that tasks are lost."""
+    return [partition for note in notes for partition in NoteTopic.LOST_TASKS.value.findall(note)]
