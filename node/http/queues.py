@@ -10,7 +10,7 @@ from msgspec.structs import asdict, fields
 
 from oncekeeper.node.api import ApiError, NodeApi
 from oncekeeper.node.http.requests import ActBody, LocalQuery, Text
-from oncekeeper.node.operations.cancel_and_retry import propose_one
+from oncekeeper.node.operations.proposals import propose_one
 from oncekeeper.node.operations.queue_limits import WantedLimit, as_declared, put_limit
 from oncekeeper.node.operations.skip_partition import skip_partition
 from oncekeeper.node.views.counts.queues import (

@@ -18,7 +18,7 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta, inspect
 
-from oncekeeper.dedup.ids import id_text, parse_id
+from oncekeeper.dedup.ids import parse_id
 from oncekeeper.errors import InvalidTask
 from oncekeeper.message.decoding_errors import UNDECODABLE, explain
 from oncekeeper.message.envelope import NAME, parse_time
@@ -254,7 +254,3 @@ def reply(body: Any, status: int = 200) -> web.Response:
     response.headers["Cache-Control"] = "no-store"
     response.headers["X-Content-Type-Options"] = "nosniff"
     return response
-
-
-def id_texts(ids: Any) -> list[str]:
-    return [id_text(task_id) for task_id in ids]

@@ -27,7 +27,6 @@ from oncekeeper.node.api import ApiError, NodeApi, Unavailable
 from oncekeeper.node.cluster.addresses import Address, is_loopback
 from oncekeeper.node.cluster.tls import NodeTls
 from oncekeeper.node.http.error_responses import response_to
-from oncekeeper.node.http.graph import RELATED
 from oncekeeper.node.http.requests import (
     BLOCKS,
     HEALTH,
@@ -48,7 +47,6 @@ from oncekeeper.node.operations.access import ADMIN, holder_of
 from oncekeeper.node.operations.first_tasks import FirstTasks
 from oncekeeper.node.operations.submit import IdBlocks
 from oncekeeper.node.operations.worker_log import LogForWorkers
-from oncekeeper.node.views.graph.related_tasks import RelatedTasks
 from oncekeeper.raft.transport.listener import Listener, StrangerLimits
 from oncekeeper.text.cutting import quoted
 
@@ -110,7 +108,6 @@ class HttpServer:
         app[BLOCKS] = IdBlocks()
         app[ROUNDS] = SubmitRounds()
         app[FIRSTS] = FirstTasks(self._node)
-        app[RELATED] = RelatedTasks()
         app[WORKER_LOG] = LogForWorkers(self._node)
         for route in ROUTES:
             serve = self._serve(route)

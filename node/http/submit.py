@@ -31,7 +31,6 @@ from oncekeeper.node.http.requests import (
     PARSED_HERE_BYTES,
     WHO,
     Query,
-    id_texts,
     read_bytes,
 )
 from oncekeeper.node.http.submit_rounds import SMALL_BYTES, SubmitRounds
@@ -45,6 +44,7 @@ from oncekeeper.node.operations.submit import (
     submit,
     wrong_field,
 )
+from oncekeeper.node.views.task.texts import read_id
 from oncekeeper.submits.parent import with_cluster
 from oncekeeper.submits.together import NOT_TOGETHER
 from oncekeeper.text.cutting import cut
@@ -191,10 +191,7 @@ async def _read(request: web.Request) -> bytes:
 def _parent(node: NodeApi, query: SubmitQuery) -> str:
     if query.parent is None:
         return ""
-    try:
-        return with_cluster(id_text(parse_id(query.parent)), node.identity.cluster_id)
-    except ValueError as error:
-        raise ApiError(400, f"parent: {error}", "parent") from None
+    return with_cluster(id_text(read_id(query.parent, "parent")), node.identity.cluster_id)
 
 
 def _single_unique(node: NodeApi, raw: bytes, content_type: str, origin: Origin) -> Message | None:
@@ -241,10 +238,7 @@ async def post_first(node: NodeApi, request: web.Request, body: FirstBody) -> Fi
     yours, and you need not submit it. Otherwise submit it, and ask again with its `id`. The node then waits up to
     two seconds, and answers with the task into which yours was merged, if any.
     """
-    try:
-        own = None if body.id is None else parse_id(body.id)
-    except ValueError as error:
-        raise ApiError(400, f"id: {error}", "id") from None
+    own = None if body.id is None else read_id(body.id, "id")
     if not is_unique(node.handlers.get(body.handler)):
         return FirstAnswer(None)
     firsts, info = request.app[FIRSTS], node.handlers[body.handler]
@@ -261,7 +255,7 @@ async def submit_body(
     now_ms = wall_ms()
     past = sum(0 < message.due_ms <= now_ms for message in messages)
     ids, duplicates = await submit(node, blocks, messages, bulk=bulk, is_new=is_new)
-    return SubmitAnswer(id_texts(ids), duplicates, past or UNSET)
+    return SubmitAnswer(list(map(id_text, ids)), duplicates, past or UNSET)
 
 
 async def _messages(

@@ -13,8 +13,8 @@ from collections.abc import Collection, Mapping
 
 from oncekeeper.connection.discovery import WORKER, role_text
 from oncekeeper.node.api import ApiError, LedgerAndLog, fresh
-from oncekeeper.node.operations.cancel_and_retry import propose_one
 from oncekeeper.node.operations.ledger_version import await_version
+from oncekeeper.node.operations.proposals import propose_one
 from oncekeeper.raft.ledger.access import QUEUES_SINCE
 from oncekeeper.raft.ledger.commands import PutAccess
 from oncekeeper.raft.ledger.state import Access

@@ -25,9 +25,9 @@ When a person rules that a parked suspect was not executed, the ruling takes the
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
-from oncekeeper.dedup.ids import Ids, TaskId, id_text, ids_of
+from oncekeeper.dedup.ids import TaskId, id_text, ids_of
 from oncekeeper.errors import InvalidTask, LogUnusable
 from oncekeeper.letters import ON_CANCELLED
 from oncekeeper.log.delay_port import LogPosition
@@ -40,23 +40,21 @@ from oncekeeper.node.api import (
     ApiError,
     LedgerAndLog,
     NodeApi,
-    OutcomeUnknown,
     PeerUnreachable,
     Unavailable,
     fresh,
 )
 from oncekeeper.node.operations.ledger_version import await_version
 from oncekeeper.node.operations.notices import are_wanted, tell_of_cancels
+from oncekeeper.node.operations.proposals import PROPOSE_MS, outcomes_of, piecewise, propose_all, propose_one
 from oncekeeper.node.views.task.dependencies import forgotten_letters
 from oncekeeper.node.views.task.merged_tasks import acting_for
 from oncekeeper.node.views.task.state import BROUGHT_BACK, FINAL, ledger_state
-from oncekeeper.raft.ledger.commands import Answer, Answered, Cancel, Command, Outcome, Rejected, Revive, Span
+from oncekeeper.raft.ledger.commands import Cancel, Outcome, Revive
 from oncekeeper.raft.ledger.state import STOPPED_SINCE
 from oncekeeper.text.words import is_worker
 from oncekeeper.worker.messages import HandlerInfo
 
-PROPOSE_MS = 5000
-AT_ONCE = 50  # tasks to look up in the log at a time
 STOP_MS = 3000  # how long to wait for the end of a task that is stopped
 LEADS_MAX = 5  # how often a cancel follows a task that was merged meanwhile
 MERGED = "merged"
@@ -76,57 +74,6 @@ _NOT_DEAD = {
     "suspect": "it is in doubt: decide that with `oncekeeper in-doubt resolve`",
     "running": "it is running, or about to",
 }
-
-
-async def propose_one(
-    node: LedgerAndLog, command: Command, what: str, timeout_ms: int = PROPOSE_MS
-) -> Answer:
-    """Proposes one command to the ledger and returns its answer. Otherwise as ``propose_all``."""
-    (answer,) = await propose_all(node, (command,), what, timeout_ms)
-    return answer
-
-
-async def propose_all(
-    node: LedgerAndLog, commands: Sequence[Command], what: str, timeout_ms: int
-) -> tuple[Answer, ...]:
-    """Proposes commands to the ledger and returns their answers. ``what`` names the change in error messages.
-
-    Raises ApiError: 400 if the ledger rejects a command, 504 if the outcome is unknown (asking again is safe).
-    """
-    try:
-        answers = await node.propose(tuple(commands), timeout_ms)
-    except OutcomeUnknown as error:
-        raise ApiError(
-            504, f"{what} may or may not have happened; ask again, it is safe: {error}", unknown=True
-        ) from error
-    for answer in answers:
-        if isinstance(answer, Rejected):
-            raise ApiError(400, answer.reason, answer.reason.partition(":")[0].split(" ")[0] or None)
-    return answers
-
-
-def spans_of(answer: Answer) -> tuple[Span, ...]:
-    """The outcome of each task that the command named. Raises ApiError if the ledger gave none."""
-    if not isinstance(answer, Answered):
-        raise ApiError(503, f"the ledger answered {type(answer).__name__}", unknown=True)
-    return answer.spans
-
-
-def outcomes_of(ids: Ids, answer: Answer) -> Iterator[tuple[TaskId, Outcome]]:
-    """Yields the outcome of each task that the command named."""
-    ordered = iter(ids)
-    for span in spans_of(answer):
-        for _ in range(span.count):
-            yield next(ordered), span.outcome
-
-
-async def piecewise(
-    node: LedgerAndLog, task_ids: Sequence[TaskId], work: Callable[[TaskLog, Sequence[TaskId]], None]
-) -> None:
-    """Runs ``work`` in the log's thread for some tasks at a time, because the node's own work waits meanwhile."""
-    for at in range(0, len(task_ids), AT_ONCE):
-        some = task_ids[at : at + AT_ONCE]
-        await node.with_log(lambda log, some=some: work(log, some))  # type: ignore[misc]
 
 
 # --- cancel -------------------------------------------------------------------------------------------------

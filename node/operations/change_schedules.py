@@ -19,8 +19,8 @@ from oncekeeper.message.envelope import Message
 from oncekeeper.message.times import wall_ms
 from oncekeeper.message.validation import check_body, check_options
 from oncekeeper.node.api import ApiError, NodeApi, fresh
-from oncekeeper.node.operations.cancel_and_retry import propose_one
 from oncekeeper.node.operations.ledger_version import await_version
+from oncekeeper.node.operations.proposals import propose_one
 from oncekeeper.node.operations.submit import IdBlocks, check_messages, submit
 from oncekeeper.node.views.search.schedule_runs import find
 from oncekeeper.raft.ledger.commands import Command, DeleteSchedule, PauseSchedule, PutSchedule, Timetable

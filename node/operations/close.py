@@ -24,15 +24,10 @@ from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.port import TaskLog, UnknownAppend, Unsent
 from oncekeeper.node.api import ApiError, LedgerAndLog, NodeApi, Unavailable, fresh
-from oncekeeper.node.operations.cancel_and_retry import (
-    PROPOSE_MS,
-    Refusals,
-    outcomes_of,
-    piecewise,
-    propose_all,
-)
+from oncekeeper.node.operations.cancel_and_retry import Refusals
 from oncekeeper.node.operations.ledger_version import await_version
-from oncekeeper.node.views.task.attempts import attempts_of, last_failure
+from oncekeeper.node.operations.proposals import PROPOSE_MS, outcomes_of, piecewise, propose_all
+from oncekeeper.node.views.task.attempts import attempts_and_silent, last_failure
 from oncekeeper.node.views.task.dependencies import forgotten_letters
 from oncekeeper.node.views.task.state import ledger_state
 from oncekeeper.raft.ledger.commands import Close, Outcome
@@ -53,7 +48,7 @@ class ClosedRow(msgspec.Struct, frozen=True):
 async def close_all(node: NodeApi, task_ids: Sequence[TaskId], by: str, reason: str) -> Refusals:
     """Closes the dead letters, and returns why the other tasks were refused. Asking again is safe."""
     refused = await decide(node, task_ids, by, reason)
-    attempts = await attempts_of(node, [task_id for task_id in task_ids if task_id not in refused])
+    attempts, _ = await attempts_and_silent(node, [task_id for task_id in task_ids if task_id not in refused])
     recorded = [task_id for task_id, some in attempts.items() if last_failure(some)]
     try:
         await piecewise(node, recorded, _drop)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from oncekeeper.node.api import BARRIER_MS, ApiError, NodeApi
-from oncekeeper.node.operations.cancel_and_retry import propose_one
+from oncekeeper.node.operations.proposals import propose_one
 from oncekeeper.raft.ledger.commands import Abandon, Done
 from oncekeeper.text.cutting import quoted
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from oncekeeper.dedup.ids import TaskId, ids_of
 from oncekeeper.dedup.pasts import PASTS_SINCE
 from oncekeeper.node.api import NodeApi
-from oncekeeper.node.operations.cancel_and_retry import PROPOSE_MS, propose_all, propose_one, spans_of
+from oncekeeper.node.operations.proposals import PROPOSE_MS, propose_all, propose_one, spans_of
 from oncekeeper.node.operations.rule import rule
 from oncekeeper.node.pools.pulled import PULLED, PulledEnd
 from oncekeeper.node.views.search.suspects import messages_of

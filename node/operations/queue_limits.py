@@ -15,8 +15,8 @@ from oncekeeper.node.coordinator.scheduling.limit_gate import (
     declared_limits,
     too_many_reserved,
 )
-from oncekeeper.node.operations.cancel_and_retry import PROPOSE_MS, propose_all, propose_one
 from oncekeeper.node.operations.ledger_version import await_version
+from oncekeeper.node.operations.proposals import PROPOSE_MS, propose_all, propose_one
 from oncekeeper.node.views.task.served_queues import known_queues
 from oncekeeper.raft.ledger.commands import PutLimit
 from oncekeeper.raft.ledger.limits import Limit

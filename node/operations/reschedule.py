@@ -54,7 +54,7 @@ from oncekeeper.node.api import ApiError, NodeApi, OutcomeUnknown, PeerUnreachab
 from oncekeeper.node.coordinator.base.slices import is_delayed
 from oncekeeper.node.coordinator.waiting.delays import is_far_retry
 from oncekeeper.node.operations.cancel_and_retry import refusal, too_late
-from oncekeeper.node.views.task.state import ledger_state
+from oncekeeper.node.views.task.state import PENDING, ledger_state
 from oncekeeper.raft.ledger.commands import Answer, Answered, Command, Hold, Outcome
 from oncekeeper.raft.ledger.ledger import Ledger
 
@@ -187,10 +187,10 @@ def _why_not(node: NodeApi, task_id: TaskId, refused: Refused) -> ApiError:
             state = ledger_state(node.ledger, task_id)
             if node.ledger.describe(task_id).into is not None:
                 return refusal(node, task_id, Outcome.MERGED, "reschedule")
-            if state not in ("waiting", "delayed"):
+            if state not in PENDING:
                 return too_late(state, task_id, "reschedule")
             why = "cannot reschedule: it waits for its turn in its queue, and for no time"
-            if (place := node.ledger.values.places.get(task_id)) is not None and place.due_ms > wall_ms():
+            if (permit := node.ledger.values.places.get(task_id)) is not None and permit.due_ms > wall_ms():
                 why = "cannot reschedule: its debounce decides when it starts"
             return ApiError(409, why, outcome="not delayed", state=state, id=id_text(task_id))
 
@@ -277,16 +277,16 @@ class Rescheduler:
         standing = self._ledger.describe(task_id)
         if standing.why == "retry" and standing.due_ms > self._ledger.now_ms:
             return False
-        if self._has_unused_place(task_id):
+        if self._has_unused_permit(task_id):
             return True
         due = await self._with_log(lambda log: _due_message(log, task_id, known, self._wall_ms()))
         return due is not None and self._has_rule(due)
 
-    def _has_unused_place(self, task_id: TaskId) -> bool:
-        return (place := self._ledger.values.places.get(task_id)) is not None and not place.was_claimed
+    def _has_unused_permit(self, task_id: TaskId) -> bool:
+        return (permit := self._ledger.values.places.get(task_id)) is not None and not permit.was_claimed
 
     async def _under(self, hold: _Hold, known: _Known, task_id: TaskId, due_ms: int) -> Result:
-        if self._has_unused_place(task_id):
+        if self._has_unused_permit(task_id):
             # It became due before the hold began. With a new time, it would hold back its value until then.
             late = await hold.give_back()
             return late if isinstance(late, TooLate) else NotDelayed()
@@ -433,7 +433,7 @@ def _known(log: TaskLog, task_id: TaskId, may_have_copies: bool) -> _Known:
     if rows := delays.find(task_id):
         copies = log.find(task_id) if may_have_copies or isinstance(log, KeyedLog) else []
         open_places = [place for place in copies if place.offset >= committed.get(place.partition, 0)]
-        if not all(row.reason is not WaitsFor.TIME for row in rows):
+        if any(row.reason is WaitsFor.TIME for row in rows):
             return _Known(in_store=True, open_places=open_places)
         # Its queue is paused. The task counts as delayed only if it was submitted with a due time. The same rule
         # holds for tasks in memory.

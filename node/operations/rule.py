@@ -20,8 +20,8 @@ from oncekeeper.log.port import OnceLog, TaskLog, UnknownAppend, Unsent
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, LedgerAndLog
-from oncekeeper.node.operations.cancel_and_retry import PROPOSE_MS, outcomes_of, piecewise, propose_all
 from oncekeeper.node.operations.notices import are_wanted, tell_of_rulings
+from oncekeeper.node.operations.proposals import PROPOSE_MS, outcomes_of, piecewise, propose_all
 from oncekeeper.raft.ledger.commands import Outcome, Rule, Verdict
 from oncekeeper.submits.owned_records import mark_of, noted, submitted_at
 from oncekeeper.worker.messages import HandlerInfo

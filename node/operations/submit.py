@@ -28,6 +28,7 @@ from oncekeeper.message.envelope import SMALL_BODY_BYTES, Message, TaskBatch, ba
 from oncekeeper.message.parent_names import names_cluster
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, NodeApi, OutcomeUnknown, Unavailable, fresh
+from oncekeeper.node.operations.proposals import PROPOSE_MS
 from oncekeeper.node.operations.taken_ids import check_repeats, stored_before
 from oncekeeper.node.views.cluster.workers import has_remote_workers
 from oncekeeper.raft.ledger.commands import Allocated, AllocateIds, Outcome, Rejected
@@ -37,7 +38,6 @@ from oncekeeper.submits.value_order import ValueOrder
 from oncekeeper.text.hints import IS_NEW, NO_TASK, OWN_NAMES, not_registered
 
 BLOCK_IDS = 4096
-PROPOSE_MS = 5000
 AFTER_LOOKED_UP = 20
 """How many of the tasks before a new one are looked up in the log, to find a mistyped id."""
 IDS_MAX = 1_048_576  # of one call of allocate()

@@ -37,15 +37,10 @@ async def own_attempts(node: NodeApi, ids: Sequence[TaskId]) -> AttemptsAnswer:
     return AttemptsAnswer(await asyncio.to_thread(read))
 
 
-async def attempts_of(node: NodeApi, ids: Sequence[TaskId]) -> dict[TaskId, list[Attempt]]:
-    """Returns the attempts of each task, the oldest first. Those on nodes that do not answer are missing."""
-    return (await attempts_and_silent(node, ids))[0]
-
-
 async def attempts_and_silent(
     node: NodeApi, ids: Sequence[TaskId]
 ) -> tuple[dict[TaskId, list[Attempt]], dict[str, NoAnswer]]:
-    """Also returns, for each node that gave no good answer, the reason."""
+    """Returns the attempts of each task, the oldest first, and the nodes that gave no good answer."""
     found: dict[TaskId, list[Attempt]] = {task_id: [] for task_id in ids}
     silent: dict[str, NoAnswer] = {}
     for at in range(0, len(ids), ASKED_MAX):

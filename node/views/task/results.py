@@ -9,7 +9,7 @@ from functools import partial
 import msgspec
 
 from oncekeeper.dedup.ids import TaskId, id_text, ids_of
-from oncekeeper.log.locating import locate, message_of
+from oncekeeper.log.locating import entries_of, locate
 from oncekeeper.log.port import KeyedLog, TaskLog
 from oncekeeper.node.api import ApiError, NoAnswer, NodeApi, fresh
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent
@@ -40,8 +40,11 @@ async def wait_until_ended(node: NodeApi, task_id: TaskId, wait_ms: int) -> Show
     state, message = ledger_state(node.ledger, task_id, ShownState.UNKNOWN), None
     if state in FINAL:
         return state
-    if state is ShownState.UNKNOWN and (message := await node.with_log(partial(message_of, task_id))) is None:
-        await _must_exist(node, task_id)
+    if state is ShownState.UNKNOWN:
+        if entries := await node.with_log(partial(entries_of, task_id=task_id)):
+            message = entries[0].batch
+        else:
+            await _must_exist(node, task_id)
     if wait_ms:
         await node.wait_settled(task_id, wait_ms)
     else:
@@ -53,7 +56,7 @@ async def wait_until_ended(node: NodeApi, task_id: TaskId, wait_ms: int) -> Show
 
 
 async def _must_exist(node: NodeApi, task_id: TaskId) -> None:
-    """Raises ApiError 404, unless the task has moved or ended while the log was searched."""
+    """Raises ApiError 404, unless the task is parked, or has moved or ended while the log was searched."""
     found = await node.with_log(partial(locate, ids=[task_id], scan=False))
     await fresh(node)
     if ledger_state(node.ledger, task_id, state_in_log(found[task_id])) is ShownState.UNKNOWN:
@@ -120,7 +123,7 @@ def finished_attempt(attempts: Sequence[Attempt]) -> Attempt | None:
 
 
 def _settled_by_evidence(events: Iterable[RecordedEvent]) -> bool:
-    """Whether the ledger ruled that the task was executed, after its node was lost."""
+    """Whether the task was resolved as executed, after its node was lost."""
     return any(event.kind is EventKind.RESOLVED and event.what == "executed" for event in events)
 
 
