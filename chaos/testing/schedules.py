@@ -104,7 +104,7 @@ def close(world: MemoryWorld, task_id: TaskId, reason: str) -> None:
 
 
 def rule(world: MemoryWorld, task_id: TaskId, verdict: Verdict, reason: str) -> None:
-    """Rules on a suspect as a node does. Raises Refused if the task is not a suspect."""
+    """Resolves a task as a node does. Raises Refused if it is not in doubt."""
     fence = world.ledger.describe(task_id).fence
 
     async def ask() -> None:

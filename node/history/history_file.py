@@ -213,7 +213,7 @@ class HistoryFile:
         with db:
             db.execute("BEGIN IMMEDIATE")
             db.executemany(
-                f"INSERT INTO outputs (task, fence, attempt, at_ms, lines) VALUES ({_marks(5)})",
+                f"INSERT INTO outputs (task, fence, attempt, at_ms, lines) VALUES ({_slots(5)})",
                 [
                     (o.task, o.fence, o.attempt, o.at_ms, self._texts.seal_bytes(_encode(o.lines)))
                     for o in outputs
@@ -222,7 +222,7 @@ class HistoryFile:
             if not self._has_life and (attempts or events):
                 self._begin_life(min(rows[0][0] for rows in (attempts, events) if rows) - 1)
             db.executemany(
-                f"INSERT INTO attempts ({_ATTEMPT}) VALUES ({_marks(16)})",
+                f"INSERT INTO attempts ({_ATTEMPT}) VALUES ({_slots(16)})",
                 [_attempt_row(row, attempt, self._texts) for row, attempt in attempts],
             )
             self._count([attempt for _, attempt in attempts if attempt.cause is not None])
@@ -230,7 +230,7 @@ class HistoryFile:
             fresh: list[tuple[int, RecordedEvent]] = []
             for row, event in events:
                 done = db.execute(
-                    f"INSERT OR IGNORE INTO events ({_EVENT}) VALUES ({_marks(12)})",
+                    f"INSERT OR IGNORE INTO events ({_EVENT}) VALUES ({_slots(12)})",
                     _event_row(row, event, self._texts),
                 )
                 if done.rowcount == 1:
@@ -302,7 +302,7 @@ class HistoryFile:
             ],
         )
         self._db.executemany(
-            f"INSERT INTO cause_hours VALUES ({_marks(7)}) ON CONFLICT (hour_ms, cause, handler) DO UPDATE SET"
+            f"INSERT INTO cause_hours VALUES ({_slots(7)}) ON CONFLICT (hour_ms, cause, handler) DO UPDATE SET"
             " failed = failed + excluded.failed, gave_up = gave_up + excluded.gave_up,"
             " first_ms = min(first_ms, excluded.first_ms), last_ms = max(last_ms, excluded.last_ms)",
             [(*place, *counts) for place, counts in hours.items()],
@@ -517,7 +517,7 @@ class HistoryFile:
 
 def _where(wanted: TaskFilter) -> tuple[list[str], list[object]]:
     # With the +, SQLite does not use the index of endings, and takes the one of causes.
-    endings = f"{'+' * bool(wanted.cause)}ending IN ({_marks(len(wanted.endings))})"
+    endings = f"{'+' * bool(wanted.cause)}ending IN ({_slots(len(wanted.endings))})"
     conditions: tuple[tuple[str, Sequence[object]], ...] = (
         (endings, wanted.endings),
         ("queue = ?", [wanted.queue]),
@@ -533,7 +533,7 @@ def _where(wanted: TaskFilter) -> tuple[list[str], list[object]]:
     return [condition for condition, _ in given], [value for _, values in given for value in values]
 
 
-def _marks(count: int) -> str:
+def _slots(count: int) -> str:
     return ", ".join("?" * count)
 
 

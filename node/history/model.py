@@ -1,4 +1,4 @@
-"""The records of the history: the attempts that ran on this node, and the ledger's decisions about suspects,
+"""The records of the history: the attempts that ran on this node, and the ledger's decisions about tasks in doubt,
 cancellations, retries and merged tasks.
 
 The history is for people and for results. Only the ledger decides whether a task may run.
@@ -45,7 +45,7 @@ class Ending(IntEnum):
     DONE = 1
     RETRY = 2  # it failed, and another attempt follows
     DEAD = 3  # it failed, and none follows
-    DOUBT = 4  # its worker was lost while it ran, so the task is a suspect
+    DOUBT = 4  # its worker was lost while it ran, so the task is in doubt
     RELEASED = 5  # never started, given back
     LAPSED = 6  # it ended, but the node's session had lapsed: what it reported became testimony
 

@@ -2,7 +2,7 @@
 
 A cluster has a schema of its own. The tables ``attempts`` and ``events`` have the rows of the nodes' files, but a
 row has only one run of ids, or only keys. Both tables are partitioned by week. ``lives`` says how far each file was
-copied. The rows and that mark are written in one transaction, so each row is copied exactly once
+copied. The rows and that position are written in one transaction, so each row is copied exactly once
 (node/history/postgres_copy.py).
 """
 
@@ -335,11 +335,11 @@ class HistoryDatabase:
         # Read two extra rows: the cursor's row may have no tasks left, and one more row shows whether another
         # page follows.
         found = (
-            self._look(where, values, limit + 2) if not by_error else self._read_all(where, values, wanted)
+            self._select(where, values, limit + 2) if not by_error else self._read_all(where, values, wanted)
         )
         return page_of(((f"{each.ended_ms}.{row}", each) for row, each in found), limit, after)
 
-    def _look(self, where: Sequence[str], values: Sequence[Any], rows: int) -> list[tuple[int, Attempt]]:
+    def _select(self, where: Sequence[str], values: Sequence[Any], rows: int) -> list[tuple[int, Attempt]]:
         found = self._rows(
             f"SELECT {', '.join(_LISTED)}, id FROM attempts WHERE {' AND '.join(where) or 'true'}"
             f" ORDER BY ended_at DESC, id DESC LIMIT {rows}",
@@ -354,7 +354,7 @@ class HistoryDatabase:
         until_s = time.monotonic() + READ_MS / 1000
         where = [*where, "error IS NOT NULL"]
         before: list[Any] = []
-        while page := self._look(where, values + before, ERRORS_PAGE):
+        while page := self._select(where, values + before, ERRORS_PAGE):
             yield from ((row, each) for row, each in page if wanted.matches(each))
             if time.monotonic() > until_s:
                 raise SearchTooLong(_TOO_LONG)

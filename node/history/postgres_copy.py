@@ -49,7 +49,7 @@ def copy(
     """
     texts = SealedTexts(ring)
     with db.ours(), db.cursor() as cursor:
-        # If the server crashes, rows and mark are lost together, and are copied again.
+        # If the server crashes, the rows and the copied position are lost together, and are copied again.
         cursor.execute("SET LOCAL synchronous_commit = off")
         # Insert the causes in sorted order. Otherwise two nodes could deadlock.
         causes = sorted(

@@ -1,7 +1,7 @@
 """Copies a node's history file to PostgreSQL. It is a process of its own, so that neither the node's event loop nor
 its interpreter lock waits for that.
 
-PostgreSQL itself says up to which row the file was copied. After any failure the shipper asks for that mark again,
+PostgreSQL itself says up to which row the file was copied. After any failure the shipper asks for that row again,
 and goes on from there. Meanwhile the rows wait in the file. The node keeps this process alive, and reads from its
 output how far it is (node/history/shipper_keeper.py). When its input ends, the node is gone: the process copies the
 last rows, and ends, too.
@@ -68,7 +68,7 @@ class Shipper:
         self._inode = os.stat(config.path).st_ino
         self._ring = NO_KEYS if config.keys is None else shared_ring(config.keys)
         self._file = HistoryFile(Path(config.path), self._ring)
-        self._marks: dict[int, int] = {}  # by life: how far it was copied
+        self._copied: dict[int, int] = {}  # by life: how far it was copied
         self._weeks: set[int] = set()
         self._tend_s = 0.0
         self._stored_bytes = 0
@@ -93,7 +93,7 @@ class Shipper:
             self._tend()
         done = 0
         for life, before, until in self._file.lives():
-            done = self._marks.get(life, -1)
+            done = self._copied.get(life, -1)
             if done < 0:
                 done = max(before, postgres_copy.copied(self._db, life) or 0)
             while done < until:
@@ -107,8 +107,8 @@ class Shipper:
                 postgres_copy.copy(
                     self._db, attempts, events, node=node, life=life, after=done, last=last, ring=self._ring
                 )
-                done = self._marks[life] = last
-            self._marks[life] = done if until == ROW_MAX else until  # an earlier life gets no more rows
+                done = self._copied[life] = last
+            self._copied[life] = done if until == ROW_MAX else until  # an earlier life gets no more rows
         yield ShipperState(done, stored_bytes=self._stored_bytes)
 
     def _make_partitions(self, times: list[int]) -> None:

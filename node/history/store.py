@@ -81,7 +81,7 @@ class HistoryStore:
         self._clock_ms = clock_ms
         self._on_change = on_change
         self._file, self._row = self._open()
-        self._mark(self._file.start_sums)
+        self._note_time(self._file.start_sums)
         self._lock = threading.Lock()
         self._work = threading.Condition(self._lock)
         self._written = threading.Condition(self._lock)
@@ -118,7 +118,7 @@ class HistoryStore:
                 raise
             return begin_anew(self._path, self._ring), 1
 
-    def _mark(self, note: Callable[[int], None]) -> None:
+    def _note_time(self, note: Callable[[int], None]) -> None:
         """Notes in the file that the sums start or stop now."""
         try:
             note(self._clock_ms())
@@ -207,7 +207,7 @@ class HistoryStore:
         self._thread.join(timeout_s)
         if not self._thread.is_alive():
             if is_first and not self.unwritten:
-                self._mark(self._file.stop_sums)
+                self._note_time(self._file.stop_sums)
             self._file.close()
         with self._lock:
             readers, self._readers = self._readers, []
@@ -284,7 +284,7 @@ class HistoryStore:
         self._file.close()
         try:
             self._file = begin_anew(self._path, self._ring)
-            self._mark(self._file.start_sums)
+            self._note_time(self._file.start_sums)
         except (HistoryUnusable, OSError) as error:
             _log.error("%s cannot be replaced: %s", self._path, error)
         with self._lock:

@@ -47,9 +47,7 @@ ROWS_MAX = 600
 """If a step has so many rows, further queues are added up, too, as the queue OTHERS."""
 SPANS_MAX = 1000
 RESTART_MS_MAX = 60_000  # a clean restart that takes longer leaves a gap
-_AFTER_DOUBT = (
-    "?"  # the queue and handler of tasks that a ruling counts as executed; the ledger knows neither
-)
+_AFTER_DOUBT = "?"  # the queue and handler of tasks that were resolved as executed; the ledger knows neither
 
 
 class Sum(msgspec.Struct, array_like=True):
@@ -101,7 +99,7 @@ class LocalSums(msgspec.Struct, frozen=True):
     after_doubt: int
 
 
-Place = tuple[int, str, str]
+SumKey = tuple[int, str, str]
 """The beginning of a step, a queue and a handler."""
 
 _NAMES = Sum.__struct_fields__
@@ -160,27 +158,27 @@ class SumTables:
         self._db.execute(f"UPDATE sum_spans SET until_ms = ?, is_closed = 1 WHERE {_LAST_SPAN}", (now_ms,))
 
     def count(self, attempts: Iterable[Attempt], events: Iterable[RecordedEvent] = ()) -> None:
-        found: dict[Place, Sum] = {}
+        found: dict[SumKey, Sum] = {}
         for one in attempts:
-            place = one.ended_ms - one.ended_ms % MINUTE_MS, one.queue, one.handler
-            if (known := found.get(place)) is None:
-                known = found[place] = Sum()
+            key = one.ended_ms - one.ended_ms % MINUTE_MS, one.queue, one.handler
+            if (known := found.get(key)) is None:
+                known = found[key] = Sum()
             known.count(one)
         for event in events:
             if event.kind is EventKind.RESOLVED and event.what == "executed":
-                place = event.at_ms - event.at_ms % MINUTE_MS, _AFTER_DOUBT, _AFTER_DOUBT
-                found.setdefault(place, Sum()).executed += len(event.ids)
+                key = event.at_ms - event.at_ms % MINUTE_MS, _AFTER_DOUBT, _AFTER_DOUBT
+                found.setdefault(key, Sum()).executed += len(event.ids)
         if found:
             self.add(found)
 
-    def add(self, minutes: dict[Place, Sum]) -> None:
+    def add(self, minutes: dict[SumKey, Sum]) -> None:
         minute_ms = max(minutes)[0]
         if minute_ms != self._minute_ms:
             # If the transaction fails, the rows move a minute later. Reads find them in both places.
             self._minute_ms = minute_ms
             self._move(minute_ms)
         self._db.executemany(
-            _ADD_RECENT, [place + msgspec.structs.astuple(each) for place, each in minutes.items()]
+            _ADD_RECENT, [key + msgspec.structs.astuple(each) for key, each in minutes.items()]
         )
 
     def _move(self, now_ms: int) -> None:

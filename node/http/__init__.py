@@ -1,1 +1,1 @@
-"""The HTTP API: reads a request, calls an operation, writes JSON."""
+"""The HTTP API: reads a request, calls an operation or a view, writes JSON."""

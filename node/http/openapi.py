@@ -30,7 +30,7 @@ BLAKE2b over it with the personalisation `oncekeeper-http`, in hexadecimal. This
 `oncekeeper token ROLE` prints tokens that may do less. Ids are text: decimal digits, or `k` and 32 hexadecimal
 digits.
 
-A task is waiting, delayed (its time has not come), running, suspect (its holder was lost, and it may have run),
+A task is waiting, delayed (its time has not come), running, suspect (in doubt: it may have run),
 executed, dead (given up) or cancelled.
 """
 

@@ -44,7 +44,7 @@ WHO = web.RequestKey("who", str)
 BODY_BYTES_MAX = 64 * 1024 * 1024  # of one request, which may submit many tasks
 PLAIN_BYTES_MAX = 4 * 1024 * 1024  # of a request without tasks, results or code
 PARSED_HERE_BYTES = 64 * 1024  # larger bodies are parsed in a thread, to keep the event loop free
-LOOK_BYTES = 256 * 1024  # a body is checked while it arrives: at this size, and whenever it has doubled
+CHECK_BYTES = 256 * 1024  # a body is checked while it arrives: at this size, and whenever it has doubled
 
 PRINTABLE = r"^[^\x00-\x1f\x7f-\x9f\xad\u200b-\u200f\u2028-\u202f\u2060-\u206f\ufeff]*$(?!\n)"
 """Refuses characters that would change what a terminal shows, for example those that turn the writing
@@ -170,22 +170,22 @@ def read_query(query: Any, kind: type[S]) -> S:
 
 
 async def read_bytes(
-    request: web.Request, bytes_max: int, look: Callable[[bytes], Awaitable[object]] | None = None
+    request: web.Request, bytes_max: int, check: Callable[[bytes], Awaitable[object]] | None = None
 ) -> bytes:
     """Returns the body of a request. Raises ApiError 413 as soon as it is known to be too long.
 
-    ``look`` gets the beginning of a long body now and then, and may refuse it by raising."""
+    ``check`` gets the beginning of a long body now and then, and may refuse it by raising."""
     # With Content-Encoding the length is that of the compressed body, which is not much longer than the body.
     size = request.content_length or 0
-    read, look_at = bytearray(), LOOK_BYTES
+    read, check_at = bytearray(), CHECK_BYTES
     while size <= bytes_max:
         if not (more := await request.content.readany()):
             return bytes(read)
         read += more
         size = len(read)
-        if look is not None and look_at <= size <= bytes_max:
-            await look(bytes(read))
-            look_at = 2 * size
+        if check is not None and check_at <= size <= bytes_max:
+            await check(bytes(read))
+            check_at = 2 * size
     raise ApiError(413, f"body: the request has more than {bytes_max} bytes", "body")
 
 

@@ -25,7 +25,7 @@ async def get_status(node: NodeApi, query: LocalQuery) -> StatusAnswer | LocalSt
     `paused` and `dependent` count those of the waiting tasks that wait for their queue, or for other tasks.
     `estimated`: there are too many to count them one by one, so unread tasks count as waiting. `idle` is true if
     all partitions were reported, and at one moment after the request no task was waiting, delayed, running or in
-    an outbox. There may still be suspects; `held` counts those that wait for a person.
+    an outbox. There may still be tasks in doubt; `held` counts those that wait for a person.
     `fresh` is false without a quorum.
     """
     return await own_report(node) if query.local else await cluster_status(node)

@@ -1,7 +1,4 @@
-"""Lists suspects, and takes people's rulings on them.
-
-A suspect is a task whose worker or node was lost, so it is unknown whether the task took effect.
-"""
+"""Lists the tasks in doubt, and lets people resolve them. Routes and fields call them suspects."""
 
 from __future__ import annotations
 
@@ -39,7 +36,7 @@ async def get_suspects(node: NodeApi, query: SuspectsQuery) -> SuspectsAnswer:
     return await list_suspects(node, msgspec.convert(query, WantedTasks, from_attributes=True))
 
 
-Fences = Annotated[list[int], Meta(description="of each id the one that the list of suspects shows")]
+Fences = Annotated[list[int], Meta(description="of each id the one that /v1/suspects shows")]
 
 
 class RulingBody(ActBody, kw_only=True):
@@ -60,11 +57,11 @@ class RulingsAnswer(msgspec.Struct):
 
 
 async def post_rule(node: NodeApi, body: RulingBody) -> RulingsAnswer:
-    """Rule on suspects
+    """Resolve tasks in doubt
 
     `executed`: it took effect and never runs again. `not_executed`: it runs again. Each id gets an `outcome`:
     ruled, lost again (under another fence: look again), executed already, running, cancelled, dead, unknown, no
-    suspect. 409: none was ruled. Asking again is safe. `fences` may be left out, unless one of the tasks was in
+    suspect. 409: none was resolved. Asking again is safe. `fences` may be left out, unless one of the tasks was in
     doubt before.
     """
     if body.fences is None:
@@ -94,8 +91,8 @@ class CheckBody(ActBody, kw_only=True):
 async def post_check(node: NodeApi, body: CheckBody) -> RulingsAnswer:
     """Ask the check again
 
-    For suspects that wait for a person because their check could not tell. `outcome`: `executed`, `not executed`,
-    or why the task is still in doubt. 409: none was decided.
+    For tasks in doubt that wait for a person because their check could not tell. `outcome`: `executed`, `not
+    executed`, or why the task is still in doubt. 409: none was decided.
     """
     outcomes = await ask_check(node, _fences_of(body.ids, body.fences), body.name())
     words = [RulingRow(id_text(task_id), outcome) for task_id, outcome in outcomes.items()]

@@ -238,7 +238,7 @@ class ScheduleFirer:
         """Call it when this node begins to stop. From then on it fires only while another node takes tasks."""
         self._is_stopping = True
 
-    def _marked(self, task: TaskBatch) -> TaskBatch:
+    def _with_rule(self, task: TaskBatch) -> TaskBatch:
         info = self._handlers().get(task.handler)
         return task if info is None else replace(task, per=info.per)
 
@@ -363,7 +363,7 @@ class ScheduleFirer:
             firings = [firing for firing in firings if firing.timetable.queue == queue]
             now_ms = self._wall_ms()
             try:
-                await self._append([self._marked(firing_task(firing, now_ms)) for firing in firings])
+                await self._append([self._with_rule(firing_task(firing, now_ms)) for firing in firings])
             except (Unsent, UnknownAppend, LogUnusable) as error:
                 waits.add(queue)
                 self._failed(queue, error)

@@ -1,13 +1,13 @@
 """Appends parked tasks to the log again, once the ledger lets them run. Only the Raft leader does this.
 
-A dead task that somebody retries, and a held suspect that somebody rules "not executed", are free in the ledger,
-but the log's position has passed them long ago. So the leader appends them again under the same id, and only then
-drops them from the store of parked tasks. It drops exactly the version that it read: a task that ran and died
-again in between was parked anew, and stays.
+A dead task that somebody retries, and a task in doubt that somebody resolves as "not executed", are free in the
+ledger, but the log's position has passed them long ago. So the leader appends them again under the same id, and
+only then drops them from the store of parked tasks. It drops exactly the version that it read: a task that ran and
+died again in between was parked anew, and stays.
 
 A crash between the two steps appends a task twice. That is harmless, because only one claim wins. A crash before
-the first step leaves the task parked, and the next look finds it. The order of the ruling and the append does not
-matter, because only the ledger decides what may run.
+the first step leaves the task parked, and the next sweep finds it. The order of the resolution and the append does
+not matter, because only the ledger decides what may run.
 
 The leader believes positive evidence only: the ledger must say that the task waits because somebody freed it. An id
 that the ledger does not know proves nothing, because the ledger forgets dead and cancelled tasks after 35 days.
@@ -42,7 +42,7 @@ FREED = frozenset({"revived", "ruled", "testimony", "released", "retry"})
 claimed it by its old place in the log, and gave it back or failed. The position has passed that
 place, so only the parked copy is left.
 """
-BY_ID_MAX = 1024  # for more tasks, a look at all parked ones needs fewer questions
+BY_ID_MAX = 1024  # for more tasks, a sweep of all parked ones needs fewer questions
 PAGE = 500
 
 
@@ -142,7 +142,7 @@ def append_again(log: TaskLog, tasks: Sequence[ParkedTask], on_appended: Callabl
         except InvalidTask:
             continue  # it could not be decoded when it was read either, so it stays parked
         kept.append(task)
-    # Another look at the same tasks may have been faster. A late copy would undo a reschedule of its task.
+    # Another sweep of the same tasks may have been faster. A late copy would undo a reschedule of its task.
     if delayed := [batch.ids for batch in batches if batch.due_ms and batch.then != ENQUEUED]:
         ids = {task_id for each in delayed for task_id in each}
         gone = ids - {task.id for task in log.find_parked(ids_of(sorted(ids, key=str)))}

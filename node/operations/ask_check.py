@@ -1,10 +1,11 @@
 """Asks a handler's check again about tasks that wait for a person.
 
-A suspect is held for a person if its check could not tell for some minutes, for example because the database that
-it asks was down. When the database is back, the check may know the answer, and then nobody has to find out by hand.
+A task in doubt waits for a person if its check could not tell for some minutes, for example because the database
+that it asks was down. When the database is back, the check may know the answer, and then nobody has to find out by
+hand.
 
-Any node can ask the check, because it only looks for the task's effect. The answer becomes a ruling for the fence
-that the person saw. So the ruling has no effect if the task has run again since.
+Any node can ask the check, because it only looks for the task's effect. The answer resolves the task under the
+fence that the person saw. So it has no effect if the task has run again since.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ SAID = {Verdict.EXECUTED: "found its effect", Verdict.NOT_EXECUTED: "found no ef
 async def ask_check(node: NodeApi, fences: Mapping[TaskId, int], by: str) -> dict[TaskId, str]:
     """Returns the outcome for each task, in words: "executed", "not executed", or why it is still in doubt.
 
-    ``fences``: for each suspect the fence that the list of suspects showed.
+    ``fences``: for each task the fence that the list of tasks in doubt showed.
     """
     await fresh(node)
     messages = await node.with_log(lambda log: messages_of(log, list(fences), with_bodies=True))
@@ -39,7 +40,7 @@ async def ask_check(node: NodeApi, fences: Mapping[TaskId, int], by: str) -> dic
         task_id: asyncio.create_task(_ask_one(node, task_id, fence, messages.get(task_id, (None, ""))[0], by))
         for task_id, fence in fences.items()
     }
-    # A check that takes longer goes on, and rules when it has answered.
+    # A check that takes longer goes on, and resolves its task when it has answered.
     await asyncio.wait(asking.values(), timeout=ANSWER_S)
     return {
         task_id: each.result() if each.done() else "its check has not answered yet; look again in a moment"

@@ -19,7 +19,7 @@ The ledger forgets dead tasks after some weeks, and a ``Revive`` of a task that 
 But the dead letter is still parked. So ``Cancel`` and ``Revive`` in one entry make the task known again, as one
 that a person has revived. A cancelled task that is forgotten stays cancelled.
 
-When a person rules that a parked suspect was not executed, the ruling takes the place of the second step.
+When a person resolves a parked task in doubt as not executed, that replaces the second step.
 """
 
 from __future__ import annotations
@@ -250,7 +250,7 @@ def refusal(node: LedgerAndLog, task_id: TaskId, outcome: Outcome, verb: str) ->
 
 
 def too_late(state: str, task_id: TaskId, verb: str) -> ApiError:
-    """The error for a task that is running, a suspect, or ended."""
+    """The error for a task that is running, in doubt, or ended."""
     return ApiError(
         409, f"too late to {verb}: {_TOO_LATE[state]}", outcome="too late", state=state, id=id_text(task_id)
     )

@@ -33,11 +33,11 @@ def open_task(ledger: Ledger, info: HandlerInfo, body: bytes) -> TaskId | None:
     """Returns the task into which this replica would merge a new task of a unique handler."""
     rule = parse_rule(info.per)
     assert rule is not None
-    place = ledger.values.open_place(value_keys(rule, info.name, [body])[0])
-    if place is None or place.rule != rule:
+    permit = ledger.values.open_place(value_keys(rule, info.name, [body])[0])
+    if permit is None or permit.rule != rule:
         return None
     # Only the ledger knows whether a task of a paused queue can stand for the new one.
-    return None if ledger.paused(ledger.values.queues.get(place.id, "")) else place.id
+    return None if ledger.paused(ledger.values.queues.get(permit.id, "")) else permit.id
 
 
 class FirstTasks:
@@ -68,8 +68,8 @@ class FirstTasks:
 
     def _is_undecided(self, task_id: TaskId) -> bool:
         ledger = self._node.ledger
-        has_place = task_id in ledger.values.places
-        return not has_place and ledger.describe(task_id).state in ("new", "unallocated")
+        has_permit = task_id in ledger.values.places
+        return not has_permit and ledger.describe(task_id).state in ("new", "unallocated")
 
     def _is_worth_waiting(self, info: HandlerInfo) -> bool:
         is_behind = time.monotonic() < self._behind_until.get(info.name, float("-inf"))

@@ -1,4 +1,4 @@
-"""Tells an application that a person cancels one of its tasks, or rules that one was executed.
+"""Tells an application that a person cancels one of its tasks, or resolves one as executed.
 
 The notice is stored before the act, because a crash between the two must not lose it. So it waits for the end of
 the task, and its handler must look how the task has ended. The functions that store run in the log's thread.
@@ -42,7 +42,7 @@ def tell_of_rulings(
     log: TaskLog,
     task_ids: Sequence[TaskId],
 ) -> None:
-    """A task gets one notice for each claim on which a person rules."""
+    """A task gets one notice for each claim that a person resolves."""
     tasks = (
         (task_id, batch, f"oncekeeper/ruled/{id_text(task_id)}/{fences[task_id]}")
         for task_id, (batch, _) in messages_of(log, list(task_ids), with_bodies=True).items()

@@ -21,13 +21,15 @@ async def take_answers(node: NodeApi, answers: list[PulledEnd]) -> list[tuple[Ta
     pulled = {name: info for name, info in node.handlers.items() if info.kind == PULLED}
     # No program may decide about tasks that the nodes run themselves.
     outcomes = {task: f"{name} has no kind='pulled'" for task, name in names.items() if name not in pulled}
-    rulings: dict[tuple[str, bool], dict[TaskId, int]] = {}
+    resolutions: dict[tuple[str, bool], dict[TaskId, int]] = {}
     for each in late:
         if each.ended in _VERDICTS and each.task not in outcomes:
             # If the handler has a check, "failed" may be the answer of the check. That must not use up a retry.
             is_of_run = each.task in names and pulled[names[each.task]].on_doubt != "check"
-            rulings.setdefault((each.ended, is_of_run and each.ended == "failed"), {})[each.task] = each.fence
-    for (ended, failed), fences in sorted(rulings.items()):
+            resolutions.setdefault((each.ended, is_of_run and each.ended == "failed"), {})[each.task] = (
+                each.fence
+            )
+    for (ended, failed), fences in sorted(resolutions.items()):
         reason = f"the program that fetched it says: {ended}"
         await _end_graces(node, fences)
         outcomes |= await rule(
@@ -37,7 +39,8 @@ async def take_answers(node: NodeApi, answers: list[PulledEnd]) -> list[tuple[Ta
 
 
 async def _end_graces(node: NodeApi, fences: dict[TaskId, int]) -> None:
-    """Puts those of the tasks in doubt that an absent node has given out. They have ended, so a ruling follows."""
+    """Puts those of the tasks in doubt that an absent node has given out. They have ended, so a resolution
+    follows."""
     held: dict[int, list[Settlement]] = {}
     for task_id, fence in fences.items():
         if (now := node.ledger.describe(task_id)).state == "claimed" and now.session in node.ledger.absent:

@@ -1,8 +1,8 @@
-"""Rules on suspects: a person says whether tasks in doubt took effect.
+"""Resolves tasks in doubt: a person says whether they took effect. The ledger's command is ``Rule``.
 
-A ruling names the fence of the lost claim that the person looked at. The task may have been ruled on by
+A resolution names the fence of the lost claim that the person looked at. The task may have been resolved by
 somebody else since, have run again, and be in doubt again. What was true of the first claim says nothing of the
-second one, so the ledger refuses a ruling whose fence is not the present one. That also makes it safe to ask
+second one, so the ledger refuses a resolution whose fence is not the present one. That also makes it safe to ask
 again, through any node, when no answer came.
 """
 
@@ -61,7 +61,7 @@ def rulings(
 
 
 async def first_fences(node: LedgerAndLog, ids: Sequence[TaskId]) -> dict[TaskId, int]:
-    """Returns the fences for a ruling that names none.
+    """Returns the fences for a resolution that names none.
 
     Raises ApiError 400 for a task that was in doubt before, because the person may have looked at that claim.
     """
@@ -92,16 +92,18 @@ async def rule(
     failed: bool = False,
     handlers: Mapping[str, HandlerInfo] | None = None,
 ) -> dict[TaskId, str]:
-    """Returns for each task "ruled", or why the ruling was not taken. ``now_ms``: for tests with their own clock.
+    """Returns for each task "ruled", or why the resolution was not taken. ``now_ms``: for tests with their own
+    clock.
 
     If a task took effect, what its handler had submitted is stored, too.
 
-    ``fences``: for each suspect the fence that the list of suspects showed. ``failed`` and ``gave_up``: as in
-    ``Rule``. ``handlers``: those of the application, which may want to be told of a person's ruling. Raises
+    ``fences``: for each task the fence that the list of tasks in doubt showed. ``failed`` and ``gave_up``: as in
+    ``Rule``. ``handlers``: those of the application, which may want to be told of a person's resolution. Raises
     ApiError as ``propose_all`` does.
     """
     if verdict is Verdict.EXECUTED:
-        # Store the submitted tasks before the ruling. If we crashed after the ruling, nobody would store them.
+        # Store the submitted tasks before the resolution. If we crashed after the resolution, nobody would store
+        # them.
         await _store_noted(node, fences, timeout_ms, now_ms or wall_ms())
         if handlers and are_wanted(handlers, ON_RULED):
             await node.barrier(timeout_ms)
@@ -112,10 +114,10 @@ async def rule(
                 )
             except (Unsent, UnknownAppend, LogUnusable) as error:
                 raise ApiError(
-                    503, f"nothing was ruled, because the application cannot be told: {error}"
+                    503, f"nothing was resolved, because the application cannot be told: {error}"
                 ) from error
     commands = rulings(fences, verdict, by, reason, gave_up, failed)
-    answers = await propose_all(node, commands, "the ruling", timeout_ms)
+    answers = await propose_all(node, commands, "the resolution", timeout_ms)
     outcomes: dict[TaskId, str] = {}
     for command, answer in zip(commands, answers, strict=True):
         for task_id, outcome in outcomes_of(command.ids, answer):
@@ -130,8 +132,8 @@ async def _store_noted(
     submitted = await node.with_log(partial(_noted, fences=fences))
     if not submitted:
         return
-    # Store them only if the ledger will accept the ruling. If the task may run again, its next attempt would find
-    # the mark that we store, and count as executed without having run.
+    # Store them only if the ledger will accept the resolution. If the task may run again, its next attempt would
+    # find the mark that we store, and count as executed without having run.
     await node.barrier(timeout_ms)
     open_ones = {
         task_id: batches for task_id, batches in submitted.items() if _is_open(node, task_id, fences[task_id])
@@ -159,7 +161,7 @@ def _is_open(node: LedgerAndLog, task_id: TaskId, fence: int) -> bool:
 
 
 def _not_open(node: LedgerAndLog, task_id: TaskId, command: Rule) -> str:
-    """Returns the outcome for a task that waits to run. If the same ruling has made it wait, the ruling was
+    """Returns the outcome for a task that waits to run. If the same resolution has made it wait, the resolution was
     proposed twice, and the first proposal was taken."""
     now = node.ledger.describe(task_id)
     taken = (now.state, now.why, now.fence) == ("waiting", "ruled", command.fence)

@@ -97,7 +97,7 @@ async def submit(
     With ``bulk`` an error names the task too: ``tasks[3].handler`` instead of ``handler``.
     """
     await check_messages(node, messages, bulk=bulk, is_new=is_new)
-    messages = _marked(node, messages, bulk)
+    messages = _with_rules(node, messages, bulk)
     if len(messages) == 1 and _is_plain_and_new(node, only := messages[0]):
         assert only.id is not None
         await _append(node, messages, (only.id,))
@@ -128,7 +128,7 @@ async def rehearse(
     error here, because the caller may be going to submit them first.
     """
     await check_messages(node, messages, bulk=bulk, is_new=is_new)
-    messages = _marked(node, messages, bulk)
+    messages = _with_rules(node, messages, bulk)
     _, missing = await _check_against_others(node, messages, bulk)
     await _in_log(node, messages)
     with _log_errors(()):  # the length of a message depends on its id, so take the longest number
@@ -148,9 +148,9 @@ async def _check_against_others(
     return await stored_before(node, messages, bulk), await _missing_after(node, messages, bulk)
 
 
-def _marked(node: NodeApi, messages: Sequence[Message], bulk: bool) -> list[Message]:
+def _with_rules(node: NodeApi, messages: Sequence[Message], bulk: bool) -> list[Message]:
     """Gives each message the rule of its handler, unless it has a stricter one. Raises ApiError."""
-    marked, handlers = list(messages), node.handlers
+    result, handlers = list(messages), node.handlers
     for at, message in enumerate(messages):
         if (info := handlers.get(message.handler)) is None or not (info.per or message.per):
             continue
@@ -158,8 +158,8 @@ def _marked(node: NodeApi, messages: Sequence[Message], bulk: bool) -> list[Mess
             check_queue(parse_rule(info.per), message.queue, info.queue)
         except InvalidTask as error:
             raise wrong_field(at, bulk, error.field, error.rule) from None
-        marked[at] = msgspec.structs.replace(message, per=rule_in_force(info.per, message.per))
-    return marked
+        result[at] = msgspec.structs.replace(message, per=rule_in_force(info.per, message.per))
+    return result
 
 
 def _is_plain_and_new(node: NodeApi, message: Message) -> bool:

@@ -238,7 +238,7 @@ def _rows_of(call: LogCall) -> list[msgspec.Raw]:
             _skip(result.text)  # it must be JSON, because nodes copy it into their answers
             result.text.decode()  # the decoder does not look at the encoding
         _check_names([note.name for note in call.notes], "submitted")
-        # A node stores the tasks of a note if a person rules that the task was executed.
+        # A node stores the tasks of a note if a person resolves the task as executed.
         return [row for note in call.notes for row in _decode_rows(note.text)]
     if isinstance(call, calls.AppendOnce):
         _check_names([call.name], "returned", "early")

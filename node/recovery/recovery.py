@@ -22,9 +22,9 @@ any node takes work or gives out an id:
 5. The ledger learns which tasks have ended in the lost time: those that the log's positions have passed, and that
    wait nowhere else. This is certain, because a node moves a position only after it has settled the tasks below it.
    If such a task has a second copy that waits, it is in doubt: it may have run at the first place.
-   Suspects have ended, too, if the history in PostgreSQL has an attempt that finished after their submit.
-6. Suspects whose tasks the log does not have wait for a person.
-7. Other tasks that the log does not have are cancelled if they have a place for their value. They would hold back
+   Tasks in doubt have ended, too, if the history in PostgreSQL has an attempt that finished after their submit.
+6. Tasks in doubt that the log does not have wait for a person.
+7. Other tasks that the log does not have are cancelled if they have a permit for their value. They would hold back
    that value for ever, or later submits would be merged into them.
 
 All steps can be repeated after a crash. One node does them, and the others wait.
@@ -69,7 +69,7 @@ from oncekeeper.node.effects.retrying_log import RetryingLog
 from oncekeeper.node.history.model import Finished, HistoryAway, SearchTooLong
 from oncekeeper.node.ports import RestoreNotePart
 from oncekeeper.node.recovery.lost_merges import ENDED, LostMerges
-from oncekeeper.node.recovery.parked_places import admissions_of
+from oncekeeper.node.recovery.parked_permits import admissions_of
 from oncekeeper.node.session.generation import (
     HORIZONS_SINCE,
     LEAP_MIN,
@@ -166,7 +166,7 @@ class Recovery:
     finished: Callable[[Ids], Awaitable[list[Finished]]] | None = None
     """Asks the history in PostgreSQL, if there is one, which of these tasks have finished."""
     _parked: ExecutedSet = field(default_factory=lambda: ExecutedSet(0))
-    """The dead letters and held suspects that the log has."""
+    """The tasks that the log has parked."""
     _found: ExecutedSet = field(default_factory=lambda: ExecutedSet(0))
     """The tasks that still wait somewhere in the log."""
     _submitted_ms: RunMap[int] = field(default_factory=RunMap)
@@ -257,7 +257,7 @@ class Recovery:
         async for tasks in merges.dependents(committed, now_ms):
             await self.log.run(partial(_park, tasks))
             await self._restore_page(tasks, tasks[0].reason)
-        # Not the parked ones: a person may have freed one by now, and no node would read it as a suspect.
+        # Not the parked ones: a person may have freed one by now, and no node would read it once it is in doubt.
         copies = self._among((begun for _, begun in passed), is_found=True)
         await self._doubt(
             part
@@ -268,7 +268,7 @@ class Recovery:
         ended = await self._end(self._among((ids for ids, _ in passed), is_found=False))
         ended += await self._end_finished()
         missing = await self._hold_missing()
-        await self._cancel_missing_with_places(tuple(committed), lost)
+        await self._cancel_missing_with_permits(tuple(committed), lost)
         _log.critical(
             "this cluster was recovered. New ids begin far above those of before. %d tasks are in doubt, because "
             "they may have run without its ledger's knowledge. The ledger has learnt that %d tasks have ended. "
@@ -427,8 +427,8 @@ class Recovery:
         return count
 
     async def _end_finished(self) -> int:
-        """Closes the suspects that the history shows as finished. Returns how many. A key may be used again after
-        some weeks, so an attempt from before the submit says nothing.
+        """Resolves the tasks in doubt that the history shows as finished. Returns how many. A key may be used
+        again after some weeks, so an attempt from before the submit says nothing.
 
         Does nothing with the embedded log, because the log's copy lacks the tasks that these attempts have
         submitted."""
@@ -463,7 +463,7 @@ class Recovery:
                 count += len(ids)
         return count
 
-    async def _cancel_missing_with_places(self, partitions: Sequence[int], lost: _LostTime) -> None:
+    async def _cancel_missing_with_permits(self, partitions: Sequence[int], lost: _LostTime) -> None:
         def missing() -> list[Ids]:
             return list(_merged(self._among([ids_of(self.ledger.values.places)], is_found=False)))
 
@@ -487,7 +487,7 @@ class Recovery:
             yield from (part for part, _, waits in cut(ids, self._found.spans(ids)) if waits == is_found)
 
     async def _doubt(self, found: Iterable[Ids]) -> None:
-        """Claims the tasks in a session that ends at once, so that they become suspects. Tasks that have ended in
+        """Claims the tasks in a session that ends at once, so that they are in doubt. Tasks that have ended in
         the ledger stay as they are."""
         for ids in _merged(found):
             session, _ = await self._claim(ids)

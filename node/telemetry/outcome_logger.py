@@ -68,7 +68,7 @@ class OutcomeLogger:
                 self.say(kind, attempt.handler, attempt.ids, why, attempt.attempt, attempt.trace, results)
 
     def park(self, tasks: Iterable[ParkedTask], handler: str) -> None:
-        """Logs parked tasks that no attempt is recorded for: held suspects,
+        """Logs parked tasks that no attempt is recorded for: tasks in doubt,
         and dead letters that were never claimed."""
         for task in tasks:
             self.say(HELD if task.kind == "suspect" else DEAD, handler, (task.id,), task.reason)

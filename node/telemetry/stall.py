@@ -52,8 +52,8 @@ CAUSES: Final = {
         "are then in doubt. Give its handler `isolate=True`, or a `time_limit`.",
     ),
     "overdue": Advice(
-        "Tasks have outrun their time, and do not end",
-        "They keep their places under limits until their worker has ended.",
+        "Tasks have exceeded their time limit, and do not end",
+        "They count against concurrency limits until their worker has ended.",
     ),
     "lengthy": Advice(
         "Tasks without a time limit run far longer than usual",

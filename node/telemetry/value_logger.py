@@ -29,17 +29,17 @@ class ValueLogger:
         if not self._lines.is_watched:
             return
         lead = self._ledger.describe(lead).into or lead  # the same entry may have merged that one, too
-        place = self._ledger.values.places.get(lead)
+        permit = self._ledger.values.places.get(lead)
         # All nodes apply the entry, and apply it again when they start. Only the owner says it, and only once.
-        if place is not None and self._owns_any(frozenset({place.partition})):
-            self._lines.say(MERGED, place.handler, ids, f"task {id_text(lead)} runs in its place")
+        if permit is not None and self._owns_any(frozenset({permit.partition})):
+            self._lines.say(MERGED, permit.handler, ids, f"task {id_text(lead)} runs in its place")
 
     def ended(self, attempts: Iterable[Attempt]) -> None:
         """Names the new dead letters behind which tasks have to wait, also those that were read before."""
         for attempt in attempts if self._lines.is_watched else ():
-            for place in self._ledger.values.of(attempt.ids) if attempt.ending is Ending.DEAD else ():
-                if place.rule.ordered and place.rule.if_dead == "wait":
-                    self._lines.say(HOLDING, attempt.handler, (place.id,), _remedy(place.id))
+            for permit in self._ledger.values.of(attempt.ids) if attempt.ending is Ending.DEAD else ():
+                if permit.rule.ordered and permit.rule.if_dead == "wait":
+                    self._lines.say(HOLDING, attempt.handler, (permit.id,), _remedy(permit.id))
 
     def read(self, items: Iterable[Item]) -> None:
         """Names those of the tasks from the log whose value has a dead letter in the way."""
@@ -51,9 +51,9 @@ class ValueLogger:
             if rule is None or not rule.ordered or batch.due_ms or batch.after:
                 continue  # a task with a delay or ``after`` joins its line only later
             for task_id, key in zip(batch.ids, value_keys(rule, batch.handler, batch.bodies), strict=True):
-                for place in ledger.values.holders(key):
-                    if ledger.describe(place.id).state == "dead" and ledger.describe(task_id).state == "new":
-                        self._lines.say(BEHIND, batch.handler, (task_id,), _remedy(place.id))
+                for permit in ledger.values.holders(key):
+                    if ledger.describe(permit.id).state == "dead" and ledger.describe(task_id).state == "new":
+                        self._lines.say(BEHIND, batch.handler, (task_id,), _remedy(permit.id))
 
 
 def _remedy(dead: TaskId) -> str:

@@ -580,7 +580,7 @@ PLANTS = (
     Plant(
         "blocked-unseen",
         "attention does not show tasks that wait for a dead or cancelled one",
-        edit(BlockedTasks, "look", "if not partitions:", "if True:"),
+        edit(BlockedTasks, "scan", "if not partitions:", "if True:"),
         {"dependents": True},
     ),
     Plant(

@@ -46,7 +46,7 @@ class Attention:
                     None,
                     face.lacks_worker,
                 )
-            await self._watches[node].look(clock.lease_ms(), clock.wall_ms())
+            await self._watches[node].scan(clock.lease_ms(), clock.wall_ms())
             return self._watches[node].stalls
 
         stalls: tuple[Stall, ...] = await self._clients.ask(look, name=name)

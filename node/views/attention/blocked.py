@@ -1,12 +1,12 @@
 """Finds the tasks that wait for a task which will not be executed: it is dead or cancelled, or nobody knows it.
 
 Tasks that wait for others are in the store of delayed tasks, where the rows that wait for the same task are next
-to each other (``when_executed``). Each look continues where the last look stopped, and reads one message for each
+to each other (``when_executed``). Each scan continues where the last scan stopped, and reads one message for each
 awaited task. In a chain only the first waiting task counts as blocked, because the others wait for a task that is
 itself still waiting.
 
 What the dependent of a flow waits for is taken from the coordinator's last walk. Such a task may also wait for
-itself, through others. To find that takes long, so each look follows only a few of them.
+itself, through others. To find that takes long, so each scan follows only a few of them.
 """
 
 from __future__ import annotations
@@ -37,10 +37,10 @@ from oncekeeper.raft.ledger.commands import Outcome
 
 ROWS = 4_096
 AWAITED = 500
-"""One look reads at most ROWS rows, and checks at most AWAITED awaited tasks."""
+"""One scan reads at most ROWS rows, and checks at most AWAITED awaited tasks."""
 KNOWN_MAX = 100_000
 SCANNED = 50_000
-"""To find a task, Kafka reads all waiting tasks. On average, one look may read this many."""
+"""To find a task, Kafka reads all waiting tasks. On average, one scan may read this many."""
 FOLLOWED = 8
 _END_MS = WHEN_ADMITTED_MS
 
@@ -66,7 +66,7 @@ class BlockedTasks:
         """Awaited tasks of flows that have had their turn."""
         self._to_follow = 0
 
-    async def look(self, node: LedgerAndLog, partitions: Sequence[int], flows: Flows) -> None:
+    async def scan(self, node: LedgerAndLog, partitions: Sequence[int], flows: Flows) -> None:
         if partitions != self._partitions:
             self._partitions, self._from_ms, self.stalls = partitions, WHEN_EXECUTED_MS, {}
         if not partitions:

@@ -1,11 +1,11 @@
 """Finds the tasks that hold back the later tasks of their value (``per``) until a person acts.
 
     dead_first     an ordered dead letter
-    doubt_first    a suspect that waits for a ruling, and is ordered, debounced or unique="unfinished"
-    long_first     any other task that has had its place for very long, if tasks wait behind it
+    doubt_first    a task in doubt that waits for a person, and is ordered, debounced or unique="unfinished"
+    long_first     any other task that has had its permit for very long, if tasks wait behind it
 
-The ledger has a place for each of them, so the tasks behind them are not read, however many they are. Each node
-reports the places of its own partitions.
+The ledger has a permit for each of them, so the tasks behind them are not read, however many they are. Each node
+reports the permits of its own partitions.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ from oncekeeper.raft.ledger.value_table import ValuePlace
 from oncekeeper.text.words import span_text
 
 LONG_STALLS = 30
-"""A place is held for very long after this many times ``stall_ms``."""
-PLACES_AT_ONCE = 2_000  # then the event loop does other work
+"""A permit is held for very long after this many times ``stall_ms``."""
+PERMITS_AT_ONCE = 2_000  # then the event loop does other work
 ASKED_MAX = 100
-"""For how many old places one look asks the store whether tasks wait behind them."""
+"""For how many old permits one scan asks the store whether tasks wait behind them."""
 
 
 @define(eq=False, slots=False)
@@ -43,44 +43,47 @@ class HeldValues:
     """False if arguments are encrypted, because the console stores these texts and sends them to other services."""
 
     _is_awaited: dict[TaskId, bool] = field(factory=dict, init=False)
-    """For the old places: whether tasks wait behind them. The one that was asked about longest ago comes first."""
+    """For the old permits: whether tasks wait behind them. The one that was asked about longest ago comes first."""
     _examples: dict[TaskId, tuple[str, str]] = field(factory=dict, init=False)
-    """The queue and the value of the tasks that were named at the last look."""
+    """The queue and the value of the tasks that were named at the last scan."""
 
-    async def look(self, partitions: Collection[int]) -> list[Stall]:
+    async def scan(self, partitions: Collection[int]) -> list[Stall]:
         """Raises LogUnusable."""
         ledger, own = self._node.ledger, frozenset(partitions)
         found: dict[str, list[ValuePlace]] = {"dead_first": [], "doubt_first": [], "long_first": []}
-        places = list(ledger.values.places.values())
-        for at in range(0, len(places), PLACES_AT_ONCE):
+        permits = list(ledger.values.places.values())
+        for at in range(0, len(permits), PERMITS_AT_ONCE):
             old_ms, counts = ledger.now_ms - LONG_STALLS * self._stall_ms, ledger.counts()
-            for place in places[at : at + PLACES_AT_ONCE]:
-                if place.partition in own and (
-                    cause := _cause(ledger, place, old_ms, counts.dead + counts.held)
+            for permit in permits[at : at + PERMITS_AT_ONCE]:
+                if permit.partition in own and (
+                    cause := _cause(ledger, permit, old_ms, counts.dead + counts.held)
                 ):
-                    found[cause].append(place)
+                    found[cause].append(permit)
             await asyncio.sleep(0)
         found["long_first"] = await self._awaited(found["long_first"])
         before, self._examples = self._examples, {}
         return [await self._stall(cause, some, before) for cause, some in found.items() if some]
 
     async def _awaited(self, old: list[ValuePlace]) -> list[ValuePlace]:
-        """Returns those of the places behind which tasks wait. A line that stands still is in the store."""
-        lined = {place.id: place for place in old if not place.rule.merges}
+        """Returns those of the permits behind which tasks wait. A line that stands still is in the store."""
+        lined = {permit.id: permit for permit in old if not permit.rule.merges}
         known = {task_id: has for task_id, has in self._is_awaited.items() if task_id in lined}
         known = dict.fromkeys((task_id for task_id in lined if task_id not in known), False) | known
         if asked := [lined[task_id] for task_id in islice(known, ASKED_MAX)]:
-            answers = await self._node.with_log(lambda log: [_has_followers(log, place) for place in asked])
-            for place, answer in zip(asked, answers, strict=True):
-                del known[place.id]
-                known[place.id] = answer
+            answers = await self._node.with_log(lambda log: [_has_followers(log, permit) for permit in asked])
+            for permit, answer in zip(asked, answers, strict=True):
+                del known[permit.id]
+                known[permit.id] = answer
         self._is_awaited = known
-        return [place for place in old if known.get(place.id, True)]
+        return [permit for permit in old if known.get(permit.id, True)]
 
     async def _stall(
-        self, cause: str, places: list[ValuePlace], before: dict[TaskId, tuple[str, str]]
+        self, cause: str, permits: list[ValuePlace], before: dict[TaskId, tuple[str, str]]
     ) -> Stall:
-        ledger, first = self._node.ledger, places[0]  # the ledger has them in the order in which it gave them
+        ledger, first = (
+            self._node.ledger,
+            permits[0],
+        )  # the ledger has them in the order in which it gave them
         if (example := before.get(first.id)) is None:
             batch = await self._node.with_log(partial(message_of, first.id))
             example = ("", "") if batch is None else (batch.queue, value_text(first.rule, batch.bodies[0]))
@@ -91,36 +94,36 @@ class HeldValues:
         if cause == "long_first":
             since = span_text(ledger.now_ms - first.since_ms)
             detail += f". It has been first for {since}, and {doing(ledger, ledger.describe(first.id))}"
-        handlers = tuple(sorted({place.handler for place in places})[:NAMES_MAX])
-        return Stall(cause, len(places), handlers, (queue,) if queue else (), task, detail)
+        handlers = tuple(sorted({permit.handler for permit in permits})[:NAMES_MAX])
+        return Stall(cause, len(permits), handlers, (queue,) if queue else (), task, detail)
 
 
-def _cause(ledger: Ledger, place: ValuePlace, old_ms: int, for_people: int) -> str:
-    """Returns "" if the task is in nobody's way. ``for_people``: how many dead letters and held suspects there
-    are."""
-    rule = place.rule
-    if rule.unique and place.merge and not place.was_claimed:
+def _cause(ledger: Ledger, permit: ValuePlace, old_ms: int, for_people: int) -> str:
+    """Returns "" if the task is in nobody's way. ``for_people``: how many tasks are dead, or in doubt until a
+    person acts."""
+    rule = permit.rule
+    if rule.unique and permit.merge and not permit.was_claimed:
         # If the log has lost the task, it never starts, and takes all later submits with it.
-        return "long_first" if place.since_ms < old_ms and not ledger.values.wait_ms(place) else ""
-    if rule.merges and not (place.was_claimed and (rule.takes_turns or rule.at_once)):
+        return "long_first" if permit.since_ms < old_ms and not ledger.values.wait_ms(permit) else ""
+    if rule.merges and not (permit.was_claimed and (rule.takes_turns or rule.at_once)):
         return ""  # it has not started, or later submits have a run of their own
-    if for_people and place.was_claimed and not place.is_running:
-        now = ledger.describe(place.id)
+    if for_people and permit.was_claimed and not permit.is_running:
+        now = ledger.describe(permit.id)
         if now.state == "dead" or now.held_by:
             return "dead_first" if now.state == "dead" else "doubt_first" if rule.takes_turns else ""
-    if place.since_ms >= old_ms:
+    if permit.since_ms >= old_ms:
         return ""
     if not rule.merges:
         return "long_first" if rule.at_once else ""
-    if place.is_open:
-        return "long_first" if place.merge else ""
-    has_follower = (place.is_running or rule.takes_turns) and ledger.values.open_place(place.key)
+    if permit.is_open:
+        return "long_first" if permit.merge else ""
+    has_follower = (permit.is_running or rule.takes_turns) and ledger.values.open_place(permit.key)
     # The time of a debounced task counts from the first submit of its burst.
-    return "long_first" if has_follower and place.since_ms + rule.debounce_max_ms < old_ms else ""
+    return "long_first" if has_follower and permit.since_ms + rule.debounce_max_ms < old_ms else ""
 
 
-def _has_followers(log: TaskLog, place: ValuePlace) -> bool:
+def _has_followers(log: TaskLog, permit: ValuePlace) -> bool:
     delays = log.delays
-    number = when_admitted(place.key)
-    rows = delays.due([place.partition], number + 1, Delayed(number, -1, 0), 2)
-    return any((row.offset, row.count) != (place.offset, 1) for row in rows)
+    number = when_admitted(permit.key)
+    rows = delays.due([permit.partition], number + 1, Delayed(number, -1, 0), 2)
+    return any((row.offset, row.count) != (permit.offset, 1) for row in rows)

@@ -1,19 +1,19 @@
-"""Finds the tasks that will not move without a person. Each node looks at its own partitions, at intervals.
+"""Finds the tasks that will not move without a person. Each node checks its own partitions, at intervals.
 
 The rule is the same for every cause, also for one that nobody has thought of: **tasks are stuck if they are due,
-have not moved for ``stall_ms``, and no look in that time found them waiting for something that ends by itself, or
+have not moved for ``stall_ms``, and no scan in that time found them waiting for something that ends by itself, or
 that a person has ordered.** These good reasons to wait are:
 
     a time              a delay, a retry, the window of a rate, the time that evidence may take
-    a task that runs    it has the worker, the place under a limit, or the claim; its time to run will end, or it is
+    a task that runs    it has the worker, the slot under a limit, or the claim; its time limit will end, or it is
                         reported itself if it has none (node/pools/run_times.py)
     a person's order    the queue is paused, or no node serves it; people are told of both separately
 
 So a backlog is not stuck, however long it is. Tasks without any remote worker are stuck, too, but only after
 ``stall_ms``: an autoscaler may be starting the first one.
 
-Tasks that wait for the same thing are a *group*. The watch keeps one task of each group as its *witness*. The
-group has moved if the witness has left it. So the watch adds no cost to running a task, and a look passes once
+Tasks that wait for the same thing are a group. The watch keeps one task of each group as a sample. The
+group has moved if the sample has left it. So the watch adds no cost to running a task, and a scan passes once
 over the slices in memory. Of the tasks that are not in memory, it reads only the first ones, and only where the
 log has not moved.
 
@@ -55,12 +55,12 @@ from oncekeeper.worker.messages import ttr_text
 
 _log = logging.getLogger("oncekeeper.node")
 
-LOOKS = 12
-"""How many looks there are in ``stall_ms``."""
+SCANS = 12
+"""How many scans there are in ``stall_ms``."""
 OUTBOX_S = 5.0
 DUE_ROWS = 100
 IN_LINE_MAX = 200
-"""Of the slices of one handler that wait for their values, a look checks this many."""
+"""Of the slices of one handler that wait for their values, a scan checks this many."""
 LINES_AT_ONCE = 256  # then the event loop does other work
 BYTES_MAX = 1 << 20
 CROWDED = CoordinatorSettings(node="").ready_max // 4
@@ -78,13 +78,13 @@ _CAUSES = {
 
 _NEEDS_A_WORKER = frozenset({SliceState.READY, SliceState.ELSEWHERE, SliceState.IN_DOUBT})
 
-_Line = tuple[str, str]
+_Stream = tuple[str, str]
 """A queue and a handler."""
 
 
 class _Group(NamedTuple):
     name: Hashable
-    witness: Hashable
+    sample: Hashable
     stall: Stall
     """What people are told if it does not move."""
 
@@ -103,13 +103,13 @@ class StallWatch:
     """As in ``HeldValues``."""
 
     stalls: tuple[Stall, ...] = field(default=(), init=False)
-    """What the last look has found."""
+    """What the last scan has found."""
     _standing: dict[Hashable, tuple[Hashable, int]] = field(factory=dict, init=False)
-    """For each group: its witness, and since when that task has been the witness."""
+    """For each group: its sample, and since when that task has been the sample."""
     _stuck_groups: dict[Hashable, Stall] = field(factory=dict, init=False)
-    _attempts: Counter[_Line] = field(factory=Counter, init=False)
-    _places: frozenset[tuple[int, int] | Delayed] = field(default=frozenset(), init=False)
-    """Where the first tasks in the log were at the last look."""
+    _attempts: Counter[_Stream] = field(factory=Counter, init=False)
+    _firsts_before: frozenset[tuple[int, int] | Delayed] = field(default=frozenset(), init=False)
+    """Where the first tasks in the log were at the last scan."""
     _blocked: BlockedTasks = field(factory=BlockedTasks, init=False)
     _held: HeldValues = field(
         default=Factory(
@@ -120,21 +120,21 @@ class StallWatch:
 
     async def run(self, now_ms: Callable[[], int], wall_ms: Callable[[], int]) -> None:
         while True:
-            await asyncio.sleep(self._stall_ms / LOOKS / 1000)
+            await asyncio.sleep(self._stall_ms / SCANS / 1000)
             try:
-                await self.look(now_ms(), wall_ms())
-            except Exception:  # noqa: BLE001 - it is logged; the node works without this look, and there is a next
-                _log.exception("the look for tasks that are stuck has failed")
+                await self.scan(now_ms(), wall_ms())
+            except Exception:  # noqa: BLE001 - it is logged; the node works without this scan, and there is a next
+                _log.exception("the scan for tasks that are stuck has failed")
 
-    async def look(self, now_ms: int, wall_ms: int) -> None:
+    async def scan(self, now_ms: int, wall_ms: int) -> None:
         """``now_ms``: by the clock that the coordinator has (``Clock.lease_ms``)."""
         outbox = await self._look_at_outbox(OUTBOX_S) if self._look_at_outbox is not None else None
         groups = list(_of_outbox(outbox)) if outbox is not None else []
         views = self._coordinator.partition_views()
         try:
             firsts = await self._node.with_log(lambda log: self._first_tasks(log, views, wall_ms))
-            await self._blocked.look(self._node, [view.partition for view in views], self._coordinator.flows)
-            held = await self._held.look([view.partition for view in views])
+            await self._blocked.scan(self._node, [view.partition for view in views], self._coordinator.flows)
+            held = await self._held.scan([view.partition for view in views])
         except LogUnusable as error:  # then all else waits for the log, too
             groups.append(_Group("log", None, Stall("log", 0, detail=str(error))))
         else:
@@ -160,9 +160,9 @@ class StallWatch:
     def _stuck(self, groups: Iterable[_Group], now_ms: int) -> Iterable[Stall]:
         before, self._standing = self._standing, {}
         self._stuck_groups = {}
-        for name, witness, stall in groups:
+        for name, sample, stall in groups:
             known = before.get(name)
-            _, since_ms = self._standing[name] = known if known and known[0] == witness else (witness, now_ms)
+            _, since_ms = self._standing[name] = known if known and known[0] == sample else (sample, now_ms)
             if stall.cause in _AT_ONCE or now_ms - since_ms >= self._stall_ms:
                 self._stuck_groups[name] = msgspec.structs.replace(stall, for_ms=now_ms - since_ms)
         return by_cause(self._stuck_groups.values())
@@ -171,7 +171,7 @@ class StallWatch:
 
     async def _in_lines(self, firsts: Sequence[TaskSlice]) -> list[TaskSlice]:
         """Returns some slices of each handler that wait in lines, and one within each of ``firsts``."""
-        lines, found, counts = self._coordinator.value_lines(), [], Counter[_Line]()
+        lines, found, counts = self._coordinator.value_lines(), [], Counter[_Stream]()
         by_partition: dict[int, list[TaskSlice]] = {}
         for first in firsts:
             by_partition.setdefault(first.partition, []).append(first)
@@ -202,7 +202,7 @@ class StallWatch:
         yield from self._of_lost(pieces)
         for (queue, handler, state), some in alike.items():
             if state is SliceState.IN_LINE:
-                some = [piece for piece in some[:IN_LINE_MAX] if self._could_get_place(piece)]
+                some = [piece for piece in some[:IN_LINE_MAX] if self._could_get_permit(piece)]
                 is_well = not some or self._is_stopped(queue) or (self._counts.queue(queue), handler) in moved
             elif state in _NEEDS_A_WORKER and self._lacks_worker(queue, handler):
                 is_well = state is not SliceState.IN_DOUBT and self._is_stopped(queue)
@@ -226,9 +226,9 @@ class StallWatch:
                 )
                 yield _Group(("lost", partition), offset, Stall("step", 1, detail=detail))
 
-    def _moved(self) -> set[_Line]:
-        """Returns each pair of queue and handler that has had a task end on this node since the last look."""
-        attempts = Counter[_Line]()
+    def _moved(self) -> set[_Stream]:
+        """Returns each pair of queue and handler that has had a task end on this node since the last scan."""
+        attempts = Counter[_Stream]()
         for (queue, handler, _), count in self._counts.attempts.items():
             attempts[queue, handler] += count
         before, self._attempts = self._attempts, attempts
@@ -247,8 +247,8 @@ class StallWatch:
         reserved = sum(limit.reserved for limit in ledger.limits.by_scope.values())
         return lane.room(handler, False, now_ms, reserved) <= 0
 
-    def _could_get_place(self, piece: TaskSlice) -> bool:
-        """Whether the task's value has a free place, and no task of its handler waits with one."""
+    def _could_get_permit(self, piece: TaskSlice) -> bool:
+        """Whether the task's value has a free permit, and no task of its handler waits with one."""
         values, handler = self._node.ledger.values, piece.batch.handler
         rule = self._coordinator.lanes.rule_of(piece)
         if rule is None or values.unclaimed.get((piece.partition, handler)):
@@ -277,19 +277,21 @@ class StallWatch:
     # --- tasks in the log -------------------------------------------------------------------------------------
 
     def _first_tasks(self, log: TaskLog, views: Sequence[PartitionView], wall_ms: int) -> list[TaskSlice]:
-        """Returns the tasks that are still the first ones, as at the last look: of each partition the first that is
+        """Returns the tasks that are still the first ones, as at the last scan: of each partition the first that is
         not settled and the first that is not read, and the first that are due in the store.
 
         Runs in the log's thread."""
         ends, delays = log.ends(), log.delays
-        places = {(view.partition, view.position) for view in views if view.waiting}
-        places |= {
+        positions = {(view.partition, view.position) for view in views if view.waiting}
+        positions |= {
             (view.partition, view.frontier) for view in views if ends.get(view.partition, 0) > view.frontier
         }
         numbers = [view.partition for view in views]
         rows = delays.due(numbers, wall_ms, None, DUE_ROWS) if numbers else []
-        before, self._places = self._places, frozenset((*places, *rows))
-        found = [item for place in sorted(places & before) for item in log.read(*place, 1, BYTES_MAX)[:1]]
+        before, self._firsts_before = self._firsts_before, frozenset((*positions, *rows))
+        found = [
+            item for position in sorted(positions & before) for item in log.read(*position, 1, BYTES_MAX)[:1]
+        ]
         found += (item for _, item in fetch_heads(delays, [row for row in rows if row in before]))
         return [
             TaskSlice(item.partition, 0, item.base, item.batch.without_bodies(), 0, len(item.batch))
@@ -304,16 +306,16 @@ class StallWatch:
         if not firsts:
             return
         ledger = self._node.ledger
-        lines, by_partition = Counter[_Line](), dict[int, list[TaskSlice]]()
+        streams, by_partition = Counter[_Stream](), dict[int, list[TaskSlice]]()
         for piece in pieces:
             by_partition.setdefault(piece.partition, []).append(piece)
             if piece.state in (SliceState.READY, SliceState.STORING, SliceState.FORWARDING):
-                lines[piece.batch.queue, piece.batch.handler] += piece.count
-        if sum(count for line, count in lines.items() if not ledger.limits.of(*line)) >= CROWDED:
+                streams[piece.batch.queue, piece.batch.handler] += piece.count
+        if sum(count for stream, count in streams.items() if not ledger.limits.of(*stream)) >= CROWDED:
             return
         for first in firsts:
-            line = first.batch.queue, first.batch.handler
-            if line in lines or self._is_stopped(line[0]) or limit_in_the_way(ledger, *line):
+            stream = first.batch.queue, first.batch.handler
+            if stream in streams or self._is_stopped(stream[0]) or limit_in_the_way(ledger, *stream):
                 continue
             if not _overlaps(first, by_partition.get(first.partition, ())):
                 yield self._group((first.partition, first.offset), [first], SliceState.READY)
@@ -359,7 +361,7 @@ def _of_run_times(at_work: AtWork) -> Iterator[_Group]:
         detail = f"Task {task} has been running for {span_text(each.running_ms)}"
         if each.longest_us is not None:
             detail += f"; the longest one before it on its node took {span_text(each.longest_us / 1000)}"
-        # The progress is the witness, because a task that reports more of it does not hang.
+        # The progress is the sample, because a task that reports more of it does not hang.
         yield _Group(("lengthy", task), each.progress, Stall("lengthy", 1, (each.handler,), (), task, detail))
     for often in at_work.often_stopped:
         limit = ttr_text(often.ttr_ms)

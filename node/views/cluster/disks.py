@@ -20,13 +20,13 @@ LOW_BYTES = 10 << 30
 
 async def disks(node: NodeApi) -> dict[str, tuple[int, int]]:
     """Returns for each use of a disk how many bytes are free, and the size of the file system."""
-    places = node.counts.disks
-    return await asyncio.to_thread(_look, places) if places else {}
+    paths = node.counts.disks
+    return await asyncio.to_thread(_measure, paths) if paths else {}
 
 
-def _look(places: Mapping[str, str]) -> dict[str, tuple[int, int]]:
+def _measure(paths: Mapping[str, str]) -> dict[str, tuple[int, int]]:
     found = {}
-    for use, path in places.items():
+    for use, path in paths.items():
         try:
             disk = os.statvfs(path)
         except OSError:

@@ -3,12 +3,12 @@
 The answer says "idle" only if it is true. This is why:
 
 - Let T be the moment at which the ends of the log's partitions are read. All reports are older. The report of a
-  partition says: at its moment t, every task below the *frontier* was settled, or a suspect. Ends only grow. So
+  partition says: at its moment t, every task below the *frontier* was settled, or in doubt. Ends only grow. So
   if the frontier is equal to the end at T, nothing was appended between t and T. If this is true for all
   partitions, all tasks in the log were settled at T. A task may submit another one and then settle, but the
   append of the other one moves an end. Tasks that were submitted before the request are below the ends, so none
   is missed.
-- A person may rule on a suspect, or retry a dead letter, and then a task runs again without an append. The
+- A person may resolve a task in doubt, or retry a dead letter, and then a task runs again without an append. The
   ``fresh`` at the start makes sure that our ledger has all such changes that were acknowledged before the
   request. There the task counts as "retrying" or "claimed", even if it is still parked. So the ledger's counts
   must be zero, too, and each report must be at least as new as the ledger was then.
@@ -19,7 +19,7 @@ The answer says "idle" only if it is true. This is why:
   sees what its tasks have put there. A row is deleted only after its task was appended, so a row that is gone by
   then has moved an end.
 
-This proof uses the estimates of node/coordinator/backlog.py, which count no task too few. The numbers in the
+This proof uses the estimates of node/views/counts/open_tasks.py, which count no task too few. The numbers in the
 answer are exact where that is cheap. If the log cannot be reached, the answer has only what the nodes report, with
 a note, and never says "idle".
 """

@@ -48,7 +48,7 @@ class ChartsAnswer(msgspec.Struct, kw_only=True):
     handlers: Annotated[list[SumRow], Meta(description="those with the most attempts first")]
     handlers_more: Annotated[int, Meta(description="how many `limit` has left out")]
     executed_after_doubt: Annotated[
-        int, Meta(description="further tasks, of any queue, that a ruling or evidence counts as executed")
+        int, Meta(description="further tasks, of any queue, that were in doubt, and resolved as executed")
     ]
     since: Annotated[dict[str, str | None], Meta(description="when each node began to count")]
     unreachable: list[str]
@@ -85,7 +85,7 @@ def united(
                 whole.add(each)
     busiest = sorted(handlers.items(), key=lambda row: (-row[1].executed - row[1].failed, row[0]))
     began_ms = {name: known.spans[0][0] if known.spans else 0 for name, known in sorted(found.items())}
-    # Every node records all rulings. But a node that has joined later records old ones at a wrong time.
+    # Every node records all resolutions. But a node that has joined later records old ones at a wrong time.
     oldest = min(began_ms, key=lambda name: began_ms[name] or now_ms)
     return ChartsAnswer(
         step_ms=period.step_ms,

@@ -28,7 +28,7 @@ class BacklogAnswer(msgspec.Struct):
     waiting: Annotated[int, Meta(description="tasks that are due, and not paused or waiting for others")]
     running: int
     in_doubt: Annotated[
-        int, Meta(description="suspects of all queues that wait for no person: their checks need a worker")
+        int, Meta(description="tasks of all queues that wait for no person: their checks need a worker")
     ]
     more: Annotated[bool, Meta(description="not all tasks were counted: the numbers are lower bounds")]
 

@@ -72,23 +72,23 @@ async def graph_of(node: NodeApi, index: RelatedTasks, task_id: TaskId) -> Graph
     ended_ms = max((each.ended_ms for each in facts.attempts), default=0)
     times_ms = {_first_ms(facts), ended_ms, facts.claimed_ms} - {0} or {facts.now_ms}
     try:
-        look = await index.look(node, node.identity.cluster_id, sorted(times_ms))
-        gaps = list(_gaps_of_look(look))
+        scan = await index.search(node, node.identity.cluster_id, sorted(times_ms))
+        gaps = list(_gaps_of_search(scan))
     except LogUnusable as error:
-        look, gaps = FoundRelations(), [f"The log could not be read: {error}"]
-    graph = await asyncio.to_thread(_Graph, node, index, look)
+        scan, gaps = FoundRelations(), [f"The log could not be read: {error}"]
+    graph = await asyncio.to_thread(_Graph, node, index, scan)
     await graph.grow(facts)
     boxes = [await graph.box(tasks, handlers) for tasks, handlers in graph.boxes]
     boxes[0].states = {facts.label: 1}
-    gaps += [*graph.gaps(), *_gaps_of_task(node, facts, look)]
-    return GraphAnswer(boxes, await asyncio.to_thread(graph.lines), gaps, look.goes_on)
+    gaps += [*graph.gaps(), *_gaps_of_task(node, facts, scan)]
+    return GraphAnswer(boxes, await asyncio.to_thread(graph.edges), gaps, scan.goes_on)
 
 
 class _Graph:
-    def __init__(self, node: NodeApi, index: RelatedTasks, look: FoundRelations) -> None:
-        self._node, self._index, self._look = node, index, look
+    def __init__(self, node: NodeApi, index: RelatedTasks, scan: FoundRelations) -> None:
+        self._node, self._index, self._relations = node, index, scan
         self._own, self._after, self._parent = ByIds[Related](), ByIds[Related](), ByIds[Related]()
-        for each in look.related:
+        for each in scan.related:
             self._learn(each)
         self.boxes: list[tuple[IdSet, list[str]]] = []
         self._placed = IdSet(())
@@ -130,17 +130,17 @@ class _Graph:
             self._add(ids if among is None else among.common(ids), [handler] if handler else [])
 
     async def _add_named(self, ids: Ids) -> None:
-        """Adds tasks that another one names. The look has not found those that have no relations of their own."""
+        """Adds tasks that another one names. The search has not found those that have no relations of their own."""
         wanted = IdSet([self._placed.others(ids)])
         await asyncio.to_thread(lambda: self._add_related(self._own.of(wanted), wanted))
         rest = self._placed.others(wanted.ids)
         if not rest or self._is_cut:
             return
         count = len(rest)
-        places = (
+        positions = (
             range(count) if count <= SAMPLES else (at * (count - 1) // (SAMPLES - 1) for at in range(SAMPLES))
         )
-        samples = [await self._single(next(iter(rest.part(at, 1)))) for at in places]
+        samples = [await self._single(next(iter(rest.part(at, 1)))) for at in positions]
         for each in samples:
             self._learn(each)
         if count <= SAMPLES:
@@ -162,8 +162,8 @@ class _Graph:
         if (known := self._index.singles.get(task_id)) is not None:
             return known
         has_ended = ledger_state(self._node.ledger, task_id) == ShownState.EXECUTED
-        # After a look at the whole log, a task that it has not found has no relations.
-        is_whole = self._look.offsets_read == self._look.offsets and not self._look.has_holes
+        # After a search of the whole log, a task that it has not found has no relations.
+        is_whole = self._relations.offsets_read == self._relations.offsets and not self._relations.has_holes
         batch, is_sure = await self._node.with_log(partial(_message, task_id, has_ended, is_whole))
         if batch is not None:
             found = related_of(batch, self._node.identity.cluster_id)
@@ -181,7 +181,7 @@ class _Graph:
             self._index.singles[task_id] = found
         return found
 
-    def lines(self) -> list[GraphLine]:
+    def edges(self) -> list[GraphLine]:
         found: set[GraphLine] = set()
         for target, (tasks, _) in enumerate(self.boxes):
             own = self._own.of(tasks)
@@ -236,24 +236,24 @@ def _first_ms(facts: Facts) -> int:
     return facts.submitted_ms or min((each.claimed_ms for each in facts.attempts), default=0)
 
 
-def _gaps_of_look(look: FoundRelations) -> Iterator[str]:
-    if look.offsets_read < look.offsets:
-        so_far = " so far" if look.goes_on else ""
+def _gaps_of_search(scan: FoundRelations) -> Iterator[str]:
+    if scan.offsets_read < scan.offsets:
+        so_far = " so far" if scan.goes_on else ""
         yield (
-            f"Only {look.offsets_read:,} of the log's {look.offsets:,} tasks were searched{so_far}: those that "
+            f"Only {scan.offsets_read:,} of the log's {scan.offsets:,} tasks were searched{so_far}: those that "
             "were stored nearest in time to this one."
         )
 
 
-def _gaps_of_task(node: NodeApi, facts: Facts, look: FoundRelations) -> Iterator[str]:
-    if look.has_holes and _first_ms(facts) <= facts.now_ms - node.log_keep_ms:
+def _gaps_of_task(node: NodeApi, facts: Facts, scan: FoundRelations) -> Iterator[str]:
+    if scan.has_holes and _first_ms(facts) <= facts.now_ms - node.log_keep_ms:
         yield "The log has deleted tasks of that time (log_keep_ms), so some may be missing."
     spans = [(each.claimed_ms, each.ended_ms or facts.now_ms) for each in facts.attempts if each.claimed_ms]
     if facts.state != ShownState.WAITING and (
         not spans or facts.state == ShownState.RUNNING or facts.unreachable
     ):
         spans.append((facts.claimed_ms or facts.submitted_ms, facts.now_ms))
-    if any(start // 1000 <= each <= end // 1000 + 1 for each in look.hidden_s for start, end in spans):
+    if any(start // 1000 <= each <= end // 1000 + 1 for each in scan.hidden_s for start, end in spans):
         yield "It may have submitted more tasks: workers of an older release do not record that."
     if hides_parent(facts.submitted_by):
         yield "Another task may have submitted it: workers of an older release do not record that."

@@ -1,9 +1,9 @@
 """Finds the tasks in the log that have a relation: they come after other tasks, or another task has submitted them.
 
 A message names only the way back, and nothing indexes the way forwards, so that running tasks pay nothing for it.
-When a person asks, the node reads the log in *blocks* of offsets: first those that were stored near the times of
+When a person asks, the node reads the log in blocks of offsets: first those that were stored near the times of
 the task, and then further and further away, until it has read all or reached a bound. The log only grows at its
-end, so the node keeps what it has found, and the next look reads only what is new.
+end, so the node keeps what it has found, and the next search reads only what is new.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ ROW_BYTES = 4096
 ENTRIES_MAX = 50_000
 """The most runs of ids and keys that one answer is made from. The node keeps about twice as many."""
 READ_S = 0.7
-"""How long one look reads. The next look goes on from there."""
+"""How long one search reads. The next search goes on from there."""
 KEPT_S = 600.0
 _READ_BYTES = 1 << 20
-_BACKWARDS = 3  # most relations are stored after the task, so a look goes forwards this much faster
+_BACKWARDS = 3  # most relations are stored after the task, so a search goes forwards this much faster
 
 
 class Related(msgspec.Struct, frozen=True):
@@ -81,7 +81,7 @@ class FoundRelations(msgspec.Struct):
     offsets: int = 0
     """How many the log has."""
     goes_on: bool = False
-    """Whether the time ran out, so that the next look will read more."""
+    """Whether the time ran out, so that the next search will read more."""
     has_holes: bool = False
     """Whether the log has deleted tasks."""
     hidden_s: set[int] = set()
@@ -99,23 +99,23 @@ class RelatedTasks:
         self._since_s = time.monotonic()
         self._turn = asyncio.Lock()
 
-    async def look(self, node: LedgerAndLog, cluster_id: str, times_ms: Sequence[int]) -> FoundRelations:
+    async def search(self, node: LedgerAndLog, cluster_id: str, times_ms: Sequence[int]) -> FoundRelations:
         """``times_ms``: near which times it begins (epoch). Raises LogUnusable."""
         async with self._turn:
             self._forget_if_due()
             ends = await node.with_log(lambda log: log.ends())
-            look, orders = FoundRelations(), []
+            found, orders = FoundRelations(), []
             for partition, end in ends.items():
                 first = await node.with_log(partial(_first, partition, 0)) if end else None
                 low = end if first is None else first[0]
-                look.has_holes |= low > 0
-                look.offsets += end - low
+                found.has_holes |= low > 0
+                found.offsets += end - low
                 if low < end:
                     numbers = range(low // BLOCK, (end - 1) // BLOCK + 1)
                     starts = {await self._block_at(node, partition, numbers, each) for each in times_ms}
                     orders += [each for at in starts for each in _outwards(partition, at, numbers, low)]
-            await self._read(node, partial(_extended, cluster_id), heapq.merge(*orders), ends, look)
-            return look
+            await self._read(node, partial(_extended, cluster_id), heapq.merge(*orders), ends, found)
+            return found
 
     def _forget_if_due(self) -> None:
         entries = sum(block.entries + len(block.hidden_s) for block in self._blocks.values())
@@ -140,31 +140,31 @@ class RelatedTasks:
         extended: Callable[[int, _Block, int, TaskLog], _Block],
         order: Iterator[tuple[int, int, int, int]],
         ends: dict[int, int],
-        look: FoundRelations,
+        found: FoundRelations,
     ) -> None:
         seen: set[tuple[int, int]] = set()
         rows = entries = 0
         left_s = READ_S
         for _, partition, number, start in order:
-            if (place := (partition, number)) in seen:
+            if (key := (partition, number)) in seen:
                 continue
             if len(seen) == BLOCKS_MAX or rows >= ROWS_MAX or entries >= ENTRIES_MAX:
                 return
-            seen.add(place)
+            seen.add(key)
             end = min((number + 1) * BLOCK, ends[partition])
-            block = self._blocks.get(place, _Block(start))
+            block = self._blocks.get(key, _Block(start))
             while block.until < end and rows + block.rows < ROWS_MAX:
                 if left_s <= 0:
-                    look.goes_on = True
+                    found.goes_on = True
                     break
                 began_s = time.monotonic()
-                block = self._blocks[place] = await node.with_log(partial(extended, partition, block, end))
+                block = self._blocks[key] = await node.with_log(partial(extended, partition, block, end))
                 left_s -= time.monotonic() - began_s
             rows, entries = rows + block.rows, entries + block.entries
-            look.related += block.related
-            look.offsets_read += max(0, min(block.until, end) - start)
-            look.has_holes |= block.has_holes
-            look.hidden_s |= block.hidden_s
+            found.related += block.related
+            found.offsets_read += max(0, min(block.until, end) - start)
+            found.has_holes |= block.has_holes
+            found.hidden_s |= block.hidden_s
 
 
 def _outwards(partition: int, at: int, numbers: range, low: int) -> list[Iterator[tuple[int, int, int, int]]]:

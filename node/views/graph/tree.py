@@ -14,7 +14,7 @@ from oncekeeper.node.views.task.current_states import statuses_of_group
 from oncekeeper.node.views.task.state import ShownState, ledger_state
 
 BRANCHES_MAX = 200
-"""How many tasks and groups a tree shows. A chain may have thousands, and each costs a look into the log."""
+"""How many tasks and groups a tree shows. A chain may have thousands, and each costs a search of the log."""
 
 
 class Branch(msgspec.Struct, kw_only=True):

@@ -20,7 +20,7 @@ from oncekeeper.node.views.task.attempts import doubt_of
 from oncekeeper.node.views.task.inquiry import Inquiry
 from oncekeeper.node.views.task.texts import read_id
 
-LOOKED_AT = 200  # suspects that a filtered search looks at for one page, at least
+LOOKED_AT = 200  # tasks that a filtered search looks at for one page, at least
 NAMED_AT_ONCE = 20  # messages to read at a time; the node's own work waits for the log's thread meanwhile
 
 

@@ -26,7 +26,7 @@ LOOKED_AT_MAX = 1000  # decisions of one page, and tasks
 NEWEST = 1 << 62
 Count = Annotated[int, Meta(ge=0, le=NEWEST)]
 
-Place = tuple[int, int, int]
+PageStart = tuple[int, int, int]
 """Where a page begins: the index and the number of a decision, and how many of its tasks were passed."""
 
 
@@ -54,7 +54,7 @@ class DecisionsAnswer(msgspec.Struct):
     """The newest decision comes first."""
 
     decisions: list[Decision]
-    next: Place | None
+    next: PageStart | None
 
 
 class EventsAnswer(msgspec.Struct):
@@ -98,8 +98,8 @@ async def decisions_and_silent(
     return DecisionsAnswer(found, end), silent
 
 
-def _order(place: Place) -> Place:
-    index, number, passed = place
+def _order(start: PageStart) -> PageStart:
+    index, number, passed = start
     return -index, -number, passed
 
 

@@ -178,7 +178,7 @@ def _recovery(log: TaskLog) -> tuple[int, int]:
 
 
 def _doubt_in_ms(node: NodeApi, task_id: TaskId) -> int:
-    """Returns how soon a running task becomes a suspect, if its holder stays out of reach; 0 for other tasks."""
+    """Returns how soon a running task is in doubt, if its holder stays out of reach; 0 for other tasks."""
     ledger = node.ledger
     ((_, claim),) = ledger.claims(ids_of([task_id]))
     if (

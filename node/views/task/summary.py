@@ -81,20 +81,20 @@ def summary(facts: Facts) -> list[str]:
 
 
 def _executed(facts: Facts) -> Iterator[str]:
-    ruling = next(
+    event = next(
         (e for e in reversed(facts.events) if e.kind is EventKind.RESOLVED and e.what == "executed"), None
     )
     done = _last(facts, Ending.DONE) or _last(facts, Ending.LAPSED)
     if done is None or (done.ending is Ending.LAPSED and done.error):
         yield ""
-        if ruling is None:
+        if event is None:
             yield "No node has a record of the run, so its result is not known."
             return
-        who = _DECIDED_BY.get(ruling.by) or ruling.by.removeprefix("human:")
-        if ruling.by == "testimony" and any(is_worker(each.node) for each in facts.events[-2:]):
+        who = _DECIDED_BY.get(event.by) or event.by.removeprefix("human:")
+        if event.by == "testimony" and any(is_worker(each.node) for each in facts.events[-2:]):
             who = "the worker's records"
-        reason = f": {first_line(ruling.reason)}" if ruling.reason and ruling.by.startswith("human:") else ""
-        yield f"It was in doubt, and {who} decided{_ago(facts, ruling.at_ms)} that it counts as executed{reason}."
+        reason = f": {first_line(event.reason)}" if event.reason and event.by.startswith("human:") else ""
+        yield f"It was in doubt, and {who} decided{_ago(facts, event.at_ms)} that it counts as executed{reason}."
         return
     took = (
         f", and took {span_text(done.ended_ms - done.started_ms)}"

@@ -111,33 +111,33 @@ def value_of(
     """Returns None if the task has no rule. ``batch``: its message. ``is_ready``: it waits for no time and no
     earlier task."""
     (task_id,) = batch.ids
-    place = ledger.values.places.get(task_id)
+    permit = ledger.values.places.get(task_id)
     declared = "" if info is None else info.per
-    rule = place.rule if place is not None else parse_rule(rule_in_force(declared, batch.per))
+    rule = permit.rule if permit is not None else parse_rule(rule_in_force(declared, batch.per))
     if rule is None:
         return None
     text = value_text(rule, batch.bodies[0])
     shown = partial(ShownValue, text, search=value_search(rule, batch.bodies[0]))
     now = ledger.describe(task_id)
-    holds = _holds(place, now, text) if place is not None else ""
-    # A task with a place may wait for its limits in the store of delayed tasks.
-    is_ready |= place is not None and now.state in ("new", "waiting") and now.due_ms <= ledger.now_ms
-    if debounced_until(place) > wall_ms:
+    holds = _holds(permit, now, text) if permit is not None else ""
+    # A task with a permit may wait for its limits in the store of delayed tasks.
+    is_ready |= permit is not None and now.state in ("new", "waiting") and now.due_ms <= ledger.now_ms
+    if debounced_until(permit) > wall_ms:
         return shown(waits=f"It is debounced: another submit for {text} would replace it.")
     if not is_ready:
         return shown(holds=holds)
     if ledger.version < VALUES_SINCE:
         finish = "It waits until the cluster's upgrade is finished: oncekeeper cluster upgrade --finish"
         return shown(waits=finish)
-    key = place.key if place is not None else value_keys(rule, batch.handler, batch.bodies)[0]
-    behind, waits = _in_the_way(ledger, rule, key, place, text)
+    key = permit.key if permit is not None else value_keys(rule, batch.handler, batch.bodies)[0]
+    behind, waits = _in_the_way(ledger, rule, key, permit, text)
     return shown(tuple(id_text(each.id) for each in behind), waits, holds)
 
 
 def _in_the_way(
     ledger: Ledger, rule: ValueRule, key: bytes, own: ValuePlace | None, text: str
 ) -> tuple[list[ValuePlace], str]:
-    """A task without a place waits for all that have one. A task with a place waits only for running ones,
+    """A task without a permit waits for all that have one. A task with a permit waits only for running ones,
     or with debounce for the earlier ones."""
     values = ledger.values
     others: Iterable[ValuePlace] = takewhile(lambda each: each is not own, values.holders(key))
@@ -175,7 +175,7 @@ def _next_start_in_ms(ledger: Ledger, rule: ValueRule, key: bytes) -> int:
 
 
 def doing(ledger: Ledger, now: TaskState) -> str:
-    """Returns what a task with a place does, in the words that follow "it"."""
+    """Returns what a task with a permit does, in the words that follow "it"."""
     if now.why == "retry" and now.due_ms > ledger.now_ms:
         return f"has failed, and is tried again in {span_text(now.due_ms - ledger.now_ms)}"
     states = {"claimed": "is running", "dead": "is a dead letter", "suspect": "is in doubt"}
@@ -189,11 +189,11 @@ def _remedy(task_id: TaskId, now: TaskState) -> str:
     return f"It goes on after `oncekeeper in-doubt resolve {name}`." if now.held_by else ""
 
 
-def _holds(place: ValuePlace, now: TaskState, text: str) -> str:
+def _holds(permit: ValuePlace, now: TaskState, text: str) -> str:
     if now.state == "dead":
         return f"It holds back all later tasks for {text}, until it is retried or closed."
     if now.state != "suspect" and now.why != "retry":
         return ""
-    if place.rule.ordered or place.rule.debounce_ms:
+    if permit.rule.ordered or permit.rule.debounce_ms:
         return f"It holds back all later tasks for {text}."
-    return f"Later submits for {text} are merged into it, until it has ended." if place.is_open else ""
+    return f"Later submits for {text} are merged into it, until it has ended." if permit.is_open else ""

@@ -48,7 +48,7 @@ _FREED = {
     "retry": "The last attempt failed.",
     "released": "Its last holder gave it back before it started.",
     "testimony": "Its last holder's word settled the doubt.",
-    "ruled": "The ruling lets it run again.",
+    "ruled": "The resolution lets it run again.",
     "revived": "It was brought back by hand.",
 }
 
@@ -224,7 +224,7 @@ def _event(event: RecordedEvent, told: dict[int, str]) -> Iterable[str]:
             if event.what == "unknown" and not told.get(event.fence) and not is_worker(event.node):
                 yield _NO_JOURNALS
         case EventKind.RESOLVED:
-            yield _ruling(event, at)
+            yield _resolution(event, at)
         case EventKind.CANCELLED if event.what == "closed":
             yield f"It was closed{at}{by_whom(event.by)}{because(event.reason)}."
         case EventKind.CANCELLED:
@@ -249,7 +249,7 @@ def _testimony(event: RecordedEvent, at: str) -> str:
     return f"{begun(named(event.node))} testified{at} about fence {event.fence} from its work journal: {saw}."
 
 
-def _ruling(event: RecordedEvent, at: str) -> str:
+def _resolution(event: RecordedEvent, at: str) -> str:
     why = f" ({first_line(event.reason)})" if event.reason else ""
     by = {
         "testimony": "That testimony",
@@ -417,7 +417,7 @@ def _suspect(facts: Facts) -> Iterable[str]:
     if lacks_check(facts):
         yield f"{facts.lacks_worker}, so nobody can ask the check."
     if facts.is_pulled:
-        yield "A program may still be running it, so nothing is decided before its time to run is over."
+        yield "A program may still be running it, so nothing is decided before its time limit is over."
 
 
 # --- words --------------------------------------------------------------------------------------------------

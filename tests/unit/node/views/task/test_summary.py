@@ -16,7 +16,7 @@ from oncekeeper.node.views.task.summary import summary
 from oncekeeper.node.views.task.task_facts import Awaited, Facts
 from oncekeeper.raft.ledger.ledger import TaskState
 from oncekeeper.text.words import span_text
-from tests.unit.node.operations.test_why import CASES, T0, attempt, event, facts
+from tests.unit.node.views.task.test_why import CASES, T0, attempt, event, facts
 
 NEW = TaskState("new", attempt=1)
 FAILED = attempt(1, "n1", 311, Ending.RETRY, error="OSError: no route")

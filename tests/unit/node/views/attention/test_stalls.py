@@ -72,7 +72,7 @@ class Watched(RescheduleCaller):
                 each_step()
                 self.node.commit()
                 self.world.pass_time(500)
-                await self.watch.look(self.world.now_ms, self.world.wall_ms)
+                await self.watch.scan(self.world.now_ms, self.world.wall_ms)
 
         asyncio.run(steps())
         return [(stall.cause, stall.tasks) for stall in self.watch.stalls]
@@ -141,7 +141,7 @@ def with_lines(count: int) -> Watched:
 
 def longest_turn(one: Watched) -> int:
     """Returns how many lines of code a look runs at most before the event loop may do other work."""
-    look, turns = one.watch.look(one.world.now_ms, one.world.wall_ms), []
+    look, turns = one.watch.scan(one.world.now_ms, one.world.wall_ms), []
     while look.cr_frame is not None:
         turns.append(lines_of(next, look.__await__(), None))
     return max(turns)

@@ -1,4 +1,4 @@
-"""Gives parked tasks their places (raft/ledger/values.py) again, if a recovered ledger lacks them (pure).
+"""Gives parked tasks their permits (raft/ledger/values.py) again, if a recovered ledger lacks them (pure).
 
 Otherwise an ordered task that died after the backup was made would no longer hold back its account.
 """
