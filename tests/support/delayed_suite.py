@@ -27,9 +27,11 @@ from oncekeeper.log.delay_port import (
     when_executed,
     when_resumed,
 )
-from oncekeeper.log.pages import StoreCursor
-from oncekeeper.log.port import Fetched
+from oncekeeper.log.locating import locate, locate_one, message_of
+from oncekeeper.log.pages import PartitionCursor, StoreCursor
+from oncekeeper.log.port import Fetched, Located, ParkedTask
 from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.wire import encode_task
 
 NOW_MS = 1_800_000_000_000
 FAR_MS = NOW_MS + 10**12
@@ -133,6 +135,27 @@ def test_people_are_shown_the_delayed_tasks_of_all_queues(log: Log) -> None:
     rows = [delayed(log, 1, 2, NOW_MS), delayed(log, 10, 1, NOW_MS + 1)]  # not of the queue "default"
     found, following = StoreCursor(10).read(log)
     assert (joined([row for _, row in found]), following) == (rows, None)
+
+
+def test_a_task_is_located_on_its_whole_way(log: Log) -> None:
+    (task,) = submit(log, 1, 1, NOW_MS, ENQUEUE)
+    first = Located(task.partition, task.offset, task.batch)
+    assert [each.current for each in locate(log, [1, 2]).values()] == [first, None]
+
+    log.delays.defer([task])
+    row = Delayed(NOW_MS, task.partition, task.offset, 1, ENQUEUE)
+    entries, _ = PartitionCursor(task.partition, task.offset, 10, 1 << 20, with_rows=True).read(log)
+    assert [each.row for each in entries] == [row]
+    log.commit(log.ends())
+    stored = locate(log, [1], scan=False)[1]
+    assert (stored.current, stored.entries, message_of(1, log)) == (row, [first], task.batch)
+
+    (again,) = log.delays.enqueue([row])
+    assert locate_one(1, log).current == Located(again.partition, again.base, enqueued(task.batch))
+
+    log.park([ParkedTask("dead", 1, encode_task(task.batch), "failed", NOW_MS)])
+    log.commit(log.ends())
+    assert (locate_one(1, log).current, message_of(1, log)) == (None, task.batch)
 
 
 def test_pages_follow_the_due_order_over_all_partitions_and_miss_nothing(log: Log) -> None:
