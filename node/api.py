@@ -180,7 +180,7 @@ class PeerAnswer(msgspec.Struct, frozen=True):
     body: Any  # decoded JSON
 
 
-class NoAnswer(NamedTuple):
+class MissingAnswer(NamedTuple):
     """Why a node's part of a merged view is missing."""
 
     why: str
@@ -448,14 +448,14 @@ async def fresh(node: LedgerAndLog) -> bool:
 
 async def ask_all(
     node: NodeApi, path: str | Callable[[str], str], kind: type[T], timeout_ms: int = FAN_OUT_MS
-) -> tuple[dict[str, T], dict[str, NoAnswer]]:
+) -> tuple[dict[str, T], dict[str, MissingAnswer]]:
     """Sends GET ``path`` (or the path for each name) to all other nodes at once.
 
     Returns the good answers, which are of ``kind``, and for each node that gave none the reason. A node that is
     down never makes a merged view fail: the view is made of the other answers, and names the silent nodes.
     """
     good: dict[str, T] = {}
-    silent: dict[str, NoAnswer] = {}
+    silent: dict[str, MissingAnswer] = {}
 
     async def ask(name: str) -> None:
         try:
@@ -468,17 +468,17 @@ async def ask_all(
             else:
                 said = answer.body.get("error") if isinstance(answer.body, dict) else None
                 why = f"it answered with status {answer.status}" + (f": {said}" if said else "")
-                silent[name] = NoAnswer(why, answer.status)
+                silent[name] = MissingAnswer(why, answer.status)
         except (PeerUnreachable, TimeoutError) as error:
-            silent[name] = NoAnswer(str(error) or "no answer in time")
+            silent[name] = MissingAnswer(str(error) or "no answer in time")
         except msgspec.ValidationError as error:  # from a node of another release
-            silent[name] = NoAnswer(f"it answered with what cannot be read: {error}", 200)
+            silent[name] = MissingAnswer(f"it answered with what cannot be read: {error}", 200)
 
     await asyncio.gather(*map(ask, node.peers))
     return dict(sorted(good.items())), silent
 
 
-def faults_of(silent: Mapping[str, NoAnswer]) -> dict[str, str]:
+def faults_of(silent: Mapping[str, MissingAnswer]) -> dict[str, str]:
     """Of the nodes without a good answer, returns those that did answer, with an error."""
     return {name: each.why for name, each in sorted(silent.items()) if each.status}
 

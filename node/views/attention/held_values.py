@@ -80,10 +80,7 @@ class HeldValues:
     async def _stall(
         self, cause: str, permits: list[ValuePlace], before: dict[TaskId, tuple[str, str]]
     ) -> Stall:
-        ledger, first = (
-            self._node.ledger,
-            permits[0],
-        )  # the ledger has them in the order in which it gave them
+        ledger, first = self._node.ledger, permits[0]  # the oldest
         if (example := before.get(first.id)) is None:
             batch = await self._node.with_log(partial(message_of, first.id))
             example = ("", "") if batch is None else (batch.queue, value_text(first.rule, batch.bodies[0]))

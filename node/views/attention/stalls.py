@@ -5,8 +5,8 @@ have not moved for ``stall_ms``, and no scan in that time found them waiting for
 that a person has ordered.** These good reasons to wait are:
 
     a time              a delay, a retry, the window of a rate, the time that evidence may take
-    a task that runs    it has the worker, the slot under a limit, or the claim; its time limit will end, or it is
-                        reported itself if it has none (node/pools/run_times.py)
+    a task that runs    it has the worker, the slot under a limit, or the claim; its time limit will stop it, or it
+                        is reported itself if it has none (node/pools/run_times.py)
     a person's order    the queue is paused, or no node serves it; people are told of both separately
 
 So a backlog is not stuck, however long it is. Tasks without any remote worker are stuck, too, but only after

@@ -34,7 +34,7 @@ from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import (
     Faults,
     LocalStatus,
-    NoAnswer,
+    MissingAnswer,
     NodeApi,
     PartitionStatus,
     ask_all,
@@ -139,7 +139,7 @@ async def own_report(node: NodeApi) -> LocalStatus:
     )
 
 
-async def _reports(node: NodeApi) -> tuple[list[LocalStatus], dict[str, NoAnswer]]:
+async def _reports(node: NodeApi) -> tuple[list[LocalStatus], dict[str, MissingAnswer]]:
     """Returns the reports of all nodes that answer, our own first, and why the others do not."""
     asked_ms = wall_ms()
     answers, silent = await ask_all(node, "/v1/status?local=1", LocalStatus)

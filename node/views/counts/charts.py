@@ -11,7 +11,7 @@ from urllib.parse import urlencode
 import msgspec
 from msgspec import Meta
 
-from oncekeeper.node.api import Faults, NoAnswer, NodeApi, ask_all, faults_of
+from oncekeeper.node.api import Faults, MissingAnswer, NodeApi, ask_all, faults_of
 from oncekeeper.node.history.sums import PERIODS, LocalSums, Period, PeriodName, Sum
 from oncekeeper.node.views.task.texts import when
 
@@ -74,7 +74,11 @@ async def charts(
 
 
 def united(
-    found: Mapping[str, LocalSums], silent: Mapping[str, NoAnswer], period: Period, now_ms: int, limit: int
+    found: Mapping[str, LocalSums],
+    silent: Mapping[str, MissingAnswer],
+    period: Period,
+    now_ms: int,
+    limit: int,
 ) -> ChartsAnswer:
     total = Sum()
     queues: dict[str, Sum] = defaultdict(Sum)

@@ -15,7 +15,7 @@ from oncekeeper.log.locating import message_of
 from oncekeeper.log.port import KeyedLog, TaskLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import LedgerAndLog
-from oncekeeper.node.views.search.search_scan import Scan, ScanCursor
+from oncekeeper.node.views.search.search_scan import MessageScan, ScanCursor
 from oncekeeper.node.views.search.wanted_tasks import TaskRow
 from oncekeeper.text.cutting import cut
 
@@ -62,7 +62,7 @@ async def _add_newest(node: LedgerAndLog, left: dict[TaskId, TaskRow]) -> None:
         return [at for at, task_id in enumerate(batch.ids) if task_id in wanted][::-1]
 
     wanted, until = frozenset(left), time.monotonic() + KAFKA_S
-    scan = Scan(node, ScanCursor({}, more_from=0), (), pick)
+    scan = MessageScan(node, ScanCursor({}, more_from=0), (), pick)
     while left and not scan.is_over and (scan.has_hit or time.monotonic() < until):
         hit = await scan.step()
         if hit is not None and hit.batch is not None and (row := left.pop(hit.id, None)):

@@ -16,7 +16,7 @@ from oncekeeper.dedup.ids import TaskId
 from oncekeeper.errors import LogUnusable
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import wall_ms
-from oncekeeper.node.api import ApiError, NoAnswer, NodeApi, ask_all
+from oncekeeper.node.api import ApiError, MissingAnswer, NodeApi, ask_all
 from oncekeeper.node.history.model import (
     GAVE_UP,
     Attempt,
@@ -94,7 +94,7 @@ async def of_history(inquiry: Inquiry, path: PagePath, wanted: WantedTasks) -> F
     except HistoryAway as error:
         if wanted.after:
             raise ApiError(503, f"{error}; the first page comes from the nodes' files") from None
-        inquiry.silent[DATABASE] = NoAnswer(str(error))
+        inquiry.silent[DATABASE] = MissingAnswer(str(error))
         return await of_files(inquiry, path, wanted, "")
     known = {row.id for row in rows}  # these may have been copied meanwhile
     return rows + [row for row in old if row.id not in known], following

@@ -110,7 +110,7 @@ class _Source:
         return self.next_ms > other.next_ms
 
 
-class Scan:
+class MessageScan:
     """Moves ``cursor`` behind each hit that it returns."""
 
     def __init__(self, node: LedgerAndLog, cursor: ScanCursor, needles: Needles, pick: Pick) -> None:

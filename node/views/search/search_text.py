@@ -19,7 +19,7 @@ from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import NodeApi, faults_of
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent, TaskFilter
 from oncekeeper.node.views.search.search_arguments import add_arguments, show_arguments
-from oncekeeper.node.views.search.search_scan import DELAYED, Hit, Scan, ScanCursor, first_cursor
+from oncekeeper.node.views.search.search_scan import DELAYED, Hit, MessageScan, ScanCursor, first_cursor
 from oncekeeper.node.views.search.search_terms import Terms
 from oncekeeper.node.views.search.wanted_tasks import Searched, TaskRow, TasksAnswer, WantedTasks, task_row
 from oncekeeper.node.views.task.attempts import doubt_of, last_failure
@@ -69,7 +69,7 @@ class _TextSearch:
             await add_arguments(
                 node, [row for row in self._rows.values() if not isinstance(row.arguments, str)]
             )
-        scan = Scan(node, cursor, self._terms.needles, self._pick)
+        scan = MessageScan(node, cursor, self._terms.needles, self._pick)
         hits: list[Hit] = []
         is_late, first_places = False, dict(cursor.places)
         while len(self._rows) < wanted.limit and not scan.is_over and not is_late:
@@ -90,7 +90,7 @@ class _TextSearch:
             list(self._rows.values()), following, sorted(silent), faults_of(silent), searched, is_stale
         )
 
-    def _searched(self, scan: Scan) -> Searched:
+    def _searched(self, scan: MessageScan) -> Searched:
         if not scan.is_over:
             back_to = when(scan.back_to_ms)
             reach = f"the tasks that were stored since {back_to}" if back_to else "only a part of the tasks"

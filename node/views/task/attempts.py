@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 import msgspec
 
 from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.node.api import NoAnswer, NodeApi, ask_all
+from oncekeeper.node.api import MissingAnswer, NodeApi, ask_all
 from oncekeeper.node.history.model import Attempt
 from oncekeeper.raft.ledger.ledger import TaskState
 from oncekeeper.text.words import is_worker, named
@@ -39,10 +39,10 @@ async def own_attempts(node: NodeApi, ids: Sequence[TaskId]) -> AttemptsAnswer:
 
 async def attempts_and_silent(
     node: NodeApi, ids: Sequence[TaskId]
-) -> tuple[dict[TaskId, list[Attempt]], dict[str, NoAnswer]]:
+) -> tuple[dict[TaskId, list[Attempt]], dict[str, MissingAnswer]]:
     """Returns the attempts of each task, the oldest first, and the nodes that gave no good answer."""
     found: dict[TaskId, list[Attempt]] = {task_id: [] for task_id in ids}
-    silent: dict[str, NoAnswer] = {}
+    silent: dict[str, MissingAnswer] = {}
     for at in range(0, len(ids), ASKED_MAX):
         some = ids[at : at + ASKED_MAX]
         path = f"/v1/attempts?ids={','.join(map(id_text, some))}"

@@ -16,7 +16,7 @@ import msgspec
 from msgspec import Meta
 
 from oncekeeper.dedup.ids import NO_IDS, Ids, TaskId, id_text
-from oncekeeper.node.api import NoAnswer, NodeApi, ask_all
+from oncekeeper.node.api import MissingAnswer, NodeApi, ask_all
 from oncekeeper.node.history.model import EventKind, RecordedEvent
 from oncekeeper.node.views.task.attempts import ASKED_MAX
 
@@ -83,7 +83,7 @@ async def own_decisions(node: NodeApi, wanted: WantedDecisions) -> DecisionsAnsw
 
 async def decisions_and_silent(
     node: NodeApi, wanted: WantedDecisions
-) -> tuple[DecisionsAnswer, dict[str, NoAnswer]]:
+) -> tuple[DecisionsAnswer, dict[str, MissingAnswer]]:
     """Returns a page of the decisions that any node has, and for each node that gave no good answer the reason."""
     path = f"/v1/decisions?{urlencode(msgspec.structs.asdict(wanted))}"
     pages, silent = await _ask(node, own_decisions(node, wanted), path, DecisionsAnswer)
@@ -113,10 +113,10 @@ async def own_events(node: NodeApi, ids: Sequence[TaskId]) -> EventsAnswer:
 
 async def events_and_silent(
     node: NodeApi, ids: Sequence[TaskId]
-) -> tuple[dict[TaskId, list[RecordedEvent]], dict[str, NoAnswer]]:
+) -> tuple[dict[TaskId, list[RecordedEvent]], dict[str, MissingAnswer]]:
     """Returns the decisions about each task, the oldest first, and the nodes that gave no good answer."""
     found: dict[TaskId, list[RecordedEvent]] = {task_id: [] for task_id in ids}
-    silent: dict[str, NoAnswer] = {}
+    silent: dict[str, MissingAnswer] = {}
     for at in range(0, len(ids), ASKED_MAX):
         some = ids[at : at + ASKED_MAX]
         path = f"/v1/events?ids={','.join(map(id_text, some))}"
@@ -142,6 +142,6 @@ def earliest(copies: Iterable[Copy]) -> list[Copy]:
 
 async def _ask(
     node: NodeApi, own: Awaitable[T], path: str, kind: type[T]
-) -> tuple[list[T], dict[str, NoAnswer]]:
+) -> tuple[list[T], dict[str, MissingAnswer]]:
     ours, (answers, silent) = await asyncio.gather(own, ask_all(node, path, kind))
     return [ours, *answers.values()], {name: why for name, why in silent.items() if not why.lacks_route}

@@ -9,7 +9,7 @@ import msgspec
 
 from oncekeeper.context import TaskProgress
 from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.node.api import NoAnswer, NodeApi, ask_all
+from oncekeeper.node.api import MissingAnswer, NodeApi, ask_all
 from oncekeeper.node.history.model import Attempt, Ending, HistoryAway, RecordedEvent
 from oncekeeper.node.telemetry.activity import STUCK, Activity, NodeStep
 from oncekeeper.node.views.task.decisions import earliest
@@ -55,7 +55,7 @@ async def local_history(node: NodeApi, task_id: TaskId) -> TaskHistory:
     return TaskHistory(attempts, events, now, node.progress(task_id), node.claimed_ms(task_id), step, stuck)
 
 
-async def database_history(node: NodeApi, task_id: TaskId) -> tuple[TaskHistory, dict[str, NoAnswer]]:
+async def database_history(node: NodeApi, task_id: TaskId) -> tuple[TaskHistory, dict[str, MissingAnswer]]:
     """Returns the task's history in PostgreSQL, which outlasts the nodes' files, or why PostgreSQL gave no
     answer."""
     database = node.history
@@ -65,10 +65,12 @@ async def database_history(node: NodeApi, task_id: TaskId) -> tuple[TaskHistory,
         attempts = await database.ask(database.attempts, task_id)
         return TaskHistory(tuple(attempts), tuple(await database.ask(database.events, task_id))), {}
     except HistoryAway as error:
-        return TaskHistory(), {DATABASE: NoAnswer(str(error))}
+        return TaskHistory(), {DATABASE: MissingAnswer(str(error))}
 
 
-async def peer_histories(node: NodeApi, task_id: TaskId) -> tuple[list[TaskHistory], dict[str, NoAnswer]]:
+async def peer_histories(
+    node: NodeApi, task_id: TaskId
+) -> tuple[list[TaskHistory], dict[str, MissingAnswer]]:
     """The histories of all other nodes, and for each node that gave none the reason."""
     answers, silent = await ask_all(node, f"/v1/tasks/{id_text(task_id)}?local=1", TaskHistory)
     return list(answers.values()), silent
@@ -81,7 +83,7 @@ def joined_histories(histories: Sequence[TaskHistory]) -> TaskHistory:
     return TaskHistory(tuple(attempts[key] for key in sorted(attempts)), tuple(events))
 
 
-async def whole_history(node: NodeApi, task_id: TaskId) -> tuple[TaskHistory, dict[str, NoAnswer]]:
+async def whole_history(node: NodeApi, task_id: TaskId) -> tuple[TaskHistory, dict[str, MissingAnswer]]:
     """Returns the attempts and decisions that any history has, and who gave no answer."""
     ours, (others, silent), (old, away) = await asyncio.gather(
         local_history(node, task_id), peer_histories(node, task_id), database_history(node, task_id)
@@ -89,7 +91,7 @@ async def whole_history(node: NodeApi, task_id: TaskId) -> tuple[TaskHistory, di
     return joined_histories([ours, *others, old]), silent | away
 
 
-async def history_of_end(node: NodeApi, task_id: TaskId) -> tuple[TaskHistory, dict[str, NoAnswer]]:
+async def history_of_end(node: NodeApi, task_id: TaskId) -> tuple[TaskHistory, dict[str, MissingAnswer]]:
     """Asks this node, the others, and PostgreSQL, until one of them knows how the task has ended."""
 
     def has_lead(known: TaskHistory) -> bool:

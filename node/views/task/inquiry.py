@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from oncekeeper.dedup.ids import TaskId
-from oncekeeper.node.api import NoAnswer, NodeApi, fresh
+from oncekeeper.node.api import MissingAnswer, NodeApi, fresh
 from oncekeeper.node.history.model import Attempt, RecordedEvent
 from oncekeeper.node.views.task.attempts import attempts_and_silent
 from oncekeeper.node.views.task.decisions import (
@@ -19,7 +19,7 @@ from oncekeeper.node.views.task.decisions import (
 class Inquiry:
     def __init__(self, node: NodeApi) -> None:
         self.node = node
-        self.silent: dict[str, NoAnswer] = {}
+        self.silent: dict[str, MissingAnswer] = {}
         """For each node that has once given no good answer, the reason."""
         self.is_stale = False
         """Whether this node's ledger may be behind."""

@@ -11,7 +11,7 @@ import msgspec
 from oncekeeper.dedup.ids import TaskId, id_text, ids_of
 from oncekeeper.log.locating import entries_of, locate
 from oncekeeper.log.port import KeyedLog, TaskLog
-from oncekeeper.node.api import ApiError, NoAnswer, NodeApi, fresh
+from oncekeeper.node.api import ApiError, MissingAnswer, NodeApi, fresh
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent
 from oncekeeper.node.views.task.current_states import current_statuses
 from oncekeeper.node.views.task.histories import history_of_end
@@ -84,7 +84,7 @@ async def is_unserved(node: NodeApi, task_id: TaskId) -> bool:
 async def find_result(node: NodeApi, task_id: TaskId) -> FoundResult:
     """Returns the result of the attempt that finished. Only the node that ran it has stored the result, so all
     nodes are asked."""
-    silent: dict[str, NoAnswer] = {}
+    silent: dict[str, MissingAnswer] = {}
     for pause_ms in (*RESULT_PAUSES_MS, 0):
         known, silent = await history_of_end(node, task_id)
         if (lead := recorded_lead("executed", known.events, known.attempts)) is not None:
