@@ -37,13 +37,13 @@ class AttemptInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TaskInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """What the cluster knows of one task. ``state``: as of ``Handle.status``. ``arguments``: by name, as plain JSON
+    """What the cluster knows of one task. ``state``: as in ``Handle.status``. ``arguments``: by name, as plain JSON
     values. ``priority``: None if the handler's counts. ``node`` and ``started``: where and since when the task
     runs now. ``attempts``: oldest first. ``closed``: it was a dead letter, and is "cancelled" by ``Handle.close``.
     ``merged_into``: the id of the task that runs in its place (``unique``, ``debounce``); the state and the
     attempts are then those of that task.
 
-    A field is None if it is not known any more, or if the token may not read it (docs/operate/security.md).
+    A field is None if it is not known any more, or if the token may not read it (docs/reference/security.md).
     ``unreachable`` names the nodes that did not answer, and whose attempts may be missing.
     """
 

@@ -155,7 +155,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.cluster }}: history of {{ $labels.node }} has waited for PostgreSQL for {{ $value | humanizeDuration }}"
-          runbook: docs/operate/history.md#while-postgresql-is-away
+          runbook: docs/operate/history.md#while-postgresql-is-down
       - alert: OncekeeperScheduleMissed
         # Firings are mostly missed while all nodes are down. So compare with the last value before that, or with 0 for a new schedule.
         expr: |
@@ -168,7 +168,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.cluster }}: schedule {{ $labels.schedule }} missed a run"
-          runbook: docs/operate/runbook.md#a-schedule-missed-a-firing
+          runbook: docs/operate/runbook.md#a-schedule-missed-a-run
       - alert: OncekeeperDiskFills
         expr: |
           oncekeeper_disk_free_bytes / oncekeeper_disk_size_bytes < 0.1

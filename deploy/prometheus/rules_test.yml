@@ -266,7 +266,7 @@ tests:
           - exp_labels: {severity: warning, cluster: c, schedule: morning}
             exp_annotations:
               summary: "c: schedule morning missed a run"
-              runbook: docs/operate/runbook.md#a-schedule-missed-a-firing
+              runbook: docs/operate/runbook.md#a-schedule-missed-a-run
       - {eval_time: 15m, alertname: OncekeeperHistoryBehind, exp_alerts: []}
       - eval_time: 25m
         alertname: OncekeeperHistoryBehind
@@ -274,7 +274,7 @@ tests:
           - exp_labels: {severity: warning, cluster: c, node: n1}
             exp_annotations:
               summary: "c: history of n1 has waited for PostgreSQL for 24m 0s"
-              runbook: docs/operate/history.md#while-postgresql-is-away
+              runbook: docs/operate/history.md#while-postgresql-is-down
       - {eval_time: 5m, alertname: OncekeeperDiskFills, exp_alerts: []}
       - eval_time: 15m
         alertname: OncekeeperDiskFills
@@ -359,7 +359,7 @@ tests:
           - exp_labels: {severity: warning, cluster: c, schedule: morning}
             exp_annotations:
               summary: "c: schedule morning missed a run"
-              runbook: docs/operate/runbook.md#a-schedule-missed-a-firing
+              runbook: docs/operate/runbook.md#a-schedule-missed-a-run
       - {eval_time: 250m, alertname: OncekeeperScheduleMissed, exp_alerts: []}
   - name: a new schedule that has missed a run before its first scrape
     interval: 5m
@@ -373,7 +373,7 @@ tests:
           - exp_labels: {severity: warning, cluster: c, schedule: new}
             exp_annotations:
               summary: "c: schedule new missed a run"
-              runbook: docs/operate/runbook.md#a-schedule-missed-a-firing
+              runbook: docs/operate/runbook.md#a-schedule-missed-a-run
       - {eval_time: 150m, alertname: OncekeeperScheduleMissed, exp_alerts: []}
   - name: Prometheus finds no node
     interval: 1m

@@ -244,6 +244,10 @@ def test_monitoring_shows_what_needs_a_person_and_what_to_scrape(terminal: Termi
     (job,) = yaml.safe_load((terminal.folder / "oncekeeper.yml").read_text())["scrape_configs"]
     assert job["job_name"] == "oncekeeper"
 
+    first, second, _ = (row["id"] for row in terminal.ask("in-doubt list")["suspects"])
+    said = follow(terminal, *examples("operate/runbook.md", "console"), **{"17": first, "18": second})
+    assert said[2:] == ["resolved 1 task: executed\n", "resolved 1 task: not executed\n"]
+
 
 def test_certificates_and_the_files_for_kubernetes_are_made(terminal: Terminal) -> None:
     shown = follow(terminal, examples("operate/security.md", "console")[1])[1]

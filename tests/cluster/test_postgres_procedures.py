@@ -26,7 +26,7 @@ from tests.support.terminal import ON_HOSTS, Terminal
 
 pytestmark = ON_HOSTS
 
-HISTORY = "A year of history, in PostgreSQL"
+HISTORY = "Keep a year of history"
 SHOP = """
 import letters
 from oncekeeper import App
@@ -135,7 +135,7 @@ def test_the_history_of_an_existing_cluster_is_copied_and_searched(
     terminal.run("oncekeeper cluster down")
 
     def counted() -> tuple[int, int]:
-        rows = database.execute("shop", listing("operate/history.md", "Your own questions"))
+        rows = database.execute("shop", listing("operate/history.md", "Run your own queries"))
         return sum(row[2] or 0 for row in rows), sum(row[3] or 0 for row in rows)
 
     assert any("; data in " in line for line in terminal.start(up).stdout or ())

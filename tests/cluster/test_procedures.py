@@ -100,7 +100,7 @@ def machines(tmp_path: Path) -> Iterator[list[Path]]:
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("heading", ["Renew the certificates", "Replace the authority"])
+@pytest.mark.parametrize("heading", ["Renew the certificates", "Replace the CA"])
 def test_certificates_are_changed_while_tasks_run(machines: list[Path], tmp_path: Path, heading: str) -> None:
     def files(name: str) -> set[bytes]:
         return {path.read_bytes() for path in tmp_path.glob(f"*/oncekeeper-data/certs/{name}")}
@@ -111,7 +111,7 @@ def test_certificates_are_changed_while_tasks_run(machines: list[Path], tmp_path
         submit(machines[number % 3], number, 0.5)
         shell(machines[0], line)
     (now,) = files("ca.pem")
-    assert (files("n?.key") & keys, authority in now) == (set(), heading != "Replace the authority")
+    assert (files("n?.key") & keys, authority in now) == (set(), heading != "Replace the CA")
     for machine in machines:
         oncekeeper(machine, "wait", "--idle", "--timeout", "60")
     assert effects(tmp_path) == Counter(range(len(commands)))

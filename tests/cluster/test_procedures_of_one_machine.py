@@ -90,7 +90,7 @@ def machine(tmp_path: Path) -> Iterator[Machine]:
 @pytest.mark.parametrize(
     ("heading", "outcomes"),
     [
-        ("Nodes that come and go", ["n4 votes", "n5 votes, and n2 was removed", "n1 was removed"]),
+        ("Add, replace or remove a node", ["n4 votes", "n5 votes, and n2 was removed", "n1 was removed"]),
         ("Observers", ["n4 observes", "n4 votes", "n1 observes"]),
     ],
 )
@@ -131,8 +131,8 @@ def test_nodes_that_are_told_of_a_restore_give_out_much_higher_ids(machine: Mach
 
 def test_tasks_are_encrypted_and_the_key_is_changed(machine: Machine) -> None:
     (machine.folder / "etc" / "oncekeeper").mkdir(parents=True)
-    said = [machine.run(command) for command in procedure("operate/encryption.md", "Encrypted tasks")]
-    new, listing, use, drop = procedure("operate/encryption.md", "Changing the key")
+    said = [machine.run(command) for command in procedure("operate/encryption.md", "Encrypt stored tasks")]
+    new, listing, use, drop = procedure("operate/encryption.md", "Rotate the key")
     said += machine.work([new])
     old, key = re.findall(r"has the new key (\w+)", "".join(said))
     eventually("all nodes have the new key", lambda: re.search(rf"{key} .*n1, n2, n3", machine.run(listing)))
@@ -144,17 +144,18 @@ def test_tasks_are_encrypted_and_the_key_is_changed(machine: Machine) -> None:
 
 def test_code_is_deployed_and_taken_back(machine: Machine) -> None:
     machine.run(UP)
-    (make_key,) = procedure("operate/new-code.md", "Who may deploy")
+    (make_key,) = procedure("operate/new-code.md", "Set up a signing key")
     (public,) = re.findall(r"certs accept (\S+)", machine.run(make_key))
     machine.work(
-        each.replace("PUBLIC_KEY", public) for each in procedure("operate/new-code.md", "Who may deploy", 1)
+        each.replace("PUBLIC_KEY", public)
+        for each in procedure("operate/new-code.md", "Set up a signing key", 1)
     )
-    _, deploy = procedure("operate/new-code.md", "New code without a restart")
+    _, deploy = procedure("operate/new-code.md", "Deploy code without a restart")
     with zipfile.ZipFile(machine.folder / deploy.split()[-1], "w") as wheel:  # instead of `pip wheel`
         wheel.writestr("letters.py", machine.app("deployed"))
         wheel.writestr("shop-1.4.2.dist-info/METADATA", "Name: shop\nVersion: 1.4.2\n")
     machine.work([deploy])
     assert machine.version() == "deployed"
-    machine.work(procedure("operate/new-code.md", "New code without a restart", 1))
+    machine.work(procedure("operate/new-code.md", "Deploy code without a restart", 1))
     assert machine.version() == "installed"
     machine.each_task_ran_once()

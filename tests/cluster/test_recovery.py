@@ -201,7 +201,7 @@ def test_a_backup_is_recovered_at_another_address(hosts: Hosts, port: int, tmp_p
 
 @pytest.mark.parametrize(
     ("heading", "number", "members"),
-    [("Several machines", 2, {"n1", "n2", "n3"}), ("Nodes that come and go", 4, {"n1", "n3", "n4"})],
+    [("Several machines", 2, {"n1", "n2", "n3"}), ("Add, replace or remove a node", 4, {"n1", "n3", "n4"})],
 )
 def test_a_new_machine_takes_the_place_of_a_lost_one(
     hosts: Hosts, heading: str, number: int, members: set[str]

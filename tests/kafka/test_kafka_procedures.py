@@ -104,11 +104,11 @@ def test_go_submits_a_task(running: Terminal) -> None:
 def test_kafkas_tools_show_the_group_and_a_dead_letter(running: Terminal) -> None:
     (producer,) = procedure(PAGE, SUBMITTING)
     running.run(f"""echo '{{"handler": "letters.send", "body": {{"to": 7}}}}' | {producer}""")
-    groups, consumer = procedure(PAGE, "What happened to a task")
+    groups, consumer = procedure(PAGE, "Inspect tasks with Kafka's tools")
     assert set(re.findall(r"^letters +letters\.q\.default +(\d+)", running.run(groups), re.M)) == {
         str(partition) for partition in range(12)
     }
-    shown = listing(PAGE, "What happened to a task").splitlines()[-1].removesuffix("…")
+    shown = listing(PAGE, "Inspect tasks with Kafka's tools").splitlines()[-1].removesuffix("…")
     line = next(each for each in running.start(consumer).stdout or () if "reason:" in each)
     changing = re.compile(r"(?<=at_ms:)\d+|(?<=id:k)\w+")
     assert changing.sub("", line).startswith(changing.sub("", shown)), line
@@ -119,7 +119,7 @@ def test_a_partition_goes_on_after_its_loss_was_accepted(running: Terminal) -> N
     running.run("oncekeeper cluster down")
     running.run(f"python -c {shlex.quote(LOSE_FIRST_OF_TWO)}")
     running.run("oncekeeper cluster up --detach")
-    (skip,) = procedure(PAGE, "Retention, and the alarm")
+    (skip,) = procedure(PAGE, "Keep retention from deleting tasks")
     eventually("a node names the command", lambda: skip in json.dumps(running.ask("nodes")))
     assert "behind the loss" not in running.sent()
     running.run(skip)
@@ -150,8 +150,8 @@ def test_delayed_tasks_come_back_from_an_index_after_their_topic_was_deleted(run
     for node in running.ask("cluster up --detach")["nodes"]:
         assert (node["takes_work"], "letters.delay: it was deleted" in str(node["notes"])) == (False, True)
 
-    (create,) = procedure(PAGE, "Accidents, and what happens then")
-    (submit,) = procedure(PAGE, "Accidents, and what happens then", 1)
+    (create,) = procedure(PAGE, "Recreate a deleted topic")
+    (submit,) = procedure(PAGE, "Recreate a deleted topic", 1)
     running.run(create)
     home = running.folder / "oncekeeper-data/nodes/n1"
     eventually("the log names the old index", lambda: "delays.db.lost-" in (home / "node.log").read_text())
@@ -171,7 +171,7 @@ def test_delayed_tasks_come_back_from_an_index_after_their_topic_was_deleted(run
 
 
 def test_rewinding_runs_no_task_again(running: Terminal) -> None:
-    down, rewind, up = procedure(PAGE, "Rewinding")
+    down, rewind, up = procedure(PAGE, "Rewind the consumer group")
     running.run(down)
     offsets = re.findall(r"letters +letters\.q\.default +\d+ +(\d+)", running.run(rewind))
     assert offsets == ["0"] * 12

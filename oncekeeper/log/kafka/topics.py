@@ -88,7 +88,7 @@ class Topics:
             if lost and names.cluster in found:
                 raise LogUnusable(
                     f"topic {lost[0]}: it was deleted, and what waited in it is lost with it. An empty one would "
-                    'hide that, so make it yourself if you accept the loss (docs/operate/kafka.md, "Accidents")'
+                    "hide that, so make it yourself if you accept the loss (docs/operate/kafka.md)"
                 )
             self._make(missing, found)
             found |= self._admin.describe_new(missing)
