@@ -87,7 +87,7 @@ def list_access(cluster: ClusterOption = None, json: JsonOption = False) -> None
 
 @access_app.command("remove")
 def remove(name: NameArgument, cluster: ClusterOption = None, json: JsonOption = False) -> None:
-    """Take access away, at once and on all nodes."""
+    """Revoke an access key, at once and on all nodes."""
     answer = connect(cluster).delete(f"/v1/access/{quoted(name)}")
     tell(answer, json, f"{name} has no access any more")
 
@@ -98,13 +98,7 @@ def token(
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Print a token for ONCEKEEPER_TOKEN. It is valid as long as the cluster's secret.
-
-    metrics: only metrics. submit: submit tasks, and read their results. pull: run tasks of handlers with
-    kind="pulled", and say how they ended. view: see everything, and change nothing.
-    operate: also cancel, retry, rule on suspects, and change queues and schedules.
-    deploy: deploy code that is signed with an accepted key. worker: run `oncekeeper worker`.
-    """
+    """Print a token for ONCEKEEPER_TOKEN, with the rights of one role. It is valid until the secret changes."""
     if role not in ROLES:
         raise BadUsage(f"role={role} must be one of {', '.join(ROLES)}")
     made = role_token(find_cluster(cluster).token, role, _queues(role, queues))
@@ -119,7 +113,7 @@ def environment(
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Print the variables that a program on another machine, or under another account, needs to submit tasks."""
+    """Print the variables that a client on another machine, or under another account, needs to submit tasks."""
     roles = ("submit", "pull", WORKER, "view", "operate", "deploy")
     if role not in roles:
         raise BadUsage(f"role={role} must be one of {', '.join(roles)}")

@@ -35,7 +35,7 @@ def create(backup: BackupArgument, dir: DirOption = None, json: JsonOption = Fal
 
 @backup_app.command("verify")
 def verify(backup: BackupArgument, json: JsonOption = False) -> None:
-    """Check that every byte of a backup is there."""
+    """Check that a backup is complete and undamaged."""
     _tell(backups.verify(backup), backup, json)
 
 

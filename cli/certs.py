@@ -54,7 +54,7 @@ def init(
     ] = "",
     json: JsonOption = False,
 ) -> None:
-    """Make an authority, and a key and certificate for each node. An existing cluster changes to TLS."""
+    """Create a CA, and a key and certificate for each node. An existing cluster changes to TLS."""
     directory, cluster, files = _open(dir)
     named = items_in(nodes) or (list(cluster.peers) if cluster else [])
     if not named:
@@ -101,7 +101,7 @@ def add(
     ] = False,
     json: JsonOption = False,
 ) -> None:
-    """Make a key and a certificate for one node. It uses them from its next start on."""
+    """Create a key and a certificate for one node. It uses them from its next start on."""
     _, cluster, files = _open(dir)
     cluster_id = cluster.cluster_id if cluster else cluster_of(files)
     if cluster_id is None:
@@ -124,7 +124,7 @@ def renew(
     authority: Annotated[
         Step,
         Option(
-            help="To replace the authority, run the steps `trust`, `use` and `only` in turn, or `now` while "
+            help="To replace the CA, run the steps `trust`, `use` and `only` in turn, or `now` while "
             "all nodes are down."
         ),
     ] = Step.KEEP,
@@ -137,7 +137,7 @@ def renew(
     ] = False,
     json: JsonOption = False,
 ) -> None:
-    """Make new keys and certificates for all nodes. Run it on the machine that has ca.key."""
+    """Create new keys and certificates for all nodes. Run it on the machine that has ca.key."""
     cluster = open_cluster(directory_of(dir))
     if not (cluster.tls or cluster.http_tls):
         raise CliError(f"{cluster.dir} has no certificates. To make them: oncekeeper certs init")
@@ -194,7 +194,7 @@ def _take_effect(cluster: ClusterDirectory, restart: bool) -> list[str]:
         restart_groups(cluster, [(node,) for node in cluster.here], RESTART_S, note)
     except CliError as error:
         raise CliError(
-            f"the new files are in place, but the restart failed: {error}\nWhen that is mended: oncekeeper cluster "
+            f"the new files are in place, but the restart failed: {error}\nWhen that is fixed: oncekeeper cluster "
             "restart. If the old certificates have expired: oncekeeper cluster down, and start the nodes again"
         ) from error
     return list(cluster.here)

@@ -10,13 +10,14 @@ from typing import Annotated
 from typer import Argument, Option, Typer
 
 from oncekeeper.cli.access import environment
-from oncekeeper.cli.api import connect_directory, directory_of, named_or_above
+from oncekeeper.cli.api import directory_of, named_or_above
 from oncekeeper.cli.console import running_link
 from oncekeeper.cli.foreground import run_foreground
 from oncekeeper.cli.machines import files, init, invite, log_settings
 from oncekeeper.cli.options import (
     AppDirOption,
     AppOption,
+    ConsoleOption,
     CoordinateOnlyOption,
     DirOption,
     HistoryOption,
@@ -35,10 +36,12 @@ from oncekeeper.cli.starting import (
     has_started,
     held_locks,
     output_tail,
+    own_status,
     print_up,
     report_running,
     restart_groups,
     start_detached,
+    stop_timeout_s,
 )
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.__main__ import parse_flags
@@ -48,7 +51,7 @@ from oncekeeper.node.cluster.directory import ClusterDirectory, open_cluster, re
 from oncekeeper.node.cluster.incarnation import Incarnations
 from oncekeeper.node.cluster.locks import Locked, is_held, lock_holder
 from oncekeeper.node.cluster.restored import RestoreNote, note_of
-from oncekeeper.node.cluster.supervisor import drain_s, start_node
+from oncekeeper.node.cluster.supervisor import start_node
 
 cluster_app = Typer(no_args_is_help=True)
 cluster_app.command("init")(init)
@@ -64,6 +67,7 @@ RanUntilOption = Annotated[
         "not in doubt. A log in PostgreSQL knows it by itself.",
     ),
 ]
+ReadyOption = Annotated[float, Option(parser=seconds, help="How long a node may take to become ready.")]
 HostOption = Annotated[
     str, Option(metavar="ADDRESS", help="This machine's address, if the node had another one.")
 ]
@@ -86,13 +90,11 @@ def up(
     history: HistoryOption = None,
     keys: KeysOption = None,
     dir: DirOption = None,
-    detach: Annotated[bool, Option("--detach", help="Return when the cluster takes work.")] = False,
+    detach: Annotated[bool, Option("--detach", help="Run in the background, and return once ready.")] = False,
     restart: Annotated[bool, Option(help="Restart nodes that die.")] = True,
     tls: Annotated[bool, Option(help="For a new directory: TLS between nodes and for the API.")] = True,
-    console: Annotated[
-        bool | None, Option(help="Start the web console; by default only at a terminal.")
-    ] = None,
-    timeout: Annotated[float, Option(parser=seconds, help="Time until the cluster must take work.")] = 300.0,
+    console: ConsoleOption = None,
+    timeout: ReadyOption = 300.0,
     json: JsonOption = False,
 ) -> int:
     """Start this machine's nodes, and create the cluster if there is none."""
@@ -155,9 +157,7 @@ def down(
     """Let running tasks finish, and stop the nodes. Waiting tasks stay in the log."""
     cluster = open_cluster(directory_of(named_or_above(dir)))
     if timeout is None:
-        # Wait longer than the supervisor does, so that the supervisor kills the nodes, and logs it.
-        # The default is for a machine that has no node any more, but whose supervisor still runs.
-        timeout = max((drain_s(cluster, node) for node in cluster.here), default=0) + 10
+        timeout = stop_timeout_s(cluster)
     if not held_locks(cluster):
         told = {"dir": str(cluster.dir), "stopped": [], "killed": []}
         tell(told, json, f"nothing is running in {cluster.dir}")
@@ -178,9 +178,7 @@ def restart(
         bool, Option("--rolling/--at-once", help="One node after the other, so that tasks run meanwhile.")
     ] = True,
     dir: DirOption = None,
-    timeout: Annotated[
-        float, Option(parser=seconds, help="Time until each node must take work again.")
-    ] = 120.0,
+    timeout: ReadyOption = 120.0,
     json: JsonOption = False,
 ) -> None:
     """Restart this machine's nodes, for new code or settings."""
@@ -199,12 +197,10 @@ def restart(
 @cluster_app.command("upgrade")
 def upgrade(
     finish: Annotated[
-        bool, Option("--finish", help="Let new rules apply. Then there is no way back to the old release.")
+        bool, Option("--finish", help="Confirm the upgrade. After that, you cannot roll back.")
     ] = False,
     dir: DirOption = None,
-    timeout: Annotated[
-        float, Option(parser=seconds, help="Time until each node must take work again.")
-    ] = 120.0,
+    timeout: ReadyOption = 120.0,
     json: JsonOption = False,
 ) -> None:
     """Restart this machine's nodes with the installed release, one after the other, while tasks run."""
@@ -235,7 +231,7 @@ def recover(
     host: HostOption = "",
     ran_until: RanUntilOption = "",
     dir: DirOption = None,
-    timeout: Annotated[float, Option(parser=seconds, help="Time until the cluster must take work.")] = 3600.0,
+    timeout: ReadyOption = 3600.0,
     json: JsonOption = False,
 ) -> None:
     """Restart the cluster with only this machine's nodes, after most nodes or their disks were lost."""
@@ -276,7 +272,7 @@ def restored(
             for incarnation in incarnations(home / "work"):
                 forget(home / "work", incarnation)
         restore_note.write(wall_ms())
-        said = "at the next start ids begin anew, and tasks that wait here are in doubt: they may have run"
+        said = "at the next start ids jump ahead, and tasks that wait here are in doubt: they may have run"
     tell({"dir": str(cluster.dir), "nothing_ran": nothing_ran}, json, said)
 
 
@@ -284,26 +280,23 @@ def restored(
 def start(
     node: Annotated[str, Argument(help="The node, as in `oncekeeper nodes`.")],
     dir: DirOption = None,
-    timeout: Annotated[float, Option(parser=seconds, help="Time until it must take work.")] = 300.0,
+    timeout: ReadyOption = 300.0,
     json: JsonOption = False,
 ) -> None:
     """Start one node that is down."""
     cluster = open_cluster(directory_of(named_or_above(dir)))
     refuse_elsewhere(cluster, node)
     process = start_node(cluster, node)
-    api = connect_directory(cluster.dir)
-    api.keep_only([cluster.peers[node].http])  # other nodes may not answer, and would delay us
     deadline = time.monotonic() + timeout
     said = "it does not answer"
     while time.monotonic() < deadline:
         if process.poll() is not None:
             raise CliError(f"{node} ended with {process.returncode}. It said:\n{output_tail(cluster, node)}")
-        for _, answer in api.ask_each("/v1/node"):
-            if answer is not None:
-                if answer.get("takes_work"):
-                    tell(answer, json, f"{node} takes work (process {answer.get('pid')})")
-                    return
-                said = "it does not take work yet (is there a quorum?)"
+        if answer := own_status(cluster, node):
+            if answer.get("takes_work"):
+                tell(answer, json, f"{node} takes work (process {answer.get('pid')})")
+                return
+            said = "it does not take work yet (is there a quorum?)"
         time.sleep(POLL_S)
     raise CliError(f"{node} (process {process.pid}) was started, but after {timeout:g} s {said}")
 

@@ -59,7 +59,8 @@ def deploy(
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Let all nodes run the application from a wheel, without a restart. Running tasks finish with the old code."""
+    """Deploy a wheel of your application to all nodes, without a restart. Running tasks finish with the old
+    code."""
     if bool(wheels) + back + installed + shows != 1:
         raise BadUsage("name a wheel, or --back, --installed or --list")
     api = connect(cluster)
@@ -257,7 +258,7 @@ def deployer(
     ),
     json: JsonOption = False,
 ) -> None:
-    """Make a key that signs code for `oncekeeper deploy`, and print its public key."""
+    """Create a key that signs code for `oncekeeper deploy`, and print its public key."""
     if not file.exists():
         pem = Ed25519PrivateKey.generate().private_bytes(
             forms.Encoding.PEM, forms.PrivateFormat.PKCS8, forms.NoEncryption()

@@ -28,7 +28,7 @@ from typer import Argument, Option
 from oncekeeper.cli.api import connect_directory, directory_of
 from oncekeeper.cli.console import running_link
 from oncekeeper.cli.logs import LOOK_S, Line, RawOption, TailedLog, merged, printer
-from oncekeeper.cli.options import AppDirOption, DirOption
+from oncekeeper.cli.options import AppDirOption, ConsoleOption, DirOption
 from oncekeeper.cli.output import DONE, BadUsage, CliError, note
 from oncekeeper.cli.preparing import app_named, check_application, open_log, prepare
 from oncekeeper.cli.starting import (
@@ -68,13 +68,11 @@ def dev(
     ],
     app_dir: AppDirOption = None,
     dir: DirOption = None,
-    console: Annotated[
-        bool | None, Option(help="Start the web console; by default only at a terminal.")
-    ] = None,
+    console: ConsoleOption = None,
     keep: Annotated[bool, Option("--keep", help="Keep a new cluster and its tasks after Ctrl-C.")] = False,
     json: RawOption = False,
 ) -> int:
-    """Run one node until Ctrl-C, start it again after each change of the code, and show what tasks say."""
+    """Run one node until Ctrl-C, restart it when your code changes, show results, and stop at breakpoints."""
     app, app_dir = app_named(app, app_dir)
     directory, from_dir = directory_of(dir), (app_dir or Path.cwd()).resolve()
     if keep and not exists(directory):
@@ -192,19 +190,19 @@ class Code:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._next_s = 0.0
-        self._files = self._look()
+        self._files = self._scan()
 
     def changes(self) -> list[str]:
         """Returns the files that differ now. Waits until an editor has saved all of them."""
-        if time.monotonic() < self._next_s or (now := self._look()) == self._files:
+        if time.monotonic() < self._next_s or (now := self._scan()) == self._files:
             return []
         before = self._files
         while now != before:
             time.sleep(LOOK_S)
-            before, now = now, self._look()
+            before, now = now, self._scan()
         return sorted({os.path.relpath(path, self._folder) for path, _ in self._files.items() ^ now.items()})
 
-    def _look(self) -> dict[Path, tuple[int, int, int]]:
+    def _scan(self) -> dict[Path, tuple[int, int, int]]:
         began = time.monotonic()
         found = {}
         for path in python_files(self._folder):
@@ -265,7 +263,7 @@ class DevNode:
             node.stdin.write(b"start\n")
             node.stdin.close()
 
-        def look() -> None:
+        def check() -> None:
             if node.poll() is not None:
                 self._node = None
                 time.sleep(2 * LOOK_S)  # until its last lines are shown
@@ -273,7 +271,7 @@ class DevNode:
             if code.changes():
                 raise Outdated
 
-        wait_ready(connect_directory(self._cluster.dir), START_S_MAX, look)
+        wait_ready(connect_directory(self._cluster.dir), START_S_MAX, check)
 
     def has_died(self) -> bool:
         """Whether the node has ended after it was ready. If so, tells the user."""

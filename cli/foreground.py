@@ -88,7 +88,7 @@ class Foreground:
         self._hopeless.add(event.node)
         why = f"{event.node} cannot be started. It said:\n{output_tail(self._cluster, event.node)}"
         if do_others_suffice(self._cluster, self._hopeless):
-            # If we stopped the others, a service manager would start and stop them for ever.
+            # If we stopped the others, a service manager would start and stop them forever.
             self._say(f"{why}\n{OTHERS_GO_ON} {event.node}")
         else:
             self._fail(why)
@@ -102,7 +102,7 @@ class Foreground:
         look_at_code_s, warning = 0.0, ""
         while True:
             # Ask the cluster in a thread, because that blocks, and the supervisor must go on.
-            rows, counts = await asyncio.to_thread(self._look)
+            rows, counts = await asyncio.to_thread(self._poll)
             awaited = set(open_cluster(self._cluster.dir).staying) - self._hopeless
             if not self._ready and is_ready(rows, awaited):
                 self._ready = True
@@ -132,11 +132,11 @@ class Foreground:
         except CliError as error:
             self._say(str(error))  # the nodes work without it
 
-    def _look(self) -> tuple[list[dict[str, Any]], dict[str, int]]:
+    def _poll(self) -> tuple[list[dict[str, Any]], dict[str, int]]:
         try:
             return node_rows(self._api), self._api.get("/v1/status")["tasks"]
         except CliError:
-            return [], {}  # no node answers now; the next look may find one
+            return [], {}  # no node answers now; the next poll may find one
 
     def _announce(self, rows: list[dict[str, Any]]) -> None:
         if self._as_json:

@@ -27,6 +27,7 @@ CHECK_MAX = 100  # checks asked by one request
 CHECK_S = 8.0
 
 in_doubt_app = Typer(no_args_is_help=True)
+AllOption = Annotated[bool, Option("--all", help="All tasks that wait for a person now.")]
 
 
 @in_doubt_app.command("list")
@@ -57,15 +58,8 @@ def _cells(row: dict[str, Any]) -> tuple[object, ...]:
     if not row["held"] and row.get("lacks_worker"):
         waits_for = "a worker for its check"
     since = f"{span_text(row['since_ms_ago'])} ago"
-    return (
-        row["id"],
-        row["handler"],
-        row["fence"],
-        row["node"],
-        row.get("doubt") or row["why"],
-        since,
-        waits_for,
-    )
+    cause = row.get("doubt") or row["why"]
+    return row["id"], row["handler"], row["fence"], row["node"], cause, since, waits_for
 
 
 @in_doubt_app.command("rule", hidden=True)
@@ -81,7 +75,7 @@ def resolve(
     ] = None,
     executed: Annotated[bool, Option("--executed", help="They took effect: they count as executed.")] = False,
     not_executed: Annotated[bool, Option("--not-executed", help="They did not: they run again.")] = False,
-    all_of_them: Annotated[bool, Option("--all", help="All tasks that wait for a person now.")] = False,
+    all_of_them: AllOption = False,
     fence: Annotated[
         int | None, Option(help="For one ID: resolve it only if it still has this fence.")
     ] = None,
@@ -114,12 +108,8 @@ def resolve(
     missed = [each for each in outcomes if each["outcome"] != "ruled"]
     ruled = len(outcomes) - len(missed)
     if json:
-        document: dict[str, Any] = {"ruled": ruled, "outcomes": outcomes}
-        print_json(
-            {"error": f"{counted(len(missed), 'task was', 'tasks were')} not in doubt"} | document
-            if missed
-            else document
-        )
+        error = {"error": f"{counted(len(missed), 'task was', 'tasks were')} not in doubt"} if missed else {}
+        print_json({**error, "ruled": ruled, "outcomes": outcomes})
     else:
         print(f"resolved {counted(ruled, 'task')}: {verdict.replace('_', ' ')}")
         for each in missed:
@@ -133,7 +123,7 @@ def check(
         list[str] | None,
         Argument(metavar="[ID]…", help="The tasks.", autocompletion=completion.ids("suspect")),
     ] = None,
-    all_of_them: Annotated[bool, Option("--all", help="All tasks that wait for a person now.")] = False,
+    all_of_them: AllOption = False,
     by: Annotated[str | None, Option(help="Who asks; by default your user name.")] = None,
     cluster: ClusterOption = None,
     json: JsonOption = False,
@@ -148,12 +138,8 @@ def check(
     outcomes += _ask_of(api, "/v1/suspects/check", fences, CHECK_MAX, CHECK_S, by=by or user_name())
     open_ones = sum(each["outcome"] not in ("executed", "not executed") for each in outcomes)
     if json:
-        document = {"outcomes": outcomes}
-        print_json(
-            {"error": f"{counted(open_ones, 'task is', 'tasks are')} still in doubt"} | document
-            if open_ones
-            else document
-        )
+        error = {"error": f"{counted(open_ones, 'task is', 'tasks are')} still in doubt"} if open_ones else {}
+        print_json({**error, "outcomes": outcomes})
     elif not outcomes:
         note(
             "no task waits for a person; `oncekeeper in-doubt list` shows those whose check is still being asked"
@@ -161,7 +147,7 @@ def check(
     else:
         for each in outcomes:
             print(one_line(f"{each['id']}: {_outcome_text(each['outcome'])}"))
-        note(f"decided: {len(outcomes) - open_ones}, still in doubt: {open_ones}")
+        note(f"resolved: {len(outcomes) - open_ones}, still in doubt: {open_ones}")
     return FAILED if open_ones else DONE
 
 

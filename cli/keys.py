@@ -40,7 +40,7 @@ def new(
     file: Annotated[Path | None, Argument(help="By default the key is only printed.")] = None,
     json: JsonOption = False,
 ) -> None:
-    """Make a key. In a file that has keys already, the new one only decrypts until you `use` it."""
+    """Create a key. In a file that has keys already, the new one only decrypts until you `use` it."""
     key = secrets.token_bytes(KEY_BYTES)
     key_id = id_of_key(key)
     if file is None:

@@ -48,7 +48,8 @@ VOTE_S_MAX: Final = 60.0
 
 PortOption = Annotated[int, Option("--port", min=1, max=65535, help="The port at which other machines join.")]
 WaitOption = Annotated[
-    float, Option("--wait", parser=seconds, help="How long to wait for them. Then their tokens expire.")
+    float,
+    Option("--wait", parser=seconds, help="How long machines may take to join. Then their tokens expire."),
 ]
 HostArgument = Annotated[
     str | None,
@@ -75,7 +76,7 @@ def init(
     start: StartOption = True,
     json: JsonOption = False,
 ) -> None:
-    """Make a cluster over several machines, and wait until they have joined."""
+    """Create a cluster over several machines, and wait until they have joined."""
     from oncekeeper.node.cluster.joining import never_joined
 
     refuse_app_of_coordinator(app, coordinate_only)
@@ -115,7 +116,7 @@ def invite(
     wait: WaitOption = 3600.0,
     json: JsonOption = False,
 ) -> None:
-    """Make new tokens, for machines that join late or replace one that lost its disk."""
+    """Create new tokens, for machines that join late or replace one that lost its disk."""
     from oncekeeper.node.cluster.joining import never_joined
 
     cluster = open_cluster(directory_of(dir))
@@ -277,7 +278,7 @@ def add(
 
 @node_app.command("replace")
 def replace(
-    node: Annotated[str, Argument(help="The node that goes, as in `oncekeeper nodes`. It may be dead.")],
+    node: Annotated[str, Argument(help="The node to replace, as in `oncekeeper nodes`. It may be dead.")],
     host: HostArgument = None,
     dir: DirOption = None,
     port: PortOption = 8443,
@@ -291,11 +292,11 @@ def replace(
 @node_app.command("vote")
 def vote(
     node: Annotated[str, Argument(help="The node, as in `oncekeeper nodes`.")],
-    observe: Annotated[bool, Option("--no", help="Take its vote. It goes on as an observer.")] = False,
+    observe: Annotated[bool, Option("--no", help="Make it an observer instead.")] = False,
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Give an observer a vote, or take a node's vote. The node keeps working."""
+    """Turn an observer into a voter, or back. The node keeps working."""
     from oncekeeper.cli.members import CHANGE_S_MAX, wait_for
 
     api = connect(cluster)
@@ -311,9 +312,7 @@ def vote(
 def remove(
     node: Annotated[str, Argument(help="The node, as in `oncekeeper nodes`. It may be dead.")],
     cluster: ClusterOption = None,
-    timeout: Annotated[
-        float, Option(parser=seconds, help="Time until it must have ended its tasks.")
-    ] = 120.0,
+    timeout: Annotated[float, Option(parser=seconds, help="How long to wait for its running tasks.")] = 120.0,
     json: JsonOption = False,
 ) -> None:
     """Remove a node for good. It first finishes its running tasks."""
@@ -332,7 +331,7 @@ def lost(
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Say that a node or remote worker that is out of reach is dead.
+    """Declare an unreachable node or remote worker dead.
 
     Its tasks are in doubt at once, instead of after their grace. If it still runs them, they may take effect twice.
     """
@@ -394,7 +393,7 @@ def _add(
 @node_app.command("join")
 def join(
     url: Annotated[str, Argument(help="https://HOST:PORT, as `cluster init` or `invite` printed it.")],
-    token: Annotated[str, Option(help="It works once.")],
+    token: Annotated[str, Option(help="The one-time token that was printed with the URL.")],
     app_dir: AppDirOption = None,
     dir: DirOption = None,
     start: StartOption = True,

@@ -65,6 +65,7 @@ NewHandlerOption = Annotated[
     bool,
     Option("--new", help="No remote worker has the handler yet: let its tasks wait. Name their --queue."),
 ]
+ConsoleOption = Annotated[bool | None, Option(help="Start the web console; by default only at a terminal.")]
 JsonOption = Annotated[bool, Option("--json", help="Exactly one JSON document on standard output.")]
 ClusterOption = Annotated[
     str | None,

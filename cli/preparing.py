@@ -65,7 +65,7 @@ def as_named(app_dir: Path | None) -> Path:
 
 
 def app_named(typed: str, app_dir: Path | None) -> tuple[str, Path | None]:
-    """Returns MODULE:APP and the module's directory. ``typed`` may also name a file in place of the module, and may
+    """Returns MODULE:APP and the module's directory. ``typed`` may also name a file instead of the module, and may
     leave out the usual name "app"."""
     module, _, name = typed.partition(":")
     if module.endswith(".py"):

@@ -21,17 +21,20 @@ from oncekeeper.host.libraries import require_for_nodes
 from oncekeeper.host.systems import IS_LINUX, IS_POSIX, NEEDS_LINUX
 
 GROUPS = {
-    # name: (module of this folder : its typer.Typer or function, help text)
+    # name: (module of this folder : its typer.Typer or function, summary). A function's docstring is its help.
     "Run your application": {
-        "dev": ("dev:dev", "Run it while you write code: reloads, shows results, and stops at breakpoints."),
+        "dev": (
+            "dev:dev",
+            "Run your app while you write it: reloads, shows results, and stops at breakpoints.",
+        ),
         "cluster": ("clusters:cluster_app", "Start and stop the nodes of this machine."),
         "worker": ("worker:worker", "Run tasks for a cluster, on a machine that may come and go."),
         "console": ("console:console", "Print a link that signs you in to the web console."),
-        "deploy": ("deploy:deploy", "Let all nodes run new code of your application, without a restart."),
+        "deploy": ("deploy:deploy", "Deploy new code to all nodes, without a restart."),
         "tables": ("tables:tables", "Create the tables of the outbox and of checks.sql, or trim old marks."),
     },
     "Work with tasks": {
-        "submit": ("submit:submit", "Submit tasks. It returns when they are stored durably."),
+        "submit": ("submit:submit", "Submit tasks, and return once they are stored durably."),
         "why": ("tasks:why", "Explain what happened to a task, or what it waits for."),
         "task": ("tasks:task_app", "Show, list, cancel, retry and reschedule tasks."),
         "in-doubt": (
@@ -58,7 +61,7 @@ GROUPS = {
         "metrics": ("access:metrics", "Print the part of prometheus.yml that scrapes this cluster."),
     },
     "Security": {
-        "access": ("access:access_app", "People and programs with a key of their own."),
+        "access": ("access:access_app", "Manage the access keys of people and services."),
         "token": ("access:token", "Print a token that has only the rights of one role."),
         "certs": ("certs:certs_app", "The cluster's certificates."),
         "keys": ("keys:keys_app", "The keys that encrypt tasks."),
@@ -115,7 +118,8 @@ def build(asked: str | None = None) -> typer.Typer:
         if asked in (None, name):
             module, _, attribute = place.partition(":")
             command = getattr(import_module(f"{__package__}.{module}"), attribute)
-            _add(program, name, command, help=text, hidden=name in OLD_NAMES)
+            about = None if isinstance(command, typer.Typer) else command.__doc__
+            _add(program, name, command, help=about or text, short_help=text, hidden=name in OLD_NAMES)
         else:
             _add(program, name, _not_asked_for, short_help=text)
     if asked not in COMMANDS:

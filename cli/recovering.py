@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import signal
-from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
-from oncekeeper.cli.api import connect_directory
 from oncekeeper.cli.output import BadUsage, CliError, note, tell
-from oncekeeper.cli.starting import bring_down, held_locks, print_up, start_detached
+from oncekeeper.cli.starting import (
+    bring_down,
+    held_locks,
+    own_status,
+    print_up,
+    start_detached,
+    stop_timeout_s,
+)
 from oncekeeper.message.envelope import parse_time
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.cluster import backup as backups
@@ -20,7 +24,6 @@ from oncekeeper.node.cluster.files import CertFiles, write_atomically
 from oncekeeper.node.cluster.free_ports import is_this_machine
 from oncekeeper.node.cluster.locks import hold_lock, is_held, signal_holder
 from oncekeeper.node.cluster.restored import note_of
-from oncekeeper.node.cluster.supervisor import drain_s
 
 
 def recover_cluster(
@@ -79,7 +82,7 @@ def _instead_of(cluster: ClusterDirectory, backup: Path, ran_until_ms: int, host
 
 def _stop(cluster: ClusterDirectory) -> None:
     if held_locks(cluster):
-        bring_down(cluster, max((drain_s(cluster, node) for node in cluster.here), default=0) + 10)
+        bring_down(cluster, stop_timeout_s(cluster))
 
 
 def _refuse_other_address(cluster: ClusterDirectory, host: str) -> None:
@@ -94,9 +97,7 @@ def _how_to_grow(cluster: ClusterDirectory) -> str:
     text = "Add nodes until three vote: oncekeeper node add [ADDRESS]"
     key = CertFiles(cluster.certs_dir).authority_key
     if (cluster.tls or cluster.http_tls) and not key.exists():
-        text += (
-            f". That needs {key}: copy it from a backup, or make a new authority (docs/operate/security.md)"
-        )
+        text += f". That needs {key}: copy it from a backup, or create a new CA (docs/operate/security.md)"
     return text
 
 
@@ -109,7 +110,7 @@ def _in_container(cluster: ContainerDirectory, backup: Path | None, ran_until_ms
     if runs and backup is not None:
         raise CliError(f"{node} runs. A backup is put into the volumes while all nodes are stopped")
     survives = runs and not any(
-        "oncekeeper cluster recover" in text for text in _status(cluster, node).get("notes", ())
+        "oncekeeper cluster recover" in text for text in own_status(cluster, node).get("notes", ())
     )
     if survives:
         _refuse_unless_last(cluster)
@@ -133,7 +134,7 @@ def _refuse_unless_last(cluster: ContainerDirectory) -> None:
     """Raises CliError unless this node has a ledger, and all others say that they have none. The other nodes stay
     members, so a node that is only unreachable could come back with entries that this node lacks."""
     node = cluster.config.node_id
-    last = {name: _status(cluster, name).get("last_index") for name in cluster.peers}
+    last = {name: own_status(cluster, name).get("last_index") for name in cluster.peers}
     if (last.pop(node) or 0) <= 1:
         raise CliError(
             f"{node} does not wait for a recovery, and has no ledger. Run this where the volume is whole"
@@ -145,12 +146,3 @@ def _refuse_unless_last(cluster: ContainerDirectory) -> None:
                 f"{node} does not wait for a recovery, and {name} {state}. To go on from {node} alone, first "
                 "start all other nodes with empty volumes"
             )
-
-
-def _status(cluster: ContainerDirectory, node: str) -> dict[str, Any]:
-    """Returns what the node says of itself; nothing if it does not answer."""
-    api = connect_directory(cluster.dir)
-    api.keep_only([cluster.peers[node].http])
-    with suppress(CliError):
-        return dict(api.get("/v1/node"))
-    return {}

@@ -43,15 +43,15 @@ def put(
     ] = None,
     time_limit: TimeLimitOption = None,
     ttr: TtrOption = None,
-    catch_up: Annotated[CatchUp, Option(help="Which missed times still fire.")] = CatchUp.LATEST,
+    catch_up: Annotated[CatchUp, Option(help="Which missed runs are made up for.")] = CatchUp.LATEST,
     overlap: Annotated[
-        Overlap, Option(help="skip: leave a time out while the last task has not ended.")
+        Overlap, Option(help="skip: skip a run while the previous one is unfinished.")
     ] = Overlap.ALLOW,
     new: NewHandlerOption = False,
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Make a schedule, or change it. It fires for times after now."""
+    """Create or update a schedule. It applies from now on."""
     if (cron is None) == (every is None):
         raise BadUsage("give either --cron or --every")
     from oncekeeper.schedules import misleading_step
@@ -76,7 +76,7 @@ def put(
 
 @schedule_app.command("list")
 def list_schedules(cluster: ClusterOption = None, json: JsonOption = False) -> None:
-    """List the schedules, and when each fires next."""
+    """List the schedules, and when each runs next."""
     answer = connect(cluster).get("/v1/schedules")
     if json:
         print_json(answer)
@@ -137,13 +137,13 @@ def pause(name: NameArgument, cluster: ClusterOption = None, json: JsonOption = 
 
 @schedule_app.command("resume")
 def resume(name: NameArgument, cluster: ClusterOption = None, json: JsonOption = False) -> None:
-    """Let a paused schedule fire again, from now on."""
+    """Resume a paused schedule, from now on."""
     _tell_next(connect(cluster).act(f"{_path(name)}/resume"), json, "is resumed")
 
 
 @schedule_app.command("delete")
 def delete(name: NameArgument, cluster: ClusterOption = None, json: JsonOption = False) -> None:
-    """Delete a schedule that `schedule put` made. Tasks that it has submitted still run."""
+    """Delete a schedule that `schedule put` created. Tasks that it has submitted still run."""
     answer = connect(cluster).delete(_path(name))
     tell(answer, json, f"schedule {name} is deleted")
 

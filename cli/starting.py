@@ -24,6 +24,7 @@ from oncekeeper.node.cluster.supervisor import (
     BACKOFF_S_MAX,
     EXIT_LOCKED,
     StopTime,
+    drain_s,
     start_node,
     start_supervisor,
 )
@@ -38,7 +39,7 @@ DOWN_S = 2 * BACKOFF_S_MAX
 SUPERVISOR_END_S = 3.0
 RETURN_S = 60.0
 """How long a restart waits for a node of another machine whose vote is needed."""
-OTHERS_GO_ON = "The other nodes go on. When this is mended: oncekeeper cluster start"
+OTHERS_GO_ON = "The other nodes go on. When this is fixed: oncekeeper cluster start"
 
 # --- up -------------------------------------------------------------------------------------------
 
@@ -47,6 +48,13 @@ def node_rows(api: Api) -> list[dict[str, Any]]:
     """Returns a row for each node, as it describes itself.
     The row of a node that does not answer has an "error"."""
     return list(api.get("/v1/nodes")["nodes"])
+
+
+def own_status(cluster: ClusterDirectory, node: str) -> dict[str, Any]:
+    """Returns the node's status, or {} if it does not answer. Asks no other node, which might hang."""
+    api = connect_directory(cluster.dir)
+    api.keep_only([cluster.peers[node].http])
+    return next(api.ask_each("/v1/node"))[1] or {}
 
 
 def is_ready(rows: Iterable[dict[str, Any]], names: Container[str] | None = None) -> bool:
@@ -78,15 +86,15 @@ def _takes_part(row: dict[str, Any]) -> bool:
 def wait_ready(
     api: Api,
     timeout_s: float,
-    look: Callable[[], None],
+    check: Callable[[], None],
     is_enough: Callable[[list[dict[str, Any]]], bool] = is_ready,
 ) -> list[dict[str, Any]]:
-    """Waits until the cluster takes work, and returns its nodes. ``look`` is called again and again, and raises
+    """Waits until the cluster takes work, and returns its nodes. ``check`` is called again and again, and raises
     an error if the cluster cannot start."""
     deadline = time.monotonic() + timeout_s
     said = "no node answers"
     while True:
-        look()
+        check()
         try:
             rows = node_rows(api)
             if is_enough(rows):
@@ -247,7 +255,7 @@ class RestartWatch:
         self._seen_s = dict.fromkeys(nodes, time.monotonic())
         self._started: dict[str, subprocess.Popen[bytes]] = {}
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Raises CliError if a node cannot start."""
         for node, seen_s in self._seen_s.items():
             process = self._started.get(node)
@@ -306,7 +314,7 @@ def _restart(
         are_new = all(row.get("pid") != former.get(row["node"], 0) for row in rows)
         return are_back and are_new and is_ready(rows, nodes)
 
-    return wait_ready(api, timeout_s, RestartWatch(cluster, nodes).look, has_changed)
+    return wait_ready(api, timeout_s, RestartWatch(cluster, nodes).check, has_changed)
 
 
 def restart_groups(
@@ -329,6 +337,11 @@ def held_locks(cluster: ClusterDirectory) -> dict[str, Path]:
     locks = {node: cluster.node_lock(node) for node in cluster.here}
     locks["supervisor"] = cluster.supervisor_lock
     return {name: lock for name, lock in locks.items() if is_held(lock)}
+
+
+def stop_timeout_s(cluster: ClusterDirectory) -> float:
+    """Longer than the supervisor waits, so that it kills the nodes, and logs that. It may have no node left."""
+    return max((drain_s(cluster, node) for node in cluster.here), default=0) + 10
 
 
 def bring_down(cluster: ClusterDirectory, timeout_s: float) -> tuple[list[str], list[str]]:

@@ -249,7 +249,7 @@ def wait(
     last: dict[str, Any] = {}
     with progress("finishing", shown=not json) as show:
 
-        def look(answer: dict[str, Any]) -> None:
+        def on_status(answer: dict[str, Any]) -> None:
             nonlocal most, last
             for text in _stuck(answer):
                 if text not in _stuck(last) and not answer["idle"]:
@@ -259,7 +259,7 @@ def wait(
             most = max(most, left)
             show(most - left, most)
 
-        idle_now, counts = wait_idle(api, timeout, look)
+        idle_now, counts = wait_idle(api, timeout, on_status)
     waited_ms = round((time.monotonic() - began) * 1000)
     parts = [f"{counts[state]:,} {state}" for state in UNFINISHED if counts[state]]
     if (rows := last.get("outbox", 0)) != 0:
@@ -278,7 +278,7 @@ def wait(
 
 
 def wait_idle(
-    api: Api, timeout_s: float | None, look: Callable[[dict[str, Any]], None] = lambda answer: None
+    api: Api, timeout_s: float | None, on_status: Callable[[dict[str, Any]], None] = lambda answer: None
 ) -> tuple[bool, dict[str, int]]:
     """Waits until the cluster is idle, or until the timeout. Returns whether it is idle, and the last counts.
 
@@ -291,8 +291,8 @@ def wait_idle(
         try:
             answer = api.get("/v1/status")
             heard = time.monotonic()
-            look(answer)
-            # A suspect that needs no person may soon run again.
+            on_status(answer)
+            # A task in doubt that needs no person may soon run again.
             is_idle = answer["idle"] and answer["tasks"]["suspect"] == answer["held"]
             if expired or is_idle:
                 return is_idle, answer["tasks"]

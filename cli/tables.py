@@ -33,7 +33,7 @@ def tables(
     ] = None,
     json: JsonOption = False,
 ) -> int:
-    """Create the tables of the outbox and of checks.sql, unless they exist. It needs no cluster."""
+    """Create the tables of the outbox and of checks.sql, or trim old marks. It needs no cluster."""
     app, app_dir = app_named(app, app_dir)
     loaded = load_app(app, app_dir or Path.cwd())
     if trim is not None:

@@ -50,10 +50,6 @@ STATES = (
 ShownState = StrEnum("ShownState", [(word, word) for word in STATES.split()])  # type: ignore[misc]
 ASKED_AS = {"dead-letter": "dead", "in-doubt": "suspect"}
 WITH_DUE = ("delayed", "retrying")
-IdArgument = Annotated[
-    str,
-    Argument(metavar="ID", help="Digits, or k and 32 hexadecimal digits.", autocompletion=completion.ids()),
-]
 NameArgument = Annotated[
     str,
     Argument(
@@ -66,18 +62,15 @@ IdArguments = Annotated[
         metavar="ID...", help="The tasks; - reads ids from standard input.", autocompletion=completion.ids()
     ),
 ]
+DeadIdArguments = Annotated[
+    list[str] | None, Argument(metavar="ID...", autocompletion=completion.ids("dead"))
+]
+CauseOption = Annotated[str | None, Option(help="All dead letters with this cause (`oncekeeper errors`).")]
+DryRunOption = Annotated[bool, Option("--dry-run", help="With --cause: only count them.")]
 
 
-def checked_id(text: str) -> str:
-    try:
-        parse_id(text)
-    except ValueError as error:
-        raise BadUsage(str(error)) from error
-    return text
-
-
-def task_path(text: str) -> str:
-    return f"/v1/tasks/{quoted(checked_id(text))}"
+def task_path(task_id: str) -> str:
+    return f"/v1/tasks/{quoted(task_id)}"
 
 
 def _located(text: str, cluster: str | None) -> tuple[Api, str]:
@@ -105,7 +98,7 @@ def show(task_id: NameArgument, cluster: ClusterOption = None, json: JsonOption 
 
 
 @task_app.command("tree")
-def tree(task_id: IdArgument, cluster: ClusterOption = None, json: JsonOption = False) -> None:
+def tree(task_id: NameArgument, cluster: ClusterOption = None, json: JsonOption = False) -> None:
     """Draw the chain or group of a task: what comes before and after it, and who submitted what."""
     api, path = _located(task_id, cluster)
     graph = ask_graph(api, path)
@@ -140,8 +133,8 @@ def cancel(
 ) -> int:
     """Cancel tasks before they start, or stop them."""
     if running:
-        return _steer("cancel", _STOPPED, task_ids, cluster, json, STOP_S, running=True)
-    return _steer("cancel", "is cancelled: it will not start", task_ids, cluster, json)
+        return _change_each("cancel", _STOPPED, task_ids, cluster, json, STOP_S, running=True)
+    return _change_each("cancel", "is cancelled: it will not start", task_ids, cluster, json)
 
 
 @task_app.command("reschedule")
@@ -152,44 +145,36 @@ def reschedule(
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> int:
-    """Let delayed tasks run at another time."""
+    """Move delayed tasks to another time."""
     due = due_text(delay, at)
     if due is None:
         raise BadUsage("give --delay or --at: when shall it run?")
     done = f"runs at {due}, and not before"
-    return _steer("reschedule", done, task_ids, cluster, json, RESCHEDULE_S, due=due)
+    return _change_each("reschedule", done, task_ids, cluster, json, RESCHEDULE_S, due=due)
 
 
 @task_app.command("retry")
 def retry(
-    task_ids: Annotated[
-        list[str] | None, Argument(metavar="ID...", autocompletion=completion.ids("dead"))
-    ] = None,
-    cause: Annotated[
-        str | None, Option(help="All dead letters with this cause (`oncekeeper errors`).")
-    ] = None,
-    dry_run: Annotated[bool, Option("--dry-run", help="With --cause: only say how many.")] = False,
+    task_ids: DeadIdArguments = None,
+    cause: CauseOption = None,
+    dry_run: DryRunOption = False,
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> int:
-    """Let dead letters or cancelled tasks run again, from their first attempt."""
+    """Run dead letters or cancelled tasks again, from their first attempt."""
     if bool(task_ids) == bool(cause) or (dry_run and not cause):
         raise BadUsage("give either ids, or --cause (and with it --dry-run)")
     if task_ids:
-        return _steer("retry", "may run again", task_ids, cluster, json)
-    return _steer_cause("retry", "run again", "may run again", str(cause), dry_run, cluster, json)
+        return _change_each("retry", "may run again", task_ids, cluster, json)
+    return _change_by_cause("retry", "run again", "may run again", str(cause), dry_run, cluster, json)
 
 
 @task_app.command("close")
 def close(
-    task_ids: Annotated[
-        list[str] | None, Argument(metavar="ID...", autocompletion=completion.ids("dead"))
-    ] = None,
-    cause: Annotated[
-        str | None, Option(help="All dead letters with this cause (`oncekeeper errors`).")
-    ] = None,
+    task_ids: DeadIdArguments = None,
+    cause: CauseOption = None,
     reason: Annotated[str, Option(help="Why they need not run. `why` shows it.")] = "",
-    dry_run: Annotated[bool, Option("--dry-run", help="With --cause: only say how many.")] = False,
+    dry_run: DryRunOption = False,
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> int:
@@ -198,11 +183,11 @@ def close(
     if bool(task_ids) == bool(cause) or (dry_run and not cause):
         raise BadUsage("give either ids, or --cause (and with it --dry-run)")
     if task_ids:
-        return _steer("close", "is closed", task_ids, cluster, json, reason=reason)
-    return _steer_cause("close", "be closed", "closed", str(cause), dry_run, cluster, json, reason=reason)
+        return _change_each("close", "is closed", task_ids, cluster, json, reason=reason)
+    return _change_by_cause("close", "be closed", "closed", str(cause), dry_run, cluster, json, reason=reason)
 
 
-def _steer_cause(
+def _change_by_cause(
     verb: str,
     would: str,
     did: str,
@@ -247,7 +232,7 @@ _STOPPED = {
 }
 
 
-def _steer(
+def _change_each(
     verb: str,
     done: str | dict[str, str],
     task_ids: list[str],
@@ -292,7 +277,7 @@ def list_tasks(
         ),
     ] = None,
     key: Annotated[str | None, Option(help="Only tasks with this key, in any queue.")] = None,
-    state: Annotated[ShownState | None, Option()] = None,
+    state: Annotated[ShownState | None, Option(help="Only tasks in this state.")] = None,
     queue: Annotated[
         str | None, Option(help="Only tasks of this queue.", autocompletion=completion.queues)
     ] = None,
@@ -316,7 +301,7 @@ def list_tasks(
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Find tasks. Of those that have ended, the newest come first; delayed ones are sorted by their due times."""
+    """Find tasks. Finished ones are listed newest first, and delayed ones by due time."""
     wanted = state and ASKED_AS.get(state, str(state))
     if limit < 1:
         raise BadUsage(f"limit={limit} must be at least 1")
@@ -381,7 +366,7 @@ def print_tasks(rows: list[dict[str, Any]], *more: str) -> None:
 def why(
     task_id: NameArgument,
     verbose: Annotated[
-        bool, Option("--verbose", "-v", help="Also tell each step: claims, attempts and decisions.")
+        bool, Option("--verbose", "-v", help="Also show each step: claims, attempts and decisions.")
     ] = False,
     cluster: ClusterOption = None,
     json: JsonOption = False,

@@ -17,17 +17,17 @@ from oncekeeper.cli.output import CliError, note
 from oncekeeper.node.cluster.directory import ClusterDirectory
 from oncekeeper.node.cluster.locks import RESTART_LOCK, hold_lock
 
-LOOK_S = 0.2
+POLL_S = 0.2
 
 Rows = list[dict[str, Any]]
 
 
 @contextmanager
 def restart_turn(
-    cluster: ClusterDirectory, nodes: Collection[str], look: Callable[[], Rows], timeout_s: float
+    cluster: ClusterDirectory, nodes: Collection[str], get_rows: Callable[[], Rows], timeout_s: float
 ) -> Iterator[Rows]:
     """Waits until no other node is being restarted, and keeps the others waiting until the end of the block. Yields
-    the rows of all nodes, which ``look`` returns."""
+    the rows of all nodes, which ``get_rows`` returns."""
     deadline = time.monotonic() + timeout_s
     others: set[str] = set()
     with ExitStack() as announced:
@@ -38,7 +38,7 @@ def restart_turn(
                     lock = cluster.node_dir(node) / RESTART_LOCK
                     announced.enter_context(hold_lock(lock, f"a restart of {node}"))
                 is_announced = True
-            rows, before = look(), others
+            rows, before = get_rows(), others
             # In the middle of its restart a node is down, and cannot report the restart.
             others = {
                 row["node"]
@@ -55,7 +55,7 @@ def restart_turn(
                 raise CliError(f"{', '.join(sorted(others))} is still being restarted after {timeout_s:g} s")
             if others - before:
                 note(f"waiting for the restart of {', '.join(sorted(others))} …")
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
 
 
 def keeps_majority(cluster: ClusterDirectory, nodes: Collection[str], well: Collection[str]) -> bool:

@@ -10,7 +10,7 @@ from typing import Any
 from oncekeeper.cli.api import connect_directory
 from oncekeeper.cli.output import CliError
 from oncekeeper.cli.replacing import replace_supervisor
-from oncekeeper.cli.starting import check_restart, node_rows, refuse_trouble, restart_nodes
+from oncekeeper.cli.starting import check_restart, node_rows, own_status, refuse_trouble, restart_nodes
 from oncekeeper.node.cluster.build import installed_build
 from oncekeeper.node.cluster.config import read_shared
 from oncekeeper.node.cluster.directory import ClusterDirectory, change_shared
@@ -82,13 +82,8 @@ def replace_former_supervisor(
 ) -> None:
     """For `cluster restart`, which also changes the release: replaces the supervisor if a node of this machine runs
     another build than the installed one."""
-    api = connect_directory(cluster.dir)
-    api.keep_only([cluster.peers[node].http for node in cluster.here])  # other machines may be silent
-    builds = {
-        answer.get("build")
-        for _, answer in api.ask_each("/v1/node")
-        if answer is not None and answer["node"] in cluster.here
-    }
+    answers = (own_status(cluster, node) for node in cluster.here)
+    builds = {answer.get("build") for answer in answers if answer.get("node") in cluster.here}
     if builds - {installed_build()}:
         check_restart(cluster)
         replace_supervisor(cluster, timeout_s, say)

@@ -19,7 +19,7 @@ def worker(
     target: Annotated[str, Argument(metavar="MODULE:APP", help="The application whose handlers it runs.")],
     queues: Annotated[
         str,
-        Option(help="Whose tasks it takes, with commas between them; by default all that its token allows."),
+        Option(help="The queues to serve, separated by commas; by default all that its token allows."),
     ] = "",
     threads: Annotated[int, Option(min=1, max=512, help="How many I/O tasks run at once, at most.")] = 16,
     cpu_workers: Annotated[
@@ -41,7 +41,7 @@ def worker(
         bool, Option("--replace-app", help="Accept that the cluster has run an application of another name.")
     ] = False,
     program: Annotated[
-        str, Option(help="Runs the tasks in place of Python's workers, as with a node's setting worker.")
+        str, Option(help="Runs the tasks instead of Python's workers, as with a node's setting worker.")
     ] = "",
     app_dir: AppDirOption = None,
     json: Annotated[bool, Option("--json", help="Log lines of JSON, as a node does.")] = False,

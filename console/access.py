@@ -110,7 +110,7 @@ def _base64(content: bytes) -> bytes:
     return base64.urlsafe_b64encode(content).rstrip(b"=")
 
 
-class Door:
+class OneTimeLinks:
     """Accepts each link only once, even if the console restarts in between."""
 
     def __init__(self, signer: Signer, store: Store, clock_ms: Callable[[], int] = wall_ms) -> None:

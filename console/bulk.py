@@ -19,7 +19,7 @@ from urllib.parse import urlencode
 import msgspec
 
 from oncekeeper.console.node_client import Answer, NodeClient, error_of
-from oncekeeper.console.store import BulkJob, Deed, FoundTask, Store
+from oncekeeper.console.store import Activity, BulkJob, FoundTask, Store
 from oncekeeper.message.decoding_errors import UNDECODABLE
 from oncekeeper.message.times import wall_ms
 from oncekeeper.worker.causes import masked
@@ -27,7 +27,7 @@ from oncekeeper.worker.causes import masked
 PIECE = 1000  # tasks of one request
 TASKS_MAX = 1_000_000
 SHOWN_MAX = 10
-FOLLOWED_MAX = 10_000  # tasks whose states are counted after the act
+FOLLOWED_MAX = 10_000  # tasks whose states are counted after the action
 AGAIN_S = 1.0
 LOST = "An answer was lost, so this may have happened before: "
 PIECES_A_SECOND = 4  # if a rate is given
@@ -43,7 +43,7 @@ class Refusal(msgspec.Struct):
 
 
 class BulkOutcome(msgspec.Struct):
-    """What a node answers to an act on many tasks."""
+    """What a node answers to a bulk action."""
 
     done: int
     refused: list[Refusal]
@@ -96,7 +96,7 @@ class BulkJobs:
     def newest(self, limit: int) -> list[BulkJob]:
         return [self._jobs[number] for number in sorted(self._jobs, reverse=True)[:limit]]
 
-    def look(self, job: BulkJob) -> None:
+    def search(self, job: BulkJob) -> None:
         """Begins a job: looks for its tasks. Nothing is done to them before ``start``."""
         for old in [one for one in self._jobs.values() if job.made_ms - one.made_ms > KEEP_MS]:
             if old.state not in ("looking", "running"):
@@ -104,7 +104,7 @@ class BulkJobs:
                 del self._jobs[old.id]
         self._store.add_job(job)
         self._jobs[job.id] = job
-        self._begin(job, self._look)
+        self._begin(job, self._search)
 
     def start(self, job: BulkJob, by: str, rate: int, reason: str = "") -> bool:
         """Starts a job that is ready or stopped; otherwise returns False. ``by``: the person who starts it."""
@@ -114,7 +114,7 @@ class BulkJobs:
         job.reason = reason or job.reason
         self._store.put_job(job)
         left = job.matches - job.handled
-        self._store.add_act(Deed(wall_ms(), by, job.act, job.title or job.line, left, "", job.id))
+        self._store.add_activity(Activity(wall_ms(), by, job.act, job.title or job.line, left, "", job.id))
         self._begin(job, self._act)
         return True
 
@@ -165,7 +165,7 @@ class BulkJobs:
         job.state, job.trouble, job.ended_ms = state, trouble, wall_ms()
         self._store.put_job(job)
 
-    async def _look(self, job: BulkJob) -> None:
+    async def _search(self, job: BulkJob) -> None:
         ids: dict[str, None] = {}
         handlers: Counter[str] = Counter()
         after: str | None = ""

@@ -19,13 +19,13 @@ from msgspec import Meta
 from oncekeeper.console.access import Person
 from oncekeeper.console.node_client import NodeClient, error_of
 from oncekeeper.console.requests import PERSON, RequestRefused, decode, pass_on
-from oncekeeper.console.store import Deed, Store
+from oncekeeper.console.store import Activity, Store
 from oncekeeper.message.times import wall_ms
 
-LOOK_S = 2.0
+POLL_S = 2.0
 AT_ONCE, WRONG_S = 4, 1.0
 REMOVE = "/remove"
-MAY_COME_IN = ("view", "operate", "admin")
+CONSOLE_ROLES = ("view", "operate", "admin")
 
 
 class _Holder(msgspec.Struct, frozen=True):
@@ -58,17 +58,17 @@ class KeyHolders:
         self._knows_all = False
         """Whether a majority of the nodes has confirmed that nobody else has a key. A node that has just started
         may know nobody yet."""
-        self._looked_s = 0.0
+        self._polled_s = 0.0
         self._lock = asyncio.Lock()
         # Each wrong key costs a node's event loop milliseconds. So limit the sign-ins at a time: otherwise somebody
         # could keep a node busy by guessing keys.
-        self._door = asyncio.Semaphore(AT_ONCE)
+        self._sign_ins = asyncio.Semaphore(AT_ONCE)
 
     async def holder(self, key: str) -> Person:
         """Returns the person who has this key. Raises RequestRefused."""
         if not key.isascii() or not key.isprintable():  # it could not be sent in an HTTP header
             raise RequestRefused(401, "This key is not valid.", "key")
-        async with self._door:
+        async with self._sign_ins:
             answer = await self._nodes.ask("GET", "/v1/me", token=key)
             if answer.status == 401:
                 await asyncio.sleep(WRONG_S)
@@ -81,9 +81,9 @@ class KeyHolders:
             raise RequestRefused(
                 401, "This is not a personal key. Create one with `oncekeeper access add NAME`.", "key"
             )
-        if found.role not in MAY_COME_IN:
+        if found.role not in CONSOLE_ROLES:
             raise RequestRefused(403, f"{found.name} may {found.role}, and not look here.", "key")
-        self._looked_s, self._knows_all = 0.0, False  # this key may be newer than our list of keys
+        self._polled_s, self._knows_all = 0.0, False  # this key may be newer than our list of keys
         return Person(
             found.name, found.role != "view", is_admin=found.role == "admin", revision=found.revision
         )
@@ -94,21 +94,21 @@ class KeyHolders:
         if not person.revision:  # came by a link, or from a provider
             return True
         async with self._lock:
-            if time.monotonic() > self._looked_s + LOOK_S:
-                await self._look()
+            if time.monotonic() > self._polled_s + POLL_S:
+                await self._poll()
         may_stay = self._revisions.get(person.name) == person.revision
         if not may_stay and not self._knows_all:
             raise RequestRefused(503, "The nodes cannot check your access at the moment.")
         return may_stay
 
-    async def _look(self) -> None:
+    async def _poll(self) -> None:
         answer = await self._nodes.ask("GET", "/v1/access")
         if answer.status == 200:
             found = msgspec.json.decode(answer.body, type=_Rows)
             if not found.stale or not self._knows_all:
                 self._revisions = {row.name: row.revision for row in found.access if not row.is_over}
                 self._knows_all = not found.stale
-        self._looked_s = time.monotonic()
+        self._polled_s = time.monotonic()
 
     # --- for admins -----------------------------------------------------------------------------------------
 
@@ -127,5 +127,5 @@ class KeyHolders:
             answer = await self._nodes.ask("PUT", way, msgspec.json.encode(body))
         if answer.status in (200, 504):
             outcome = "" if answer.status == 200 else error_of(answer)
-            self._store.add_act(Deed(wall_ms(), by, what, name, 0, outcome))
+            self._store.add_activity(Activity(wall_ms(), by, what, name, 0, outcome))
         return pass_on(answer)

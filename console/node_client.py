@@ -30,7 +30,7 @@ class NodeClient:
 
     async def ask(self, method: str, path: str, body: bytes | None = None, token: str = "") -> Answer:
         """Returns the first answer of a node that can serve the request. If no node can, the answer is 503, or 504
-        if a node may have carried it out. ``token``: a person's key, to send in place of the cluster's token.
+        if a node may have carried it out. ``token``: a person's key, to send instead of the cluster's token.
 
         A request may reach two nodes. That is safe, because every request of the console can be repeated.
         """

@@ -9,7 +9,7 @@ from aiohttp import web
 
 from oncekeeper.console.node_client import NodeClient, error_of
 from oncekeeper.console.requests import PERSON, decode, pass_on
-from oncekeeper.console.store import Deed, Store
+from oncekeeper.console.store import Activity, Store
 from oncekeeper.message.times import wall_ms
 
 
@@ -37,5 +37,5 @@ class ScheduleChanges:
             answer = await self._nodes.ask("PUT", path, msgspec.json.encode({**body, **ours}))
         if answer.status in (200, 409, 504):  # in all other cases, nothing can have happened
             outcome = "" if answer.status == 200 else error_of(answer)
-            self._store.add_act(Deed(wall_ms(), by, act, f"schedule {name}", 0, outcome))
+            self._store.add_activity(Activity(wall_ms(), by, act, f"schedule {name}", 0, outcome))
         return pass_on(answer)

@@ -1,7 +1,7 @@
 """Serves the page and its requests. Requests that need an answer of the cluster are passed on to a node.
 
-- Every request needs a session (``access.py``). A person who may only look can send no POST.
-- The author of an act is the session's person, whatever the request says.
+- Every request needs a session (``access.py``). A read-only session can send no POST.
+- The author of an action is the session's person, whatever the request says.
 - The Host header must be ours, and a browser must say that the request comes from our own page. So no other web
   page can act in the name of a person who is signed in.
 - The page may load and connect to this server only (``POLICY``), and cannot write markup from data.
@@ -21,16 +21,16 @@ from urllib.parse import urlsplit
 import msgspec
 from aiohttp import web
 
-from oncekeeper.console.access import SESSION_S, Door, Person, Signer
-from oncekeeper.console.aside import Aside
-from oncekeeper.console.kept import KeptRoutes
+from oncekeeper.console.access import SESSION_S, OneTimeLinks, Person, Signer
 from oncekeeper.console.keys import REMOVE, KeyHolders
 from oncekeeper.console.node_client import Answer, NodeClient, error_of
 from oncekeeper.console.requests import PERSON, RequestRefused, decode, pass_on, reply
 from oncekeeper.console.schedules import ScheduleChanges
 from oncekeeper.console.sign_in import LIVES_S, SignInFailed, SignInProvider
+from oncekeeper.console.snoozes import Snoozes
 from oncekeeper.console.static_files import STATIC, add_static_routes
-from oncekeeper.console.store import SIGN_IN, Deed, NotStored, Store
+from oncekeeper.console.store import SIGN_IN, Activity, NotStored, Store
+from oncekeeper.console.store_routes import StoreRoutes
 from oncekeeper.console.watcher import Picture, Watcher
 from oncekeeper.console.webhook import Webhook
 from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
@@ -141,11 +141,11 @@ class ConsoleServer:
         # Cookies are shared by all ports of a host. So two consoles on one machine need two names.
         self._cookie = "oncekeeper-" + hashlib.blake2b(name.encode(), digest_size=4).hexdigest()
         self._store = Store(file, ring)
-        self._door = Door(signer, self._store)
+        self._links = OneTimeLinks(signer, self._store)
         self._keys = KeyHolders(nodes, self._store)
-        self._aside = Aside(self._store)
-        self._watcher = Watcher(nodes, self._aside)
-        self._kept = KeptRoutes(nodes, self._store)
+        self._snoozes = Snoozes(self._store)
+        self._watcher = Watcher(nodes, self._snoozes)
+        self._store_routes = StoreRoutes(nodes, self._store)
         self._webhook = Webhook(webhook, self._watcher, self._store, url) if webhook else None
         self._running: list[asyncio.Task[None]] = []
         self._html = (STATIC / "index.html").read_bytes()
@@ -165,11 +165,11 @@ class ConsoleServer:
             app.router.add_get(path, self._read)
         for path in ACTS:
             app.router.add_post(path, self._act)
-        app.router.add_post("/v1/needs", self._aside.post)
+        app.router.add_post("/v1/needs", self._snoozes.post)
         app.router.add_get(ACCESS, self._read)
         for end in ("", REMOVE):
             app.router.add_post(f"{ACCESS}/{{name}}{end}", self._keys.post)
-        self._kept.add_routes(app)
+        self._store_routes.add_routes(app)
         ScheduleChanges(self._nodes, self._store).add_routes(app)
         app.on_startup.append(self._start)
         app.on_cleanup.append(self._stop)
@@ -179,13 +179,13 @@ class ConsoleServer:
         self._running.append(asyncio.create_task(self._watcher.run()))
         if self._webhook is not None:
             self._running.append(asyncio.create_task(self._webhook.run()))
-        self._kept.jobs.resume()
+        self._store_routes.jobs.resume()
 
     async def _stop(self, app: web.Application) -> None:
         for task in self._running:
             task.cancel()
         await asyncio.gather(*self._running, return_exceptions=True)
-        await self._kept.jobs.close()
+        await self._store_routes.jobs.close()
         self._store.close()
         await self._nodes.close()
 
@@ -241,7 +241,7 @@ class ConsoleServer:
     async def _login(self, request: web.Request) -> web.Response:
         given = await decode(request, Login)
         try:
-            person = await self._keys.holder(given.key) if given.key else self._door.enter(given.link)
+            person = await self._keys.holder(given.key) if given.key else self._links.enter(given.link)
         except NotStored as error:
             why = f"the console cannot store that it was used: {error}"
             raise RequestRefused(
@@ -255,7 +255,7 @@ class ConsoleServer:
 
     def _let_in(self, response: web.Response, person: Person, how: str) -> None:
         self._set_cookie(response, self._cookie, self._signer.session(person), SESSION_S, "Strict")
-        self._store.add_act(Deed(wall_ms(), person.name, SIGN_IN, how, 0, ""))
+        self._store.add_activity(Activity(wall_ms(), person.name, SIGN_IN, how, 0, ""))
 
     def _set_cookie(
         self, response: web.Response, name: str, value: str, lives_s: int, same_site: str
@@ -295,7 +295,7 @@ class ConsoleServer:
             person = await self._provider.finish(request.query, request.cookies.get(cookie, ""))
         except SignInFailed as error:
             if error.name:
-                self._store.add_act(Deed(wall_ms(), error.name, SIGN_IN, where, 0, str(error)))
+                self._store.add_activity(Activity(wall_ms(), error.name, SIGN_IN, where, 0, str(error)))
             response = _refusal(error)
         else:
             response = web.Response(status=303, headers={"Location": "./"})
@@ -359,7 +359,7 @@ class ConsoleServer:
             body["id"] = _raw(str(msgspec.json.decode(ids.body)["start"]))
         answer = await self._nodes.ask("POST", request.rel_url.raw_path, msgspec.json.encode(body))
         if answer.status in (200, 409, 504):  # in all other cases, nothing can have happened
-            self._store.add_act(_told(name, request.path, body, answer))
+            self._store.add_activity(_activity_of(name, request.path, body, answer))
         return pass_on(answer)
 
     async def _stream(self, request: web.Request) -> web.StreamResponse:
@@ -391,7 +391,7 @@ def _raw(text: str) -> msgspec.Raw:
     return msgspec.Raw(msgspec.json.encode(text))
 
 
-def _told(name: str, path: str, body: dict[str, msgspec.Raw], answer: Answer) -> Deed:
+def _activity_of(name: str, path: str, body: dict[str, msgspec.Raw], answer: Answer) -> Activity:
     """Returns what a person did, for the list of all acts.
 
     ``path``: /v1/KIND, /v1/KIND/ACT or /v1/KIND/NAME/ACT."""
@@ -408,7 +408,7 @@ def _told(name: str, path: str, body: dict[str, msgspec.Raw], answer: Answer) ->
         if field in body:
             target += f" {msgspec.json.decode(body[field])}"
     outcome = "" if answer.status == 200 else error_of(answer)
-    return Deed(wall_ms(), name, act, target, count if kind in ("tasks", "suspects") else 0, outcome)
+    return Activity(wall_ms(), name, act, target, count if kind in ("tasks", "suspects") else 0, outcome)
 
 
 def _refusal(error: SignInFailed) -> web.Response:

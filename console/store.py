@@ -1,11 +1,11 @@
-"""Keeps what the console must still know after a restart: acts on many tasks, saved searches, notes on causes, who
-did what, what the webhook was told, what was put aside, and which links were used.
+"""Keeps what the console must still know after a restart: bulk actions, saved searches, notes on causes, the
+activity log, the alerts sent to the webhook, snoozes, and used sign-in links.
 
 It is an SQLite file in the cluster's data directory. A console that runs elsewhere has no such directory: then all
 this is in memory, and ends with the process.
 
-If the cluster encrypts, the texts in this file are encrypted too, because searches and acts may quote the errors of
-tasks.
+If the cluster encrypts, the texts in this file are encrypted too, because searches and actions may quote the
+errors of tasks.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class FoundTask(msgspec.Struct):
 
 
 class BulkJob(msgspec.Struct, kw_only=True):
-    """An act on all tasks that a search finds. Its tasks are fixed when the search ends, before the act begins."""
+    """An action on all tasks that a search finds. Its tasks are fixed before the action begins."""
 
     id: int = 0
     act: Literal["retry", "cancel", "close"]
@@ -101,14 +101,14 @@ class Note(msgspec.Struct, frozen=True):
     at_ms: int
 
 
-class Deed(msgspec.Struct, frozen=True):
+class Activity(msgspec.Struct, frozen=True):
     at_ms: int
     who: str
     what: str
     target: str
     tasks: int
     outcome: str  # empty if all went well
-    job: int = 0  # if it was an act on all that a search finds
+    job: int = 0  # if it was a bulk action
 
 
 class Store:
@@ -151,7 +151,7 @@ class Store:
     def close(self) -> None:
         self._db.close()
 
-    # --- acts on many tasks -------------------------------------------------------------------------------------
+    # --- bulk actions -------------------------------------------------------------------------------------------
 
     def add_job(self, job: BulkJob) -> None:
         job.id = int(self._db.execute("INSERT INTO jobs (job, ids) VALUES ('', '')").lastrowid or 0)
@@ -219,7 +219,7 @@ class Store:
     # --- what the webhook was told ------------------------------------------------------------------------------
 
     def told(self) -> dict[str, str]:
-        """Returns the titles of what was told and not yet taken back, by key."""
+        """Returns the titles of the problems that were reported as new and not yet as gone, by key."""
         return {
             key: self._texts.show(title) for key, title in self._db.execute("SELECT key, title FROM told")
         }
@@ -239,14 +239,14 @@ class Store:
             # may be as it was before.
             _log.error("the console could not store what was %s: %s", table, error)
 
-    # --- what was put aside -------------------------------------------------------------------------------------
+    # --- snoozes ------------------------------------------------------------------------------------------------
 
     def aside(self) -> dict[str, int]:
-        """Returns the count of each need that is put aside, by its name."""
+        """Returns the count of each need that is snoozed, by its name."""
         return dict(self._db.execute("SELECT need, count FROM aside"))
 
     def put_aside(self, need: str, count: int | None) -> None:
-        """Records that a need with this count is put aside. None deletes the record."""
+        """Records that a need with this count is snoozed. None deletes the record."""
         self._put("aside", "need", need, count)
 
     # --- which links were used ----------------------------------------------------------------------------------
@@ -273,7 +273,7 @@ class Store:
 
     # --- who did what -------------------------------------------------------------------------------------------
 
-    def add_act(self, act: Deed) -> None:
+    def add_activity(self, act: Activity) -> None:
         seal = self._texts.seal
         row = msgspec.structs.replace(act, target=seal(act.target), outcome=seal(act.outcome))
         try:
@@ -287,11 +287,11 @@ class Store:
                 (ACTS_MAX,),
             )
         except sqlite3.OperationalError as error:
-            # The act has been done. On a full disk, people must still be able to sign in and to help.
+            # The action has been done. On a full disk, people must still be able to sign in and to help.
             _log.error("the console could not store this act: %s: %s", error, act)
 
-    def acts(self, limit: int, sign_ins: int) -> list[Deed]:
-        """Returns the newest acts, the newest first: up to ``limit`` of what people did, and up to ``sign_ins``
+    def acts(self, limit: int, sign_ins: int) -> list[Activity]:
+        """Returns the newest entries, newest first: up to ``limit`` of what people did, and up to ``sign_ins``
         successful sign-ins, and as many refused ones."""
         newest = " UNION ALL ".join(
             f"SELECT * FROM (SELECT * FROM acts WHERE {group} ORDER BY row DESC LIMIT ?)" for group in GROUPS
@@ -302,6 +302,6 @@ class Store:
         )
         show = self._texts.show
         return [
-            Deed(at_ms, who, what, show(target), tasks, show(outcome), job)
+            Activity(at_ms, who, what, show(target), tasks, show(outcome), job)
             for at_ms, who, what, target, tasks, outcome, job in rows
         ]

@@ -1,7 +1,7 @@
-"""Asks the nodes again and again how the cluster is, and tells all open pages.
+"""Polls the cluster's state, and sends each snapshot (a ``Picture``) to all open pages.
 
-It asks once a second while somebody looks, and every three seconds otherwise. Pages get the newest picture only: a
-slow page skips those in between, so nothing is queued for it.
+It polls once a second while a page is open, and every three seconds otherwise. A slow page gets only the newest
+snapshot, so nothing is queued for it.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from oncekeeper.console.aside import Aside
 from oncekeeper.console.node_client import NodeClient
+from oncekeeper.console.snoozes import Snoozes
 from oncekeeper.message.decoding_errors import UNDECODABLE
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.views.attention.needs import (
@@ -32,8 +32,8 @@ from oncekeeper.node.views.attention.needs import (
     needs,
 )
 
-LOOK_S = 1.0
-IDLE_LOOK_S = 3.0
+POLL_S = 1.0
+IDLE_POLL_S = 3.0
 POINTS_MAX = 120
 HELD_MAX = 100
 
@@ -42,7 +42,7 @@ S = TypeVar("S", bound=msgspec.Struct)
 
 
 class Point(msgspec.Struct, frozen=True, array_like=True):
-    """What happened between two looks; the overview computes the present pace from these."""
+    """What happened between two polls; the overview computes the present pace from these."""
 
     at_ms: int
     executed_a_second: float
@@ -52,7 +52,7 @@ class Point(msgspec.Struct, frozen=True, array_like=True):
 
 class Picture(msgspec.Struct, frozen=True, kw_only=True):
     at_ms: int
-    error: str = ""  # why the last look failed; the other fields are then from an earlier look
+    error: str = ""  # why the last poll failed; the other fields are then from an earlier poll
     tasks: dict[str, int] = {}
     paused: int = 0  # a part of the waiting tasks, like ``dependent``
     dependent: int = 0
@@ -77,28 +77,28 @@ class NoAnswer(Exception):
 
 
 class Watcher:
-    def __init__(self, nodes: NodeClient, aside: Aside) -> None:
+    def __init__(self, nodes: NodeClient, snoozes: Snoozes) -> None:
         self._nodes = nodes
-        self._aside = aside
+        self._snoozes = snoozes
         self.picture: Picture | None = None
         self.points: deque[Point] = deque(maxlen=POINTS_MAX)
         self._changed = asyncio.Condition()
-        self._looking = 0
-        self._asked = asyncio.Event()  # somebody began to look
+        self._open_pages = 0
+        self._asked = asyncio.Event()  # a page was opened
         self._executed: tuple[float, int] | None = None
-        self._dead_seen = 0, 2  # dead letters, and how often we have looked since their number changed
+        self._dead_seen = 0, 2  # dead letters, and how often we have polled since their number changed
         self._caused: tuple[KnownCause, ...] = ()
         self._uncaused = ""  # why the causes could not be read
 
     @contextmanager
     def watched(self) -> Iterator[None]:
         """While a page is open, the nodes are asked more often."""
-        self._looking += 1
+        self._open_pages += 1
         self._asked.set()
         try:
             yield
         finally:
-            self._looking -= 1
+            self._open_pages -= 1
 
     async def newer(self, seen: Picture | None) -> Picture:
         """Waits for a picture that is newer than ``seen``, and returns it."""
@@ -110,21 +110,21 @@ class Watcher:
     async def run(self) -> None:
         while True:
             try:
-                picture = await self._look()
+                picture = await self._poll()
             except NoAnswer as error:
                 picture = self._from_before(str(error))
-            except Exception:  # noqa: BLE001 - a bug must not end all later looks; it is logged, and pages say it
+            except Exception:  # noqa: BLE001 - a bug must not end all later polls; it is logged, and pages say it
                 _log.exception("the console could not look at the cluster")
                 picture = self._from_before("the console has an internal error; see its log")
             async with self._changed:
                 self.picture = picture
                 self._changed.notify_all()
             self._asked.clear()
-            if self._looking:
-                await asyncio.sleep(LOOK_S)
+            if self._open_pages:
+                await asyncio.sleep(POLL_S)
             else:
                 try:
-                    await asyncio.wait_for(self._asked.wait(), IDLE_LOOK_S)
+                    await asyncio.wait_for(self._asked.wait(), IDLE_POLL_S)
                 except TimeoutError:
                     continue
 
@@ -132,7 +132,7 @@ class Watcher:
         before = self.picture or Picture(at_ms=wall_ms())
         return msgspec.structs.replace(before, error=error, point=None)
 
-    async def _look(self) -> Picture:
+    async def _poll(self) -> Picture:
         raw = await self._ask("/v1/status")
         status = _convert(raw, Status)
         raw_queues = await self._ask("/v1/queues")
@@ -144,7 +144,7 @@ class Watcher:
         point = self._point(status)
         if point is not None:
             self.points.append(point)
-        found, aside = self._aside.part(
+        found, aside = self._snoozes.part(
             needs(status, suspects, causes, queues), status.fresh, do_all_answer=not status.unreachable
         )
         return Picture(
@@ -171,28 +171,28 @@ class Watcher:
 
     async def _causes(self, dead: int) -> tuple[KnownCause, ...]:
         """The causes are read again only if the number of dead letters has changed."""
-        seen, looks = self._dead_seen
-        looks = looks + 1 if dead == seen else 1
-        if looks <= 2:  # nodes record an attempt a moment after the ledger counts it, so look again once
+        seen, polls = self._dead_seen
+        polls = polls + 1 if dead == seen else 1
+        if polls <= 2:  # nodes record an attempt a moment after the ledger counts it, so poll again once
             try:
                 found = _convert(await self._ask(f"/v1/errors?hours={CAUSE_HOURS}"), Causes)
                 if found.unreachable:
-                    looks = 0  # ask again at the next look
+                    polls = 0  # ask again at the next poll
                 # If some nodes did not answer, keep the earlier causes, unless tasks were retried since.
                 if not found.unreachable or not 0 < sum(one.dead for one in self._caused) <= dead:
                     self._caused = found.errors
                 self._uncaused = ""
             except NoAnswer as error:  # for example, release 107214b7 has no /v1/errors
-                looks = 0
+                polls = 0
                 if str(error) != self._uncaused:
                     self._uncaused = str(error)
                     _log.warning("the causes of dead tasks are unknown: %s", error)
-            self._dead_seen = dead, looks
+            self._dead_seen = dead, polls
         return self._caused if dead else ()
 
     def _point(self, status: Status) -> Point | None:
         now, executed = time.monotonic(), status.tasks.get("executed", 0)
-        # While a node reads its ledger after a start, it counts old tasks anew. They were not executed just now.
+        # While a node reads its ledger after a start, it counts old tasks again. They were not executed just now.
         before, self._executed = self._executed, (now, executed) if status.fresh else None
         if before is None or not status.fresh:
             return None

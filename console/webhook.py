@@ -1,4 +1,4 @@
-"""Tells another program when something needs a person, and when it does not any more.
+"""Posts to a webhook when a problem that needs a person (a ``Need``) appears or disappears.
 
 There is no list of messages to send. The console remembers what it has told, and compares this with the present
 needs. So after an outage of the other program, or of the console, it sends what is still worth telling.
@@ -24,7 +24,7 @@ HOLD_MS = 10_000
 """How long a need must last, or be gone, before the webhook is told. So a node that restarts wakes nobody."""
 SEND_S = 10.0
 RETRY_S = 10.0
-RETRY_S_MAX = 60.0  # the longest pause between two tries, when the receiver has been away for long
+RETRY_S_MAX = 60.0  # the longest pause between two tries, when the receiver has been down for long
 PLAIN = str.maketrans({"<": "\u2039", ">": "\u203a", "@": "\uff20", "[": "\uff3b", "]": "\uff3d"})
 """In chat programs these characters make links and mentions: <!channel>, @everyone, [text](address). The text of an
 error, which may come from strangers, must do neither. Their replacements look alike, and mean nothing."""
@@ -45,7 +45,7 @@ class Notice(msgspec.Struct, frozen=True):
 
 class Notices:
     def __init__(self, told: dict[str, str], url: str = "") -> None:
-        """``told``: the titles that were told and not yet taken back, by key. ``url``: where people find the
+        """``told``: the titles that were sent as new, and not yet as gone, by key. ``url``: where people find the
         console."""
         self._told = told
         self._url = url
@@ -56,7 +56,7 @@ class Notices:
     ) -> list[tuple[str, Notice]]:
         """Returns what to tell now, by key. It stays due until ``sent`` is called.
 
-        ``is_fresh``: whether the nodes have a majority. ``do_all_answer``: whether none of them is away. If either
+        ``is_fresh``: whether the nodes have a majority. ``do_all_answer``: whether all are reachable. If either
         is False, some needs cannot be reported as gone."""
         found = {name_of(need): need for need in needs}
         gone = {key for key in self._told if key not in found and can_be_gone(key, is_fresh, do_all_answer)}
@@ -139,8 +139,8 @@ class Webhook:
 
 
 def needs_of(picture: Picture) -> tuple[Need, ...]:
-    """Returns the needs that the webhook should know of. While no node answers, the needs from the last good look
-    stay. Needs that were put aside stay, too, because they have not gone."""
+    """Returns the needs that the webhook should know of. While no node answers, the needs from the last good poll
+    stay. Snoozed needs stay, too, because they have not gone."""
     needs = (*picture.needs, *picture.aside)
     if not picture.error:
         return needs

@@ -106,7 +106,7 @@ async def test_a_task_is_submitted_under_an_id_that_makes_a_second_request_harml
 
 
 async def test_a_person_signs_in_with_a_key_until_it_is_taken_away(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(keys, "LOOK_S", 0.0)
+    monkeypatch.setattr(keys, "POLL_S", 0.0)
     monkeypatch.setattr(keys, "WRONG_S", 0.0)
     people = {
         "Bearer ann.x": ("ann", "operate"),

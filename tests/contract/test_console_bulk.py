@@ -277,9 +277,9 @@ def test_somebody_who_is_refused_again_and_again_pushes_out_no_act_of_others(
     monkeypatch.setattr(store, "ACTS_MAX", 3)
     kept = store.Store(None)
     for number in range(9):
-        kept.add_act(store.Deed(number, "ann", "cancel" if number % 2 else store.SIGN_IN, "", 0, ""))
+        kept.add_activity(store.Activity(number, "ann", "cancel" if number % 2 else store.SIGN_IN, "", 0, ""))
     for number in range(10, 99):
-        kept.add_act(store.Deed(number, "eve", store.SIGN_IN, "", 0, "eve is in no group"))
+        kept.add_activity(store.Activity(number, "eve", store.SIGN_IN, "", 0, "eve is in no group"))
     assert [act.at_ms for act in kept.acts(9, 9)] == [98, 97, 96, 8, 7, 6, 5, 4, 3]
     assert [act.at_ms for act in kept.acts(2, 1)] == [98, 8, 7, 5]
 
@@ -308,7 +308,7 @@ def test_if_the_cluster_encrypts_the_file_shows_no_text_of_tasks(tmp_path: Path)
     kept.put_view(store.View("cards", secret, "ann"))
     kept.put_note("c1", store.Note(secret, "ann", 1))
     kept.put_told("cause c1", secret)
-    kept.add_act(store.Deed(1, "ann", "retry", secret, 1, secret))
+    kept.add_activity(store.Activity(1, "ann", "retry", secret, 1, secret))
 
     def known(kept: store.Store) -> list[object]:
         (act,) = kept.acts(9, 9)

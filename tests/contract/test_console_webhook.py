@@ -57,7 +57,7 @@ async def test_what_was_told_is_not_taken_back_while_the_nodes_cannot_know_it(
 ) -> None:
     """Console and nodes start together. First no node answers, and then one that has no majority yet."""
     monkeypatch.setattr(webhook, "HOLD_MS", 0)
-    monkeypatch.setattr(watcher, "IDLE_LOOK_S", 0.01)
+    monkeypatch.setattr(watcher, "IDLE_POLL_S", 0.01)
     file = tmp_path / "console.db"
     before = Store(file)
     before.put_told("suspects ", "1 task is in doubt, and a person must decide")

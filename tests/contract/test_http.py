@@ -517,8 +517,7 @@ async def test_why_names_the_task_that_a_whole_chain_waits_for(node: FakeNode, c
     ("/v1/tasks?limit=5000", None, "limit: must be a whole number from 1 to 1000, not '5000'"),
     ("/v1/tasks?limit=1&limit=2", None, "limit: was given more than once"),
     ("/v1/tasks?state=lost", None, "state: must be one of blocked, cancelled, dead, delayed, executed, "
-     "in-doubt, paused, "
-     "retrying, running, suspect, waiting, not 'lost'"),
+     "in-doubt, paused, retrying, running, suspect, waiting, not 'lost'"),
     ("/v1/tasks?colour=red", None, "colour: unknown parameter; this path takes: after, arguments, cause, "
      "due_before, error, handler, key, limit, local, queue, since, state, text, uncopied, until"),
     ("/v1/tasks/1/cancel", {"by": "\u202eann"}, "by: must have at most 200 printable characters"),

@@ -8,7 +8,7 @@ import type { Job } from "./types";
 
 const AGAIN_MS = 2000;
 
-interface Deed {
+interface Entry {
   at_ms: number;
   who: string;
   what: string;
@@ -25,20 +25,20 @@ const ACTIONS: Record<string, string> = {
   "put aside": "snooze",
   "take back": "unsnooze",
 };
-const action = (deed: Deed) => ACTIONS[deed.what] ?? deed.what;
-const target = (deed: Deed) => deed.target.replace(/^suspect(s?)( \S+)?$/, "task$1$2 in doubt");
+const action = (entry: Entry) => ACTIONS[entry.what] ?? entry.what;
+const target = (entry: Entry) => entry.target.replace(/^suspect(s?)( \S+)?$/, "task$1$2 in doubt");
 const JOB_STATES: Partial<Record<Job["state"], string>> = { looking: "searching", ready: "not confirmed" };
-const COLUMNS: Column<Deed>[] = [
-  { name: "Time", by: (deed) => deed.at_ms },
-  { name: "User", by: (deed) => deed.who },
+const COLUMNS: Column<Entry>[] = [
+  { name: "Time", by: (entry) => entry.at_ms },
+  { name: "User", by: (entry) => entry.who },
   { name: "Action", by: action },
   { name: "Target", by: target },
-  { name: "Tasks", kind: "right", by: (deed) => deed.tasks },
+  { name: "Tasks", kind: "right", by: (entry) => entry.tasks },
   { name: "Outcome" },
 ];
 
 export function Activity() {
-  const asked = useAsked(() => get<{ jobs: Job[]; acts: Deed[] }>("v1/activity"), "activity", AGAIN_MS);
+  const asked = useAsked(() => get<{ jobs: Job[]; acts: Entry[] }>("v1/activity"), "activity", AGAIN_MS);
   if (!asked.value) return asked.error ? <Trouble text={asked.error} /> : <div class="loading" />;
   const jobs = new Map(asked.value.jobs.map((job) => [job.id, job]));
   return (
@@ -47,18 +47,18 @@ export function Activity() {
       <Trouble text={asked.error} />
       {asked.value.acts.length ? (
         <Table columns={COLUMNS} rows={asked.value.acts}>
-          {(deed) => (
-            <tr key={`${deed.at_ms} ${deed.target}`}>
+          {(entry) => (
+            <tr key={`${entry.at_ms} ${entry.target}`}>
               <td class="soft">
-                <At at={new Date(deed.at_ms).toISOString()} />
+                <At at={new Date(entry.at_ms).toISOString()} />
               </td>
-              <td>{deed.who}</td>
-              <td>{action(deed)}</td>
+              <td>{entry.who}</td>
+              <td>{action(entry)}</td>
               <td class="wide">
-                <Sentence text={target(deed)} />
+                <Sentence text={target(entry)} />
               </td>
-              <td class="right">{deed.tasks > 0 && number(deed.tasks)}</td>
-              <td>{deed.job ? <Progress id={deed.job} job={jobs.get(deed.job)} /> : deed.outcome || "done"}</td>
+              <td class="right">{entry.tasks > 0 && number(entry.tasks)}</td>
+              <td>{entry.job ? <Progress id={entry.job} job={jobs.get(entry.job)} /> : entry.outcome || "done"}</td>
             </tr>
           )}
         </Table>

@@ -116,39 +116,23 @@ def test_without_json_a_person_gets_a_table(asking, capsys):
     assert "1 task in doubt waits for a person" in said.err
 
 
-def test_a_person_learns_that_all_depends_on_the_only_voter(asking, capsys):
-    status = {
-        **STATUS,
-        "nodes": [{"node": "n1", "partitions": [0]}],
-        "partitions": [{}],
-        "unreachable": ["n2"],
-    }
-    with serving({"GET /v1/status": (200, status | {"voters": ["n1"]})}) as node:
-        asking("status", nodes=[node])
-        assert run(["status"]) == 0
-    assert (
-        "only n1 votes, and without it no task starts; the other nodes have no vote\n"
-        in capsys.readouterr().err
-    )
+NODES = [{"node": name, "partitions": [at] * (at < 2)} for at, name in enumerate(("n1", "n2", "n4"))]
 
 
-def test_a_person_learns_that_tasks_are_not_counted_without_the_log(asking, capsys):
-    status = {**STATUS, "nodes": [{"node": "n1", "partitions": [0], "lacks": "log"}], "partitions": [{}]}
+@pytest.mark.parametrize(
+    ("fields", "remark"),
+    [
+        ({"voters": ["n1"]}, "only n1 votes, and without it no task starts; the other nodes have no vote"),
+        ({"voters": ["n1", "n2", "n3"]}, "n1, n2, n3 vote, and 0 of them may fail; the other nodes have no"),
+        ({}, "no tasks for n4: there are fewer partitions than nodes"),
+        ({"nodes": [NODES[0] | {"lacks": "log"}]}, "n1 has no log, so more tasks may wait than are counted"),
+    ],
+)
+def test_status_says_who_votes_and_which_node_cannot_work(asking, capsys, fields, remark):
+    status = {**STATUS, "nodes": NODES, "partitions": [{}, {}], "unreachable": ["n3"], **fields}
     with serving({"GET /v1/status": (200, status)}) as node:
-        asking("status", nodes=[node])
-        assert run(["status"]) == 0
-    assert "n1 has no log, so more tasks may wait than are counted here" in capsys.readouterr().err
-
-
-def test_a_person_learns_who_votes_and_how_many_of_them_may_fail(asking, capsys):
-    nodes = [{"node": name, "partitions": [at] * (at < 2)} for at, name in enumerate(("n1", "n2", "n4"))]
-    status = {**STATUS, "nodes": nodes, "partitions": [{}, {}], "unreachable": ["n3"]}
-    with serving({"GET /v1/status": (200, status | {"voters": ["n1", "n2", "n3"]})}) as node:
-        asking("status", nodes=[node])
-        assert run(["status"]) == 0
-    said = capsys.readouterr().err
-    assert "n1, n2, n3 vote, and 0 of them may fail; the other nodes have no vote\n" in said
-    assert "no tasks for n4: there are fewer partitions than nodes\n" in said
+        assert run(["status", "--cluster", node.url]) == 0
+    assert remark in capsys.readouterr().err
 
 
 def test_without_json_an_error_is_one_line_on_standard_error(capsys):
@@ -370,7 +354,7 @@ def test_waiting_ends_when_the_cluster_says_that_it_is_idle(asking):
     assert (code, document["idle"], document["tasks"]) == (0, True, COUNTS)
 
 
-def test_waiting_goes_on_while_a_suspect_needs_no_person(asking):
+def test_waiting_goes_on_while_a_task_in_doubt_needs_no_person(asking):
     said = iter([status_of() | {"held": 0}, status_of(running=1) | {"held": 0}, status_of()])
     with serving({"GET /v1/status": lambda asked: (200, next(said))}) as node:
         code, document, _ = asking("wait", "--idle", nodes=[node])
@@ -384,7 +368,7 @@ def test_waiting_in_vain_is_a_failure(asking):
     assert document["error"] == "not idle after 0 s: 2 waiting"
 
 
-def test_all_that_wait_for_a_person_are_ruled_under_the_fences_that_were_listed(asking):
+def test_all_that_wait_for_a_person_are_resolved_under_the_fences_that_were_listed(asking):
     def page(asked):
         first = "after" not in asked.path
         checked = {"id": "9", "fence": 5, "held": False}  # a check will tell: nobody's to rule on
@@ -421,7 +405,7 @@ def test_a_resolution_names_the_current_fence_or_the_given_one(asking, command):
             assert json.loads(node.asked[-1].body)["fences"] == [fence]
 
 
-def test_a_ruling_that_misses_a_suspect_is_a_failure(asking):
+def test_a_resolution_that_misses_a_task_in_doubt_is_a_failure(asking):
     outcomes = [{"id": "2", "outcome": "no suspect: executed"}, {"id": "1", "outcome": "ruled"}]
     answers = {
         "GET /v1/tasks/1": (200, {"state": "suspect", "fence": 3}),
@@ -435,7 +419,7 @@ def test_a_ruling_that_misses_a_suspect_is_a_failure(asking):
     assert (code, document["ruled"], document["outcomes"]) == (1, 1, outcomes)
 
 
-def test_a_ruling_under_an_old_fence_says_that_the_task_was_lost_again(asking):
+def test_a_resolution_under_an_old_fence_says_that_the_task_was_lost_again(asking):
     outcomes = [{"id": "1", "outcome": "lost again"}]
     refused = (409, {"error": "none of these tasks is in doubt", "field": "ids", "outcomes": outcomes})
     with serving({"POST /v1/suspects/rule": refused}) as node:

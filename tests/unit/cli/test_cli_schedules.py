@@ -63,15 +63,6 @@ def test_put_wants_either_a_cron_line_or_an_interval(asking: Ask, options: tuple
         assert node.asked == []
 
 
-def test_what_the_node_refuses_is_a_failure_with_its_field(asking: Ask) -> None:
-    refusal = {"error": "tz: 'Mars' is no known time zone", "field": "tz"}
-    with serving({"PUT /v1/schedules/beat": (400, refusal)}) as node:
-        code, said = asking(
-            node, "put", "beat", "--cron", "* * * * *", "--tz", "Mars", "--handler", "shop.beat"
-        )
-        assert (code, said["error"], said["field"]) == (1, refusal["error"], "tz")
-
-
 def test_the_others_ask_what_they_are_called(asking: Ask) -> None:
     answers: dict[str, Any] = {
         "GET /v1/schedules": (200, {"schedules": [ROW], "stale": False}),

@@ -34,7 +34,7 @@ def test_a_node_that_is_down_matters_only_if_its_vote_is_needed(cluster, restart
     ("other", "announced"), [("n1", [True, False, False, True]), ("n3", [True, True, True])]
 )
 def test_of_two_restarts_at_once_that_of_the_higher_name_gives_way(cluster, monkeypatch, other, announced):
-    monkeypatch.setattr(turns, "LOOK_S", 0)
+    monkeypatch.setattr(turns, "POLL_S", 0)
     lock = cluster.node_dir("n2") / RESTART_LOCK
     states = iter([{"up": True, "restarts": True}, {"up": False}])
     seen = []

@@ -111,13 +111,13 @@ def test_a_restarted_node_that_its_supervisor_leaves_down_is_started(
     monkeypatch.setattr(starting, "start_node", start)
     watch = RestartWatch(cluster, ("n1", "n2"))
     with hold_lock(cluster.node_lock("n1"), "n1"):
-        watch.look()
+        watch.check()
         assert started == []
         monkeypatch.setattr(starting, "DOWN_S", 0.0)
-        watch.look()
+        watch.check()
         assert started == ["n2"]
         with pytest.raises(CliError, match="n2 ended with 1"):
-            watch.look()
+            watch.check()
 
 
 def test_a_machine_that_has_lost_its_only_node_is_told_how_to_get_another(tmp_path: Path) -> None:

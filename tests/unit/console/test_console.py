@@ -8,9 +8,9 @@ from pathlib import Path
 
 import msgspec
 
-from oncekeeper.console.access import LINK_S, SESSION, SESSION_S, Door, Person, Seal, Signer
-from oncekeeper.console.aside import Aside
+from oncekeeper.console.access import LINK_S, SESSION, SESSION_S, OneTimeLinks, Person, Seal, Signer
 from oncekeeper.console.node_client import Answer
+from oncekeeper.console.snoozes import Snoozes
 from oncekeeper.console.store import Store
 from oncekeeper.console.watcher import Watcher
 from oncekeeper.node.views.attention.needs import (
@@ -52,7 +52,7 @@ def status(**changes: object) -> Status:
 
 def test_a_link_lets_its_person_in_once() -> None:
     signer = Signer("token", Clock())
-    door = Door(signer, Store(None), Clock())
+    door = OneTimeLinks(signer, Store(None), Clock())
     link = signer.link(Person("bob", may_act=False))
     assert door.enter(link) == Person("bob", may_act=False, is_admin=False)
     assert door.enter(link) is None
@@ -67,7 +67,7 @@ def test_a_session_of_an_earlier_release_makes_nobody_an_admin() -> None:
 def test_a_link_ends_after_ten_minutes_and_a_session_after_twelve_hours() -> None:
     clock = Clock()
     signer = Signer("token", clock)
-    door = Door(signer, Store(None), clock)
+    door = OneTimeLinks(signer, Store(None), clock)
     link, session = signer.link(ANN), signer.session(ANN)
     clock.ms += 1000 * LINK_S
     assert door.enter(link) is None
@@ -84,10 +84,10 @@ def test_a_link_from_before_the_file_knew_used_links_is_refused_because_it_may_b
     old = signer.link(ANN)
     clock.ms += 1
     for _ in range(2):  # also after a restart
-        door = Door(signer, Store(tmp_path / "console.db"), clock)
+        door = OneTimeLinks(signer, Store(tmp_path / "console.db"), clock)
         assert door.enter(old) is None
     clock.ms -= 3600_000  # it was wrong
-    assert Door(signer, Store(tmp_path / "console.db"), clock).enter(signer.link(ANN)) == ANN
+    assert OneTimeLinks(signer, Store(tmp_path / "console.db"), clock).enter(signer.link(ANN)) == ANN
 
 
 def test_used_links_are_forgotten_when_they_are_too_old_anyway(tmp_path: Path) -> None:
@@ -95,7 +95,7 @@ def test_used_links_are_forgotten_when_they_are_too_old_anyway(tmp_path: Path) -
     signer = Signer("token", clock)
     store = Store(tmp_path / "console.db")
     for _ in range(9):
-        assert Door(signer, store, clock).enter(signer.link(ANN)) == ANN
+        assert OneTimeLinks(signer, store, clock).enter(signer.link(ANN)) == ANN
         clock.ms += 400 * LINK_S
     rows = store._db.execute("SELECT made_ms FROM used_links WHERE nonce <> ''").fetchall()
     assert len(rows) == 3
@@ -181,8 +181,8 @@ async def test_causes_that_cannot_be_read_for_a_moment_are_not_forgotten() -> No
             answer = {"errors": [{"cause": "c1", "title": "refused", "dead": 12}]}
             return Answer(next(caused), msgspec.json.encode(answer))
 
-    watching = Watcher(FakeNodes(), Aside(Store(None)))  # type: ignore[arg-type]
-    seen = [[need.kind for need in (await watching._look()).needs] for _ in range(7)]
+    watching = Watcher(FakeNodes(), Snoozes(Store(None)))  # type: ignore[arg-type]
+    seen = [[need.kind for need in (await watching._poll()).needs] for _ in range(7)]
     assert seen == [["cause"]] * 3 + [["cause", "dead"]] * 4
     assert next(caused, None) is None, "they are asked for until they are known"
 
@@ -200,7 +200,7 @@ async def test_causes_that_only_a_node_knows_which_is_away_stay_in_the_list() ->
             return Answer(200, msgspec.json.encode({"errors": rows, "unreachable": self.away}))
 
     nodes = FakeNodes()
-    watching = Watcher(nodes, Aside(Store(None)))  # type: ignore[arg-type]
+    watching = Watcher(nodes, Snoozes(Store(None)))  # type: ignore[arg-type]
     seen = []
     for dead, nodes.known, nodes.away in answers:
         seen += [cause.dead for cause in await watching._causes(dead)]
@@ -212,13 +212,13 @@ def test_what_was_put_aside_comes_back_if_it_becomes_more_or_comes_again(tmp_pat
         return [Need("cause", f"{count} dead letters", count=count, search="c1")] * bool(count)
 
     file = tmp_path / "console.db"
-    aside = Aside(Store(file))
+    aside = Snoozes(Store(file))
     assert aside.part(dead(12), is_fresh=True) == (tuple(dead(12)), ())
     aside._put("cause c1", 12)
     for count in (12, 9):  # some were retried
         assert aside.part(dead(count), is_fresh=True) == ((), tuple(dead(count)))
     assert aside.part(dead(0), is_fresh=False) == ((), ())
-    aside = Aside(Store(file))
+    aside = Snoozes(Store(file))
     assert aside.part(dead(9), is_fresh=True) == ((), tuple(dead(9)))
     assert aside.part(dead(10), is_fresh=True) == (tuple(dead(10)), ())
     aside._put("cause c1", 10)
@@ -231,7 +231,7 @@ def test_what_was_put_aside_stays_so_while_the_node_that_knows_it_is_away() -> N
         Need("cause", "12 dead letters", count=12, search="c1"),
         Need("queue", "Queue q is paused"),
     )
-    aside = Aside(Store(None))
+    aside = Snoozes(Store(None))
     aside.part([cause, paused], is_fresh=True)
     for need in (cause, paused):
         aside._put(name_of(need), need.count)
@@ -243,7 +243,7 @@ def test_another_trouble_of_a_node_is_not_put_aside_with_the_first() -> None:
     def troubles(*notes: str) -> list[Need]:
         return list(needs(status(nodes=(NodeSummary("n1", notes=notes),)), [], [], []))
 
-    aside = Aside(Store(None))
+    aside = Snoozes(Store(None))
     aside._put(name_of(troubles("the disk is almost full: 9.3 GB are free")[0]), 1)
     full, damaged = troubles("the disk is almost full: 9.1 GB are free", "history.db cannot be written")
     assert aside.part([full, damaged], is_fresh=True) == ((damaged,), (full,))
@@ -254,7 +254,7 @@ def test_a_new_failure_does_not_bring_back_old_ones_before_its_cause_is_known() 
     def dead(count: int) -> Need:
         return Need("dead", f"{count} dead letters", count=count)
 
-    aside = Aside(Store(None))
+    aside = Snoozes(Store(None))
     aside._put(name_of(dead(5)), 5)
     for count in (6, 5, 6):
         assert aside.part([dead(count)], is_fresh=True) == ((), (dead(count),))

@@ -1,5 +1,4 @@
-"""Requests that the console answers from its own file: acts on many tasks, saved searches, notes, and who did
-what."""
+"""Requests that the console answers from its own file: bulk actions, saved searches, notes and the activity log."""
 
 from __future__ import annotations
 
@@ -12,7 +11,7 @@ from msgspec import Meta
 from oncekeeper.console.bulk import BulkJobs
 from oncekeeper.console.node_client import NodeClient
 from oncekeeper.console.requests import PERSON, RequestRefused, decode, reply
-from oncekeeper.console.store import BulkJob, Deed, Note, Store, View
+from oncekeeper.console.store import Activity, BulkJob, Note, Store, View
 from oncekeeper.message.times import wall_ms
 from oncekeeper.text.cutting import cut
 
@@ -23,8 +22,8 @@ VIEWS_MAX = 100
 FIND = frozenset({"state", "handler", "queue", "text", "key", "error", "cause", "since", "until"})
 """The parameters that a job's search may have: those of GET /v1/tasks, except the ones for paging."""
 STATES = {"retry": ("dead",), "close": ("dead",), "cancel": ("waiting", "delayed")}
-"""The states that a job may search for. The nodes would refuse the act for tasks in other states. Cancelled tasks
-could be retried, but a search finds only the newest of them."""
+"""The states that a job may search for. The nodes would refuse the action for tasks in other states. Cancelled
+tasks could be retried, but a search finds only the newest of them."""
 
 Line = Annotated[str, Meta(max_length=1000)]
 
@@ -48,7 +47,7 @@ class NewView(msgspec.Struct, forbid_unknown_fields=True):
 
 class NewNote(msgspec.Struct, forbid_unknown_fields=True):
     cause: Annotated[str, Meta(min_length=1, max_length=100)]
-    title: Line = ""  # of the cause, for the list of all acts
+    title: Line = ""  # of the cause, for the activity log
     text: Annotated[str, Meta(max_length=500)] = ""
 
 
@@ -57,7 +56,7 @@ class JobAnswer(msgspec.Struct):
     states: dict[str, int]  # what became of the tasks
 
 
-class KeptRoutes:
+class StoreRoutes:
     def __init__(self, nodes: NodeClient, store: Store) -> None:
         self.jobs = BulkJobs(nodes, store)
         self._store = store
@@ -82,7 +81,7 @@ class KeptRoutes:
         if asked.find.get("state") not in STATES[asked.act]:
             raise RequestRefused(400, f"find.state: must be {' or '.join(STATES[asked.act])}", "find")
         job = BulkJob(**msgspec.structs.asdict(asked), by=request[PERSON].name, made_ms=wall_ms())
-        self.jobs.look(job)
+        self.jobs.search(job)
         return reply(JobAnswer(job, {}))
 
     async def _get_job(self, request: web.Request) -> web.Response:
@@ -130,7 +129,7 @@ class KeptRoutes:
         name, text = request[PERSON].name, " ".join(asked.text.split())
         self._store.put_note(asked.cause, Note(text, name, wall_ms()))
         what = "note" if text else "delete note"
-        self._store.add_act(Deed(wall_ms(), name, what, asked.title or asked.cause, 0, ""))
+        self._store.add_activity(Activity(wall_ms(), name, what, asked.title or asked.cause, 0, ""))
         return await self._get_notes(request)
 
     async def _get_activity(self, request: web.Request) -> web.Response:
