@@ -100,7 +100,7 @@ def check_option_names(
             raise TypeError(f"{what}: {name} is no option; {hint}")
 
 
-def either(name: str, value: T | None, old_name: str, old_value: T | None) -> tuple[str, T | None]:
+def either(name: str, value: T, old_name: str, old_value: T) -> tuple[str, T]:
     """For an option with two names: returns the name that the caller used, for error messages, and the value.
     Raises InvalidTask if both were given."""
     if old_value is None:
