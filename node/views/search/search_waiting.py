@@ -176,6 +176,11 @@ class _Lister:
             batch if wanted.state in (ShownState.WAITING, "blocked") else None
         )
         known = Circumstances(batch.queue, due_ms_of(batch, entry.row), dependency)
+        # These two checks only save time, when a search passes thousands of tasks.
+        if wanted.state == "blocked" and not dependency:
+            return
+        if wanted.state == ShownState.DELAYED and not known.due_ms and self._permits == []:
+            return  # there is no retry and no debounce
         for part, status in statuses(self._node.ledger, batch.ids, known, wall_ms()):
             if wanted.fits_status(status):
                 yield from (_Match(task_id, entry, index, status) for index, task_id in enumerate(part, at))

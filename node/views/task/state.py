@@ -86,7 +86,10 @@ class TaskStatus(NamedTuple):
     @property
     def label(self) -> str:
         """The state as people see it, with "retrying", "blocked" and "paused" as states of their own."""
-        return next((label for reason, label in _LABELS.items() if reason in self.reason), str(self.state))
+        for reason, label in _LABELS.items() if self.reason else ():
+            if reason in self.reason:
+                return label
+        return str(self.state)
 
 
 class Circumstances(NamedTuple):
