@@ -28,7 +28,7 @@ from oncekeeper.node.history.store import HistoryStore
 from oncekeeper.node.links import Link
 from oncekeeper.node.pools.events import HandlerStats
 from oncekeeper.node.pools.pulled import PulledTasks
-from oncekeeper.node.telemetry.activity import Activity
+from oncekeeper.node.telemetry.activity import TaskActivity
 from oncekeeper.node.telemetry.node_counts import NodeCounts
 from oncekeeper.node.telemetry.stall import Stall
 from oncekeeper.raft.ledger.commands import Answer, Command
@@ -392,7 +392,7 @@ class NodeApi(LedgerAndLog, Protocol):
         wait for that on this node."""
         ...
 
-    def activity(self, task_id: TaskId) -> Activity: ...
+    def activity(self, task_id: TaskId) -> TaskActivity: ...
 
     def progress(self, task_id: TaskId) -> TaskProgress | None:
         """Returns the progress that a task on this node has reported, if any."""

@@ -33,7 +33,7 @@ from oncekeeper.node.operations.change_schedules import schedule_keys
 from oncekeeper.node.operations.shared_submits import SharedSubmits
 from oncekeeper.node.pools.events import HandlerStats, WorkerStartError
 from oncekeeper.node.pools.pulled import PulledTasks
-from oncekeeper.node.telemetry.activity import STUCK, Activity, NodeStep
+from oncekeeper.node.telemetry.activity import STUCK, NodeStep, TaskActivity
 from oncekeeper.node.telemetry.stall import told
 from oncekeeper.node.views.attention.stalls import StallWatch
 from oncekeeper.raft.ledger.commands import AllocateIds, Answer, Command, Extend
@@ -286,14 +286,14 @@ class LocalNodeApi:
         group = self._node.log.group
         return group is not None and group.skip(partition)
 
-    def activity(self, task_id: TaskId) -> Activity:
+    def activity(self, task_id: TaskId) -> TaskActivity:
         if self.ledger.describe(task_id).state in ("executed", "dead", "cancelled", "merged"):
-            return Activity()
+            return TaskActivity()
         does, stall = self._node.coordinator.where(task_id), self.watch.stall_of(task_id)
         stuck = ". ".join(told(stall)) if stall else ""
         endings = (does and f"{does}.", stuck and STUCK + stuck)
         text = " ".join(f"Node {self._node.config.node_id} {ending}" for ending in endings if ending)
-        return Activity(text, _STEPS.get(SliceState(does), "") if does else "", stuck)
+        return TaskActivity(text, _STEPS.get(SliceState(does), "") if does else "", stuck)
 
     def progress(self, task_id: TaskId) -> TaskProgress | None:
         return self._node.pools.progress(task_id) if self._node.config.app else None

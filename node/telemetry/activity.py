@@ -20,7 +20,7 @@ class NodeStep(StrEnum):
     """It lacks the handler."""
 
 
-class Activity(NamedTuple):
+class TaskActivity(NamedTuple):
     text: str = ""  # for people; empty if the task has ended, or the node has not read it
     step: str = ""  # a NodeStep; empty for any other step
     stuck: str = ""  # the cause and the remedy, if the task will not move without a person

@@ -40,7 +40,7 @@ from oncekeeper.node.http.server import HttpServer
 from oncekeeper.node.leader.task_requeuer import Verdicts, append_again
 from oncekeeper.node.pools.events import HandlerStats
 from oncekeeper.node.pools.pulled import PulledTasks
-from oncekeeper.node.telemetry.activity import Activity
+from oncekeeper.node.telemetry.activity import TaskActivity
 from oncekeeper.node.telemetry.node_counts import NodeCounts
 from oncekeeper.node.telemetry.stall import Stall
 from oncekeeper.node.telemetry.task_output import TaskOutputs
@@ -225,8 +225,8 @@ class FakeNode:
     def skip(self, partition: int) -> bool:
         return partition in self.stuck and not self.stuck.discard(partition)
 
-    def activity(self, task_id: TaskId) -> Activity:
-        return Activity(self.does.get(task_id, ""))
+    def activity(self, task_id: TaskId) -> TaskActivity:
+        return TaskActivity(self.does.get(task_id, ""))
 
     def printed(self, task: str) -> list[TaskOutput]:
         return self.outputs.of(task)

@@ -8,7 +8,7 @@ import pytest
 
 from oncekeeper.node.coordinator.base.slices import SliceState
 from oncekeeper.node.coordinator.claimer import EXPIRED
-from oncekeeper.node.telemetry.activity import STUCK, Activity, NodeStep
+from oncekeeper.node.telemetry.activity import STUCK, NodeStep, TaskActivity
 from oncekeeper.node.telemetry.notes import NoteTopic, topic_of
 from oncekeeper.node.views.task.histories import TaskHistory
 from oncekeeper.node.views.task.state import BROUGHT_BACK
@@ -33,8 +33,8 @@ def test_stored_texts_and_those_that_releases_search_for_are_unchanged() -> None
 @pytest.mark.parametrize("step", NodeStep)
 def test_the_sentence_of_a_node_without_codes_says_what_its_codes_would(step: NodeStep) -> None:
     text = f"Node n2 {SliceState[step.name].value}. Node n2 {STUCK}No program fetches tasks."
-    assert TaskHistory(now=text).activity == Activity(text, step, "No program fetches tasks.")
-    assert TaskHistory(now=text, step="").activity == Activity(text)
+    assert TaskHistory(now=text).activity == TaskActivity(text, step, "No program fetches tasks.")
+    assert TaskHistory(now=text, step="").activity == TaskActivity(text)
 
 
 @pytest.mark.parametrize(("file", "text", "topic"), [

@@ -11,7 +11,7 @@ from oncekeeper.context import TaskProgress
 from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.node.api import MissingAnswer, NodeApi, ask_all
 from oncekeeper.node.history.model import Attempt, Ending, HistoryAway, RecordedEvent
-from oncekeeper.node.telemetry.activity import STUCK, Activity, NodeStep
+from oncekeeper.node.telemetry.activity import STUCK, NodeStep, TaskActivity
 from oncekeeper.node.views.task.decisions import earliest
 from oncekeeper.node.views.task.merged_tasks import recorded_lead
 
@@ -37,11 +37,11 @@ class TaskHistory(msgspec.Struct, frozen=True):
     stuck: str = ""
 
     @property
-    def activity(self) -> Activity:
+    def activity(self) -> TaskActivity:
         if self.step is not None:
-            return Activity(self.now, self.step, self.stuck)
+            return TaskActivity(self.now, self.step, self.stuck)
         step = next((step for step, words in _OLD_STEPS.items() if words in self.now), "")
-        return Activity(self.now, step, self.now.partition(STUCK)[2])
+        return TaskActivity(self.now, step, self.now.partition(STUCK)[2])
 
 
 async def local_history(node: NodeApi, task_id: TaskId) -> TaskHistory:

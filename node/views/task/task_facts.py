@@ -14,7 +14,7 @@ import msgspec
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.history.model import Attempt, RecordedEvent
-from oncekeeper.node.telemetry.activity import Activity
+from oncekeeper.node.telemetry.activity import TaskActivity
 from oncekeeper.node.views.task.limits_of_task import TaskLimit
 from oncekeeper.node.views.task.merged_tasks import recorded_lead
 from oncekeeper.node.views.task.state import Reason, ShownState, TaskStatus
@@ -77,7 +77,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     parked_reason: str = ""
     attempts: tuple[Attempt, ...] = ()
     events: tuple[RecordedEvent, ...] = ()
-    activities: tuple[Activity, ...] = ()  # of each node that has the task in memory
+    activities: tuple[TaskActivity, ...] = ()  # of each node that has the task in memory
     unreachable: tuple[str, ...] = ()  # nodes whose history is missing here
     on_doubt: str = ""  # the handler's policy, where it is known
     lacks_handler: bool = False  # the application that runs now does not register it

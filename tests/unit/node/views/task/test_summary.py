@@ -10,7 +10,7 @@ import pytest
 from oncekeeper.context import TaskProgress
 from oncekeeper.node.coordinator.claimer import EXPIRED
 from oncekeeper.node.history.model import Ending, EventKind
-from oncekeeper.node.telemetry.activity import Activity
+from oncekeeper.node.telemetry.activity import TaskActivity
 from oncekeeper.node.views.task.state import Reason
 from oncekeeper.node.views.task.summary import summary
 from oncekeeper.node.views.task.task_facts import Awaited, Facts
@@ -50,7 +50,7 @@ SHORT: dict[str, tuple[Facts, list[str]]] = {
     ),
     "running on node n2, in attempt 2": (
         facts("running", TaskState("claimed", 350, 5, "n2", 4, 2), progress=TaskProgress(1520.0, 2000, "rows"),
-              activities=(Activity(stuck="No program fetches tasks."),)),
+              activities=(TaskActivity(stuck="No program fetches tasks."),)),
         ["Its progress is 1,520 of 2,000: rows.", "It is stuck. No program fetches tasks."],
     ),
     "executed: it ended 10 minutes ago on node n2, and took 35 ms": (

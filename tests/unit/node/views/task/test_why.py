@@ -9,7 +9,7 @@ import pytest
 
 from oncekeeper.dedup.ids import Ids, ids_of, keyed_id
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent
-from oncekeeper.node.telemetry.activity import Activity, NodeStep
+from oncekeeper.node.telemetry.activity import NodeStep, TaskActivity
 from oncekeeper.node.views.task.state import ShownState
 from oncekeeper.node.views.task.summary import summary
 from oncekeeper.node.views.task.task_facts import Facts, LogEntryRef
@@ -58,7 +58,7 @@ CASES: dict[str, tuple[Facts, list[str]]] = {
         facts(
             "waiting",
             TaskState("new", attempt=1),
-            activities=(Activity("Node n1 has no handler for it, and waits for a node that has one."),),
+            activities=(TaskActivity("Node n1 has no handler for it, and waits for a node that has one."),),
         ),
         [
             *SUBMITTED,
@@ -283,7 +283,7 @@ def test_a_node_without_evidence_is_not_said_to_have_seen_a_start() -> None:
 
 
 def test_a_claimed_task_is_not_said_to_wait_for_a_claim() -> None:
-    now = Activity("Node n1 claims it soon.", NodeStep.READY), Activity("Node n2 runs it.")
+    now = TaskActivity("Node n1 claims it soon.", NodeStep.READY), TaskActivity("Node n2 runs it.")
     assert story(facts("waiting", TaskState("new"), activities=now[:1]))[-1] == now[0].text
     assert story(facts("running", TaskState("claimed", 311, 5, "n2", 4, 1), activities=now))[3:] == [
         now[1].text
