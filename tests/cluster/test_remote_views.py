@@ -77,7 +77,7 @@ def test_tasks_wait_in_plain_sight_until_a_worker_has_their_handler_and_a_typo_i
         assert "No remote worker has ever connected" in said(cluster, task)
         wait_need(cluster, NO_WORKER, "No remote worker has ever connected")
 
-        cluster.start_worker("old", "--threads", "2")
+        cluster.start_worker("old", "--threads", "1", "--cpu-workers", "1")
         wait_need(cluster, NO_WORKER, "No remote worker has declared the handler 'remote.fresh'")
         assert "Did you mean remote.short?" in refusal(cluster, "submit", "remote.shrot")
         with pytest.raises(InvalidTask, match=r"Did you mean remote\.short"):
