@@ -46,7 +46,7 @@ from oncekeeper.raft.ledger.commands import (
     Testified,
 )
 from oncekeeper.raft.ledger.leases import LEASES_SINCE
-from oncekeeper.raft.ledger.limit_queue import TICKET_MS, Ticket, Waiter
+from oncekeeper.raft.ledger.limit_queue import TICKET_MS, LimitTicket, Waiter
 from oncekeeper.raft.ledger.limits import ANY_REVISION, NO_LIMIT, START_WITHIN_MS_MAX
 from oncekeeper.raft.ledger.state import LedgerCorrupt, LedgerState, TaskValue, check_number, put, reject
 from oncekeeper.raft.ledger.suspects import Word, standing, take_word
@@ -94,7 +94,7 @@ def claim(state: LedgerState, command: Claim) -> Answered:
     if command.scopes and state.version >= 2:
         if budget.refused:
             until_ms = state.now_ms + budget.wait_ms + TICKET_MS
-            state.limits.refused(Ticket(waiter, turn, until_ms), budget.granted, state.version)
+            state.limits.refused(LimitTicket(waiter, turn, until_ms), budget.granted, state.version)
         else:
             state.limits.satisfied(waiter)
     return Answered(tuple(spans))

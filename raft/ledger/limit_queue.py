@@ -1,6 +1,6 @@
 """The queue in which sessions wait for limits, oldest task first. It exists from ledger version 6 on.
 
-If a limit refuses a session's claim, the session gets a ``Ticket``. It names all limited queues and handlers that
+A session whose claim a limit refuses gets a ``LimitTicket``. It names all limited queues and handlers that
 the tasks need (``scopes``), and since when the oldest of these tasks could run (``turn``). Tickets are sorted by
 that time, and all scopes share this one order. With an order for each scope, two sessions could each be first in
 one scope, and wait for each other for ever.
@@ -38,18 +38,18 @@ class Waiter(msgspec.Struct, frozen=True, array_like=True):
     scopes: Scopes
 
 
-class Ticket(msgspec.Struct, frozen=True, array_like=True):
+class LimitTicket(msgspec.Struct, frozen=True, array_like=True):
     waiter: Waiter
     turn: Turn
     until_ms: int
 
 
 class LimitQueue:
-    def __init__(self, tickets: Iterable[Ticket] = ()) -> None:
+    def __init__(self, tickets: Iterable[LimitTicket] = ()) -> None:
         self.tickets = list(tickets)
         """Sorted by turn. Of equal turns, the one that came first is in front."""
 
-    def ticket_of(self, waiter: Waiter) -> Ticket | None:
+    def ticket_of(self, waiter: Waiter) -> LimitTicket | None:
         return next((ticket for ticket in self.tickets if ticket.waiter == waiter), None)
 
     def awaits(self, scope: str) -> bool:
@@ -71,7 +71,7 @@ class LimitQueue:
                     rivals[scope] = rivals.get(scope, 0) + 1
         return min(free(scope) // (rivals.get(scope, 0) + 1) for scope in waiter.scopes)
 
-    def enter(self, new: Ticket) -> None:
+    def enter(self, new: LimitTicket) -> None:
         """Gives the waiter this ticket instead of the one that it had."""
         for at, ticket in enumerate(self.tickets):
             if ticket.waiter == new.waiter and ticket.turn == new.turn:
@@ -90,7 +90,7 @@ class LimitQueue:
         earlier, too. Otherwise a session that has no such tasks any more could hold up the others for a day.
         """
         self.tickets = [
-            Ticket(
+            LimitTicket(
                 ticket.waiter,
                 ticket.turn,
                 min(ticket.until_ms, now_ms + wait_ms(ticket.waiter.scopes) + TICKET_MS),

@@ -34,7 +34,7 @@ import msgspec
 
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.runmap import RunMap
-from oncekeeper.raft.ledger.limit_queue import LimitQueue, Ticket, Turn, Waiter
+from oncekeeper.raft.ledger.limit_queue import LimitQueue, LimitTicket, Turn, Waiter
 from oncekeeper.raft.ledger.limit_queue import Scopes as Scopes
 
 LIMIT_QUEUE_SINCE = 6
@@ -147,7 +147,7 @@ class LimitTable:
             tuple(self.charged.items()),
         )
 
-    def load(self, row: LimitsRow, tickets: Iterable[Ticket]) -> None:
+    def load(self, row: LimitsRow, tickets: Iterable[LimitTicket]) -> None:
         self.queue = LimitQueue(tickets)
         self.revision = row.revision
         self.by_scope = dict(row.by_scope)
@@ -214,7 +214,7 @@ class LimitTable:
             before = usage.grants.pop().count if usage.grants and usage.grants[-1].fence == fence else 0
             usage.grants.append(Grants(fence, fence, before + count, within_ms=within_ms))
 
-    def refused(self, ticket: Ticket, got: int, version: int) -> None:
+    def refused(self, ticket: LimitTicket, got: int, version: int) -> None:
         """A session got fewer tasks than it asked for. If it got some, it loses the ticket that it had."""
         if got:
             self.satisfied(ticket.waiter)

@@ -38,7 +38,7 @@ from oncekeeper.dedup.runmap import batches
 from oncekeeper.dedup.views import in_pieces
 from oncekeeper.raft.ledger.absences import GRACES_SINCE
 from oncekeeper.raft.ledger.codec import CodecError, seal_pieces
-from oncekeeper.raft.ledger.limit_queue import Ticket
+from oncekeeper.raft.ledger.limit_queue import LimitTicket
 from oncekeeper.raft.ledger.limits import LimitsRow
 from oncekeeper.raft.ledger.state import (
     FAILED_APART_SINCE,
@@ -89,7 +89,7 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     stopped: tuple[tuple[Ids, str], ...] = ()
     access: tuple[tuple[str, Access], ...] = ()
     pasts: tuple[tuple[Ids, Past], ...] = ()
-    places: tuple[Ticket, ...] = ()
+    places: tuple[LimitTicket, ...] = ()
     leases: tuple[WorkerLease, ...] = ()
     leases_given: int = 0
     codes: tuple[tuple[bytes, WorkerCode], ...] = ()
