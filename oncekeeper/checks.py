@@ -63,9 +63,10 @@ def sql(
     """Records each task in the same transaction as its effect.
 
     When a handler with this strategy commits a transaction that wrote on ``engine``, the task's id is inserted into
-    ``table`` ("name" or "schema.name") in that transaction. Workers create the table when they start. ``engine`` is
-    a SQLAlchemy engine for PostgreSQL or SQLite; an async handler needs an AsyncEngine. ``engine`` may also be a
-    URL; then the handler must write through the attribute ``engine`` of the returned object. Rules:
+    ``table`` ("name" or "schema.name") in that transaction. This row is the task's *mark*. Workers create the table
+    when they start. ``engine`` is a SQLAlchemy engine for PostgreSQL or SQLite; an async handler needs an
+    AsyncEngine. ``engine`` may also be a URL; then the handler must write through the attribute ``engine`` of the
+    returned object. Rules:
 
     - A task has one writing transaction. A second one is rolled back, and raises SecondTransaction.
     - It runs in the handler's own thread or asyncio task.
@@ -90,7 +91,7 @@ def sql(
 def django(
     using: str = "default", *, result: Callable[..., Any] | None = None, repeatable: Collection[str] = ()
 ) -> DjangoMarks:
-    """Runs each task in one ``transaction.atomic(using)`` of Django, which also inserts the task's mark.
+    """Runs each task in one ``transaction.atomic(using)`` of Django, which also records the task's id.
 
     It needs ``oncekeeper.django``, PostgreSQL or SQLite, and a handler that is not async. The transaction has what
     the handler writes and submits in its own thread. A write to another of Django's databases is refused, unless

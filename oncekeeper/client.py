@@ -187,7 +187,7 @@ class Client(TaskQueries):
         **options: Unpack[SubmitOptions],
     ) -> Handle[Any]:
         """Submits a task for the handler of this name. Only the worker checks the body against the handler's types.
-        The options mean the same as in ``Task.options``. ``per``: as in ``store``, or else a node is asked.
+        The options mean the same as in ``Task.options``. Without ``per`` (see ``store``), a node is asked for it.
 
         Raises the same errors as ``Task.submit``.
         """
@@ -469,7 +469,7 @@ class Client(TaskQueries):
     def put_submits(
         self, submits: Sequence[Submit], route: SubmitRoute, together: bool = False, has_keys: bool = True
     ) -> int | None:
-        """Stores submits, or leaves them to the running task, as ``route`` says. Returns and raises as ``_put``.
+        """Stores submits, or leaves them to the running task, as ``route`` says. Returns ``Stored.known``.
 
         ``together``: all or none; raises InvalidTask if that is not possible. ``has_keys``: whether the program may
         have given keys."""

@@ -179,8 +179,8 @@ NOTHING_BEFORE = TasksBefore()
 class CurrentTask(msgspec.Struct, frozen=True, weakref=True, dict=True):
     """The task that a handler is running.
 
-    ``fence`` grows each time the task is claimed. A service that remembers the highest fence it has seen, and
-    refuses lower ones, is safe from a worker that lost its claim and does not know it yet."""
+    ``fence`` is a fencing token: it grows each time a node takes the task. A service that remembers the highest one
+    it has seen, and refuses lower ones, is safe from a worker that has lost the task and does not know it yet."""
 
     id: TaskId
     handler: str
@@ -224,7 +224,7 @@ class CurrentTask(msgspec.Struct, frozen=True, weakref=True, dict=True):
         return by_name(call[1])
 
     def extend(self, duration: Duration) -> None:
-        """Extends the time to run, so that it ends no earlier than `duration` from now (seconds, "5m", a
+        """Extends the time limit, so that it ends no earlier than `duration` from now (seconds, "5m", a
         timedelta)."""
         from oncekeeper.message.times import duration_ms  # not at the top: most programs do not need it
 

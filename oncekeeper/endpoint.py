@@ -117,7 +117,7 @@ class Endpoint(Foreign):
         import aiohttp
 
         try:
-            # End before the task's time to run is over, because then this process would be killed.
+            # End before the task's time limit is over, because then this process would be killed.
             timeout_s = min(CHECK_S, 0.9 * task.ttr_ms / 1000 or CHECK_S)
             status, headers, content = await self._post(task, "check", encode_json(arguments), timeout_s)
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
@@ -184,7 +184,7 @@ class Endpoint(Foreign):
     async def _post(
         self, task: CurrentTask, mode: str, arguments: bytes, timeout_s: float | None
     ) -> tuple[int, Mapping[str, str], bytes]:
-        """``timeout_s=None``: the worker ends the request when the task's time to run is over."""
+        """``timeout_s=None``: the worker ends the request when the task's time limit is over."""
         import aiohttp
 
         now = datetime.now(UTC)
@@ -207,7 +207,7 @@ class Endpoint(Foreign):
             span, state = task.traceparent, task.tracestate
         if span:
             headers |= {"traceparent": span} | ({"tracestate": state} if state else {})
-        # A task that cannot be sent must fail before its time to run is over. Later it would be in doubt.
+        # A task that cannot be sent must fail before its time limit is over. Later it would be in doubt.
         connect_s = min(CONNECT_S, task.ttr_ms / 2000 or CONNECT_S)
         timeout = aiohttp.ClientTimeout(total=timeout_s, connect=connect_s)
         async with self._open_session().post(

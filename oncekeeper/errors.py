@@ -138,7 +138,7 @@ class Interruption(BaseException):
 
 
 class TimeIsUp(Interruption):
-    """Raised in the middle of a handler on a thread, when its time to run is over, or when somebody stops the task.
+    """Raised in the middle of a handler on a thread, when its time limit is over, or when somebody stops the task.
 
     It is not an Exception, so that ``except Exception`` does not catch it. If the handler does not catch it, the
     task is in doubt. If the handler catches it and returns, the task is done. If the handler catches it and raises
@@ -160,13 +160,13 @@ class ResultLost(OncekeeperError):
 
 
 class AlreadyExecuted(OncekeeperError):
-    """The task already has a mark from ``checks.sql``, so it took effect before. The transaction was rolled back,
-    and the task counts as done."""
+    """The task took effect in an earlier attempt, as ``checks.sql`` has recorded. This attempt's transaction was
+    rolled back, and the task counts as executed."""
 
 
 class SecondTransaction(OncekeeperError):
-    """A handler with ``checks.sql`` tried to commit a second transaction. The task has only one mark, which could
-    not tell whether both were committed."""
+    """A handler with ``checks.sql`` tried to commit a second transaction. The check records one commit for
+    each task, so it could not tell whether both were committed."""
 
 
 class InDoubt(OncekeeperError):

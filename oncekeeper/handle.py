@@ -50,8 +50,8 @@ class Handle(Generic[R_co]):
 
     ``was_new``: True if ``submit`` stored a new task, False if its key had been submitted before, or if this is
     the handle of an earlier ``unique`` task. None if that is not known: for tasks of ``submit_many``, for tasks
-    that were submitted elsewhere, for keys on a Kafka log, and for a key that was stored again because the shared
-    writer or a node gave no answer.
+    that were submitted elsewhere, for keys on a Kafka log, and for a key that was stored again because the first
+    try got no answer.
     """
 
     __slots__ = ("_client", "_signature", "task_id", "was_new")
@@ -78,7 +78,7 @@ class Handle(Generic[R_co]):
         return WithChildren(self)
 
     def status(self) -> State:
-        """Returns "waiting", "delayed", "running", "suspect", "executed", "dead" or "cancelled"."""
+        """Returns "waiting", "delayed", "running", "suspect" (in doubt), "executed", "dead" or "cancelled"."""
         return cast(State, self._asked().task(self.task_id)["state"])
 
     async def status_async(self) -> State:
@@ -150,8 +150,8 @@ class Handle(Generic[R_co]):
         """Cancels the task before it starts, and returns its new state. Raises Refused if it has ended, is running,
         or is in doubt. If it was merged into another task (``unique``, ``debounce``), that one is cancelled.
 
-        ``running``: stop it also if it is running. Then the new state may be "suspect", because nobody knows yet
-        whether it took effect, or "running", because it cannot be stopped yet without harm to other tasks. In both
+        ``running``: stop it also if it is running. Then the new state may be "suspect" (in doubt: it may have
+        taken effect), or "running", because it cannot be stopped yet without harm to other tasks. In both
         cases it will not run again by itself.
         """
         return cast(State, self._asked().cancel(self.task_id, running))
@@ -163,8 +163,8 @@ class Handle(Generic[R_co]):
         """Returns what the running task has last reported with ``current_task().progress()``, or None."""
         from oncekeeper.context import TaskProgress
 
-        told = self._asked().task(self.task_id).get("progress")
-        return TaskProgress(told["done"], told["total"], told["note"]) if told else None
+        reported = self._asked().task(self.task_id).get("progress")
+        return TaskProgress(reported["done"], reported["total"], reported["note"]) if reported else None
 
     async def progress_async(self) -> TaskProgress | None:
         return await _in_thread(self.progress)
@@ -255,10 +255,10 @@ class Handles(Sequence[Handle[R]]):
             if step != 1:
                 raise ValueError(f"step={step} must be 1: runs of ids stay runs")
             return Handles(self._client, self._between(start, stop), self._signature)
-        place = at + len(self) if at < 0 else at
-        if not 0 <= place < len(self):
+        index = at + len(self) if at < 0 else at
+        if not 0 <= index < len(self):
             raise IndexError(f"{at} is not among {len(self)} handles")
-        (part,) = self._between(place, place + 1)
+        (part,) = self._between(index, index + 1)
         return Handle(self._client, next(iter(part)), self._signature)
 
     @property

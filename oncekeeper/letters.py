@@ -17,8 +17,8 @@ class Letter(msgspec.Struct, frozen=True):
 
     ``arguments`` is empty if the letter would otherwise be larger than a task's body may be.
 
-    If a person rules that a task in doubt was executed, a handler with the name "oncekeeper:on_ruled" gets a letter
-    after the task's end. It also gets it if the ruling came too late, so it must look how the task has ended.
+    If a person resolves a task in doubt as executed, the handler with the name "oncekeeper:on_ruled" gets a letter
+    after the task's end. It also gets one if the resolution came too late, so it must check how the task has ended.
     """
 
     id: str

@@ -180,7 +180,7 @@ class Submitter(Generic[P, R]):
     ) -> Handles[R]:
         """Stores many tasks durably. Each item is a mapping of arguments, or a tuple of positional ones.
 
-        ``keys`` has the idempotency key of each task. Up to SUBMIT_TASKS_MAX tasks are stored in one transaction,
+        ``keys`` has the idempotency key of each task. Up to 65,536 tasks are stored in one transaction,
         all or none; more tasks take several transactions. If a later transaction fails, the error's ``submitted``
         has the handles of the tasks that the earlier ones stored. The items of a sequence are all validated before
         the first is stored; an iterator is read and stored piece by piece.

@@ -19,7 +19,7 @@ FREE_TURNS = 6
 """So many turns of the loop follow each piece of work. A turn with nothing to do takes microseconds."""
 REST_TIMES = 8
 """While a heartbeat is late, the rest after a piece of work is so many times as long as the piece."""
-LOOK_S = 0.01
+POLL_S = 0.01
 
 
 class BulkTurns:
@@ -49,7 +49,7 @@ class BulkTurns:
         now = asyncio.get_running_loop().time
         while self._waiting:
             if now() < self._rest_until and self._is_heartbeat_late():
-                await asyncio.sleep(LOOK_S)
+                await asyncio.sleep(POLL_S)
                 continue
             began = now()
             self._waiting.popleft()()

@@ -175,18 +175,18 @@ class GroupLog(_TwoThreads, NearLog):
     requests and keeps its session while the log cannot be reached.
     """
 
-    def __init__(self, plugin: LogPlugin, place: LogAddress) -> None:
-        group = plugin.group(place)
+    def __init__(self, plugin: LogPlugin, address: LogAddress) -> None:
+        group = plugin.group(address)
         if group is None:
-            raise LogUnusable(f"log={place.url!r} has no group that assigns partitions")
+            raise LogUnusable(f"log={address.url!r} has no group that assigns partitions")
         self._member = group
         self.group: GroupPart = group
         # One follower for all handles: it writes the index, and they read it.
-        self._follower = cast(Any, plugin).delays(place)
+        self._follower = cast(Any, plugin).delays(address)
         self._delays = self._follower.reads()
-        self.reader = GroupReader(group, place.partitions, self._delays)
-        self._writer = _Handle("log", lambda: self._as_member(plugin.open(place, create=True)))
-        self._reader = _Handle("look", lambda: self._as_member(plugin.open(place, create=False)))
+        self.reader = GroupReader(group, address.partitions, self._delays)
+        self._writer = _Handle("log", lambda: self._as_member(plugin.open(address, create=True)))
+        self._reader = _Handle("look", lambda: self._as_member(plugin.open(address, create=False)))
         self.delay_index: DelayIndexPart = FollowedIndex(self._follower, group, self.look)
         self._follower.start()
 
@@ -218,12 +218,12 @@ class RemoteLog(_TwoThreads):
 
     group: GroupPart | None = None
 
-    def __init__(self, plugin: LogPlugin, place: LogAddress, news: LogNews) -> None:
-        self.partitions = place.partitions
+    def __init__(self, plugin: LogPlugin, address: LogAddress, news: LogNews) -> None:
+        self.partitions = address.partitions
         self._news = news
-        self.delay_index: DelayIndexPart = NewsOfDelays(news, place.partitions)
-        self._writer = _Handle("log", lambda: plugin.open(place, create=True))
-        self._reader = _Handle("read", lambda: plugin.open(place, create=True))
+        self.delay_index: DelayIndexPart = NewsOfDelays(news, address.partitions)
+        self._writer = _Handle("log", lambda: plugin.open(address, create=True))
+        self._reader = _Handle("read", lambda: plugin.open(address, create=True))
 
     @property
     def trouble(self) -> str:

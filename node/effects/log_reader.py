@@ -10,7 +10,7 @@ from attrs import define, field
 
 from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.partitioning import MARKED_TASKS_MAX, ROW_BYTES_MAX
+from oncekeeper.log.partitioning import PER_TASKS_MAX, ROW_BYTES_MAX
 from oncekeeper.log.port import READ_ITEMS_MAX, Fetched, Item, bytes_of
 from oncekeeper.message.envelope import BATCH_TASKS_MAX
 from oncekeeper.node.coordinator.base import messages as m
@@ -23,12 +23,12 @@ _log = logging.getLogger("oncekeeper.node")
 
 HISTORY_WAIT_MS = 100
 READ_BYTES_MAX = 8 << 20
-MARKED_READ_MAX = m.ValueSettings().read_max
+PER_READ_MAX = m.ValueSettings().read_max
 REST_MS = 1
 SMALL_READ_TASKS = 64
 
 
-def _is_marked(item: Item) -> bool:
+def _has_rule(item: Item) -> bool:
     return type(item) is Fetched and bool(item.batch.per)
 
 
@@ -36,9 +36,9 @@ def _for_one_turn(items: list[Item]) -> list[Item]:
     """Leaves the rest for the next read once enough tasks have a rule for their value.
 
     Each of them may need a line. The coordinator asks for fewer only after it has met such tasks."""
-    marked = 0
+    with_rule = 0
     for count, item in enumerate(items, 1):
-        if _is_marked(item) and (marked := marked + item.end - item.base) >= MARKED_READ_MAX:
+        if _has_rule(item) and (with_rule := with_rule + item.end - item.base) >= PER_READ_MAX:
             return items[:count]
     return items
 
@@ -46,7 +46,7 @@ def _for_one_turn(items: list[Item]) -> list[Item]:
 def _is_load(item: Item) -> bool:
     """A large submit for one value has many long rows. They must not make the node read later: that would save
     nothing, and the tasks of all other values would wait."""
-    return not (_is_marked(item) and item.end - item.base >= SMALL_READ_TASKS)
+    return not (_has_rule(item) and item.end - item.base >= SMALL_READ_TASKS)
 
 
 @define(eq=False, slots=False)
@@ -108,11 +108,11 @@ class LogReader:
             max((each.batch.submitted_ms for each in items if type(each) is Fetched), default=0)
         )
         count = len(items)
-        if count > 1 and items[-1].end - effect.offset > MARKED_READ_MAX:
+        if count > 1 and items[-1].end - effect.offset > PER_READ_MAX:
             items = _for_one_turn(items)
         next_offset = items[-1].end if items else effect.offset
         tasks, size = next_offset - effect.offset, sum(map(bytes_of, items))
-        is_large = size >= ROW_BYTES_MAX or (tasks >= MARKED_TASKS_MAX and any(map(_is_marked, items)))
+        is_large = size >= ROW_BYTES_MAX or (tasks >= PER_TASKS_MAX and any(map(_has_rule, items)))
         if is_large and not self._rests:
             self._rests = True
             asyncio.get_running_loop().call_later(REST_MS / 1000, self._has_rested)

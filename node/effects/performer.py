@@ -90,10 +90,10 @@ class Performer:
 
     _events: deque[m.Event] = field(factory=deque, init=False)
     _feeding = False
-    _deaf = False
+    _has_ended = False
     _tick_timer: asyncio.TimerHandle | None = field(default=None, init=False)
     _tick_at_ms = 0
-    _look_ms: int | None = field(default=None, init=False)  # a timer for an earlier time is kept
+    _due_ms: int | None = field(default=None, init=False)  # a timer for an earlier time is kept
     _tick_soon = False
 
     def feed(self, *events: m.Event) -> None:
@@ -106,7 +106,7 @@ class Performer:
         try:
             # Catch every error here, also when the event loop called us. Otherwise the node would handle no
             # events any more, but still send heartbeats.
-            while self._events and not self._deaf:
+            while self._events and not self._has_ended:
                 event, now_ms, wall_ms = self._events.popleft(), self._clock.lease_ms(), self._clock.wall_ms()
                 for effect in self._coordinator.on(event, now_ms, wall_ms, is_last=not self._events):
                     self._perform(effect)
@@ -118,8 +118,8 @@ class Performer:
 
     def end(self) -> None:
         """Ignores all events from now on, because a part of the node failed.
-        Open claims become suspects, and evidence decides."""
-        self._deaf = True
+        Its claimed tasks are then in doubt, and the work journals decide."""
+        self._has_ended = True
 
     # --- effects --------------------------------------------------------------------------------------------
 
@@ -189,7 +189,7 @@ class Performer:
         self.feed(m.Answers(effect.ticket, answers))
 
     async def _without_claims(self, commands: tuple[Command, ...]) -> tuple[Answer, ...]:
-        """Proposes all but the claims and the requests for places. The coordinator asks for those again later."""
+        """Proposes all but the claims and the requests for permits. The coordinator asks for those again later."""
         rest = tuple(command for command in commands if not isinstance(command, Claim | Admit))
         answers = iter((await self._proposer.propose(rest)).answers if rest else ())
         return tuple(
@@ -249,9 +249,9 @@ class Performer:
         self.feed(m.Tick())
 
     def _arm_tick(self) -> None:
-        if self._deaf:
+        if self._has_ended:
             return  # the coordinator gets no events, so its due time would stay, and the timer would fire endlessly
-        at_ms = self._look_ms = self._coordinator.next_look_ms()
+        at_ms = self._due_ms = self._coordinator.next_look_ms()
         if at_ms is None or (self._tick_timer is not None and self._tick_at_ms <= at_ms):
             return
         if self._tick_timer is not None:
@@ -262,7 +262,7 @@ class Performer:
 
     def _timer_fired(self) -> None:
         self._tick_timer = None
-        if self._look_ms is not None and self._look_ms <= self._clock.lease_ms():
+        if self._due_ms is not None and self._due_ms <= self._clock.lease_ms():
             self.feed(m.Tick())
         else:
             self._arm_tick()

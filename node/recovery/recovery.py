@@ -61,7 +61,7 @@ from oncekeeper.log.delay_port import WHEN_RESUMED_MS, Delayed
 from oncekeeper.log.generation import Generation
 from oncekeeper.log.pages import Entry, PageCursor, ParkedCursor, PartitionCursor, StoreCursor, pages
 from oncekeeper.log.port import Fetched, ParkedTask, TaskLog
-from oncekeeper.log.reach import Reach, line_of
+from oncekeeper.log.reach import Reach, stream_of
 from oncekeeper.node.cluster.config import NodeConfig
 from oncekeeper.node.cluster.locks import Locked
 from oncekeeper.node.effects.proposer import Proposer
@@ -141,7 +141,7 @@ class _LostTime:
         batch = item.batch
         if self.reach is None:
             return batch.ids
-        end = self.reach.end(line_of(batch.queue, batch.handler), item.partition, batch.submitted_ms)
+        end = self.reach.end(stream_of(batch.queue, batch.handler), item.partition, batch.submitted_ms)
         return batch.ids.part(0, int(max(0, min(len(batch), end - item.base))))
 
     def begun(self, item: Fetched) -> Ids:

@@ -15,7 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
-from oncekeeper.log.reach import Front, Reach, line_of
+from oncekeeper.log.reach import Front, Reach, stream_of
 from oncekeeper.node.coordinator.base.slices import TaskSlice
 from oncekeeper.node.ports import Clock
 from oncekeeper.node.session import generation
@@ -137,7 +137,7 @@ def _spans(pieces: Iterable[TaskSlice], bases: Mapping[int, int]) -> dict[str, _
     spans: dict[str, _Span] = {}
     for piece in pieces:
         batch, partition = piece.batch, piece.partition
-        stream = line_of(batch.queue, batch.handler)
+        stream = stream_of(batch.queue, batch.handler)
         span = spans.get(stream) or spans.setdefault(stream, _Span())
         if piece.offset < bases.get(partition, 0):
             span.moved_ms = max(span.moved_ms, batch.submitted_ms + 1)

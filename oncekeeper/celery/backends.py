@@ -1,8 +1,8 @@
 """Decides what follows if the result backend cannot record that a task's code has returned.
 
 The tracer would report a failure, and send what follows the task, too. So the task is in doubt instead, and its
-canvas goes on after a check or a ruling. But a doubt would run a task with ``acks_late`` again. Such a task waits
-for the backend, and is executed even if the backend never takes its result.
+canvas goes on after a check or a resolution. But a doubt would run a task with ``acks_late`` again. Such a task
+waits for the backend, and is executed even if the backend never takes its result.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Makes the result backends' counting of chords safe against workers that die.
 
 A backend counts the members of a chord that have ended, and the last one sends the callback. If a worker dies after
-the count, the member is counted again by its next attempt, or after a person's ruling.
+the count, the member is counted again by its next attempt, or after a person's resolution.
 
 - Redis counts each member once. But the last member claims the callback for some seconds, and others would leave it
   to that dead worker. So a repeated attempt waits until the claim has ended.

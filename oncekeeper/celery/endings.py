@@ -1,7 +1,7 @@
 """Tells Celery of the ends that no worker has seen, so that ``AsyncResult`` stays true and no canvas waits for
 ever.
 
-a task in doubt is ruled executed    SUCCESS, and its canvas goes on
+a doubt is resolved as executed      SUCCESS, and its canvas goes on
 a person cancels a task              REVOKED
 the cluster gives a task up          FAILURE, and its errbacks run
 a task is revoked                    REVOKED at once, also if it is due much later

@@ -8,20 +8,20 @@ from contextlib import suppress
 from oncekeeper.connection.discovery import Cluster, find_cluster
 from oncekeeper.errors import NoCluster
 
-LOOK_S = 1.0
+POLL_S = 1.0
 
 
 class ClusterWatch:
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
         self._written_ns = self._file_time_ns()
-        self._look_at = 0.0
+        self._poll_at = 0.0
 
     def present(self) -> Cluster:
         """Returns the cluster as ``cluster.json`` describes it. Looks at the file once a second at most."""
-        if time.monotonic() < self._look_at:
+        if time.monotonic() < self._poll_at:
             return self.cluster
-        self._look_at = time.monotonic() + LOOK_S
+        self._poll_at = time.monotonic() + POLL_S
         if (written_ns := self._file_time_ns()) not in (0, self._written_ns):
             with suppress(NoCluster):
                 found = find_cluster(self.cluster.directory)

@@ -12,7 +12,7 @@ from oncekeeper.text.hints import NEW_WORKER, not_registered
 
 KNOWN_S = 60.0  # after so long the nodes are asked again, because applications change
 UNKNOWN_S = 5.0  # and after so long if they did not answer, or lacked the handler
-_FIRST_WORKER_LOOK_S = 0.2
+_FIRST_WORKER_POLL_S = 0.2
 
 _Ask = Callable[[], Mapping[str, Any]]
 """Returns a node's answer to GET /v1/handlers."""
@@ -67,5 +67,5 @@ def _with_first_worker(ask: _Ask, timeout_s: float) -> Mapping[str, Any]:
                 "no remote worker has ever connected, so the handler's queue is not known: start a worker, "
                 "or name the queue"
             )
-        time.sleep(_FIRST_WORKER_LOOK_S)
+        time.sleep(_FIRST_WORKER_POLL_S)
     return answer

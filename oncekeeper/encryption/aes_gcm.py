@@ -38,10 +38,10 @@ from oncekeeper.errors import InvalidTask, LogUnusable
 
 _log = logging.getLogger("oncekeeper.log")
 
-LOOK_S = {"file": 1.0, "env": inf, "command": 60.0}
+RELOAD_S = {"file": 1.0, "env": inf, "command": 60.0}
 """How often the source is read again. This lets people change keys while the cluster runs. The environment of a
 process cannot change, so keys from "env" need a restart."""
-MISSING_LOOK_S = {"file": 0.2, "env": inf, "command": 5.0}
+MISSING_RELOAD_S = {"file": 0.2, "env": inf, "command": 5.0}
 """The same while a key is missing."""
 STALE_S = {"file": 2.0, "env": inf, "command": 3600.0}
 """If the keys are older than this, the program reads the source again before it uses them. Otherwise its next task
@@ -74,7 +74,7 @@ class AesGcmRing:
         self.source = source
         self._clock_s = clock_s
         self._keys = source.read()
-        self._looked_s = clock_s()
+        self._reloaded_s = clock_s()
         self.trouble = ""
         self._reading = threading.Thread()  # not started, so not alive
         self._stale_until_s = -inf  # until then, nobody uses the keys before they were read again
@@ -84,16 +84,16 @@ class AesGcmRing:
 
     @property
     def writes(self) -> str:
-        self._look(LOOK_S)
+        self._reload_if_due(RELOAD_S)
         return next(iter(self._keys)).removesuffix(PLAIN)
 
     @property
     def ids(self) -> Sequence[str]:
-        self._look(LOOK_S)
+        self._reload_if_due(RELOAD_S)
         return tuple(key_id for key_id, key in self._keys.items() if key)
 
     def seal(self, parts: Sequence[tuple[bytes, bytes]]) -> list[bytes]:
-        self._look(LOOK_S)
+        self._reload_if_due(RELOAD_S)
         key_id, key = next(iter(self._keys.items()))
         if key_id == PLAIN:
             return NO_KEYS.seal(parts)
@@ -130,7 +130,7 @@ class AesGcmRing:
         check_format(text)
         key = self._keys.get(key_id := key_of(text))
         if key is None:
-            self._look(MISSING_LOOK_S)
+            self._reload_if_due(MISSING_RELOAD_S)
             key = self._keys.get(key_id)
         if key is None:
             raise KeyMissing(
@@ -146,13 +146,13 @@ class AesGcmRing:
 
     # --- following the source -------------------------------------------------------------------------------------
 
-    def _look(self, every_s: dict[str, float]) -> None:
+    def _reload_if_due(self, every_s: dict[str, float]) -> None:
         """Reads the source again if the last time was this long ago.
 
         A thread does it: a command or a lost file server takes long, and a node's event loop may wait here. A node
         looks so often that its keys are never stale."""
         now_s = self._clock_s()
-        age_s = now_s - self._looked_s
+        age_s = now_s - self._reloaded_s
         if age_s >= every_s[self.source.kind] and not self._reading.is_alive():
             reading = threading.Thread(target=self._read_again, name="keys", daemon=True)
             with suppress(RuntimeError):  # the program ends, or may have no more threads
@@ -160,7 +160,7 @@ class AesGcmRing:
                 self._reading = reading
                 if age_s > STALE_S[self.source.kind]:
                     self._stale_until_s = now_s + STALE_WAIT_S
-            self._looked_s = now_s  # last, so that no other thread goes on with stale keys
+            self._reloaded_s = now_s  # last, so that no other thread goes on with stale keys
         if now_s < self._stale_until_s:
             self._reading.join(self._stale_until_s - now_s)
 

@@ -33,7 +33,7 @@ public interface Handler {
     /**
      * Runs a task, and returns its result as JSON, or null. Several threads may call it at the same time.
      *
-     * <p>Any exception except InDoubt says that the task had no effect. When the time to run is over, the thread is
+     * <p>Any exception except InDoubt says that the task had no effect. When the time limit is over, the thread is
      * interrupted.
      */
     String handle(Task task) throws Exception;

@@ -33,7 +33,7 @@ from oncekeeper.dedup.ids import (
     united,
 )
 from oncekeeper.log.port import RecordName, TaskLog, TaskResult
-from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.envelope import TaskBatch, ids_in
 from oncekeeper.message.flows import after_texts, parse_after
 
 LIST_FORMAT = 1
@@ -121,8 +121,7 @@ def lists_of(batches: Iterable[TaskBatch]) -> list[TaskResult]:
 
 
 def _lists(parent: TaskId, after: Ids, batches: Sequence[TaskBatch]) -> Iterator[TaskResult]:
-    runs = tuple(run for batch in batches for run in batch.ids.runs)
-    texts = run_texts(united(Ids(runs, tuple(key for batch in batches for key in batch.ids.keys))))
+    texts = run_texts(united(ids_in(batches)))
     for at in range(0, len(texts), _PARTS_MAX):
         text = _encode(_List(LIST_FORMAT, texts[at : at + _PARTS_MAX], after_texts(after)))
         yield TaskResult(list_id(parent), batches[0].handler, text)

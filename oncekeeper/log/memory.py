@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 import sqlite3
-import time
 from collections.abc import Callable
 from pathlib import Path
 
 from oncekeeper.host.libraries import require_sqlite
 from oncekeeper.log.embedded.file import make_tables
 from oncekeeper.log.embedded.log import EmbeddedLog
+from oncekeeper.message.times import wall_ms
 
 
 class MemoryLog(EmbeddedLog):
     """The first task goes to partition 0, so that tests know where tasks are."""
 
-    def __init__(
-        self, partitions: int = 12, clock_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000
-    ) -> None:
+    def __init__(self, partitions: int = 12, clock_ms: Callable[[], int] = wall_ms) -> None:
         require_sqlite()
         database = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
         make_tables(database, partitions, cluster_id="")

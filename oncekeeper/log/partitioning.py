@@ -3,7 +3,7 @@
 Tasks with consecutive ids are spread over all partitions, so that one large submit gives work to every node. For
 keyed tasks the key decides. Single tasks that come in quick succession are the exception: see ``Turns``.
 
-A task with a *mark* (``Header.per``) goes to the partition of its value, whatever its id is. The tasks of one value
+A task with a rule (``Header.per``) goes to the partition of its value, whatever its id is. The tasks of one value
 keep their order there.
 """
 
@@ -22,12 +22,12 @@ whole."""
 RUN_TASKS_MIN = 64
 """The least tasks in a row when a run of ids is spread. Smaller rows would cost more time than the other nodes
 save."""
-MARKED_TASKS_MAX = 256
-"""The most marked tasks in a row. A node reads the whole row for each of its tasks that has waited in the store."""
+PER_TASKS_MAX = 256
+"""The most tasks with ``per`` in a row. A node reads the whole row for each task that has waited in the store."""
 STAYS_A_SECOND = 24
 """A busy handler's single tasks move on to the next partition at least this many times per second."""
 STAY_TASKS_MAX = 256
-LINES_MAX = 1024
+STREAMS_MAX = 1024
 """For this many handlers a writer remembers how busy they are."""
 
 
@@ -56,7 +56,7 @@ def assign(batches: Sequence[TaskBatch], partitions: int, turn: int) -> Iterator
                 turn += 1
 
 
-class _Line:
+class _Stream:
     """How many single tasks of one handler and queue came lately, and where the next ones go."""
 
     __slots__ = ("before", "count", "left", "partition", "second")
@@ -80,7 +80,7 @@ class Turns:
         self.partitions = partitions
         self.turn = turn
         self._moves_keys = moves_keys
-        self._lines: dict[tuple[str, str], _Line] = {}
+        self._streams: dict[tuple[str, str], _Stream] = {}
 
     def rows(self, batches: Sequence[TaskBatch], now_ms: int) -> list[tuple[int, TaskBatch]]:
         """Returns (partition, row) in order."""
@@ -98,23 +98,23 @@ class Turns:
     def _stay(self, batch: TaskBatch, second: int) -> int | None:
         """Counts a single task. Returns the partition in which its handler stays; None if the handler is not
         busy."""
-        line = self._lines.get((batch.queue, batch.handler))
-        if line is None:
-            if len(self._lines) >= LINES_MAX:
-                self._lines.clear()
-            line = self._lines[batch.queue, batch.handler] = _Line()
-            line.partition = self.turn
-        if second != line.second:
-            line.before = line.count if second == line.second + 1 else 0
-            line.second, line.count, line.left = second, 0, 0
-        line.count += 1
-        if not line.left:
-            line.left = min(STAY_TASKS_MAX, max(line.count, line.before) // STAYS_A_SECOND)
-            if not line.left:
+        stream = self._streams.get((batch.queue, batch.handler))
+        if stream is None:
+            if len(self._streams) >= STREAMS_MAX:
+                self._streams.clear()
+            stream = self._streams[batch.queue, batch.handler] = _Stream()
+            stream.partition = self.turn
+        if second != stream.second:
+            stream.before = stream.count if second == stream.second + 1 else 0
+            stream.second, stream.count, stream.left = second, 0, 0
+        stream.count += 1
+        if not stream.left:
+            stream.left = min(STAY_TASKS_MAX, max(stream.count, stream.before) // STAYS_A_SECOND)
+            if not stream.left:
                 return None
-            line.partition = (line.partition + 1) % self.partitions
-        line.left -= 1
-        return line.partition
+            stream.partition = (stream.partition + 1) % self.partitions
+        stream.left -= 1
+        return stream.partition
 
 
 def _by_key(batch: TaskBatch, partitions: int) -> Iterator[tuple[int, TaskBatch]]:
@@ -126,22 +126,22 @@ def _by_value(batch: TaskBatch, partitions: int) -> Iterator[tuple[int, TaskBatc
         raise ValueError(f"per={batch.per!r} of {batch.handler} is no valid rule")
     chosen = [partition_of_value(key, partitions) for key in value_keys(rule, batch.handler, batch.bodies)]
     if batch.ids.keys and len(chosen) > 1:
-        yield from _picked(batch, chosen, MARKED_TASKS_MAX)
+        yield from _picked(batch, chosen, PER_TASKS_MAX)
         return
     at = 0
     for partition, neighbours in groupby(chosen):  # a row has consecutive ids
         end = at + len([*neighbours])
-        for start in range(at, end, MARKED_TASKS_MAX):
-            yield partition, batch.part(start, min(MARKED_TASKS_MAX, end - start))
+        for start in range(at, end, PER_TASKS_MAX):
+            yield partition, batch.part(start, min(PER_TASKS_MAX, end - start))
         at = end
 
 
 def _picked(batch: TaskBatch, chosen: Sequence[int], tasks_max: int) -> Iterator[tuple[int, TaskBatch]]:
     """Yields the rows of keyed tasks. ``chosen`` has the partition of each task."""
-    places: dict[int, list[int]] = {}
+    positions: dict[int, list[int]] = {}
     for at, partition in enumerate(chosen):
-        places.setdefault(partition, []).append(at)
-    for partition, ats in sorted(places.items()):
+        positions.setdefault(partition, []).append(at)
+    for partition, ats in sorted(positions.items()):
         for start in range(0, len(ats), tasks_max):
             yield partition, batch.picked(ats[start : start + tasks_max])
 

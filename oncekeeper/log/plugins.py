@@ -57,14 +57,14 @@ class LogPlugin(Protocol):
     """How to check and open the logs of one scheme.
 
     A plugin whose log is on another machine has one of two more methods. If the log assigns the partitions, that is
-    ``delays(place)``, which returns what keeps an index of the delayed tasks (oncekeeper/log/kafka/plugin.py).
-    Otherwise it is ``news(place)``, whose result tells nodes of new tasks (oncekeeper/log/postgresql/plugin.py).
+    ``delays(address)``, which returns what keeps an index of the delayed tasks (oncekeeper/log/kafka/plugin.py).
+    Otherwise it is ``news(address)``, whose result tells nodes of new tasks (oncekeeper/log/postgresql/plugin.py).
 
-    Such a plugin may also have a method ``nodes_at(place)``. It returns the addresses of the
+    Such a plugin may also have a method ``nodes_at(address)``. It returns the addresses of the
     nodes that take tasks from the log. It waits as long as the log needs to notice that a node was killed.
 
-    A plugin whose logs encrypt tasks with the keys of ``ring_of(place)`` has ``encrypts = True``. In a cluster with
-    encryption, other plugins are refused.
+    A plugin whose logs encrypt tasks with the keys of ``ring_of(address)`` has ``encrypts = True``. In a cluster
+    with encryption, other plugins are refused.
     """
 
     @property
@@ -73,15 +73,15 @@ class LogPlugin(Protocol):
         (node/effects/wake.py)."""
         ...
 
-    def check(self, place: LogAddress) -> None:
+    def check(self, address: LogAddress) -> None:
         """Raises ValueError, with field and rule, if a setting is wrong. Opens nothing."""
         ...
 
-    def open(self, place: LogAddress, *, create: bool) -> TaskLog:
+    def open(self, address: LogAddress, *, create: bool) -> TaskLog:
         """Opens the log. Raises LogUnusable."""
         ...
 
-    def group(self, place: LogAddress) -> Any:
+    def group(self, address: LogAddress) -> Any:
         """Returns the consumer group that assigns partitions to nodes (node/ports.py: GroupPart). None: nodes
         compute the owners from the ledger."""
         ...
@@ -101,8 +101,8 @@ class _CheckedPlugin:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._plugin, name)
 
-    def open(self, place: LogAddress, *, create: bool) -> TaskLog:
-        log: TaskLog = self._plugin.open(place, create=create)
+    def open(self, address: LogAddress, *, create: bool) -> TaskLog:
+        log: TaskLog = self._plugin.open(address, create=create)
         try:
             self._require(log, TaskLog)
             if not hasattr(self._plugin, "delays"):  # a store with an index exists only in a running node
@@ -143,27 +143,27 @@ def plugin_of(url: str) -> LogPlugin:
     raise LogUnusable(f"log={scheme!r} names no task log that is installed (there are: {', '.join(names)})")
 
 
-def source_of(place: LogAddress) -> Source | None:
+def source_of(address: LogAddress) -> Source | None:
     """Returns where the cluster's keys come from. Raises LogUnusable."""
-    return Source.parse(place.encryption_keys, place.directory) if place.encryption_keys else None
+    return Source.parse(address.encryption_keys, address.directory) if address.encryption_keys else None
 
 
-def ring_of(place: LogAddress) -> KeyRing:
+def ring_of(address: LogAddress) -> KeyRing:
     """Returns the key ring of a cluster. A process has one ring for each source of keys. Raises LogUnusable."""
-    if (source := source_of(place)) is None:
+    if (source := source_of(address)) is None:
         return NO_KEYS
     from oncekeeper.encryption.aes_gcm import shared_ring  # slow to import
 
     return shared_ring(source)
 
 
-def refuse_plain(plugin: LogPlugin, place: LogAddress) -> None:
+def refuse_plain(plugin: LogPlugin, address: LogAddress) -> None:
     """Raises ValueError if the cluster encrypts its tasks, and this log would store them as they are."""
-    if place.encryption_keys and not getattr(plugin, "encrypts", False):
-        scheme = place.url.partition(":")[0]
+    if address.encryption_keys and not getattr(plugin, "encrypts", False):
+        scheme = address.url.partition(":")[0]
         raise ValueError(f"encryption_keys: log={scheme!r} cannot encrypt tasks: use another log, or no keys")
 
 
-def open_place(place: LogAddress, *, create: bool = False) -> TaskLog:
+def open_place(address: LogAddress, *, create: bool = False) -> TaskLog:
     """Opens the log of a cluster. Raises LogUnusable."""
-    return plugin_of(place.url).open(place, create=create)
+    return plugin_of(address.url).open(address, create=create)

@@ -37,7 +37,7 @@ RESULTS_KEPT_MS = 35 * 24 * 3600 * 1000
 
 
 class ParkedTask(msgspec.Struct, frozen=True):
-    """A parked task: a dead letter, or a suspect that waits for a person. It is stored apart from its partition, so
+    """A dead letter, or a task in doubt that waits for a person. It is stored apart from its partition, so
     that the partition's position can move past it."""
 
     kind: str  # "dead" or "suspect"
@@ -48,7 +48,7 @@ class ParkedTask(msgspec.Struct, frozen=True):
 
 
 class Located(msgspec.Struct, frozen=True):
-    """A task that was found in the log: its place, and its message."""
+    """A task that was found in the log: its partition and offset, and its message."""
 
     partition: int
     offset: int
@@ -64,7 +64,7 @@ class TaskResult(msgspec.Struct, frozen=True):
 
 
 class FirstResult(TaskResult, frozen=True):
-    """A result that replaces no earlier one of the same id, in a log that has marks."""
+    """A result that replaces no earlier one of the same id, in a OnceLog."""
 
 
 CheckedId = (
@@ -104,7 +104,7 @@ class SubmitNote(TaskResult, frozen=True):
 
 
 class ReturnMark(TaskResult, frozen=True):
-    """Says that a task has submitted others. The log stores it like a result, under an id of its own."""
+    """Records that a handler has returned, and that its submits are stored. The log stores it like a result."""
 
     replaces: Ids = Ids()
     """Results that are not needed any more."""
@@ -152,7 +152,7 @@ class IndexedLog(Protocol):
 
 @runtime_checkable
 class OnceLog(Protocol):
-    """A log that can store tasks together with a mark, all or none. Kafka cannot."""
+    """A log that can store tasks together with a ReturnMark, all or none. Kafka cannot."""
 
     def append_once(self, batches: Sequence[TaskBatch], mark: ReturnMark) -> list[Appended] | None:
         """Does ``append_new``, but raises no KeyConflict. Stores ``mark`` like a result, and deletes the results in
@@ -226,7 +226,7 @@ class TaskLog(Protocol):
 
         Kafka cannot store in several partitions all or none. It raises UnknownAppend if only a part was stored.
 
-        The log chooses the partitions, and may divide a batch into several rows. It returns the place of each row.
+        The log chooses the partitions, and may divide a batch into several rows. It returns where each row is.
         It also stores the lists of children that ``lists_of`` (children.py) returns for the batches.
         """
         ...
@@ -270,12 +270,12 @@ class TaskLog(Protocol):
         ...
 
     def park(self, tasks: Sequence[ParkedTask]) -> None:
-        """Parks tasks durably. A task of the same kind and id that is parked already is replaced, and gets
-        the last place."""
+        """Parks tasks durably. A task of the same kind and id that is parked already is replaced, and becomes
+        the newest."""
         ...
 
     def parked(self, kind: str, after: int, limit: int) -> list[tuple[int, ParkedTask]]:
-        """Returns a page of parked tasks, each with its place. For the next page, give the last place as
+        """Returns a page of parked tasks, each with its cursor. For the next page, give the last cursor as
         ``after``. If a task needs a key that is missing, its message cannot be decoded, and its reason says why.
 
         The page ends before ``limit`` if it has PAGE_BYTES."""

@@ -1,8 +1,8 @@
 """How far into the log the nodes may have started tasks. It is a part of the log's generation.
 
-The tasks of one handler in one queue are a *line*. Before a node starts tasks, it makes sure that the log has a
-*front* of their line which covers them (node/session/reach.py). Fronts only move forwards. So a recovery knows that
-tasks beyond the fronts have never started, whatever its ledger has missed.
+The tasks of one handler in one queue are a *stream*. Before a node starts tasks, it makes sure that the log has a
+*front* of their stream which covers them (node/session/reach.py). Fronts only move forwards. So a recovery knows
+that tasks beyond the fronts have never started, whatever its ledger has missed.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from typing import Final
 import msgspec
 
 OFFSETS_MAX: Final = 4096
-"""If the fronts have more offsets than this in all, those that moved longest ago become a part of ALL_LINES."""
-ALL_LINES: Final = ""
+"""If the fronts have more offsets than this in all, those that moved longest ago become a part of ALL_STREAMS."""
+ALL_STREAMS: Final = ""
 
 
 @lru_cache(maxsize=OFFSETS_MAX)
-def line_of(queue: str, handler: str) -> str:
-    """Returns a short name. If two lines get the same one, their front covers the tasks of both."""
+def stream_of(queue: str, handler: str) -> str:
+    """Returns a short name. If two streams get the same one, their front covers the tasks of both."""
     return hashlib.blake2b(f"{queue} {handler}".encode(errors="replace"), digest_size=5).hexdigest()
 
 
@@ -50,9 +50,9 @@ class Reach(msgspec.Struct, frozen=True):
     """The ledger's count of ids given out, and its time. The fronts may lack tasks that started before that
     point."""
 
-    def end(self, line: str, partition: int, submitted_ms: int) -> float:
-        """Returns an offset: no task of the line with this ``submitted_ms`` has started at or above it."""
-        fronts = self.fronts.get(line, _NOWHERE), self.fronts.get(ALL_LINES, _NOWHERE)
+    def end(self, stream: str, partition: int, submitted_ms: int) -> float:
+        """Returns an offset: no task of the stream with this ``submitted_ms`` has started at or above it."""
+        fronts = self.fronts.get(stream, _NOWHERE), self.fronts.get(ALL_STREAMS, _NOWHERE)
         return max(fronts[0].end(partition, submitted_ms), fronts[1].end(partition, submitted_ms))
 
     def is_whole_for(self, allocated: int, now_ms: int) -> bool:
@@ -62,13 +62,15 @@ class Reach(msgspec.Struct, frozen=True):
     def merged(self, other: Reach) -> Reach:
         """Returns a reach that covers all that either of the two does."""
         fronts = dict(self.fronts)
-        for line, front in other.fronts.items():
-            fronts[line] = fronts[line].merged(front) if line in fronts else front
-        offsets = sum(len(front.ends) or 1 for line, front in fronts.items() if line != ALL_LINES)
+        for stream, front in other.fronts.items():
+            fronts[stream] = fronts[stream].merged(front) if stream in fronts else front
+        offsets = sum(len(front.ends) or 1 for stream, front in fronts.items() if stream != ALL_STREAMS)
         if offsets > OFFSETS_MAX:
-            for line in sorted(fronts.keys() - {ALL_LINES}, key=lambda line: (fronts[line].until_ms, line)):
-                oldest = fronts.pop(line)
-                fronts[ALL_LINES] = fronts.get(ALL_LINES, _NOWHERE).merged(oldest)
+            for stream in sorted(
+                fronts.keys() - {ALL_STREAMS}, key=lambda stream: (fronts[stream].until_ms, stream)
+            ):
+                oldest = fronts.pop(stream)
+                fronts[ALL_STREAMS] = fronts.get(ALL_STREAMS, _NOWHERE).merged(oldest)
                 if (offsets := offsets - (len(oldest.ends) or 1)) <= OFFSETS_MAX:
                     break
         return Reach(fronts, (max(self.since[0], other.since[0]), max(self.since[1], other.since[1])))

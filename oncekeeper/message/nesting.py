@@ -24,12 +24,12 @@ _QUOTE_OR_BRACE = re.compile(rb'["{}]')
 def is_too_deep(text: bytes) -> bool:
     if len(text) <= 2 * DEPTH_MAX:
         return False
-    marks = _without_escapes(text).translate(_STEPS, _OTHERS)
-    if marks.count(1) <= DEPTH_MAX:
+    brackets = _without_escapes(text).translate(_STEPS, _OTHERS)
+    if brackets.count(1) <= DEPTH_MAX:
         return False
     depth = quotes = 0
-    for at in range(0, len(marks), _PIECE_BYTES):
-        parts = marks[at : at + _PIECE_BYTES].split(b'"')
+    for at in range(0, len(brackets), _PIECE_BYTES):
+        parts = brackets[at : at + _PIECE_BYTES].split(b'"')
         outside_of_strings = b"".join(parts[quotes % 2 :: 2])
         if max(accumulate(array("b", outside_of_strings), initial=depth)) > DEPTH_MAX:
             return True

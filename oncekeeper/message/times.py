@@ -7,10 +7,10 @@ with the clock of the submitting machine. Nodes compare that time with their own
 from __future__ import annotations
 
 import time
-from datetime import UTC, datetime, timedelta
+from datetime import datetime
 
 from oncekeeper.errors import InvalidTask
-from oncekeeper.message.envelope import THENS, parse_time
+from oncekeeper.message.envelope import EPOCH, MS, THENS, parse_time
 from oncekeeper.text.cutting import quoted
 from oncekeeper.text.units import UNIT_MS
 from oncekeeper.text.units import Duration as Duration
@@ -19,7 +19,6 @@ from oncekeeper.text.units import duration_ms as duration_ms
 DUE_MS_MAX = 366 * 86_400_000
 """How far in the future a due time may be when the task is submitted."""
 DUE_RULE = "must lie at most 366 days ahead"
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 Delay = Duration
 
@@ -64,7 +63,7 @@ def due_ms(due: datetime | str, now_ms: int) -> int:
             "such as ZoneInfo('Europe/Berlin') or UTC",
         )
     else:
-        at_ms = max(1, (due - _EPOCH) // timedelta(milliseconds=1))
+        at_ms = max(1, (due - EPOCH) // MS)
     if at_ms > now_ms + DUE_MS_MAX:
         raise InvalidTask("due", f"{DUE_RULE}, not {due}")
     return at_ms

@@ -34,7 +34,7 @@ Exceptions = type[BaseException] | tuple[type[BaseException], ...]
 
 NO_ANSWER = "no_answer"
 FIRST_PAUSE_S = 0.25  # it doubles
-LOOK_S = 0.1  # a thread that waits gets TimeIsUp only when it runs Python code
+POLL_S = 0.1  # a thread that waits gets TimeIsUp only when it runs Python code
 _DECIDED = (Retry, GiveUp, InDoubt, AlreadyExecuted, SecondTransaction, InvalidHandler)
 
 _log = logging.getLogger("oncekeeper.worker")
@@ -122,16 +122,16 @@ class ErrorRule:
         for pause_s in self.pauses_s(task, error):
             until_s = time.monotonic() + pause_s
             while (left_s := until_s - time.monotonic()) > 0:
-                time.sleep(min(left_s, LOOK_S))
+                time.sleep(min(left_s, POLL_S))
             asked = ask_apart(task, ask)
             while not asked.done():
-                wait((asked,), LOOK_S)
+                wait((asked,), POLL_S)
             if answer := asked.result():
                 break
         return self.conclude(error, answer)
 
     def pauses_s(self, task: CurrentTask, error: BaseException) -> Iterator[float]:
-        """Yields how long to wait before each call of the check. Each call gets the task's whole time to run."""
+        """Yields how long to wait before each call of the check. Each call gets the task's whole time limit."""
         until_s = time.monotonic() + (self._absent_after_s if self._may_be_on_its_way(error) else 0)
         pause_s = 0.0
         while True:

@@ -29,8 +29,9 @@ from oncekeeper.sql.engines import (
     is_autocommit,
     opened,
     place_of,
+    with_own_pool,
 )
-from oncekeeper.sql.outbox import LOOK_S, DatabaseOutbox
+from oncekeeper.sql.outbox import POLL_S, DatabaseOutbox
 from oncekeeper.sql.outbox_table import TABLE, insert_rows
 from oncekeeper.submits.owned import Submit
 
@@ -123,10 +124,15 @@ class EngineOutbox(DatabaseOutbox):
         if not vendor and commits_at_once(connection):
             raise _no_transaction("its autocommit is on, so it needs a BEGIN")
         self._need_table(partial(_by_cursor, connection))
-        mark = "?" if type(connection).__module__.partition(".")[0] == "sqlite3" else "%s"
+        placeholder = "?" if type(connection).__module__.partition(".")[0] == "sqlite3" else "%s"
         for values in rows:
-            names, marks = ", ".join(f'"{name}"' for name in values), ", ".join([mark] * len(values))
-            _by_cursor(connection, f"INSERT INTO {TABLE} ({names}) VALUES ({marks})", tuple(values.values()))
+            names, placeholders = (
+                ", ".join(f'"{name}"' for name in values),
+                ", ".join([placeholder] * len(values)),
+            )
+            _by_cursor(
+                connection, f"INSERT INTO {TABLE} ({names}) VALUES ({placeholders})", tuple(values.values())
+            )
 
     def put_owned(
         self, client: Callable[[], Client], connection: sa.Connection, submits: list[Submit]
@@ -190,10 +196,7 @@ class EngineOutbox(DatabaseOutbox):
             apart.dispose()
 
     def _apart(self) -> sa.Engine:
-        """Returns an engine for the same database that shares no connection with the application's. Connections of
-        an async driver belong to the event loop that has opened them."""
-        engine = sa.Engine(self._engine.pool.recreate(), self._engine.dialect, self._engine.url)
-        return engine.execution_options(isolation_level=self._level)
+        return with_own_pool(self._engine).execution_options(isolation_level=self._level)
 
     def create(self) -> None:
         self._blocking(super().create)
@@ -220,7 +223,7 @@ class EngineOutbox(DatabaseOutbox):
     def serve(self, client: Client) -> None:
         if self._engine.dialect.is_async:
             self._engine = self._apart()
-            asyncio.run(greenlet_spawn(self._serve, client, lambda: await_only(asyncio.sleep(LOOK_S))))
+            asyncio.run(greenlet_spawn(self._serve, client, lambda: await_only(asyncio.sleep(POLL_S))))
         else:
             super().serve(client)
 

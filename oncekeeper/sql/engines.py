@@ -69,6 +69,12 @@ def inner(engine: sa.Engine | AsyncEngine) -> sa.Engine:
     return engine if isinstance(engine, sa.Engine) else engine.sync_engine
 
 
+def with_own_pool(engine: sa.Engine) -> sa.Engine:
+    """Returns an engine for the same database that shares no connection with this one. Connections of an async
+    driver belong to the event loop that has opened them."""
+    return sa.Engine(engine.pool.recreate(), engine.dialect, engine.url)
+
+
 def executor(connection: sa.Connection) -> Execute:
     def execute(statement: str, *parameters: Mapping[str, Any]) -> Sequence[Sequence[Any]]:
         found = connection.execute(sa.text(statement), list(parameters) or None)

@@ -46,7 +46,7 @@ from oncekeeper.errors import InvalidHandler, SecondTransaction
 from oncekeeper.handlers import Found, Handler
 from oncekeeper.sql import transactions
 from oncekeeper.sql.database import DIALECTS, Execute
-from oncekeeper.sql.engines import create_table, executor, inner, is_autocommit, opened
+from oncekeeper.sql.engines import create_table, executor, inner, is_autocommit, opened, with_own_pool
 from oncekeeper.sql.mark_table import MarkedRun, MarkTable, StandingMark, cluster_of_marks
 from oncekeeper.sql.witness import Witness
 from oncekeeper.submits.owned import Submit
@@ -194,7 +194,7 @@ class SqlMarks:
             return work(self._plain)
 
         def apart() -> T:
-            engine = self._apart()
+            engine = with_own_pool(self._engine)
             try:
                 return work(engine)
             finally:
@@ -224,10 +224,6 @@ class SqlMarks:
             return False
 
     # --- marks ------------------------------------------------------------------------------------------------
-
-    def _apart(self) -> sa.Engine:
-        """Returns an engine for the same database with a connection pool of its own."""
-        return sa.Engine(self._engine.pool.recreate(), self._engine.dialect, self._engine.url)
 
     def _prepare(self, engine: sa.Engine) -> None:
         """Creates the table of marks if there is none, once in each process. Raises if the database cannot be
@@ -261,7 +257,7 @@ class SqlMarks:
             return
         if self._ready_in != os.getpid() or self._witness.is_due(recording.task):
             token = _recording.set(None)  # this must not count as a write of the handler
-            apart = self._apart()
+            apart = with_own_pool(self._engine)
             try:
                 self._before_attempt(apart, recording.task)
             finally:

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-LOOK_S = 0.05
+POLL_S = 0.05
 """The pause between two queries for new rows. PostgreSQL's NOTIFY would be quicker. But it holds one lock for the
 whole server until the commit, so all transactions that submit tasks would commit one after the other."""
 AGAIN_S = 1.0  # after an error
@@ -126,7 +126,7 @@ class DatabaseOutbox:
 
     def serve(self, client: Client) -> None:
         """Moves rows until this process ends. Call it in a thread of its own."""
-        self._serve(client, lambda: time.sleep(LOOK_S))
+        self._serve(client, lambda: time.sleep(POLL_S))
 
     def _serve(self, client: Client, pause: Callable[[], object]) -> None:
         prepared: set[OutboxTable] = set()

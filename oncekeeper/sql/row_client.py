@@ -67,10 +67,10 @@ class RowClient:
             row = self._unmoved_row(task_id)
         else:
             with suppress(UnknownTask):
-                return self._checked(self._client().task(task_id))
+                return self._unless_refused(self._client().task(task_id))
             row = self._waiting_row(task_id)
         if row is None:  # it may have been moved just now
-            return self._checked(self._client().task(task_id))
+            return self._unless_refused(self._client().task(task_id))
         return {
             "id": id_text(task_id),
             "state": "delayed" if row.due_ms > time.time() * 1000 else "waiting",
@@ -106,7 +106,7 @@ class RowClient:
             with suppress(UnknownTask):
                 return ask()
         self._wait_until_moved(task_id)
-        self._checked(None)
+        self._unless_refused(None)
         return ask()
 
     def result(self, task_id: TaskId, timeout_s: float | None = None) -> Any:
@@ -115,9 +115,9 @@ class RowClient:
         began_s = time.monotonic()
         while True:
             try:
-                return self._checked(self._client().result(task_id, timeout_s))
+                return self._unless_refused(self._client().result(task_id, timeout_s))
             except ResultLost:
-                self._checked(None)
+                self._unless_refused(None)
                 raise
             except UnknownTask:
                 if not self._may_wait(task_id, began_s, timeout_s):
@@ -131,9 +131,9 @@ class RowClient:
         while True:
             try:
                 found = await self._client().result_async(task_id, timeout_s)
-                return await asyncio.to_thread(self._checked, found) if self._has_key else found
+                return await asyncio.to_thread(self._unless_refused, found) if self._has_key else found
             except ResultLost:
-                await asyncio.to_thread(self._checked, None)
+                await asyncio.to_thread(self._unless_refused, None)
                 raise
             except UnknownTask:
                 if not await asyncio.to_thread(self._may_wait, task_id, began_s, timeout_s):
@@ -183,7 +183,7 @@ class RowClient:
                     return row
         return None
 
-    def _checked(self, answer: T) -> T:
+    def _unless_refused(self, answer: T) -> T:
         """Returns the cluster's answer. Raises KeyConflict if our row was refused, so that the answer is about
         another task. Waits a little for the nodes to take the row."""
         if self._has_key and self._row is not None:

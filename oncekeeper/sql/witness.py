@@ -35,7 +35,7 @@ from oncekeeper.message.times import wall_ms
 from oncekeeper.sql.database import Execute
 from oncekeeper.sql.mark_table import MarkTable
 
-LOOK_S = 30.0
+RENEW_S = 30.0
 """How often a busy worker makes sure that the table still has its witnesses."""
 _OF_TIME = "+time"
 _AGE_S = {
@@ -61,16 +61,16 @@ class Witness:
 
     def __init__(self) -> None:
         self._reach: _Reach | None = None
-        self._looked_s = -math.inf
+        self._renewed_s = -math.inf
 
     def is_due(self, task: CurrentTask) -> bool:
         """Whether ``renew`` should be called before this attempt."""
-        is_old = time.monotonic() - self._looked_s > LOOK_S
+        is_old = time.monotonic() - self._renewed_s > RENEW_S
         return is_old or (self._reach is not None and _extends(self._reach, task))
 
     def renew(self, execute: Execute, marks: MarkTable, starting: CurrentTask | None = None) -> _Reach:
         """Inserts the witnesses that the table lacks. ``starting``: an attempt that is about to run."""
-        self._looked_s, self._reach = time.monotonic(), None
+        self._renewed_s, self._reach = time.monotonic(), None
         file = _file_of(execute, marks)
         rows = execute(
             f"SELECT cluster, task_id, fence FROM {marks.name} WHERE cluster IN (:time, :fence)",

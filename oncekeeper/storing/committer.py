@@ -1,8 +1,8 @@
 """Stores the submits of one program, and lets those that come at the same time share a commit.
 
-A thread that finds the log free stores its submit at once. Otherwise it puts the submit into a waiting *line*, as
-coroutines always do, and a thread of this module stores the whole line. So no caller works for others, and an error
-that interrupts a caller, such as Ctrl-C, concerns only its own submit.
+A thread that finds the log free stores its submit at once. Otherwise it puts the submit into a queue, as
+coroutines always do, and a thread of this module stores the whole queue. So no caller works for others, and an
+error that interrupts a caller, such as Ctrl-C, concerns only its own submit.
 
 If the program has *company* (other programs or threads submit at the same time), the shared writer commits for it.
 If the writer does not store a submit, for whatever reason, the program stores it by itself. That is safe also if
@@ -51,11 +51,11 @@ BUSY_COMMITS: Final = 50
 """With a log on another machine, a program cannot tell whether it has company. It asks the shared writer if it has
 made this many commits in one second."""
 IDLE_S: Final = 2.0
-_LOOK_S: Final = 1.0  # a thread in the line looks this often whether it is in a forked child
+_FORK_CHECK_S: Final = 1.0  # a thread in the queue looks this often whether it is in a forked child
 
 
 class _Waiting:
-    """A submit in the line, and the thread or coroutine that waits for it."""
+    """A submit in the queue, and the thread or coroutine that waits for it."""
 
     __slots__ = ("batches", "future", "outcome", "size", "stored")
 
@@ -74,9 +74,9 @@ class Committer:
     def __init__(self, log: LogHandle, writer: WriterLink | None) -> None:
         self._log = log
         self._writer = writer
-        self._line: deque[_Waiting] = deque()
-        self._bell = threading.Lock()  # released to wake the line's thread
-        self._serving = threading.Lock()  # the line's thread holds it
+        self._pending: deque[_Waiting] = deque()
+        self._wakeup = threading.Lock()  # released to wake the queue's thread
+        self._serving = threading.Lock()  # the queue's thread holds it
         self._finishes_at_exit = False
         self._pid = os.getpid()
         self._second = self._commits = 0
@@ -93,8 +93,8 @@ class Committer:
             except RuntimeError:  # another thread has it
                 pass
         waiting = _Waiting(batches)
-        self._line_up(waiting)
-        while not waiting.stored.acquire(timeout=_LOOK_S):
+        self._enqueue(waiting)
+        while not waiting.stored.acquire(timeout=_FORK_CHECK_S):
             if os.getpid() != self._pid:
                 return UnknownAppend("a signal handler has forked, and the parent goes on with this submit")
         return waiting.outcome
@@ -106,15 +106,15 @@ class Committer:
         future: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
         waiting = _Waiting(batches, future)
         if waiting.size <= SHARED_BYTES_MAX:
-            self._line_up(waiting)
+            self._enqueue(waiting)
             return await future
         return await asyncio.to_thread(self.store, batches)
 
     def close(self) -> None:
-        """Stores the rest of the line first: submits of cancelled coroutines and of interrupted threads. Otherwise
-        the line's thread would store them later, and open the closed log again."""
+        """Stores the rest of the queue first: submits of cancelled coroutines and of interrupted threads. Otherwise
+        the queue's thread would store them later, and open the closed log again."""
         with self._log.lock:
-            self._store_line()
+            self._store_pending()
             if self._writer is not None:
                 self._writer.close()
 
@@ -124,37 +124,37 @@ class Committer:
         if self._writer is not None:
             self._writer.close()
 
-    # --- the line ---------------------------------------------------------------------------------------------
+    # --- the queue --------------------------------------------------------------------------------------------
 
-    def _line_up(self, waiting: _Waiting) -> None:
-        self._line.append(waiting)
-        if self._bell.locked():
+    def _enqueue(self, waiting: _Waiting) -> None:
+        self._pending.append(waiting)
+        if self._wakeup.locked():
             with suppress(RuntimeError):  # another thread was quicker
-                self._bell.release()
+                self._wakeup.release()
         if self._serving.locked():
             return
         if not self._finishes_at_exit:
             atexit.register(_finish, weakref.ref(self))
             self._finishes_at_exit = True
-        thread = threading.Thread(target=self._serve_line, name="oncekeeper-submits", daemon=True)
+        thread = threading.Thread(target=self._serve_pending, name="oncekeeper-submits", daemon=True)
         try:
             # The thread must not inherit the context of the handler or request that starts it.
             Context().run(thread.start)
         except RuntimeError:  # the interpreter is shutting down, or may have no more threads
-            self._store_line()
+            self._store_pending()
 
-    def _serve_line(self) -> None:
-        # Look at the line again after the release: a caller may have lined up just before, and started no thread.
-        while self._line and self._serving.acquire(blocking=False):
+    def _serve_pending(self) -> None:
+        # Look at the queue again after the release: a caller may have joined it just before, and started no thread.
+        while self._pending and self._serving.acquire(blocking=False):
             try:
-                self._store_line()
-                while self._bell.acquire(timeout=IDLE_S):
-                    self._store_line()
+                self._store_pending()
+                while self._wakeup.acquire(timeout=IDLE_S):
+                    self._store_pending()
             finally:
                 self._serving.release()
 
-    def _store_line(self) -> None:
-        while self._line:
+    def _store_pending(self) -> None:
+        while self._pending:
             with self._log.lock:
                 if not (group := self._take_group()):
                     return
@@ -167,8 +167,8 @@ class Committer:
     def _take_group(self) -> list[_Waiting]:
         group: list[_Waiting] = []
         room = GROUP_BYTES_MAX
-        while self._line and self._line[0].size <= room:
-            group.append(self._line.popleft())
+        while self._pending and self._pending[0].size <= room:
+            group.append(self._pending.popleft())
             room -= group[-1].size
         return group
 
@@ -209,16 +209,16 @@ def _size_of(batches: Batches) -> int:
 
 
 def _finish(reference: weakref.ref[Committer]) -> None:
-    """Stores the rest of the line when the program ends. The line may still have submits of cancelled
+    """Stores the rest of the queue when the program ends. The queue may still have submits of cancelled
     coroutines."""
     committer = reference()
     if (
         committer is not None
         and committer._pid == os.getpid()
-        and (committer._line or committer._serving.locked())
+        and (committer._pending or committer._serving.locked())
     ):
         with committer._log.lock:  # also waits for a commit that has begun
-            committer._store_line()
+            committer._store_pending()
 
 
 def after_answer(

@@ -30,7 +30,7 @@ class LogHandle:
         self._plugin = plugin
         self._watch = watch
         self._log: TaskLog | None = None
-        self._place = watch.cluster.log
+        self._address = watch.cluster.log
         self._is_in_use = False
         self._socket: socket.socket | None = None
 
@@ -53,11 +53,11 @@ class LogHandle:
         if not self.may_open:
             raise LogUnusable("this process cannot read the log, because its parent had it open at the fork")
         with self.lock:
-            if (place := self._watch.present().log) is not self._place:
-                if self._log is not None and place != self._place:
+            if (address := self._watch.present().log) is not self._address:
+                if self._log is not None and address != self._address:
                     self._log.close()  # its settings have changed: the cluster has begun to encrypt tasks
                     self._log = None
-                self._place = place
+                self._address = address
             if self._log is None:
                 self._log = self._open()
             was_in_use, self._is_in_use = self._is_in_use, True
@@ -67,10 +67,10 @@ class LogHandle:
                 self._is_in_use = was_in_use
 
     def _open(self) -> TaskLog:
-        if self._place is None:
+        if self._address is None:
             return cast(TaskLog, self._plugin)
         try:
-            return cast(LogPlugin, self._plugin).open(self._place, create=False)
+            return cast(LogPlugin, self._plugin).open(self._address, create=False)
         except LogUnusable as error:
             if self.is_file:
                 raise  # the file is missing or damaged, so trying again will not help

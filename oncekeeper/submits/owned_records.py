@@ -185,10 +185,7 @@ class EarlyTasks:
             raise SubmitFailed(f"nothing was stored: {error}") from error
 
     def _read(self, log: TaskLog) -> list[TaskResult]:
-        return log.kept_results(Ids(keys=(self._record_id(self._records),)))
-
-    def _record_id(self, number: int) -> bytes:
-        return _early_id(self._home, self._task.id, number)
+        return log.kept_results(Ids(keys=(_early_id(self._home, self._task.id, self._records),)))
 
     def __contains__(self, task_id: TaskId) -> bool:
         return task_id in self._stored

@@ -11,7 +11,7 @@ from oncekeeper.text.cutting import quoted
 
 Duration = str | float | timedelta
 DURATION_RULE = "must be a duration such as 200ms, 10s, 5m, 1h30m or 2d"
-NO_LIMIT = "none"  # in place of a handler's time to run
+NO_LIMIT = "none"  # in place of a handler's time limit
 SIZE_RULE = "must be a size such as 500MB or 2GB, or a number of bytes"
 
 UNIT_MS = {

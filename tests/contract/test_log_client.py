@@ -83,7 +83,7 @@ def test_a_client_encrypts_when_its_cluster_begins_to(tmp_path: Path, start: Sta
         file = directory / "cluster.json"
         content = json.loads(file.read_text()) | {"encryption_keys": f"file:{tmp_path / 'ring'}"}
         file.write_text(json.dumps(content))
-        client._watch._look_at = 0.0  # it looks once a second
+        client._watch._poll_at = 0.0  # it looks once a second
         client.send("shop.charge", [b'{"text":"after"}'])
         with closing(open_log(directory, ring=ring)) as log:
             assert keys_in(log.heads()) == {ring.writes}

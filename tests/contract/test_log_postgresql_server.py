@@ -341,7 +341,7 @@ def test_a_restart_behind_a_pooler_is_noticed_by_the_next_write(url: str) -> Non
     log.append([run(1, 3)])
     former = "of a former server"
     other.open().execute("UPDATE meta SET value = ? WHERE name = 'life'", (former,))
-    other.marks.life = former
+    other.lives.life = former
     log.append([run(4, 1)])
     assert content(log, 3) == [1, 2, 3, 4]
     # Now it is ``other`` that did not notice. What it read in the former life has another place now.
@@ -517,7 +517,7 @@ def test_a_node_notices_such_a_pooler_although_it_only_reads(
     monkeypatch.setattr(connection.Connection, "is_pooled", False)
     node = listening(url)
     with node as (listener, _):
-        line = listener._line
+        line = listener._link
         assert line is not None
         node.loop.call_soon_threadsafe(line.ask, "DEALLOCATE ALL", (), lambda rows: None, lambda reason: None)
         eventually("it is noticed", lambda: connection.Connection.is_pooled)

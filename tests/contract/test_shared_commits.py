@@ -40,7 +40,7 @@ def test_threads_that_wait_for_the_log_share_one_commit_and_a_conflict_fails_alo
         with shop.client._routes.lock:
             good = [pool.submit(shop.charge.submit, n) for n in range(1, 21)]
             bad = pool.submit(shop.charge.options(key="taken").submit, 99)
-            eventually("all lined up", lambda: len(shop.client._routes.committer._line) == 21)
+            eventually("all lined up", lambda: len(shop.client._routes.committer._pending) == 21)
             assert not any(each.done() for each in good)
         assert [each.result().was_new for each in good] == [True] * 20
         assert isinstance(bad.exception(), KeyConflict)
@@ -53,7 +53,7 @@ async def test_coroutines_share_a_commit_and_leave_the_loop_free(shop):
         with shop.client._routes.lock:
             submits = [asyncio.ensure_future(shop.charge.submit_async(n)) for n in range(30)]
             await asyncio.sleep(0)
-            assert len(shop.client._routes.committer._line) == 30
+            assert len(shop.client._routes.committer._pending) == 30
             submits.pop().cancel()
         handles = await asyncio.gather(*submits)
     assert (write.call_count, len({each.id for each in handles})) == (1, 29)

@@ -71,7 +71,7 @@ def busy_log(shop):
     taken, over = threading.Event(), threading.Event()
 
     def hold():
-        line = shop.client._routes.committer._line
+        line = shop.client._routes.committer._pending
         with shop.client._routes.lock:
             before = len(line)  # an interrupted submit may still be there
             taken.set()
@@ -125,11 +125,11 @@ def test_an_interrupt_at_any_step_of_a_submit_harms_no_later_one(shop, way):
 def test_closing_stores_a_submit_that_was_interrupted_before_it_woke_the_thread_of_the_line(shop):
     """Otherwise that thread would find it seconds later, and open the log of the closed client again."""
     committer = shop.client._routes.committer
-    interrupt = mock.patch.object(committer, "_bell", **{"locked.side_effect": TimeIsUp})
+    interrupt = mock.patch.object(committer, "_wakeup", **{"locked.side_effect": TimeIsUp})
     with busy_log(shop), interrupt, pytest.raises(TimeIsUp):
         shop.charge.submit(1)
     shop.client.close()
-    assert (shop.orders(), len(committer._line), shop.client._routes.log.has_open_file) == (
+    assert (shop.orders(), len(committer._pending), shop.client._routes.log.has_open_file) == (
         Counter([1]),
         0,
         False,
@@ -221,7 +221,7 @@ def test_threads_that_fail_together_get_errors_of_their_own(shop):
     with broken, ThreadPoolExecutor(2) as pool:
         with shop.client._routes.lock:
             submits = [pool.submit(shop.charge.submit, n) for n in range(2)]
-            eventually("both lined up", lambda: len(shop.client._routes.committer._line) == 2)
+            eventually("both lined up", lambda: len(shop.client._routes.committer._pending) == 2)
         one, other = (each.exception() for each in submits)
     assert (str(one), str(other), one is other) == ("it is damaged", "it is damaged", False)
 

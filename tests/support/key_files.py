@@ -34,8 +34,8 @@ class PromptRing(AesGcmRing):
         self.now_s = 0.0
         super().__init__(Source("file", str(file)), lambda: self.now_s)
 
-    def _look(self, every_s: dict[str, float]) -> None:
-        super()._look(every_s)
+    def _reload_if_due(self, every_s: dict[str, float]) -> None:
+        super()._reload_if_due(every_s)
         if self._reading.ident is not None:
             self._reading.join()
 

@@ -115,7 +115,7 @@ def test_tasks_that_are_older_than_the_table_are_judged_by_their_fence(shop):
 def test_a_busy_worker_notices_that_the_table_was_emptied(shop, monkeypatch):
     shop.run(1, fence=10, claimed_ms=a_moment_later())
     shop.sql("DELETE FROM marks")
-    monkeypatch.setattr(witness, "LOOK_S", -1)
+    monkeypatch.setattr(witness, "RENEW_S", -1)
     shop.run(2, fence=20, claimed_ms=0)
     later_ms = a_moment_later()
     shop.sql("DELETE FROM marks WHERE cluster = ''")  # so that only the witness can tell

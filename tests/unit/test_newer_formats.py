@@ -19,7 +19,7 @@ from oncekeeper.encryption.aes_gcm import AesGcmRing
 from oncekeeper.encryption.key_source import Source, parse_keys
 from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.postgresql.lives import Marks, read_marks
+from oncekeeper.log.postgresql.lives import Lives, read_lives
 from oncekeeper.node.cluster import renewal
 from oncekeeper.node.cluster.bundles import BundleStore
 from oncekeeper.node.cluster.config import ConfigError
@@ -97,13 +97,13 @@ def test_a_newer_note_of_a_restore_is_refused(tmp_path: Path) -> None:
 
 def test_a_newer_memory_of_postgresql_is_refused_and_a_damaged_one_is_forgotten(tmp_path: Path) -> None:
     file = tmp_path / "log.seen"
-    Marks("first", []).write(file, {0: 7})
-    assert read_marks(file)[1] == {0: 7}
+    Lives("first", []).write(file, {0: 7})
+    assert read_lives(file)[1] == {0: 7}
     file.write_bytes(b"\xff\0\0")
-    assert read_marks(file)[1] == {}
+    assert read_lives(file)[1] == {}
     file.write_text("format 2\n{}")
     with pytest.raises(LogUnusable, match=f"log.seen: {NEWER}"):
-        read_marks(file)
+        read_lives(file)
 
 
 def test_a_task_that_was_encrypted_in_a_newer_way_waits(tmp_path: Path) -> None:

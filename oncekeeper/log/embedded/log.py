@@ -22,6 +22,7 @@ from oncekeeper.log.embedded.file import checkpoint, connect, log_path, needs_ch
 from oncekeeper.log.port import Appended, LogMissing, UnknownAppend, Unsent
 from oncekeeper.log.tables.log import PARTITIONS_MAX, TableLog
 from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.times import wall_ms
 
 PARTITIONS_DEFAULT = 12
 LOCK_TIMEOUT_MS = 10_000
@@ -37,7 +38,7 @@ def open_log(
     partitions: int | None = None,
     cluster_id: str | None = None,
     lock_timeout_ms: int = LOCK_TIMEOUT_MS,
-    clock_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
+    clock_ms: Callable[[], int] = wall_ms,
     ring: KeyRing = NO_KEYS,
 ) -> EmbeddedLog:
     """Opens the log at ``path``, a ``.db`` file or a data directory. Raises LogUnusable with the reason.

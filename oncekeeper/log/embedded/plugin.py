@@ -12,22 +12,22 @@ class EmbeddedPlugin:
     is_of_one_machine = True
     encrypts = True
 
-    def check(self, place: LogAddress) -> None:
-        if place.url != "embedded":
-            raise ValueError(f"log={place.url!r} must be just embedded: its place is the cluster's directory")
-        if not 1 <= place.partitions <= PARTITIONS_MAX:
-            raise ValueError(f"partitions={place.partitions} must be from 1 to {PARTITIONS_MAX}")
+    def check(self, address: LogAddress) -> None:
+        if address.url != "embedded":
+            raise ValueError(f"log={address.url!r} must be just embedded: it is in the cluster's directory")
+        if not 1 <= address.partitions <= PARTITIONS_MAX:
+            raise ValueError(f"partitions={address.partitions} must be from 1 to {PARTITIONS_MAX}")
 
-    def open(self, place: LogAddress, *, create: bool) -> TaskLog:
+    def open(self, address: LogAddress, *, create: bool) -> TaskLog:
         return open_log(
-            place.directory,
+            address.directory,
             create=create,
-            partitions=place.partitions if create else None,
-            cluster_id=place.cluster_id,
-            ring=ring_of(place),
+            partitions=address.partitions if create else None,
+            cluster_id=address.cluster_id,
+            ring=ring_of(address),
         )
 
-    def group(self, place: LogAddress) -> None:
+    def group(self, address: LogAddress) -> None:
         return None
 
 

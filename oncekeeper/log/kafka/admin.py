@@ -70,7 +70,7 @@ class Collides(LogUnusable):
     """Another topic has the same name, except for "." and "_", and Kafka does not allow both."""
 
 
-class Words:
+class LastError:
     """Remembers the last message of a client's error callback, for our own errors. Safe in any thread."""
 
     def __init__(self, settings: KafkaSettings) -> None:
@@ -121,7 +121,7 @@ class Admin:
         created."""
         self._address = address
         self._settings = settings
-        self.words = Words(settings)
+        self.words = LastError(settings)
         self._unchecked: set[str] = set()
         # made directly, so that logging.getLogger() does not know it
         logger = logging.Logger("oncekeeper.kafka.admin", logging.DEBUG)
@@ -176,7 +176,7 @@ class Admin:
                 if code in _PASSING and time.monotonic() < until:
                     time.sleep(AGAIN_S)
                     if code in _MOVED:
-                        self._look_again()
+                        self._refresh_metadata()
                     continue
                 self._client.poll(0)
                 said = self._settings.clean(in_words(error))
@@ -191,7 +191,7 @@ class Admin:
                 why = self.words.why(error) if code in _SILENT else said
                 raise LogUnusable(f"{self._address}: {what}: {why}") from None
 
-    def _look_again(self) -> None:
+    def _refresh_metadata(self) -> None:
         """Refreshes the client's metadata. Otherwise the client keeps asking the old leader, which refuses every
         time."""
         with contextlib.suppress(KafkaException):
@@ -383,14 +383,12 @@ _MOVED = (
     KafkaError.UNKNOWN_LEADER_EPOCH,
 )
 _PASSING = (
+    *_MOVED,
     KafkaError.COORDINATOR_LOAD_IN_PROGRESS,
     KafkaError.COORDINATOR_NOT_AVAILABLE,
     KafkaError.NOT_COORDINATOR,
-    KafkaError.NOT_LEADER_FOR_PARTITION,
     KafkaError.LEADER_NOT_AVAILABLE,
     KafkaError.OFFSET_NOT_AVAILABLE,
-    KafkaError.FENCED_LEADER_EPOCH,
-    KafkaError.UNKNOWN_LEADER_EPOCH,
     KafkaError.NOT_CONTROLLER,
     KafkaError.NETWORK_EXCEPTION,
     KafkaError.REQUEST_TIMED_OUT,

@@ -55,7 +55,7 @@ class ClientLog(logging.Handler):
         if _log.isEnabledFor(record.levelno):
             _log.handle(record)
 
-    def look(self) -> None:
+    def report_recovered(self) -> None:
         """Logs which brokers have stopped failing. Call this every few seconds while a broker answers."""
         now = self._clock()
         self.acquire()

@@ -424,8 +424,8 @@ def _as_submitted(item: Fetched | Undecodable, own_ms: int | None) -> Fetched | 
 class IndexReads(IndexFile):
     """Reads the index, as DelayReads. There may be several readers, each in a thread of its own."""
 
-    def __init__(self, file: Path, cache_bytes: int = READ_CACHE_BYTES, ring: KeyRing = NO_KEYS) -> None:
-        super().__init__(file, cache_bytes)
+    def __init__(self, file: Path, ring: KeyRing = NO_KEYS) -> None:
+        super().__init__(file, READ_CACHE_BYTES)
         self._ring = ring
         self._partitions: dict[int, int] = {}
 

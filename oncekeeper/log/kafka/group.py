@@ -58,7 +58,7 @@ RECORDS_MAX = 4096  # the most records of one round
 TOPICS_S = 5.0  # how often the thread looks for new queues
 ASK_S = 5.0
 # The longest that looking for queues may take, because the thread does not poll during that time.
-LOOK_S = 2.0
+LIST_TOPICS_S = 2.0
 AGAIN_S = 1.0
 JOIN_S = 15.0  # a classic group may wait for a dead member and for new ones, 6 s and 3 s by default
 LAST_COMMIT_S = 2.0
@@ -240,7 +240,7 @@ class Group:
             try:
                 if self._consumer is None:
                     self._join(membership)
-                self._look_for_topics()
+                self._update_subscription()
                 self._skip_stuck()
                 self._commit(self._consumer)
                 self._poll()
@@ -301,14 +301,14 @@ class Group:
             _log.warning("%s", trouble)
         return trouble
 
-    def _look_for_topics(self) -> None:
+    def _update_subscription(self) -> None:
         now = time.monotonic()
         if now < self._topics_at:
             return
         self._topics_at = now + TOPICS_S
         assert self._consumer is not None
         try:
-            known = self._consumer.list_topics(timeout=LOOK_S).topics
+            known = self._consumer.list_topics(timeout=LIST_TOPICS_S).topics
         except KafkaException as error:
             # Stay a member. The node works on the tasks that it has fetched, and the client connects again by
             # itself.
@@ -316,11 +316,11 @@ class Group:
             self._topics_at = time.monotonic() + (TOPICS_S if self._subscribed else AGAIN_S)
             return
         self._away = ""
-        self._client_log.look()
+        self._client_log.report_recovered()
         topics = frozenset(
             topic for topic in known if self._names.is_queue_topic(topic) and self._is_served(topic)
         )
-        self._look_at_membership(self._consumer, is_needed=bool(topics))
+        self._check_membership(self._consumer, is_needed=bool(topics))
         # A topic that the broker has not named this time stays.
         topics = topics.union(filter(self._is_served, self._subscribed))
         is_changed, self._subscribed = topics != self._subscribed, topics
@@ -334,7 +334,7 @@ class Group:
                 on_lost=self._caught(self._on_revoke),
             )
 
-    def _look_at_membership(self, consumer: Consumer, is_needed: bool) -> None:
+    def _check_membership(self, consumer: Consumer, is_needed: bool) -> None:
         """Reports a problem if the brokers answer, but do not let this node join. The client stays silent then."""
         now = time.monotonic()
         if not is_needed or has_joined(consumer):
@@ -498,7 +498,7 @@ class Group:
             number = self._names.number(place.topic, place.partition)
             low = self._low(number)
             if 0 <= place.offset < low:
-                self._is_stuck(number, place.offset, low)
+                self._block(number, place.offset, low)
                 blocked.append(place)
             elif place.offset < 0:
                 # There is no committed position: the partition is new, or Kafka has deleted the group's old
@@ -573,10 +573,10 @@ class Group:
 
     def _stop(self, number: int, position: int, low: int) -> None:
         assert self._consumer is not None
-        self._is_stuck(number, position, low)
+        self._block(number, position, low)
         self._consumer.pause([self._place(number)])
 
-    def _is_stuck(self, number: int, position: int, low: int) -> None:
+    def _block(self, number: int, position: int, low: int) -> None:
         self._buffers.block(number, position, low)
         _log.error("%s", self._alarm(number, position, low))
         if self._assigned.pop(number, None) is not None:

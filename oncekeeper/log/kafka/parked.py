@@ -1,4 +1,4 @@
-"""Parked tasks on Kafka: dead letters, and suspects that wait for a person. They are in two compacted topics.
+"""Parked tasks on Kafka: dead letters, and tasks in doubt that wait for a person, in two compacted topics.
 
 - A record's key is ``kind/id/digest of the content``, its value is the task's message, and its headers have the
   rest. So a task can be parked again with other content, and a tombstone deletes exactly the content that was read.

@@ -30,72 +30,72 @@ class KafkaPlugin:
     is_of_one_machine = False
     encrypts = True
 
-    def check(self, place: LogAddress) -> None:
-        parse_url(place.url)
-        if place.acks not in ACKS:
-            raise ValueError(f"kafka_acks={place.acks!r} must be one of {', '.join(ACKS)}")
-        if place.protocol not in PROTOCOLS:
-            raise ValueError(f"kafka_protocol={place.protocol!r} must be one of {', '.join(PROTOCOLS)}")
+    def check(self, address: LogAddress) -> None:
+        parse_url(address.url)
+        if address.acks not in ACKS:
+            raise ValueError(f"kafka_acks={address.acks!r} must be one of {', '.join(ACKS)}")
+        if address.protocol not in PROTOCOLS:
+            raise ValueError(f"kafka_protocol={address.protocol!r} must be one of {', '.join(PROTOCOLS)}")
 
-    def open(self, place: LogAddress, *, create: bool) -> TaskLog:
-        if place.index_dir is not None:
-            for former in place.index_dir.glob("lo*/aside.db*"):
+    def open(self, address: LogAddress, *, create: bool) -> TaskLog:
+        if address.index_dir is not None:
+            for former in address.index_dir.glob("lo*/aside.db*"):
                 former.unlink(missing_ok=True)  # release 107214b7 copied the parked tasks into this file
         # Without an index, the caller is a command that starts nodes, or a node that is about to join its group.
-        is_first = create and place.index_dir is None
-        if is_first and place.protocol == NEW:
-            _check_protocol(place)
+        is_first = create and address.index_dir is None
+        if is_first and address.protocol == NEW:
+            _check_protocol(address)
         log = open_kafka(
-            place.url,
-            cluster_id=place.cluster_id,
+            address.url,
+            cluster_id=address.cluster_id,
             create=create,
-            partitions=place.partitions,
-            replication=place.replication or None,
-            settings=_settings(place),
-            ring=ring_of(place),
+            partitions=address.partitions,
+            replication=address.replication or None,
+            settings=_settings(address),
+            ring=ring_of(address),
         )
         if is_first:
             _check_group(log)
         return log
 
-    def delays(self, place: LogAddress) -> DelayFollower:
+    def delays(self, address: LogAddress) -> DelayFollower:
         """Returns the follower that keeps the index of delayed tasks. It is not started yet."""
-        assert place.index_dir is not None, "each node has a directory for indexes"
-        place.index_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
-        address = parse_url(place.url)
-        file = place.index_dir / "delays.db"
-        names = Names(address.prefix)
-        return DelayFollower(address, _settings(place), names, place.cluster_id, file, ring_of(place))
+        assert address.index_dir is not None, "each node has a directory for indexes"
+        address.index_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+        brokers = parse_url(address.url)
+        file = address.index_dir / "delays.db"
+        names = Names(brokers.prefix)
+        return DelayFollower(brokers, _settings(address), names, address.cluster_id, file, ring_of(address))
 
-    def group(self, place: LogAddress) -> Group:
-        address = parse_url(place.url)
+    def group(self, address: LogAddress) -> Group:
+        brokers = parse_url(address.url)
         # Opening the log claims it for this cluster, or raises if it belongs to another one.
-        unindexed = replace(place, index_dir=None)
+        unindexed = replace(address, index_dir=None)
         return Group(
-            _settings(place).consumer(address.servers),
-            Names(address.prefix),
-            protocol=place.protocol,
-            queues=place.queues,
+            _settings(address).consumer(brokers.servers),
+            Names(brokers.prefix),
+            protocol=address.protocol,
+            queues=address.queues,
             claim=lambda: self.open(unindexed, create=True).close(),
-            ring=ring_of(place),
+            ring=ring_of(address),
         )
 
-    def nodes_at(self, place: LogAddress) -> list[str]:
-        address = parse_url(place.url)
-        admin = Admin(address, _settings(place))
+    def nodes_at(self, address: LogAddress) -> list[str]:
+        brokers = parse_url(address.url)
+        admin = Admin(brokers, _settings(address))
         admin.connect()
         until = time.monotonic() + GONE_S
-        while (found := admin.members(Names(address.prefix).group)) and time.monotonic() < until:
+        while (found := admin.members(Names(brokers.prefix).group)) and time.monotonic() < until:
             time.sleep(1)
         return found
 
 
-def _check_protocol(place: LogAddress) -> None:
-    address = parse_url(place.url)
-    admin = Admin(address, _settings(place), check_version=True)
+def _check_protocol(address: LogAddress) -> None:
+    brokers = parse_url(address.url)
+    admin = Admin(brokers, _settings(address), check_version=True)
     admin.connect()
     if admin.versions.lack(NEW_GROUPS):
-        raise LogUnusable(f"{address}: {NO_NEW_GROUPS}")
+        raise LogUnusable(f"{brokers}: {NO_NEW_GROUPS}")
 
 
 def _check_group(log: KafkaLog) -> None:
@@ -109,8 +109,8 @@ def _check_group(log: KafkaLog) -> None:
         return  # New brokers may need a while to set up groups. A node reports it later if it cannot join.
 
 
-def _settings(place: LogAddress) -> KafkaSettings:
-    return load(place.acks, place.settings_file or None, without=_NODES_OWN)
+def _settings(address: LogAddress) -> KafkaSettings:
+    return load(address.acks, address.settings_file or None, without=_NODES_OWN)
 
 
 PLUGIN: LogPlugin = KafkaPlugin()

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.kafka.admin import Place, Words, code_of, in_words
+from oncekeeper.log.kafka.admin import LastError, Place, code_of, in_words
 from oncekeeper.log.kafka.marks import RecordMark, mark_of
 from oncekeeper.log.kafka.names import KafkaAddress
 from oncekeeper.log.kafka.settings import KafkaSettings
@@ -78,7 +78,7 @@ class Reader:
         ends: Callable[[list[Place]], dict[Place, int]],
     ) -> None:
         self._ends = ends
-        self.words = Words(settings)
+        self.words = LastError(settings)
         self._address = address
         self._settings = settings
         try:

@@ -264,10 +264,11 @@ class _Reading:
         if not self._group:
             return
         first = self._group[0]
-        batch = batch_of(self._group)
         if isinstance(first.id, int):
             ids = Ids(((first.id, len(self._bodies)),))
-            batch = msgspec.structs.replace(batch, ids=ids, bodies=tuple(self._bodies))
+            batch = first.with_tasks(ids, tuple(self._bodies))
+        else:
+            batch = batch_of(self._group)
         self._items.append(Fetched(self._number, self._base, batch, self._stored_ms))
         self._group.clear()
         self._bodies.clear()

@@ -25,7 +25,7 @@ import msgspec
 from confluent_kafka import KafkaError, KafkaException, Message, Producer
 
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.kafka.admin import Words, in_words
+from oncekeeper.log.kafka.admin import LastError, in_words
 from oncekeeper.log.kafka.names import KafkaAddress
 from oncekeeper.log.kafka.settings import KafkaSettings
 from oncekeeper.log.port import UnknownAppend, Unsent
@@ -116,7 +116,7 @@ class Sender:
     def __init__(
         self, address: KafkaAddress, settings: KafkaSettings, send_timeout_ms: int = SEND_TIMEOUT_MS
     ) -> None:
-        self.words = Words(settings)
+        self.words = LastError(settings)
         self._address = address
         self._settings = settings
         self._timeout_ms = send_timeout_ms

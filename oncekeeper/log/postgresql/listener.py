@@ -27,13 +27,13 @@ import psycopg
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.port import Item
 from oncekeeper.log.postgresql.connection import Connection
-from oncekeeper.log.postgresql.lives import Marks, is_short, read_marks
+from oncekeeper.log.postgresql.lives import Lives, is_short, read_lives
 from oncekeeper.log.postgresql.log import SCAN, PostgresLog, grown_ends, scan_values
 from oncekeeper.log.postgresql.loop_connection import LoopConnection
 
 _log = logging.getLogger("oncekeeper.log")
 
-LOOK_S = 0.5
+CHECK_S = 0.5
 POLL_S = 0.05
 UNTOLD_MAX = 3
 RETRY_S = 0.5
@@ -41,7 +41,7 @@ REMEMBER_S = 5.0
 GONE_S = 3.0
 """A connection is certainly gone this long after its client was killed."""
 FEW_TASKS = 64
-_LOOK = "SELECT partition, \"end\", (SELECT value FROM meta WHERE name = 'life') FROM partitions"
+_ENDS = "SELECT partition, \"end\", (SELECT value FROM meta WHERE name = 'life') FROM partitions"
 OnWake = Callable[[frozenset[int] | None], None]
 
 
@@ -72,11 +72,11 @@ class LogListener:
         self.on_new_life: Callable[[], None] = lambda: None
         self._log = log
         self._memory = memory
-        self._marks, self._ends = (Marks("", []), {}) if memory is None else read_marks(memory)
+        self._lives, self._ends = (Lives("", []), {}) if memory is None else read_lives(memory)
         self._written: tuple[str, dict[int, int]] = ("", {})
         self._untold = 0
         self._unreachable = self._lost = ""
-        self._line: LoopConnection | None = None
+        self._link: LoopConnection | None = None
         self._is_told = False
         self._on_wake: OnWake = lambda partitions: None
         self._tell: Callable[..., None] = lambda act, *values: None
@@ -135,9 +135,9 @@ class LogListener:
 
     def _connect(self) -> Connection:
         connection = self._log.open()
-        if self._log.marks.life != self._marks.life:
-            self._tell_losses(self._marks)
-            self._marks = self._log.marks
+        if self._log.lives.life != self._lives.life:
+            self._tell_losses(self._lives)
+            self._lives = self._log.lives
             self._tell(self.on_new_life)
         connection.execute("SELECT set_config('application_name', ?, false)", (_name(self._log),))
         if connection.keeps_session():
@@ -162,14 +162,14 @@ class LogListener:
         if self._closed.is_set():
             self._is_back.set()
             return
-        self._line = LoopConnection(connection, self._notified, self._broken)
-        self._look(self._line)
+        self._link = LoopConnection(connection, self._notified, self._broken)
+        self._poll(self._link)
         self._on_wake(None)
 
     def _leave(self, reason: str) -> None:
-        line, self._line = self._line, None
-        if line is not None:
-            line.release(reason)
+        link, self._link = self._link, None
+        if link is not None:
+            link.release(reason)
         self._is_back.set()
 
     def _broken(self, reason: str) -> None:
@@ -183,20 +183,20 @@ class LogListener:
         self._is_told = True
         self._on_wake(frozenset(ends) or None)
 
-    def _look(self, line: LoopConnection) -> None:
+    def _poll(self, link: LoopConnection) -> None:
         """Asks for the ends, unless there was a notification a moment ago."""
-        line.check()
-        if line is not self._line:
+        link.check()
+        if link is not self._link:
             return  # there is a new connection, which has its own timer
         if not self._is_told:
             seen = self._log.seen.copy()
-            line.ask(_LOOK, (), lambda rows: self._looked(seen, rows), lambda reason: None)
+            link.ask(_ENDS, (), lambda rows: self._polled(seen, rows), lambda reason: None)
         self._is_told = False
-        wait_s = POLL_S if self._is_deaf else LOOK_S
-        asyncio.get_running_loop().call_later(wait_s, self._look, line)
+        wait_s = POLL_S if self._is_deaf else CHECK_S
+        asyncio.get_running_loop().call_later(wait_s, self._poll, link)
 
-    def _looked(self, seen: Mapping[int, int], rows: Sequence[tuple[Any, ...]]) -> None:
-        if rows[0][2] != self._log.marks.life:
+    def _polled(self, seen: Mapping[int, int], rows: Sequence[tuple[Any, ...]]) -> None:
+        if rows[0][2] != self._log.lives.life:
             self._leave("a pooler has kept the connection while the server was restarted")
             return
         try:
@@ -217,7 +217,7 @@ class LogListener:
         """Reads new tasks, and calls ``answer`` or ``failed`` later. Returns False if they may be many: they would
         keep the event loop busy for too long, so a thread must read them."""
         partition, offset, *_ = wanted
-        if self._line is None or self._ends.get(partition, 0) > offset + FEW_TASKS:
+        if self._link is None or self._ends.get(partition, 0) > offset + FEW_TASKS:
             return False
 
         def answered(rows: Sequence[tuple[Any, ...]]) -> None:
@@ -228,7 +228,7 @@ class LogListener:
             else:
                 answer(items)
 
-        self._line.ask(SCAN, scan_values(*wanted), answered, lambda reason: failed(LogUnusable(reason)))
+        self._link.ask(SCAN, scan_values(*wanted), answered, lambda reason: failed(LogUnusable(reason)))
         return True
 
     # --- anywhere -------------------------------------------------------------------------------------------------
@@ -249,18 +249,18 @@ class LogListener:
             self._ends[number] = max(end, self._ends.get(number, 0))
 
     def _remember(self) -> None:
-        if self._memory is None or (self._marks.life, self._ends) == self._written:
+        if self._memory is None or (self._lives.life, self._ends) == self._written:
             return
         ends = dict(self._ends)  # the event loop changes them
         try:
-            self._marks.write(self._memory, ends)
+            self._lives.write(self._memory, ends)
         except OSError as error:
             _log.warning("%s: %s", self._memory, error)
         else:
-            self._written = (self._marks.life, ends)
+            self._written = (self._lives.life, ends)
 
-    def _tell_losses(self, former: Marks) -> None:
-        if lost := self._log.marks.lost(former, self._ends):
+    def _tell_losses(self, former: Lives) -> None:
+        if lost := self._log.lives.lost(former, self._ends):
             self._lost = (
                 f"{self._log.address} has lost at least {lost} tasks that were submitted: it came back without its "
                 "last commits, from a replica that was behind or from a backup. Those that a node had read run all "

@@ -32,7 +32,7 @@ from oncekeeper.log.postgresql.connection import Connection
 from oncekeeper.log.tables.retention import LIFE_MARK
 from oncekeeper.message.formats import after_format_line
 
-MARKS_FORMAT = 1
+LIVES_FORMAT = 1
 LIFE_OFFSETS = 10_000_000
 """A new life begins this much above the end of the former one. There is room for about 1.7 million lives."""
 
@@ -73,7 +73,7 @@ class Seen:
             self.committed = life, known | higher
 
 
-class Marks:
+class Lives:
     """The present life of the log, and where the earlier ones have ended."""
 
     def __init__(self, life: str, rows: list[tuple[int, int, int]]) -> None:
@@ -92,7 +92,7 @@ class Marks:
         """The offset at which each partition began the present life. Leaves out partitions in their first life."""
         return {place >> SHIFT: (place + count) & OFFSETS for place, count, _ in self._rows}
 
-    def lost(self, former: Marks, ends: Mapping[int, int]) -> int:
+    def lost(self, former: Lives, ends: Mapping[int, int]) -> int:
         """Returns how many tasks are gone, if the partitions had these ends when ``former`` was the present
         life."""
         tasks = 0
@@ -115,18 +115,18 @@ class Marks:
         fresh.replace(file)
 
 
-def read_marks(file: Path) -> tuple[Marks, dict[int, int]]:
-    """Returns what ``Marks.write`` has written, or the marks of no log. Raises LogUnusable if the file is newer."""
+def read_lives(file: Path) -> tuple[Lives, dict[int, int]]:
+    """Returns what ``Lives.write`` has written, or the marks of no log. Raises LogUnusable if the file is newer."""
     try:
-        text = after_format_line(file.read_text("utf-8", "replace"), MARKS_FORMAT)
+        text = after_format_line(file.read_text("utf-8", "replace"), LIVES_FORMAT)
         kept = msgspec.json.decode(text, type=tuple[str, list[tuple[int, int, int]], dict[int, int]])
     except (OSError, msgspec.DecodeError):
-        return Marks("", []), {}  # the file is not synced, so a power cut may have damaged it
+        return Lives("", []), {}  # the file is not synced, so a power cut may have damaged it
     except ValueError as error:
         raise LogUnusable(
             f"{file}: {error}. Or delete the file: it only serves to tell of lost tasks"
         ) from None
-    return Marks(kept[0], kept[1]), kept[2]
+    return Lives(kept[0], kept[1]), kept[2]
 
 
 def is_short(ends: Mapping[int, int], seen: Mapping[int, int]) -> bool:
@@ -134,7 +134,7 @@ def is_short(ends: Mapping[int, int], seen: Mapping[int, int]) -> bool:
     return any(ends.get(partition, 0) < end for partition, end in seen.items())
 
 
-def follow_life(connection: Connection, seen: Seen) -> Marks:
+def follow_life(connection: Connection, seen: Seen) -> Lives:
     """Returns the marks of the present life. Begins a new one if the server was started since the last one began.
     Raises psycopg.Error."""
     with seen.lock:
@@ -146,7 +146,7 @@ def follow_life(connection: Connection, seen: Seen) -> Marks:
             rows = connection.execute(
                 "SELECT place, count, crc FROM batches WHERE first_id = ? ORDER BY place", (LIFE_MARK,)
             )
-            marks = Marks(life, rows.fetchall())
+            marks = Lives(life, rows.fetchall())
             ends = marks.bases
             if life == seen.life:
                 ends = dict(connection.execute('SELECT partition, "end" FROM partitions').fetchall())

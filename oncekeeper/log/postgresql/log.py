@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import logging
 import random
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -31,10 +30,11 @@ from oncekeeper.log.delay_table import OFFSETS, SHIFT, Database, Row
 from oncekeeper.log.port import READ_ITEMS_MAX, Appended, Item, ParkedTask, TaskResult, UnknownAppend, Unsent
 from oncekeeper.log.postgresql.address import PostgresAddress
 from oncekeeper.log.postgresql.connection import NOT_PREPARED, Connection
-from oncekeeper.log.postgresql.lives import STANDS, Marks, Seen, follow_life
+from oncekeeper.log.postgresql.lives import STANDS, Lives, Seen, follow_life
 from oncekeeper.log.postgresql.schema import prepare
 from oncekeeper.log.tables.log import TableLog
 from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.times import wall_ms
 
 _log = logging.getLogger("oncekeeper.log")
 
@@ -60,14 +60,14 @@ class PostgresLog(TableLog):
         create: bool,
         partitions: int,
         cluster_id: str,
-        clock_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
+        clock_ms: Callable[[], int] = wall_ms,
         seen: Seen | None = None,
         ring: KeyRing = NO_KEYS,
     ) -> None:
         super().__init__(partitions, clock_ms, ring)
         self.address = address
         self.seen = seen or Seen()
-        self.marks = Marks("", [])
+        self.lives = Lives("", [])
         self._create = create
         self.cluster_id = cluster_id
         self._connection: Connection | None = None
@@ -86,7 +86,7 @@ class PostgresLog(TableLog):
         try:
             connection = Connection(self.address)
             self._check(connection)
-            self.marks = follow_life(connection, self.seen)
+            self.lives = follow_life(connection, self.seen)
             self._commit_again(connection)
         except (psycopg.Error, LogUnusable) as error:
             if connection is not None:
@@ -115,7 +115,7 @@ class PostgresLog(TableLog):
         the last positions, but begins no new life. Without this, ended tasks would seem to wait until the next task
         ends."""
         life, seen = self.seen.committed
-        if life != self.marks.life or not seen:
+        if life != self.lives.life or not seen:
             return
         found = connection.execute("SELECT partition, committed FROM partitions").fetchall()
         lost = {partition: seen[partition] for partition, at in found if at < seen.get(partition, 0)}
@@ -168,7 +168,7 @@ class PostgresLog(TableLog):
         self._same_life(
             connection.execute(
                 f"SELECT value = ? AND {STANDS} FROM meta m WHERE name = 'life' FOR UPDATE",
-                (self.marks.life,),
+                (self.lives.life,),
             ).fetchall()[0][0]
         )
 
@@ -180,7 +180,7 @@ class PostgresLog(TableLog):
             f'SELECT p.partition, p."end", p.committed, m.value = ? AND {STANDS}'
             f" FROM partitions p JOIN meta m ON m.name = 'life' WHERE p.partition {which}"
             " ORDER BY p.partition FOR UPDATE OF p",
-            (self.marks.life, wanted),
+            (self.lives.life, wanted),
         ).fetchall()
         if rows:
             self._same_life(rows[0][3])
@@ -211,10 +211,10 @@ class PostgresLog(TableLog):
         with self._write(alone=False) as database:
             database.execute("SET LOCAL synchronous_commit = off")
             wanted = [positions[number] for number in numbers]
-            valid = database.execute(_COMMIT, (numbers, self.marks.life, wanted))
+            valid = database.execute(_COMMIT, (numbers, self.lives.life, wanted))
         if valid.fetchall()[0][0] < len(numbers):
             super().commit(positions)  # raises the error that says what is wrong
-        self.seen.see_committed(self.marks.life, positions)
+        self.seen.see_committed(self.lives.life, positions)
 
     def keep_results(self, results: Sequence[TaskResult]) -> None:
         try:
@@ -239,20 +239,20 @@ class PostgresLog(TableLog):
         return appended
 
     def present(self, rows: Sequence[Row]) -> Sequence[Row]:
-        return [row for row in rows if not self.marks.is_past(row[0])]
+        return [row for row in rows if not self.lives.is_past(row[0])]
 
     @property
     def life(self) -> str:
         # A pooler may have kept our connection while the server was restarted.
-        if self._rows(f"SELECT value, {STANDS} FROM meta m WHERE name = 'life'") != [(self.marks.life, True)]:
+        if self._rows(f"SELECT value, {STANDS} FROM meta m WHERE name = 'life'") != [(self.lives.life, True)]:
             self.close()
             self.open()
-        return self.marks.life
+        return self.lives.life
 
     @property
     def bases(self) -> Mapping[int, int]:
         """The offset at which each partition began the present life."""
-        return self.marks.bases
+        return self.lives.bases
 
     def _swap(self, statement: str, values: Sequence[object]) -> bool:
         """Uses no transaction: a node that is suspended inside one would keep all other nodes from claiming
@@ -263,7 +263,7 @@ class PostgresLog(TableLog):
 
     def committed(self) -> dict[int, int]:
         positions = super().committed()
-        self.seen.see_committed(self.marks.life, positions)
+        self.seen.see_committed(self.lives.life, positions)
         return positions
 
     def _rows(self, statement: str, values: Sequence[object] = ()) -> list[tuple[Any, ...]]:

@@ -19,36 +19,36 @@ class PostgresPlugin:
     def __init__(self) -> None:
         self._seen: defaultdict[str, Seen] = defaultdict(Seen)
 
-    def check(self, place: LogAddress) -> None:
-        parse_url(place.url)
+    def check(self, address: LogAddress) -> None:
+        parse_url(address.url)
 
-    def open(self, place: LogAddress, *, create: bool) -> TaskLog:
-        log = self._log(place, create)
+    def open(self, address: LogAddress, *, create: bool) -> TaskLog:
+        log = self._log(address, create)
         log.open()
         return log
 
-    def group(self, place: LogAddress) -> None:
+    def group(self, address: LogAddress) -> None:
         return None
 
-    def news(self, place: LogAddress) -> LogListener:
-        memory = None if place.index_dir is None else place.index_dir / "log.seen"
-        return LogListener(self._log(place, create=True), memory)
+    def news(self, address: LogAddress) -> LogListener:
+        memory = None if address.index_dir is None else address.index_dir / "log.seen"
+        return LogListener(self._log(address, create=True), memory)
 
-    def nodes_at(self, place: LogAddress) -> list[str]:
-        log = self._log(place, create=False)
+    def nodes_at(self, address: LogAddress) -> list[str]:
+        log = self._log(address, create=False)
         try:
             return nodes_at(log)
         finally:
             log.close()
 
-    def _log(self, place: LogAddress, create: bool) -> PostgresLog:
+    def _log(self, address: LogAddress, create: bool) -> PostgresLog:
         return PostgresLog(
-            parse_url(place.url),
+            parse_url(address.url),
             create=create,
-            partitions=place.partitions,
-            cluster_id=place.cluster_id,
-            seen=self._seen[place.url],
-            ring=ring_of(place),
+            partitions=address.partitions,
+            cluster_id=address.cluster_id,
+            seen=self._seen[address.url],
+            ring=ring_of(address),
         )
 
 

@@ -11,7 +11,7 @@ from itertools import groupby
 from typing import Any
 
 from oncekeeper.dedup.ids import Ids, TaskId, united
-from oncekeeper.message.envelope import BATCH_TASKS_MAX, TaskBatch
+from oncekeeper.message.envelope import BATCH_TASKS_MAX, TaskBatch, ids_in
 
 KEYS = 500  # how many keys one statement looks up
 
@@ -43,16 +43,18 @@ class FirstCopies:
         found: dict[bytes, TaskBatch] = {}
         for at in range(0, len(wanted), KEYS):
             some = wanted[at : at + KEYS]
-            marks = ",".join("?" * len(some))
+            placeholders = ",".join("?" * len(some))
             for key, place, base in self._rows(
                 "SELECT k.key, k.place, (SELECT max(place) FROM batches WHERE place <= k.place)"
-                f" FROM keys k WHERE k.key IN ({marks}) ORDER BY k.place",
+                f" FROM keys k WHERE k.key IN ({placeholders}) ORDER BY k.place",
                 some,
             ):
                 batch = self._batch(base) if key not in found and base is not None else None
                 if batch is not None and batch.ids.keys[place - base : place - base + 1] == (key,):
                     found[key] = batch.part(place - base, 1)
-            parked = self._rows(f"SELECT id FROM aside WHERE id IN ({marks})", some) if has_parked else []
+            parked = (
+                self._rows(f"SELECT id FROM aside WHERE id IN ({placeholders})", some) if has_parked else []
+            )
             for (key,) in parked:
                 if key not in found and (task := self._parked(key)) is not None:
                     found[key] = task
@@ -63,9 +65,7 @@ class FirstCopies:
         with the same ids. Other tasks are not looked for. That would cost each submit time, and their equal copies
         do no harm."""
         delayed = [batch for batch in batches if batch.due_ms and not batch.keys]
-        runs = tuple(run for batch in delayed for run in batch.ids.runs)
-        keys = tuple(key for batch in delayed for key in batch.ids.keys)
-        stored = list(self.with_any_of(united(Ids(runs, keys))))
+        stored = list(self.with_any_of(united(ids_in(delayed))))
         # The id alone proves nothing: somebody may have stored another task under it before it was given out.
         return {task[0] for task in _tasks(stored) & _tasks(delayed)} if stored else set()
 

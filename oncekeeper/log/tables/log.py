@@ -35,6 +35,7 @@ from oncekeeper.log.children import list_name, lists_of
 from oncekeeper.log.delay_table import OFFSETS, SHIFT, Database, Row
 from oncekeeper.log.generation import Generation, decode_generation, encode_generation
 from oncekeeper.log.keys import known_keys
+from oncekeeper.log.locating import parked_messages
 from oncekeeper.log.partitioning import Turns, partition_of_key
 from oncekeeper.log.port import (
     READ_ITEMS_MAX,
@@ -58,7 +59,7 @@ from oncekeeper.log.tables.first_copies import KEYS, FirstCopies, has_repeats, w
 from oncekeeper.log.tables.retention import Retention
 from oncekeeper.message.envelope import BATCH_TASKS_MAX, TaskBatch
 from oncekeeper.message.rows import decode_row, decode_single, encode_parts
-from oncekeeper.message.wire import decode_task, encode_task
+from oncekeeper.message.wire import encode_task
 
 PARTITIONS_MAX = 4096
 _HEADS = 5000  # rows that ``heads`` reads at once
@@ -109,6 +110,9 @@ class TableLog:
         the transaction."""
         raise NotImplementedError
 
+    def close(self) -> None:
+        raise NotImplementedError
+
     def stored_bytes(self) -> int:
         """Returns the size of all tables of the log, with their indexes. Raises LogUnusable."""
         raise NotImplementedError
@@ -138,9 +142,6 @@ class TableLog:
 
     # --- writing --------------------------------------------------------------------------------------------------
 
-    def close(self) -> None:
-        raise NotImplementedError
-
     def append(self, batches: Sequence[TaskBatch]) -> list[Appended]:
         """Stores batches on the disk, all or none. Runs of ids are spread over the partitions; keys decide by their
         hash."""
@@ -155,17 +156,11 @@ class TableLog:
 
     def stored_under(self, ids: Ids) -> Iterator[TaskBatch]:
         yield from self._first_copies().with_any_of(ids)
-        for parked in self.find_parked(Ids(ids.runs)):
-            with suppress(InvalidTask):  # the dead letter of a message that could not be decoded
-                yield decode_task(parked.message)
+        yield from parked_messages(self.find_parked(Ids(ids.runs)))
 
     def _first_copies(self) -> FirstCopies:
         def parked(key: bytes) -> TaskBatch | None:
-            parked = self.find_parked(Ids(keys=(key,)))
-            try:
-                return decode_task(parked[0].message) if parked else None
-            except InvalidTask:
-                return None
+            return next(parked_messages(self.find_parked(Ids(keys=(key,)))), None)
 
         return FirstCopies(self._rows, self._intact, parked)
 
@@ -218,8 +213,8 @@ class TableLog:
     def _to_lock(self, pieces: Sequence[_Piece]) -> set[int]:
         """Returns the partitions to lock: those of these rows, and one more for each row that the log may have
         already. That one is computed from the row's first id, so all writers of the same task lock the same
-        partition, wherever they store the task. The keys of a marked row belong to different partitions, so each
-        of them counts."""
+        partition, wherever they store the task. The keys of a row with ``per`` belong to different partitions, so
+        each of them counts."""
         partitions = set()
         for partition, batch, _, _ in pieces:
             partitions.add(partition)

@@ -22,7 +22,7 @@ LIFE_MARK = -(1 << 62)
 """The ``first_id`` of the marks of a new life, which are no batches and are never deleted
 (oncekeeper/log/postgresql/lives.py)."""
 
-_LOOK = (
+_PAGE = (
     "SELECT place, count, first_id, stored_ms,"
     f" (first_id IS NOT NULL AND first_id = {LIFE_MARK})"
     "  OR EXISTS (SELECT 1 FROM delayed d WHERE d.place >= b.place AND d.place < b.place + b.count)"
@@ -49,7 +49,7 @@ class Retention:
         deleted = spared = 0
         while True:
             # First look without the lock. Often there is nothing to delete, and other processes want to write.
-            rows = _old(self._rows(_LOOK, (at, end)), end, before_ms)
+            rows = _old(self._rows(_PAGE, (at, end)), end, before_ms)
             if any(not delayed for *_, delayed in rows):
                 deleted += self._delete(at, end, before_ms)
             spared += sum(delayed for *_, delayed in rows)
@@ -63,7 +63,7 @@ class Retention:
     def _delete(self, at: int, end: int, before_ms: int) -> int:
         with self._write() as database:
             # Look again, now with the lock: a task may have been deferred in the meantime.
-            old = _old(database.execute(_LOOK, (at, end)).fetchall(), end, before_ms)
+            old = _old(database.execute(_PAGE, (at, end)).fetchall(), end, before_ms)
             gone = [row for row in old if not row[4]]
             for place, _, first_id, _, _ in gone:
                 if first_id is None:

@@ -23,7 +23,7 @@ from oncekeeper.log.delay_port import RUN, Deferral, when_resumed
 from oncekeeper.log.generation import Generation
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.port import ParkedTask
-from oncekeeper.log.reach import Front, Reach, line_of
+from oncekeeper.log.reach import Front, Reach, stream_of
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.cluster.config import ConfigError, load_config
 from oncekeeper.node.cluster.incarnation import Incarnations
@@ -240,7 +240,7 @@ def states_after_recovery(folder: Path, record: Generation, *, is_exact: bool = 
 def with_front(
     end: int, life: str = "first", since: tuple[int, int] = (0, 0), handler: str = "h"
 ) -> Generation:
-    reach = Reach({line_of("q", handler): Front(COPIED_MS + 1000, {0: end})}, since)
+    reach = Reach({stream_of("q", handler): Front(COPIED_MS + 1000, {0: end})}, since)
     return Generation(horizon_ms=COPIED_MS + 1000, life=life, reach=reach)
 
 

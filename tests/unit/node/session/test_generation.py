@@ -14,7 +14,7 @@ from oncekeeper.dedup.ids import Ids
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.generation import Generation, decode_generation
 from oncekeeper.log.memory import MemoryLog
-from oncekeeper.log.reach import OFFSETS_MAX, Front, Reach, line_of
+from oncekeeper.log.reach import OFFSETS_MAX, Front, Reach, stream_of
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.cluster.restored import RestoreNote
 from oncekeeper.node.coordinator.base.slices import TaskSlice
@@ -145,7 +145,7 @@ async def working(log: MemoryLog) -> Node:
 
 
 def end_in(log: MemoryLog, submitted_ms: int = NOW_MS) -> float:
-    return (log.generation() or Generation()).reach.end(line_of("q", "h"), 0, submitted_ms)
+    return (log.generation() or Generation()).reach.end(stream_of("q", "h"), 0, submitted_ms)
 
 
 async def test_the_front_of_a_quiet_line_is_exact() -> None:

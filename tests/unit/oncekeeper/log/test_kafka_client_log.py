@@ -29,7 +29,7 @@ def test_an_outage_is_logged_when_it_begins_once_a_minute_and_when_it_has_ended(
         now[0] = tick / 20
         broker = "k1:9092/bootstrap" if tick % 2 else "k1:9092/1"
         log.logger.error(*failure(broker, "Connection refused", tick % 7))
-        log.look()
+        log.report_recovered()
         said += [(now[0], record.getMessage()) for record in caplog.records]
         caplog.clear()
     assert [at for at, _ in said] == [0.0, 60.0]
@@ -39,8 +39,8 @@ def test_an_outage_is_logged_when_it_begins_once_a_minute_and_when_it_has_ended(
     assert len(caplog.records) == 3
     caplog.clear()
     now[0] += 10
-    log.look()
-    log.look()
+    log.report_recovered()
+    log.report_recovered()
     assert [record.getMessage() for record in caplog.records] == [
         "k1:9092: no error for 10 s, after 2001 in 100 s",
         "k2:9092: no error for 10 s, after 1 in 0 s",

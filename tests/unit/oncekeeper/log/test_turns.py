@@ -3,7 +3,7 @@
 from collections import Counter
 from itertools import groupby
 
-from oncekeeper.log.partitioning import LINES_MAX, STAY_TASKS_MAX, Turns, partition_of_key
+from oncekeeper.log.partitioning import STAY_TASKS_MAX, STREAMS_MAX, Turns, partition_of_key
 from oncekeeper.message.envelope import TaskBatch
 from tests.support.log_suite import keyed, run
 
@@ -56,5 +56,5 @@ def test_a_key_keeps_its_partition_unless_the_log_can_find_it_elsewhere():
 
 def test_very_many_handlers_take_no_more_memory():
     turns = Turns(12, 0, True)
-    turns.rows([of(f"h{n}") for n in range(3 * LINES_MAX)], 0)
-    assert len(turns._lines) <= LINES_MAX
+    turns.rows([of(f"h{n}") for n in range(3 * STREAMS_MAX)], 0)
+    assert len(turns._streams) <= STREAMS_MAX

@@ -331,20 +331,13 @@ def test_too_many_tasks_before_one_are_refused() -> None:
 
 
 @pytest.mark.parametrize("by", ["", "host:1 test"])
-def test_a_tracestate_is_stored_without_a_new_field_which_older_releases_would_refuse(by: str) -> None:
-    plain = msgspec.structs.replace(FULL.part(0, 1), submitted_by=by)
-    task = msgspec.structs.replace(plain, tracestate="ot=th:8,shop=a b")
-    changed = {"submitted_by": f"{by}\ttracestate=ot=th:8,shop=a b"}
-    assert json.loads(encode_task(task)) == json.loads(encode_task(plain)) | changed
-    assert decode_task(encode_task(task)) == decode_batch(encode_batch(task)) == task
-
-
-@pytest.mark.parametrize("priority", [-100, -1, 0, 7, 100])
-@pytest.mark.parametrize("state", ["", "a=b"])
-def test_a_priority_is_stored_without_a_new_field_or_version(priority: int, state: str) -> None:
-    plain = TaskBatch(handler="h", ids=Ids(((7, 1),)), bodies=(b"{}",), submitted_ms=5, submitted_by="me")
+@pytest.mark.parametrize("priority", [None, -100, -1, 0, 7, 100])
+@pytest.mark.parametrize("state", ["", "ot=th:8,shop=a b"])
+def test_priority_and_tracestate_are_stored_without_a_new_field_or_version(by, priority, state):
+    plain = TaskBatch(handler="h", ids=Ids(((7, 1),)), bodies=(b"{}",), submitted_ms=5, submitted_by=by)
     task = msgspec.structs.replace(plain, priority=priority, tracestate=state)
-    changed = {"submitted_by": f"me\tpriority={priority}" + "\ttracestate=a=b" * bool(state)}
+    by += f"\tpriority={priority}" * (priority is not None) + f"\ttracestate={state}" * bool(state)
+    changed = {"submitted_by": by or None}
     assert json.loads(encode_task(task)) == json.loads(encode_task(plain)) | changed
     assert decode_task(encode_task(task)) == decode_batch(encode_batch(task)) == task
     assert decode_single(encode_batch(task)) == task
@@ -432,13 +425,8 @@ _NAMES = [
 def test_the_quick_way_decodes_a_single_submit_as_the_usual_way_does_or_not_at_all(ids: dict[str, Any]):
     usual = json.dumps(_SINGLE | ids).encode()
     assert decode_single(usual) == decode_batch(usual)
-    for name in (*_NAMES, "priority", "traceparent", "submitted_by"):
+    for name in (*_NAMES, "priority", "per", "traceparent", "submitted_by"):
         for value in _VALUES:
             raw = json.dumps(_SINGLE | ids | {name: value}).encode()
             if (single := decode_single(raw)) is not None:
                 assert single == decode_batch(raw), raw
-
-
-def test_the_quick_way_takes_what_a_client_stores():
-    row = TaskBatch(handler="h", ids=Ids(((7, 1),)), bodies=(b"{}",), submitted_ms=5, tracestate="a=b")
-    assert decode_single(encode_batch(row)) == row

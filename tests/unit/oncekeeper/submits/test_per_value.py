@@ -23,7 +23,7 @@ from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.connection import known_handlers
 from oncekeeper.connection.known_handlers import KnownHandlers
 from oncekeeper.log.memory import MemoryLog
-from oncekeeper.log.partitioning import MARKED_TASKS_MAX, partition_of_key
+from oncekeeper.log.partitioning import PER_TASKS_MAX, partition_of_key
 from oncekeeper.schedules import every
 from oncekeeper.submits.unique import FirstIds
 from tests.support.log_suite import everything, keyed
@@ -66,8 +66,8 @@ def test_many_mixed_values_are_stored_in_few_rows_and_handles_keep_the_callers_o
     handles = shop.book.submit_many(items)
     rows = rows_of(shop)
     bodies = {task_id: body for row in rows for task_id, body in zip(row.ids, row.bodies, strict=True)}
-    assert max(map(len, rows)) == MARKED_TASKS_MAX
-    assert len(rows) <= 10_000 // MARKED_TASKS_MAX + 4 * shop.app.client.with_log(lambda log: log.partitions)
+    assert max(map(len, rows)) == PER_TASKS_MAX
+    assert len(rows) <= 10_000 // PER_TASKS_MAX + 4 * shop.app.client.with_log(lambda log: log.partitions)
     assert [(each.task_id - 1) // 3000 for each in handles] == [number // 3000 for _, number in items], (
         "4 rounds"
     )
