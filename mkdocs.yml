@@ -26,6 +26,8 @@ validation:
 nav:
   - Home: index.md
   - Start:
+      - start/choosing.md
+      - start/how-it-works.md
       - start/tutorial.md
       - start/fastapi.md
       - start/flask.md
@@ -34,19 +36,20 @@ nav:
       - start/from-celery.md
       - start/systems.md
   - Guides:
-      - guides/guarantees.md
       - guides/handlers.md
+      - guides/guarantees.md
       - guides/checks.md
-      - guides/workers.md
-      - guides/flow.md
+      - guides/transactions.md
+      - guides/together.md
       - guides/per-customer.md
+      - guides/flow.md
       - guides/delays.md
       - guides/schedules.md
-      - guides/together.md
-      - guides/transactions.md
-      - guides/other-languages.md
+      - guides/workers.md
       - guides/testing.md
+      - guides/other-languages.md
   - Operate:
+      - operate/production.md
       - operate/cluster.md
       - operate/services.md
       - operate/remote-workers.md
@@ -75,6 +78,26 @@ nav:
       - reference/data-directory.md
       - reference/performance.md
       - reference/glossary.md
+  - Exact rules:
+      - reference/guarantees.md
+      - reference/handlers.md
+      - reference/checks.md
+      - reference/outbox.md
+      - reference/workflows.md
+      - reference/per-customer.md
+      - reference/queues.md
+      - reference/timing.md
+      - reference/workers.md
+      - reference/testing.md
+      - reference/other-languages.md
+      - reference/kafka-differences.md
+      - reference/celery.md
+      - reference/cluster.md
+      - reference/task-logs.md
+      - reference/storage.md
+      - reference/recovery.md
+      - reference/security.md
+      - reference/console.md
   - Internals:
       - internals/architecture.md
       - internals/ledger.md

@@ -1,6 +1,6 @@
 """Handlers in any language: the worker sends each task to an HTTP endpoint, which runs it and answers how it ended.
 
-docs/guides/other-languages.md says what an endpoint gets, and what its answers mean. A request that got no answer
+docs/reference/other-languages.md says what an endpoint gets and what its answers mean. A request that got no answer
 may have taken effect, so the task is then in doubt. If the request cannot have arrived, the task has simply failed.
 """
 

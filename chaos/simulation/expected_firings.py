@@ -1,6 +1,6 @@
 """Computes when each schedule of a run must fire, and checks that exactly this happens.
 
-This module follows docs/guides/schedules.md, and does not use the code that fires schedules. It reads the entries
+This module follows docs/reference/timing.md, and does not use the code that fires schedules. It reads the entries
 of the ledger's log in their order, and compares them with a calendar. A firing is a pair (schedule, time). These
 are the rules:
 

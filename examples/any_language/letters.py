@@ -10,6 +10,6 @@ post_office = Endpoint(
 )
 
 
-@app.task(ttr="10s", on_doubt=post_office)
+@app.task(time_limit="10s", on_doubt=post_office)
 @post_office.handler
 def send(to: str) -> str: ...

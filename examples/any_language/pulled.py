@@ -5,5 +5,5 @@ from oncekeeper import App
 app = App("letters")
 
 
-@app.task(kind="pulled", ttr="10s", on_doubt="check")
+@app.task(kind="pulled", time_limit="10s", on_doubt="check")
 def send(to: str) -> str: ...

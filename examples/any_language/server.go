@@ -1,4 +1,4 @@
-// Runs tasks of Oncekeeper: writes a letter for each. docs/guides/other-languages.md explains the requests and answers.
+// Runs tasks of Oncekeeper: writes a letter for each. docs/reference/other-languages.md explains the requests and answers.
 // Start it with: POST_OFFICE_SECRET=… go run server.go PORT FOLDER
 package main
 

@@ -9,7 +9,7 @@ from oncekeeper import App
 app = App("compare", on_doubt="rerun")
 noop = app.task(tasks.noop)
 blocking = app.task(tasks.blocking)
-slow = app.task(queue="slow", ttr="5m")(tasks.slow)
+slow = app.task(queue="slow", time_limit="5m")(tasks.slow)
 urgent = app.task(queue="urgent")(tasks.urgent)
 charge = app.task(on_doubt="check")(tasks.charge)
 declared = {"noop": noop, "blocking": blocking, "slow": slow, "urgent": urgent, "charge": charge}

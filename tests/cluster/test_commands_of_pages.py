@@ -116,7 +116,7 @@ def test_the_tutorial_sends_each_letter_once_although_a_node_is_killed(terminal:
     assert (idle.partition(": ")[2], count) == ("1,003 executed\n", "1\n")
 
 
-def test_the_tutorial_rules_on_a_suspect_and_lets_tasks_run_later(terminal: Terminal) -> None:
+def test_the_tutorial_resolves_a_doubt_and_lets_tasks_run_later(terminal: Terminal) -> None:
     follow(terminal, NODES)
     submit, why, kill = commands_of(DORA)
     pid = pid_of_its_node(terminal, terminal.run(submit).strip())
@@ -136,22 +136,15 @@ def test_the_tutorial_rules_on_a_suspect_and_lets_tasks_run_later(terminal: Term
     assert terminal.sent() == Counter(["gina", "mum"])
 
 
-def test_the_readme_runs_its_task(terminal: Terminal) -> None:
-    (application,) = examples(ROOT / "README.md", "python")
-    (terminal.folder / "letters.py").write_text(application)
+def test_the_task_of_the_readme_survives_its_crash(terminal: Terminal) -> None:
+    (terminal.folder / "payments.py").write_text(*examples(ROOT / "README.md", "python"))
     lines = [line for example in examples(ROOT / "README.md", "console") for line in commands_of(example)]
     targets = {line.split()[1] for line in lines if line.startswith("make ")}
     assert targets <= set(re.findall(r"^([\w-]+):", (ROOT / "Makefile").read_text(), re.M))
-    dev, up, console = (line for line in lines if not line.startswith("make "))
-    node = terminal.start(dev)
-    read_until(node, "letters:app is ready")
-    terminal.run(".venv/bin/python letters.py")
-    assert "ding dong, dora" in read_until(node, "task 1 executed")
-    node.send_signal(signal.SIGINT)
-    node.wait(60)
-    terminal.run(up)
-    read_until(terminal.start(console), "http://127.0.0.1:8300/#/login/")
-    read_until(terminal.start(dev), "letters:app is ready")
+    _, _, why, _ = (terminal.run(line) for line in lines if not line.startswith("make "))
+    assert re.sub(r"\d+ s ago", "just now", why) == output(examples(ROOT / "README.md", "console")[1])
+    assert (terminal.folder / "paid-7").exists()
+    read_until(terminal.start("oncekeeper dev payments:app"), "payments:app is ready")
 
 
 def test_the_shop_with_fastapi_charges_an_order(terminal: Terminal) -> None:

@@ -211,9 +211,8 @@ def children_of(pid: int) -> list[int]:
     ("page", "blocks"),
     [
         ("start/fastapi.md", slice(None)),
-        ("guides/checks.md", slice(2, 3)),
         ("guides/transactions.md", slice(1, 2)),
-        ("guides/testing.md", slice(4, None)),
+        ("guides/testing.md", slice(5, None)),
     ],
 )
 def test_the_pages_show_the_code_of_the_example(page: str, blocks: slice) -> None:

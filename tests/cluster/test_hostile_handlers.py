@@ -1,7 +1,7 @@
 """Handlers that do to their worker whatever Python lets them, each in the midst of innocent tasks.
 
 The innocent ones have on_doubt="hold". They take effect once, and nobody is asked about them. Only what ends the
-process itself costs more (chaos/scenarios/handlers.py). docs/guides/handlers.md says the same to users.
+process itself costs more (chaos/scenarios/handlers.py). docs/reference/workers.md says the same to users.
 """
 
 from __future__ import annotations

@@ -6,13 +6,13 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import shutil
 import sys
 from pathlib import Path
 
 import pytest
 
+from tests.support.docs import examples
 from tests.support.programs import ROOT, run_program
 from tests.support.releases import TODAY, build_wheel, check_out
 
@@ -52,17 +52,16 @@ def test_the_task_of_the_readme_and_the_demo_run_after_a_plain_install(tmp_path:
         return run(project, python.with_name("oncekeeper"), *arguments)
 
     assert "demo" in oncekeeper("--help")  # it imports the commands of all plugins
-    letters = re.findall(r"^```python\n(.*?)^```", (ROOT / "README.md").read_text(), re.S | re.M)[0]
-    (project / "letters.py").write_text(letters)
-    oncekeeper("cluster", "up", "--app", "letters:app", "--detach")
+    (project / "payments.py").write_text(*examples(ROOT / "README.md", "python"))
+    oncekeeper("cluster", "up", "--app", "payments:app", "--detach")
     try:
-        run(project, python, "letters.py")
+        run(project, python, "-c", "from payments import charge; charge.submit(7).result()")
         oncekeeper("wait", "--idle")
         tasks = json.loads(oncekeeper("status", "--json"))["tasks"]
     finally:
         oncekeeper("cluster", "down")
     assert {state: count for state, count in tasks.items() if count} == {"executed": 1}
-    assert oncekeeper("logs").count("ding dong, dora") == 1
+    assert (project / "paid-7").exists()
 
     counted = json.loads(oncekeeper("demo", "--orders", "500", "--json"))
     assert (counted["effects"], counted["lost"], counted["twice"]) == (500, 0, 0)

@@ -603,7 +603,7 @@ def test_the_table_of_the_page_is_the_one_that_nodes_create(postgres: str) -> No
     app = App("shop", outbox=f"postgresql+psycopg://{postgres}")
     assert app.outbox is not None
     app.outbox.create()
-    statement = re.search(r"```sql\n(.*?)```", (DOCS / "guides/transactions.md").read_text("utf-8"), re.S)
+    statement = re.search(r"```sql\n(.*?)```", (DOCS / "reference/outbox.md").read_text("utf-8"), re.S)
     assert statement is not None
     with sa.create_engine(f"postgresql+psycopg://{postgres}").connect() as connection:
         created = sa.inspect(connection).get_columns(TABLE)

@@ -137,7 +137,7 @@ def running_postgres() -> Iterator[int]:
 
 
 def _prepare_nothing(dialect: sa.Dialect, _: object, __: object, options: dict[str, Any]) -> None:
-    """Sets what docs/guides/transactions.md asks of an application's engines behind a pooler."""
+    """Sets what docs/reference/outbox.md asks of an application's engines behind a pooler."""
     if dialect.driver == "psycopg":
         options["prepare_threshold"] = None
     elif dialect.driver == "asyncpg":

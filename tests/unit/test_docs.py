@@ -196,9 +196,9 @@ def test_the_front_pages_link_to_every_page(path):
 
 NAME = re.compile(r"(?<![\w./<{*~-])((?:[\w-]+/)*[\w-]+\.(?:py|c))\b(?!\()")
 READERS_OWN = {
-    "letters.py", "manage.py", "post.py", "shop.py", "worker.py",
+    "letters.py", "manage.py", "payments.py", "post.py", "shop.py", "worker.py",
     "mysite/settings.py", "orders/tasks.py", "orders/tests.py", "orders/views.py",
-    "test_cluster.py", "test_mended.py", "test_receipt.py",
+    "test_cluster.py", "test_receipt.py",
 }  # fmt: skip
 """Files that the documentation lets its readers write."""
 OTHERS = {"manage.py", "__init__.py", "conftest.py", "coverage.py", "setup.py", "sitecustomize.py"}

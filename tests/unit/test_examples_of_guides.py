@@ -1,318 +1,315 @@
-"""The Python examples of the guides run in a cluster in memory, and do what their pages say."""
+"""The Python examples of the guides run in a cluster in memory, and do what their comments say."""
 
 from __future__ import annotations
 
+import ast
 import sys
 import threading
-import time
-from collections.abc import Callable, Iterator
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, date, datetime
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
-from typing import Any
 from unittest.mock import AsyncMock, Mock, call
 
 import httpx
 import pytest
-import sqlalchemy as sa
-from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
-import oncekeeper
-from oncekeeper import App, GiveUp
+from oncekeeper import App, GiveUp, InDoubt, KeyConflict, Retry
 from oncekeeper.chaos.testing import InMemoryCluster
 from tests.support.docs import examples
 
-Run = Callable[..., Any]
+DEFINE, KEY, RETRY, NO_ANSWER, EXTEND = examples("guides/handlers.md", "python")
+(ON_DOUBT,) = examples("guides/guarantees.md", "python")
+PAYMENT, SQL_CHECK, HTTP_CHECK, FILE_CHECK, FENCE = examples("guides/checks.md", "python")
+OUTBOX, _ALEMBIC = examples("guides/transactions.md", "python")
+CHAINS, SAGA, RESULTS, BLOCK, SPLIT, CHILDREN, ALARM, WEBHOOK = examples("guides/together.md", "python")
+ORDER, TENANTS, UNIQUE, DEBOUNCE = examples("guides/per-customer.md", "python")
+RATE, PRIORITY = examples("guides/flow.md", "python")
+DELAY, RESCHEDULE, GREET = examples("guides/delays.md", "python")
+SCHEDULES, OVERLAP, CATCH_UP = examples("guides/schedules.md", "python")
+HOOKS, MIDDLEWARE, NOTIFY, _SENTRY, TRACING = examples("guides/workers.md", "python")
+
+
+class Page(ModuleType):
+    """The module in which examples run. It writes each task as a string, such as "charge 7".
+
+    ``errors``: what a task raises in its first attempt. ``done``: the tasks whose handlers have returned."""
+
+    def __init__(self, cluster):
+        super().__init__("page")
+        self.cluster, self.errors, self.done, self.values = cluster, {}, [], []
+        self.app = App("shop")
+        self.app.middleware(self.record)
+
+    def record(self, task):
+        text = " ".join(map(str, [task.handler.removeprefix("shop."), *task.arguments.values()]))
+        if text in self.errors:
+            raise self.errors.pop(text)
+        yield
+        self.done.append(text)
+
+    def run(self, example, *handlers, **names):
+        """Runs an example with the handlers and names that it assumes. Returns the values of its bare calls."""
+        vars(self).update(names)
+        tree = ast.parse(example)
+        for statement in tree.body:
+            if isinstance(statement, ast.Expr):
+                statement.value = ast.parse(f"values.append({ast.unparse(statement)})", mode="eval").body
+        file = Path("page.py").resolve()  # a crash at a line needs the source
+        file.write_text("".join(f"@app.task\ndef {each}: ...\n" for each in handlers) + ast.unparse(tree))
+        exec(compile(file.read_text(), file, "exec", dont_inherit=True), vars(self))
+        return self.values
+
+    def after(self, duration="1h"):
+        """Lets time pass, and returns the tasks that were done meanwhile."""
+        self.done = []
+        self.cluster.use(self.app)
+        self.cluster.advance(duration)
+        return self.done
 
 
 @pytest.fixture
-def cluster(oncekeeper_cluster: InMemoryCluster) -> InMemoryCluster:
-    return oncekeeper_cluster
-
-
-@pytest.fixture
-def run(cluster: InMemoryCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Run]:
-    """Runs examples in one module, and returns it. Keywords give it the names that the page takes for granted."""
-    page = ModuleType("page")
-    vars(page).update({name: getattr(oncekeeper, name) for name in oncekeeper.__all__})
-    page.app = App("shop")
-    monkeypatch.setitem(sys.modules, "page", page)
+def page(oncekeeper_cluster, tmp_path, monkeypatch):
+    monkeypatch.setitem(sys.modules, "page", page := Page(oncekeeper_cluster))
     monkeypatch.chdir(tmp_path)
-
-    def run(*texts: str, **names: object) -> Any:
-        vars(page).update(names)
-        for text in texts:
-            exec(compile(text, "page", "exec", dont_inherit=True), vars(page))
-        return page
-
-    yield run
+    yield page
     if hasattr(page, "engine"):
         page.engine.dispose()
 
 
-def handlers(run: Run, ran: list[str], *signatures: str) -> None:
-    """Declares handlers that only add their call to ``ran``."""
-    for signature in signatures:
-        note = f"ran.append(' '.join(map(str, ['{signature.partition('(')[0]}', *locals().values()])))"
-        run(f"@app.task\ndef {signature} -> None:\n    {note}", ran=ran)
+# --- handlers and workers ---------------------------------------------------------------------------------------
 
 
-# --- handlers, workers, flow, schedules, delays -----------------------------------------------------------------
-
-DECLARING, CHARGING, EXPORTING = examples("guides/handlers.md", "python")
-AROUND, ON_FAILURE, ON_DEAD, TRACING, _SENTRY = examples("guides/workers.md", "python")
-
-
-def test_a_handler_is_called_and_submitted(run: Run, cluster: InMemoryCluster) -> None:
-    page = run(DECLARING)
-    cluster.run_until_idle()
-    assert page.send_news.options(key="a/2").submit("a@example.org", issue=2).status() == "executed"
+def test_a_handler_is_called_and_submitted_and_a_key_makes_one_task(page):
+    with pytest.raises(KeyConflict):
+        page.run(DEFINE + KEY)
+    called, result, status, many, first, again = page.values
+    assert (called, result, status, len(many)) == ("invoice-7.pdf", "invoice-7.pdf", "executed", 2)
+    assert (again, first.was_new, again.was_new) == (first, True, False)
 
 
 @pytest.mark.parametrize(
-    ("first", "state", "runs"),
+    ("example", "first", "states"),
     [
-        (httpx.ConnectError("refused"), "executed", 2),
-        (httpx.ReadTimeout("no answer"), "suspect", 1),
-        (SimpleNamespace(status="closed"), "executed", 2),
-        (SimpleNamespace(status="declined"), "dead", 1),
+        (RETRY, OSError(), ("executed", "executed")),
+        (RETRY, "closed", ("delayed", "executed")),
+        (RETRY, "unknown", ("dead", "dead")),
+        (NO_ANSWER, httpx.ConnectError("refused"), ("executed", "executed")),
+        (NO_ANSWER, httpx.ReadTimeout("no answer"), ("suspect", "suspect")),
     ],
+    ids=["error", "Retry", "GiveUp", "refused", "timeout"],
 )
-def test_the_bank_is_asked_again_only_if_it_has_not_charged(
-    run: Run, cluster: InMemoryCluster, first: object, state: str, runs: int
-) -> None:
-    bank = Mock(**{"charge.side_effect": [first, SimpleNamespace(status="paid", receipt="7")]})
-    handle = run(CHARGING, httpx=httpx, bank=bank).charge.submit(7)
-    cluster.run_until_idle()
-    assert (handle.status(), bank.charge.call_count) == (state, runs)
+def test_the_first_answer_decides_whether_and_when_a_task_is_retried(page, example, first, states):
+    answers = Mock(side_effect=[first, "ok"])
+    page.run(example, warehouse=Mock(reserve=answers), bank=Mock(charge=answers))
+    handle = page.reserve.submit("cup") if example is RETRY else page.charge.submit(7)
+    for duration, state in zip(("59m", "2m"), states, strict=True):
+        page.after(duration)
+        assert handle.status() == state
 
 
-def test_a_task_extends_its_time_and_reports_its_progress(run: Run) -> None:
-    assert run(EXPORTING).export.submit(3).result() is None
+def test_a_task_extends_its_time_and_reports_its_progress(page):
+    page.run(EXTEND + "export.submit(3)", write_page=Mock())
+    assert (page.after(), page.write_page.call_count) == (["export 3"], 3)
 
 
-def test_middleware_and_hooks_run_around_tasks_and_workers(run: Run) -> None:
+def test_middleware_and_hooks_run_around_tasks_and_workers(page):
     statsd, shop, session = Mock(), SimpleNamespace(), AsyncMock()
-    aiohttp = SimpleNamespace(ClientSession=lambda: session)
-    page = run(AROUND, TRACING, Iterator=Iterator, time=time, statsd=statsd, shop=shop, aiohttp=aiohttp)
-    handlers(run, [], "pack(order: int)")
+    page.run(HOOKS, "pack()", shop=shop, aiohttp=SimpleNamespace(ClientSession=lambda: session))
+    page.run(MIDDLEWARE + TRACING, statsd=statsd)
     with InMemoryCluster(hooks=True) as cluster:
-        cluster.submit(page.pack, 1).result()
+        cluster.submit(page.pack).result()
         assert (shop.session, session.close.await_count) == (session, 0)
     assert (statsd.timing.call_args.args[0], session.close.await_count) == ("shop.pack", 1)
 
 
-def test_people_hear_of_tasks_that_fail_and_of_those_in_doubt(run: Run, cluster: InMemoryCluster) -> None:
-    log, ops = Mock(), Mock()
-    page = run(ON_FAILURE, ON_DEAD, log=log, ops=ops)
-
-    @page.app.task
-    def charge(card: str) -> None:
-        raise GiveUp("declined") if card == "stolen" else oncekeeper.InDoubt("no answer")
-
-    dead = charge.submit("stolen")
-    charge.submit("good")
-    cluster.run_until_idle()
-    assert log.warning.call_args.args[1:3] == (1, "shop.charge")
-    assert ops.message.call_count == 2
-    assert call("did this happen? shop.charge {'card': 'good'}") in ops.message.mock_calls
-    assert call(f"shop.charge {dead.id}: {cluster.dead_letters()[dead.id]}") in ops.message.mock_calls
+def test_people_hear_of_tasks_that_fail_and_of_those_in_doubt(page):
+    bank = Mock(charge=Mock(side_effect=[GiveUp("declined"), InDoubt("no answer")]))
+    page.run(NOTIFY + NO_ANSWER, log=Mock(), ops=Mock(), bank=bank)
+    dead, _ = page.charge.submit(1), page.charge.options(delay="1m").submit(2)
+    page.after()
+    assert page.log.warning.call_args.args[1:3] == (1, "shop.charge")
+    assert page.ops.message.mock_calls == [
+        call(f"shop.charge {dead.id}: {page.cluster.dead_letters()[dead.id]}"),
+        call("did this happen? shop.charge {'order_id': 2}"),
+    ]
 
 
-def test_the_queue_of_the_partner_starts_ten_tasks_a_minute(run: Run, cluster: InMemoryCluster) -> None:
-    (limits,) = examples("guides/flow.md", "python")
-    handles = run(limits).order_at_partner.submit_many([("cat",)] * 12)
-    cluster.advance("59s")
-    assert sum(map(cluster.runs, handles)) == 10
+# --- crashes, checks and transactions ---------------------------------------------------------------------------
 
 
-def test_rules_hold_for_each_customer(run: Run, cluster: InMemoryCluster) -> None:
-    page = run(*examples("guides/per-customer.md", "python"))
-    cluster.use(page.app)
-    flood, small = page.export.submit_many([(1,)] * 12), page.export.submit(2)
-    booked = [page.deposit.submit(1, 100), page.withdraw.submit(1, 100)]
-    first, second = page.refresh.submit(7), page.refresh.submit(7)
-    old, new = page.index.submit(1, "a"), page.index.submit(1, "ab")
-    cluster.advance("59s")
-    assert (sum(map(cluster.runs, flood)), cluster.runs(small), second) == (10, 1, first)
-    assert [cluster.runs(each) for each in (*booked, first, old, new)] == [1, 1, 1, 0, 1]
+@pytest.mark.parametrize(
+    ("name", "state", "runs"),
+    [("warm_cache", "executed", 2), ("send_push", "executed", 1), ("print_cheque", "suspect", 1)],
+)
+def test_on_doubt_decides_after_a_crash(page, name, state, runs):
+    (handle,) = page.run(f"{ON_DOUBT}{name}.submit()")
+    page.cluster.crash(getattr(page, name), node=True)
+    page.after()
+    assert (handle.status(), page.cluster.runs(handle)) == (state, runs)
 
 
-def test_schedules_fire(run: Run, cluster: InMemoryCluster) -> None:
-    (schedules,) = examples("guides/schedules.md", "python")
-    page = run(schedules)
-    cluster.use(page.app)
-    cluster.advance("35s")
-    assert (len(cluster.fired(page.poll)), cluster.fired(page.morning_report)) == (3, [])
+@pytest.mark.parametrize("crash_at", ["bank.charge", "end", None])
+def test_there_is_one_payment_and_one_receipt_after_a_crash_or_a_late_response(page, crash_at):
+    pay = Mock(side_effect=None if crash_at else TimeoutError)
+    page.run(PAYMENT, "send_receipt(order)", bank=Mock(charge=pay, has_payment=lambda reference: pay.called))
+    page.time = Mock()
+    page.charge.submit(7)
+    if crash_at:
+        page.cluster.crash(page.charge, at=crash_at, node=True)
+    assert (page.after().count("send_receipt 7"), pay.call_count) == (1, 1)
 
 
-def test_delayed_tasks_run_in_the_order_of_their_times(run: Run, cluster: InMemoryCluster) -> None:
-    submitting, second_function = examples("guides/delays.md", "python")
-    ran: list[str] = []
-    handlers(run, ran, "charge(order: int)")
-    # The example asks for the time, and must get that of the virtual clock.
-    clock = SimpleNamespace(now=lambda zone: datetime.fromtimestamp(cluster.wall_ms / 1000, zone))
-    page = run(second_function, submitting, datetime=clock, UTC=UTC, timedelta=timedelta, orders=[(9,)])
-    later = page.send.options(delay="1h").submit("ann")
-    cluster.run_until_idle()
-    assert (ran, page.handle.status(), later.status()) == (["charge 9", "charge 8"], "cancelled", "executed")
+def test_a_booking_and_its_receipt_exist_once_after_a_crash(page):
+    page.run(SQL_CHECK + "book.submit(7, 999)", "send_receipt(order)")
+    with page.engine.begin() as connection:
+        connection.exec_driver_sql("CREATE TABLE bookings (order_id, cents)")
+    page.cluster.crash(page.book, node=True)
+    assert page.after().count("send_receipt 7") == 1
+    with page.engine.connect() as connection:
+        assert connection.exec_driver_sql("SELECT * FROM bookings").all() == [(7, 999)]
 
 
-# --- checks and transactions ------------------------------------------------------------------------------------
+def test_the_partner_is_asked_whether_it_has_the_order(page):
+    class Partner(BaseHTTPRequestHandler):
+        def do_GET(self):
+            self.send_response(200 if page.httpx.put.call_args.args == (url + self.path,) else 500)
+            self.end_headers()
 
-OWN_CHECK, SQL_CHECK, _, HTTP_CHECK, FENCE = examples("guides/checks.md", "python")
+    with HTTPServer(("127.0.0.1", 0), Partner) as server:
+        threading.Thread(target=server.handle_request, daemon=True).start()
+        url = f"http://127.0.0.1:{server.server_port}"
+        page.run(HTTP_CHECK.replace("https://partner.example", url), httpx=Mock())
+        page.cluster.crash(page.order, node=True)
+        page.order.submit("cup").result()
+    assert page.httpx.put.call_count == 1
 
 
-def test_a_check_looks_for_the_file(run: Run, oncekeeper_crash_points: Any) -> None:
-    Path("out").mkdir()
-    Path("reports.py").write_text(OWN_CHECK, "utf-8")
-    file = Path("out/may.html")
-    page = run("exec(compile(text, path, 'exec'))", text=OWN_CHECK, path=str(Path("reports.py").resolve()))
+def test_a_check_looks_for_the_file(page, oncekeeper_crash_points):
+    page.run(FILE_CHECK)
     report = oncekeeper_crash_points(
         page.render,
-        {"month": "may"},
-        setup=lambda: file.unlink(missing_ok=True),
-        effects=lambda: file.exists(),
+        lambda run: {"month": str(run)},
+        effects=lambda month: Path(f"{month}.html").exists(),
         in_process=True,
     )
     assert {finding.answer for finding in report.findings} == {False, True}
 
 
-def test_a_charge_is_stored_with_its_mark(run: Run) -> None:
-    page = run(SQL_CHECK)
-    with page.engine.begin() as connection:
-        connection.execute(sa.text("CREATE TABLE charges (order_id, cents)"))
-    page.charge.submit(7, 999).result()
-    with page.engine.connect() as connection:
-        assert connection.execute(sa.text("SELECT * FROM charges")).all() == [(7, 999)]
-        assert (
-            connection.scalar(sa.text("SELECT count(*) FROM oncekeeper_effects WHERE cluster NOT LIKE '+%'"))
-            == 1
-        )
+def test_each_attempt_has_the_same_id_and_a_higher_fence(page):
+    page.run(FENCE, payments=Mock())
+    page.cluster.crash(page.refund, node=True)
+    page.refund.submit(1).result()
+    first, second = (each.kwargs for each in page.payments.refund.mock_calls)
+    assert first["idempotency_key"] == second["idempotency_key"]
+    assert first["fencing_token"] < second["fencing_token"]
 
 
-def test_the_partner_is_asked_whether_it_has_the_order(run: Run, cluster: InMemoryCluster) -> None:
-    requests = []
-
-    class Partner(BaseHTTPRequestHandler):
-        def do_GET(self) -> None:
-            self.rfile.read(int(self.headers.get("Content-Length", 0)))
-            requests.append(f"{self.command} {self.path}")
-            self.send_response(200)
-            self.send_header("Content-Length", "0")
-            self.end_headers()
-
-        def do_PUT(self) -> None:
-            self.do_GET()
-
-    with HTTPServer(("127.0.0.1", 0), Partner) as server:
-        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
-        try:
-            page = run(
-                HTTP_CHECK.replace("https://partner.example", f"http://127.0.0.1:{server.server_port}")
-            )
-            cluster.crash(page.order, at="end", node=True)
-            handle = page.order.submit("cat")
-            cluster.run_until_idle()
-        finally:
-            server.shutdown()
-    assert (handle.status(), requests) == (
-        "executed",
-        [f"PUT /orders/{handle.id}", f"GET /orders/{handle.id}"],
-    )
+def test_only_the_task_of_the_committed_transaction_runs(page):
+    on_sqlite = OUTBOX.replace("postgresql+psycopg://shop@db.example.org/shop", "sqlite:///shop.db")
+    page.run(on_sqlite.replace("@app.task", "app.middleware(record)\n@app.task"), record=page.record)
+    assert page.after() == ["charge 1"]
 
 
-def test_the_fence_grows_with_each_attempt(
-    run: Run, cluster: InMemoryCluster, capsys: pytest.CaptureFixture[str]
-) -> None:
-    page = run(FENCE)
-    cluster.crash(page.set_valve, at="end", node=True)
-    page.set_valve.submit(1, 50).result()
-    first, second = (int(line.partition("fence=")[2]) for line in capsys.readouterr().out.splitlines())
-    assert first < second
+# --- workflows --------------------------------------------------------------------------------------------------
+
+ORDERS = ("charge(order_id)", "reserve(order_id)", "send_receipt(order_id)", "pack(order_id)")
+ALBUMS = ("resize(path)", "publish(album)")
 
 
-def test_an_order_and_its_task_are_committed_together(run: Run, cluster: InMemoryCluster) -> None:
-    class Base(DeclarativeBase):
-        pass
-
-    class Order(Base):
-        __tablename__ = "orders"
-        id: Mapped[int] = mapped_column(primary_key=True)
-
-    placing = examples("guides/transactions.md", "python")[0]
-    page = run(
-        placing.replace("postgresql+psycopg://shop@db.example.org/shop", "sqlite:///shop.db"), Order=Order
-    )
-    ran: list[int] = []
-    page.app.middleware(lambda task: (yield ran.append(task.handler)))
-    Base.metadata.create_all(page.engine)
-    cluster.use(page.app)
-    cluster.run_until_idle()
-    page.place(Order())
-    cluster.run_until_idle()
-    assert ran == ["shop.charge"]
+def test_chains_and_groups_wait_for_their_slowest_step(page):
+    slow = {"charge 1": Retry(after=60), "reserve 1": Retry(after=120), "resize b.jpg": Retry(after=180)}
+    page.run(CHAINS, *ORDERS, *ALBUMS, errors=slow)
+    assert page.after("2m30s") == ["resize a.jpg", "charge 1", "send_receipt 1", "reserve 1", "pack 1"]
+    assert page.after() == ["resize b.jpg", "publish 7"]
 
 
-# --- tasks that belong together ---------------------------------------------------------------------------------
-
-CHAINS, SAGA, RESULTS, BLOCK, SPLITTING, ALARM = examples("guides/together.md", "python")
-
-
-def test_chains_and_groups_keep_their_order(run: Run, cluster: InMemoryCluster) -> None:
-    ran: list[str] = []
-    by_order = (f"{name}(order_id: int)" for name in ("charge", "send_receipt", "pick", "pack"))
-    handlers(run, ran, *by_order, "resize(path: str)", "publish(album: int)")
-    run("picked = pick.submit(1)", CHAINS, album=["a", "b"])
-    cluster.run_until_idle()
-    before = {
-        "send_receipt 1": {"charge 1"},
-        "publish 7": {"resize a", "resize b"},
-        "pack 1": {"charge 1", "pick 1"},
-    }
-    assert len(ran) == 7
-    assert {last: first & set(ran[: ran.index(last)]) for last, first in before.items()} == before
+@pytest.mark.parametrize(("fails", "undone"), [("book_flight 7", []), ("book_hotel 7", ["book_flight 7"])])
+def test_a_saga_undoes_what_was_booked(page, fails, undone):
+    cancelled = []
+    page.run(SAGA, "book_flight(trip)", "book_hotel(trip)", errors={fails: GiveUp("sold out")})
+    page.bookings_of, page.cancel_flight = lambda trip: [*page.done, None, None][:2], cancelled.append
+    assert (page.after(), cancelled) == ([*undone, "finish 7"], undone)
 
 
-def test_a_saga_cancels_the_flight_if_there_is_no_hotel(run: Run, cluster: InMemoryCluster) -> None:
-    handlers(run, [], "book_flight(trip: int)")
-    run("@app.task\ndef book_hotel(trip: int) -> None:\n    raise GiveUp('no room')")
-    page = run(SAGA, bookings_of=lambda trip: ("LH 7", None), cancel_flight=Mock())
-    cluster.run_until_idle()
-    assert page.cancel_flight.mock_calls == [call("LH 7")]
-
-
-def test_a_later_task_gets_the_result_that_a_check_has_found(run: Run, cluster: InMemoryCluster) -> None:
-    page = run(RESULTS, Receipt=str, bank=Mock(**{"receipt_of.return_value": "receipt 1"}), mail=Mock())
-    cluster.crash(page.charge, at="start")
-    cluster.run_until_idle()
+def test_a_later_task_gets_the_result_that_a_check_has_found(page):
+    page.run(RESULTS, Receipt=str, bank=Mock(receipt_of="receipt {}".format), mail=Mock())
+    page.cluster.crash(page.charge, at="start")
+    page.after()
     assert page.mail.mock_calls == [call("ana@example.org", "receipt 1")]
 
 
-def test_a_block_submits_its_tasks(run: Run, cluster: InMemoryCluster) -> None:
-    ran: list[str] = []
-    handlers(run, ran, "reserve(order_id: int)", "charge(order_id: int)")
-    run(BLOCK)
-    cluster.run_until_idle()
-    assert sorted(ran) == ["charge 1", "reserve 1"]
+def test_a_block_submits_its_tasks_unless_it_raises(page):
+    with pytest.raises(KeyError):
+        page.run(BLOCK, *ORDERS, validate=Mock(side_effect=[KeyError, None]))
+    page.run(BLOCK)
+    assert page.after() == ["reserve 1", "charge 1"]
 
 
-def test_what_a_handler_submits_exists_once_although_it_raised_first(
-    run: Run, cluster: InMemoryCluster
-) -> None:
-    ran: list[str] = []
-    handlers(run, ran, "resize(path: str)", "publish(album: int)")
-    page = run(SPLITTING, paths_of=lambda album: ["a"], mark_as_split=Mock(side_effect=[OSError(), None]))
-    page.split.submit(7)
-    cluster.run_until_idle()
-    assert ran == ["resize a", "publish 7"]
+def test_the_children_of_a_retried_handler_exist_once_and_are_waited_for(page):
+    page.paths_of, page.mark_as_split = lambda album: ["a"], Mock(side_effect=[OSError, None])
+    page.run(SPLIT + CHILDREN, *ALBUMS, errors={"resize a": Retry(after=60)})
+    assert page.after() == ["split 7", "resize a", "publish 7"]
 
 
-def test_an_alarm_exists_although_its_handler_raises(run: Run, cluster: InMemoryCluster) -> None:
-    ran: list[str] = []
-    handlers(run, ran, "alarm(text: str)")
-    page = run(f"@app.task\ndef print_it() -> None:\n    {ALARM}    raise GiveUp('fire')")
-    page.print_it.submit()
-    cluster.run_until_idle()
-    assert ran == ["alarm the printer burns"]
+def test_an_alarm_exists_although_its_handler_raises(page):
+    page.run(ALARM + "print_label.submit()", "alarm(text)")
+    assert page.after() == ["alarm the printer is on fire"]
+
+
+def test_a_webhook_that_comes_twice_closes_the_order_once_and_before_its_deadline(page):
+    page.run(WEBHOOK + WEBHOOK.splitlines()[-1], orders={1: "open"})
+    assert page.after("1s") == ["close_order 1 True"]
+    assert (page.after("3d"), page.orders) == (["close_order 1 False"], {1: "paid"})
+
+
+# --- order, limits and times ------------------------------------------------------------------------------------
+
+
+def test_a_failed_deposit_blocks_only_its_own_account(page):
+    deposit, *_ = page.run(ORDER, errors={"deposit 1 100": GiveUp("closed")})
+    assert page.after() == ["deposit 2 50"]
+    deposit.retry()
+    assert page.after() == ["deposit 1 100", "withdraw 1 80"]
+
+
+def test_a_duplicate_gets_the_handle_of_the_first_task(page):
+    first, duplicate, _ = page.run(UNIQUE)
+    assert (duplicate, duplicate.was_new, sorted(page.after())) == (first, False, ["refresh 1", "refresh 2"])
+
+
+@pytest.mark.parametrize(
+    ("example", "timeline"),
+    [
+        (TENANTS, {"59s": ["export 1"] * 10 + ["export 2"], "1m": ["export 1"] * 10}),
+        (DEBOUNCE, {"29s": [], "3s": ["index 1 Hello"], "1h": []}),
+        (RATE, {"59s": ["order cup"] * 10, "1m": ["order cup"] * 2}),
+        (DELAY, {"29m": [], "2m": ["remind 1"], "28m": [], "3m": ["remind 2"]}),
+        (RESCHEDULE, {"119m": [], "2m": ["remind 3"]}),
+        (SCHEDULES, {"7h59m": ["poll 100"] * 47, "2m": ["morning_report", "poll 100"]}),
+    ],
+    ids=["tenants", "debounce", "rate", "delay", "reschedule", "schedules"],
+)
+def test_tasks_run_at_the_times_that_the_comments_name(page, example, timeline):
+    page.run(example, "remind(user)", trial_ends=datetime(2026, 1, 1, 1, tzinfo=UTC))
+    assert {duration: sorted(page.after(duration)) for duration in timeline} == timeline
+
+
+def test_the_login_code_overtakes_the_newsletters_that_wait(page):
+    page.run(PRIORITY)
+    assert "send_mail Your login code" in page.after()[:2]  # one newsletter may have started
+
+
+def test_a_delayed_task_calls_the_second_function(page):
+    assert [handle.result() for handle in page.run(GREET)] == ["Welcome, Ana", "Still there, Ana?"]
+
+
+def test_runs_are_skipped_until_the_previous_one_has_ended(page):
+    page.run(OVERLAP, errors={"import_prices": Retry(after="11m")})
+    assert (page.after("21m"), page.cluster.skipped(page.import_prices)) == (["import_prices"] * 2, 2)
+
+
+def test_a_late_report_is_for_its_own_day(page):
+    page.run(CATCH_UP, write_report=Mock(), errors={"daily_report": Retry(after="25h")})
+    page.after("50h")
+    assert page.write_report.mock_calls == [call(date(2026, 1, 3)), call(date(2026, 1, 2))]

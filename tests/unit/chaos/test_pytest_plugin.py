@@ -10,11 +10,13 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import docs
+
 pytest_plugins = ["pytester"]
 
 ROOT = Path(__file__).parents[3]
 DOCUMENT = ROOT / "docs/guides/testing.md"
-FILE = re.compile(r"^`(\w+\.py)`:\n\n```python\n(.*?)^```$", re.M | re.S)
+FILE = re.compile(r"`(\w+\.py)`:\n\n```python\n(.*?)^```$", re.M | re.S)
 INSTALLED = any(each.value == "oncekeeper.chaos.pytest_plugin" for each in entry_points(group="pytest11"))
 # By its entry point where this checkout is installed with it.
 PLUGIN = () if INSTALLED else ("-p", "oncekeeper.chaos.pytest_plugin")
@@ -48,8 +50,10 @@ def test_the_lying_check_of_the_document_fails_with_the_report_of_the_document(
 
 
 def test_the_other_examples_of_the_document_pass(examples: pytest.Pytester) -> None:
-    result = run(examples, "test_mended.py", "test_cluster.py")
-    result.assert_outcomes(passed=5)
+    run(examples, "test_cluster.py").assert_outcomes(passed=3)
+    shop, *_, right_check = docs.examples(DOCUMENT, "python")[:5]
+    examples.makepyfile(shop=shop.partition("@send_receipt.check")[0] + right_check)
+    run(examples, "test_receipt.py").assert_outcomes(passed=1)
 
 
 @pytest.mark.nightly

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import os
-import re
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -16,7 +15,7 @@ from sentry_sdk.envelope import Envelope
 
 from oncekeeper import App, CurrentTask
 from oncekeeper.chaos.testing import InMemoryCluster
-from tests.support.docs import DOCS
+from tests.support.docs import examples
 
 app = App("shop", retries=1, retry_delay=0)
 
@@ -47,8 +46,7 @@ class Kept(sentry_sdk.Transport):
 
 @pytest.fixture
 def reported(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Any]]:
-    section = (DOCS / "guides/workers.md").read_text("utf-8").partition("### Sentry")[2]
-    code = re.findall(r"```python\n(.*?)```", section, re.S)[0]
+    (code,) = (each for each in examples("guides/workers.md", "python") if "sentry" in each)
     names = {"app": app, "sentry_sdk": sentry_sdk, "os": os, "CurrentTask": CurrentTask, "Iterator": Iterator}
     exec(code, names)
     monkeypatch.setenv("SENTRY_DSN", "https://key@sentry.example/1")

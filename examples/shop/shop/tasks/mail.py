@@ -12,7 +12,7 @@ from shop.database import Order, engine
 SMTP_HOST, SMTP_PORT = os.environ.get("SHOP_SMTP", "127.0.0.1:8025").split(":")
 
 
-@app.task(ttr="1m", retries=20, retry_delay_max="30s")
+@app.task(time_limit="1m", retries=20, retry_delay_max="30s")
 def send_receipt(order_id: int) -> None:
     with Session(engine) as session:
         order = session.get_one(Order, order_id)

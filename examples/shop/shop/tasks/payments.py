@@ -13,7 +13,7 @@ from shop.tasks.books import book
 BANK = os.environ.get("SHOP_BANK", "http://127.0.0.1:8002")
 
 
-@app.task(ttr="1m", retries=20, retry_on=httpx.HTTPError, retry_delay_max="30s")
+@app.task(time_limit="1m", retries=20, retry_on=httpx.HTTPError, retry_delay_max="30s")
 def charge(order_id: int) -> str:
     with Session(engine) as session:
         cents = session.get_one(Order, order_id).cents

@@ -1,0 +1,20 @@
+"""The tables of what Celery's settings, task options and signals cannot do here."""
+
+from oncekeeper.celery import settings
+from tests.support.reference.text import blocks, codes, line, table
+
+
+def markdown() -> str:
+    refused, warned = (
+        [(f"`{name}`", line(rule.text)) for name, rule in rules.items()]
+        for rules in (settings.REFUSED | settings.REFUSED_OPTIONS, settings.WARNED | settings.WARNED_OPTIONS)
+    )
+    signals = [(f"`{name}`", line(text)) for name, text in settings.UNSENT_SIGNALS.items()]
+    harmless = [(codes(names.split()), line(reason)) for reason, names in settings.HARMLESS.items()]
+    return blocks(
+        table(("nodes do not start with some values of", "what to do"), refused),
+        table(("nodes warn about some values of", "what happens instead"), warned),
+        table(("signals that are never sent", "note"), signals),
+        table(("settings that are not needed", "because"), harmless),
+        f"The task options {codes(settings.HARMLESS_OPTIONS.split())} are not needed either.",
+    )
