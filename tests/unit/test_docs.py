@@ -83,7 +83,7 @@ def our_command(words):
     if words[0] in ("sudo", "docker", "kubectl") and {"-u", "exec"} & set(words):
         # The last one, because a container may have that name, too.
         named = [at for at, word in enumerate(words) if re.fullmatch(r"(.*/bin/)?oncekeeper", word)]
-        return ["oncekeeper", *words[named[-1] + 1 :]]
+        return ["oncekeeper", *words[named[-1] + 1 :]] if named else []
     return words if words[0] == "oncekeeper" else []
 
 
