@@ -152,12 +152,14 @@ class Admissions:
                 continue
             rule = head.rule
             tasks = lines.take(line, line.next_tasks(head, count if rule.merges or count < free else free))
-            alike = partition, handler, rule, head.piece.batch.queue if rule.unique == "waiting" else ""
-            kind = alike, is_keyed(head.piece)
-            admitting = found.get(kind) or found.setdefault(kind, Admitting(*alike))
-            admitting.tasks += tasks
-            admitting.lines[head.key] = line
-            admitting.counted += (added := adds if rule.merges else len(tasks))
+            for task in tasks:
+                piece = task[1].piece
+                queue = piece.batch.queue if rule.unique == "waiting" else ""
+                if (admitting := found.get(alike := (where, rule, queue, is_keyed(piece)))) is None:
+                    admitting = found[alike] = Admitting(partition, handler, rule, queue)
+                admitting.tasks.append(task)
+                admitting.lines[head.key] = line
+            found[alike].counted += (added := adds if rule.merges else len(tasks))
             used, total = used + added, total + len(tasks)
         self._asked[where] = used - self._ledger.values.unclaimed[where]
         return total

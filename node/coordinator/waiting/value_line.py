@@ -105,12 +105,12 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
         return None
 
     def next_tasks(self, head: InLine, count: int) -> list[tuple[int, InLine]]:
-        """Returns up to ``count`` tasks from the head on, as long as one command can ask for them."""
+        """Returns up to ``count`` tasks from the head on, as long as one proposal can ask for them."""
         found = []
         for offset, entry in islice(self.tasks.items(), count):
             if entry is None or not self.known_to > offset < self.cleared_to:
                 break
-            if entry is not head and _command_of(entry) != _command_of(head):
+            if entry is not head and _kind_of(entry) != _kind_of(head):
                 break
             found.append((offset, entry))
         return found
@@ -140,6 +140,6 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
         self.load_to = None
 
 
-def _command_of(entry: InLine) -> object:
-    batch = entry.piece.batch
-    return entry.key, entry.rule, batch.handler, batch.queue, is_keyed(entry.piece)
+def _kind_of(entry: InLine) -> object:
+    """Keyed tasks and others go into two commands, in any order. That matters only for a debounce."""
+    return entry.key, entry.rule, entry.piece.batch.handler, entry.rule.debounce_ms and is_keyed(entry.piece)
