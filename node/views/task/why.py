@@ -205,7 +205,7 @@ def _attempt(a: Attempt) -> Iterable[str]:
             yield f"{started}{joint} was lost{when}: {first_line(a.error)}. Whether it took effect was in doubt."
         case Ending.LAPSED:
             lapsed = "the worker's lease" if is_worker(a.node) else "the node's session"
-            yield f"{started}{joint} ended{took}, but {lapsed} had lapsed: what it said is testimony."
+            yield f"{started}{joint} ended{took}, but {lapsed} had lapsed: what it said is evidence."
 
 
 def _event(event: RecordedEvent, told: dict[int, str]) -> Iterable[str]:
@@ -246,13 +246,13 @@ def _testimony(event: RecordedEvent, at: str) -> str:
         "failed": "that it had failed there",
         "gave up": "that it had failed there, and that another try would not help",
     }.get(event.what, event.what)
-    return f"{begun(named(event.node))} testified{at} about fence {event.fence} from its work journal: {saw}."
+    return f"{begun(named(event.node))} reported{at} about fence {event.fence} from its work journal: {saw}."
 
 
 def _resolution(event: RecordedEvent, at: str) -> str:
     why = f" ({first_line(event.reason)})" if event.reason else ""
     by = {
-        "testimony": "That testimony",
+        "testimony": "That report",
         "check": "The handler's check",
         "answer": "A late answer",
         "policy:rerun": "The handler's policy on doubt, rerun,",
@@ -403,9 +403,9 @@ def _suspect(facts: Facts) -> Iterable[str]:
         yield f"It is in doubt, and a person has to decide{why}: it waits for `{command}`."
         return
     asked = (
-        f"{named(now.node)} has testified that it may have run"
+        f"{named(now.node)} has reported that it may have run"
         if now.testified
-        else f"{named(now.node)} has not testified yet"
+        else f"{named(now.node)} has not reported yet"
     )
     next_step = {
         "check": "the handler's check decides next",

@@ -273,7 +273,7 @@ def test_a_restarted_node_testifies_and_nothing_waits_for_its_session(cluster: I
     cluster.run_until_idle()
     assert (cluster.status(handle), effects[7]) == ("executed", 1)
     assert cluster.now_ms - before_ms < cluster.session_timeout_ms
-    assert f"Node {dead} testified" in " ".join(cluster.why(handle))
+    assert f"Node {dead} reported" in " ".join(cluster.why(handle))
 
 
 @pytest.mark.parametrize("seed", range(tries(20)))

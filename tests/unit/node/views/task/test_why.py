@@ -90,7 +90,7 @@ CASES: dict[str, tuple[Facts, list[str]]] = {
             "Node n2 claimed it with fence 311, and left no record of that attempt.",
             "The claim of node n2 (fence 311) was lost at 2026-05-28 20:26:45.000 UTC: its session lapsed"
             " (the node was lost, or cut off from the majority). That put it in doubt.",
-            "Node n2 testified at 2026-05-28 20:26:45.000 UTC about fence 311 from its work journal: that it"
+            "Node n2 reported at 2026-05-28 20:26:45.000 UTC about fence 311 from its work journal: that it"
             " had started there, and not how it ended.",
             "The handler's check settled the doubt at 2026-05-28 20:26:45.000 UTC: it counts as executed (the"
             " handler's check found its effect).",
@@ -109,7 +109,7 @@ CASES: dict[str, tuple[Facts, list[str]]] = {
             "Node n2 claimed it at 2026-05-28 20:26:40.010 UTC with fence 311, for attempt 1.",
             "When it started is not recorded; it was lost at 2026-05-28 20:26:40.047 UTC: the worker died of"
             " SIGKILL. Whether it took effect was in doubt.",
-            "It is in doubt: node n2 has testified that it may have run, and the handler's check decides next."
+            "It is in doubt: node n2 has reported that it may have run, and the handler's check decides next."
             " Until then it neither runs nor counts as executed.",
         ],
     ),
@@ -208,7 +208,7 @@ CASES: dict[str, tuple[Facts, list[str]]] = {
             "Task 17 is a task of shop.charge in queue default; its message is no longer kept.",
             "Node n2 claimed it at 2026-05-28 20:26:40.010 UTC with fence 311, for attempt 1.",
             "When it started is not recorded; it ended, but the node's session had lapsed: what it"
-            " said is testimony.",
+            " said is evidence.",
             "It is executed, for good: however often it is delivered, it will not run again.",
         ],
     ),
@@ -277,7 +277,7 @@ def test_a_node_without_evidence_is_not_said_to_have_seen_a_start() -> None:
         "Node n2 said at 2026-05-28 20:26:45.000 UTC that it has no evidence about fence 311: it may or may not"
         " have started.",
         "Its work journals prove nothing after a reboot or a recovery, or on a replaced or remounted disk.",
-        "It is in doubt: node n2 has testified that it may have run, and the handler's check decides next."
+        "It is in doubt: node n2 has reported that it may have run, and the handler's check decides next."
         " Until then it neither runs nor counts as executed.",
     ]
 
