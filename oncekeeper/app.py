@@ -495,7 +495,7 @@ class App:
         if self.outbox is None:
             return self.client.handle(task_id)
         task_id = parse_id(task_id) if isinstance(task_id, str) else task_id
-        if isinstance(task_id, int) and not self.outbox.takes_submits:  # ``submit_in`` gives each task a key
+        if not self.outbox.takes_submits:
             with suppress(NoCluster):
                 return self.client.handle(task_id)
         # The task may still be a row, or the program has only the database. It can use the handle in ``after``.

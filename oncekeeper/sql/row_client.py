@@ -37,6 +37,10 @@ OwnRow = tuple[str, str, str, str]
 """Handler, queue, key and arguments of the row that a submit has inserted."""
 
 
+class StillInOutbox(ResultTimeout, UnknownTask):
+    """Programs with Django's outbox catch the first of these errors, and those with another outbox the second."""
+
+
 class RowClient:
     """``tables`` returns the tables that may have the row. ``has_key``: whether the program chose the key. Then an
     earlier task may have the same id, and the cluster's answers are about that task."""
@@ -156,7 +160,7 @@ class RowClient:
             time.sleep(POLL_S)
 
     def _still_waiting(self, task_id: TaskId) -> ResultTimeout:
-        return ResultTimeout(f"task {id_text(task_id)} is still in the outbox: {self.advice}")
+        return StillInOutbox(f"task {id_text(task_id)} is still in the outbox: {self.advice}", 404)
 
     def _unmoved_row(self, task_id: TaskId) -> StoredRow | None:
         """Does ``_waiting_row``, unless the cluster knows the task."""

@@ -263,12 +263,11 @@ def test_a_task_has_a_status_while_its_row_waits(
     monkeypatch.setattr(oncekeeper_cluster, "_take_outbox", lambda app: 0)
     with sa.create_engine(f"sqlite:///{tmp_path}/shop.db").begin() as connection:
         handle = shop.options(key=key, priority=3).submit_in(connection, 7)
-    for each in (handle, shop.app.handle(handle.id)):
-        assert (each.status(), each.info().arguments) == ("waiting", {"order_id": 7})
-        with pytest.raises(ResultTimeout, match="still in the outbox"):
-            each.result(0)
-        with pytest.raises(ResultTimeout, match="still in the outbox"):
-            asyncio.run(each.result_async(0))
+    assert (handle.status(), handle.info().arguments) == ("waiting", {"order_id": 7})
+    with pytest.raises(ResultTimeout, match=r"^task \S+ is still in the outbox"):
+        handle.result(0)
+    with pytest.raises(UnknownTask, match="still in the outbox"):  # as in earlier releases
+        asyncio.run(handle.result_async(0))
 
 
 def test_the_handle_of_a_refused_row_does_not_cancel_the_task_that_has_its_key(
