@@ -147,7 +147,7 @@ class Directory(dict[str, bytes]):
         )
 
 
-MARK: Final = segments.Mark(1, 1, 0, 0).encode().ljust(2 * segments.MARK_SLOT_BYTES, b"\0")
+MARK: Final = segments.SyncMark(1, 1, 0, 0).encode().ljust(2 * segments.MARK_SLOT_BYTES, b"\0")
 """It proves nothing of the segment."""
 
 
