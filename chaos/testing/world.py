@@ -159,7 +159,9 @@ class WorldAsNode:
         self.ledger = world.ledger
 
     async def propose(self, commands: tuple[Command, ...], timeout_ms: int) -> tuple[Answer, ...]:
-        return self._world.propose(commands)
+        answers = self._world.propose(commands)
+        self._world.requeue()  # as the leader does at once after a retry
+        return answers
 
     async def barrier(self, timeout_ms: int) -> None:
         """The only replica is always up to date."""

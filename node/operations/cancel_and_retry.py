@@ -15,6 +15,8 @@ every parked task that may run (node/leader/task_requeuer.py):
 - A crash after the second step leaves a parked task that may run. The leader appends it when it looks next.
 - A crash after the third step appends the task twice. Only one claim is granted.
 
+The retry of a task with an order is answered only after the third step, so that no later submit can pass the task.
+
 The ledger forgets dead tasks after some weeks, and a ``Revive`` of a task that it does not know changes nothing.
 But the dead letter is still parked. So ``Cancel`` and ``Revive`` in one entry make the task known again, as one
 that a person has revived. A cancelled task that is forgotten stays cancelled.
@@ -24,13 +26,15 @@ When a person resolves a parked task in doubt as not executed, that replaces the
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import functools
 from collections.abc import Callable, Mapping, Sequence
 
 from oncekeeper.dedup.ids import TaskId, id_text, ids_of
 from oncekeeper.errors import InvalidTask, LogUnusable
 from oncekeeper.letters import ON_CANCELLED
-from oncekeeper.log.delay_port import LogPosition
+from oncekeeper.log.delay_port import LogPosition, has_order
 from oncekeeper.log.locating import stored_positions
 from oncekeeper.log.port import ParkedTask, ScannedLog, TaskLog, UnknownAppend, Unsent
 from oncekeeper.message.envelope import TaskBatch
@@ -46,7 +50,14 @@ from oncekeeper.node.api import (
 )
 from oncekeeper.node.operations.ledger_version import await_version
 from oncekeeper.node.operations.notices import are_wanted, tell_of_cancels
-from oncekeeper.node.operations.proposals import PROPOSE_MS, outcomes_of, piecewise, propose_all, propose_one
+from oncekeeper.node.operations.proposals import (
+    AT_ONCE,
+    PROPOSE_MS,
+    outcomes_of,
+    piecewise,
+    propose_all,
+    propose_one,
+)
 from oncekeeper.node.views.task.dependencies import forgotten_letters
 from oncekeeper.node.views.task.merged_tasks import acting_for
 from oncekeeper.node.views.task.state import BROUGHT_BACK, FINAL, ledger_state
@@ -57,6 +68,7 @@ from oncekeeper.worker.messages import HandlerInfo
 
 STOP_MS = 3000  # how long to wait for the end of a task that is stopped
 LEADS_MAX = 5  # how often a cancel follows a task that was merged meanwhile
+APPENDED_LOOK_MS = 20
 MERGED = "merged"
 
 Refusals = dict[TaskId, ApiError]
@@ -290,17 +302,20 @@ async def revive(node: LedgerAndLog, task_id: TaskId, by: str, timeout_ms: int =
 async def _revive_all(node: LedgerAndLog, task_ids: Sequence[TaskId], by: str, timeout_ms: int) -> Refusals:
     refused: Refusals = {}
     copies: dict[TaskId, ParkedTask] = {}
+    ordered: list[TaskId] = []
 
     def park(log: TaskLog, some: Sequence[TaskId]) -> None:
         passed = functools.cache(lambda: log.find_passed(some) if isinstance(log, ScannedLog) else {})
         for task_id in some:
             try:
-                copy = _park(log, task_id, passed)
+                batch, copy = _park(log, task_id, passed)
             except ApiError as error:
                 refused[task_id] = error
             else:
                 if copy is not None:
                     copies[task_id] = copy
+                if has_order(batch):
+                    ordered.append(task_id)
 
     await piecewise(node, task_ids, park)
     ids = ids_of([task_id for task_id in task_ids if task_id not in refused])
@@ -323,7 +338,27 @@ async def _revive_all(node: LedgerAndLog, task_ids: Sequence[TaskId], by: str, t
                 useless.append(copies[task_id])
     if useless:
         await node.with_log(lambda log: log.drop_parked(useless))
+    await _until_in_line(node, [each for each in ordered if each not in refused], timeout_ms)
     return refused
+
+
+async def _until_in_line(node: LedgerAndLog, retried: list[TaskId], timeout_ms: int) -> None:
+    """Waits until the leader has appended these tasks again. A task that has its permit holds back later ones
+    without that. Raises ApiError 504 if it takes too long."""
+
+    def is_outside(task_id: TaskId) -> bool:
+        return node.ledger.describe(task_id).why == "revived" and task_id not in node.ledger.values.places
+
+    pauses = timeout_ms // APPENDED_LOOK_MS
+    while retried:
+        ids = ids_of(list(filter(is_outside, retried[-AT_ONCE:])))
+        with contextlib.suppress(LogUnusable):
+            if not ids or not await node.with_log(lambda log: log.find_parked(ids)):  # noqa: B023
+                del retried[-AT_ONCE:]
+                continue
+        if (pauses := pauses - 1) < 0:
+            raise ApiError(504, "it is retried, but later tasks of its value may start first", unknown=True)
+        await asyncio.sleep(APPENDED_LOOK_MS / 1000)
 
 
 async def _forgotten(node: LedgerAndLog, task_id: TaskId) -> bool:
@@ -345,10 +380,10 @@ def _not_dead(node: LedgerAndLog, task_id: TaskId) -> ApiError:
 
 def _park(
     log: TaskLog, task_id: TaskId, passed: Callable[[], Mapping[TaskId, TaskBatch]]
-) -> ParkedTask | None:
+) -> tuple[TaskBatch, ParkedTask | None]:
     """Parks the task's message in the log's store, unless it is there already. Runs in the log's thread.
 
-    Returns the copy that it has parked, or None. ``passed`` searches where ``log.find`` does not; it is slow.
+    Returns the task, and the copy if it has parked one. ``passed`` searches where ``log.find`` does not, slowly.
 
     Raises ApiError 409 if the message is gone or cannot be decoded.
     """
@@ -356,17 +391,15 @@ def _park(
     for task in log.find_parked(ids_of([task_id])):
         if task.kind == "dead":
             try:
-                decode_task(task.message)
+                return decode_task(task.message), None
             except InvalidTask as error:
                 unusable = str(error)
-            else:
-                return None
     places = log.find(task_id)
     batch = places[-1].batch if places else None if unusable else passed().get(task_id)
     if batch is not None:
         copy = ParkedTask("dead", task_id, encode_task(batch), BROUGHT_BACK, wall_ms())
         log.park([copy])
-        return copy
+        return batch, copy
     outcome = "undecodable" if unusable else "gone"
     why = f"its message cannot be decoded ({unusable})" if unusable else "its message is no longer kept"
     raise ApiError(409, f"{why}: submit a new task", "id", outcome=outcome)

@@ -106,6 +106,16 @@ def test_a_marked_row_locks_the_partition_of_each_of_its_keys():
     assert log._to_lock(log._assigned([batch])) >= {partition_of_key(key, 64) for key in batch.ids.keys}
 
 
+def test_a_submit_right_after_a_retry_does_not_pass_the_retried_task(shop):
+    first = shop.book.submit(1, 1)
+    first.cancel()
+    shop.cluster.run_until_idle()
+    first.retry()
+    shop.book.submit(1, 2)
+    shop.cluster.run_until_idle()
+    assert shop.ran == [(1, 1), (1, 2)]
+
+
 def test_a_dead_letter_holds_back_its_account_and_is_retried_in_the_same_partition(shop):
     dead, held, other = shop.book.submit(1, -1), shop.book.submit(1, 2), shop.book.submit(2, 3)
     shop.cluster.run_until_idle()
