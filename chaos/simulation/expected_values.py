@@ -3,12 +3,16 @@
 It knows nothing of lines and places, and takes each task's value from the client, not from the product's keys.
 
 - Limits (invariant 16). No value has more running tasks, or more starts in a window, than its rule allows.
-- Order (20). If a task was acknowledged before another was submitted, it starts first, unless it was still waiting
-  for its time or for other tasks when the other got its turn. Nothing starts between two attempts of a task, or
-  while a dead letter holds back the value.
-- Merges (21). If a submit counts as executed, then a run of its value has begun after the submit, and taken effect.
-  With ``unique="unfinished"`` the run may be older, if its task had not ended before the submit. With ``debounce``
-  the run has arguments that are not older, and has not begun too early, and no run with older arguments follows.
+- Order (20). Of two tasks of a value, the one that was submitted first starts first, unless it is still waiting for
+  its time or for other tasks when the other one gets its turn. A retry by a person, and the end of a delay with
+  ``then="enqueue"``, count as a submit. Nothing starts between two attempts of a task, or while a dead letter holds
+  back the value.
+- Merges (21). A submit is merged only into a task of its value that will start after it. With
+  ``unique="unfinished"`` that task may have started, unless it was told to stop, or its handler has made the
+  submit. With ``debounce`` its arguments are not older, and it does not start too early. A merged task ends as
+  that one does.
+
+Nobody outside sees when a task gets its turn, so the check takes the earliest moment that the guide allows.
 """
 
 from __future__ import annotations
@@ -16,7 +20,7 @@ from __future__ import annotations
 import itertools
 import math
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -25,8 +29,11 @@ from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.simulation.expected_limits import ExpectedLimits
 from oncekeeper.chaos.simulation.judge import Judge
 from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.dedup.value_rules import ValueRule
-from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.dedup.value_rules import ValueRule, parse_rule
+from oncekeeper.message.envelope import ENQUEUED, TaskBatch
+from oncekeeper.raft.ledger import commands as c
+from oncekeeper.raft.ledger.ledger import Ledger
+from oncekeeper.raft.ledger.versions import NEWEST
 
 ORDER: Final = 20
 MERGES: Final = 21
@@ -47,33 +54,45 @@ class ValueTask:
     id: TaskId
     batch: TaskBatch
     rule: ValueRule
+    value: int
     line: str
     """The value, with its order or handler."""
     scopes: tuple[str, ...]
     called: Instant
     position: int  # in its batch
     earliest_ms: int  # with ``latest_ms``: what a node may take as the time of the submit
+    ready: Instant
+    """It cannot have got its turn before this."""
+    due_from_ms: int  # with ``due_by_ms``: the bounds of its due time, which reschedules move apart
+    due_by_ms: float
+    is_marked: bool
+    """Whether its submitter knew the rule."""
+    is_bound: bool
+    """Whether it carries the rule, or all code of the run declares it."""
+    has_newest_ledger: bool
+    parent: TaskId | None = None  # whose handler has submitted it
+    awaits_resume: bool = False
     latest_ms: float = math.inf
     acknowledged: float = math.inf
     starts: list[int] = field(default_factory=list)
-    effective_start: int = 0  # of the last attempt that took effect
-    decided: int = 0  # when the ledger last decided about it
+    has_effect: bool = False
     has_turn: bool = False
     """Whether it has started, and was not retried by a person since it gave up its turn."""
-    stands_alone: bool = False
-    """Whether it is never merged, because a person has retried it, or a recovery has put it in doubt."""
+    was_retried: bool = False  # by a person
+    was_restored: bool = False
     has_left_line: bool = False
-    ended: Instant | None = None  # for the first time
-    follows: Instant | None = None
-    """When the ordered task that ran before its first start had ended."""
-    was_revived: bool = False
-    was_rescheduled: bool = False
+    is_stopped: bool = False
+    ends: list[Instant] = field(default_factory=list)
+
+    @property
+    def stands_alone(self) -> bool:
+        """Whether it is never merged, because a person has retried it, or a recovery has put it in doubt."""
+        return self.was_retried or self.was_restored
 
     def was_submitted_before(self, other: ValueTask) -> bool:
-        """A retry by a person, and the end of a delay with ``then="enqueue"``, count as a later submit."""
-        if not (self.batch.per and other.batch.per) or self.has_left_line or self.batch.then:
+        if not (self.is_marked and other.is_marked):
             return False
-        if self.batch is other.batch:
+        if self.batch is other.batch and not self.has_left_line:
             return self.position < other.position
         return self.acknowledged < other.called.number
 
@@ -95,7 +114,12 @@ class ExpectedValues:
         self._moments = itertools.count(1)
         self.tasks: dict[TaskId, ValueTask] = {}
         self._lines: dict[str, list[ValueTask]] = defaultdict(list)
-        judge.on_decision = self._on
+        self.partly_declared: set[str] = set()
+        """The handlers whose rule a deploy adds or removes."""
+        self._merges_ended: list[tuple[ValueTask, ValueTask]] = []  # by the present entry, with their leads
+        self.paused: Collection[str] = ()
+        self._has_newest_ledger = False
+        judge.on_decision, judge.on_entry = self._on, self._on_entry
 
     def state(self, task: ValueTask) -> LifeStage:
         life = self._judge.lives.get(task.id)
@@ -108,19 +132,15 @@ class ExpectedValues:
         """Whether the task was submitted first, and its wait was surely over when the other got its turn."""
         if not task.was_submitted_before(other):
             return False
-        ready = max(filter(None, (other.called, *(self.tasks[each].ended for each in other.batch.after))))
-        latest = max(ready, other.follows or ready)
+        parents = map(self.tasks.__getitem__, other.batch.after)
+        turn = max([other.ready, *(each.ends[0] for each in parents if each.ends)])
         is_steady = bool(self._slowest_ms())
-        due_ms = other.batch.due_ms if is_steady and not other.was_rescheduled else 0
-        if task.batch.due_ms and (
-            task.was_rescheduled or not is_steady or task.batch.due_ms > max(ready.slowest_ms, due_ms)
-        ):
+        due_ms = other.due_from_ms * is_steady
+        if task.due_by_ms > max(turn.slowest_ms * is_steady, due_ms):
             return False
         return all(
-            self.state(each) in TERMINAL
-            and each.ended
-            and not each.was_revived
-            and (each.ended <= latest or each.ended.latest_ms < due_ms)
+            self.state(each) in (TERMINAL if task.batch.if_fails == "run" else [LifeStage.EXECUTED])
+            and (each.ends[-1] <= turn or each.ends[-1].latest_ms < due_ms)
             for each in map(self.tasks.__getitem__, task.batch.after)
         )
 
@@ -130,22 +150,61 @@ class ExpectedValues:
 
     # --- clients ------------------------------------------------------------------------------------------------
 
-    def submitting(self, batch: TaskBatch, rule: ValueRule, values: Sequence[int]) -> None:
-        called, earliest_ms = self._now(), min(batch.submitted_ms, self._slowest_ms())
+    def submitting(self, batch: TaskBatch, rule: ValueRule, values: Sequence[int]) -> list[ValueTask]:
+        called, carried = self._now(), parse_rule(batch.per)
+        is_marked = carried is not None and carried.is_like(rule)
         for position, (task_id, value) in enumerate(zip(batch.ids, values, strict=True)):
             line, rated = f"{rule.ordered or batch.handler} {value}", f"value {value} of {batch.handler}"
             self._limits.add(line, concurrency=1 if rule.ordered or rule.debounce_ms else rule.concurrency)
             self._limits.add(rated, starts=rule.starts, window_ms=rule.window_ms)
             task = self.tasks[task_id] = ValueTask(
-                task_id, batch, rule, line, (line, rated), called, position, earliest_ms
+                task_id,
+                batch,
+                rule,
+                value,
+                line,
+                (line, rated),
+                called,
+                position,
+                earliest_ms=min(batch.submitted_ms, called.slowest_ms),
+                ready=called,
+                due_from_ms=batch.due_ms,
+                due_by_ms=batch.due_ms,
+                is_marked=is_marked,
+                is_bound=is_marked or batch.handler not in self.partly_declared,
+                has_newest_ledger=self._has_newest_ledger,
+                has_left_line=bool(batch.then),
             )
             self._lines[line].append(task)
-            self._judge.note("client", "VALUE", task_id, f"{line}{'' if batch.per else ', without a mark'}")
+            waits = f"due {batch.due_ms} {batch.then}, after {[*map(id_text, batch.after)]} {batch.if_fails}"
+            self._judge.note("client", "VALUE", task_id, f"{line} in {batch.queue}, {batch.per!r}, {waits}")
+        return [self.tasks[each] for each in batch.ids]
 
     def acknowledged(self, batch: TaskBatch, now_ms: int) -> None:
         now = next(self._moments)
-        for task_id in batch.ids:
-            self.tasks[task_id].acknowledged, self.tasks[task_id].latest_ms = now, now_ms
+        for task in map(self.tasks.__getitem__, batch.ids):
+            task.latest_ms = now_ms
+            if not task.has_left_line:
+                task.acknowledged = now
+
+    def appended(self, batch: TaskBatch) -> None:
+        for task in filter(None, map(self.tasks.get, batch.ids)):
+            if task.parent is not None and not task.has_left_line:
+                # A simulated handler submits and returns in one step, so this keeps the order of its submits.
+                task.acknowledged = task.called.number
+            elif batch.then == ENQUEUED and self.state(task) not in TERMINAL:
+                task.acknowledged = min(task.acknowledged, next(self._moments))
+
+    def retrying(self, task_id: TaskId) -> Callable[[], None]:
+        """A person asks for a retry. Returns what to call when it is acknowledged."""
+        task = self.tasks.get(task_id)
+        ends = len(task.ends) if task else 0
+
+        def acknowledged() -> None:
+            if task is not None and len(task.ends) == ends and not task.batch.then:
+                task.acknowledged = min(task.acknowledged, next(self._moments))
+
+        return acknowledged
 
     def repeating(self, batch: TaskBatch) -> None:
         """The client stores these tasks once more."""
@@ -156,9 +215,8 @@ class ExpectedValues:
         """The cluster was restored from a backup. That puts all waiting tasks in doubt. ``ran``: the tasks that
         have taken effect after the backup."""
         for task in self.tasks.values():
-            task.stands_alone = True
-            if task.id in ran:
-                task.effective_start = next(self._moments)
+            task.was_restored = True
+            task.has_effect |= task.id in ran
 
     # --- handlers -----------------------------------------------------------------------------------------------
 
@@ -166,48 +224,54 @@ class ExpectedValues:
         if (task := self.tasks.get(task_id)) is None:
             return
         line = self._lines[task.line]
-        others = [each for each in line if each is not task and each.starts]
-        if task.rule.ordered:
-            self._check_order(task, others)
-            if not task.starts:
-                ends = (
-                    each.ended for each in others if self.state(each) in TERMINAL and not each.stands_alone
-                )
-                task.follows = max(filter(None, ends), default=None)
-        if task.rule.unique == "unfinished":
-            self._check_is_alone(task, others)
-        if task.rule.debounce_ms and not task.stands_alone and self._slowest_ms():
-            self._check_burst_is_over(task, line)
-        for other in others if task.rule.debounce_ms else ():
-            if task.batch.per and other.batch.per and self._is_older(task, other):
-                self._violated(MERGES, task, "starts after {}, whose arguments are newer", other)
-        self._limits.enter(task.scopes, *(each.id for each in others[-3:]), task_id)
+        others = [each for each in line if each is not task and each.is_bound]
+        started = [each for each in others if each.starts]
+        if task.is_bound:
+            if task.rule.ordered:
+                self._check_turn(task, started)
+            if task.rule.keeps_order:
+                self._check_order(task, others)
+            if task.rule.unique == "unfinished":
+                self._check_is_alone(task, started)
+            if task.rule.debounce_ms and not task.stands_alone and self._slowest_ms():
+                self._check_burst_is_over(task, line)
+            self._limits.enter(task.scopes, *(each.id for each in started[-3:]), task_id)
         task.starts.append(next(self._moments))
         task.has_turn = True
 
     def took_effect(self, task_id: TaskId) -> None:
         if (task := self.tasks.get(task_id)) is not None:
-            task.effective_start = task.starts[-1]
+            task.has_effect = True
 
     def ended(self, task_id: TaskId) -> None:
         """The handler has returned, or the process in which it ran has died."""
-        if (task := self.tasks.get(task_id)) is not None:
+        if (task := self.tasks.get(task_id)) is not None and task.is_bound:
             self._limits.leave(task.scopes)
 
-    def _check_order(self, task: ValueTask, started: list[ValueTask]) -> None:
+    def _check_turn(self, task: ValueTask, started: list[ValueTask]) -> None:
         for other in started:
-            if self.precedes(task, other):
-                self._violated(ORDER, task, "starts after {}, which was submitted later", other)
-            elif task.has_turn and other.starts[-1] > task.starts[-1]:
-                self._violated(ORDER, task, "starts again, and {} has started in between", other)
+            if other.has_turn and self.state(other) not in TERMINAL:
+                self._violated(ORDER, task, "starts, although {} has started and not ended", other)
             elif self.holds_back(other):
                 self._violated(ORDER, task, "starts, although {} is a dead letter that holds it back", other)
-            elif self.precedes(other, task):
-                self._judge.reached.add(f"in order after one that is {self.state(other).value}")
+            elif not task.has_turn and other.is_marked and not other.was_restored:
+                ends = (end for end in other.ends if end.number > other.starts[-1])
+                task.ready = max(task.ready, next(ends, task.ready))
+
+    def _check_order(self, task: ValueTask, others: list[ValueTask]) -> None:
+        """Judges the later task's start, because the one that it passes may be cancelled, and never start."""
+        for other in (each for each in others if self.precedes(each, task)):
+            has_run_before_restore = other.has_effect and not other.starts
+            if self.state(other) not in (*TERMINAL, LifeStage.MERGED) and not has_run_before_restore:
+                self._violated(ORDER, task, "starts before the end of {}, which was submitted first", other)
+            self._judge.reached.add(f"in order after one that is {self.state(other).value}")
+            if other.has_left_line:
+                self._judge.reached.add(f"in order after {'a retry' if other.was_retried else 'an enqueue'}")
 
     def _check_is_alone(self, task: ValueTask, started: list[ValueTask]) -> None:
         for other in started:
-            if self.state(other) not in TERMINAL and not (task.stands_alone or other.stands_alone):
+            may_overlap = not other.has_newest_ledger and (task.stands_alone or other.stands_alone)
+            if other.has_turn and self.state(other) not in TERMINAL and not may_overlap:
                 self._violated(MERGES, task, "starts, although {} is unfinished", other)
 
     def _check_burst_is_over(self, task: ValueTask, line: list[ValueTask]) -> None:
@@ -220,51 +284,75 @@ class ExpectedValues:
 
     # --- how tasks end ------------------------------------------------------------------------------------------
 
-    def _on(self, decision: h.Decision) -> None:
+    def _on_entry(self, effects: c.Effects, ledger: Ledger) -> None:
+        while self._merges_ended:
+            self._check_ends_alike(*self._merges_ended.pop())
+        self._has_newest_ledger = ledger.version == NEWEST
+        if self.paused != ledger.paused_queues():
+            self.paused = ledger.paused_queues()
+            for task in self.tasks.values():
+                if task.awaits_resume and task.batch.queue not in self.paused:
+                    task.ready, task.awaits_resume = self._now(), False
+        for command in effects.proposal.commands:
+            if type(command) is c.Cancel and command.running:
+                for task in filter(None, map(self.tasks.get, command.ids)):
+                    if self.state(task) is LifeStage.CLAIMED and self._has_newest_ledger:
+                        task.is_stopped = True
+                        self._judge.reached.add("a task with a value is stopped")
+
+    def _on(self, decision: h.Decision, before: LifeStage) -> None:
         if (task := self.tasks.get(decision.id)) is None:
             return
-        now = self._now()
-        task.decided = now.number
-        if self.state(task) not in TERMINAL and not task.was_revived:
-            task.ended = now  # the last such decision is the one that ends it
-        if isinstance(decision, h.Revived) and self.state(task) in TERMINAL:
-            task.stands_alone = task.was_revived = True
-            if not self.holds_back(task):
-                task.has_left_line, task.has_turn = True, False
+        if before not in TERMINAL and self.state(task) in TERMINAL:
+            task.ends.append(self._now())
+        if isinstance(decision, h.Revived) and before in TERMINAL:
+            task.was_retried = True
+            if not (before is LifeStage.DEAD and task.rule.ordered and task.rule.if_dead == "wait"):
+                task.has_left_line, task.has_turn, task.acknowledged = True, False, math.inf
+                task.due_by_ms = max(task.due_by_ms, task.batch.due_ms)
         elif isinstance(decision, h.Merged):
             self._judge.check_wait_is_over(task.id, self._latest_ms())
-        elif isinstance(decision, h.MergeEnded) and decision.is_executed:
-            self._check_not_swallowed(task)
+            if why := self._cannot_stand_for(lead := self.tasks[decision.into], task):
+                self._violated(MERGES, task, f"is merged into {{}}, {why}", lead)
+        elif isinstance(decision, h.MergeEnded):
+            self._merges_ended.append((task, self.tasks[decision.into]))
 
-    def _check_not_swallowed(self, task: ValueTask) -> None:
-        rule, runs = task.rule, [each for each in self._lines[task.line] if each.effective_start]
-        if not rule.merges:
-            self._violated(MERGES, task, "is executed without a run, and its handler merges nothing")
-        elif rule.unique == "unfinished":
-            # A task ends when its handle says so, which is some time after its handler has returned.
-            if not any(
-                each.decided > task.called.number or self.state(each) not in TERMINAL for each in runs
-            ):
-                self._violated(MERGES, task, "is executed, and all runs had ended before its submit")
-        elif not (later := [each for each in runs if each.effective_start > task.called.number]):
-            self._violated(MERGES, task, "is executed, and no run has begun after its submit", *runs[-1:])
-        elif rule.debounce_ms and all(self._is_older(each, task) for each in later):
-            self._violated(MERGES, task, "is executed by {}, whose arguments are older", later[-1])
-        self._judge.reached.add(f"merged: {rule.unique or 'debounce'}")
+    def _cannot_stand_for(self, lead: ValueTask, task: ValueTask) -> str:
+        rule, is_new = task.rule, lead.has_newest_ledger
+        is_paused = lead.batch.queue in self.paused and task.batch.queue not in self.paused
+        reasons = {
+            "and its handler merges nothing": not rule.merges,
+            "which has another value": lead.line != task.line,
+            "which had ended": bool(lead.ends) and lead.ends[0] < task.called,
+            "which has started": rule.unique != "unfinished" and bool(lead.starts),
+            "which was told to stop": lead.is_stopped,
+            "whose handler has submitted it": is_new and task.parent == lead.id,
+            "whose queue is paused": is_new and rule.unique == "waiting" and is_paused,
+            "whose arguments are older": bool(rule.debounce_ms) and self._is_older(lead, task),
+        }
+        return next((why for why, is_so in reasons.items() if is_so), "")
+
+    def _check_ends_alike(self, task: ValueTask, lead: ValueTask) -> None:
+        own, other = self.state(task), self.state(lead)
+        if other not in TERMINAL or (own is LifeStage.EXECUTED) != (other is LifeStage.EXECUTED):
+            self._violated(MERGES, task, f"is {own.value}, and {{}} in its place is {other.value}", lead)
+        elif own is LifeStage.EXECUTED and not (lead.has_effect and lead.line == task.line):
+            self._violated(MERGES, task, "is executed by {}, which has no effect for its value", lead)
+        elif task.rule.debounce_ms and self._is_older(lead, task):
+            self._violated(MERGES, task, "ends with {}, whose arguments are older", lead)
+        self._judge.reached.add(f"merged and {own.value}: {task.rule.unique or 'debounce'}")
 
     def _is_older(self, task: ValueTask, other: ValueTask) -> bool:
         """Whether ``task`` surely has older arguments. Without marks, only the times of the submits tell that."""
-        if task.batch.per and other.batch.per:
+        if task.is_marked and other.is_marked:
             return self.precedes(task, other)
         if task.batch.due_ms or task.batch.after or other.batch.due_ms or other.batch.after:
             return False
         return task.latest_ms < other.earliest_ms and bool(self._slowest_ms())
 
-    def check_places(self, node: str, holders: Iterable[TaskId]) -> None:
-        """Checks after the run that the ledger keeps nothing for a value whose tasks have all ended (13)."""
-        for task in (self.tasks[each] for each in holders):
-            if self.state(task) in TERMINAL and not self.holds_back(task):
-                self._violated(13, task, f"has ended, and still has a place in the ledger of {node}")
+    def needs_no_permit(self, task_id: TaskId) -> bool:
+        task = self.tasks[task_id]
+        return self.state(task) in TERMINAL and not self.holds_back(task)
 
     def _violated(self, invariant: int, task: ValueTask, text: str, *others: ValueTask) -> None:
         """``text`` may have a ``{}`` for the id of each of the others."""

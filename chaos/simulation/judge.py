@@ -38,7 +38,7 @@ from oncekeeper.chaos.simulation.expected_starts import ExpectedStarts
 from oncekeeper.chaos.simulation.expected_workers import ExpectedWorkers
 from oncekeeper.chaos.simulation.machines.loop import ProcessLoop, Scheduler
 from oncekeeper.chaos.simulation.run_record import RunRecord, error_text
-from oncekeeper.dedup.ids import Ids, TaskId, id_text
+from oncekeeper.dedup.ids import Ids, TaskId, id_text, ids_of
 from oncekeeper.dedup.pasts import PASTS_SINCE
 from oncekeeper.log.delay_port import LogPosition
 from oncekeeper.log.memory import MemoryLog
@@ -82,8 +82,10 @@ class Judge(RunRecord):
         self.expected_workers = ExpectedWorkers(self, self.lives)
         self.timetables = ExpectedFirings(self, late_ms, self.lives)
         self.retry_due_ms: dict[TaskId, int] = {}
-        self.on_decision: Callable[[h.Decision], None] = lambda _: None
-        """Called with each decision, before the task's life follows it."""
+        self.on_decision: Callable[[h.Decision, LifeStage], None] = lambda *_: None
+        """Called after each decision, with the task's state before it."""
+        self.on_entry: Callable[[c.Effects, Ledger], None] = lambda *_: None
+        """Called after the decisions of each entry."""
         self._log = log
         self._happened = happened
         self._lease_left_ms = lease_left_ms
@@ -150,6 +152,7 @@ class Judge(RunRecord):
                 self._once(effects)
                 self._measured(effects.proposal)
                 self._decided(effects, ledger)
+                self.on_entry(effects, ledger)
                 self.timetables.on(effects, ledger)
             self._time_passed(ledger.now_ms)
         if index % DIGEST_EVERY == 0:
@@ -254,9 +257,9 @@ class Judge(RunRecord):
                 self._ruled_by_person(decision)
             if isinstance(decision, h.Settled):
                 self._retried(decision, life, ledger.now_ms, delays.get((decision.id, decision.fence), 0))
-            self.on_decision(decision)
-            wrong = len(life.wrong)
+            wrong, before = len(life.wrong), life.state
             life.on(decision)
+            self.on_decision(decision, before)
             self.expected_losses.on(decision)
             if isinstance(decision, h.Suspected):
                 self.expected_workers.suspected(decision)
@@ -397,7 +400,7 @@ class Judge(RunRecord):
                 if here and place.offset <= placed.offset < place.offset + place.count:
                     life = self.lives.get(placed.id)
                     state = life.state if life is not None else LifeStage.NEW
-                    elsewhere = self._log.find_parked(_ids(placed.id)) or self._stands_again(placed)
+                    elsewhere = self._log.find_parked(ids_of([placed.id])) or self._stands_again(placed)
                     if state not in (*TERMINAL, LifeStage.MERGED) and not elsewhere:
                         self.violated(6, f"{id_text(placed.id)} is dropped, and is {state.value}", placed.id)
                     self.reached.add("delayed tasks dropped")
@@ -424,7 +427,7 @@ class Judge(RunRecord):
         if state not in TERMINAL and self._log.delays.standing(LogPosition(placed.partition, placed.offset)):
             self.reached.add("delayed tasks kept")
             return
-        parked = bool(self._log.find_parked(_ids(placed.id)))
+        parked = bool(self._log.find_parked(ids_of([placed.id])))
         if state not in TERMINAL and not parked and not self._stands_again(placed):
             self.violated(
                 6,
@@ -434,10 +437,6 @@ class Judge(RunRecord):
             )
         if state is LifeStage.DEAD and not parked:
             self.violated(6, f"{id_text(placed.id)} is dead, and its message is not parked", placed.id)
-
-
-def _ids(task_id: TaskId) -> Ids:
-    return Ids((), (task_id,)) if isinstance(task_id, bytes) else Ids(((task_id, 1),))
 
 
 def _text(decision: Any) -> str:

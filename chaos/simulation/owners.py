@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 from zlib import crc32
 
 from oncekeeper.chaos.simulation.workload import POLICY
-from oncekeeper.chaos.simulation.world import World
+from oncekeeper.chaos.simulation.world import EPOCH_MS, World
 from oncekeeper.client import Client
 from oncekeeper.connection.discovery import Cluster
 from oncekeeper.context import CurrentTask, TaskHost
@@ -107,17 +107,21 @@ class Owners:
         # Only a handler with on_doubt="rerun" can run again after it has returned, so all its tasks submit.
         is_chosen = POLICY.get(work.handler) == "rerun" or crc32(id_text(task_id).encode()) % 3 == 0
         merges = work.handler in MERGING
-        if not (merges or (work.handler in PARENTS and is_chosen)) or expected.is_owned(task_id):
+        has_children = self._world.has_flows and (merges or (work.handler in PARENTS and is_chosen))
+        has_successors = task_id in self._world.values.tasks and crc32(id_text(task_id).encode()) % 8 == 0
+        has_successors |= work.handler == "refresh" and not has_children
+        if not (has_children or has_successors) or expected.is_owned(task_id):
             if effect is not None:
                 effect()
             return
 
         def function() -> None:
-            count = self._random.choice((1, 2, 5))
-            ids = self._client.send(
-                self._random.choice(SLOW_CHILDREN if merges else CHILDREN), [b"{}"] * count
-            )
-            expected.submits(task_id, work.fence, ids)
+            if has_children:
+                child = self._random.choice(SLOW_CHILDREN if merges else CHILDREN)
+                ids = self._client.send(child, [b"{}"] * self._random.choice((1, 2, 5)))
+                expected.submits(task_id, work.fence, ids)
+            for _ in range(self._random.choice((1, 1, 2)) * has_successors):
+                expected.submits(task_id, work.fence, self._submit_successor(task_id))
             if effect is None:
                 raise _Raised
             effect()
@@ -134,3 +138,14 @@ class Owners:
             expected.reached("a handler that submits does not run again")
         finally:
             hosts.remove(self._host)
+
+    def _submit_successor(self, task_id: TaskId) -> Ids:
+        """Submits a task with the handler and the value of the running one."""
+        own = self._world.values.tasks[task_id]
+        name, queue, bodies = own.batch.handler, own.batch.queue, (own.batch.bodies[own.position],)
+        per, now_ms = self._world.declared_rule(name), EPOCH_MS + int(1000 * self._world.scheduler.now)
+        ids = self._client.send(name, bodies, queue=queue, per=per, submitted_ms=now_ms)
+        batch = TaskBatch(queue=queue, handler=name, ids=ids, bodies=bodies, per=per, submitted_ms=now_ms)
+        self._world.values.submitting(batch, own.rule, [own.value])[0].parent = task_id
+        self._world.judge.reached.add("a handler submits its successor")
+        return ids

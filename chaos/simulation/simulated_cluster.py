@@ -22,6 +22,7 @@ from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.simulation.expected_dependents import DEPENDENTS
 from oncekeeper.chaos.simulation.expected_firings import SCHEDULES
 from oncekeeper.chaos.simulation.faults.aimed_at_clocks import ALL_DOWN, FIRING, MOVING
+from oncekeeper.chaos.simulation.faults.aimed_at_values import deploy_rules, drop_caches
 from oncekeeper.chaos.simulation.faults.random_faults import RandomFaults
 from oncekeeper.chaos.simulation.machines.agents import SimulatedAgents
 from oncekeeper.chaos.simulation.machines.loop import current
@@ -47,7 +48,7 @@ from oncekeeper.chaos.simulation.users.postponer import FAR_MS, Postponer
 from oncekeeper.chaos.simulation.users.prober import Prober
 from oncekeeper.chaos.simulation.users.sharing_programs import SharingPrograms
 from oncekeeper.chaos.simulation.users.upgrader import install_new_release
-from oncekeeper.chaos.simulation.workload import CODED
+from oncekeeper.chaos.simulation.workload import CODED, HOUR_MS
 from oncekeeper.chaos.simulation.world import LONG_PAUSE, PARTITIONS, RunOptions, World
 from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.log.delay_port import Delayed
@@ -137,13 +138,14 @@ class SimulatedCluster:
             people.append(SharingPrograms(clients, clients.writer))
         if world.options.has_values(self.seed):
             people.append(Customers(clients, self.seed))
+            world.run_owner = Owners(world, self.seed).run
         if has_partner := world.options.has_partner(self.seed):
             people.append(Partner(clients, self.seed))
         # A run with a partner needs the chain submitter, which also cancels the partner's blocked dependents.
         if (self.seed % 7 < 2 or world.options.dependents or has_partner) and not world.options.long_lives:
             people.append(ChainSubmitter(clients, self.seed))
             if self.seed % 14 == 1 or world.options.dependents:
-                world.run_owner = Owners(world, self.seed).run
+                world.run_owner, world.has_flows = Owners(world, self.seed).run, True
         people.append(Prober(clients, self.seed))
         return people
 
@@ -155,7 +157,10 @@ class SimulatedCluster:
         self.clients.start()
         self.faults.start()
         install_new_release(world, self.nodes)
-        self._look(0.0)
+        if world.rules:
+            deploy_rules(world, self.agents, self.seed)
+            drop_caches(world, self.seed)
+        self._look()
         try:
             with watching(lambda: self.scheduler.steps):
                 self.scheduler.run(self.world.healed_s + HEALED_S + 1.0)
@@ -173,7 +178,7 @@ class SimulatedCluster:
             seed=self.seed,
             nodes=len(world.first),
             violations=self.judge.violations,
-            digest=f"{self.scheduler.trace:016x}-{_crc(events):08x}",
+            digest=f"{self.scheduler.trace:016x}-{zlib.crc32(events.encode()):08x}",
             virtual_s=self.scheduler.now,
             steps=self.scheduler.steps,
             tasks=len(self.judge.history.submitted),
@@ -183,7 +188,7 @@ class SimulatedCluster:
             events=self.judge.events,
         )
 
-    def _look(self, _: float) -> None:
+    def _look(self) -> None:
         """Ends the run if all tasks have ended, or at the time limit. Otherwise schedules the next call."""
         now = self.scheduler.now
         if self.scheduler.steps > STEPS_MAX + STEPS_A_WORKER * self.world.workers:
@@ -206,16 +211,25 @@ class SimulatedCluster:
             text = f"{HEALED_S:.0f} s after healing {self.clients.busy} clients still wait for an answer"
             self.judge.violated(13, text)
             return
-        self.scheduler.after(LOOK_S, self.world.driver, self._look, now)
+        self.scheduler.after(LOOK_S, self.world.driver, self._look)
 
     def _caught_up(self) -> bool:
         nodes = [each.node for each in self.processes.values()]
         if not all(each.alive for each in self.processes.values()) or not all(nodes):
             return False
-        if self.log.committed() != self.log.ends() or self._kept() or self.agents.leftovers():
+        if self.log.committed() != self.log.ends() or self._kept() or self._leftovers():
             return False
         ledgers = {(s.ledger.applied_index, s.ledger.version) for s in nodes if s is not None}
         return len(ledgers) == 1 and (not self.world.upgrades or ledgers.pop()[1] == NEWEST)
+
+    def _leftovers(self) -> list[str]:
+        """Returns what workers, nodes and ledgers still keep of ended tasks."""
+        return self.agents.leftovers() + [
+            f"{id_text(holder)} has ended, and still has a permit in the ledger of {name}"
+            for name, process in self.processes.items()
+            if process.node is not None
+            for holder in filter(self.world.values.needs_no_permit, process.node.ledger.values.places)
+        ]
 
     def _kept(self) -> list[Delayed]:
         """Returns the rows that are still in the store of delayed tasks. Leaves out rows that are due long after
@@ -238,9 +252,9 @@ class SimulatedCluster:
         return task_id in expected.cut_short or (bool(life.fences) and expected.latest_ms(task_id) > until_ms)
 
     def _hasten_search(self) -> None:
-        """Starts the leader's search for rows of ended tasks, if a row was written after its task was moved or
-        cancelled. The leader would otherwise search only long after the run. The run ends only when the search has
-        deleted that row."""
+        """Starts the leader's search for rows of ended tasks, if a row was written after its task was moved,
+        replaced or cancelled. The leader would otherwise search only long after the run. The run ends only when
+        the search has deleted that row."""
         rows = {row for row in self._kept() if self._was_stored_late(row)} - self._searched_for
         if not rows:
             return
@@ -253,8 +267,15 @@ class SimulatedCluster:
     def _was_stored_late(self, row: Delayed) -> bool:
         found = (item for _, item in self.log.delays.fetch([row]) if isinstance(item, Fetched))
         return any(
-            self.judge.expected_starts.was_stored_late(each) for item in found for each in item.batch.ids
+            self.judge.expected_starts.was_stored_late(each) or self._has_long_debounce(each, row)
+            for item in found
+            for each in item.batch.ids
         )
+
+    def _has_long_debounce(self, task_id: TaskId, row: Delayed) -> bool:
+        task = self.world.values.tasks.get(task_id)
+        left_ms = row.due_ms - self.clients.loop.clock.wall_ms()
+        return task is not None and task.rule.debounce_ms > 0 and 1000 * HEALED_S < left_ms < 2 * HOUR_MS
 
     def _stuck(self, open_ids: list[TaskId]) -> None:
         lives = self.judge.lives
@@ -269,7 +290,7 @@ class SimulatedCluster:
             text = f"{HEALED_S:.0f} s after healing firings that were decided are not in the log: {owed[:8]}"
             self.judge.violated(SCHEDULES, text)
             return
-        if leftovers := self.agents.leftovers():
+        if leftovers := self._leftovers():
             self.judge.violated(13, f"{HEALED_S:.0f} s after healing {', '.join(leftovers[:8])}")
             return
         ledgers = {
@@ -305,7 +326,6 @@ class SimulatedCluster:
                 judge.violated(10, f"the ledger of {name} contradicts itself: {error}")
                 return
             judge.timetables.compare(name, ledger)
-            self.world.values.check_places(name, ledger.values.places)
             if self.world.options.long_lives:
                 continue  # the ledger has forgotten tasks, so its counters are lower
             counts = ledger.counts()
@@ -348,10 +368,6 @@ class SimulatedCluster:
 
 def _search(node: Node) -> None:
     node._spawn(node.jobs.delay_cleaner.sweep())
-
-
-def _crc(text: str) -> int:
-    return zlib.crc32(text.encode())
 
 
 def run_seed(

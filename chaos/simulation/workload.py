@@ -54,7 +54,7 @@ VALUE_HANDLERS = (
     _handler("refresh", "io", "rerun", retries=1),
     _handler("save", "io", "check", retries=1),
 )
-"""These handlers have rules for values. Only chaos/simulation/users/customers.py submits their tasks."""
+"""These handlers have rules for values. See chaos/simulation/users/customers.py."""
 VALUE_NAMES = frozenset(info.name for info in VALUE_HANDLERS)
 HOUR_MS = 3_600_000
 POLICY = {info.name: info.on_doubt for info in (*HANDLERS, *PARTNER_HANDLERS, *VALUE_HANDLERS)}
@@ -135,11 +135,16 @@ def with_values(handlers: tuple[HandlerInfo, ...], seed: int, only_ordered: bool
     rules = {name: rule for group in chosen for name, rule in group.items()}
     # In some runs a handler also has a limit for all values together.
     shared = {"queues": handlers[0].queues, "concurrency": draw.choice((0, 0, 0, 2))}
+    shared["expires_ms"] = draw.choice((0, 0, 0, 1500))
     return handlers + tuple(
         msgspec.structs.replace(info, per=rules[info.name].text, **shared)
         for info in VALUE_HANDLERS
         if info.name in rules
     )
+
+
+def body_of(value: int) -> bytes:
+    return msgspec.json.encode({"customer": value, "payee": {"id": str(value)}})
 
 
 def with_schedule(handlers: tuple[HandlerInfo, ...], draw: random.Random) -> tuple[HandlerInfo, ...]:

@@ -243,6 +243,10 @@ class World:
             self.handlers = with_limits(seed)
         if options.has_values(seed):
             self.handlers = with_values(self.handlers, seed, options.fault == LINE_IS_CUT)
+        self.rules = {info.name: rule for info in self.handlers if (rule := parse_rule(info.per))}
+        """The rules for values by which the run is judged. Before or after a deploy, the code has other ones."""
+        self.has_flows = False
+        """Whether handlers submit tasks of other handlers, and clients wait for these flows."""
         self.limits = ExpectedLimits(self.judge, self.handlers)
         self.values = ExpectedValues(self.judge, self.limits, self.latest_ms, self._slowest_ms)
         self.run_owner: Callable[[Work, TaskId, Callable[[], None] | None], None] | None = None
@@ -263,6 +267,9 @@ class World:
         """Deploys another version of the application, with another schedule. Nodes that start from now on load
         it."""
         self.handlers = with_schedule(self.handlers, self.random)
+
+    def declared_rule(self, handler: str) -> str:
+        return next(info.per for info in self.handlers if info.name == handler)
 
     def open_tasks(self) -> list[TaskId]:
         """Returns the acknowledged tasks that have not ended."""
@@ -362,15 +369,15 @@ class World:
                 if isinstance(item, Fetched):
                     self.judge.timetables.appended(item.batch)
                     self.note_fired(item.batch)
+                    self.values.appended(item.batch)
                     self.judge.placed(number, item.base, item.batch.ids)
         return appended
 
     def note_fired(self, batch: TaskBatch) -> None:
         """The tasks of schedules obey the rules for values, too. They all have the value 0."""
-        if batch.submitted_by.startswith("schedule ") and next(iter(batch.ids)) not in self.values.tasks:
-            for info in self.handlers:
-                if info.name == batch.handler and (rule := parse_rule(info.per)):
-                    self.values.submitting(batch, rule, [0])
+        is_new = batch.submitted_by.startswith("schedule ") and next(iter(batch.ids)) not in self.values.tasks
+        if is_new and batch.handler in self.rules:
+            self.values.submitting(batch, self.rules[batch.handler], [0])
 
     def wake(self, partitions: frozenset[int]) -> None:
         """Tells all nodes that these partitions have new tasks. Some nodes do not get the message."""

@@ -3,7 +3,7 @@ coordinator."""
 
 from __future__ import annotations
 
-from oncekeeper.chaos.simulation.mutants.plant import Plant, PutIn, edit
+from oncekeeper.chaos.simulation.mutants.plant import Plant, PutIn, edit, rule
 from oncekeeper.chaos.simulation.world import LINE_IS_CUT
 from oncekeeper.node.coordinator.base.flow_walk import FlowWalk
 from oncekeeper.node.coordinator.claimer import Claimer
@@ -14,7 +14,8 @@ from oncekeeper.node.coordinator.waiting.value_line import ValueLine
 from oncekeeper.node.coordinator.waiting.value_lines import ValueLines
 from oncekeeper.node.coordinator.waiting.value_loads import ValueLoads
 from oncekeeper.node.leader import merge_lister
-from oncekeeper.raft.ledger import value_table, values
+from oncekeeper.node.operations import cancel_and_retry
+from oncekeeper.raft.ledger import queues, value_table, values
 from oncekeeper.raft.ledger.recent_starts import RecentStarts
 from oncekeeper.raft.ledger.value_table import ValueTable
 
@@ -69,8 +70,38 @@ _IN_LEDGER = (
         "a debounced task starts while the one before it waits for a retry",
         edit(ValueTable, "wait_ms", "if rule.debounce_ms or ", "if "),
     ),
+    _plant(
+        "merged-into-a-stopped-task",
+        "a submit is merged into a unique task that was told to stop",
+        rule(queues, "cancel", "Cancel", "state.values.close(place)", "pass"),
+    ),
+    _plant(
+        "successor-swallowed",
+        "a unique task is merged into the task whose handler has submitted it",
+        edit(values, "_must_run_itself", "other.was_claimed and", "False and"),
+    ),
+    _plant(
+        "old-rule-stays",
+        "tasks that have a permit keep their rule after a deploy",
+        rule(values, "change_rule", "ChangeRule", "rule.is_like(place.rule)", "False"),
+    ),
 )
 _IN_COORDINATOR = (
+    _plant(
+        "holder-waits-again",
+        "a task that has its turn waits again for a retried task, which waits for the turn",
+        edit(Intake, "line_up", "if has_place or not", "if not"),
+    ),
+    _plant(
+        "carried-rule-ignored",
+        "a node whose code lacks a rule ignores the one that the task carries",
+        edit(Lanes, "rule_of", "if carried:", "if info is None:"),
+    ),
+    _plant(
+        "retry-answered-early",
+        "a retry is answered before its task is in the line again",
+        edit(cancel_and_retry, "_until_in_line", "while retried:", "while False:"),
+    ),
     _plant(
         "stored-line-overtaken",
         "a node that opens a line does not look for its earlier tasks in the store",

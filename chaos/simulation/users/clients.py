@@ -310,9 +310,9 @@ class Clients:
         if task_id is not None:
             await self.cancel(task_id)
 
-    async def cancel(self, task_id: TaskId) -> None:
+    async def cancel(self, task_id: TaskId, running: bool = False) -> None:
         try:
-            await self.ask(lambda face: cancel(face, task_id, "client", timeout_ms=1500))
+            await self.ask(lambda face: cancel(face, task_id, "client", timeout_ms=1500, running=running))
         except (Unreached, ApiError) as error:
             if isinstance(error, Unreached) or error.status == 504:
                 self.world.judge.expected_starts.cut_short.add(task_id)
@@ -333,13 +333,15 @@ class Clients:
     async def revive(self, task_id: TaskId) -> None:
         self.world.judge.note("client", "REVIVE", task_id)
         self.world.judge.cancelled.discard(task_id)
-
+        acknowledged = self.world.values.retrying(task_id)
         try:
             # Do not use retry(), which first checks whether the task is dead. Here we want to test that the ledger
             # itself refuses a wrong request.
             await self.ask(lambda face: revive(face, task_id, "client", timeout_ms=1500))
         except (Unreached, ApiError):  # the task was cancelled before it was stored, so there is no message
             return
+        self.world.judge.note("client", "RETRIED", task_id)
+        acknowledged()
 
     async def _pause(self) -> None:
         if await self.pause():

@@ -1,5 +1,5 @@
 """A client whose tasks have rules for their values (``per``), together with keys, delays, ``after``, priorities,
-several queues, cancels and retries. Some of its tasks lack the mark, as those of other producers do.
+paused queues, cancels, stops and retries. Some of its tasks do not carry their rule, like those of other producers.
 
 Some tasks do not end by themselves: those behind a dead letter that holds back its account, and those beyond an
 hourly rate. All other tasks must end nevertheless. Only then does this client retry or close the dead letters, and
@@ -10,19 +10,18 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections import Counter
 from random import Random
 
-import msgspec
-
 from oncekeeper.chaos.invariants.task_life import LifeStage
+from oncekeeper.chaos.simulation.expected_starts import MOVED
 from oncekeeper.chaos.simulation.expected_values import ValueTask
 from oncekeeper.chaos.simulation.users.attention import Attention
 from oncekeeper.chaos.simulation.users.clients import Clients, Unreached
 from oncekeeper.chaos.simulation.users.postponer import Postponer
-from oncekeeper.chaos.simulation.workload import HOUR_MS, PARTNER_QUEUE
+from oncekeeper.chaos.simulation.workload import HOUR_MS, PARTNER_QUEUE, body_of
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, ids_of, keyed_id
-from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.flows import with_flows
 from oncekeeper.node.api import ApiError
@@ -44,7 +43,7 @@ class Customers:
         self.expected = world.values
         # Its own random numbers, so that no other user draws the same ids.
         draw = self.random = Random(f"customers {seed}")
-        self._rules = {info.name: rule for info in world.handlers if (rule := parse_rule(info.per))}
+        self._rules = world.rules
         self._values = draw.choice((1, 2, 3, 8))
         self._unmarked = draw.choice((0.0, 0.0, 0.2, 0.6))
         self._waiting = draw.choice((0.0, 0.15, 0.4))
@@ -58,7 +57,8 @@ class Customers:
         self._flow_random = Random(f"flows of customers {seed}")
 
     async def work(self) -> None:
-        await asyncio.gather(self._submit_all(), self._submit_all(), self._interfere(), self._await_flows())
+        submits = self._submit_all(), self._submit_all()
+        await asyncio.gather(*submits, self._interfere(), self._await_flows(), self._retry_parents())
 
     @property
     def _is_working(self) -> bool:
@@ -71,39 +71,46 @@ class Customers:
             await self._submit()
             await asyncio.sleep(draw.choice((0.0, 0.0, 0.05, pause_s)) * draw.random())
 
-    async def _submit(self) -> None:
+    async def _submit(self, like: ValueTask | None = None) -> None:
+        """``like``: submits one task with its handler and value, without asking a node first."""
         draw, judge = self.random, self.world.judge
         handler, queue = draw.choice(sorted(self._rules)), draw.choice(self._queues)
         rule, count = self._rules[handler], draw.choice((1, 1, 1, 1, 2, 3, 7))
         values = [draw.randrange(self._values) for _ in range(count)]
-        ids, keys = await self._ids(queue, count)
+        ids, keys = (ids_of([draw.randbytes(16)]), ()) if like else await self._ids(queue, count)
         now_ms = self.clients.loop.clock.wall_ms()
         after = Ids()
         # The ledger must not forget a task that another one waits for.
         if self._stored and draw.random() < self._waiting / 2 and not self.world.options.long_lives:
             after = draw.choice(self._stored[-3:]).ids
         due_ms = now_ms + draw.randrange(30, 900) if draw.random() < self._waiting else 0
-        if self._stored and (last := self._stored[-1]).per and draw.random() < 2 * self._waiting:
+        if like is not None:
+            handler, queue, rule, values = like.batch.handler, like.batch.queue, like.rule, [like.value]
+        elif self._stored and (last := self._stored[-1]).per and draw.random() < 2 * self._waiting:
             # A further step for the same customer, which has the same wait, or none.
             handler, rule = last.handler, self._rules[last.handler]
-            values[0] = msgspec.json.decode(last.bodies[0])["customer"]
+            values[0] = self.expected.tasks[next(iter(last.ids))].value
             after, due_ms = draw.choice(((last.after, last.due_ms), (Ids(), 0)))
+        per = draw.choice(
+            (rule.text, self.world.declared_rule(handler))
+        )  # programs are deployed on their own
         batch = TaskBatch(
             queue=queue,
             handler=handler,
             ids=ids,
             keys=keys,
-            bodies=tuple(
-                msgspec.json.encode({"customer": each, "payee": {"id": str(each)}}) for each in values
-            ),
+            bodies=tuple(map(body_of, values)),
             submitted_ms=now_ms,
             due_ms=due_ms,
             then="enqueue" if due_ms % 3 == 1 else "",
             after=after,
             if_fails=draw.choice(("cancel", "run")) if after else "",
-            per="" if draw.random() < self._unmarked else rule.text,
+            per="" if draw.random() < self._unmarked else per,
         )
-        self.expected.submitting(batch, rule, values)
+        nodes = [each.node for each in self.world.processes.values() if each.alive and each.node]
+        is_paused = bool(nodes) and all(queue in node.ledger.paused_queues() for node in nodes)
+        for task in self.expected.submitting(batch, rule, values):
+            task.awaits_resume = is_paused and bool(rule.ordered) and queue in self.expected.paused
         judge.expected_dependents.submitted(batch)
         await self.clients.append(batch)
         if judge.history.submitted[next(iter(ids))].acknowledged:
@@ -126,7 +133,7 @@ class Customers:
     async def _await_flows(self) -> None:
         """Submits tasks that wait for the flows of tasks which may be merged, before or after these have ended."""
         draw = self._flow_random
-        while self._is_working and self.world.run_owner is not None:
+        while self._is_working and self.world.has_flows:
             await asyncio.sleep(0.3 * draw.random())
             if merging := [batch for batch in self._stored if self._rules[batch.handler].merges]:
                 parent = ids_of([draw.choice(list(draw.choice(merging[-5:]).ids))])
@@ -149,28 +156,48 @@ class Customers:
                 continue
             choice, batch = draw.random(), draw.choice(self._stored[-5:])
             task_id = draw.choice(list(batch.ids))
-            dead = [
-                each.id
-                for each in self.expected.tasks.values()
-                if self.expected.state(each) is LifeStage.DEAD
-            ]
+            dead, running = self._those(LifeStage.DEAD), self._those(LifeStage.CLAIMED)
             if choice < 0.2 and dead:
-                await self._retry_or_close(draw.choice(dead))
+                await self._retry_or_close((task := draw.choice(dead)).id)
+                await self._submit(like=task)
+            elif 0.65 < choice < 0.85 and running:
+                await clients.cancel((task := draw.choice(running)).id, running=True)
+                await self._submit(like=task)
             elif choice < 0.45:
                 await clients.cancel(task_id)
                 if choice < 0.3:
+                    await asyncio.sleep(draw.choice((0.0, 0.2)))
                     await clients.revive(task_id)
+                    await self._submit(like=self.expected.tasks[task_id])
             elif choice < 0.6 and not self.world.options.long_lives:
                 self.expected.repeating(batch)
                 await self._repeat(batch)
             elif choice < 0.8 and batch.due_ms:
-                self.expected.tasks[task_id].was_rescheduled = True
-                await self._postponer.reschedule(
-                    task_id, clients.loop.clock.wall_ms() + draw.choice((0, 600))
-                )
-            elif choice > 0.9 and await clients.pause(batch.queue):
+                await self._reschedule(self.expected.tasks[task_id])
+            elif choice > 0.85 and await clients.pause(batch.queue):
+                await asyncio.sleep(0.05)
+                await self._submit(like=self.expected.tasks[task_id])
                 await asyncio.sleep(0.5 * draw.random())
                 await clients.resume(batch.queue)
+
+    async def _retry_parents(self) -> None:
+        """Retries failed tasks whose dependents have started in spite of that."""
+        while self._is_working and self._waiting:
+            await asyncio.sleep(0.1)
+            for task in (*self._those(LifeStage.CLAIMED), *self._those(LifeStage.WAITING)):
+                for parent in map(self.expected.tasks.__getitem__, task.batch.after if task.starts else ()):
+                    if self.expected.state(parent) is not LifeStage.EXECUTED and not parent.was_retried:
+                        await self.clients.revive(parent.id)
+
+    def _those(self, state: LifeStage) -> list[ValueTask]:
+        return [each for each in self.expected.tasks.values() if self.expected.state(each) is state]
+
+    async def _reschedule(self, task: ValueTask) -> None:
+        """The task waits for its time at least until the answer. Without an answer, nobody knows for how long."""
+        due_ms = self.clients.loop.clock.wall_ms() + self.random.choice((0, 600))
+        before_ms, task.due_by_ms, task.due_from_ms = task.due_by_ms, math.inf, min(task.due_from_ms, due_ms)
+        if await self._postponer.reschedule(task.id, due_ms) == MOVED and before_ms < math.inf:
+            task.due_by_ms = max(due_ms, self.world.latest_ms() + 1, task.batch.due_ms * task.was_retried)
 
     async def _repeat(self, batch: TaskBatch) -> None:
         """Does what a program does that has lost the answer. The log keeps no second copy of a delayed task."""

@@ -14,7 +14,7 @@ from typing import Any
 
 from oncekeeper.chaos.simulation.expected_firings import SCHEDULES, Known
 from oncekeeper.chaos.simulation.users.clients import Clients, Unreached
-from oncekeeper.chaos.simulation.workload import CATCH_UPS, EVERY_MS, HASTY_MS, POLICY, overlap_of
+from oncekeeper.chaos.simulation.workload import CATCH_UPS, EVERY_MS, HASTY_MS, POLICY, body_of, overlap_of
 from oncekeeper.message.envelope import batches_of
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, fresh
@@ -42,7 +42,7 @@ class Planner:
         self.random = world.random
         self.timetables = world.judge.timetables
         self._asked = 0
-        self._with_rules = [info.name for info in world.handlers if info.per]
+        self._with_rules = list(world.rules)
 
     @property
     def quiet(self) -> bool:
@@ -105,7 +105,7 @@ class Planner:
         when, handler = f"every {draw.choice(self._intervals_ms)}ms", draw.choice(HANDLERS)
         body = b'{"n": %d}' % draw.randrange(9)
         if self._with_rules and self.world.options.overlaps:
-            handler, body = draw.choice(self._with_rules), b'{"customer": 0, "payee": {"id": "0"}}'
+            handler, body = draw.choice(self._with_rules), body_of(0)
         return c.Timetable(when, "", handler, "default", body, 0, draw.choice(CATCH_UPS))
 
     def _by(self) -> str:
