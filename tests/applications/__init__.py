@@ -5,7 +5,7 @@
     witness.py  what this module calls to write down each run and effect, outside of the system
     stage.py    runs many applications at once on one cluster; people.py plays all who use that cluster
     facts.py    what was seen; model.py says what is wrong with it, and imports nothing of the product
-    values.py   the model's part for order, unique and debounce
+    values.py   the model's part for order, unique and debounce; plants.py has bugs that it must find
     audit.py    what is true of each task at a quiet point; extras.py adds tasks in rare states
     shown.py    compares that with all counts.py and lists.py, through each of the windows.py
 
@@ -19,6 +19,8 @@ at the end: in the API, on the command line and in the console. The worlds are:
 - ``kills``, ``no-outbox-kills``: handlers crash their workers, and have their nodes killed, frozen or stopped, and
   the connections to PostgreSQL cut.
 - ``forgets``: the ledger forgets after 20 seconds, and some tasks wait for longer.
+- ``values``: like ``kills``, but each application has rules for values. Two nodes begin with older code, in which
+  some rules are missing or stricter, and are restarted with the new code.
 - ``remote``, ``remote-kills``, ``remote-no-outbox-kills``: the nodes have no application. A fault that a handler
   asks for hits its remote worker, the node to which that is connected, or both.
 

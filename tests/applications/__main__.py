@@ -10,6 +10,9 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 from tests.applications.plan import WORLDS, World, draw
@@ -30,6 +33,8 @@ def main() -> int:
     parser.add_argument(
         "--having", default="", help="only applications in whose source this pattern is found"
     )
+    parser.add_argument("--log", choices=("postgresql", "embedded", "kafka"), default="postgresql")
+    parser.add_argument("--plant", default="", help="put this bug of plants.py into the workers")
     parser.add_argument("--tree", type=Path, help="another checkout with a .venv, whose Oncekeeper is tested")
     parser.add_argument(
         "--searches",
@@ -40,11 +45,29 @@ def main() -> int:
     parser.add_argument("--show", action="store_true", help="only print the first application")
     given = parser.parse_args()
     if given.show:
-        print(text_of(draw(given.seed, WORLDS[(given.world or ["calm"])[0]])))
+        print(text_of(draw(given.seed, worlds_of(given)[0])))
         return 0
     if given.tree and Path(sys.prefix).resolve() != (given.tree / ".venv").resolve():
         return run_in(given.tree.resolve())
     return run(given)
+
+
+def worlds_of(given: argparse.Namespace) -> list[World]:
+    return [replace(WORLDS[name], log=given.log, plant=given.plant) for name in given.world or WORLDS]
+
+
+@contextmanager
+def new_log(kind: str) -> Iterator[str]:
+    """Yields the URL of an empty task log; "" for one in the applications' database."""
+    if kind != "kafka":
+        yield "" if kind == "postgresql" else kind
+        return
+    from tests.support.kafka_broker import NEVER_KILLED, started
+
+    with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
+        kafka = started(Path(folder), settings=NEVER_KILLED)
+        stack.callback(kafka.kill)
+        yield f"kafka://{kafka.bootstrap()}/drawn"
 
 
 def run_in(tree: Path) -> int:
@@ -71,19 +94,20 @@ def run(given: argparse.Namespace) -> int:
     home = Path(tempfile.mkdtemp(prefix="oncekeeper-applications-"))
     began, first, done, failed = time.monotonic(), given.seed, 0, 0
     with running_postgres() as port:
-        for name in itertools.cycle(given.world or WORLDS):
+        for world in itertools.cycle(worlds_of(given)):
             count = given.at_once if given.minutes else min(given.at_once, given.apps - done)
             if count <= 0 or (given.minutes and time.monotonic() - began > 60 * given.minutes):
                 break
-            seeds = seeds_having(given.having, WORLDS[name], first, count)
-            folder = home / f"{name}-{seeds[0]}"
-            outcome = play(seeds, WORLDS[name], folder, port, 0 if given.tree else given.searches)
+            seeds = seeds_having(given.having, world, first, count)
+            folder = home / f"{world.name}-{seeds[0]}"
+            with new_log(world.log) as log_url:
+                outcome = play(seeds, world, folder, port, 0 if given.tree else given.searches, log_url)
             wrong = [*outcome.failures, *outcome.wrongly_shown]
             first, done, failed = seeds[-1] + 1, done + count, failed + len(wrong)
             for failure in wrong:
                 print(failure)
             print(
-                f"--world {name} --seed {seeds[0]} --apps {count}: {len(wrong)} wrong; "
+                f"--world {world.name} --seed {seeds[0]} --apps {count}: {len(wrong)} wrong; "
                 f"{outcome.effects} effects, {outcome.node_faults} faults of nodes, "
                 f"{outcome.crashes} workers crashed; {outcome.audited.total()} tasks audited; "
                 f"{time.monotonic() - began:.0f} s so far",

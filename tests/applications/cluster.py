@@ -1,4 +1,4 @@
-"""Three real nodes with their log in PostgreSQL, which are killed on request and started again."""
+"""Three real nodes, which are killed on request and started again."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from oncekeeper.log.plugins import LogAddress, plugin_of
 from oncekeeper.node.cluster.directory import create, read_secret
 from oncekeeper.node.cluster.settings import SETTINGS as KNOWN
 from tests.applications.plan import FORGETS_S, World
-from tests.applications.witness import NODE_VARIABLE, WORKER_VARIABLE
+from tests.applications.witness import NODE_VARIABLE, OLD_VARIABLE, WORKER_VARIABLE
 from tests.support.places import SHORT_GRACES
 
 PARTITIONS = 6
@@ -110,6 +110,8 @@ class Cluster(NodeProcesses):
         super().__init__(made, {"PYTHONPATH": str(folder), "PGUSER": NODES_USER})
         self._api = ApiClient([], http_token(read_secret(made.dir)))
         self._kill_at: dict[str, float] = {}
+        self.old_code = set(self.names[1:] if world.has_values else ())
+        """The nodes that start with the application as it is before the deploy."""
         self.pids: dict[str, int] = {}
         self.lost_workers: dict[str, float] = {}
 
@@ -136,7 +138,7 @@ class Cluster(NodeProcesses):
             self.kill(node)
         for node in self.names:
             if node not in self.processes:
-                self.start_node(node, env={NODE_VARIABLE: node})
+                self.start_node(node, env={NODE_VARIABLE: node, OLD_VARIABLE: "1" * (node in self.old_code)})
                 self.pids[node] = self.pid(node)
             elif not self.is_running(node) and node not in self._kill_at:
                 log = self.log_text(node)

@@ -57,6 +57,8 @@ class Facts:
         self.tasks: defaultdict[tuple[str, int], Task] = defaultdict(Task)
         self.ids: defaultdict[str, dict[str, list[str]]] = defaultdict(dict)
         """The ids that submits returned, by job and by their argument ``by``."""
+        self.submitted_at: dict[str, float] = {}
+        """When the last submit of each job had returned."""
         self.began: dict[int, float] = {}
         """When each application's program began, by seed."""
         self.finished: dict[int, str] = {}
@@ -93,7 +95,11 @@ class Facts:
         self.lines[job].append(line)
         task = self.tasks[job, line["n"]]
         if what == "submit":
-            self.ids[job][line["by"]] = line["ids"]
+            self.ids[job][line["by"]] = line["ids"] + self.ids[job].get(line["by"], [])[len(line["ids"]) :]
+            self.submitted_at[job] = line["at"]
+        elif what == "successor":  # it may be written before the line of the program's submit
+            ids = self.ids[job].setdefault("program", [task.runs[0].id])
+            ids[line["n"] + 1 : line["n"] + 2] = [line["id"]]
         elif what == "asks":
             task.asked = task.asked or line["at"]
         elif what == "wish":

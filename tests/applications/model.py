@@ -158,7 +158,7 @@ class _Model:
                             self.verdict.wrong.append(
                                 f"{name} ran, but the submit by {run.by!r} does not count"
                             )
-                    if task_id := ids[n] if ids else seen.runs[0].id if by and seen.runs else "":
+                    if task_id := ids[n] if n < len(ids) else seen.runs[0].id if by and seen.runs else "":
                         state = self.facts.states.get(task_id, "waiting") if by else "undone"
                         self.known[job.name].append(_Known(job, n, name, task_id, state, seen))
                 for task in self.known[job.name] if by else ():

@@ -7,7 +7,7 @@ that submits its tasks: the program, or the handler of another job.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from random import Random
 from typing import TypeVar
 
@@ -31,6 +31,9 @@ class World:
     kills: bool = False
     forgets: bool = False
     is_remote: bool = False  # the nodes have no application, and remote workers run the handlers
+    has_values: bool = False  # each application has rules for values, and a deploy changes some of them
+    log: str = "postgresql"  # or embedded, kafka
+    plant: str = ""  # a bug of plants.py
 
 
 WORLDS = {
@@ -41,6 +44,7 @@ WORLDS = {
         World("no-outbox", has_outbox=False),
         World("no-outbox-kills", has_outbox=False, kills=True),
         World("forgets", forgets=True),
+        World("values", kills=True, has_values=True),
         World("remote", is_remote=True),
         World("remote-kills", kills=True, is_remote=True),
         World("remote-no-outbox-kills", has_outbox=False, kills=True, is_remote=True),
@@ -57,6 +61,7 @@ class Rule:
     values: int = 1
     if_dead: str = "wait"
     gap_s: float = 0  # between two submits
+    deploy: str = ""  # what the deploy does with this rule: it "adds" or "relaxes" it
 
     @property
     def merges(self) -> bool:
@@ -89,6 +94,7 @@ class Job:
     # How its tasks are submitted.
     count: int = 1
     one_by_one: bool = False
+    is_chain: bool = False  # the program submits the first task, and each task the next one
     has_key: bool = False
     again: str = ""  # the key is submitted again: with the "same" options, or "bare"
     delay_s: float = 0
@@ -112,6 +118,7 @@ class Step:
     thread: str = ""  # the submits are made in a "thread" of their own, or in a "pool"
     is_undone: bool = False  # its block raises
     place: str = "with"  # the effect, in its transaction; or "before" that transaction, or "after" the effect
+    follows: Job | None = None  # the program makes it right after its act on this job
 
 
 @dataclass
@@ -198,10 +205,12 @@ class _Drawing:
         if owner is not None and owner.on_doubt in ("sql", "rerun"):
             last = owner.steps[-1].place if owner.steps else "before"
             first = 1 if is_sql and last == "before" else 0
-            place = self.one_of({"before": first, "with": 0 if last == "after" else 5, "after": 1})
+            late = 10 if self.world.has_values and owner.steps else 1
+            place = self.one_of({"before": first, "with": 0 if last == "after" else 5, "after": late})
         in_transaction = is_sql and place == "with"
         can_put = owner is None or (in_transaction and owner.worker != "async")
-        ways = {"plain": 5, "together": 2, "outbox": 2 * (can_put and self.world.has_outbox)}
+        has_blocks = owner is not None or self.world.log != "kafka"
+        ways = {"plain": 5, "together": 2 * has_blocks, "outbox": 2 * (can_put and self.world.has_outbox)}
         step = Step(self.one_of(ways | {"savepoint": 3 * in_transaction, "now": owner is not None}), [])
         step.place = place
         step.is_undone = step.way not in ("plain", "now") and self.chance(0.35)
@@ -234,7 +243,9 @@ class _Drawing:
         is_free = not (job.after or job.delay_s == DAY_S or job.expires_s)  # it surely starts
         if owner is None and job.count == 1 and not step.is_undone and not self.app.is_early:
             self.choose_act(job, is_free)
-        if job.count == 1 and job.worker != "pulled" and depth < 2 and not step.is_undone:
+        # On Kafka, only the outbox drops what a failed attempt has submitted.
+        may_submit = self.world.log != "kafka" or (job.on_doubt == "sql" and self.world.has_outbox)
+        if may_submit and job.count == 1 and job.worker != "pulled" and depth < 2 and not step.is_undone:
             earlier: list[Job] = []
             while self.names and self.chance(0.65 if job.on_doubt == "sql" or job.mishap else 0.35):
                 job.steps.append(self.step(job, earlier, depth + 1))
@@ -314,7 +325,7 @@ class _Drawing:
     def choose_act(self, job: Job, is_free: bool) -> None:
         acts: dict[str, float] = {"": 10, "cancel": 1}
         if not self.world.forgets:
-            acts["cancel, retry"] = 1
+            acts["cancel, retry"] = 3 if self.world.has_values else 1
             acts["retry"] = 15 * (is_free and job.mishap == "give up")
         # Stopping a task may cost its process.
         acts["stop"] = 0.7 * (self.world.kills and is_free and not job.mishap and job.worker != "pulled")
@@ -329,7 +340,10 @@ class _Drawing:
 def _add_rules(app: Application) -> None:
     """Gives rules to the jobs of some applications. It has numbers of its own, so it changes nothing else."""
     random = Random(f"rules {app.world.name} {app.seed}")
-    kinds = random.choice([[]] * 5 + [["ordered"], ["ordered"], ["limits"], KINDS, KINDS, KINDS[2:]])
+    kinds = random.choice(
+        [["ordered"] * app.world.has_values] * 5
+        + [["ordered"], ["ordered"], ["limits"], KINDS, KINDS, KINDS[2:]]
+    )
     queue, per = random.choice([job.queue for job in app.jobs()]), random.choice(("value", "field", "tuple"))
     rate = random.choice((None, None, None, (3, 1)))
     for job in app.jobs() if kinds else ():
@@ -359,3 +373,20 @@ def _add_rules(app: Application) -> None:
             f"x{app.seed}", on_doubt="check", queue=queue, rate=rate, count=4, rule=Rule("ordered", per, 2)
         )
         app.steps.append(Step("plain", [last]))
+    if app.world.has_values:
+        _add_sequels(app, random)
+
+
+def _add_sequels(app: Application, random: Random) -> None:
+    """Adds a submit right after a retry, a deploy that changes rules, and a task that submits its successor."""
+    own = [job for step in app.steps for job in step.jobs if job.rule]
+    if retried := next((job for job in own if "retry" in job.act and job.rule.kind == "ordered"), None):
+        app.steps[-1].follows = retried
+    deploy = random.choice(("", "adds", "relaxes"))
+    # What a handler with older code submits has no rule, so the deploy adds only those of the program's jobs.
+    for job in own if deploy == "adds" else app.jobs():
+        job.rule = job.rule and replace(job.rule, deploy=deploy)
+    if random.random() < 0.15 or not any(job.rule for job in app.jobs()):
+        rule = Rule(random.choice(("unfinished", "unfinished", "waiting")))
+        pages = Job(f"w{app.seed}", on_doubt="rerun", count=5, one_by_one=True, is_chain=True, rule=rule)
+        app.steps.append(Step("plain", [pages]))

@@ -20,7 +20,7 @@ from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
 
 from oncekeeper import App, GiveUp, InDoubt, checks
-from tests.applications.witness import FAILS_AT_COMMIT, WORKER_VARIABLE, Undo, Witness, in_pool, in_thread
+from tests.applications.witness import FAILS_AT_COMMIT, WORKER_VARIABLE, Undo, Witness, deployed, in_pool, in_thread
 
 outside = Witness(Path(__file__).parent)
 engine = create_engine({url!r}, pool_size=5, max_overflow=0, pool_timeout=120)
@@ -68,6 +68,8 @@ PERS = {
 
 def module_text(apps: Iterable[Application], world: World, url: str) -> str:
     head = HEAD.format(url=url, outbox="engine" if world.has_outbox else None)
+    if world.plant:
+        head += f"from tests.applications.plants import plant\nplant({world.plant!r})\n"
     return "\n\n".join([head, extras.SOURCE, *map(text_of, apps)])
 
 
@@ -89,11 +91,15 @@ def _limits(concurrency: int, rate: tuple[int, int] | None) -> list[str]:
 
 
 def _program(app: Application) -> list[str]:
-    body = [line for step in app.steps for line in _step(step, "user", '"program"')]
+    def steps(follows: Job | None) -> list[str]:
+        chosen = (step for step in app.steps if step.follows is follows)
+        return [line for step in chosen for line in _step(step, "user", '"program"')]
+
+    body = steps(None)
     if app.pauses_queue:
         body = [f'with user.paused("{app.queue}"):', *_indented(body)]
     for job in (job for step in app.steps for job in step.jobs if job.act):
-        body += [line.format(f"{job.name[0]}[0]") for line in ACTS[job.act]]
+        body += [line.format(f"{job.name[0]}[0]") for line in ACTS[job.act]] + steps(job)
         if job.again and job.act in ("hasten", "postpone", "cancel"):
             body.append(_submit(job, "plain", '"program"', has_options=job.again == "same"))
     when = "  # runs before any node does" if app.is_early else ""
@@ -103,7 +109,7 @@ def _program(app: Application) -> list[str]:
 def _handler(job: Job) -> Iterator[str]:
     is_async = job.worker == "async"
     on_doubt = f'"{job.on_doubt}"' if job.on_doubt != "sql" else "async_marks" if is_async else "marks"
-    options = [f"on_doubt={on_doubt}", *WORKERS.get(job.worker, []), *_limits(job.concurrency, job.rate)]
+    options = [f"on_doubt={on_doubt}", *WORKERS.get(job.worker, [])]
     for option, is_set in (
         (f"ttr={PULLED_TTR_S}", job.worker == "pulled"),
         ('ttr="none"', job.worker != "pulled" and job.name[-1] in "13579"),  # names end with the seed
@@ -124,14 +130,20 @@ def _handler(job: Job) -> Iterator[str]:
 
 
 def _rule(job: Job) -> list[str]:
+    limits = _limits(job.concurrency, job.rate)
     if (rule := job.rule) is None:
-        return []
+        return limits
     options = {
         "limits": [],
         "ordered": [f'ordered="o{job.name[1:]}"', *['if_dead="run"'] * (rule.if_dead == "run")],
         "debounce": [f"debounce={DEBOUNCE_S}", f"debounce_max={DEBOUNCE_S_MAX}"],
     }.get(rule.kind, [f'unique="{rule.kind}"'])
-    return [f"per={PERS[rule.per][0]}"] * (rule.per != "all") + options
+    shared = limits + [f"per={PERS[rule.per][0]}"] * (rule.per != "all")
+    if not rule.deploy:
+        return shared + options
+    stricter = ["debounce=1800", "debounce_max=1800"] if rule.kind == "debounce" else options[:1]
+    old = shared + stricter if rule.deploy == "relaxes" else []
+    return [f"**deployed(old=dict({', '.join(old)}), new=dict({', '.join(shared + options)}))"]
 
 
 def _arguments(job: Job, n: str, by: str, is_async: bool) -> str:
@@ -168,6 +180,9 @@ def _body(job: Job) -> Iterator[str]:
     if job.sleep_s:
         yield f"await asyncio.sleep({job.sleep_s})" if is_async else f"run.sleep({job.sleep_s})"
     yield from steps("before")
+    if job.is_chain:
+        yield f"if n + 1 < {job.count}:"
+        yield f"    run.is_followed_by({job.name}.submit({_arguments(job, 'n + 1', 'by', is_async)}))"
     if job.on_doubt == "sql":
         by = "token" if job.rollback else "run.token"
         yield from _transaction(job, steps("with", by), early, by)
@@ -231,8 +246,9 @@ def _submit(job: Job, way: str, by: str, has_options: bool = True, is_async: boo
             options += [f'if_fails="{job.if_fails}"'] * (job.if_fails != "wait")
     task = "await " * is_async + job.name + (f".options({', '.join(options)})" if options else "")
     ending = "_async" * is_async
-    arguments = _arguments(job, "0" if job.count == 1 else "n", by, is_async)
+    is_single = job.count == 1 or job.is_chain
+    arguments = _arguments(job, "0" if is_single else "n", by, is_async)
     if not job.one_by_one:
         return f"{task}.submit_many{ending}([({arguments}) for n in range({job.count})])"
     call = f"{task}.submit_in(tx, " if way == "outbox" else f"{task}.submit{ending}("
-    return f"[{call}{arguments})]" if job.count == 1 else f"[{call}{arguments}) for n in range({job.count})]"
+    return f"[{call}{arguments})]" if is_single else f"[{call}{arguments}) for n in range({job.count})]"

@@ -58,7 +58,8 @@ class Failure:
                 *(f"WRONG: {text}" for text in self.wrong),
                 f"\n{text_of(app)}",
                 *self.seen,
-                f"again: python -m tests.applications --world {app.world.name} --seed {app.seed} --apps 1\n",
+                f"again: python -m tests.applications --world {app.world.name} --log {app.world.log} "
+                f"--seed {app.seed} --apps 1\n",
             ]
         )
 
@@ -80,7 +81,8 @@ def play(
     """``folder``: a new one, for all files. ``port``: of a PostgreSQL server, in which this makes a database.
 
     ``searches``: how many filtered lists each audit checks; 0: there are no audits. A ledger that forgets has none,
-    because its counts are meant to shrink. ``log_url``: of the task log, if it is not in that database."""
+    because its counts are meant to shrink, nor has the world with a deploy.
+    ``log_url``: of the task log, if it is not in that database."""
     database = f"{world.name}_{seeds[0]}".replace("-", "_")
     url = f"postgresql://127.0.0.1:{port}/"  # it names no user, because the nodes have one of their own
     with ExitStack() as stack:
@@ -91,7 +93,8 @@ def play(
         server.execute(f"CREATE DATABASE {database}")
         stack.callback(server.execute, f"DROP DATABASE {database} WITH (FORCE)")
         apps = [draw(seed, world) for seed in seeds]
-        return _Stage(apps, folder, url + database, log_url, 0 if world.forgets else searches, stack).play()
+        searches *= not (world.forgets or world.has_values)
+        return _Stage(apps, folder, url + database, log_url, searches, stack).play()
 
 
 def _imported(path: Path) -> ModuleType:
@@ -185,12 +188,20 @@ class _Stage:
         while True:
             self._pause(until)
             with suppress(NoAnswer):
-                if not self.goes_on.is_set():
+                if self.cluster.old_code:
+                    self._deploy()
+                elif not self.goes_on.is_set():
                     self._intermission()
                 elif (failures := self._turn()) is not None and self._compare("at the end"):
                     effects = sum(len(task.effects) for task in list(self.facts.tasks.values()))
                     faults = len(self.facts.kills), len(self.facts.crashes)
                     return Outcome(failures, effects, *faults, self.wrongly_shown, self.audited)
+
+    def _deploy(self) -> None:
+        """Restarts the next node with the new code, once half of the programs have begun."""
+        if 2 * len(self.facts.began) >= len(self.apps) and self.cluster.is_whole():
+            with self.lock:
+                self.cluster.strike(self.cluster.old_code.pop(), "stop")
 
     def _pause(self, until: float) -> None:
         time.sleep(0.5)

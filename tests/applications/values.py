@@ -4,61 +4,81 @@ It looks only at what programs and handlers have written down, and imports nothi
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
-from itertools import combinations
+from itertools import combinations, pairwise, permutations
+from typing import Any
 
-from tests.applications.facts import Facts, Task
-from tests.applications.plan import DEBOUNCE_S, DEBOUNCE_S_MAX, Application, Job, Step
+from tests.applications.facts import ENDED, Facts, Run, Task
+from tests.applications.plan import DEBOUNCE_S, DEBOUNCE_S_MAX, Application, Job, Step, jobs_before
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class _Member:
     job: Job
     n: int
     step: Step
     owner: Job | None
     seen: Task
-    state: str
+    state: str  # empty if it has not ended
+    submitted_by: float
+    ended_by: float
 
     def __str__(self) -> str:
         return f"{self.job.name}[{self.n}]"
 
+    def acts(self, act: str) -> list[dict[str, Any]]:
+        return [each for each in self.seen.acts if each["act"] == act and each["answer"] != "refused"]
+
+    def rejoined_by(self, run: Run) -> float:
+        """If a person's retry has put it into the line again for this run: when that was answered. Otherwise 0."""
+        keeps_turn = (self.job.rule.kind, self.job.rule.if_dead) == ("ordered", "wait") and not (
+            self.acts("cancel") or self.job.if_fails == "cancel"
+        )
+        retries = [each for each in self.acts("retry") if each["asked"] < run.began and not keeps_turn]
+        return max((each["at"] if each["answer"] == "done" else math.inf for each in retries), default=0)
+
     @property
-    def joins_at_once(self) -> bool:
-        """Whether it gets its turn by its submit, and not by a time, other tasks, or a person."""
-        is_moved = any(act["act"] in ("retry", "reschedule") for act in self.seen.acts)
-        return not (self.job.delay_s or self.job.after or is_moved)
+    def due_by(self) -> float:
+        times = [self.submitted_by + self.job.delay_s if self.job.delay_s else 0]
+        for act in self.acts("reschedule"):
+            times = [act["at"] + act["delay"], *times * (act["answer"] != "done")]
+        return max(times)
 
 
 def wrong(app: Application, facts: Facts, has_losses: bool) -> Iterator[str]:
     lines: defaultdict[tuple[str, int], list[_Member]] = defaultdict(list)
-    for member in _members(app.steps, None, facts):
+    members = list(_members(app.steps, None, facts))
+    for member in (each for each in members if each.job.rule):
         job = member.job
         lines["" if job.rule.kind == "ordered" else job.name, job.value(member.n)].append(member)
     for line in lines.values():
         rule = line[0].job.rule
         if rule.kind in ("ordered", "unfinished", "debounce"):
             yield from _exclusion(line)
-        if rule.kind == "ordered":
-            yield from _order(line)
+        if rule.kind in ("ordered", "debounce"):
+            yield from _order(line, members)
         if rule.merges:
             yield from _one_run(app, line)
-        if rule.kind in ("waiting", "debounce") and not (has_losses and line[0].job.on_doubt == "skip"):
+        if rule.merges and not (has_losses and line[0].job.on_doubt == "skip"):
             yield from _none_swallowed(line)
         if rule.kind == "debounce":
             yield from _not_early(line)
 
 
 def _members(steps: list[Step], owner: Job | None, facts: Facts) -> Iterator[_Member]:
-    """Yields the tasks with a rule. Each function's tasks come in the order of its submits."""
+    """Yields all tasks. Each function's tasks come in the order of its submits."""
     for step in steps:
         for job in step.jobs:
-            for n in range(job.count if job.rule else 0):
-                states = {facts.states.get(ids[n]) for ids in facts.ids[job.name].values()}
-                state = "executed" if "executed" in states else ""
-                yield _Member(job, n, step, owner, facts.tasks[job.name, n], state)
+            for n in range(job.count):
+                ids = [each for some in facts.ids[job.name].values() for each in some[n : n + 1]]
+                ended = next((each for end in ENDED for each in ids if facts.states.get(each) == end), "")
+                times = facts.submitted_at.get(job.name, math.inf), facts.seen_at.get(ended, math.inf)
+                yield _Member(
+                    job, n, step, owner, facts.tasks[job.name, n], facts.states.get(ended, ""), *times
+                )
             yield from _members(job.steps, job, facts)
 
 
@@ -68,24 +88,51 @@ def _exclusion(line: list[_Member]) -> Iterator[str]:
             yield f"{one} and {other} ran at the same time"
 
 
-def _is_stored_before(one: _Member, later: _Member) -> bool:
-    """``later`` comes later in the plan. A row of the outbox reaches the log some time after its commit, and a
-    handler's tasks are stored with its transaction, or when it ends."""
-    if one.step is later.step:
-        return True
-    if one.owner is None:
-        return one.step.way != "outbox" or (later.owner is None and later.step.way == "outbox")
-    ways = {one.step.way, later.step.way}
-    return one.owner is later.owner and one.step.place == later.step.place and not ways & {"now", "outbox"}
+def _is_submitted_first(one: _Member, other: _Member, is_written_first: bool) -> bool:
+    """A row of the outbox may be passed by a direct submit, and what a handler holds back by ``submit_now``."""
+    if one.step.way == "outbox":
+        return is_written_first and other.step.way == "outbox" and one.owner in (None, other.owner)
+    if is_written_first and one.owner in (None, other.owner):
+        return one.owner is None or one.step.way == "now" or other.step.way != "now"
+    is_direct = one.step.way == ("plain" if one.owner is None else "now")
+    return is_direct and one.submitted_by < other.seen.asked
 
 
-def _order(line: list[_Member]) -> Iterator[str]:
-    for one, later in combinations([each for each in line if each.seen.runs], 2):
-        if one.joins_at_once and _is_stored_before(one, later):
-            if later.seen.runs[0].began < one.seen.runs[-1].began:
-                yield f"{later} has overtaken {one}"
-            elif _holds_at(one, later.seen.runs[0].began):
-                yield f"{later} started behind the dead letter {one}"
+def _may_still_wait(one: _Member, other: _Member, line: list[_Member], members: list[_Member]) -> bool:
+    """Whether ``one`` may have been waiting for its time or for other tasks when the other one got its turn."""
+    if one.job.then:
+        return True  # nobody outside sees when it joins its queue
+    began = other.seen.runs[0].began
+    parents, shared = ([each for each in members if each.job in jobs_before(of.job)] for of in (one, other))
+    ran = [each for each in line if each.seen.runs and each.seen.runs[-1].last < began]
+    turn = max(
+        [
+            other.seen.asked + other.job.delay_s * (not other.acts("reschedule")),
+            *(each.seen.runs[-1].last for each in ran),
+            *(run.last for each in shared if each.job in other.job.after for run in each.seen.runs[:1]),
+        ]
+    )
+    return (one.job is not other.job and one.due_by + 0.002 > turn) or not all(
+        each.ended_by < turn or each in ran or (each in shared and not each.acts("retry")) for each in parents
+    )
+
+
+def _order(line: list[_Member], members: list[_Member]) -> Iterator[str]:
+    """Of two tasks, the one that was submitted first starts first, unless it is still waiting for its time or for
+    other tasks when the other one gets its turn. It keeps its turn through its attempts."""
+    for one, other in permutations([each for each in line if each.seen.runs], 2):
+        began = other.seen.runs[0].began
+        if run := next((run for run in one.seen.runs if run.began > began), None):
+            is_first = _is_submitted_first(one, other, line.index(one) < line.index(other))
+            if rejoined := one.rejoined_by(run):
+                is_first = rejoined < other.seen.asked
+            if is_first and not _may_still_wait(one, other, line, members):
+                yield f"{other} has overtaken {one}"
+        elif one.job.rule.kind == "ordered" and _holds_at(one, began):
+            yield f"{other} started behind the dead letter {one}"
+        for run, following in pairwise(one.seen.runs):
+            if run.began < began < following.began and not one.rejoined_by(following):
+                yield f"{other} started between two attempts of {one}"
 
 
 def _holds_at(member: _Member, at: float) -> bool:
@@ -104,7 +151,7 @@ def _one_run(app: Application, line: list[_Member]) -> Iterator[str]:
         is_held
         and line[0].owner is None
         and step.way != "outbox"
-        and all(each.joins_at_once for each in line)
+        and not (job.delay_s or job.after or job.is_chain)
     ):
         ran = [str(each) for each in line if each.seen.runs]
         if len(ran) > 1 and not job.expires_s:
@@ -112,13 +159,28 @@ def _one_run(app: Application, line: list[_Member]) -> Iterator[str]:
 
 
 def _none_swallowed(line: list[_Member]) -> Iterator[str]:
+    """A task that has ended without a run, and for no reason of its own, was merged into one that ended alike."""
+    job = line[0].job
+    may_be_cancelled = (
+        0 < job.expires_s < 60 or job.if_fails == "cancel" or any(each.acts("cancel") for each in line)
+    )
     for member in line:
-        if member.state == "executed" and not member.seen.runs:
-            leads = [each for each in line if each.seen.runs and each.seen.runs[0].began > member.seen.asked]
-            if not leads:
-                yield f"{member} was swallowed: no run began after its submit"
-            elif member.job.rule.kind == "debounce" and member.joins_at_once and leads[-1].n < member.n:
-                yield f"{member} was replaced by the older {leads[-1]}"
+        if member.seen.runs or member.state not in ("executed", *["cancelled"] * (not may_be_cancelled)):
+            continue
+        leads = [each for each in line if _may_stand_for(each, member)]
+        if job.is_chain:
+            yield f"{member} was merged into the task that submitted it"
+        elif not leads:
+            yield f"{member} was swallowed: no run began after its submit"
+        elif job.rule.kind == "debounce" and not job.then and leads[-1].n < member.n:
+            yield f"{member} was replaced by the older {leads[-1]}"
+
+
+def _may_stand_for(lead: _Member, member: _Member) -> bool:
+    if not lead.seen.runs or (member.state, lead.state) == ("cancelled", "executed"):
+        return lead.state == "dead"  # its claims were lost
+    until = lead.ended_by if lead.job.rule.kind == "unfinished" else lead.seen.runs[0].began
+    return until > member.seen.asked
 
 
 def _not_early(line: list[_Member]) -> Iterator[str]:

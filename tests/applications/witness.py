@@ -26,6 +26,7 @@ T = TypeVar("T")
 
 NODE_VARIABLE = "DRAWN_NODE"
 WORKER_VARIABLE = "DRAWN_WORKER"  # the name of a remote worker
+OLD_VARIABLE = "DRAWN_OLD_CODE"
 TABLES = """
     CREATE TABLE effects (job text, n int, token text, at float DEFAULT extract(epoch FROM clock_timestamp()));
     CREATE TABLE pairs (token float UNIQUE DEFERRABLE INITIALLY DEFERRED)"""
@@ -40,6 +41,10 @@ _pool = ThreadPoolExecutor(4)  # all handlers of a process share it
 
 class Undo(Exception):
     """Ends a block or a transaction, and is caught outside of it."""
+
+
+def deployed(old: T, new: T) -> T:
+    return old if os.environ.get(OLD_VARIABLE) else new
 
 
 def in_pool(call: Callable[[], T]) -> T:
@@ -137,6 +142,9 @@ class Run:
 
     def effect(self) -> None:
         self._write("effect")
+
+    def is_followed_by(self, successor: Handle[Any]) -> None:
+        self._write("successor", id=successor.id)
 
     def row(self, token: str) -> TextClause:
         return text("INSERT INTO effects VALUES (:job, :n, :token)").bindparams(

@@ -26,7 +26,7 @@ def judged(jobs: list[Job], story: str, **states: str) -> Verdict:
     facts.began[0] = 0
     by = {job.name: "program" for job in jobs}
     for name in by:
-        facts.take({"what": "submit", "job": name, "n": 0, "by": "program", "ids": [name]})
+        facts.take({"what": "submit", "job": name, "n": 0, "by": "program", "ids": [name], "at": 0})
     for at, event in enumerate(filter(None, story.split(", ")), 1):
         who, what, *rest = event.split()
         line: dict[str, Any] = {"job": who[0], "n": 0, "at": at}
@@ -141,7 +141,7 @@ def test_a_crash_may_harm_neighbours_again_only_if_all_before_it_were_lost_with_
 def test_a_task_may_be_in_doubt_without_a_run_if_a_node_has_lost_its_session(has_lapses: bool) -> None:
     facts = Facts()
     facts.began[0], facts.states, facts.has_lapses = 0, {"a": "executed"}, has_lapses
-    facts.take({"what": "submit", "job": "a", "n": 0, "by": "program", "ids": ["a"]})
+    facts.take({"what": "submit", "job": "a", "n": 0, "by": "program", "ids": ["a"], "at": 0})
     app = Application(0, WORLDS["calm"], [Step("plain", [Job("a", on_doubt="skip")])])
 
     assert judge(app, facts).wrong == ([] if has_lapses else ["a counts as executed, but has no effect"])

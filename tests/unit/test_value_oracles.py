@@ -21,7 +21,7 @@ def judged(rule: Rule, story: str, **options: Any) -> list[str]:
     submitted; "(0": it starts; "0)": it returns; "0!": it gives up; ".": nothing happens."""
     facts = Facts()
     facts.began[0], facts.states = 0, {"0": "executed", "1": "executed"}
-    facts.take({"what": "submit", "job": "a", "n": 0, "by": "program", "ids": ["0", "1"]})
+    facts.take({"what": "submit", "job": "a", "n": 0, "by": "program", "ids": ["0", "1"], "at": 9})
     for tenths, event in enumerate(story.split(), 1):
         n = event.strip("?()!.") or "0"
         line = {"job": "a", "n": int(n), "at": tenths / 10, "token": n, "by": "program", "id": n, "pid": 1}
