@@ -196,12 +196,22 @@ class Intake:
 
     def _suspects_with_turn(self, piece: TaskSlice) -> Iterator[TaskSlice]:
         """Yields the suspects that may be decided now. A recovery puts all waiting tasks in doubt. If they have an
-        order, they first wait in their lines, or they would run in the order in which they are decided."""
+        order, they first wait for their turn, or they would run in the order in which they are decided."""
         rule = self._lanes.rule_of(piece)
-        if rule is None or not rule.keeps_order or piece.batch.due_ms or piece.batch.after:
-            yield piece
+        if rule is None or not rule.keeps_order or (piece.row is None and piece.is_delayed):
+            yield piece  # only its row can tell that a delayed task is due
             return
         for some in piece.unjoined():
+            if some.batch.after and not any(self._ledger.values.of(some.ids)):
+                if self._dependents.holds(some, self._state.now_ms):
+                    continue
+                before = self._dependents.before(some)
+                if before.awaited is not None:
+                    self._delays.until_executed(some, before, self.may_have_run(some))
+                    continue
+                if before.failed is not None and some.batch.if_fails != "run":
+                    yield some  # it will be cancelled, and needs no turn
+                    continue
             for part, _ in self._lines.enter(some, rule):
                 part.enter(SliceState.SORTING)
                 yield part

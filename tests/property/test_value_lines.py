@@ -22,12 +22,16 @@ from oncekeeper.raft.ledger.commands import (
     Answered,
     Claim,
     Close,
+    Join,
+    Leave,
     Outcome,
     PutQueue,
     Rejected,
     Revive,
+    Rule,
     Settle,
     Span,
+    Verdict,
 )
 from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.worker.messages import Ended
@@ -384,6 +388,28 @@ def test_only_a_place_that_no_recovery_can_have_given_ends_the_wait_for_earlier_
     world.read()
     world.work(5)
     assert [task_id for task_id, _ in world.started] == ([] if per else [*ids])
+
+
+@pytest.mark.parametrize("wait", ["after", "due_ms"])
+def test_a_task_that_a_recovery_has_put_in_doubt_keeps_its_turn_after_its_wait(monkeypatch, wait):
+    never_fails(monkeypatch)
+    world = ValueWorld(1, {"app.book": ORDERED}, nodes=1)
+    world.handlers["app.book"] = msgspec.structs.replace(world.handlers["app.book"], on_doubt="hold")
+    world.start("n1")
+    parent = Ids(((*world.put("app.book", [8]), 1),))
+    world.work(5)
+    with monkeypatch.context() as unread:
+        unread.setattr(world, "read", lambda: None)
+        options = {wait: parent if wait == "after" else world.wall_ms - 1, "submitted_ms": world.wall_ms - 9}
+        first, later = world.put("app.book", [7], **options), world.put("app.book", [7])
+    (joined,) = world.propose((Join("recovery", 1, 60_000, False, "", speaks=NEWEST),))
+    world.propose((Claim(joined.session, Ids(((*first, 1),))), Leave(joined.session)))
+    world.read()
+    world.work(300)
+    assert (world.starts_of(7), [*world.ledger.values.places]) == ([], first)
+    world.propose((Rule(Ids(((*first, 1),)), Verdict.EXECUTED, "eve"),))
+    world.work(30)
+    assert world.starts_of(7) == later
 
 
 @pytest.mark.parametrize("later", ["the same wait", "none"])
