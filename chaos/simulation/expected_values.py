@@ -294,7 +294,10 @@ class ExpectedValues:
                 if task.awaits_resume and task.batch.queue not in self.paused:
                     task.ready, task.awaits_resume = self._now(), False
         for command in effects.proposal.commands:
-            if type(command) is c.Cancel and command.running:
+            if type(command) is c.Admit and command.rule.unique == "unfinished":
+                for permit in ledger.values.of(command.ids):
+                    self._check_needs_own_run(self.tasks[permit.id])
+            elif type(command) is c.Cancel and command.running:
                 for task in filter(None, map(self.tasks.get, command.ids)):
                     if self.state(task) is LifeStage.CLAIMED and self._has_newest_ledger:
                         task.is_stopped = True
@@ -331,6 +334,14 @@ class ExpectedValues:
             "whose arguments are older": bool(rule.debounce_ms) and self._is_older(lead, task),
         }
         return next((why for why, is_so in reasons.items() if is_so), "")
+
+    def _check_needs_own_run(self, task: ValueTask) -> None:
+        line = self._lines[task.line]
+        for other in line if self.state(task) is LifeStage.NEW else ():
+            is_running = self.state(other) is LifeStage.CLAIMED and other.is_bound and other.has_newest_ledger
+            has_successor = any(each.parent == other.id for each in line)
+            if is_running and not (other.is_stopped or other.stands_alone or has_successor):
+                self._violated(MERGES, task, "is not merged into {}, which is running", other)
 
     def _check_ends_alike(self, task: ValueTask, lead: ValueTask) -> None:
         own, other = self.state(task), self.state(lead)

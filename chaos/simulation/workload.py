@@ -56,6 +56,8 @@ VALUE_HANDLERS = (
 )
 """These handlers have rules for values. See chaos/simulation/users/customers.py."""
 VALUE_NAMES = frozenset(info.name for info in VALUE_HANDLERS)
+AIMED_VALUE = 9
+"""Its tasks are slow and often fail, so that a client can act while they have their turn."""
 HOUR_MS = 3_600_000
 POLICY = {info.name: info.on_doubt for info in (*HANDLERS, *PARTNER_HANDLERS, *VALUE_HANDLERS)}
 RETRIES = {info.name: info.retries for info in (*HANDLERS, *PARTNER_HANDLERS, *VALUE_HANDLERS)}
@@ -185,6 +187,8 @@ def plan(
     if work.handler in VALUE_NAMES:
         before *= draw.choice((1, 10, 40))  # often long enough for further submits of the value to come
         raises = draw.random() < (0.2 if work.attempt == 1 else 0.5)
+        if work.attempt == 1 and work.bodies[0] == body_of(AIMED_VALUE):
+            before, raises = 0.06, draw.random() < 0.6
     crash = ""
     # Tasks about which a person must decide crash more often than others, and even more often after the first
     # ruling.

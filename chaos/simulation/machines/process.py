@@ -257,7 +257,7 @@ class WatchedReplica(Replica):
         """The terms for which it got a pre-vote, or was asked to take over."""
 
     def message(self, peer: str, message: Message) -> None:
-        if type(message) in (PreVote, TakeOver):
+        if type(message) is PreVote or type(message) is TakeOver:
             self._invited.add(message.term + isinstance(message, TakeOver))
         super().message(peer, message)
 

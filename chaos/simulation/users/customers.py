@@ -13,6 +13,7 @@ import contextlib
 import math
 from collections import Counter
 from random import Random
+from typing import Any
 
 from oncekeeper.chaos.invariants.task_life import LifeStage
 from oncekeeper.chaos.simulation.expected_starts import MOVED
@@ -20,7 +21,7 @@ from oncekeeper.chaos.simulation.expected_values import ValueTask
 from oncekeeper.chaos.simulation.users.attention import Attention
 from oncekeeper.chaos.simulation.users.clients import Clients, Unreached
 from oncekeeper.chaos.simulation.users.postponer import Postponer
-from oncekeeper.chaos.simulation.workload import HOUR_MS, PARTNER_QUEUE, body_of
+from oncekeeper.chaos.simulation.workload import AIMED_VALUE, HOUR_MS, PARTNER_QUEUE, body_of
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, ids_of, keyed_id
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.flows import with_flows
@@ -58,7 +59,7 @@ class Customers:
 
     async def work(self) -> None:
         submits = self._submit_all(), self._submit_all()
-        await asyncio.gather(*submits, self._interfere(), self._await_flows(), self._retry_parents())
+        await asyncio.gather(*submits, self._interfere(), self._await_flows(), self._aim())
 
     @property
     def _is_working(self) -> bool:
@@ -71,29 +72,25 @@ class Customers:
             await self._submit()
             await asyncio.sleep(draw.choice((0.0, 0.0, 0.05, pause_s)) * draw.random())
 
-    async def _submit(self, like: ValueTask | None = None) -> None:
-        """``like``: submits one task with its handler and value, without asking a node first."""
-        draw, judge = self.random, self.world.judge
+    async def _submit(self) -> None:
+        draw = self.random
         handler, queue = draw.choice(sorted(self._rules)), draw.choice(self._queues)
         rule, count = self._rules[handler], draw.choice((1, 1, 1, 1, 2, 3, 7))
         values = [draw.randrange(self._values) for _ in range(count)]
-        ids, keys = (ids_of([draw.randbytes(16)]), ()) if like else await self._ids(queue, count)
+        ids, keys = await self._ids(queue, count)
         now_ms = self.clients.loop.clock.wall_ms()
         after = Ids()
         # The ledger must not forget a task that another one waits for.
         if self._stored and draw.random() < self._waiting / 2 and not self.world.options.long_lives:
             after = draw.choice(self._stored[-3:]).ids
         due_ms = now_ms + draw.randrange(30, 900) if draw.random() < self._waiting else 0
-        if like is not None:
-            handler, queue, rule, values = like.batch.handler, like.batch.queue, like.rule, [like.value]
-        elif self._stored and (last := self._stored[-1]).per and draw.random() < 2 * self._waiting:
+        if self._stored and (last := self._stored[-1]).per and draw.random() < 2 * self._waiting:
             # A further step for the same customer, which has the same wait, or none.
             handler, rule = last.handler, self._rules[last.handler]
             values[0] = self.expected.tasks[next(iter(last.ids))].value
             after, due_ms = draw.choice(((last.after, last.due_ms), (Ids(), 0)))
-        per = draw.choice(
-            (rule.text, self.world.declared_rule(handler))
-        )  # programs are deployed on their own
+        # A program may have newer or older code than the nodes.
+        per = draw.choice((rule.text, self.world.declared_rule(handler)))
         batch = TaskBatch(
             queue=queue,
             handler=handler,
@@ -107,13 +104,32 @@ class Customers:
             if_fails=draw.choice(("cancel", "run")) if after else "",
             per="" if draw.random() < self._unmarked else per,
         )
+        await self._store(batch, values)
+
+    async def _submit_like(self, like: ValueTask, value: int = 0, **options: Any) -> ValueTask:
+        """Submits a task with the same handler, and by default the same value, without asking a node first."""
+        task_id, value = self.random.randbytes(16), value or like.value
+        batch = TaskBatch(
+            queue=like.batch.queue,
+            handler=like.batch.handler,
+            ids=ids_of([task_id]),
+            bodies=(body_of(value),),
+            submitted_ms=self.clients.loop.clock.wall_ms(),
+            per=like.rule.text,
+            **options,
+        )
+        await self._store(batch, [value])
+        return self.expected.tasks[task_id]
+
+    async def _store(self, batch: TaskBatch, values: list[int]) -> None:
+        judge, rule, queue = self.world.judge, self._rules[batch.handler], batch.queue
         nodes = [each.node for each in self.world.processes.values() if each.alive and each.node]
         is_paused = bool(nodes) and all(queue in node.ledger.paused_queues() for node in nodes)
         for task in self.expected.submitting(batch, rule, values):
             task.awaits_resume = is_paused and bool(rule.ordered) and queue in self.expected.paused
         judge.expected_dependents.submitted(batch)
         await self.clients.append(batch)
-        if judge.history.submitted[next(iter(ids))].acknowledged:
+        if judge.history.submitted[next(iter(batch.ids))].acknowledged:
             self.expected.acknowledged(batch, self.clients.loop.clock.wall_ms())
             self._stored.append(batch)
 
@@ -159,16 +175,16 @@ class Customers:
             dead, running = self._those(LifeStage.DEAD), self._those(LifeStage.CLAIMED)
             if choice < 0.2 and dead:
                 await self._retry_or_close((task := draw.choice(dead)).id)
-                await self._submit(like=task)
+                await self._submit_like(task)
             elif 0.65 < choice < 0.85 and running:
                 await clients.cancel((task := draw.choice(running)).id, running=True)
-                await self._submit(like=task)
+                await self._submit_like(task)
             elif choice < 0.45:
                 await clients.cancel(task_id)
                 if choice < 0.3:
                     await asyncio.sleep(draw.choice((0.0, 0.2)))
                     await clients.revive(task_id)
-                    await self._submit(like=self.expected.tasks[task_id])
+                    await self._submit_like(self.expected.tasks[task_id])
             elif choice < 0.6 and not self.world.options.long_lives:
                 self.expected.repeating(batch)
                 await self._repeat(batch)
@@ -176,18 +192,35 @@ class Customers:
                 await self._reschedule(self.expected.tasks[task_id])
             elif choice > 0.85 and await clients.pause(batch.queue):
                 await asyncio.sleep(0.05)
-                await self._submit(like=self.expected.tasks[task_id])
+                await self._submit_like(self.expected.tasks[task_id])
                 await asyncio.sleep(0.5 * draw.random())
                 await clients.resume(batch.queue)
 
-    async def _retry_parents(self) -> None:
-        """Retries failed tasks whose dependents have started in spite of that."""
-        while self._is_working and self._waiting:
+    async def _aim(self) -> None:
+        """Stops or retries tasks at moments that chance rarely hits, and submits right afterwards."""
+        draw, clients = self.random, self.clients
+        await asyncio.sleep(draw.random())
+        tasks = [each for each in self.expected.tasks.values() if each.rule.takes_turns]
+        if not tasks or self.world.options.long_lives:
+            return
+        if (like := draw.choice(tasks)).rule.unique:
+            first = await self._submit_like(like, value=AIMED_VALUE)
+            await self._until_started(first)
+            await clients.cancel(first.id, running=True)
+        else:
+            first = await self._submit_like(like, value=AIMED_VALUE, due_ms=clients.loop.clock.wall_ms() + 50)
+            await clients.cancel(first.id)
             await asyncio.sleep(0.1)
-            for task in (*self._those(LifeStage.CLAIMED), *self._those(LifeStage.WAITING)):
-                for parent in map(self.expected.tasks.__getitem__, task.batch.after if task.starts else ()):
-                    if self.expected.state(parent) is not LifeStage.EXECUTED and not parent.was_retried:
-                        await self.clients.revive(parent.id)
+            if first.latest_ms < math.inf:  # it is stored
+                await self._until_started(
+                    await self._submit_like(first, after=ids_of([first.id]), if_fails="run")
+                )
+            await clients.revive(first.id)
+        await self._submit_like(first)
+
+    async def _until_started(self, task: ValueTask) -> None:
+        while self._is_working and not task.starts:
+            await asyncio.sleep(0.02)
 
     def _those(self, state: LifeStage) -> list[ValueTask]:
         return [each for each in self.expected.tasks.values() if self.expected.state(each) is state]
