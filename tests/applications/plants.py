@@ -12,7 +12,7 @@ from tests.applications.witness import NODE_VARIABLE
 
 PLANTS = {
     "submit-passes-own-rows": edit(value_order, "_ordered_values", "rule.keeps_order", "False"),
-    "row-without-its-rule": edit(outbox_rows, "_task_of", "dependent.per", '""'),
+    "row-without-its-rule": edit(outbox_rows, "_task_of", "check_per(extended.per)", '""'),
 }
 _planted = ExitStack()
 
