@@ -69,7 +69,7 @@ class Judge(RunRecord):
         self.lives: dict[TaskId, TaskLife] = {}
         self.canonical: dict[int, bytes] = {}
         self._synced: dict[str, dict[int, int]] = {}  # by node and term: the highest index
-        self.durable: set[tuple[int, int]] = set()
+        self._durable: set[tuple[int, int]] = set()
         """The index and term of each entry that ``committed`` has checked."""
         self.highest = 0
         self.last_id = 0
@@ -118,10 +118,13 @@ class Judge(RunRecord):
         ends = self._synced.setdefault(node, {})
         ends[term] = max(index, ends.get(term, 0))
 
+    def has_checked(self, index: int, term: int) -> bool:
+        return (index, term) in self._durable
+
     def committed(self, node: str, index: int, term: int, voters: int) -> None:
         """Checks that a majority has synced the entry. This is checked directly, because a fault rarely strikes at
         the one moment at which an unsynced entry would be lost."""
-        self.durable.add((index, term))
+        self._durable.add((index, term))
         holders = sum(
             any(end >= index for later, end in ends.items() if later >= term)
             for ends in self._synced.values()

@@ -292,7 +292,7 @@ class WatchedReplica(Replica):
     def applied(self, index: int, term: int, command: bytes, result: object) -> None:
         assert self._engine is not None
         judge = self._process.world.judge
-        if (index, term) not in judge.durable:
+        if not judge.has_checked(index, term):
             voters = min(len(members.voters) for members in self._engine.lists_from(index - 1))
             judge.committed(self.config.node_id, index, term, voters)
         super().applied(index, term, command, result)
