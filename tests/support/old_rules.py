@@ -167,8 +167,12 @@ def write(shop: Installation) -> dict[str, Any]:
 
 
 def lasting(tasks: Mapping[str, Any]) -> dict[str, Any]:
-    """Leaves out when the retry is due. The ledger's clock tells that, and it stands while the cluster is down."""
-    return {**tasks, "lead": {field: value for field, value in tasks["lead"].items() if field != "due"}}
+    """Leaves out when the retry is due, which the task that is merged into it shows, too. The ledger's clock tells
+    that, and it stands while the cluster is down."""
+    timeless = {name: {**tasks[name]} for name in ("lead", "merged")}
+    for task in timeless.values():
+        del task["due"]
+    return {**tasks, **timeless}
 
 
 def go_on(folder: Path, tasks: Mapping[str, Any], clock: Shim, written_s: float) -> None:
