@@ -30,13 +30,18 @@ def create(backup: BackupArgument, dir: DirOption = None, json: JsonOption = Fal
     refuse_nodeless(cluster)
     log = load_config(cluster.config_path(cluster.here[0])).log
     elsewhere = "" if plugin_of(log).is_of_one_machine else log
-    _tell(backups.create(cluster, backup.absolute(), lambda: _caught_up(cluster), elsewhere), backup, json)
+    _tell(
+        "created",
+        backups.create(cluster, backup.absolute(), lambda: _caught_up(cluster), elsewhere),
+        backup,
+        json,
+    )
 
 
 @backup_app.command("verify")
 def verify(backup: BackupArgument, json: JsonOption = False) -> None:
     """Check that a backup is complete and undamaged."""
-    _tell(backups.verify(backup), backup, json)
+    _tell("verified", backups.verify(backup), backup, json)
 
 
 @backup_app.command("restore")
@@ -51,7 +56,7 @@ def restore(
     directory = directory_of(dir)
     ran_until_ms = parse_time(ran_until, "ran_until") if ran_until else 0
     made = backups.restore(backup, directory, ran_until_ms, host)
-    _tell(made, directory, json)
+    _tell("restored", made, directory, json)
     if made.others and not json:
         print(
             f"The cluster begins with the nodes of this machine alone. {', '.join(made.others)} must never run "
@@ -74,9 +79,9 @@ def _caught_up(cluster: ClusterDirectory) -> str:
     )
 
 
-def _tell(made: backups.Backup, place: Path, as_json: bool) -> None:
+def _tell(done: str, made: backups.Backup, place: Path, as_json: bool) -> None:
     told = {"dir": str(place), "cluster_id": made.cluster_id, "made_ms": made.made_ms, "bytes": made.size}
-    text = f"{place}: {len(made.files)} files, {made.size:,} bytes, as of {time_text(made.made_ms)}"
+    text = f"{done} {place}: {len(made.files)} files, {made.size:,} bytes, as of {time_text(made.made_ms)}"
     if made.log:
         told["log"] = made.log
         text += f". The tasks are not in it, but in {made.log}"

@@ -19,7 +19,7 @@ ASKED_MAX = 200
 _LOST = {
     "lapsed": "{} was lost, or cut off from the others, while it had the task",
     "replaced": "{} was restarted while it had the task",
-    "left": "{} left the cluster while it had the task",
+    "left": "{} stopped while it had the task, or the cluster was restored",
 }
 
 

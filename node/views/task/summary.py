@@ -22,7 +22,7 @@ RESULT_BYTES_MAX = 200
 _LOST = {
     "lapsed": "{} was lost, or cut off from the others, while it had the task.",
     "replaced": "{} was restarted while it had the task.",
-    "left": "{} stopped while it had the task.",
+    "left": "{} stopped while it had the task, or the cluster was restored.",
 }
 _START = "It waits for `oncekeeper worker`; to see the workers: oncekeeper workers"
 _DECIDES = {
@@ -218,6 +218,9 @@ def _waiting(facts: Facts) -> Iterator[str]:
     if facts.before is not None:
         yield waits_for(facts.before, blocked="Task")
         yield queue
+        return
+    if queue and facts.value is not None and facts.value.waits:
+        yield from (facts.value.waits, queue)
         return
     if any(each.step == NodeStep.ELSEWHERE for each in facts.activities):
         usual = "It waits for a node that has its handler. If the handler is new: oncekeeper cluster restart"

@@ -31,7 +31,7 @@ from oncekeeper.text.words import begun, in_state, is_worker, named, span_text, 
 _SUSPECTED = {
     "lapsed": "its session lapsed (the node was lost, or cut off from the majority)",
     "replaced": "it was started anew before it had settled the task",
-    "left": "it left the cluster before it had settled the task",
+    "left": "it stopped before it had settled the task, or the cluster was restored",
     "doubt": "its worker process ended in the middle of the task, or the handler said that it is in doubt",
 }
 _SUSPECTED_OF_WORKER = _SUSPECTED | {
