@@ -21,7 +21,7 @@ from oncekeeper.node.cluster.settings import NodeConfig
 from oncekeeper.node.cluster.supervisor import EXIT_BAD_CONFIG
 from oncekeeper.node.code.deployer import Deployer
 from oncekeeper.node.coordinator.base import messages as m
-from oncekeeper.node.coordinator.base.messages import CoordinatorSettings
+from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.coordinator.scheduling.limit_gate import too_many_reserved
 from oncekeeper.node.coordinator.waiting.flows import FlowWalks

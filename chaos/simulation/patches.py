@@ -43,7 +43,7 @@ from oncekeeper.chaos.simulation.machines.workers import (
 )
 from oncekeeper.chaos.simulation.world import LINE_IS_CUT, LONG_PAUSE, RunOptions
 from oncekeeper.dedup.bloom import BloomFilter
-from oncekeeper.node.coordinator.base.messages import CoordinatorSettings, ValueSettings
+from oncekeeper.node.coordinator.base.settings import CoordinatorSettings, ValueSettings
 from oncekeeper.node.coordinator.base.slices import TaskSlice
 from oncekeeper.node.coordinator.waiting import value_shelf
 from oncekeeper.node.node import Node

@@ -14,6 +14,7 @@ from oncekeeper.dedup.ids import TaskId
 from oncekeeper.log.children import children_of
 from oncekeeper.log.tables.log import TableLog
 from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.coordinator.waiting.delays import answer_of_store
 from oncekeeper.node.coordinator.waiting.flows import FlowWalks
@@ -52,7 +53,7 @@ W = TypeVar("W", bound=SharedWorld)
 class CoordinatorDriver(Generic[W]):
     """One incarnation of a node, without its workers. A subclass takes tasks from ``works`` and reports on them."""
 
-    def __init__(self, world: W, settings: m.CoordinatorSettings, incarnation: int) -> None:
+    def __init__(self, world: W, settings: CoordinatorSettings, incarnation: int) -> None:
         self.world = world
         self.name = settings.node
         self.incarnation = incarnation

@@ -20,7 +20,7 @@ from oncekeeper.log.pages import EVER_MS
 from oncekeeper.message.times import wall_ms
 from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.coordinator.base import messages as m
-from oncekeeper.node.coordinator.base.messages import CoordinatorSettings
+from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.pools.evidence import Evidence
 from oncekeeper.node.session.assignment import owned_by
 from oncekeeper.node.session.testimony import testimonies

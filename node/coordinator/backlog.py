@@ -30,8 +30,9 @@ from attrs import define, field
 
 from oncekeeper.node.coordinator.base.body_room import BodyRoom
 from oncekeeper.node.coordinator.base.left_tasks import LeftStream
-from oncekeeper.node.coordinator.base.messages import CoordinatorSettings, LedgerReads
+from oncekeeper.node.coordinator.base.messages import LedgerReads
 from oncekeeper.node.coordinator.base.partitions import Partitions
+from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.coordinator.base.slices import StreamName, TaskSlice, is_delayed, stream_name
 from oncekeeper.node.coordinator.scheduling.lanes import Lanes
 from oncekeeper.node.coordinator.scheduling.limit_gate import LimitGate

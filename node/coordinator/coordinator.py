@@ -38,7 +38,8 @@ import msgspec
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.log.delay_port import LogPosition
 from oncekeeper.node.coordinator.base import messages as m
-from oncekeeper.node.coordinator.base.messages import CoordinatorSettings, LedgerReads, PartitionView
+from oncekeeper.node.coordinator.base.messages import LedgerReads, PartitionView
+from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.coordinator.base.slices import TaskSlice
 from oncekeeper.node.coordinator.claimer import Claimer
 from oncekeeper.node.coordinator.dispatcher import Dispatcher

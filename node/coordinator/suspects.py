@@ -37,8 +37,9 @@ from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.pasts import NO_PAST, Past
 from oncekeeper.dedup.suspects import Suspect
 from oncekeeper.node.coordinator.base import messages as m
-from oncekeeper.node.coordinator.base.messages import CoordinatorSettings, LedgerReads
+from oncekeeper.node.coordinator.base.messages import LedgerReads
 from oncekeeper.node.coordinator.base.pasts import by_past, divided
+from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.coordinator.base.settlements import make_work, retry_delay_ms
 from oncekeeper.node.coordinator.base.slices import Mailbox, SliceState, TaskSlice, gather_ids, is_keyed
 from oncekeeper.node.coordinator.other_apps import OtherApps

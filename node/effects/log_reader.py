@@ -14,6 +14,7 @@ from oncekeeper.log.partitioning import PER_TASKS_MAX, ROW_BYTES_MAX
 from oncekeeper.log.port import READ_ITEMS_MAX, Fetched, Item, bytes_of
 from oncekeeper.message.envelope import BATCH_TASKS_MAX
 from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.settings import ValueSettings
 from oncekeeper.node.effects.bulk_turns import BulkTurns
 from oncekeeper.node.effects.retrying_log import DISK_RETRY_MS
 from oncekeeper.node.effects.wake_pacer import WakePacer
@@ -23,7 +24,7 @@ _log = logging.getLogger("oncekeeper.node")
 
 HISTORY_WAIT_MS = 100
 READ_BYTES_MAX = 8 << 20
-PER_READ_MAX = m.ValueSettings().read_max
+PER_READ_MAX = ValueSettings().read_max
 REST_MS = 1
 SMALL_READ_TASKS = 64
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually
-from oncekeeper.node.coordinator.base.messages import CoordinatorSettings
+from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from tests.support.large_app import APP, PDF, send_in_all_ways
 from tests.support.real_cluster import RealCluster
 from tests.support.real_postgres import cluster_on

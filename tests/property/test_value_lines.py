@@ -15,6 +15,7 @@ from oncekeeper.log.delay_port import RUN, Deferral, when_admitted
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.settings import ValueSettings
 from oncekeeper.node.coordinator.waiting.delays import answer_of_store
 from oncekeeper.raft.ledger.commands import (
     Admit,
@@ -39,7 +40,7 @@ from tests.support.coordinated import FakeNode, World, handler, run_schedule, se
 from tests.support.searches import tries
 
 ORDERED = ValueRule("account", ordered="account", if_dead="run")
-TIGHT = m.ValueSettings(12, 3, 2, 2, 2, 3, 3_000, 300)
+TIGHT = ValueSettings(12, 3, 2, 2, 2, 3, 3_000, 300)
 
 
 class SlowStoreNode(FakeNode):
@@ -127,7 +128,7 @@ def never_fails(monkeypatch, failing=()):
 
 
 def stormy(seed, rules):
-    world = ValueWorld(seed, rules, values=TIGHT if seed % 4 else m.ValueSettings())
+    world = ValueWorld(seed, rules, values=TIGHT if seed % 4 else ValueSettings())
     draw = world.random
     if seed % 5 == 0:
         world.served["n1"] = frozenset({"other"})
@@ -207,7 +208,7 @@ def test_a_flood_stays_in_the_store_and_hides_no_other_value(monkeypatch):
 
 def test_many_values_wait_in_the_store_and_not_in_the_ledger(monkeypatch):
     never_fails(monkeypatch)
-    settings = m.ValueSettings(ready_max=20, placed_max=10, sweep_rows=16)
+    settings = ValueSettings(ready_max=20, placed_max=10, sweep_rows=16)
     world = ValueWorld(1, {"app.book": ValueRule("account", 1)}, nodes=1, values=settings)
     world.propose((PutQueue("default", True),))
     world.put("app.book", list(range(1_500)))
@@ -246,7 +247,7 @@ def test_a_dead_letter_holds_back_its_account_for_longer_than_the_ledger_remembe
 
 def test_a_new_owner_finds_the_task_with_the_place_behind_many_that_came_later(monkeypatch):
     never_fails(monkeypatch)
-    world = ValueWorld(1, {"app.book": ORDERED}, nodes=1, values=m.ValueSettings(line_tasks=2, idle_ms=300))
+    world = ValueWorld(1, {"app.book": ORDERED}, nodes=1, values=ValueSettings(line_tasks=2, idle_ms=300))
     world.put("app.book", [7] * 40, due_ms=world.wall_ms + 3_000)
     node = world.nodes["n1"]
     *_, last = world.put("app.book", [7] * 4)
@@ -368,7 +369,7 @@ def test_a_backlog_of_many_values_is_read_in_small_steps_up_to_its_end(monkeypat
             reads.append(effect.tasks_max)
         perform(node, effect)
 
-    world = ValueWorld(1, {"app.book": ORDERED}, nodes=1, ready_max=40, values=m.ValueSettings(read_max=8))
+    world = ValueWorld(1, {"app.book": ORDERED}, nodes=1, ready_max=40, values=ValueSettings(read_max=8))
     world.nodes["n1"].answer_all()
     monkeypatch.setattr(SlowStoreNode, "perform", noting)
     world.put("app.book", list(range(400)))

@@ -14,6 +14,7 @@ from oncekeeper.log.delay_port import RUN, Deferral, WaitsFor, when_admitted
 from oncekeeper.message.envelope import TIME_MS_MAX, TaskBatch
 from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.settings import ValueSettings
 from oncekeeper.node.coordinator.base.store_requests import ALL, LineWanted
 from oncekeeper.node.coordinator.waiting.delays import answer_of_store
 from oncekeeper.node.coordinator.waiting.value_store import load_lines
@@ -100,7 +101,7 @@ def test_a_keyed_task_that_its_former_owner_has_stored_late_is_not_overtaken(mon
 def test_large_tasks_of_many_values_leave_room_for_other_handlers(monkeypatch, is_paused):
     never_fails(monkeypatch)
     rules = {"app.book": ORDERED}
-    settings = m.ValueSettings(placed_max=2 if is_paused else 512, sweep_rows=4)
+    settings = ValueSettings(placed_max=2 if is_paused else 512, sweep_rows=4)
     world = ValueWorld(1, rules, nodes=1, values=settings, bodies_bytes_max=200_000)
     world.handlers = {**world.handlers, "app.other": msgspec.structs.replace(handler("app.other"), kind="io")}
     world.slots["io"] = 1
@@ -265,7 +266,7 @@ def test_a_stored_task_whose_key_is_missing_holds_back_only_its_value(monkeypatc
 
 def test_a_line_for_which_there_was_no_room_is_opened_again_however_slowly_it_is_stored(monkeypatch):
     never_fails(monkeypatch)
-    world = ValueWorld(1, {"app.book": ORDERED}, nodes=1, values=m.ValueSettings(ready_max=1))
+    world = ValueWorld(1, {"app.book": ORDERED}, nodes=1, values=ValueSettings(ready_max=1))
     world.work(1)
     node, perform, writes = world.nodes["n1"], SlowStoreNode.perform, []
     with monkeypatch.context() as slowly:
@@ -284,7 +285,7 @@ def test_a_line_for_which_there_was_no_room_is_opened_again_however_slowly_it_is
 
 def test_large_tasks_that_wait_for_a_load_do_not_keep_the_room_that_the_load_needs(monkeypatch):
     never_fails(monkeypatch)
-    settings = m.ValueSettings(idle_ms=300)
+    settings = ValueSettings(idle_ms=300)
     world = ValueWorld(1, {"app.book": ORDERED}, nodes=1, values=settings, bodies_bytes_max=20_000)
     world.nodes["n1"].kill()
     (answer,) = world.propose((AllocateIds(8),))
@@ -298,7 +299,7 @@ def test_large_tasks_that_wait_for_a_load_do_not_keep_the_room_that_the_load_nee
 
 def test_a_line_goes_on_if_a_former_owner_has_given_a_place_to_a_task_in_its_middle(monkeypatch):
     never_fails(monkeypatch)
-    world = ValueWorld(1, {"app.book": ORDERED}, nodes=1, values=m.ValueSettings(idle_ms=300))
+    world = ValueWorld(1, {"app.book": ORDERED}, nodes=1, values=ValueSettings(idle_ms=300))
     first, second, third, fourth = world.put("app.book", [7] * 4)
     world.nodes["n1"].answer_all()
     world.propose((PutQueue("default", True),))
@@ -316,7 +317,7 @@ def test_a_line_goes_on_if_a_former_owner_has_given_a_place_to_a_task_in_its_mid
 def test_a_new_owner_finds_the_tasks_that_take_all_room_for_places(monkeypatch, are_stored):
     """The former owner has given places to the last two lines, and has not claimed their tasks."""
     never_fails(monkeypatch)
-    settings = m.ValueSettings(placed_max=2, ready_max=1 if are_stored else 100, sweep_rows=1, idle_ms=300)
+    settings = ValueSettings(placed_max=2, ready_max=1 if are_stored else 100, sweep_rows=1, idle_ms=300)
     world = ValueWorld(1, {"app.book": ORDERED}, nodes=1, values=settings)
     world.nodes["n1"].kill()
     world.put("app.book", list(range(100)))
@@ -338,7 +339,7 @@ def test_a_new_owner_finds_the_tasks_that_take_all_room_for_places(monkeypatch, 
 
 def test_a_line_goes_on_if_only_a_later_copy_is_left_of_the_task_with_the_place(monkeypatch):
     never_fails(monkeypatch)
-    settings = m.ValueSettings(line_tasks=1, idle_ms=300)
+    settings = ValueSettings(line_tasks=1, idle_ms=300)
     world = ValueWorld(1, {"app.book": ORDERED}, nodes=1, values=settings)
     world.nodes["n1"].kill()
     ids = world.put("app.book", [7] * 4)

@@ -21,7 +21,7 @@ from oncekeeper.log.embedded.log import EmbeddedLog
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.base import messages as m
-from oncekeeper.node.coordinator.base.messages import CoordinatorSettings
+from oncekeeper.node.coordinator.base.settings import CoordinatorSettings, ValueSettings
 from oncekeeper.node.coordinator.waiting.dependents import ended_by
 from oncekeeper.node.history.model import Attempt
 from oncekeeper.node.operations.reschedule import Rescheduler, Result
@@ -72,7 +72,7 @@ class World:
     wall_ahead_ms: int = 0
     ready_max: int = 65_536
     bodies_bytes_max: int = 512 << 20
-    values: m.ValueSettings = field(default_factory=m.ValueSettings)
+    values: ValueSettings = field(default_factory=ValueSettings)
     served: dict[str, frozenset[str]] = field(default_factory=dict)
     """The queues that each node serves. Nodes that are not named serve all."""
     slots: dict[str, int] = field(default_factory=lambda: {"cpu": 2})

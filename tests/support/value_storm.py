@@ -23,6 +23,7 @@ from oncekeeper.dedup.value_rules import ValueRule, parse_rule
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.settings import ValueSettings
 from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
 from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.coordinator.waiting import delays, dependents
@@ -253,8 +254,8 @@ class Storm(World):
         draw = Random(f"storm {seed}")
         self.kind = draw.choice([*RULES, *["order", "order behind dead letters"] * 2])
         infos = [replace(handler(f"app.h{at}"), per=rule.text) for at, rule in enumerate(RULES[self.kind])]
-        usual = m.ValueSettings()
-        values = m.ValueSettings(
+        usual = ValueSettings()
+        values = ValueSettings(
             tasks_max=draw.choice((1, 12, usual.tasks_max)),
             line_tasks=draw.choice((1, 2, 3, usual.line_tasks)),
             ready_max=draw.choice((1, 2, usual.ready_max)),

@@ -10,7 +10,7 @@ import pytest
 
 from oncekeeper.cli.output import CELL_CHARS_MAX, print_table
 from oncekeeper.message.envelope import NAME
-from oncekeeper.node.coordinator.base.messages import CoordinatorSettings
+from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.history.store import HistoryLimits
 from oncekeeper.raft.ledger.state import LedgerSettings
 from oncekeeper.raised.reading import one_line

@@ -31,49 +31,6 @@ from oncekeeper.worker.messages import HandlerInfo, Report, Work
 # --- what the coordinator is given ----------------------------------------------------------------------------
 
 
-class ValueSettings(msgspec.Struct, frozen=True):
-    """Bounds for the tasks that wait for a place for their value (node/coordinator/waiting/value_lines.py)."""
-
-    tasks_max: int = 65_536  # in memory; beyond, each line keeps one task, and a blocked line none
-    line_tasks: int = 256  # of one line in memory
-    ready_max: int = 4_096  # lines of one handler and partition that wait in memory for their turn
-    placed_max: int = 512  # tasks of one handler and partition that have a place, and were not claimed yet
-    merging_max: int = 4_096  # the same with unique or debounce, where such a task may wait for long
-    sweep_rows: int = 256  # rows of one step of a sweep (node/coordinator/waiting/value_shelf.py)
-    sweep_ms: int = 15_000  # the least time between two sweeps that have no special cause
-    idle_ms: int = 5_000  # how long a blocked line stays in memory
-    read_max: int = 512  # tasks of one read while many have a rule; each may need a line, which holds up Raft
-
-
-class CoordinatorSettings(msgspec.Struct, frozen=True):
-    """Limits of a node's work. A full queue pauses the step before it: too many ready tasks pause reading."""
-
-    node: str
-    horizon_ms: int = 50  # how far ahead to claim (node/coordinator/scheduling/lane.py)
-    rerun_horizon_ms: int = 200  # the same for on_doubt="rerun": suspects of those handlers need no check
-    claim_max: int = 32_768  # tasks of one kind claimed and not ended
-    work_ms: int = 20  # running time of one Work
-    work_tasks_max: int = 1_024
-    proposals_max: int = 2
-    # In economy, settlements wait for the next claim until this long after the last one. A busy node claims about
-    # every WAIT_MS_MAX of node/effects/wake_pacer.py.
-    next_claim_ms: int = 40
-    ready_max: int = 65_536  # tasks read and not claimed; beyond, reading pauses
-    bodies_bytes_max: int = 512 << 20  # of all large tasks in memory (node/coordinator/base/body_room.py)
-    read_max: int = 8_192  # tasks of one read
-    window_max: int = 500_000  # unsettled tasks of one partition; beyond, reading it pauses
-    held_look_ms: int = 100  # how often to look again at tasks that another node has claimed
-    testimony_wait_ms: int = 1_500  # how long a suspect waits for the testimony of its former holder
-    check_wait_ms: int = 300_000  # how long a check that cannot tell is asked again, before a person is asked
-    grace_ms: int = 0  # these three: see node/coordinator/graces.py
-    grace_ms_max: int = 0
-    began_alone: bool = False  # whether the cluster had no other node when this one started
-    lost_attempts_max: int = 20  # attempts lost with worker or node, beyond the handler's retries
-    served: frozenset[str] = frozenset()  # the queues whose tasks this node runs; empty: all
-    tells_errors: bool = True  # whether texts of errors go into the ledger, which encrypts nothing
-    values: ValueSettings = ValueSettings()
-
-
 LedgerReads = reads.LedgerReads
 """This node's replica of the ledger. The coordinator only reads it."""
 

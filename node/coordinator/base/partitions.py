@@ -18,7 +18,8 @@ from dataclasses import dataclass, field
 from oncekeeper.log.port import Fetched, Gap
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.left_tasks import LeftStream, LeftTasks
-from oncekeeper.node.coordinator.base.messages import CoordinatorSettings, PartitionView
+from oncekeeper.node.coordinator.base.messages import PartitionView
+from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.coordinator.base.slices import SliceState, StreamName, TaskSlice, stream_name
 from oncekeeper.node.coordinator.base.timed_waits import TimedWaits
 from oncekeeper.raft.ledger.commands import Outcome

@@ -24,7 +24,7 @@ from collections.abc import Mapping
 
 from attrs import define, field
 
-from oncekeeper.node.coordinator.base.messages import CoordinatorSettings
+from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.coordinator.scheduling.fair_queues import FairQueues
 from oncekeeper.node.coordinator.scheduling.learned_classes import LONG, SHORT, UNKNOWN, LearnedClasses
 from oncekeeper.worker.messages import (

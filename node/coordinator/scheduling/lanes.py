@@ -23,7 +23,8 @@ from collections.abc import Callable, Container, Iterator, Mapping
 from oncekeeper.dedup.claims import merged
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.value_rules import ValueRule, parse_rule, rule_in_force
-from oncekeeper.node.coordinator.base.messages import CoordinatorSettings, LedgerReads, RemoteWorker
+from oncekeeper.node.coordinator.base.messages import LedgerReads, RemoteWorker
+from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.coordinator.base.slices import Seat, TaskSlice
 from oncekeeper.node.coordinator.scheduling.fair_queues import FairQueues, Stream, StreamCounts
 from oncekeeper.node.coordinator.scheduling.fleet import Fleet, parts_of

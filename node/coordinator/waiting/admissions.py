@@ -18,7 +18,8 @@ from attrs import define, field
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.message.parent_names import parent_anywhere
-from oncekeeper.node.coordinator.base.messages import LedgerReads, ValueSettings
+from oncekeeper.node.coordinator.base.messages import LedgerReads
+from oncekeeper.node.coordinator.base.settings import ValueSettings
 from oncekeeper.node.coordinator.base.settlements import Closing
 from oncekeeper.node.coordinator.base.slices import TaskSlice, gather_ids, is_keyed
 from oncekeeper.node.coordinator.waiting.value_cache import ValueCache

@@ -1,4 +1,6 @@
-"""Decides for each line of a value whether it gets a turn, needs a load, or leaves the memory (pure).
+"""Decides which per-customer queues (lines, value_line.py) stay in memory, and what each does next (pure).
+
+A line may ask the ledger to let its first task run, load more tasks from the store, or be evicted.
 
 Every task is read, however many wait before it, so a flood of one value hides no other value. What does not fit
 into memory goes to the store: the tail of a long line, lines that are blocked for long, and further lines of a
@@ -16,7 +18,8 @@ from attrs import define
 
 from oncekeeper.log.delay_port import shelf_of
 from oncekeeper.node.coordinator.base.body_room import BodyRoom
-from oncekeeper.node.coordinator.base.messages import LedgerReads, ValueSettings
+from oncekeeper.node.coordinator.base.messages import LedgerReads
+from oncekeeper.node.coordinator.base.settings import ValueSettings
 from oncekeeper.node.coordinator.base.slices import stream_name
 from oncekeeper.node.coordinator.base.store_requests import ALL
 from oncekeeper.node.coordinator.waiting.value_line import InLine, ValueLine
@@ -128,7 +131,7 @@ class ValueCache:
         return shelves[first]
 
     def evict_idle(self) -> None:
-        """Stores lines that make no progress, because their tasks hold back the position of the partition."""
+        """Evicts lines that make no progress. The committed offset cannot pass a task that is only in memory."""
         lines, idle_ms = self._lines, self._settings.idle_ms
         if lines.now_ms < self._idle_check_ms or not lines.may_store:
             return

@@ -16,8 +16,8 @@ from itertools import groupby, islice, takewhile
 from attrs import define
 
 from oncekeeper.log.delay_port import WHEN_RESUMED_MS, Delayed, FetchedRows, WaitsFor, shelf_of
-from oncekeeper.node.coordinator.base.messages import ValueSettings
 from oncekeeper.node.coordinator.base.partitions import Partitions
+from oncekeeper.node.coordinator.base.settings import ValueSettings
 from oncekeeper.node.coordinator.base.store_requests import ALL, LinesLoaded, LineWanted, LoadLines
 from oncekeeper.node.coordinator.waiting.delays import Delays
 from oncekeeper.node.coordinator.waiting.due_queue import part_of

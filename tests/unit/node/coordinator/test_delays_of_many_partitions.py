@@ -5,8 +5,9 @@ from __future__ import annotations
 import itertools
 
 from oncekeeper.log.delay_port import Delayed
-from oncekeeper.node.coordinator.base.messages import CoordinatorSettings, DueLoaded
+from oncekeeper.node.coordinator.base.messages import DueLoaded
 from oncekeeper.node.coordinator.base.partitions import Partitions
+from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.coordinator.base.store_requests import LoadDue
 from oncekeeper.node.coordinator.waiting.delays import RELOAD_MS, RELOAD_ROWS, Delays
 from oncekeeper.node.coordinator.waiting.dependents import Dependents

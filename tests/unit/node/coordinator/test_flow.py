@@ -10,7 +10,8 @@ import pytest
 
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.node.coordinator.base.messages import CoordinatorSettings, MoreToRead
+from oncekeeper.node.coordinator.base.messages import MoreToRead
+from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.coordinator.base.settlements import make_work
 from oncekeeper.node.coordinator.base.slices import MOVES, Seat, SliceState, TaskSlice, WrongMove
 from oncekeeper.node.coordinator.scheduling.fair_queues import PRIORITY_MS, FairQueues

@@ -5,8 +5,9 @@ from __future__ import annotations
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.log.port import Gap
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.node.coordinator.base.messages import CoordinatorSettings, Read, WasRead
+from oncekeeper.node.coordinator.base.messages import Read, WasRead
 from oncekeeper.node.coordinator.base.partitions import Partitions
+from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.coordinator.base.slices import TaskSlice, stream_name
 
 
