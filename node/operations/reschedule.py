@@ -241,11 +241,25 @@ class Rescheduler:
             await self._barrier(PROPOSE_MS)
         if (refused := self._refused(task_id, known)) is not None:
             return refused
-        if await self._is_in_line(task_id, known):
+        standing = self._ledger.describe(task_id)
+        awaits_retry = standing.why == "retry" and standing.due_ms > self._ledger.now_ms
+
+        def is_in_line(log: TaskLog) -> bool:
+            """Whether the task's time has come, and it has joined the line of its value. It may get the value's
+            permit at any moment then, also under a hold, and would keep it until its new time."""
+            due = None if awaits_retry else _due_message(log, task_id, known, self._wall_ms())
+            return due is not None and self._has_rule(due)
+
+        def keep(log: TaskLog) -> _Kept:
+            if is_in_line(log):  # since the first look
+                return _Kept(frozenset(row.partition for row in log.delays.find(task_id)))
+            return _keep(log, known, task_id, due_ms)
+
+        if self._has_unused_permit(task_id) or await self._with_log(is_in_line):
             return NotDelayed()
         hold = _Hold(self._ledger, self._propose, task_id)
         try:
-            return await hold.take() or await self._under(hold, known, task_id, due_ms)
+            return await hold.take() or await self._under(hold, keep, task_id, due_ms)
         except Exception:
             await hold.drop()
             raise
@@ -271,26 +285,17 @@ class Rescheduler:
         is_known = known.places or self._ledger.describe(task_id).state not in ("new", "unallocated")
         return NotDelayed() if is_known else NoSuchTask()
 
-    async def _is_in_line(self, task_id: TaskId, known: _Known) -> bool:
-        """Whether the task's time has come, and it has joined the line of its value. A hold would take it out of
-        the line, and later tasks of an order would overtake it."""
-        standing = self._ledger.describe(task_id)
-        if standing.why == "retry" and standing.due_ms > self._ledger.now_ms:
-            return False
-        if self._has_unused_permit(task_id):
-            return True
-        due = await self._with_log(lambda log: _due_message(log, task_id, known, self._wall_ms()))
-        return due is not None and self._has_rule(due)
-
     def _has_unused_permit(self, task_id: TaskId) -> bool:
         return (permit := self._ledger.values.places.get(task_id)) is not None and not permit.was_claimed
 
-    async def _under(self, hold: _Hold, known: _Known, task_id: TaskId, due_ms: int) -> Result:
+    async def _under(
+        self, hold: _Hold, keep: Callable[[TaskLog], _Kept], task_id: TaskId, due_ms: int
+    ) -> Result:
         if self._has_unused_permit(task_id):
             # It became due before the hold began. With a new time, it would hold back its value until then.
             late = await hold.give_back()
             return late if isinstance(late, TooLate) else NotDelayed()
-        kept = await self._with_log(lambda log: _keep(log, known, task_id, due_ms))
+        kept = await self._with_log(keep)
         if not kept.stands:
             late = await hold.give_back()
             await asyncio.gather(*(self._tell(name, kept.partitions) for name in sorted(self._live())))
@@ -449,12 +454,12 @@ def _due_message(log: TaskLog, task_id: TaskId, known: _Known, now_ms: int) -> T
     """Returns the message of a delayed task if its time has come."""
     delays = log.delays
     rows = delays.find(task_id)
-    if timed := [row for row in rows if row.reason is WaitsFor.TIME]:
-        found = fetch_heads(delays, timed) if all(row.due_ms <= now_ms for row in timed) else []
-        return next((item.batch for _, item in found if isinstance(item, Fetched)), None)
-    is_in_line = any(row.reason is WaitsFor.VALUE for row in rows)
-    batches = (place.batch for place in known.places)
-    return next((batch for batch in batches if is_in_line or batch.due_ms <= now_ms), None)
+    timed = [row for row in rows if row.reason is WaitsFor.TIME]
+    if any(row.due_ms > now_ms for row in timed):
+        return None
+    if due := timed or [row for row in rows if row.reason is WaitsFor.VALUE]:
+        return next((item.batch for _, item in fetch_heads(delays, due) if isinstance(item, Fetched)), None)
+    return next((place.batch for place in known.places if place.batch.due_ms <= now_ms), None)
 
 
 class _Kept(msgspec.Struct, frozen=True):

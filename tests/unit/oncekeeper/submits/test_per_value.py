@@ -15,6 +15,7 @@ from oncekeeper import (
     GiveUp,
     InvalidTask,
     Letter,
+    Refused,
     Retry,
     UnknownSubmit,
     current_task,
@@ -24,6 +25,7 @@ from oncekeeper.connection import known_handlers
 from oncekeeper.connection.known_handlers import KnownHandlers
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.partitioning import PER_TASKS_MAX, partition_of_key
+from oncekeeper.node.operations import reschedule
 from oncekeeper.schedules import every
 from oncekeeper.submits.unique import FirstIds
 from tests.support.log_suite import everything, keyed
@@ -113,6 +115,24 @@ def test_a_submit_right_after_a_retry_does_not_pass_the_retried_task(shop):
     first.retry()
     shop.book.submit(1, 2)
     shop.cluster.run_until_idle()
+    assert shop.ran == [(1, 1), (1, 2)]
+
+
+def test_a_task_that_joins_its_line_during_a_reschedule_keeps_its_time(shop, monkeypatch):
+    dead, reminder = shop.book.submit(1, -1), shop.book.options(delay=5).submit(1, 1)
+    shop.cluster.run()
+    take = reschedule._Hold.take
+
+    async def take_late(hold):
+        shop.cluster.advance(6)
+        return await take(hold)
+
+    monkeypatch.setattr(reschedule._Hold, "take", take_late)
+    with pytest.raises(Refused):
+        reminder.reschedule(delay="1d")
+    shop.book.submit(1, 2)
+    dead.close("overdrawn")
+    shop.cluster.advance(10)
     assert shop.ran == [(1, 1), (1, 2)]
 
 
