@@ -216,7 +216,11 @@ class Customers:
                     await self._submit_like(first, after=ids_of([first.id]), if_fails="run")
                 )
             await clients.revive(first.id)
-        await self._submit_like(first)
+        last = await self._submit_like(first)
+        if last.rule.ordered and last.latest_ms < math.inf and draw.random() < 0.4:
+            # The end of one task ends the wait of the next, and would give the third its turn.
+            await self._submit_like(last, after=ids_of([last.id]), if_fails="run")
+            await self._submit_like(last)
 
     async def _until_started(self, task: ValueTask) -> None:
         while self._is_working and not task.starts:
