@@ -15,7 +15,7 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from oncekeeper.dedup.value_rules import ValueRule
-from oncekeeper.log.delay_port import RUN, Deferral, when_admitted, when_executed, when_resumed
+from oncekeeper.log.delay_port import RUN, Deferral, enqueued, when_admitted, when_executed, when_resumed
 from oncekeeper.log.port import ParkedTask
 from oncekeeper.message.value_keys import value_keys
 from oncekeeper.message.wire import encode_task
@@ -110,13 +110,18 @@ async def test_a_task_in_the_partitions_of_two_nodes_is_in_the_metrics_of_one(
     assert sorted(counts) == [0, 1]
 
 
-async def test_a_task_with_two_rows_in_the_store_is_listed_once(node: FakeNode, call: Caller) -> None:
+@pytest.mark.parametrize("cause", ["retried", "enqueued twice"])
+async def test_a_task_with_two_rows_in_the_store_is_listed_once(node: FakeNode, call: Caller, cause) -> None:
     await call.post("/v1/tasks", MAIL)
-    await call.post("/v1/tasks/1/cancel")
-    await call.post("/v1/tasks/1/retry")
-    node.sweep()
+    if cause == "retried":
+        await call.post("/v1/tasks/1/cancel")
+        await call.post("/v1/tasks/1/retry")
+        node.sweep()
+    else:
+        node.log.commit(node.log.ends())
+        node.log.append([enqueued(node.log.find(1)[0].batch, 1)] * 2)
     await call.post("/v1/queues/mail/pause")
-    first, second = node.log.find(1)
+    first, second = (each for each in node.log.find(1) if cause == "retried" or each.batch.then)
     for place in first, second:
         node.log.delays.defer(
             [Deferral(place.partition, place.offset, when_resumed("mail"), RUN, place.batch)]

@@ -22,6 +22,7 @@ from oncekeeper.log.delay_port import (
 from oncekeeper.log.locating import spare_copies
 from oncekeeper.log.pages import EVER_MS, Entry, PartitionCursor, StoreCursor, decoded
 from oncekeeper.log.port import Fetched, TaskLog, bytes_of
+from oncekeeper.message.envelope import ENQUEUED
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import NodeApi
 from oncekeeper.node.history.model import Cursor
@@ -188,10 +189,12 @@ class _Lister:
 
     async def _rows(self, matches: Sequence[_Match]) -> list[TaskRow]:
         # A retry appends a task again. Kafka also does so if a delayed or keyed task is submitted again.
+        # And after a crash, the new owner may enqueue a due task a second time.
         doubtful = {
             each.position: each.id
             for each in matches
             if self._node.ledger.describe(each.id).state != "new"
+            or each.entry.item.batch.then == ENQUEUED
             or (each.entry.row is None and (each.status.due_ms or isinstance(each.id, bytes)))
         }
         spare = await self._node.with_log(partial(spare_copies, doubtful)) if doubtful else ()
