@@ -132,7 +132,7 @@ def test_each_list_of_ids_is_read_by_the_same_rules(parameters, capsys, monkeypa
     needed = {
         "reschedule": ["--delay", "1h"],
         "close": ["--reason", "old"],
-        "rule": ["--executed", "--reason", "seen"],
+        **{name: ["--executed", "--reason", "seen"] for name in ("resolve", "rule")},
     }
     commands = [
         words

@@ -6,6 +6,7 @@ import asyncio
 import json
 from collections.abc import Iterator
 
+import msgspec
 import pytest
 
 from oncekeeper import App, InDoubt, current_task
@@ -189,6 +190,13 @@ def test_why_names_the_dead_letter_that_blocks_a_dependent(cluster: InMemoryClus
     assert cluster.why(last)[-1].startswith(
         f"It is blocked: task {dead.id} is a dead letter that was closed."
     )
+
+
+def test_a_pause_does_not_hide_the_dead_letter_before_a_task(cluster: InMemoryCluster) -> None:
+    dead, behind = book.submit(7, "fail"), book.submit(7, "")
+    cluster.run_until_idle()
+    _, first, second = summary(msgspec.structs.replace(cluster.describe(behind), queue_paused=True))
+    assert (f"task {dead.id}" in first, "queue resume" in second) == (True, True)
 
 
 def test_only_a_dead_letter_that_holds_back_its_value_offers_to_close_it(cluster: InMemoryCluster) -> None:
