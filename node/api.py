@@ -12,7 +12,7 @@ to its ``applied_index``, and every offset below a partition's ``frontier``.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, Protocol, TypeVar
 
 import msgspec
@@ -261,26 +261,17 @@ class WorkerGateway(Protocol):
 
 
 class NodeApi(LedgerAndLog, Protocol):
+    records: HistoryStore
+    history: HistoryDatabase | None
+    """The history of all nodes in PostgreSQL, if it goes there."""
+    ring: KeyRing
+    """Encrypts what the node stores of tasks."""
+    counts: NodeCounts
+    caches: dict[type, Any]
+    """What views keep between requests. Use ``cache_of``."""
+
     @property
     def identity(self) -> NodeIdentity: ...
-
-    @property
-    def log_keep_ms(self) -> int:
-        """How long the log keeps tasks that have ended."""
-        ...
-
-    @property
-    def records(self) -> HistoryStore: ...
-
-    @property
-    def history(self) -> HistoryDatabase | None:
-        """The history of all nodes in PostgreSQL, if it goes there."""
-        ...
-
-    @property
-    def ring(self) -> KeyRing:
-        """Encrypts what the node stores of tasks."""
-        ...
 
     @property
     def handlers(self) -> Mapping[str, HandlerInfo]: ...
@@ -304,14 +295,6 @@ class NodeApi(LedgerAndLog, Protocol):
 
     @property
     def handler_stats(self) -> Mapping[str, HandlerStats]: ...
-
-    @property
-    def counts(self) -> NodeCounts: ...
-
-    @property
-    def caches(self) -> dict[type, Any]:
-        """What views keep between requests. Use ``cache_of``."""
-        ...
 
     @property
     def peers(self) -> Mapping[str, str]:
@@ -380,9 +363,9 @@ class NodeApi(LedgerAndLog, Protocol):
         """Tells the owners of these partitions that ``write_log`` has appended tasks."""
         ...
 
-    async def ask_peer(
+    def ask_peer(
         self, node: str, method: str, path: str, body: Any = None, *, timeout_ms: int = 1500
-    ) -> PeerAnswer:
+    ) -> Awaitable[PeerAnswer]:
         """Sends a request to another node. Returns its answer,
         whatever its HTTP status is. Raises PeerUnreachable."""
         ...
@@ -447,7 +430,7 @@ async def fresh(node: LedgerAndLog) -> bool:
 
 
 async def ask_all(
-    node: NodeApi, path: str | Callable[[str], str], kind: type[T], timeout_ms: int = FAN_OUT_MS
+    node: NodeApi, path: str | Callable[[str], str], kind: type[T]
 ) -> tuple[dict[str, T], dict[str, MissingAnswer]]:
     """Sends GET ``path`` (or the path for each name) to all other nodes at once.
 
@@ -460,9 +443,9 @@ async def ask_all(
     async def ask(name: str) -> None:
         try:
             # This limit also holds if an implementation of ``ask_peer`` ignores its timeout.
-            async with asyncio.timeout(timeout_ms / 1000 + 0.5):
+            async with asyncio.timeout(FAN_OUT_MS / 1000 + 0.5):
                 own = path if isinstance(path, str) else path(name)
-                answer = await node.ask_peer(name, "GET", own, timeout_ms=timeout_ms)
+                answer = await node.ask_peer(name, "GET", own, timeout_ms=FAN_OUT_MS)
             if answer.status == 200:
                 good[name] = msgspec.convert(answer.body, kind)
             else:

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import os
 import socket
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from importlib.metadata import version
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
@@ -23,7 +24,6 @@ from oncekeeper.node.api import (
     NodeIdentity,
     OutcomeUnknown,
     PartitionStatus,
-    PeerAnswer,
     Unavailable,
 )
 from oncekeeper.node.coordinator.base.slices import SliceState
@@ -40,7 +40,6 @@ from oncekeeper.raft.ledger.commands import AllocateIds, Answer, Command, Extend
 from oncekeeper.raft.members import Members, MembersChange, encode_change
 from oncekeeper.raft.messages import MEMBERS
 from oncekeeper.raft.proposals import ProposalRefused, Unknown
-from oncekeeper.sql.outbox_look import OutboxLook
 from oncekeeper.worker.messages import HandlerInfo
 
 if TYPE_CHECKING:
@@ -77,6 +76,8 @@ class LocalNodeApi:
         self.lacks_worker = node.runners.lacks_worker
         self.remote_progress = node.runners.remote.progress
         self.check = node.runners.check
+        self.look_at_outbox = node.runners.look_at_outbox
+        self.ask_peer = node.parts.ask_peer
         self.printed = node.outputs.of
         shared = SharedSubmits(self._validate, self._store)
         self.validate, self.append = shared.validate, shared.append
@@ -116,10 +117,6 @@ class LocalNodeApi:
         )
 
     @property
-    def log_keep_ms(self) -> int:
-        return self._node.config.log_keep_ms
-
-    @property
     def handlers(self) -> Mapping[str, HandlerInfo]:
         return self._node.runners.handlers
 
@@ -128,12 +125,8 @@ class LocalNodeApi:
         return self._node.pools.pulled
 
     def has_tasks_to_pull(self, handlers: Collection[str]) -> bool:
-        lanes, running, paused = (
-            self._node.coordinator.lanes,
-            self.pulled.running(),
-            self.ledger.paused_queues(),
-        )
-        return any(lanes.open_tasks(handler, paused) > running[handler] for handler in handlers)
+        running, paused = self.pulled.running(), self.ledger.paused_queues()
+        return any(self._node.coordinator.lanes.open_tasks(name, paused) > running[name] for name in handlers)
 
     @property
     def deploys(self) -> Deploys | None:
@@ -169,7 +162,7 @@ class LocalNodeApi:
     async def with_log(self, work: Callable[[TaskLog], T]) -> T:
         if self._node.fitness.is_log_silent:  # people and Prometheus need an answer most of all now
             raise LogUnusable("it does not answer")
-        return await self._node.log.look(work)
+        return await self._node.log.query(work)
 
     async def write_log(self, work: Callable[[TaskLog], T]) -> T:
         node = self._node
@@ -229,31 +222,21 @@ class LocalNodeApi:
             lacks=node.fitness.lacks or ("log" if node.guard.lacks_log else ""),
         )
 
-    async def look_at_outbox(self, timeout_s: float) -> OutboxLook | None:
-        return await self._node.runners.look_at_outbox(timeout_s)
-
     def _worker_counts(self) -> dict[str, int]:
         stats = self._node.pools.stats()
         counts = {"restarts": stats.restarts, "busy": sum(worker.tasks > 0 for worker in stats.workers)}
-        for worker in stats.workers:
-            counts[worker.kind] = counts.get(worker.kind, 0) + 1
-        return counts
+        return counts | Counter(worker.kind for worker in stats.workers)
 
     def _notes(self) -> tuple[str, ...]:
         node = self._node
-        trouble = [node.records.trouble] if node.records.trouble else []
-        if node.parts.shipping is not None and node.parts.shipping.trouble:
-            trouble.append(node.parts.shipping.trouble)
-        if node.parts.ring.trouble:
-            trouble.append(node.parts.ring.trouble)
+        parts = node.records, node.parts.shipping, node.parts.ring
+        trouble = [part.trouble for part in parts if part is not None]
         if node.pools.stats().doubts_dropped:
             trouble.append(
                 "too many tasks were in doubt at once: if this node is killed now, a person may be asked about "
                 "tasks that never started; a restart mends it"
             )
-        if node.log.trouble:
-            trouble.append(node.log.trouble)
-        return (*node.notes.values(), *trouble)
+        return (*node.notes.values(), *filter(None, [*trouble, node.log.trouble]))
 
     async def propose(self, commands: tuple[Command, ...], timeout_ms: int) -> tuple[Answer, ...]:
         if any(isinstance(command, AllocateIds) for command in commands):
@@ -275,12 +258,6 @@ class LocalNodeApi:
         outcomes, grown = await self._node.log.run(lambda log: _store_or_raise(log, submits))
         self.wake(grown)
         return outcomes
-
-    async def ask_peer(
-        self, node: str, method: str, path: str, body: Any = None, *, timeout_ms: int = 1500
-    ) -> PeerAnswer:
-        answer: PeerAnswer = await self._node.parts.ask_peer(node, method, path, body, timeout_ms=timeout_ms)
-        return answer
 
     def skip(self, partition: int) -> bool:
         group = self._node.log.group

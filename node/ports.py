@@ -166,7 +166,7 @@ class LogPart(Protocol):
 
     async def run(self, work: Callable[[TaskLog], T]) -> T: ...
 
-    async def look(self, work: Callable[[TaskLog], T]) -> T:
+    async def query(self, work: Callable[[TaskLog], T]) -> T:
         """Like ``run``, for work that only reads and may take long."""
         ...
 

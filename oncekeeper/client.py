@@ -519,7 +519,8 @@ class Client(TaskQueries):
     def has_marks(self) -> bool:
         """Whether the log can store tasks together with a record that their parent has returned, which prevents
         storing them twice. Opens the log."""
-        return self._routes.direct() is not None and self.with_log(_takes_marks)
+        # Not isinstance(log, OnceLog), which would take 10 microseconds for each submit.
+        return self._routes.direct() is not None and self.with_log(lambda log: hasattr(log, "append_once"))
 
     def with_log(self, act: Callable[[TaskLog], T]) -> T:
         """Calls ``act`` with the task log. Only for a client that knows the cluster's directory, or in a remote
@@ -578,7 +579,3 @@ class Client(TaskQueries):
 
 
 _STORE = Client.store
-
-
-def _takes_marks(log: TaskLog) -> bool:
-    return hasattr(log, "append_once")  # as OnceLog; isinstance would take 10 microseconds for each submit

@@ -126,16 +126,13 @@ class Endpoint(Foreign):
             raise EndpointError(foreign)
         if status == ALREADY_DONE:
             return True
-        try:
-            answer = msgspec.json.decode(content, type=_Checked) if status == 200 else None
-        except msgspec.MsgspecError:
-            answer = None
-        if answer is None:
-            raise EndpointError(
-                f'{self.url}: a check must be answered with {{"done": true}}, false or null, not {status}: '
-                f"{_shown(content)}"
-            )
-        return answer.done
+        if status == 200:
+            with suppress(msgspec.MsgspecError):
+                return msgspec.json.decode(content, type=_Checked).done
+        raise EndpointError(
+            f'{self.url}: a check must be answered with {{"done": true}}, false or null, not {status}: '
+            f"{_shown(content)}"
+        )
 
     async def _run(self, task: CurrentTask, arguments: bytes) -> Any:
         import aiohttp

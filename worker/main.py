@@ -364,7 +364,7 @@ def main(text: str) -> None:
         hosts[-1].at_thread_stop = lambda: context.copy().run(call_thread_stop_hooks, app.thread_stop_hooks)
         try:
             if spec.kind == "io":
-                look_at_outbox = app.outbox.look if app.outbox else None
+                look_at_outbox = app.outbox.survey if app.outbox else None
                 serve_inout(
                     loop, sock, handlers, context, journal, spec, app.thread_stop_hooks, look_at_outbox
                 )

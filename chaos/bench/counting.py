@@ -51,15 +51,15 @@ def check_not_twice(first: int) -> None:
         raise Inexact(f"{again} tasks took effect twice")
 
 
-def wait_for_count(count: Callable[[], int], wanted: int, what: str, look: Callable[[], object]) -> None:
-    """Waits for as long as the count grows. ``look`` is called meanwhile, and may raise an error."""
+def wait_for_count(count: Callable[[], int], wanted: int, what: str, check: Callable[[], object]) -> None:
+    """Waits for as long as the count grows. ``check`` is called meanwhile, and may raise an error."""
     moved, standing = time.monotonic(), -1
     while (found := count()) < wanted:
         if found != standing:
             moved, standing = time.monotonic(), found
         elif time.monotonic() - moved > STALL_S_MAX:
             raise CliError(f"{found} {what} of {wanted}, and nothing has moved for {STALL_S_MAX:g} s")
-        look()
+        check()
         time.sleep(POLL_S)
 
 

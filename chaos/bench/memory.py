@@ -35,11 +35,8 @@ def fill_ranges(executed: ExecutedSet, count: int) -> None:
     chance = random.Random(1)
     window: list[tuple[int, int]] = []
     for start in range(1, count + 1, HOLE_EACH):
-        at, end = start, min(start + HOLE_EACH - 1, count + 1)  # the last id of each part stays open
-        while at < end:
-            length = min(end - at, 10_000)
-            window.append((at, length))
-            at += length
+        end = min(start + HOLE_EACH - 1, count + 1)  # the last id of each part stays open
+        window += ((at, min(end - at, 10_000)) for at in range(start, end, 10_000))
         if len(window) > 200:
             chance.shuffle(window)
             while len(window) > 100:
@@ -84,7 +81,6 @@ def measure(kind: str, count: int) -> dict[str, Any]:
     filled_s = time.perf_counter() - began
     gc.collect()
     full = memory(os.getpid())
-    lookups: dict[str, list[float]] = {}
     if kind == "ranges":
 
         def scattered() -> Ids:

@@ -96,13 +96,10 @@ class BenchNodes(NodeProcesses):
         """Returns the report of every node. Asks a node again if it is too busy to answer at once."""
         for _ in range(ASK_TIMES):
             answers = list(self.api.ask_each("/v1/status?local=1"))
-            silent = [address for address, row in answers if row is None]
-            if not silent:
-                break
+            if not (silent := [address for address, row in answers if row is None]):
+                return [row for _, row in answers if row is not None]
             self.refuse_ends()
-        else:
-            raise CliError(f"the node at {silent[0]} does not answer")
-        return [row for _, row in answers if row is not None]
+        raise CliError(f"the node at {silent[0]} does not answer")
 
 
 def new_cluster(home: Path, log_settings: Mapping[str, object], count: int, voters: int) -> ClusterDirectory:
@@ -114,10 +111,7 @@ def new_cluster(home: Path, log_settings: Mapping[str, object], count: int, vote
 
 @contextmanager
 def running_nodes(cluster: ClusterDirectory, is_kafka: bool, app: str = APP) -> Iterator[BenchNodes]:
-    nodes = BenchNodes(cluster, app)
-    try:
+    with BenchNodes(cluster, app) as nodes:
         nodes.start()
         nodes.wait_for_work(is_kafka)
         yield nodes
-    finally:
-        nodes.close()

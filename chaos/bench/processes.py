@@ -39,12 +39,9 @@ def exact_cpu_ms(pid: int) -> tuple[float, float]:
 
 
 def memory(pid: int) -> ProcessMemory:
-    sizes = {"Rss": 0, "Pss": 0}
-    for line in Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines():
-        name, _, rest = line.partition(":")
-        if name in sizes:
-            sizes[name] = int(rest.split()[0]) << 10
-    return ProcessMemory(sizes["Rss"], sizes["Pss"])
+    rollup = Path(f"/proc/{pid}/smaps_rollup").read_text()
+    sizes = dict(re.findall(r"(?m)^(Rss|Pss): +(\d+)", rollup))
+    return ProcessMemory(int(sizes.get("Rss", 0)) << 10, int(sizes.get("Pss", 0)) << 10)
 
 
 def peak_rss(pid: int) -> int:
@@ -98,26 +95,16 @@ def kinds(node_pids: Iterable[int]) -> dict[str, list[int]]:
 
 
 def cpu_by_kind(node_pids: Iterable[int]) -> dict[str, float]:
-    used: dict[str, float] = {}
-    for kind, pids in kinds(node_pids).items():
-        used[kind] = sum(map(cpu_s, pids))
-    used["client"] = sum(os.times()[:2])
-    return used
+    used = {kind: sum(map(cpu_s, pids)) for kind, pids in kinds(node_pids).items()}
+    return used | {"client": sum(os.times()[:2])}
 
 
 def machine() -> dict[str, object]:
-    model = next(
-        (
-            line.partition(":")[2].strip()
-            for line in Path("/proc/cpuinfo").read_text().splitlines()
-            if line.startswith("model name")
-        ),
-        "unknown",
-    )
+    model = re.search(r"(?m)^model name\s*:(.*)", Path("/proc/cpuinfo").read_text())
     total = int(Path("/proc/meminfo").read_text().split()[1]) << 10
     system = os.uname()
     return {
-        "cpu": model,
+        "cpu": model[1].strip() if model else "unknown",
         "cores": len(os.sched_getaffinity(0)),
         "memory_gb": round(total / (1 << 30), 1),
         "kernel": f"{system.sysname} {system.release}",
@@ -140,9 +127,3 @@ def machine_written() -> int:
     and volumes would count the same bytes again."""
     disks = Path("/sys/block").glob("*/device")
     return sum(int(disk.with_name("stat").read_text().split()[6]) * 512 for disk in disks)
-
-
-def load() -> float:
-    """Returns the machine's load average of the last minute. It also includes processes that do not belong to the
-    bench."""
-    return os.getloadavg()[0]

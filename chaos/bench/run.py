@@ -23,7 +23,7 @@ from oncekeeper.chaos.bench.live.group import live
 from oncekeeper.chaos.bench.measure import BenchPlan, BenchRow
 from oncekeeper.chaos.bench.memory import executed_set
 from oncekeeper.chaos.bench.nodes import BenchNodes, new_cluster, running_nodes
-from oncekeeper.chaos.bench.processes import load, machine
+from oncekeeper.chaos.bench.processes import machine
 from oncekeeper.chaos.bench.search import search
 from oncekeeper.chaos.bench.size import size
 from oncekeeper.chaos.bench.throughput import throughput
@@ -86,7 +86,7 @@ class BenchResult:
 def run_bench(
     plan: BenchPlan, groups: frozenset[str], report: Callable[[str], None], keep: bool
 ) -> BenchResult:
-    began, load_before = time.monotonic(), load()
+    began, load_before = time.monotonic(), os.getloadavg()[0]
     plan.home.mkdir(parents=True, exist_ok=True)
     home = Path(tempfile.mkdtemp(prefix="bench-", dir=plan.home))
     try:
@@ -99,7 +99,7 @@ def run_bench(
     finally:
         if not keep:
             shutil.rmtree(home, ignore_errors=True)
-    return BenchResult(plan, rows, (load_before, load()), time.monotonic() - began)
+    return BenchResult(plan, rows, (load_before, os.getloadavg()[0]), time.monotonic() - began)
 
 
 def _rows(plan: BenchPlan, groups: frozenset[str], report: Callable[[str], None]) -> Iterator[BenchRow]:

@@ -38,12 +38,8 @@ def size(plan: BenchPlan, nodes: BenchNodes) -> list[BenchRow]:
 def _singles(plan: BenchPlan, nodes: BenchNodes, per_s: int, seconds: float, how: str) -> BenchRow:
     single = BenchPlan(plan.home, latency_s=seconds, latency_per_s=per_s)
     tasks = int(seconds * per_s) + per_s // 4
-    return _cost(
-        f"tasks that are submitted one by one, {how}",
-        nodes,
-        tasks,
-        lambda: start_times(single, bench_app.start_io),
-    )
+    what = f"tasks that are submitted one by one, {how}"
+    return _cost(what, nodes, tasks, lambda: start_times(single, bench_app.start_io))
 
 
 def _cost(what: str, nodes: BenchNodes, tasks: int, run: Callable[[], object]) -> BenchRow:

@@ -24,13 +24,14 @@ import os
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass
 from itertools import pairwise
 from types import ModuleType
 from typing import Any
 
 from msgspec.structs import replace
 
-from oncekeeper.chaos.testing.children import ChildEnd, HungChild, Notes, die, run_in_child, watch_engines
+from oncekeeper.chaos.testing.children import ChildEnd, HungChild, die, run_in_child, watch_engines
 from oncekeeper.chaos.testing.loops import beside_the_loop, call_as_a_worker
 from oncekeeper.chaos.testing.oracles import Oracle, OracleError, oracle_of
 from oncekeeper.chaos.testing.report import NONE, ONCE, CrashReport, Finding, lie_about
@@ -122,35 +123,29 @@ class CrashPoints:
         return report
 
 
+@dataclass(eq=False)
 class _Walked:
     """The test of one handler."""
 
-    def __init__(
-        self,
-        settings: CrashPoints,
-        task: Submitter[Any, Any],
-        arguments: Mapping[str, Any] | Callable[[int], Mapping[str, Any]],
-        oracle: Oracle,
-        setup: Callable[[], object] | None,
-        own: OwnCode,
-        in_process: bool,
-    ) -> None:
-        handler = task.handler
+    _settings: CrashPoints
+    _task: Submitter[Any, Any]
+    _given: Mapping[str, Any] | Callable[[int], Mapping[str, Any]]
+    _oracle: Oracle
+    _setup: Callable[[], object] | None
+    _own: OwnCode
+    _in_process: bool
+
+    def __post_init__(self) -> None:
+        handler = self._task.handler
         if handler.on_doubt not in ("check", "rerun"):
             raise InvalidHandler(
                 f'{handler.name}: on_doubt="{handler.on_doubt}" asks nobody after a crash, so there is nothing to '
                 "verify: give it a check"
             )
         handler.verify()
-        self._settings = settings
         self._handler = handler
-        self._app = task.app
+        self._app = self._task.app
         self._calls = calls_of(handler)
-        self._given = arguments
-        self._oracle = oracle
-        self._setup = setup
-        self._own = own
-        self._in_process = in_process
         self._runs = 0
         self._scheduled_ms = 0 if handler.schedule is None else int(time.time()) // 60 * 60_000
         self._notes: list[Note] = []  # what was submitted since the last call of setup
@@ -190,13 +185,8 @@ class _Walked:
         def work(note: Callable[[object], None]) -> None:
             self._run(task, values, places.append)
             numbers = {place: number for number, place in enumerate(dict.fromkeys(places))}
-            note(
-                [
-                    [(each.kind, each.file, each.line, each.call) for each in numbers],
-                    [numbers[place] for place in places],
-                    sorted(self._own.libraries),
-                ]
-            )
+            different = [(each.kind, each.file, each.line, each.call) for each in numbers]
+            note([different, [numbers[place] for place in places], sorted(self._own.libraries)])
 
         ended = self._process(work, "a whole run")
         if not ended.notes:
@@ -366,11 +356,8 @@ class _Walked:
                 return ChildEnd(told, f"{type(error).__name__}: {error}")
             return ChildEnd(told)
 
-        def in_child(notes: Notes) -> None:
-            work(notes.add)
-
         try:
-            return run_in_child(in_child, self._settings.timeout_s)
+            return run_in_child(lambda notes: work(notes.add), self._settings.timeout_s)
         except HungChild as error:
             raise CrashPointsError(f"{self._handler.name}: {what}: {error}") from None
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import decimal
-import threading
+import operator
 from collections.abc import Callable, Coroutine
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from typing import Any, TypeVar, cast
 
@@ -26,22 +27,10 @@ def beside_the_loop(work: Callable[[], T]) -> T:
         asyncio.get_running_loop()
     except RuntimeError:
         return work()
-    outcome: list[tuple[T | None, BaseException | None]] = []
-    context = contextvars.copy_context()
-
-    def act() -> None:
-        try:
-            outcome.append((context.run(work), None))
-        except BaseException as error:  # noqa: BLE001 - raised again in the thread that waits
-            outcome.append((None, error))
-
-    thread = threading.Thread(target=act)
-    thread.start()
-    thread.join()
-    value, error = outcome[0]
-    if error is not None:
-        raise error
-    return cast(T, value)
+    pool = ThreadPoolExecutor(1)
+    outcome = pool.submit(contextvars.copy_context().run, work)
+    pool.shutdown()
+    return outcome.result()
 
 
 class HandlerLoop:
@@ -63,7 +52,7 @@ class HandlerLoop:
         return self._loop
 
     def run(self, coroutine: Coroutine[Any, Any, T], walk: Walk | None = None) -> T:
-        loop, run = self.loop, walk.run if walk is not None else _just_call
+        loop, run = self.loop, walk.run if walk is not None else operator.call
         return cast(T, beside_the_loop(lambda: run(lambda: run_to_end(loop, coroutine))))
 
     def begin_task(self) -> None:
@@ -74,11 +63,9 @@ class HandlerLoop:
         self._cancel(self._earlier | self._others)
 
     def _cancel(self, kept: set[asyncio.Task[Any]]) -> None:
-        if (
-            self._loop is not None
-            and not self._loop.is_closed()
-            and (left := asyncio.all_tasks(self._loop) - kept)
-        ):
+        if self._loop is None or self._loop.is_closed():
+            return
+        if left := asyncio.all_tasks(self._loop) - kept:
             for task in left:
                 task.cancel()
             self.run(asyncio.wait(left))
@@ -102,7 +89,7 @@ def call_as_a_worker(
     """Runs the handler, and returns its result. ``walk`` traces the run. Without ``loop``, an async handler gets a
     new event loop."""
     calls = with_own_app_context(calls)
-    run = walk.run if walk is not None else _just_call
+    run = walk.run if walk is not None else operator.call
     if not calls.info.is_async:
         return _on_its_own(lambda: run(lambda: calls.run(task, arguments)))
     if loop is None:
@@ -129,7 +116,3 @@ def _task_context() -> contextvars.Context:
     context = contextvars.copy_context()
     context.run(decimal.setcontext, decimal.getcontext().copy())
     return context
-
-
-def _just_call(function: Callable[[], object]) -> object:
-    return function()

@@ -39,7 +39,7 @@ class _Ids(IdSource):
 
 class _FirstIds(FirstIds):
     """The nodes do nothing until the test lets them run. So this cannot wait until they have merged a task, and
-    remembers the task that will get the place instead."""
+    remembers the task that will get the permit instead."""
 
     def __init__(self, world: MemoryWorld) -> None:
         self._world = world
@@ -121,13 +121,11 @@ class InMemoryClient(Client):
             }
             for each in run.attempts
         ]
-        about = {
+        return {
             "id": id_text(task_id),
             "state": facts.state.value,
             "handler": facts.handler,
             "queue": facts.queue,
-        }
-        return about | {
             "key": facts.key or None,
             "body": None if facts.batch is None else msgspec.json.decode(facts.batch.bodies[0]),
             "priority": None if facts.batch is None else facts.batch.priority,

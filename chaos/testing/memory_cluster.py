@@ -289,7 +289,7 @@ class InMemoryCluster:
         self._members[node].die()
 
     def start(self, node: str) -> None:
-        """Starts a node again. It still has its old work journals, and testifies from them."""
+        """Starts a node again. It still has its old work journals, and reports what they say."""
         former = self._members.get(node)
         if former is not None and former.alive:
             raise ValueError(f"{node} is alive: kill it first")

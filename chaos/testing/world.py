@@ -143,7 +143,7 @@ class MemoryWorld:
         found = False
         for kind in ("dead", "suspect"):
             tasks = [task for _, task in self.log.parked(kind, 0, 1_000_000)]
-            again, drop = sweeper.Verdicts(self.ledger).split(tasks)
+            again, drop = sweeper.sort_parked(self.ledger, tasks)
             if again:
                 sweeper.append_again(self.log, again, self.tell_grown)
                 found = True

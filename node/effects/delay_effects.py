@@ -130,20 +130,19 @@ class DelayEffects:
         self._asked_epoch = max(self._asked_epoch, effect.epoch)
         return isinstance(effect, m.LoadLines) or is_scan(effect)
 
-    async def look_when_current(self, effect: m.LoadDue | m.LoadLines) -> None:
+    async def load_when_current(self, effect: m.LoadDue | m.LoadLines) -> None:
         async with self._catching_up:
             if effect.epoch > self._current_epoch and self._log.delay_index is not None:
                 epoch = self._asked_epoch
-                await self._log.delay_index.see(
-                    CATCH_UP_S
-                )  # if it fails, reads fail until the index is current
+                # If this fails, reads fail until the index is current.
+                await self._log.delay_index.see(CATCH_UP_S)
                 self._current_epoch = epoch
         self.load(effect)
 
     def load(self, effect: m.LoadDue | m.LoadLines) -> None:
-        self._turns.add(lambda: self.look(effect))
+        self._turns.add(lambda: self.read(effect))
 
-    def look(self, effect: m.StoreRead) -> None:
+    def read(self, effect: m.StoreRead) -> None:
         self._log.ask(
             lambda log: self._answer(log, effect),
             lambda event: self._seen(effect, event),
@@ -170,7 +169,7 @@ class DelayEffects:
         if "delays" not in self._notes:  # warn once, although each partition fails
             _log.warning("delayed tasks cannot be read: %s; trying again", error)
         self._notes["delays"] = f"delayed tasks cannot be read: {error}"
-        asyncio.get_running_loop().call_later(DISK_RETRY_MS / 1000, self.look, effect)
+        asyncio.get_running_loop().call_later(DISK_RETRY_MS / 1000, self.read, effect)
 
     def _seen(self, effect: m.StoreRead, event: m.Event) -> None:
         self._notes.pop("delays", None)

@@ -50,7 +50,7 @@ class FlowReader:
         await self._until_rows_are_moved()
         while True:
             try:
-                children = await self._log.look(partial(children_of, parents))
+                children = await self._log.query(partial(children_of, parents))
             except LogUnusable as error:
                 await self._pause(f"the log cannot be read: {error}")
             else:

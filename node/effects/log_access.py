@@ -65,7 +65,7 @@ class LogThread(NearLog):
     async def run(self, work: Callable[[TaskLog], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._executor, work, self._writer)
 
-    look = run
+    query = run
 
     def close(self) -> None:
         self._executor.shutdown(wait=True)
@@ -132,17 +132,19 @@ class _TwoThreads:
     async def run(self, work: Callable[[TaskLog], T]) -> T:
         return await self._writer.start(work)
 
-    async def look(self, work: Callable[[TaskLog], T]) -> T:
+    async def query(self, work: Callable[[TaskLog], T]) -> T:
         return await self._reader.start(work)
 
 
 class FollowedIndex:
     """DelayIndexPart over a follower of the log's delayed tasks."""
 
-    def __init__(self, follower: Any, group: GroupPart, look: Callable[[Callable[[Any], None]], Any]) -> None:
+    def __init__(
+        self, follower: Any, group: GroupPart, query: Callable[[Callable[[Any], None]], Any]
+    ) -> None:
         self._follower = follower
         self._group = group
-        self._look = look
+        self._query = query
 
     def expect(self) -> None:
         self._follower.expect_current()
@@ -150,7 +152,7 @@ class FollowedIndex:
     async def see(self, within_s: float) -> None:
         try:
             async with asyncio.timeout(within_s):
-                await self._look(lambda log: log.delays.catch_up(within_s))
+                await self._query(lambda log: log.delays.catch_up(within_s))
         except (LogUnusable, TimeoutError):
             self.expect()
 
@@ -187,14 +189,13 @@ class GroupLog(_TwoThreads, NearLog):
         self.reader = GroupReader(group, address.partitions, self._delays)
         self._writer = _Handle("log", lambda: self._as_member(plugin.open(address, create=True)))
         self._reader = _Handle("look", lambda: self._as_member(plugin.open(address, create=False)))
-        self.delay_index: DelayIndexPart = FollowedIndex(self._follower, group, self.look)
+        self.delay_index: DelayIndexPart = FollowedIndex(self._follower, group, self.query)
         self._follower.start()
 
     def _as_member(self, log: Any) -> Any:
         log.keep_delayed(self._follower)
-        log.commit = (
-            self._member.commit
-        )  # only a member of the group may commit, and only for its own partitions
+        # Only a member of the group may commit, and only for its own partitions.
+        log.commit = self._member.commit
         return log
 
     @property

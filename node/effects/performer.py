@@ -163,11 +163,11 @@ class Performer:
             case m.Forward(ticket, tasks):
                 self._spawn(self._forward(ticket, tasks))
             case m.LoadDue() | m.LoadLines() if self._delays.may_lag(effect):
-                self._spawn(self._delays.look_when_current(effect))
+                self._spawn(self._delays.load_when_current(effect))
             case m.LoadDue() | m.LoadLines():
                 self._delays.load(effect)
             case m.FetchDue() | m.LookUp():
-                asyncio.get_running_loop().call_soon(self._delays.look, effect)
+                asyncio.get_running_loop().call_soon(self._delays.read, effect)
             case _:
                 assert_never(effect)
 

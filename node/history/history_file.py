@@ -315,8 +315,7 @@ class HistoryFile:
             [(first, count, row) for row, ids in rows for first, count in short_runs(ids)],
         )
         keys = [(key, row) for row, ids in rows for key in ids.keys]
-        if keys:
-            db.executemany(f"INSERT OR IGNORE INTO {table}_keys (key, row) VALUES (?, ?)", keys)
+        db.executemany(f"INSERT OR IGNORE INTO {table}_keys (key, row) VALUES (?, ?)", keys)
 
     def prune(
         self, before_ms: int, bytes_max: int, rows: int = 500, row_max: int = ROW_MAX
@@ -576,9 +575,8 @@ def _attempt(row: tuple[Any, ...], texts: SealedTexts, waits: bool = False) -> A
     head = _decode_ids(ids), queue, handler, node, fence, attempt
     ended_so = claimed, started, ended or claimed, _ENDINGS[ending], known
     why = None
-    if (
-        cause and title is None
-    ):  # a cause is deleted with its last hour, and rows are not always in time order
+    if cause and title is None:
+        # A cause is deleted with its last hour, and rows are not always in time order.
         why = Cause(cause, cause_of_text(error).title)
     elif cause:
         why = Cause(cause, texts.show(title, waits), place)

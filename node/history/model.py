@@ -7,16 +7,16 @@ The history is for people and for results. Only the ledger decides whether a tas
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from enum import IntEnum
+from enum import Enum, IntEnum
 
 import msgspec
 
+from oncekeeper.dedup.claims import cut
 from oncekeeper.dedup.ids import Ids, TaskId, id_text
 from oncekeeper.raft.ledger.commands import (
     Answered,
     Deleted,
     Effects,
-    Fact,
     LettersClosed,
     MergeEnded,
     Outcome,
@@ -47,7 +47,7 @@ class Ending(IntEnum):
     DEAD = 3  # it failed, and none follows
     DOUBT = 4  # its worker was lost while it ran, so the task is in doubt
     RELEASED = 5  # never started, given back
-    LAPSED = 6  # it ended, but the node's session had lapsed: what it reported became testimony
+    LAPSED = 6  # it ended, but the node's session had lapsed: what it reported counts as evidence
 
 
 GAVE_UP = (Ending.DEAD, Ending.DOUBT)
@@ -80,9 +80,7 @@ class Attempt(msgspec.Struct, frozen=True):
     def of(self, task_id: TaskId) -> Attempt | None:
         """Returns the attempt with only this id, or None if the id is not in it."""
         at = position(self.ids, task_id)
-        if at is None:
-            return None
-        return self.at(at)
+        return None if at is None else self.at(at)
 
     def at(self, place: int) -> Attempt:
         results = None if self.results is None else (self.results[place],)
@@ -239,14 +237,8 @@ def position(ids: Ids, task_id: TaskId) -> int | None:
         return None
 
 
-_FACT = {
-    Fact.NEVER_STARTED: "never started",
-    Fact.STARTED: "started",
-    Fact.FINISHED: "finished",
-    Fact.FAILED: "failed",
-    Fact.GAVE_UP: "gave up",
-    Fact.UNKNOWN: "unknown",
-}
+def _in_words(member: Enum) -> str:
+    return member.name.lower().replace("_", " ")
 
 
 def recorded(effects: Effects, at_ms: int) -> list[RecordedEvent]:
@@ -283,10 +275,10 @@ def _rare(effects: Effects, at_ms: int) -> Iterator[RecordedEvent]:
                 )
             case Testified(ids, fence, node, fact):
                 yield RecordedEvent(
-                    index, 0, EventKind.TESTIFIED, ids, at_ms, fence, node, what=_FACT[fact], by=node
+                    index, 0, EventKind.TESTIFIED, ids, at_ms, fence, node, what=_in_words(fact), by=node
                 )
             case Resolved(ids, fence, verdict, by, reason):
-                what = verdict.name.lower().replace("_", " ")
+                what = _in_words(verdict)
                 yield RecordedEvent(
                     index, 0, EventKind.RESOLVED, ids, at_ms, fence, what=what, by=by, reason=reason
                 )
@@ -306,9 +298,6 @@ def _rare(effects: Effects, at_ms: int) -> Iterator[RecordedEvent]:
     # so look at the answer to its command.
     for command, answer in zip(effects.proposal.commands, effects.answers, strict=True):
         if type(command) is Revive and isinstance(answer, Answered):
-            place = 0
-            for span in answer.spans:
-                if span.outcome is Outcome.SETTLED:
-                    ids = command.ids.part(place, span.count)
+            for ids, _, outcome in cut(command.ids, [(span.count, span.outcome) for span in answer.spans]):
+                if outcome is Outcome.SETTLED:
                     yield RecordedEvent(index, 0, EventKind.REVIVED, ids, at_ms, by=command.by)
-                place += span.count

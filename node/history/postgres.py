@@ -280,11 +280,8 @@ class HistoryDatabase:
 
     def attempts(self, task_id: TaskId) -> list[Attempt]:
         """Returns all attempts of the task, the oldest first. Each has only this id."""
-        found = [
-            _attempt(row, self._texts).of(task_id)
-            for row in self._of("attempts", _READ_ATTEMPT, "ended_at, id", task_id)
-        ]
-        return [each for each in found if each is not None]
+        rows = self._of("attempts", _READ_ATTEMPT, "ended_at, id", task_id)
+        return [one for row in rows if (one := _attempt(row, self._texts).of(task_id)) is not None]
 
     def events(self, task_id: TaskId) -> list[RecordedEvent]:
         """Returns the ledger's decisions about the task, in the order of the ledger. Each has only this id."""
@@ -401,9 +398,7 @@ class HistoryDatabase:
 
 
 def _where(wanted: TaskFilter) -> tuple[list[str], list[Any]]:
-    where: list[str] = []
-    values: list[Any] = []
-    for condition, value in (
+    conditions = (
         ("ending = ANY(%s)", [ending.name.lower() for ending in wanted.endings]),
         ("queue = %s", storable(wanted.queue)),
         ("handler = %s", storable(wanted.handler)),
@@ -411,11 +406,9 @@ def _where(wanted: TaskFilter) -> tuple[list[str], list[Any]]:
         ("ended_at >= %s", wanted.since_ms and _when(wanted.since_ms)),
         ("ended_at < %s", wanted.until_ms and _when(wanted.until_ms)),
         ("strpos(lower(error), lower(%s)) > 0", storable(wanted.error)),
-    ):
-        if value:
-            where.append(condition)
-            values.append(value)
-    return where, values
+    )
+    given = {condition: value for condition, value in conditions if value}
+    return list(given), list(given.values())
 
 
 def _when(at_ms: int) -> datetime:

@@ -102,7 +102,9 @@ class Shipper:
                     break
                 times = [each.ended_ms for each in attempts] + [each.at_ms for each in events]
                 yield ShipperState(done, waits_since_ms=max(1, min(times)))
-                self._make_partitions(times)
+                if missing := set(map(postgres_copy.week_of, times)) - self._weeks:
+                    postgres_copy.make_partitions(self._db, missing)
+                    self._weeks |= missing
                 node = self._config.node
                 postgres_copy.copy(
                     self._db, attempts, events, node=node, life=life, after=done, last=last, ring=self._ring
@@ -110,12 +112,6 @@ class Shipper:
                 done = self._copied[life] = last
             self._copied[life] = done if until == ROW_MAX else until  # an earlier life gets no more rows
         yield ShipperState(done, stored_bytes=self._stored_bytes)
-
-    def _make_partitions(self, times: list[int]) -> None:
-        missing = {postgres_copy.week_of(at_ms) for at_ms in times} - self._weeks
-        if missing:
-            postgres_copy.make_partitions(self._db, missing)
-            self._weeks |= missing
 
     def _tend(self) -> None:
         """Makes the partitions of this and the next week, and drops those that are too old."""

@@ -32,15 +32,10 @@ class ShipperKeeper:
         """Keeps a shipper alive until this is cancelled. Then call ``finish``."""
         while True:
             try:
-                self._told(
-                    ShipperState(
-                        trouble=f"the process that copies the history ended with {await self._ship()}"
-                    )
-                )
+                how = f"ended with {await self._ship()}"
             except OSError as error:  # no memory, or too many processes
-                self._told(
-                    ShipperState(trouble=f"the process that copies the history cannot be started: {error}")
-                )
+                how = f"cannot be started: {error}"
+            self._told(ShipperState(trouble=f"the process that copies the history {how}"))
             await asyncio.sleep(RESTART_S)
 
     async def _ship(self) -> int:

@@ -68,18 +68,13 @@ class HistoryStore:
         limits: HistoryLimits | None = None,
         *,
         clock_ms: Callable[[], int] = wall_ms,
-        on_change: Callable[[], None] | None = None,
         ring: KeyRing = NO_KEYS,
     ) -> None:
-        """Opens the history, or makes it. Raises HistoryUnusable.
-
-        ``on_change`` is called from the writer thread when ``trouble`` or ``room`` changes.
-        """
+        """Opens the history, or makes it. Raises HistoryUnusable."""
         self._path = path
         self._ring = ring
         self._limits = limits or HistoryLimits()
         self._clock_ms = clock_ms
-        self._on_change = on_change
         self._file, self._row = self._open()
         self._note_time(self._file.start_sums)
         self._lock = threading.Lock()
@@ -90,7 +85,8 @@ class HistoryStore:
         self._outputs: list[TaskOutput] = []
         self._hurry = False
         self._closing = False
-        self._trouble: str | None = None
+        self.trouble: str | None = None
+        """Why the file cannot be written now."""
         self._readers: list[HistoryFile] = []
         self._pruned_ms = 0
         self._results_bytes = 0  # of the unwritten attempts
@@ -186,11 +182,6 @@ class HistoryStore:
         """How many rows PostgreSQL has not got yet; 0 if the history does not go there."""
         return 0 if self.copied is None else max(0, self._row - 1 - self.copied)
 
-    @property
-    def trouble(self) -> str | None:
-        """Why the file cannot be written now, or None."""
-        return self._trouble
-
     def flush(self, timeout_s: float = 10.0) -> bool:
         """Waits until all rows that were added before are in the file. Returns False if they are not in time."""
         with self._lock:
@@ -209,10 +200,7 @@ class HistoryStore:
             if is_first and not self.unwritten:
                 self._note_time(self._file.stop_sums)
             self._file.close()
-        with self._lock:
-            readers, self._readers = self._readers, []
-        for reader in readers:
-            reader.close()
+        self._close_readers()
         return self.unwritten
 
     def _lowest(self) -> int:
@@ -233,16 +221,14 @@ class HistoryStore:
                 attempts, events, outputs = self._attempts[:], self._events[:], self._outputs[:]
                 closing = self._closing
             if not attempts and not events and not outputs:
-                if closing:
-                    return
-                continue
-            if not self._write(attempts, events, outputs):
-                if closing:
-                    return
+                return  # only ``close`` ends the wait without rows
+            if self._write(attempts, events, outputs):
+                self._prune()
+            elif closing:
+                return
+            else:
                 with self._lock:
                     self._work.wait_for(lambda: self._closing, RETRY_MS / 1000)
-                continue
-            self._prune()
 
     def _write(
         self,
@@ -259,7 +245,6 @@ class HistoryStore:
                 self._replace_file()  # the rows are tried again
         written_bytes = sum(_results_bytes(attempt) for _, attempt in attempts)
         with self._lock:
-            was_full = not self.room
             if trouble is None:
                 # Remove the rows from memory only now, because a read must find them here until the file has them.
                 del self._attempts[: len(attempts)]
@@ -267,17 +252,9 @@ class HistoryStore:
                 del self._events[: len(events)]
                 del self._outputs[: len(outputs)]
                 self._written.notify_all()
-            changed = trouble != self._trouble or (was_full and self.room)
-            if trouble is not None and trouble != self._trouble:
+            if trouble is not None and trouble != self.trouble:
                 _log.error("%s; %d rows wait in memory and are tried again", trouble, self.unwritten)
-            self._trouble = trouble
-        if changed and self._on_change is not None:
-            try:
-                self._on_change()
-            except RuntimeError as error:
-                # The event loop that ``on_change`` belongs to is closed. Go on,
-                # because the last rows must be written.
-                _log.warning("nobody hears that the history's state changed: %s", error)
+            self.trouble = trouble
         return trouble is None
 
     def _replace_file(self) -> None:
@@ -287,8 +264,11 @@ class HistoryStore:
             self._note_time(self._file.start_sums)
         except (HistoryUnusable, OSError) as error:
             _log.error("%s cannot be replaced: %s", self._path, error)
+        self._close_readers()
+
+    def _close_readers(self) -> None:
+        """Closes the idle connections. ``_reader`` closes those in use when their read has ended."""
         with self._lock:
-            # Readers in use still have the old file. ``_reader`` closes them when their read has ended.
             readers, self._readers = self._readers, []
         for reader in readers:
             reader.close()
@@ -328,15 +308,10 @@ class HistoryStore:
         """Returns all attempts of the task on this node, the oldest first. Each has only this id.
 
         ``results``: whether the caller needs them."""
-        found: dict[int, Attempt] = {}
         fresh, _ = self._unwritten_rows()
         with self._reader() as file:
             rows = file.attempts(task_id, results) | dict(fresh)
-        for row, attempt in rows.items():
-            one = attempt.of(task_id)
-            if one is not None:
-                found[row] = one
-        return [found[row] for row in sorted(found)]
+        return [one for row in sorted(rows) if (one := rows[row].of(task_id)) is not None]
 
     def events(self, task_id: TaskId) -> list[RecordedEvent]:
         """Returns the ledger's decisions about the task, in the order of the ledger. Each has only this id."""

@@ -25,37 +25,33 @@ _log = logging.getLogger("oncekeeper.http")
 def response_to(error: Exception, method: str, path: str) -> web.Response:
     match error:
         case ApiError():
-            return _error_response(error)
+            return _response(error.status, error.message, error.field, **error.details)
         case NoCursor():
-            return _error_response(ApiError(400, str(error), "after"))
+            return _response(400, str(error), "after")
         case RefusedCode():
-            return _error_response(
-                ApiError(403 if error.field == "signature" else 409, str(error), error.field)
-            )
+            return _response(403 if error.field == "signature" else 409, str(error), error.field)
         case ConfigError():
-            return _error_response(ApiError(400, str(error), error.field))
+            return _response(400, str(error), error.field)
         case Unavailable() | LogUnusable() | Unsent():
-            return _error_response(ApiError(503, str(error), unknown=False))
+            return _response(503, str(error), unknown=False)
         case OutcomeUnknown() | UnknownAppend():
-            return _error_response(ApiError(504, str(error), unknown=True))
+            return _response(504, str(error), unknown=True)
         case web.HTTPException():
             # An error of aiohttp: 404 or 405 from its router, or 400 from its parser.
-            response = _error_response(ApiError(error.status, f"{method} {cut(path, 200)}: {error.reason}"))
+            response = _response(error.status, f"{method} {cut(path, 200)}: {error.reason}")
             if "Allow" in error.headers:
                 response.headers["Allow"] = error.headers["Allow"]
             return response
         case _:
             _log.error("%s %s failed", method, path, exc_info=error)
-            return _error_response(
-                ApiError(500, "this is a fault of the node; its log tells more", unknown=True)
-            )
+            return _response(500, "this is a fault of the node; its log tells more", unknown=True)
 
 
-def _error_response(error: ApiError) -> web.Response:
+def _response(status: int, message: str, field: str | None = None, **details: object) -> web.Response:
     """``{"error": text, "field": name or null}`` and the details of the error."""
     # Errors may quote what a handler's types say of a large body.
-    text, field = cut(error.message, ERROR_CHARS_MAX), error.field and cut(error.field, ERROR_CHARS_MAX)
-    response = reply({"error": text, "field": field, **error.details}, error.status)
-    if error.status == 401:
+    text, field = cut(message, ERROR_CHARS_MAX), field and cut(field, ERROR_CHARS_MAX)
+    response = reply({"error": text, "field": field, **details}, status)
+    if status == 401:
         response.headers["WWW-Authenticate"] = 'Bearer realm="oncekeeper"'
     return response

@@ -8,7 +8,8 @@ from msgspec import Meta
 
 from oncekeeper.node.api import NodeApi
 from oncekeeper.node.http.requests import LocalQuery
-from oncekeeper.node.views.search.failures import ErrorsAnswer, LocalCauses, failures, own_failures
+from oncekeeper.node.views.search import failures
+from oncekeeper.node.views.search.failures import ErrorsAnswer, LocalCauses, first_hour_ms
 
 HOURS_MAX = 7 * 24
 
@@ -25,5 +26,5 @@ async def get_errors(node: NodeApi, query: ErrorsQuery) -> ErrorsAnswer | LocalC
     lists the tasks of a cause.
     """
     if query.local:
-        return await own_failures(node, query.hours)
-    return await failures(node, query.hours, query.limit)
+        return await failures.own_failures(node, first_hour_ms(query.hours))
+    return await failures.failures(node, query.hours, query.limit)

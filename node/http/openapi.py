@@ -65,7 +65,8 @@ def document(routes: tuple[Route, ...], version: str) -> dict[str, Any]:
         operation = _operation(route, _any([named[kind] for kind in answers[route]]))
         operation["parameters"] = _parameters(signature)
         if taken := [named[kind] for kind in bodies[route]]:
-            operation["requestBody"] = {"required": _is_needed(bodies[route]), "content": _json(_any(taken))}
+            is_needed = any(each.required for kind in bodies[route] for each in msgspec.structs.fields(kind))
+            operation["requestBody"] = {"required": is_needed, "content": _json(_any(taken))}
         paths.setdefault(route.path, {})[route.method.lower()] = operation
     return {
         "openapi": "3.1.0",
@@ -81,10 +82,6 @@ def document(routes: tuple[Route, ...], version: str) -> dict[str, Any]:
 
 def _any(schemas: list[dict[str, Any]]) -> dict[str, Any]:
     return schemas[0] if len(schemas) == 1 else {"anyOf": schemas}
-
-
-def _is_needed(kinds: tuple[type[msgspec.Struct], ...]) -> bool:
-    return any(field.required for kind in kinds for field in msgspec.structs.fields(kind))
 
 
 def _special(kind: type) -> dict[str, Any]:
@@ -110,10 +107,11 @@ def _parameters(signature: HandlerSignature) -> list[dict[str, Any]]:
 def _operation(route: Route, answer: dict[str, Any]) -> dict[str, Any]:
     summary, _, about = (inspect.getdoc(route.handler) or route.name).partition("\n")
     content = {"text/plain": {"schema": answer}} if answer == {"type": "string"} else _json(answer)
+    roles = () if route.path == HEALTH else (f"Roles: {', '.join([*route.may.split(), 'admin'])}.",)
     operation: dict[str, Any] = {
         "operationId": route.name,
         "summary": summary,
-        "description": " ".join([*about.split(), *_roles(route)]),
+        "description": " ".join([*about.split(), *roles]),
         "responses": {"200": {"description": summary, "content": content}},
     }
     for status in sorted({400, *route.errors, *(() if route.path == HEALTH else (401, 403))}):
@@ -124,10 +122,6 @@ def _operation(route: Route, answer: dict[str, Any]) -> dict[str, Any]:
     if route.path == HEALTH:
         operation["security"] = []
     return operation
-
-
-def _roles(route: Route) -> tuple[str, ...]:
-    return () if route.path == HEALTH else (f"Roles: {', '.join([*route.may.split(), 'admin'])}.",)
 
 
 def _json(schema: dict[str, Any]) -> dict[str, Any]:

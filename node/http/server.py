@@ -17,7 +17,7 @@ import hmac
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from functools import cache, partial
+from functools import partial
 
 from aiohttp import web
 
@@ -119,11 +119,13 @@ class HttpServer:
         return app
 
     def _serve(self, route: Route) -> Callable[[web.Request], Awaitable[web.Response]]:
-        signature = HandlerSignature(route)
+        signature, rights = HandlerSignature(route), route.may.split()
+        allowed = {ADMIN} | {role for role, words in ROLES.items() if set(words) & set(rights)}
 
         async def serve(request: web.Request) -> web.Response:
-            if route.path != HEALTH:
-                _check_role(route, request[ROLE])
+            if route.path != HEALTH and (role := request[ROLE]) not in allowed:
+                needed = " or ".join([*rights, ADMIN])
+                raise ApiError(403, f"the role of this token is {role}; this needs {needed}")
             return reply(await route.handler(**await signature.read(self._node, request)))
 
         return serve
@@ -192,14 +194,3 @@ class HttpServer:
         raise ApiError(
             401, "Authorization: must be 'Bearer TOKEN' with this cluster's token", "Authorization"
         )
-
-
-@cache
-def _roles_for(may: str) -> frozenset[str]:
-    return frozenset({ADMIN} | {role for role, words in ROLES.items() if set(words) & set(may.split())})
-
-
-def _check_role(route: Route, role: str) -> None:
-    if role not in _roles_for(route.may):
-        needed = " or ".join([*route.may.split(), ADMIN])
-        raise ApiError(403, f"the role of this token is {role}; this needs {needed}")

@@ -21,7 +21,7 @@ from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEv
 from oncekeeper.node.http.requests import QUEUES, ROLE, ActBody, EpochMs, LocalQuery, Query
 from oncekeeper.node.operations import cancel_and_retry
 from oncekeeper.node.operations.close import ClosedRow
-from oncekeeper.node.operations.reschedule import forget_fetched, reschedule
+from oncekeeper.node.operations.reschedule import ANSWER_PEER_MS, reschedule
 from oncekeeper.node.operations.worker_rights import check_may_stop
 from oncekeeper.node.views.graph.tree import Branch, tree_of
 from oncekeeper.node.views.task import results, why
@@ -509,4 +509,4 @@ async def post_delays_changed(node: NodeApi, body: DelaysBody) -> DelaysAnswer:
     The node forgets the delayed tasks that it has loaded from these partitions. `clear` is true if it is not
     claiming any of them.
     """
-    return DelaysAnswer(await forget_fetched(node, frozenset(body.partitions)))
+    return DelaysAnswer(await node.delays_changed(frozenset(body.partitions), ANSWER_PEER_MS))

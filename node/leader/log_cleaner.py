@@ -59,7 +59,7 @@ class LogCleaner:
         now_ms, failure = self._clock.wall_ms(), ""
         try:
             if self._risks or self._turns % RISKS_TURNS == 0:
-                self._risks = await self._log.look(_risks)
+                self._risks = await self._log.query(_risks)
             self._turns += 1
             await self._log.run(lambda log: log.retain(self._keep_ms, now_ms))
             if (kept_ms := results_kept_ms(self._ledger)) < RESULTS_KEPT_MS:

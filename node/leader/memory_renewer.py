@@ -103,23 +103,23 @@ class MemoryRenewer:
     # --- the tasks that wait, page by page; and whether all of them have run before -----------------------------
 
     async def _in_store(self) -> AsyncIterator[tuple[list[TaskBatch], bool]]:
-        partitions = await self._log.look(lambda log: sorted(log.delays.counts()))
-        async for entries in pages(self._log.look, *(StoreCursor(PAGE_ROWS, [each]) for each in partitions)):
+        partitions = await self._log.query(lambda log: sorted(log.delays.counts()))
+        async for entries in pages(self._log.query, *(StoreCursor(PAGE_ROWS, [each]) for each in partitions)):
             yield [item.batch for item, _ in entries], False
 
     async def _in_log(self) -> AsyncIterator[tuple[list[TaskBatch], bool]]:
         before_ms = self._wall_ms() - IN_LOG_MS
-        committed, ends = await self._log.look(lambda log: (log.committed(), log.ends()))
+        committed, ends = await self._log.query(lambda log: (log.committed(), log.ends()))
         for partition, end in sorted(ends.items()):
             cursor = PartitionCursor(partition, committed.get(partition, 0), 16 * PAGE_ROWS, PAGE_BYTES, end)
-            async for entries in pages(self._log.look, cursor):
+            async for entries in pages(self._log.query, cursor):
                 if old := [item.batch for item, _ in entries if item.stored_ms < before_ms]:
                     yield old, False
                 if len(old) < len(entries):
                     break
 
     async def _parked(self, kind: str) -> AsyncIterator[tuple[list[TaskBatch], bool]]:
-        async for tasks in pages(self._log.look, ParkedCursor(PAGE_ROWS, (kind,))):
+        async for tasks in pages(self._log.query, ParkedCursor(PAGE_ROWS, (kind,))):
             yield list(parked_messages(tasks)), True
 
     # --- what they need ---------------------------------------------------------------------------------------
@@ -157,7 +157,7 @@ class MemoryRenewer:
         tasks = FlowTasks(parents_in(after))
         while ids := tasks.take():
             await self._renew_ends(ids)
-            children = await self._log.look(partial(children_of, ids))
+            children = await self._log.query(partial(children_of, ids))
             await self._write(partial(self._renew_lists, [*ids], children.leads))
             tasks.add(each.ids for each in children.listed)
 

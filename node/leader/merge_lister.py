@@ -92,7 +92,7 @@ class MergeLister:
     async def _with_children(self, leads: dict[TaskId, TaskId]) -> dict[TaskId, TaskId]:
         """Leaves out the tasks whose leads are known to have no children."""
         try:
-            children = await self._log.look(partial(children_of, list(leads.values())))
+            children = await self._log.query(partial(children_of, list(leads.values())))
         except LogUnusable:
             return leads  # a link too many does no harm
         parents = {each.parent for each in children.listed} | {*children.unlisted}

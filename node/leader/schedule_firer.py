@@ -338,14 +338,10 @@ class ScheduleFirer:
     @property
     def next_ms(self) -> int | None:
         """When the next schedule fires, as computed in the last turn; None if none will fire."""
-        return min(
-            (
-                at_ms
-                for schedule, at_ms in self._next.values()
-                if at_ms is not None and schedule.timetable.queue not in self._unwritable
-            ),
-            default=None,
+        writable = (
+            at_ms for each, at_ms in self._next.values() if each.timetable.queue not in self._unwritable
         )
+        return min((at_ms for at_ms in writable if at_ms is not None), default=None)
 
     async def _launch(self) -> None:
         """Appends the tasks of all decided firings to the log, and only then lets the ledger forget them."""

@@ -89,7 +89,7 @@ class TaskRequeuer:
         while not await self._barrier():
             if not self._is_leader():
                 return  # the next leader looks at all parked tasks
-        again, drop = Verdicts(self._ledger).split(tasks)
+        again, drop = sort_parked(self._ledger, tasks)
         if again:
             await self._log.run(lambda log: append_again(log, again, self._wake))
         if drop:
@@ -108,28 +108,22 @@ def _found(ids: Ids, log: TaskLog) -> tuple[list[ParkedTask], Ids]:
     return tasks, ids.part(at, count - at) if at < count else NO_IDS
 
 
-class Verdicts:
-    """Sorts parked tasks by what the ledger says of them."""
-
-    def __init__(self, ledger: Ledger) -> None:
-        self._ledger = ledger
-
-    def split(self, tasks: Sequence[ParkedTask]) -> tuple[list[ParkedTask], list[ParkedTask]]:
-        """Returns the tasks to append again, and those to drop only. The others stay parked."""
-        again: list[ParkedTask] = []
-        drop: list[ParkedTask] = []
-        closed_before_ms = self._ledger.now_ms - self._ledger.settings.closed_retention_ms // 5
-        for task in tasks:
-            standing = self._ledger.describe(task.id)
-            if standing.state == "waiting" and standing.why in FREED:
-                again.append(task)
-            elif (
-                standing.state == "executed"
-                or (task.kind == "suspect" and standing.state == "dead")
-                or (standing.is_closed and standing.since_ms <= closed_before_ms)
-            ):
-                drop.append(task)
-        return again, drop
+def sort_parked(ledger: Ledger, tasks: Sequence[ParkedTask]) -> tuple[list[ParkedTask], list[ParkedTask]]:
+    """Returns the tasks to append again, and those to drop only. The others stay parked."""
+    again: list[ParkedTask] = []
+    drop: list[ParkedTask] = []
+    closed_before_ms = ledger.now_ms - ledger.settings.closed_retention_ms // 5
+    for task in tasks:
+        standing = ledger.describe(task.id)
+        if standing.state == "waiting" and standing.why in FREED:
+            again.append(task)
+        elif (
+            standing.state == "executed"
+            or (task.kind == "suspect" and standing.state == "dead")
+            or (standing.is_closed and standing.since_ms <= closed_before_ms)
+        ):
+            drop.append(task)
+    return again, drop
 
 
 def append_again(log: TaskLog, tasks: Sequence[ParkedTask], on_appended: Callable[[set[int]], None]) -> None:

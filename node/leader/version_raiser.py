@@ -67,9 +67,8 @@ class VersionRaiser:
     async def _raise_if_all_can(self) -> None:
         ledger = self._ledger
         wanted = ledger.version + 1
-        able = {
-            session.node: number for number, session in ledger.sessions.items() if self._can(number, wanted)
-        }
+        speaking = {number for number, heard in ledger.heard.items() if heard.speaks >= wanted}
+        able = {session.node: number for number, session in ledger.sessions.items() if number in speaking}
         missing = sorted(set(self._nodes) - able.keys())
         if missing:
             if missing != self._waits_for:
@@ -101,7 +100,3 @@ class VersionRaiser:
             return True
         _log.info("the ledger refused version %d: %s", version, answer)
         return False
-
-    def _can(self, session: int, version: int) -> bool:
-        heard = self._ledger.heard.get(session)
-        return heard is not None and heard.speaks >= version

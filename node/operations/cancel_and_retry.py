@@ -105,9 +105,8 @@ async def cancel(
     ``running``: if it has started, it will not run again, but ApiError 409 is raised all the same.
     ``handlers``: those of the application, which may want to be told.
     """
-    for error in (
-        await cancel_all(node, [task_id], by, timeout_ms, running=running, handlers=handlers)
-    ).values():
+    refused = await cancel_all(node, [task_id], by, timeout_ms, running=running, handlers=handlers)
+    for error in refused.values():
         raise error
 
 
@@ -217,9 +216,8 @@ async def stop(node: NodeApi, task_id: TaskId, by: str) -> str:
         return "cancelled"
     task_id = acting_for(node.ledger, task_id)
     holder = node.ledger.describe(task_id).node
-    if (
-        holder and holder != node.identity.node and not is_worker(holder)
-    ):  # every node reaches a remote worker
+    # Every node reaches a remote worker.
+    if holder and holder != node.identity.node and not is_worker(holder):
         return await _stop_there(node, holder, task_id, by)
     node.stop(task_id)
     await node.wait_settled(task_id, STOP_MS)

@@ -174,11 +174,9 @@ async def change(node: NodeApi, name: str, command: Command) -> None:
     try:
         await propose_one(node, command, "the change")
     except ApiError as error:
-        if error.status != 400:
-            raise
         # The application may have declared the schedule since we looked.
         now = node.ledger.schedules.get(name)
-        if now is not None and now.owner != BY_HAND:
+        if error.status == 400 and now is not None and now.owner != BY_HAND:
             raise _declared_in_code(name) from None
         raise
 
@@ -196,24 +194,17 @@ async def _timetable(node: NodeApi, name: str, wanted: WantedSchedule) -> Timeta
     """Checks all that a schedule needs. Raises ApiError 400 that names the wrong field."""
     known = node.ledger.schedules.get(name)
     stored = "" if known is None else known.timetable.when
+    info, body = node.handlers.get(wanted.handler), bytes(wanted.body)
+    queue = wanted.queue if wanted.queue is not None else info.queue if info is not None else "default"
     try:
         line, zone, catch_up = schedules.check_new(wanted.schedule, wanted.tz, wanted.catch_up, stored)
         schedules.check_overlap(wanted.overlap, catch_up)
-    except InvalidSchedule as error:
-        raise ApiError(400, str(error), error.field) from None
-    info = node.handlers.get(wanted.handler)
-    queue = wanted.queue if wanted.queue is not None else info.queue if info is not None else "default"
-    body = bytes(wanted.body)
-    try:
         check_options(wanted.handler, queue, wanted.ttr_ms, None)
         check_body(body)
-    except InvalidTask as error:
+    except (InvalidSchedule, InvalidTask) as error:
         raise ApiError(400, str(error), error.field) from None
     # Check handler and body now. Otherwise the error would only show when the schedule fires for the first time.
-    await check_messages(
-        node,
-        [Message(handler=wanted.handler, body=body, queue=queue, ttr_ms=wanted.ttr_ms)],
-        is_new=wanted.is_new,
-    )
+    message = Message(handler=wanted.handler, body=body, queue=queue, ttr_ms=wanted.ttr_ms)
+    await check_messages(node, [message], is_new=wanted.is_new)
     sealed = _sealed(node, name, body)
     return Timetable(line, zone, wanted.handler, queue, sealed, wanted.ttr_ms, catch_up)

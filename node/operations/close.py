@@ -26,7 +26,7 @@ from oncekeeper.log.port import TaskLog, UnknownAppend, Unsent
 from oncekeeper.node.api import ApiError, LedgerAndLog, NodeApi, Unavailable, fresh
 from oncekeeper.node.operations.cancel_and_retry import Refusals
 from oncekeeper.node.operations.ledger_version import await_version
-from oncekeeper.node.operations.proposals import PROPOSE_MS, outcomes_of, piecewise, propose_all
+from oncekeeper.node.operations.proposals import outcomes_of, piecewise, propose_all
 from oncekeeper.node.views.task.attempts import attempts_and_silent, last_failure
 from oncekeeper.node.views.task.dependencies import forgotten_letters
 from oncekeeper.node.views.task.state import ledger_state
@@ -72,7 +72,7 @@ async def decide(node: LedgerAndLog, task_ids: Sequence[TaskId], by: str, reason
         for is_forgotten in (False, True)
         if (some := [each for each in task_ids if (each in forgotten) == is_forgotten])
     ]
-    answers = await propose_all(node, commands, "closing", PROPOSE_MS)
+    answers = await propose_all(node, commands, "closing")
     return {
         task_id: _not_dead(node, task_id, outcome)
         for command, answer in zip(commands, answers, strict=True)

@@ -17,8 +17,7 @@ async def await_version(node: LedgerAndLog, version: int, what: str, field: str 
     Raises ApiError 409 at once if a node runs an older release. For that error, ``what`` names the feature that
     needs the version, and ``field`` the request's field that asked for it.
     """
-    looks = int(RAISED_S_MAX / LOOK_S)
-    for _ in range(looks):
+    for _ in range(int(RAISED_S_MAX / LOOK_S)):
         if node.ledger.version >= version:
             return
         if any(heard.speaks < version for heard in node.ledger.heard.values()):

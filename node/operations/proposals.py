@@ -22,7 +22,7 @@ async def propose_one(
 
 
 async def propose_all(
-    node: LedgerAndLog, commands: Sequence[Command], what: str, timeout_ms: int
+    node: LedgerAndLog, commands: Sequence[Command], what: str, timeout_ms: int = PROPOSE_MS
 ) -> tuple[Answer, ...]:
     """Proposes commands to the ledger and returns their answers. ``what`` names the change in error messages.
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from oncekeeper.dedup.ids import TaskId, ids_of
 from oncekeeper.dedup.pasts import PASTS_SINCE
 from oncekeeper.node.api import NodeApi
-from oncekeeper.node.operations.proposals import PROPOSE_MS, propose_all, propose_one, spans_of
+from oncekeeper.node.operations.proposals import propose_all, propose_one, spans_of
 from oncekeeper.node.operations.rule import rule
 from oncekeeper.node.pools.pulled import PULLED, PulledEnd
 from oncekeeper.node.views.search.suspects import messages_of
@@ -47,10 +47,7 @@ async def _end_graces(node: NodeApi, fences: dict[TaskId, int]) -> None:
             held.setdefault(now.session, []).append(Settlement(fence, ids_of([task_id]), Result.DOUBT))
     if held:
         await propose_all(
-            node,
-            tuple(Settle(session, tuple(some)) for session, some in held.items()),
-            "the answer",
-            PROPOSE_MS,
+            node, [Settle(session, tuple(some)) for session, some in held.items()], "the answer"
         )
 
 

@@ -16,7 +16,7 @@ from oncekeeper.node.coordinator.scheduling.limit_gate import (
     too_many_reserved,
 )
 from oncekeeper.node.operations.ledger_version import await_version
-from oncekeeper.node.operations.proposals import PROPOSE_MS, propose_all, propose_one
+from oncekeeper.node.operations.proposals import propose_all, propose_one
 from oncekeeper.node.views.task.served_queues import known_queues
 from oncekeeper.raft.ledger.commands import PutLimit
 from oncekeeper.raft.ledger.limits import Limit
@@ -49,7 +49,9 @@ async def put_limit(node: NodeApi, queue: str, wanted: WantedLimit, by: str, *, 
         )
     scope = f"queue:{queue}"
     limit = _changed(node.ledger.limits.by_scope.get(scope, Limit()), wanted)
-    _check_reserved(node, queue, limit.reserved)
+    others = sum(each.reserved for name, each in node.ledger.limits.by_scope.items() if name != scope)
+    if limit.reserved and (wrong := too_many_reserved(limit.reserved + others, node.flow().slots)):
+        raise ApiError(400, f"reserved={limit.reserved}: {wrong}", "reserved")
     limit = msgspec.structs.replace(limit, owner="hand", by=by)
     await propose_one(node, PutLimit(scope, limit), "the limit")
     return node.ledger.limits.by_scope[scope]
@@ -63,7 +65,7 @@ async def as_declared(node: NodeApi, queue: str) -> Limit:
     declared = declared_limits(node.handlers).get(scope)
     # In one proposal, so that there is no moment without a limit.
     commands = (PutLimit(scope, None, "hand"), *([PutLimit(scope, declared)] if declared is not None else []))
-    await propose_all(node, commands, "the limit", PROPOSE_MS)
+    await propose_all(node, commands, "the limit")
     return declared or Limit()
 
 
@@ -88,10 +90,3 @@ def _changed(limit: Limit, wanted: WantedLimit) -> Limit:
     except ValueError as error:
         raise ApiError(400, str(error), field) from None
     return limit
-
-
-def _check_reserved(node: NodeApi, queue: str, reserved: int) -> None:
-    scopes = node.ledger.limits.by_scope.items()
-    others = sum(limit.reserved for scope, limit in scopes if scope != f"queue:{queue}")
-    if reserved and (wrong := too_many_reserved(reserved + others, node.flow().slots)):
-        raise ApiError(400, f"reserved={reserved}: {wrong}", "reserved")

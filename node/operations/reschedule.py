@@ -65,7 +65,7 @@ PROPOSE_MS = 5_000
 TELL_S = 14.0  # above a session's timeout
 TELL_PAUSE_S = 0.1
 ASK_PEER_MS = 1_500
-ANSWER_PEER_MS = 300  # this part of ASK_PEER_MS is for the network's round trip
+ANSWER_PEER_MS = ASK_PEER_MS - 300  # the rest is for the network's round trip
 MAY_BE = "it may or may not be rescheduled; ask again, it is safe"
 
 
@@ -193,12 +193,6 @@ def _why_not(node: NodeApi, task_id: TaskId, refused: Refused) -> ApiError:
             if (permit := node.ledger.values.places.get(task_id)) is not None and permit.due_ms > wall_ms():
                 why = "cannot reschedule: its debounce decides when it starts"
             return ApiError(409, why, outcome="not delayed", state=state, id=id_text(task_id))
-
-
-async def forget_fetched(node: NodeApi, partitions: frozenset[int]) -> bool:
-    """Answers a node that has moved delayed tasks of these partitions. True: this node has forgotten which of them
-    it had fetched, and has no claim for them under way."""
-    return await node.delays_changed(partitions, ASK_PEER_MS - ANSWER_PEER_MS)
 
 
 # --- the steps --------------------------------------------------------------------------------------------------
@@ -486,12 +480,8 @@ def _keep(log: TaskLog, known: _Known, task_id: TaskId, due_ms: int) -> _Kept:
     stands = bool(rows) and (not others or delays.move(others, due_ms) > 0)
     partitions = {row.partition for row in rows} | {place.partition for place in (*places, *known.places)}
     takes_turn = any(row.then == ENQUEUE for row in rows)
-    return _Kept(
-        frozenset(partitions),
-        stands,
-        takes_turn,
-        tuple(LogPosition(row.partition, row.offset) for row in rows),
-    )
+    positions = tuple(LogPosition(row.partition, row.offset) for row in rows)
+    return _Kept(frozenset(partitions), stands, takes_turn, positions)
 
 
 def _deferral(place: Located, due_ms: int) -> Deferral:

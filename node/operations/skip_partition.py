@@ -24,8 +24,7 @@ async def skip_partition(node: NodeApi, partition: int, by: str, local: bool) ->
         for name, answer in answers.items():
             if not isinstance(answer, PeerUnreachable) and answer.status == 200:
                 return name
-        silent = [name for name, answer in answers.items() if isinstance(answer, PeerUnreachable)]
-        if silent:
+        if silent := [name for name, answer in answers.items() if isinstance(answer, PeerUnreachable)]:
             raise ApiError(
                 503,
                 f"partition {partition}: nobody who answered has it, and {', '.join(silent)} did not",

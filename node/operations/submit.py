@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from oncekeeper.dedup.ids import RANGE_ID_MAX, Ids, TaskId, id_text, ids_of
+from oncekeeper.dedup.ids import RANGE_ID_MAX, TaskId, id_text, ids_of
 from oncekeeper.dedup.value_rules import parse_rule, rule_in_force
 from oncekeeper.errors import InvalidTask, KeyConflict
 from oncekeeper.log.children import lists_of
@@ -31,6 +31,7 @@ from oncekeeper.node.api import ApiError, NodeApi, OutcomeUnknown, Unavailable, 
 from oncekeeper.node.operations.proposals import PROPOSE_MS
 from oncekeeper.node.operations.taken_ids import check_repeats, stored_before
 from oncekeeper.node.views.cluster.workers import has_remote_workers
+from oncekeeper.node.views.task.state import by_outcome, first_that_is
 from oncekeeper.raft.ledger.commands import Allocated, AllocateIds, Outcome, Rejected
 from oncekeeper.submits.options import check_queue
 from oncekeeper.submits.parent import as_child
@@ -221,33 +222,23 @@ async def _check_bodies(node: NodeApi, messages: Sequence[Message], bulk: bool) 
 
 
 async def _check_ids(node: NodeApi, messages: Sequence[Message], bulk: bool) -> None:
-    given = [(at, message.id) for at, message in enumerate(messages) if isinstance(message.id, int)]
-    if not given:
-        return
-    numbers: list[TaskId] = [number for _, number in given]
-    if first_that_is(node, Outcome.UNALLOCATED, ids_of(numbers)) is None:
+    numbers = ids_of([message.id for message in messages if isinstance(message.id, int)])
+    if not numbers.runs or first_that_is(node.ledger, numbers, Outcome.UNALLOCATED) is None:
         return
     await fresh(node)  # another node may have allocated the id a moment ago
-    number = first_that_is(node, Outcome.UNALLOCATED, ids_of(numbers))
+    number = first_that_is(node.ledger, numbers, Outcome.UNALLOCATED)
     if number is not None:
-        at = next(place for place, other in given if other == number)
+        at = [message.id for message in messages].index(number)
         rule = (
             f"{id_text(number)} is outside every allocated range: leave it out, or POST /v1/ids. {OWN_NAMES}"
         )
         raise wrong_field(at, bulk, "id", rule)
 
 
-def first_that_is(node: NodeApi, outcome: Outcome, ids: Ids) -> TaskId | None:
-    at = 0
-    for span in node.ledger.classify(ids):
-        if span.outcome is outcome:
-            return next(iter(ids.part(at, 1)))
-        at += span.count
-    return None
-
-
 def _check_order(messages: Sequence[Message], bulk: bool) -> None:
     """Raises ApiError if a task names itself or a later one in ``after``. Else they could wait for each other."""
+    if not any(message.after for message in messages):
+        return
     numbers: list[int] = []  # the ids from this message on, in ascending order
     keys: set[bytes] = set()
     for at, message in reversed(list(enumerate(messages))):
@@ -255,18 +246,14 @@ def _check_order(messages: Sequence[Message], bulk: bool) -> None:
             insort(numbers, message.id)
         elif message.id is not None:
             keys.add(message.id)
+        later: list[TaskId] = []
         for start, count in message.after.runs:
             found = bisect_left(numbers, start)
             if found < len(numbers) and numbers[found] < start + count:
-                raise _named_too_early(at, bulk, numbers[found])
-        for key in message.after.keys:
-            if key in keys:
-                raise _named_too_early(at, bulk, key)
-
-
-def _named_too_early(at: int, bulk: bool, later: TaskId) -> ApiError:
-    rule = f"{id_text(later)} does not come before this task in the request"
-    return wrong_field(at, bulk, "after", rule)
+                later.append(numbers[found])
+        for task_id in (*later, *(key for key in message.after.keys if key in keys)):
+            rule = f"{id_text(task_id)} does not come before this task in the request"
+            raise wrong_field(at, bulk, "after", rule)
 
 
 async def _missing_after(node: NodeApi, messages: Sequence[Message], bulk: bool) -> list[tuple[int, TaskId]]:
@@ -275,12 +262,12 @@ async def _missing_after(node: NodeApi, messages: Sequence[Message], bulk: bool)
     places = {message.after: at for at, message in reversed(list(enumerate(messages))) if message.after}
     if not places:
         return []
-    if any(first_that_is(node, Outcome.UNALLOCATED, after) is not None for after in places):
+    if any(first_that_is(node.ledger, after, Outcome.UNALLOCATED) is not None for after in places):
         await fresh(node)  # another node may have allocated the id a moment ago
     here = {message.id for message in messages}
     missing: list[tuple[int, TaskId]] = []
     for after, at in places.items():
-        wrong = first_that_is(node, Outcome.UNALLOCATED, after)
+        wrong = first_that_is(node.ledger, after, Outcome.UNALLOCATED)
         if wrong is not None:
             raise wrong_field(at, bulk, "after", f"{id_text(wrong)} was never given out")
         new = [one for one in islice(after, AFTER_LOOKED_UP) if node.ledger.describe(one).state == "new"]
@@ -346,25 +333,19 @@ def _without_known(
 
     Returns the other tasks in their order, and how many of all tasks were known before.
     """
-    ids: list[TaskId] = []
     first: dict[TaskId, Message] = {}
     for message in messages:
-        if message.id is not None and message.id not in first:
-            first[message.id] = message
-            ids.append(message.id)
-    known = len(messages) - len(ids)
-    batch = ids_of(ids)
-    ordered = list(batch)
+        if message.id is not None:
+            first.setdefault(message.id, message)
+    known = len(messages) - len(first)
     new: set[TaskId] = set()
-    at = 0
-    for span in node.ledger.classify(batch):
-        if span.outcome is not Outcome.NEW:
-            known += span.count
+    for part, outcome in by_outcome(node.ledger, ids_of(first)):
+        if outcome is not Outcome.NEW:
+            known += len(part)
         elif in_log:
-            known += sum(task_id in in_log for task_id in ordered[at : at + span.count])
-        if span.outcome not in _DECIDED:
-            new.update(ordered[at : at + span.count])
-        at += span.count
+            known += len(in_log.intersection(part))
+        if outcome not in _DECIDED:
+            new.update(part)
     return [message for task_id, message in first.items() if task_id in new], known
 
 

@@ -13,7 +13,7 @@ import asyncio
 import time
 from collections.abc import Sequence
 from functools import partial
-from typing import NamedTuple, assert_never, cast
+from typing import assert_never, cast
 
 import msgspec
 
@@ -44,9 +44,9 @@ from oncekeeper.message.times import DUE_MS_MAX, DUE_RULE, wall_ms
 from oncekeeper.message.validation import check_bodies, check_key, check_options, check_traceparent
 from oncekeeper.node.api import BARRIER_MS, ApiError, NodeApi
 from oncekeeper.node.operations.shared_calls import SharedCalls
-from oncekeeper.node.operations.submit import first_that_is
 from oncekeeper.node.operations.worker_rights import check_own, shown_conflict
 from oncekeeper.node.views.search.running_celery_tasks import is_running
+from oncekeeper.node.views.task.state import first_that_is
 from oncekeeper.raft.ledger.commands import Outcome
 from oncekeeper.submits.owned_records import NO_BATCHES, is_note, note_ids
 from oncekeeper.submits.parent import as_child
@@ -58,12 +58,6 @@ PAGE_S = 0.1  # a read of many results ends after this time, because the node ne
 _decode_call = msgspec.json.Decoder(LogCall).decode
 _decode_rows = msgspec.json.Decoder(list[msgspec.Raw]).decode
 _skip = msgspec.json.Decoder(msgspec.Raw).decode
-
-
-class _Parsed(NamedTuple):
-    call: LogCall
-    batches: list[TaskBatch]
-    """The tasks of the call, also those in its notes."""
 
 
 class LogForWorkers:
@@ -122,10 +116,10 @@ class LogForWorkers:
     async def _check_ids(self, batches: Sequence[TaskBatch]) -> None:
         """Raises ApiError for an id that was never given out: it could later be given to another task."""
         numbers = Ids(tuple(run for batch in batches for run in batch.ids.runs))
-        if not numbers.runs or first_that_is(self._node, Outcome.UNALLOCATED, numbers) is None:
+        if not numbers.runs or first_that_is(self._node.ledger, numbers, Outcome.UNALLOCATED) is None:
             return
         await self._node.barrier(BARRIER_MS)  # another node may have allocated the id a moment ago
-        if (number := first_that_is(self._node, Outcome.UNALLOCATED, numbers)) is not None:
+        if (number := first_that_is(self._node.ledger, numbers, Outcome.UNALLOCATED)) is not None:
             raise ApiError(400, f"id: {number!r} is outside every allocated range", "id")
 
     async def _append(self, batches: list[TaskBatch]) -> set[TaskId]:
@@ -214,8 +208,9 @@ def _page(ids: Sequence[TaskId], hides_notes: bool, log: TaskLog) -> LogAnswer:
 # --- the form of a call -----------------------------------------------------------------------------------------
 
 
-def _parse(raw: bytes, who: str) -> _Parsed:
-    """Raises ApiError 400, which names the field and the rule."""
+def _parse(raw: bytes, who: str) -> tuple[LogCall, list[TaskBatch]]:
+    """Returns the call and its tasks, also those in its notes.
+    Raises ApiError 400, which names the field and the rule."""
     try:
         call = _decode_call(raw)
         batches = [_new_tasks(row, who) for row in _rows_of(call)]
@@ -226,7 +221,7 @@ def _parse(raw: bytes, who: str) -> _Parsed:
         raise ApiError(400, f"{field}: {rule}", field) from None
     except InvalidTask as error:
         raise ApiError(400, str(error), error.field) from None
-    return _Parsed(call, batches)
+    return call, batches
 
 
 def _rows_of(call: LogCall) -> list[msgspec.Raw]:

@@ -14,7 +14,7 @@ any node takes work or gives out an id:
    the nodes, so their leases are closed only when their time has passed.
 3. Every task that waits in the log and may have started is put in doubt, as if a node had been lost with it: it is
    claimed in a session that ends at once. The record's horizon, reach and time tell which cannot have started.
-   Then each handler's ``on_doubt`` decides. The session's incarnation is in no work journal, so nobody testifies
+   Then each handler's ``on_doubt`` decides. The session's incarnation is in no work journal, so nobody reports
    that the task never started.
 4. Tasks that were parked in the lost time are dead letters again, or wait for a person again. Ordered ones
    hold back their values again. A dependent waits for a person, too, if the ledger may have lost the merge of a

@@ -108,7 +108,7 @@ class Fitness:
 
     async def _ask(self) -> None:
         try:
-            await self._log.look(lambda log: log.committed())
+            await self._log.query(lambda log: log.committed())
         except (LogUnusable, UnknownAppend) as error:
             self._log_error = " ".join(str(error).split())
         else:

@@ -401,4 +401,4 @@ class GenerationGuard:
 
     def _ask(self, work: Callable[[TaskLog], T]) -> Awaitable[T]:
         # Claims wait for this. So take the thread without long jobs: searches on Kafka, retention in a database.
-        return self._log.look(work) if self._log.group is None else self._log.run(work)
+        return self._log.query(work) if self._log.group is None else self._log.run(work)

@@ -48,13 +48,11 @@ class TextLines(logging.Formatter):
         return f"{seconds} {record.levelname.lower():7} " + "\n    ".join(shown)
 
 
-def set_up_logging(
-    node: str, level: int = logging.INFO, *, as_json: bool = True, handler: logging.Handler | None = None
-) -> None:
+def set_up_logging(node: str, *, as_json: bool = True, handler: logging.Handler | None = None) -> None:
     """Sets up logging for the whole process. The main program calls it once."""
     handler = handler or logging.StreamHandler(sys.stderr)
     handler.setFormatter(JsonLines(node) if as_json else TextLines())
     root = logging.getLogger()
     root.handlers[:] = [handler]
     root.setLevel(logging.WARNING)
-    logging.getLogger("oncekeeper").setLevel(level)
+    logging.getLogger("oncekeeper").setLevel(logging.INFO)

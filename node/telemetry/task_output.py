@@ -11,6 +11,8 @@ import logging
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
 
+import msgspec
+
 from oncekeeper.dedup.ids import id_text
 from oncekeeper.node.history.model import Attempt, Ending, OutputLine, TaskOutput
 from oncekeeper.worker.output import PrintedLine
@@ -22,16 +24,14 @@ LINE_BYTES = 100  # what a line needs beside its text, roughly
 KEPT = (Ending.RETRY, Ending.DEAD, Ending.DOUBT)
 
 
-class _Lines:
-    __slots__ = ("attempt", "first", "first_bytes", "is_kept", "last", "last_bytes", "left_out")
-
-    def __init__(self, attempt: int) -> None:
-        self.attempt = attempt
-        self.first: list[OutputLine] = []
-        self.last: deque[OutputLine] = deque()
-        self.first_bytes = self.last_bytes = 0
-        self.left_out = 0  # lines between the two
-        self.is_kept = False  # the attempt has ended, and its later lines go into the history, too
+class _Lines(msgspec.Struct):
+    attempt: int
+    first: list[OutputLine] = []
+    last: deque[OutputLine] = msgspec.field(default_factory=deque)
+    first_bytes: int = 0
+    last_bytes: int = 0
+    left_out: int = 0  # lines between the two
+    is_kept: bool = False  # the attempt has ended, and its later lines go into the history, too
 
     def add(self, line: OutputLine) -> None:
         size = _size(line)
@@ -91,8 +91,7 @@ class TaskOutputs:
             return
         self._keep(_output(task, fence, lines, ended_ms))
         self._bytes -= lines.first_bytes + lines.last_bytes
-        kept = self._lines[task, fence] = _Lines(lines.attempt)
-        kept.is_kept = True
+        self._lines[task, fence] = _Lines(lines.attempt, is_kept=True)
 
     def of(self, task: str) -> list[TaskOutput]:
         """Returns what is in memory of a task, by attempt."""
@@ -104,10 +103,7 @@ class TaskOutputs:
 
 
 def _output(task: str, fence: int, lines: _Lines, ended_ms: int = 0) -> TaskOutput:
-    told = lines.first
+    told = [*lines.first]
     if lines.left_out:
-        told = [
-            *told,
-            OutputLine(lines.last[0].at_ms, logging.INFO, f"({lines.left_out} lines are left out)"),
-        ]
+        told.append(OutputLine(lines.last[0].at_ms, logging.INFO, f"({lines.left_out} lines are left out)"))
     return TaskOutput(task, fence, lines.attempt, ended_ms, (*told, *lines.last))

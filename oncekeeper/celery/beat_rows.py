@@ -68,7 +68,7 @@ class BeatRows:
             schedule=every(self._look_s),
             expires=self._look_s + 60,
             **{**OPTIONS, "retries": 0},
-        )(self.look)
+        )(self.fire_due)
         self._send = app.task(name="beat:send", **OPTIONS)(self.send)
 
     def _declared(self) -> dict[str, dict[str, Any]]:
@@ -96,7 +96,7 @@ class BeatRows:
         fields = {"args": loads(args), "kwargs": loads(kwargs), "options": loads(options)}
         send(self._celery, self._app, ScheduleEntry(name, task, app=self._celery, **fields))
 
-    def look(self, row: int | None = None) -> None:
+    def fire_due(self, row: int | None = None) -> None:
         """Fires the rows that are due, or only the one with this primary key."""
         wrong: list[str] = []
         close_old_connections()
@@ -107,7 +107,7 @@ class BeatRows:
             for at in range(0, len(chosen), _ROWS_A_QUERY):
                 for model in self._rows.enabled().filter(pk__in=chosen[at : at + _ROWS_A_QUERY]):
                     try:
-                        due_s[model.pk] = self._look_at(model)
+                        due_s[model.pk] = self._fire_if_due(model)
                     except Exception as error:  # noqa: BLE001 - one wrong row must not stop the others
                         wrong.append(f"periodic task {model.name!r}: {type(error).__name__}: {error}")
         except Exception as error:  # noqa: BLE001 - the database is away; the next look tries again
@@ -143,7 +143,7 @@ class BeatRows:
             self._read = (changed, now_s)
         return [row for row, due_s in list(self._due_s.items()) if due_s < now_s + self._look_s]
 
-    def _look_at(self, model: Any) -> float:
+    def _fire_if_due(self, model: Any) -> float:
         """Fires the row if it is due. Returns when it needs the next look."""
         last_run_at = model.last_run_at  # ModelEntry replaces None
         entry = self._entry(model, app=self._celery)

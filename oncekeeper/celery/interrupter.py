@@ -85,11 +85,11 @@ class Interrupter:
             for task in list(self._watched):
                 self._has_work.set()
                 try:
-                    self._look(task, time.monotonic())
+                    self._interrupt_if_due(task, time.monotonic())
                 except Exception as error:  # noqa: BLE001 - the next look tries again
                     _log.warning("it is not known whether a running task was revoked: %s", error)
 
-    def _look(self, task: Watched, now: float) -> None:
+    def _interrupt_if_due(self, task: Watched, now: float) -> None:
         if task.soft_s and now - task.started >= task.soft_s:
             task.soft_s = None
             self._interrupt(task, SoftTimeLimitExceeded())

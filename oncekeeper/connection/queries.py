@@ -123,12 +123,8 @@ class TaskQueries:
         return datetime.fromtimestamp(due_ms / 1000, UTC)
 
     def _reschedule(self, task_id: TaskId, due_ms: int) -> None:
-        self.request(
-            "POST",
-            f"/v1/tasks/{_existing(task_id)}/reschedule",
-            json={"due": time_text(due_ms)},
-            timeout_s=self._timeout_s + _RESCHEDULE_S,
-        )
+        path = f"/v1/tasks/{_existing(task_id)}/reschedule"
+        self.request("POST", path, json={"due": time_text(due_ms)}, timeout_s=self._timeout_s + _RESCHEDULE_S)
 
     def retry(self, task_id: TaskId) -> str:
         """Does ``Handle.retry`` for the task with this id, and returns its state."""

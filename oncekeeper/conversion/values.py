@@ -169,7 +169,7 @@ def worst_change(given: Any, arrived: Any, kind: kinds.Type) -> Change | None:
     left = [_Place(given, arrived, kind)]  # a list and no recursion, because values may be nested deeply
     while left:
         place = left.pop()
-        for found in _look(place):
+        for found in _changes_at(place):
             if isinstance(found, Change):
                 if worst is None or found.harm > worst.harm:
                     worst = Change(found.harm, place.path + found.rule)
@@ -182,7 +182,7 @@ def _is_same_atom(given: object, arrived: object) -> bool:
     return type(given) is type(arrived) and type(given) in ATOMS and given == arrived
 
 
-def _look(place: _Place) -> Iterator[Change | _Place]:
+def _changes_at(place: _Place) -> Iterator[Change | _Place]:
     """Yields the changes at one place, and the places inside of it."""
     given, arrived = place.given, place.arrived
     kind = _member(place.kind, arrived)

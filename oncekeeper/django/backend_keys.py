@@ -9,6 +9,7 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
+from itertools import chain, repeat
 from typing import Any, get_type_hints
 
 import msgspec
@@ -34,13 +35,8 @@ def as_declared(
 ) -> tuple[list[Any], dict[str, Any]]:
     """Returns the arguments with the keys that the hints of the task's function declare."""
     positional, named = _parameters(task.func, task.takes_context)
-    return (
-        [
-            _keyed(each, positional[at] if at < len(positional) else named["*"])
-            for at, each in enumerate(args)
-        ],
-        {name: _keyed(each, named.get(name, named["**"])) for name, each in kwargs.items()},
-    )
+    by_position = list(map(_keyed, args, chain(positional, repeat(named["*"]))))
+    return by_position, {name: _keyed(each, named.get(name, named["**"])) for name, each in kwargs.items()}
 
 
 @cache

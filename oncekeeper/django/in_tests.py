@@ -10,7 +10,7 @@ from typing import Any
 from asgiref.sync import AsyncToSync
 from django.db import Error, connections
 
-from oncekeeper.django.loops import off_the_loop
+from oncekeeper.django.loops import djangos_executor, off_the_loop
 
 
 @contextmanager
@@ -52,9 +52,7 @@ def with_connections_of_test() -> Iterator[None]:
         for each in lent:
             each.inc_thread_sharing()
             undo.callback(each.dec_thread_sharing)
-        undo.callback(
-            setattr, AsyncToSync.executors, "current", getattr(AsyncToSync.executors, "current", None)
-        )
+        undo.callback(setattr, AsyncToSync.executors, "current", djangos_executor())
         # sync_to_async prefers this executor to all others.
         AsyncToSync.executors.current = undo.enter_context(ThreadPoolExecutor(1, "", _adopt, (lent,)))
         yield

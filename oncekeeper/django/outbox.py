@@ -14,7 +14,7 @@ from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from asgiref.sync import AsyncToSync, sync_to_async
+from asgiref.sync import sync_to_async
 from django.db import connections, transaction
 
 from oncekeeper.databases import DatabaseOutbox, RowClient, insert_rows, running_task
@@ -42,7 +42,7 @@ class DjangoOutbox(DatabaseOutbox):
 
     def transaction_here(self, submit_now: bool) -> object | None:
         # Inside of async_to_sync, the thread that called it has the transaction.
-        is_inside = running_task() is not None and getattr(AsyncToSync.executors, "current", None)
+        is_inside = running_task() is not None and djangos_executor()
         if in_djangos_thread(self._open_transaction) if is_inside else self._open_transaction():
             return None if submit_now and (running_task() or not is_testing()) else _HERE
         return _HERE if self.databases and running_task() is None else None

@@ -50,14 +50,12 @@ class Source(NamedTuple):
         """Returns the keys by their ids, in their order. Raises LogUnusable, which says what to do."""
         try:
             return parse_keys(getattr(self, f"_from_{self.kind}")())
-        except (OSError, ValueError, subprocess.SubprocessError) as error:
-            # Not the whole error of a command: it may have printed a secret.
+        except (OSError, ValueError) as error:
             text = error.strerror if isinstance(error, OSError) else str(error)
-            if isinstance(error, subprocess.SubprocessError):
-                text = (
-                    "it did not end well" if isinstance(error, subprocess.CalledProcessError) else "it hangs"
-                )
-            raise LogUnusable(f"encryption_keys={self}: {text}") from None
+        except subprocess.SubprocessError as error:
+            # Not the whole error of a command: it may have printed a secret.
+            text = "it did not end well" if isinstance(error, subprocess.CalledProcessError) else "it hangs"
+        raise LogUnusable(f"encryption_keys={self}: {text}") from None
 
     def _from_file(self) -> str:
         with open(self.value, "rb") as file:

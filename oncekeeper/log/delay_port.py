@@ -17,7 +17,7 @@ The store is a part of the log. So the next owner of a partition finds all tasks
 
 Tasks of a paused queue wait here, too, until the queue is resumed. Instead of a due time, such a row has a number
 that is made from the queue's name (``when_resumed``). So the store needs no special rule for them. The same is true
-of tasks that wait until other tasks were executed (``when_executed``), or for a place for their value
+of tasks that wait until other tasks were executed (``when_executed``), or for a permit for their value
 (``when_admitted``).
 """
 
@@ -31,7 +31,7 @@ from typing import Protocol, runtime_checkable
 
 import msgspec
 
-from oncekeeper.dedup.ids import TaskId
+from oncekeeper.dedup.ids import TaskId, joined
 from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.log.items import PAGE_BYTES, Appended, Fetched, Undecodable, bytes_of
 from oncekeeper.message.envelope import ENQUEUED, THENS, TaskBatch
@@ -48,7 +48,7 @@ WHEN_EXECUTED_MS = WHEN_RESUMED_MS + (1 << 46)
 """Due times from this number on (the year 8659) mean "when another task was executed". All of them are before the
 year 10000, because a message must be able to name them."""
 WHEN_ADMITTED_MS = WHEN_EXECUTED_MS + (1 << 41)
-"""Due times from this number on (the year 8729) mean "when the ledger has a place for the task's value"."""
+"""Due times from this number on (the year 8729) mean "when the ledger has a permit for the task's value"."""
 SHELF_NUMBERS = 1 << 40
 """The values of one handler, or of one order, have numbers in one range of this size. There are 32 such ranges."""
 
@@ -303,18 +303,10 @@ def enqueued(batch: TaskBatch, due_ms: int = 0) -> TaskBatch:
 
 def gathered(places: Iterable[LogPosition]) -> list[LogPosition]:
     """Returns the same places in order. Neighbouring and overlapping ones are joined."""
-    joined: list[LogPosition] = []
-    for place in sorted(places, key=lambda place: (place.partition, place.offset)):
-        if joined and joined[-1].partition == place.partition:
-            last = joined[-1]
-            end = last.offset + last.count
-            if place.offset <= end:
-                joined[-1] = LogPosition(
-                    last.partition, last.offset, max(end, place.offset + place.count) - last.offset
-                )
-                continue
-        joined.append(place)
-    return joined
+    runs: dict[int, list[tuple[int, int]]] = {}
+    for place in places:
+        runs.setdefault(place.partition, []).append((place.offset, place.count))
+    return [LogPosition(partition, *run) for partition in sorted(runs) for run in joined(runs[partition])]
 
 
 def after_in(partition: int, after: Delayed | None) -> tuple[int, int]:

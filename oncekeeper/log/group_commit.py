@@ -81,7 +81,8 @@ def _store(log: TaskLog, keyed: KeyedLog | None, group: dict[int, Batches], done
         if known is None:
             done.outcomes[at] = None if any(batch.keys for batch in submit) else 0
         else:
-            done.outcomes[at] = len(known.intersection(_keys(submit))) if known else 0
+            keys = [key for batch in submit for key in batch.ids.keys] if known else ()
+            done.outcomes[at] = len(known.intersection(keys))
 
 
 def _hits_all(error: Exception) -> bool:
@@ -105,7 +106,3 @@ def _is_refused(log: KeyedLog, submit: Batches) -> bool:
     except (KeyConflict, LogUnusable):
         return True
     return False
-
-
-def _keys(submit: Batches) -> Iterator[bytes]:
-    return (key for batch in submit for key in batch.ids.keys)

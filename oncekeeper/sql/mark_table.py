@@ -32,13 +32,12 @@ def cluster_of_marks() -> str:
     return find_cluster().cluster_id if cluster_in_environment() else ""
 
 
-class MarkTable:
+class MarkTable(NamedTuple):
     """The statements on the marks of one cluster. ``name``: the table's, as SQL quotes it."""
 
-    def __init__(self, name: str, dialect: str, cluster: str) -> None:
-        self.name = name
-        self.dialect = dialect
-        self.cluster = cluster
+    name: str
+    dialect: str
+    cluster: str
 
     def insert(self, execute: Execute, task: CurrentTask) -> None:
         """Raises the library's IntegrityError if the task has a mark. Waits for a transaction that has inserted

@@ -29,9 +29,8 @@ import re
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
-from contextvars import ContextVar, Token
+from contextvars import ContextVar
 from functools import partial
-from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import sqlalchemy as sa
@@ -47,7 +46,7 @@ from oncekeeper.handlers import Found, Handler
 from oncekeeper.sql import transactions
 from oncekeeper.sql.database import DIALECTS, Execute
 from oncekeeper.sql.engines import create_table, executor, inner, is_autocommit, opened, with_own_pool
-from oncekeeper.sql.mark_table import MarkedRun, MarkTable, StandingMark, cluster_of_marks
+from oncekeeper.sql.mark_table import MarkedRun, MarkTable, cluster_of_marks
 from oncekeeper.sql.witness import Witness
 from oncekeeper.submits.owned import Submit
 
@@ -205,7 +204,7 @@ class SqlMarks:
     def _ask(self, task: CurrentTask, engine: sa.Engine) -> bool | None:
         self._prepare(engine)
         with engine.connect() as connection:
-            if (mark := self._standing(connection, task)) is not None:
+            if (mark := self._marks.standing(executor(connection), task)) is not None:
                 return None if mark.partial else True
             connection.rollback()
             # Call begin() before our own BEGIN IMMEDIATE. The application may have a "begin" listener that sends a
@@ -215,7 +214,7 @@ class SqlMarks:
             if self._sqlite:
                 self._begin_immediate(connection)
             try:
-                self._insert(connection, task)
+                self._marks.insert(executor(connection), task)
             except IntegrityError:
                 return True  # the dead worker's transaction was still open, and has committed now
             finally:
@@ -281,12 +280,6 @@ class SqlMarks:
 
         return execute
 
-    def _insert(self, connection: sa.Connection, task: CurrentTask) -> None:
-        self._marks.insert(executor(connection), task)
-
-    def _standing(self, connection: sa.Connection, task: CurrentTask) -> StandingMark | None:
-        return self._marks.standing(executor(connection), task)
-
     @property
     def _marks(self) -> MarkTable:
         dialect = self._engine.dialect
@@ -346,7 +339,7 @@ class SqlMarks:
         transaction.has_written = True
         try:
             transactions.take_from_block(owned)
-            self._insert(connection, recording.task)
+            self._marks.insert(executor(connection), recording.task)
             submits = owned.committing(transaction)
             transactions.update_notes(owned)
             in_outbox = self.put_owned(connection, submits) if submits and self.put_owned is not None else []
@@ -379,7 +372,7 @@ class SqlMarks:
             # the effect counts as all of it.
             self._marks.set_partial(executor(connection), recording.task, True)
             lent.dbapi_connection.commit()
-        mark = self._standing(connection, recording.task)
+        mark = self._marks.standing(executor(connection), recording.task)
         lent.rollback()
         if mark is not None and mark.partial:
             return SecondTransaction(
@@ -421,15 +414,7 @@ class SqlMarks:
 
     # --- SQLite -----------------------------------------------------------------------------------------------
 
-    def _before_execute(
-        self,
-        connection: sa.Connection,
-        cursor: Any,
-        statement: str,
-        parameters: Any,
-        context: Any,
-        executemany: bool,
-    ) -> None:
+    def _before_execute(self, connection: sa.Connection, cursor: Any, statement: str, *_: Any) -> None:
         """Begins the transaction before the handler's first statement, with BEGIN IMMEDIATE.
 
         The driver would begin it only before the first write, and deferred. Then other writers could change what
@@ -483,7 +468,6 @@ class _Recording(MarkedRun):
         self.is_prepared = not marks.is_async
         self.lock_holder: Any = None  # SQLite: the connection that holds the write lock
         self.sessions: weakref.WeakSet[Session] = weakref.WeakSet()
-        self._token: Token[_Recording | None] | None = None
 
     def __enter__(self) -> _Recording:
         self._token = _recording.set(self)
@@ -491,11 +475,8 @@ class _Recording(MarkedRun):
         self.owned.needs_keys = self.marks.put_owned is not None
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        if self._token is not None:
-            _recording.reset(self._token)
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        _recording.reset(self._token)
         self._close_sessions()
         if error is None and self.has_no_mark:
             self.note = self.marks.unmarked(self.task)

@@ -137,12 +137,12 @@ class DatabaseOutbox:
 
     # --- what people see --------------------------------------------------------------------------------------
 
-    def look(self) -> OutboxLook:
+    def survey(self) -> OutboxLook:
         """Returns what waits in the tables, also of other applications. Call it in a thread of its own."""
         found: list[OutboxRows] = []
         try:
             for table in self._tables:
-                found += table.look()
+                found += table.oldest_rows()
             numbers = tuple(table.numbers() for table in self._tables)
         except Exception as error:  # noqa: BLE001 - whatever the driver raises, the node shows it
             return OutboxLook(trouble=first_line(str(error)), is_unknown=True)

@@ -147,7 +147,7 @@ class OutboxTable:
                     return rows
         return rows
 
-    def look(self) -> Iterator[OutboxRows]:
+    def oldest_rows(self) -> Iterator[OutboxRows]:
         alike: dict[tuple[str, bool], list[tuple[int, str, str, str]]] = {}
         for number, app, handler, key, refused in self.database.read(_OLDEST, {}):
             app = app.removesuffix(FLOW).removesuffix(DEPENDENT).removesuffix(GROUP)

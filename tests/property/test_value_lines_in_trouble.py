@@ -227,7 +227,7 @@ def test_kafka_is_asked_for_its_end_after_a_load_has_found_rows_that_were_not_re
     effects = DelayEffects(
         log, SimpleNamespace(run=run), None, None, crash, {}, fed.append, asyncio.run, None
     )
-    effects.look(m.LoadLines(row.partition, 1, (LineWanted(row.line, 0, 16),), 16, None, read_to))
+    effects.read(m.LoadLines(row.partition, 1, (LineWanted(row.line, 0, 16),), 16, None, read_to))
     assert [([each for each, _ in event.found], event.log_end) for event in fed] == [([row], log_end)]
 
 

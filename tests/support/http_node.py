@@ -37,7 +37,7 @@ from oncekeeper.node.history.model import TaskOutput, recorded
 from oncekeeper.node.history.postgres import HistoryDatabase
 from oncekeeper.node.history.store import HistoryStore
 from oncekeeper.node.http.server import HttpServer
-from oncekeeper.node.leader.task_requeuer import Verdicts, append_again
+from oncekeeper.node.leader.task_requeuer import append_again, sort_parked
 from oncekeeper.node.pools.events import HandlerStats
 from oncekeeper.node.pools.pulled import PulledTasks
 from oncekeeper.node.telemetry.activity import TaskActivity
@@ -125,7 +125,6 @@ class FakeNode:
         self.append_raises: Exception | None = None
         self.before_report: Callable[[], object] = lambda: None
         self.takes_work = True
-        self.log_keep_ms = 86_400_000
         self.deploys: Any = None
         self.counts = NodeCounts()
         self.caches: dict[type, Any] = {}
@@ -277,7 +276,7 @@ class FakeNode:
         """What node/leader/task_requeuer.py does on the leader."""
         for kind in ("dead", "suspect"):
             page = [task for _, task in self.log.parked(kind, 0, 100)]
-            again, drop = Verdicts(self.ledger).split(page)
+            again, drop = sort_parked(self.ledger, page)
             append_again(self.log, again, lambda partitions: None)
             self.log.drop_parked(drop)
 

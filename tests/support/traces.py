@@ -31,7 +31,7 @@ from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import duration_ms
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.leader.schedule_firer import ScheduleFirer
-from oncekeeper.node.leader.task_requeuer import Verdicts, append_again
+from oncekeeper.node.leader.task_requeuer import append_again, sort_parked
 from oncekeeper.node.operations.cancel_and_retry import _park
 from oncekeeper.raft.ledger import commands as c
 from oncekeeper.raft.ledger.ledger import Ledger, LedgerSettings
@@ -361,7 +361,7 @@ class Story(World):
     def _requeue(self) -> None:
         """The leader appends again what was parked and may run now (node/leader/task_requeuer.py)."""
         parked = [task for kind in ("dead", "suspect") for _, task in self.log.parked(kind, 0, 100)]
-        again, drop = Verdicts(self.ledger).split(parked)
+        again, drop = sort_parked(self.ledger, parked)
         append_again(self.log, again, lambda partitions: self._wake())
         self.log.drop_parked(drop)
 

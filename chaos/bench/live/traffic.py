@@ -7,6 +7,7 @@ whole machine. So they include the programs, the kernel and every server, and ar
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import select
@@ -20,6 +21,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import IO
+
+from attrs import define
 
 from oncekeeper.chaos.bench.counting import Inexact
 from oncekeeper.chaos.bench.effect_files import START
@@ -40,30 +43,24 @@ CALM_S, CALM_SHARE, CALM_S_MAX = 0.2, 0.15, 5.0
 Figures = dict[str, float]
 
 
+@define(eq=False, slots=False)
 class LiveTraffic:
     """``python`` runs the programs, which submit through ``module`` (see producer.py). ``roots`` returns the pids
     of the system's servers, without those of their children. ``roots`` raises an error if a server has ended, so we
     keep calling it while we wait."""
 
-    def __init__(
-        self,
-        python: str | Path,
-        module: str,
-        environment: Mapping[str, str],
-        effects: Path,
-        roots: Callable[[], Iterable[int]],
-        stall_s: float = STALL_S_MAX,
-    ) -> None:
-        self._command = [str(python), "-P", str(PRODUCER)]
-        self._module = module
-        self._environment = environment
-        self._effects = effects
-        self._roots = roots
-        self._stall_s = stall_s
-        self._senders = 0
-        self.submitted = 0
-        """How many tasks all runs have submitted."""
-        effects.touch()
+    _python: str | Path
+    _module: str
+    _environment: Mapping[str, str]
+    _effects: Path
+    _roots: Callable[[], Iterable[int]]
+    _stall_s: float = STALL_S_MAX
+    submitted = 0
+    """How many tasks all runs have submitted."""
+
+    def __attrs_post_init__(self) -> None:
+        self._firsts = itertools.count(SENDER_TASKS_MAX, SENDER_TASKS_MAX)
+        self._effects.touch()
 
     def at_rest(self) -> Figures:
         """Returns the memory of all processes of the system, after it has run one task."""
@@ -95,14 +92,13 @@ class LiveTraffic:
         the programs submit; the rate is then measured from the first effect. ``variables`` are added to the
         programs' environment.
         """
-        firsts = [[self._new_sender() for _ in range(case.senders)] for _ in range(case.programs)]
+        firsts = [[next(self._firsts) for _ in range(case.senders)] for _ in range(case.programs)]
         warming = [first for each in firsts for first in each]
         with tempfile.TemporaryDirectory(prefix="programs-", dir=self._effects.parent) as folder:
             orders = {"module": self._module, "folder": folder, "firsts": firsts, "seconds": seconds}
             orders |= {"per_s": case.per_s, "is_async": case.is_async, "way": case.way}
-            with _programs(
-                [*self._command, json.dumps(orders)], {**self._environment, **(variables or {})}
-            ) as run:
+            command = [str(self._python), "-P", str(PRODUCER), json.dumps(orders)]
+            with _programs(command, {**self._environment, **(variables or {})}) as run:
                 run.hear(case.programs, 0, self._roots)
                 self._take(warming)
                 with holding or nullcontext():
@@ -130,10 +126,6 @@ class LiveTraffic:
     def check_total(self) -> None:
         """Raises Inexact if a task took effect again after its run had ended."""
         self._take([])
-
-    def _new_sender(self) -> int:
-        self._senders += 1
-        return self._senders * SENDER_TASKS_MAX
 
     def _cpu_s(self) -> float:
         total = 0.0
@@ -190,7 +182,7 @@ class _Programs:
         self._process, self._input, self._output = process, process.stdin, process.stdout
         self._errors = errors
 
-    def hear(self, programs: int, seconds: float, look: Callable[[], object]) -> int:
+    def hear(self, programs: int, seconds: float, check: Callable[[], object]) -> int:
         """Waits for a line of each program, and returns the sum of their numbers."""
         deadline = time.monotonic() + seconds + ANSWER_S_MAX
         said = b""
@@ -200,7 +192,7 @@ class _Programs:
             if select.select([self._output], [], [], 0.5)[0]:
                 said += os.read(self._output.fileno(), 4096)
             else:
-                look()
+                check()
         return sum(map(int, said.split()))
 
     def go(self, programs: int) -> None:

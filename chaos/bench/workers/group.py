@@ -128,13 +128,8 @@ def _no_ops(plan: BenchPlan, nodes: BenchNodes) -> BenchRow:
 
 def _stand_ins(plan: BenchPlan, nodes: BenchNodes, alone: Mapping[str, float]) -> Iterator[BenchRow]:
     output = Path(plan.home, "stand-ins.log")
-    command = [
-        sys.executable,
-        "-P",
-        "-m",
-        stand_ins.__name__,
-        *map(str, (plan.stand_ins, THREADS, os.getpid())),
-    ]
+    arguments = map(str, (plan.stand_ins, THREADS, os.getpid()))
+    command = [sys.executable, "-P", "-m", stand_ins.__name__, *arguments]
     process = spawn(command, output, env=worker_environment(nodes.cluster))
 
     def are_ready() -> bool:

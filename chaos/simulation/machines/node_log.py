@@ -39,7 +39,7 @@ class NodeLog(NearLog):
         delay_s = self._world.read_s_max * self._world.random.random()
         self._process.loop.call_later(delay_s, super().read, wanted, answer, failed)
 
-    async def look(self, work: Callable[[Any], T]) -> T:
+    async def query(self, work: Callable[[Any], T]) -> T:
         return await self.run(work)
 
     async def run(self, work: Callable[[Any], T]) -> T:

@@ -12,7 +12,7 @@ from oncekeeper.chaos.simulation.world import NodeIncarnation, World
 from oncekeeper.node.api import PeerAnswer, PeerUnreachable
 from oncekeeper.node.links import LinkBroken
 from oncekeeper.node.local_api import LocalNodeApi
-from oncekeeper.node.operations.reschedule import forget_fetched
+from oncekeeper.node.operations.reschedule import ANSWER_PEER_MS
 
 
 async def ask(
@@ -87,5 +87,5 @@ async def _route(peer: NodeIncarnation, path: str, body: Any) -> PeerAnswer:
         index, members = LocalNodeApi(peer.node).heard_members
         return PeerAnswer(200, {"index": index, "members": msgspec.to_builtins(members)})
     assert path == "/v1/delays/changed", path
-    clear = await forget_fetched(LocalNodeApi(peer.node), frozenset(body["partitions"]))
+    clear = await peer.node.delays.changed(frozenset(body["partitions"]), ANSWER_PEER_MS)
     return PeerAnswer(200, {"clear": clear})

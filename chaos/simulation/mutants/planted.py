@@ -407,8 +407,8 @@ PLANTS = (
         "forgotten-means-free",
         "a parked task that the ledger has forgotten is appended again, as if somebody had revived it",
         edit(
-            task_requeuer.Verdicts,
-            "split",
+            task_requeuer,
+            "sort_parked",
             'if standing.state == "waiting" and standing.why in FREED:',
             'if standing.state in ("new", "waiting"):',
         ),

@@ -32,7 +32,7 @@ from oncekeeper.node.coordinator.waiting.dependents import look_before
 from oncekeeper.node.coordinator.waiting.flows import Flows, flow_of
 from oncekeeper.node.telemetry.stall import Stall
 from oncekeeper.node.views.task.dependencies import Dependencies
-from oncekeeper.node.views.task.state import state_in_log
+from oncekeeper.node.views.task.state import first_that_is, state_in_log
 from oncekeeper.raft.ledger.commands import Outcome
 
 ROWS = 4_096
@@ -92,7 +92,8 @@ class BlockedTasks:
             before = before_as_walked(walked, flow.if_fails, batch.ids)
         else:
             return self.stalls.get(first.due_ms)
-        example = _first_open(node, batch)
+        # A cancel that was cut short leaves its task in the row.
+        example = first_that_is(node.ledger, batch.ids, Outcome.NEW, Outcome.EARLY)
         awaited = before.awaited
         if awaited is None or example is None:
             return None
@@ -131,16 +132,6 @@ class BlockedTasks:
         self._followed.add(awaited)
         self._to_follow -= 1
         return await Dependencies(node).ends_in_circle(awaited)
-
-
-def _first_open(node: LedgerAndLog, batch: TaskBatch) -> TaskId | None:
-    """Returns the first task that still waits. A cancel that was cut short leaves its task in the row."""
-    at = 0
-    for span in node.ledger.classify(batch.ids):
-        if span.outcome in (Outcome.NEW, Outcome.EARLY):
-            return next(iter(batch.ids.part(at, 1)))
-        at += span.count
-    return None
 
 
 def _page(log: TaskLog, partitions: Sequence[int], from_ms: int) -> tuple[list[_Waiting], int]:

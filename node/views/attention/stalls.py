@@ -30,7 +30,7 @@ from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, S
 from typing import NamedTuple
 
 import msgspec
-from attrs import Factory, define, field
+from attrs import define, field
 
 from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.errors import LogUnusable
@@ -112,12 +112,10 @@ class StallWatch:
     _firsts_before: frozenset[tuple[int, int] | Delayed] = field(default=frozenset(), init=False)
     """Where the first tasks in the log were at the last scan."""
     _blocked: BlockedTasks = field(factory=BlockedTasks, init=False)
-    _held: HeldValues = field(
-        default=Factory(
-            lambda self: HeldValues(self._node, self._stall_ms, self._shows_values), takes_self=True
-        ),
-        init=False,
-    )
+    _held: HeldValues = field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self._held = HeldValues(self._node, self._stall_ms, self._shows_values)
 
     async def run(self, now_ms: Callable[[], int], wall_ms: Callable[[], int]) -> None:
         while True:
@@ -331,11 +329,8 @@ _NOT_OF_EXAMPLE = OF_VALUES | {"ttr"}
 def _name_of(piece: TaskSlice) -> tuple[str, str, SliceState]:
     """Returns the name of the group for tasks in memory. CLAIMING counts as READY, because a node that asks for a
     claim again and again makes no progress."""
-    return (
-        piece.batch.queue,
-        piece.batch.handler,
-        SliceState.READY if piece.state is SliceState.CLAIMING else piece.state,
-    )
+    state = SliceState.READY if piece.state is SliceState.CLAIMING else piece.state
+    return piece.batch.queue, piece.batch.handler, state
 
 
 def _overlaps(piece: TaskSlice, of_its_partition: Iterable[TaskSlice]) -> bool:

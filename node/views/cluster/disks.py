@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Mapping
+import shutil
 from contextlib import suppress
 
 import msgspec
@@ -20,18 +20,11 @@ LOW_BYTES = 10 << 30
 
 async def disks(node: NodeApi) -> dict[str, tuple[int, int]]:
     """Returns for each use of a disk how many bytes are free, and the size of the file system."""
-    paths = node.counts.disks
-    return await asyncio.to_thread(_measure, paths) if paths else {}
-
-
-def _measure(paths: Mapping[str, str]) -> dict[str, tuple[int, int]]:
     found = {}
-    for use, path in paths.items():
-        try:
-            disk = os.statvfs(path)
-        except OSError:
-            continue  # the node says elsewhere that it cannot use its directory
-        found[use] = disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize
+    for use, path in node.counts.disks.items():
+        with suppress(OSError):  # the node says elsewhere that it cannot use its directory
+            disk = await asyncio.to_thread(shutil.disk_usage, path)
+            found[use] = disk.free, disk.total
     return found
 
 

@@ -79,11 +79,11 @@ def _of_tasks(node: NodeApi, status: LocalStatus) -> Found:
     }
     stats = {name: node.handler_stats.get(name) or HandlerStats() for name in handlers}
     queues = {info.queue for info in handlers.values()} | set(node.ledger.queues)
+    merging = (name for name, info in handlers.items() if (rule := parse_rule(info.per)) and rule.merges)
     unserved = unserved_queues(node, set(status.unserved))
     return {
         "attempts_total": none_yet | counts.attempts,
-        "tasks_merged_total": {name: 0 for name, info in handlers.items() if _merges(info.per)}
-        | counts.merged,
+        "tasks_merged_total": dict.fromkeys(merging, 0) | counts.merged,
         "killed_at_ttr_total": {name: each.killed for name, each in stats.items()},
         "task_duration_seconds": {name: each.durations for name, each in stats.items()},
         "task_lateness_seconds": counts.lateness,
@@ -97,10 +97,6 @@ def _of_tasks(node: NodeApi, status: LocalStatus) -> Found:
             counts.queue(name): int(name in unserved) for name in sorted(queues.union(unserved))
         },
     }
-
-
-def _merges(per: str) -> bool:
-    return (rule := parse_rule(per)) is not None and rule.merges
 
 
 def _of_remote_workers(node: NodeApi, status: LocalStatus) -> Found:

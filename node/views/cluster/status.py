@@ -70,15 +70,13 @@ class Merged(msgspec.Struct, frozen=True):
 
 
 def merge(reports: list[LocalStatus]) -> Merged:
-    owners: dict[int, LocalStatus] = {}
-    views: dict[int, PartitionStatus] = {}
-    contested: set[int] = set()
+    merged = Merged({}, {}, set())
     for report in sorted(reports, key=lambda each: each.applied_index):
         for view in report.partitions:
-            if view.partition in views:
-                contested.add(view.partition)
-            owners[view.partition], views[view.partition] = report, view
-    return Merged(owners, views, contested)
+            if view.partition in merged.views:
+                merged.contested.add(view.partition)
+            merged.owners[view.partition], merged.views[view.partition] = report, view
+    return merged
 
 
 class PartitionRow(msgspec.Struct, kw_only=True):

@@ -14,6 +14,7 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Mapping
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from oncekeeper.dedup.claims import cut
@@ -56,12 +57,12 @@ class CensusGroup(NamedTuple):
     reason: Reason
 
 
+@dataclass
 class Census:
-    def __init__(self) -> None:
-        self.groups: Counter[CensusGroup] = Counter()
-        self.is_whole = True
-        self.entries = 0
-        """How much work it was."""
+    groups: Counter[CensusGroup] = field(default_factory=Counter)
+    is_whole: bool = True
+    entries: int = 0
+    """How much work it was."""
 
     def count(self, **having: object) -> int:
         """Returns how many tasks are in the groups whose fields have these values."""

@@ -13,6 +13,7 @@ from oncekeeper.log.delay_port import WHEN_ADMITTED_MS, Delayed, fetch_heads
 from oncekeeper.log.pages import EVER_MS
 from oncekeeper.log.port import Fetched, TaskLog
 from oncekeeper.node.api import NodeApi, PartitionStatus, cache_of
+from oncekeeper.node.views.task.state import by_outcome
 from oncekeeper.raft.ledger.commands import Outcome
 from oncekeeper.raft.ledger.ledger import Ledger
 
@@ -99,24 +100,16 @@ def by_queue(ledger: Ledger, found: Iterable[Fetched], now_ms: int) -> dict[str,
         batch = item.batch
         # Tasks that wait for others are not late.
         since = _since_ms(item)
-        if (
-            not batch.after
-            and since <= min(now_ms, oldest.get(batch.queue, now_ms))
-            and _is_new(ledger, item)
-        ):
+        is_older = since <= min(now_ms, oldest.get(batch.queue, now_ms))
+        if not batch.after and is_older and _is_new(ledger, item):
             oldest[batch.queue] = since
     return oldest
 
 
 def _is_new(ledger: Ledger, item: Fetched) -> bool:
     """Whether one of these tasks was never claimed. Others may wait for their next attempt, or run."""
-    at = 0
-    for span in ledger.classify(item.batch.ids):
-        if span.outcome is Outcome.UNALLOCATED:
-            return True  # the ledger here may be behind the log
-        if span.outcome is Outcome.NEW:
-            (first,) = item.batch.part(at, 1).ids
-            if ledger.describe(first).state == "new":
-                return True
-        at += span.count
-    return False
+    return any(
+        outcome is Outcome.UNALLOCATED  # the ledger here may be behind the log
+        or (outcome is Outcome.NEW and ledger.describe(next(iter(part))).state == "new")
+        for part, outcome in by_outcome(ledger, item.batch.ids)
+    )

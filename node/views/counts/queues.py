@@ -88,7 +88,8 @@ async def list_queues(node: NodeApi, local: bool = False, counts: bool = True) -
                 known.add(row["queue"])
             if (ms_ago := row.get("oldest_ms_ago")) is not None:  # release 107214b7 lacks this field
                 oldest[row["queue"]] = max(ms_ago, oldest.get(row["queue"], 0))
-    kept, paused = await _counted(node, now_ms) if counts and not local else (_nothing(now_ms), {})
+    counted = await _counted(node, now_ms) if counts and not local else None
+    kept, paused = counted or (_Kept(now_ms, Census(is_whole=False)), {})
     census = kept.census
     known.update(group.queue for group in census.groups)
     rows = []
@@ -114,13 +115,7 @@ async def list_queues(node: NodeApi, local: bool = False, counts: bool = True) -
     return QueuesAnswer(rows, not census.is_whole, max(0, now_ms - kept.at_ms))
 
 
-def _nothing(now_ms: int) -> _Kept:
-    census = Census()
-    census.is_whole = False
-    return _Kept(now_ms, census)
-
-
-async def _counted(node: NodeApi, now_ms: int) -> tuple[_Kept, dict[str, int]]:
+async def _counted(node: NodeApi, now_ms: int) -> tuple[_Kept, dict[str, int]] | None:
     """Returns a census. If it is not whole, returns also how many tasks of each paused queue the store has."""
     try:
         at = await node.with_log(positions_of)
@@ -131,7 +126,7 @@ async def _counted(node: NodeApi, now_ms: int) -> tuple[_Kept, dict[str, int]]:
             for name in queues
         }
     except LogUnusable:
-        return _nothing(now_ms), {}  # the node says elsewhere what is wrong with its log
+        return None  # the node says elsewhere what is wrong with its log
 
 
 async def _census(node: NodeApi, at: Positions, now_ms: int) -> _Kept:

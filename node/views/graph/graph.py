@@ -246,7 +246,7 @@ def _gaps_of_search(scan: FoundRelations) -> Iterator[str]:
 
 
 def _gaps_of_task(node: NodeApi, facts: Facts, scan: FoundRelations) -> Iterator[str]:
-    if scan.has_holes and _first_ms(facts) <= facts.now_ms - node.log_keep_ms:
+    if scan.has_holes and _first_ms(facts) <= facts.now_ms - node.identity.log_keep_ms:
         yield "The log has deleted tasks of that time (log_keep_ms), so some may be missing."
     spans = [(each.claimed_ms, each.ended_ms or facts.now_ms) for each in facts.attempts if each.claimed_ms]
     if facts.state != ShownState.WAITING and (

@@ -12,7 +12,7 @@ from msgspec import Meta
 
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import Faults, NodeApi, ask_all, faults_of
-from oncekeeper.node.history.model import GAVE_UP, Attempt, CauseHour, TaskFilter
+from oncekeeper.node.history.model import GAVE_UP, CauseHour, TaskFilter
 from oncekeeper.node.views.task.state import is_dead_since
 from oncekeeper.node.views.task.texts import when
 
@@ -61,8 +61,8 @@ class ErrorsAnswer(msgspec.Struct):
 
 
 async def failures(node: NodeApi, hours: int, limit: int) -> ErrorsAnswer:
-    since_ms = _since_ms(hours)
-    own = await _local(node, since_ms)
+    since_ms = first_hour_ms(hours)
+    own = await own_failures(node, since_ms)
     answers, silent = await ask_all(node, f"/v1/errors?local=1&hours={hours}", LocalCauses)
     rows = _united([own, *answers.values()], since_ms, hours)
     if sum(row.dead for row in rows) >= node.ledger.counts().dead:
@@ -71,15 +71,11 @@ async def failures(node: NodeApi, hours: int, limit: int) -> ErrorsAnswer:
     return ErrorsAnswer(rows[:limit], sorted(silent), faults_of(silent))
 
 
-async def own_failures(node: NodeApi, hours: int) -> LocalCauses:
-    return await _local(node, _since_ms(hours))
-
-
-def _since_ms(hours: int) -> int:
+def first_hour_ms(hours: int) -> int:
     return (wall_ms() // HOUR_MS - (hours - 1)) * HOUR_MS
 
 
-async def _local(node: NodeApi, since_ms: int) -> LocalCauses:
+async def own_failures(node: NodeApi, since_ms: int) -> LocalCauses:
     hours = await asyncio.to_thread(node.records.cause_hours, since_ms)
     gave_up: Counter[str] = Counter()
     for hour in hours:
@@ -89,7 +85,8 @@ async def _local(node: NodeApi, since_ms: int) -> LocalCauses:
     left = LOOKED_AT_MAX
     # A cause with very many tasks comes last, so that all others are still counted exactly.
     for cause in sorted(gave_up, key=lambda one: gave_up[one]):
-        ended = await asyncio.to_thread(_gave_up, node, cause, left) if left else []
+        wanted = TaskFilter(GAVE_UP, cause=cause)
+        ended = (await asyncio.to_thread(node.records.search, wanted, left)).attempts if left else ()
         left -= len(ended)
         still = [each for each in ended if is_dead_since(node.ledger, next(iter(each.ids)), each.fence)]
         first_ms = min((each.ended_ms for each in still), default=0)
@@ -103,11 +100,6 @@ def _examples(node: NodeApi, causes: Sequence[str]) -> dict[str, str]:
     """Blocks on the disk."""
     found = ((cause, node.records.search(TaskFilter((), cause=cause), 1).attempts) for cause in causes)
     return {cause: attempts[0].error for cause, attempts in found if attempts}
-
-
-def _gave_up(node: NodeApi, cause: str, limit: int) -> Sequence[Attempt]:
-    """Returns the last attempts of the newest tasks that gave up because of this. Blocks on the disk."""
-    return node.records.search(TaskFilter(GAVE_UP, cause=cause), limit).attempts
 
 
 def _united(found: Iterable[LocalCauses], since_ms: int, hours: int) -> list[CauseRow]:

@@ -27,7 +27,7 @@ from oncekeeper.node.history.model import Cursor, NoCursor
 from oncekeeper.node.views.search.search_arguments import add_arguments
 from oncekeeper.node.views.search.search_decided import of_cancelled
 from oncekeeper.node.views.search.search_history import PagePath, of_files, of_history
-from oncekeeper.node.views.search.search_text import search_text
+from oncekeeper.node.views.search.search_text import TextSearch
 from oncekeeper.node.views.search.search_waiting import of_store_and_log
 from oncekeeper.node.views.search.suspects import find_suspects
 from oncekeeper.node.views.search.wanted_tasks import Found, TaskRow, TasksAnswer, WantedTasks
@@ -48,7 +48,7 @@ async def search(node: NodeApi, wanted: WantedTasks, path: PagePath) -> TasksAns
             400, "due_before: needs state=delayed, and takes neither error nor cause", "due_before"
         )
     if wanted.text or wanted.key:
-        return await search_text(node, wanted)
+        return await TextSearch(node, wanted).page()
     inquiry = Inquiry(node)
     has_own_error = wanted.state in ("dead", "suspect", "blocked")
     is_history = wanted.state in ("executed", "") or wanted.cause or (wanted.error and not has_own_error)

@@ -45,11 +45,7 @@ HITS_AT_ONCE = 50
 _OPEN = ("waiting", "delayed", "blocked")
 
 
-async def search_text(node: NodeApi, wanted: WantedTasks) -> TasksAnswer:
-    return await _TextSearch(node, wanted).page()
-
-
-class _TextSearch:
+class TextSearch:
     def __init__(self, node: NodeApi, wanted: WantedTasks) -> None:
         self._node, self._wanted = node, wanted
         self._terms = Terms(wanted.text, wanted.key)

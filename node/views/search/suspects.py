@@ -57,15 +57,9 @@ async def list_suspects(node: NodeApi, wanted: WantedTasks) -> SuspectsAnswer:
     inquiry = Inquiry(node)
     await inquiry.catch_up()
     rows, following = await find_suspects(inquiry, wanted)
-    counts = node.ledger.counts()
+    counts, silent = node.ledger.counts(), inquiry.silent
     return SuspectsAnswer(
-        rows,
-        following,
-        counts.suspect,
-        counts.held,
-        inquiry.is_stale,
-        sorted(inquiry.silent),
-        faults_of(inquiry.silent),
+        rows, following, counts.suspect, counts.held, inquiry.is_stale, sorted(silent), faults_of(silent)
     )
 
 

@@ -48,11 +48,8 @@ class WantedTasks(msgspec.Struct, frozen=True, kw_only=True):
 
     def fits_status(self, status: TaskStatus) -> bool:
         is_due = not self.due_before or status.due_ms <= self.due_before
-        return (
-            is_due
-            and self.state in ("", status.state, label := status.label)
-            and self.shown_as in ("", label)
-        )
+        label = status.label
+        return is_due and self.state in ("", status.state, label) and self.shown_as in ("", label)
 
 
 class TaskRow(msgspec.Struct):

@@ -60,10 +60,8 @@ async def statuses_of_group(
         known = {
             each: Circumstances() if own.if_new is ShownState.UNKNOWN else own for each, own in known.items()
         }
-    usual, now_ms = (
-        next(reversed(known.values()), Circumstances())._replace(if_new=ShownState.WAITING),
-        wall_ms(),
-    )
+    usual = next(reversed(known.values()), Circumstances())._replace(if_new=ShownState.WAITING)
+    now_ms = wall_ms()
     found = [(ids_of([each]), status_of(node.ledger, each, own, now_ms)) for each, own in known.items()]
     for part, status in statuses(node.ledger, IdSet([ids_of(known)]).others(ids), usual, now_ms):
         is_merged = status.state is ShownState.MERGED

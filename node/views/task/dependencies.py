@@ -72,11 +72,7 @@ class Dependencies:
     def reason(self, batch: TaskBatch | None) -> Reason:
         if batch is None or not batch.after or (before := self._before(batch)).awaited is None:
             return Reason.NONE
-        return (
-            Reason.DEPENDENCY | Reason.FAILED_DEPENDENCY
-            if self._failure(batch, before)
-            else Reason.DEPENDENCY
-        )
+        return Reason.DEPENDENCY | (Reason.FAILED_DEPENDENCY if self._failure(batch, before) else Reason.NONE)
 
     def failure(self, batch: TaskBatch) -> str:
         """Returns for people why the tasks are blocked; "" if they are not."""
@@ -88,9 +84,8 @@ class Dependencies:
             return None
         state = await self._state(awaited, now_ms)
         if state is ShownState.DEAD and batch.if_fails in ("run", "cancel"):
-            state = (
-                DeadEnd.FORGOTTEN
-            )  # if the ledger still knew it as dead, `if_fails` would have ended the wait
+            # If the ledger still knew it as dead, `if_fails` would have ended the wait.
+            state = DeadEnd.FORGOTTEN
         first = (await self._chain(awaited, CHAIN_MAX, scan=True))[-1] if state in PENDING else awaited
         head = (first, await self._state(first, now_ms)) if first != awaited else None
         if (flow := flow_of(batch)) is not None:

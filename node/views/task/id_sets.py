@@ -6,7 +6,7 @@ from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from typing import Generic, TypeVar
 
-from oncekeeper.dedup.ids import Ids, TaskId
+from oncekeeper.dedup.ids import Ids, TaskId, joined
 
 T = TypeVar("T")
 
@@ -18,15 +18,10 @@ class IdSet:
 
     def __init__(self, parts: Iterable[Ids]) -> None:
         parts = list(parts)
-        runs: list[tuple[int, int]] = []
-        for start, count in sorted(run for part in parts for run in part.runs):
-            if runs and start <= sum(runs[-1]):
-                runs[-1] = runs[-1][0], max(runs[-1][1], start + count - runs[-1][0])
-            else:
-                runs.append((start, count))
+        runs = joined(run for part in parts for run in part.runs)
         self._keys = dict.fromkeys(key for part in parts for key in part.keys)
         self._ends = [start + count for start, count in runs]
-        self.ids = Ids(tuple(runs), tuple(self._keys))
+        self.ids = Ids(runs, tuple(self._keys))
         self.size = len(self.ids)
 
     def __contains__(self, task_id: TaskId) -> bool:

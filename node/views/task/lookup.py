@@ -181,11 +181,8 @@ def _doubt_in_ms(node: NodeApi, task_id: TaskId) -> int:
     """Returns how soon a running task is in doubt, if its holder stays out of reach; 0 for other tasks."""
     ledger = node.ledger
     ((_, claim),) = ledger.claims(ids_of([task_id]))
-    if (
-        claim is None
-        or (holder := ledger.absent.get(claim.session) or ledger.leases.get(claim.session)) is None
-    ):
+    if claim is None or claim.session in node.reached_workers():
         return 0
-    if claim.session in node.reached_workers():
+    if (holder := ledger.absent.get(claim.session) or ledger.leases.get(claim.session)) is None:
         return 0
     return max(1, (deadline_ms(holder, claim) or holder.expires_ms) - ledger.now_ms)

@@ -13,10 +13,11 @@ from oncekeeper.log.locating import entries_of, locate
 from oncekeeper.log.port import KeyedLog, TaskLog
 from oncekeeper.node.api import ApiError, MissingAnswer, NodeApi, fresh
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent
+from oncekeeper.node.views.task.attempts import last_failure
 from oncekeeper.node.views.task.current_states import current_statuses
 from oncekeeper.node.views.task.histories import history_of_end
 from oncekeeper.node.views.task.merged_tasks import acting_for, recorded_lead
-from oncekeeper.node.views.task.state import FINAL, ShownState, ledger_state, state_in_log
+from oncekeeper.node.views.task.state import FINAL, PENDING, ShownState, ledger_state, state_in_log
 from oncekeeper.raft.ledger.value_table import LEAD_FAILED
 from oncekeeper.submits.owned_records import is_note
 
@@ -50,9 +51,8 @@ async def wait_until_ended(node: NodeApi, task_id: TaskId, wait_ms: int) -> Show
     else:
         await fresh(node)
     state = (await current_statuses(node, {task_id: message}))[task_id].state
-    return (
-        ShownState.WAITING if state is ShownState.UNKNOWN else state
-    )  # it has ended, and this replica is behind
+    # An unknown task has ended, and this replica is behind.
+    return ShownState.WAITING if state is ShownState.UNKNOWN else state
 
 
 async def _must_exist(node: NodeApi, task_id: TaskId) -> None:
@@ -69,11 +69,7 @@ async def is_unserved(node: NodeApi, task_id: TaskId) -> bool:
     def seems_so() -> bool:
         if not node.ledger.sessions or node.ledger.served_queues():
             return False
-        return ledger_state(node.ledger, task_id) in (
-            ShownState.WAITING,
-            ShownState.DELAYED,
-            ShownState.IN_DOUBT,
-        )
+        return ledger_state(node.ledger, task_id) in (*PENDING, ShownState.IN_DOUBT)
 
     if not seems_so():
         return False
@@ -117,7 +113,7 @@ def _kept_result(log: TaskLog, task_id: TaskId) -> bytes | None:
 def finished_attempt(attempts: Sequence[Attempt]) -> Attempt | None:
     """The attempt that executed the task. None if evidence settled the task and no worker reported."""
     done = [each for each in attempts if each.ending is Ending.DONE]
-    # If the session lapsed before the end, the node's report was taken as testimony. Its result is valid.
+    # If the session lapsed before the end, the node's report was taken as evidence. Its result is valid.
     done = done or [each for each in attempts if each.ending is Ending.LAPSED and not each.error]
     return done[-1] if done else None
 
@@ -129,9 +125,8 @@ def _settled_by_evidence(events: Iterable[RecordedEvent]) -> bool:
 
 async def last_error(node: NodeApi, task_id: TaskId) -> str:
     known, _ = await history_of_end(node, task_id)
-    for attempt in reversed(known.attempts):
-        if attempt.error:
-            return attempt.error
+    if failure := last_failure(known.attempts):
+        return failure.error
     parked = await node.with_log(lambda log: log.find_parked(ids_of([task_id])))
     return parked[0].reason if parked else "no reason is recorded"
 

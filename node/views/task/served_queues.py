@@ -28,12 +28,10 @@ def unserved_queues(node: NodeApi, found: Set[str]) -> list[str]:
     ``found``: the queues of tasks that wait, as far as nodes have read them. The application need not name them.
     """
     served = node.ledger.served_queues().values()
-    if not served or not all(served):
-        return []
     remote = {lease.queues for lease in node.ledger.leases.values()}
-    return (
-        sorted((declared_queues(node.handlers) | found).difference(*served, *remote)) if all(remote) else []
-    )
+    if not (served and all(served) and all(remote)):
+        return []
+    return sorted((declared_queues(node.handlers) | found).difference(*served, *remote))
 
 
 def known_queues(node: NodeApi) -> set[str]:
@@ -45,8 +43,6 @@ def known_queues(node: NodeApi) -> set[str]:
 def named_queues(node: NodeApi) -> set[str]:
     """Does ``known_queues`` without those that were only paused, because such a name may be a typing error."""
     limits = (scope.partition(":") for scope in node.ledger.limits.by_scope)
-    return {
-        "default",
-        *declared_queues(node.handlers),
-        *(name for kind, _, name in limits if kind == "queue"),
-    }
+    return (
+        {"default"} | declared_queues(node.handlers) | {name for kind, _, name in limits if kind == "queue"}
+    )

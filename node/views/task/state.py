@@ -113,9 +113,24 @@ _DECIDED = {
 }
 
 
+def by_outcome(ledger: Ledger, ids: Ids) -> Iterator[tuple[Ids, Outcome]]:
+    """Divides ``ids`` into consecutive parts, and yields each with what the ledger would answer to its claim."""
+    spans = [(span.count, span.outcome) for span in ledger.classify(ids)]
+    return ((part, outcome) for part, _, outcome in cut(ids, spans))
+
+
+def first_that_is(ledger: Ledger, ids: Ids, *outcomes: Outcome) -> TaskId | None:
+    at = 0
+    for span in ledger.classify(ids):
+        if span.outcome in outcomes:
+            return next(iter(ids.part(at, 1)))
+        at += span.count
+    return None
+
+
 def statuses(ledger: Ledger, ids: Ids, known: Circumstances, now_ms: int) -> Iterator[tuple[Ids, TaskStatus]]:
     """Divides ``ids`` into consecutive parts, and yields each with its status. ``now_ms`` is of the epoch."""
-    for part, _, outcome in cut(ids, [(span.count, span.outcome) for span in ledger.classify(ids)]):
+    for part, outcome in by_outcome(ledger, ids):
         if outcome in _DECIDED:
             yield part, TaskStatus(_DECIDED[outcome], due_ms=known.due_ms)
             continue

@@ -8,7 +8,7 @@ fact is missing, the sentence says so.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 
 from oncekeeper.dedup.ids import id_text
 from oncekeeper.message.envelope import time_text
@@ -30,7 +30,7 @@ from oncekeeper.text.words import begun, in_state, is_worker, named, span_text, 
 
 _SUSPECTED = {
     "lapsed": "its session lapsed (the node was lost, or cut off from the majority)",
-    "replaced": "it was started anew before it had settled the task",
+    "replaced": "it was restarted before it had settled the task",
     "left": "it stopped before it had settled the task, or the cluster was restored",
     "doubt": "its worker process ended in the middle of the task, or the handler said that it is in doubt",
 }
@@ -94,23 +94,19 @@ def _submission(facts: Facts) -> Iterable[str]:
         return
     key = f", under the key {facts.key!r}," if facts.key else ""
     by = f" by {facts.submitted_by}" if facts.submitted_by else ""
-    at = (
-        f" at {_time(facts.submitted_ms)}"
-        if facts.submitted_ms
-        else " at a time that its message does not tell"
-    )
+    at = _at(facts.submitted_ms) or " at a time that its message does not tell"
     yield f"{name} was submitted to {facts.handler} in queue {facts.queue}{key}{at}{by}."
     if facts.due_ms:
         yield f"It was not to start before {_time(facts.due_ms)}."
     if facts.after:
         shown = with_and(facts.after) if len(facts.after) < 10 else f"{len(facts.after)} tasks or groups"
-        yield f"It was to start when {shown} {'is' if _is_one(facts.after) else 'are'} executed."
+        verb = "is" if len(facts.after) == 1 and facts.after[0].isalnum() else "are"
+        yield f"It was to start when {shown} {verb} executed."
     if facts.places:
         spots = with_and([f"partition {place.partition} at offset {place.offset}" for place in facts.places])
         passed = all(place.passed for place in facts.places)
-        times = (
-            "" if len(facts.places) == 1 else f" {_times(len(facts.places))}, which one claim makes harmless"
-        )
+        often = "twice" if len(facts.places) == 2 else f"{len(facts.places)} times"
+        times = "" if len(facts.places) == 1 else f" {often}, which one claim makes harmless"
         verb = "has passed" if passed else "has not passed"
         it = "it" if len(facts.places) == 1 else "all of them"
         yield f"It stands in the log{times}: {spots}; the committed position {verb} {it}."
@@ -171,7 +167,7 @@ def _history(facts: Facts) -> Iterable[str]:
 
 
 def _doubted_by_recovery(event: RecordedEvent, last_before: int, now: TaskState) -> str:
-    at = f" at {_time(event.at_ms)}" if event.at_ms else ""
+    at = _at(event.at_ms)
     had = f"{named(event.node)} had claimed it" if event.fence <= last_before else "it waited in the log"
     if last_before < event.fence == now.fence and now.state == "suspect" and now.attempt > 1:
         had = f"it waited for attempt {now.attempt}, which may have been due"
@@ -183,7 +179,7 @@ def _doubted_by_recovery(event: RecordedEvent, last_before: int, now: TaskState)
 
 
 def _attempt(a: Attempt) -> Iterable[str]:
-    claimed = f" at {_time(a.claimed_ms)}" if a.claimed_ms else ""
+    claimed = _at(a.claimed_ms)
     yield f"{begun(named(a.node))} claimed it{claimed} with fence {a.fence}, for attempt {a.attempt}."
     if a.ending is Ending.RELEASED:
         yield "It never started there: the claim was given back, and the attempt does not count."
@@ -201,7 +197,7 @@ def _attempt(a: Attempt) -> Iterable[str]:
         case Ending.DEAD:
             yield f"{started}{joint} failed for good{took}: {first_line(a.error)}. It became a dead letter."
         case Ending.DOUBT:
-            when = took or (f" at {_time(a.ended_ms)}" if a.ended_ms else "")
+            when = took or _at(a.ended_ms)
             yield f"{started}{joint} was lost{when}: {first_line(a.error)}. Whether it took effect was in doubt."
         case Ending.LAPSED:
             lapsed = "the worker's lease" if is_worker(a.node) else "the node's session"
@@ -209,7 +205,7 @@ def _attempt(a: Attempt) -> Iterable[str]:
 
 
 def _event(event: RecordedEvent, told: dict[int, str]) -> Iterable[str]:
-    at = f" at {_time(event.at_ms)}" if event.at_ms else ""
+    at = _at(event.at_ms)
     match event.kind:
         case EventKind.SUSPECTED:
             holder = named(event.node)
@@ -298,11 +294,8 @@ def _now(facts: Facts) -> Iterable[str]:
         case ShownState.IN_DOUBT:
             yield from _suspect(facts)
         case ShownState.DEAD:
-            reason = (
-                f" ({first_line(facts.parked_reason)})"
-                if facts.parked == "dead" and facts.parked_reason
-                else ""
-            )
+            has_reason = facts.parked == "dead" and facts.parked_reason
+            reason = f" ({first_line(facts.parked_reason)})" if has_reason else ""
             since = (
                 f" after attempt {now.attempt}" if now.state == "dead" else ", long forgotten by the ledger"
             )
@@ -334,10 +327,6 @@ def _now(facts: Facts) -> Iterable[str]:
             yield f"{freed} {waits_for(facts.before) or ready}{paused}".strip()
         case _:
             yield "The ledger has never heard of it, and it is not in the log."
-
-
-def _is_one(after: Sequence[str]) -> bool:
-    return len(after) == 1 and after[0].isalnum()
 
 
 def waits_for(awaited: Awaited | None, blocked: str = "It is blocked: task") -> str:
@@ -388,11 +377,9 @@ def waits_for(awaited: Awaited | None, blocked: str = "It is blocked: task") -> 
 
 
 def _known(state: str) -> str:
-    return (
-        "not known: it was never submitted, or is forgotten"
-        if state == ShownState.UNKNOWN
-        else in_state(state)
-    )
+    if state == ShownState.UNKNOWN:
+        return "not known: it was never submitted, or is forgotten"
+    return in_state(state)
 
 
 def _suspect(facts: Facts) -> Iterable[str]:
@@ -402,11 +389,8 @@ def _suspect(facts: Facts) -> Iterable[str]:
         command = f"oncekeeper in-doubt resolve {id_text(facts.id)}"
         yield f"It is in doubt, and a person has to decide{why}: it waits for `{command}`."
         return
-    asked = (
-        f"{named(now.node)} has reported that it may have run"
-        if now.testified
-        else f"{named(now.node)} has not reported yet"
-    )
+    said = "has reported that it may have run" if now.testified else "has not reported yet"
+    asked = f"{named(now.node)} {said}"
     next_step = {
         "check": "the handler's check decides next",
         "rerun": "the handler's policy is to run it again",
@@ -452,5 +436,5 @@ def by_whom(who: str) -> str:
     return f" by {'a program' if name == 'http' else name}" if name else ""
 
 
-def _times(count: int) -> str:
-    return {2: "twice"}.get(count, f"{count} times")
+def _at(epoch_ms: int) -> str:
+    return f" at {_time(epoch_ms)}" if epoch_ms else ""

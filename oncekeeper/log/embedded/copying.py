@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sqlite3
+from contextlib import closing
 from pathlib import Path
 
 from oncekeeper.log.tables.retention import keys_of
@@ -12,18 +13,13 @@ from oncekeeper.log.tables.retention import keys_of
 def copy_database(source: Path, target: Path) -> None:
     """Copies the file as it is at one moment. Other processes can write to it meanwhile."""
     os.close(os.open(target, os.O_CREAT | os.O_WRONLY | os.O_EXCL, 0o600))
-    live, copy = _open(source), _open(target)
-    try:
+    with closing(_open(source)) as live, closing(_open(target)) as copy:
         live.backup(copy)
-    finally:
-        live.close()
-        copy.close()
 
 
 def add_new_tasks(source: Path, target: Path) -> None:
     """Adds to the copy of a log what was appended and parked since. The committed positions stay as they are."""
-    copy = _open(target)
-    try:
+    with closing(_open(target)) as copy:
         copy.execute("ATTACH ? AS live", (f"{source.resolve().as_uri()}?mode=rw",))
         copy.execute("BEGIN IMMEDIATE")
         ends = copy.execute(
@@ -47,8 +43,6 @@ def add_new_tasks(source: Path, target: Path) -> None:
         ):
             copy.execute(f"REPLACE INTO main.aside SELECT * FROM live.aside WHERE {new}")
         copy.execute("COMMIT")
-    finally:
-        copy.close()
 
 
 def _open(file: Path) -> sqlite3.Connection:

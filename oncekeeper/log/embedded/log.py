@@ -11,7 +11,7 @@ import os
 import sqlite3
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -59,25 +59,20 @@ def open_log(
             os.close(os.open(file, os.O_CREAT | os.O_RDWR, 0o600))
         except OSError as error:
             raise LogUnusable(f"{file.parent}: {error.strerror}") from error
-    database: sqlite3.Connection | None = None
-    try:
-        database = connect(file, create)
-        meta = prepare(database, file, create, partitions or PARTITIONS_DEFAULT, cluster_id or "")
-    except (sqlite3.Error, LogUnusable) as error:
-        if database is not None:
-            database.close()
-        if isinstance(error, LogUnusable):
-            raise
-        raise LogUnusable(f"{file}: {error}") from error
-    standing, count = str(meta["cluster_id"]), int(str(meta["partitions"]))
-    wrong = None
-    if cluster_id and standing and standing != cluster_id:
-        wrong = f"belongs to cluster {standing}, not to {cluster_id}: give another directory"
-    elif partitions is not None and partitions != count:
-        wrong = f"has partitions={count}, not {partitions}: the number is fixed when a log is made"
-    if wrong:
-        database.close()
-        raise LogUnusable(f"{file}: {wrong}")
+    with ExitStack() as on_error:
+        try:
+            database = on_error.enter_context(closing(connect(file, create)))
+            meta = prepare(database, file, create, partitions or PARTITIONS_DEFAULT, cluster_id or "")
+        except sqlite3.Error as error:
+            raise LogUnusable(f"{file}: {error}") from error
+        standing, count = str(meta["cluster_id"]), int(str(meta["partitions"]))
+        if cluster_id and standing and standing != cluster_id:
+            wrong = f"belongs to cluster {standing}, not to {cluster_id}"
+            raise LogUnusable(f"{file}: {wrong}: give another directory")
+        if partitions is not None and partitions != count:
+            wrong = f"has partitions={count}, not {partitions}"
+            raise LogUnusable(f"{file}: {wrong}: the number is fixed when a log is made")
+        on_error.pop_all()
     return EmbeddedLog(database, file, count, standing, lock_timeout_ms, clock_ms, ring)
 
 
@@ -128,18 +123,11 @@ class EmbeddedLog(TableLog):
 
         SQLite's own busy handler sleeps up to 100 ms between two tries. A waiting submit would lose against a
         process that writes all the time. So we give SQLite a short timeout, with which it never sleeps over 5 ms,
-        and repeat BEGIN here.
+        and ``_query`` repeats BEGIN.
         """
         began = time.monotonic()
-        deadline = began + self._lock_timeout_ms / 1000
-        while True:
-            try:
-                self._database.execute("BEGIN IMMEDIATE")
-                self._has_waited = time.monotonic() - began >= _SLEPT_S
-                return
-            except sqlite3.OperationalError as error:
-                if not _is_busy(error) or time.monotonic() >= deadline:
-                    raise
+        self._query("BEGIN IMMEDIATE")
+        self._has_waited = time.monotonic() - began >= _SLEPT_S
 
     @contextmanager
     def _write(self, alone: bool = True) -> Iterator[Database]:
@@ -162,7 +150,8 @@ class EmbeddedLog(TableLog):
             text = f"{self.file}: {error}"
             # Before the COMMIT nothing is stored, and also not if the COMMIT fails because of a full disk or a
             # lock. But after an I/O error the commit record may be on the disk.
-            if committing and not _is_full(error) and not _is_busy(error):
+            is_full = getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_FULL
+            if committing and not is_full and not _is_busy(error):
                 raise UnknownAppend(text) from error
             raise Unsent(text) from error
         except BaseException:
@@ -266,7 +255,3 @@ class EmbeddedLog(TableLog):
 
 def _is_busy(error: sqlite3.Error) -> bool:
     return getattr(error, "sqlite_errorcode", 0) & 0xFF in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED)
-
-
-def _is_full(error: sqlite3.Error) -> bool:
-    return getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_FULL

@@ -139,8 +139,7 @@ class Admin:
 
     def connect(self) -> None:
         """Connects to a broker, and checks its version. Must be called first."""
-        within_s = CONNECT_S
-        deadline = time.monotonic() + within_s
+        deadline = time.monotonic() + CONNECT_S
         while True:
             try:
                 # Ask with short timeouts, so that wrong credentials are noticed early.
@@ -152,7 +151,7 @@ class Admin:
                     raise LogUnusable(f"{self._address}: {self.words.denied}: {self.words.why()}") from None
                 if time.monotonic() >= deadline:
                     raise LogUnusable(
-                        f"{self._address}: no broker answers within {within_s:g} s: {self.words.why(error)}"
+                        f"{self._address}: no broker answers within {CONNECT_S:g} s: {self.words.why(error)}"
                     ) from None
         self._client.poll(0)
         if self.versions.lack(OF_2_4):
@@ -176,7 +175,9 @@ class Admin:
                 if code in _PASSING and time.monotonic() < until:
                     time.sleep(AGAIN_S)
                     if code in _MOVED:
-                        self._refresh_metadata()
+                        # Refresh the metadata. Otherwise the client keeps asking the old leader, which refuses.
+                        with contextlib.suppress(KafkaException):
+                            self._client.list_topics(timeout=1.0)
                     continue
                 self._client.poll(0)
                 said = self._settings.clean(in_words(error))
@@ -190,12 +191,6 @@ class Admin:
                     raise Missing(f"{self._address}: {what}: {said}") from None
                 why = self.words.why(error) if code in _SILENT else said
                 raise LogUnusable(f"{self._address}: {what}: {why}") from None
-
-    def _refresh_metadata(self) -> None:
-        """Refreshes the client's metadata. Otherwise the client keeps asking the old leader, which refuses every
-        time."""
-        with contextlib.suppress(KafkaException):
-            self._client.list_topics(timeout=1.0)
 
     def topics(self) -> dict[str, int]:
         """Returns every topic that we may see, with its number of partitions."""

@@ -58,13 +58,11 @@ class ClientLog(logging.Handler):
     def report_recovered(self) -> None:
         """Logs which brokers have stopped failing. Call this every few seconds while a broker answers."""
         now = self._clock()
-        self.acquire()
-        try:
+        assert self.lock is not None
+        with self.lock:
             over = {name: each for name, each in self._outages.items() if now - each.last >= OVER_S}
             for name in over:
                 del self._outages[name]
-        finally:
-            self.release()
         for name, each in over.items():
             lasted = each.last - each.began
             _log.info("%s: no error for %.0f s, after %d in %.0f s", name, OVER_S, each.errors, lasted)

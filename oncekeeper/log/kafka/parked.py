@@ -256,7 +256,8 @@ def _record(topic: str, task: ParkedTask) -> dict[str, Any]:
 
 def _parked_of(kind: str, record: Message) -> ParkedTask | None:
     """Returns None for a record that was not written by Oncekeeper."""
-    found = {name: value for name, value in _headers(record) if isinstance(value, bytes)}
+    headers: Any = record.headers() or []
+    found = {name: value for name, value in headers if isinstance(value, bytes)}
     try:
         return ParkedTask(
             kind,
@@ -267,11 +268,6 @@ def _parked_of(kind: str, record: Message) -> ParkedTask | None:
         )
     except (KeyError, ValueError):
         return None
-
-
-def _headers(record: Message) -> list[tuple[str, str | bytes | None]]:
-    given: Any = record.headers()
-    return given or []
 
 
 def _take_in(database: sqlite3.Connection, kind: str, low: int, records: Sequence[Message]) -> None:

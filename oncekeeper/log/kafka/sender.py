@@ -30,8 +30,6 @@ from oncekeeper.log.kafka.names import KafkaAddress
 from oncekeeper.log.kafka.settings import KafkaSettings
 from oncekeeper.log.port import UnknownAppend, Unsent
 
-_log = logging.getLogger("oncekeeper.kafka")
-
 SEND_TIMEOUT_MS = 10_000
 GRACE_S = 2.0  # librdkafka checks only once a second which records have timed out
 PROBE_S = 2.0

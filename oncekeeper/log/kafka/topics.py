@@ -106,7 +106,7 @@ class Topics:
         self.counts[names.default] = self.default.partitions
 
     def _make(self, missing: list[str], there: Mapping[str, Topic]) -> None:
-        replication = self._replication()
+        replication = self._demands.replication or min(REPLICATION_DEFAULT, self._admin.brokers())
         tasks = there.get(self._names.default)
         wanted = tasks.partitions if tasks else self._demands.partitions or PARTITIONS_DEFAULT
         for name in missing:
@@ -117,9 +117,6 @@ class Topics:
             else:
                 partitions, config = 1, compacted_topic_config()
             self._admin.create(name, partitions, replication, config, wished_config(config, replication))
-
-    def _replication(self) -> int:
-        return self._demands.replication or min(REPLICATION_DEFAULT, self._admin.brokers())
 
     def of_queue(self, queue: str) -> Topic:
         """Returns the topic of a queue. Creates it if there is none, with the settings of the default queue's

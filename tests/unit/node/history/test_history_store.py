@@ -9,6 +9,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import Ids, keyed_id
 from oncekeeper.node.history.history_file import _ATTEMPT, _SCHEMA, HistoryFile, HistoryUnusable
 from oncekeeper.node.history.model import (
@@ -90,7 +91,6 @@ def test_a_file_that_cannot_be_written_keeps_every_row_and_says_so(
 ) -> None:
     full = threading.Event()
     full.set()
-    told = threading.Semaphore(0)
     write = HistoryFile.write
 
     def write_unless_full(self: HistoryFile, *rows: object) -> None:
@@ -102,16 +102,15 @@ def test_a_file_that_cannot_be_written_keeps_every_row_and_says_so(
 
     monkeypatch.setattr(HistoryFile, "write", write_unless_full)
     limits = HistoryLimits(rows_max=3)
-    records = HistoryStore(tmp_path / "history.db", limits, clock_ms=lambda: 10_000, on_change=told.release)
+    records = HistoryStore(tmp_path / "history.db", limits, clock_ms=lambda: 10_000)
     assert records.add_attempts([attempt(run(1))])
-    assert told.acquire(timeout=10)
-    assert records.trouble is not None
+    eventually("the write has failed", lambda: records.trouble)
     assert "disk is full" in records.trouble
     assert not records.add_attempts([attempt(run(2)), attempt(run(3))])
     assert not records.room
     assert records.attempts(3), "what could not be written is still read"
     full.clear()
-    assert told.acquire(timeout=10)
+    eventually("the rows are written", lambda: records.trouble is None)
     assert (records.trouble, records.room, records.unwritten) == (None, True, 0)
     assert records.attempts(1)
     assert records.attempts(3)

@@ -27,7 +27,7 @@ class Stage:
     async def run(self, work: Callable[[Any], object]) -> object:
         return work(self)
 
-    look = run
+    query = run
 
     def retain(self, keep_ms: int, now_ms: int) -> None:
         if not self.may_delete:

@@ -52,7 +52,7 @@ class Months:
     async def run(self, work: Callable[[Any], Any]) -> Any:
         return work(self.log)
 
-    look = run
+    query = run
 
     async def _propose(self, commands: tuple[Command, ...]) -> None:
         self.world.propose(commands)

@@ -38,7 +38,7 @@ class Ended(Values):
     async def run(self, work: Callable[[Any], Any]) -> Any:
         return work(self.log)
 
-    look = run
+    query = run
 
     async def list_all(self: Any) -> None:
         async def propose(commands: Any) -> None:

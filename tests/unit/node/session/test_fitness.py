@@ -31,7 +31,7 @@ class Judged:
         ]
         self.fitness = Fitness(*parts)
 
-    async def look(self, work: object) -> None:
+    async def query(self, work: object) -> None:
         while self.log_is == "silent":
             await asyncio.sleep(0)
         if self.log_is == "refused":
