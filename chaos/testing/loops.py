@@ -9,7 +9,7 @@ import operator
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
 
 from oncekeeper.chaos.testing.steps import Walk
 from oncekeeper.context import CurrentTask
@@ -53,7 +53,7 @@ class HandlerLoop:
 
     def run(self, coroutine: Coroutine[Any, Any, T], walk: Walk | None = None) -> T:
         loop, run = self.loop, walk.run if walk is not None else operator.call
-        return cast(T, beside_the_loop(lambda: run(lambda: run_to_end(loop, coroutine))))
+        return beside_the_loop(lambda: run(lambda: run_to_end(loop, coroutine)))
 
     def begin_task(self) -> None:
         self._earlier = set() if self._loop is None else asyncio.all_tasks(self._loop)

@@ -36,10 +36,11 @@ from oncekeeper.dedup.ids import id_text
 from oncekeeper.errors import OncekeeperError
 from oncekeeper.handle import Handle
 from oncekeeper.message.times import Duration, duration_ms
+from oncekeeper.node.coordinator.base.messages import Tick
 from oncekeeper.node.views.task.state import FINAL, ledger_state
 from oncekeeper.node.views.task.task_facts import Facts
 from oncekeeper.node.views.task.why import story
-from oncekeeper.raft.ledger.commands import Advance, PutQueue, Verdict
+from oncekeeper.raft.ledger.commands import Advance, Heartbeat, PutQueue, Verdict
 from oncekeeper.submitter import Submitter
 from oncekeeper.worker.handlers import calls_of_app
 from oncekeeper.worker.results import KeptResults
@@ -145,17 +146,13 @@ class InMemoryCluster:
         self._setup.enter_context(mock.patch.object(Submitter, "_put", put_row))
         # Replace the client of every application, because a handler may submit tasks of another application. No
         # task of a test may get into a real log.
-        self._own_client = vars(App)["client"]
-        setattr(App, "client", property(client_of))  # noqa: B010 - a type checker allows no other way
+        self._setup.enter_context(mock.patch.object(App, "client", property(client_of)))
         self._setup.enter_context(as_a_worker(self._results)).cluster_of_marks = self._cluster_of_marks
         return self
 
     def __exit__(self, *_: object) -> None:
-        try:
+        with self._setup:
             self.close()
-        finally:
-            self._setup.close()
-            setattr(App, "client", self._own_client)  # noqa: B010
 
     # --- time -------------------------------------------------------------------------------------------------
 
@@ -247,7 +244,7 @@ class InMemoryCluster:
 
     def _next_ms(self) -> int | None:
         """Returns the next time at which something may happen; None if nothing waits for a time."""
-        times = [at_ms for member in self._live() for at_ms in member.looks]
+        times = [at_ms for member in self._live() for at_ms in member.wake_times_ms]
         if self._live():  # the sessions of dead nodes lapse, but that only matters if another node lives
             times += [
                 at_ms for each in self._members.values() if (at_ms := each.lapses_ms or 0) > self.now_ms
@@ -269,11 +266,11 @@ class InMemoryCluster:
             self._world.now_ms += step_ms
             self._world.propose((Advance("test", step_ms),))
             for member in self._live():
-                member.beat()
+                self._world.propose((Heartbeat(member.session),))
             for member in self._members.values():
                 member.lapse()
         for member in self._live():
-            member.tick()
+            member.feed(Tick())
 
     # --- faults -----------------------------------------------------------------------------------------------
 

@@ -24,7 +24,7 @@ from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.pools.evidence import Evidence
 from oncekeeper.node.session.assignment import owned_by
 from oncekeeper.node.session.testimony import testimonies
-from oncekeeper.raft.ledger.commands import Fact, Heartbeat, Join, Joined, Lapse, Testify, Testimony
+from oncekeeper.raft.ledger.commands import Fact, Join, Joined, Lapse, Testify, Testimony
 from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.raised.reading import one_line
 from oncekeeper.sql.witness import prepare_marks
@@ -112,12 +112,6 @@ class MemoryNode(CoordinatorDriver[MemoryWorld]):
         owned = owned_by(self.name, log.partitions, nodes) if self.session else frozenset()
         committed = log.committed()
         self.feed(m.Assigned({number: committed[number] for number in owned}))
-
-    def beat(self) -> None:
-        self.world.propose((Heartbeat(self.session),))
-
-    def tick(self) -> None:
-        self.feed(m.Tick())
 
     def perform(self, effect: m.Effect) -> None:
         match effect:
@@ -212,10 +206,8 @@ class MemoryNode(CoordinatorDriver[MemoryWorld]):
             return noted
 
     @property
-    def looks(self) -> Iterator[int]:
+    def wake_times_ms(self) -> Iterator[int]:
         """Yields the times at which the node wants to look again for tasks that are due."""
-        if not self.alive:
-            return
         if (at_ms := self.coordinator.next_look_ms()) is not None:
             yield at_ms
         world = self.world

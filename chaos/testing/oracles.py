@@ -1,30 +1,20 @@
-"""An *oracle* tells how often a task has taken effect, by calling a function of the user's test."""
+"""An *oracle* tells how often a task has taken effect, by calling a function of the user's test.
+
+``expect_none`` is called after ``setup``, and raises OracleError if the effect is there. ``learn`` is called after
+a complete run, and raises it unless the effect is there. ``effect`` returns NONE, ONCE, PART or MORE.
+"""
 
 from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping
-from typing import Any, Protocol
+from typing import Any
 
 from oncekeeper.chaos.testing.report import MORE, NONE, ONCE, PART
 
 
 class OracleError(Exception):
     """The user's function gives a wrong result after ``setup``, or after a complete run."""
-
-
-class Oracle(Protocol):
-    def expect_none(self, values: Mapping[str, Any], *, fresh_arguments: bool) -> None:
-        """Raises OracleError if the effect is there. Called after ``setup``."""
-        ...
-
-    def learn(self, values: Mapping[str, Any]) -> None:
-        """Raises OracleError unless the effect is there. Called after a complete run."""
-        ...
-
-    def effect(self, values: Mapping[str, Any]) -> str:
-        """Returns "none", "once", "in part" or "more than once"."""
-        ...
 
 
 class CountingOracle:
@@ -82,6 +72,9 @@ class ObservingOracle:
     def effect(self, values: Mapping[str, Any]) -> str:
         seen = self._observe()
         return NONE if seen == self._before else ONCE if seen == self._after else PART
+
+
+Oracle = CountingOracle | ObservingOracle
 
 
 def oracle_of(effects: Callable[..., int] | None, observe: Callable[[], Any] | None) -> Oracle:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
@@ -81,7 +80,7 @@ class CrashReport(msgspec.Struct, frozen=True, kw_only=True):
         some = "" if killed >= self.walked else f" of {self.walked}"
         parts = [f"{self.handler} was killed at {killed}{some} places. {self.check} {self._verdict()}"]
         rows = [("the process died", "effect", "answer", "next line of the handler")]
-        rows += [(each.where, _effect(each), _answer(each), _source(each)) for each in self.findings]
+        rows += map(_row, self.findings)
         widths = [max(len(row[at]) for row in rows) for at in range(3)]
         for at, row in enumerate(rows):
             cells = "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=False))
@@ -98,28 +97,19 @@ class CrashReport(msgspec.Struct, frozen=True, kw_only=True):
     def _verdict(self) -> str:
         said = "told the truth"
         if self.lies:
-            said = f"lied at {len(self.lies)} of them: {_places(self.lies)}"
+            named = list(dict.fromkeys(each.where for each in self.lies))
+            more = f" and {len(named) - 3} more" if len(named) > 3 else ""
+            said = f"lied at {len(self.lies)} of them: {', '.join(named[:3])}{more}"
         if self.unsure:
             said += f"; it could not tell at {len(self.unsure)}, where a person would be asked"
         return said
 
 
-def _places(lies: Sequence[Finding]) -> str:
-    named = list(dict.fromkeys(each.where for each in lies))
-    return ", ".join(named[:3]) + (f" and {len(named) - 3} more" if len(named) > 3 else "")
-
-
-def _effect(finding: Finding) -> str:
-    return f"{finding.effect}, {finding.submitted} submitted" if finding.submitted else finding.effect
-
-
-def _answer(finding: Finding) -> str:
-    return "raised" if finding.error else str(finding.answer)
-
-
-def _source(finding: Finding) -> str:
-    text = finding.place.source if finding.place.kind in ("line", "before", "call") else ""
-    return text if len(text) <= SOURCE_CHARS else text[: SOURCE_CHARS - 1] + "…"
+def _row(finding: Finding) -> tuple[str, str, str, str]:
+    effect = f"{finding.effect}, {finding.submitted} submitted" if finding.submitted else finding.effect
+    text = finding.place.source
+    source = text if len(text) <= SOURCE_CHARS else text[: SOURCE_CHARS - 1] + "…"
+    return finding.where, effect, "raised" if finding.error else str(finding.answer), source
 
 
 def lie_about(effect: str, answer: bool | None) -> str:

@@ -37,7 +37,6 @@ class MemoryScheduleFirer:
         self._world = world
         self.fired: dict[str, list[TaskId]] = {}
         """For each handler the tasks that its schedule has submitted, in their order."""
-        self.trouble: dict[str, str] = {}
         self._driver = ScheduleFirer(
             world.ledger,
             node="test",
@@ -48,7 +47,7 @@ class MemoryScheduleFirer:
             propose=self._propose,
             append=self._append,
             spawn=at_once,
-            notes=self.trouble,
+            notes={},
             handlers=lambda: world.infos,
         )
 
@@ -107,21 +106,17 @@ def rule(world: MemoryWorld, task_id: TaskId, verdict: Verdict, reason: str) -> 
     """Resolves a task as a node does. Raises Refused if it is not in doubt."""
     fence = world.ledger.describe(task_id).fence
 
-    async def ask() -> None:
-        outcomes = await operations.rule(
-            WorldAsNode(world), {task_id: fence}, verdict, "human:test", reason, now_ms=world.wall_ms
-        )
-        if outcomes[task_id] != operations.RULED:
-            raise ApiError(409, f"no suspect: it is {facts_of(world, task_id).state}")
-
-    _ask(ask())
+    node, now_ms = WorldAsNode(world), world.wall_ms
+    outcomes = _ask(operations.rule(node, {task_id: fence}, verdict, "human:test", reason, now_ms=now_ms))
+    if outcomes[task_id] != operations.RULED:
+        raise Refused(f"no suspect: it is {facts_of(world, task_id).state}", 409)
     world.tell_grown(set(range(world.log.partitions)))
 
 
-def _ask(operation: Coroutine[Any, Any, None]) -> None:
+def _ask(operation: Coroutine[Any, Any, Any]) -> Any:
     """Runs an operation. If it refuses, raises the error that a client would raise."""
     try:
-        at_once(operation)
+        return at_once(operation)
     except ApiError as error:
         kind = UnknownTask if error.status == 404 else Refused
         raise kind(error.message, error.status, error.field) from None

@@ -50,9 +50,6 @@ class WorldListener(Protocol):
     def assign(self) -> None:
         """Called when sessions have changed, because partitions may then have new owners."""
 
-    def tick(self) -> None:
-        """Called when the ledger has changed."""
-
     def feed(self, event: m.Event) -> None: ...
 
     def answer_all(self) -> None:
@@ -102,8 +99,11 @@ class MemoryWorld:
         return appended is not None
 
     def tell_grown(self, partitions: set[int]) -> None:
+        self._feed_all(m.MoreToRead(frozenset(partitions)))
+
+    def _feed_all(self, event: m.Event) -> None:
         for node in self.live():
-            node.feed(m.MoreToRead(frozenset(partitions)))
+            node.feed(event)
 
     def propose(self, commands: tuple[Command, ...]) -> tuple[Answer, ...]:
         """Applies commands at once, and tells all nodes what they changed."""
@@ -113,8 +113,7 @@ class MemoryWorld:
         for event in effects.events:
             self._tell(event)
         if len(ended := ended_by(effects)):
-            for node in self.live():
-                node.feed(m.TasksEnded(ended))
+            self._feed_all(m.TasksEnded(ended))
         return effects.answers
 
     def _tell(self, event: object) -> None:
@@ -124,14 +123,11 @@ class MemoryWorld:
                     node.assign()
             case Freed() | Resolved() | Suspected() | QueueChanged() | LimitChanged():
                 self._may_requeue |= isinstance(event, Freed | Resolved)
-                for node in self.live():
-                    node.tick()
+                self._feed_all(m.Tick())
             case ValuesFreed(keys):
-                for node in self.live():
-                    node.feed(m.PlacesFreed(keys))
+                self._feed_all(m.PlacesFreed(keys))
             case Deleted(ids):
-                for node in self.live():
-                    node.feed(m.TasksCancelled(ids))
+                self._feed_all(m.TasksCancelled(ids))
             case _:
                 pass
 

@@ -50,7 +50,7 @@ def app_of(celery: Celery) -> App:
     if beat.has_rows(celery):
         from oncekeeper.celery import beat_rows  # not at the top: it needs Django
 
-        beat_rows.declare(celery, app)
+        beat_rows.BeatRows(celery, app)
     else:
         runners |= (
             _declare(app, worker, TaskRunner(app, worker, entry.task, entry.call), **entry.options)

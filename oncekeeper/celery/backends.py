@@ -76,7 +76,6 @@ def closing_databases() -> Iterator[None]:
     try:
         yield
     finally:
-        if (databases := sys.modules.get("django.db")) is not None and sys.modules[
-            "django.conf"
-        ].settings.configured:
+        databases = sys.modules.get("django.db")
+        if databases is not None and sys.modules["django.conf"].settings.configured:
             databases.connections.close_all()

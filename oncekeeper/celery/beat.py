@@ -65,7 +65,9 @@ def declare(celery: Celery, app: App) -> list[DirectEntry]:
     """Adds the handlers that send Celery's periodic tasks to ``app``, and returns the entries that need another
     kind of handler. Raises ApplicationError, which names each entry that cannot be kept."""
     entries = dict(celery.conf.beat_schedule)
-    if celery.conf.result_expires and _needs_cleanup(celery):
+    # Beat also sends the task if there is no result backend, where it does nothing.
+    has_results = celery.conf.result_expires and not isinstance(celery.backend, DisabledBackend)
+    if has_results and not celery.backend.supports_autoexpire:
         cleanup = {"task": "celery.backend_cleanup", "schedule": crontab("0", "4")}
         entries.setdefault("celery.backend_cleanup", {**cleanup, "options": {"expires": 12 * 3600}})
     wrong, direct = [], []
@@ -100,11 +102,6 @@ def has_rows(celery: Celery) -> bool:
     # Many projects name the scheduler only on beat's command line. Their rows must not stop firing.
     registry = sys.modules.get("django.apps")
     return bool(registry and registry.apps.ready and registry.apps.is_installed("django_celery_beat"))
-
-
-def _needs_cleanup(celery: Celery) -> bool:
-    """Beat also sends the task if there is no result backend, where it does nothing."""
-    return not isinstance(celery.backend, DisabledBackend) and not celery.backend.supports_autoexpire
 
 
 def _direct_entry(celery: Celery, entry: ScheduleEntry) -> DirectEntry:

@@ -38,18 +38,14 @@ COMPLAIN_S: Final = 3600
 _ROWS_A_QUERY: Final = 500
 
 
-def declare(celery: Celery, app: App) -> None:
-    """Adds the handlers ``beat:look`` and ``beat:send`` to ``app``. Does not use the database."""
-    if not apps.is_installed("django_celery_beat"):
-        raise ApplicationError("beat_scheduler names django-celery-beat: add it to INSTALLED_APPS")
-    require("django-celery-beat")
-    BeatRows(celery, app)
-
-
 class BeatRows:
     """Each worker process has one. What it remembers only saves queries."""
 
     def __init__(self, celery: Celery, app: App) -> None:
+        """Adds the handlers ``beat:look`` and ``beat:send`` to ``app``. Does not use the database."""
+        if not apps.is_installed("django_celery_beat"):
+            raise ApplicationError("beat_scheduler names django-celery-beat: add it to INSTALLED_APPS")
+        require("django-celery-beat")
         from django_celery_beat import models, schedulers  # not at the top: Django must be set up first
 
         self._celery, self._app = celery, app

@@ -21,12 +21,13 @@ import logging
 import random
 import re
 import time
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 
 from attrs import define, field
 
-from oncekeeper.dedup.ids import Ids, TaskId, id_text
+from oncekeeper.dedup.ids import Ids, TaskId, id_text, joined
 from oncekeeper.encryption.keyring import KEY_NAMED_BYTES, NO_KEYS, KeyRing
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.children import lists_of
@@ -106,7 +107,7 @@ def open_kafka(
     log = KafkaLog(address, given, admin, topics, names, send_timeout_ms, ring)
     if cluster_id is not None:
         try:
-            log.claim(cluster_id, create)
+            claim(admin, log._reader(), log._sender, topics.cluster, cluster_id, create)
         except (Unsent, UnknownAppend) as error:
             log.close()
             raise LogUnusable(str(error)) from error
@@ -172,9 +173,6 @@ class KafkaLog:
         sender = Sender(self.address, self._settings, self._send_timeout_ms)
         self._delays = KafkaDelays(self, self._admin, self._topics.delay, sender, follower)
         return self._delays
-
-    def claim(self, cluster_id: str, create: bool) -> None:
-        claim(self._admin, self._reader(), self._sender, self._topics.cluster, cluster_id, create)
 
     def _reader(self) -> Reader:
         if self._a_reader is None:
@@ -273,12 +271,8 @@ class KafkaLog:
         offsets = sorted(row.offsets)
         if offsets[-1] - offsets[0] == len(offsets) - 1:
             yield Appended(number, offsets[0], len(offsets))
-            return
-        start = 0
-        for at in range(1, len(offsets) + 1):
-            if at == len(offsets) or offsets[at] != offsets[at - 1] + 1:
-                yield Appended(number, offsets[start], at - start)
-                start = at
+        else:
+            yield from (Appended(number, *run) for run in joined((offset, 1) for offset in offsets))
 
     def _limit(self, topic: Topic) -> int:
         """Returns the most bytes of a message that both the topic and our own settings allow."""
@@ -312,7 +306,7 @@ class KafkaLog:
         spare += RECORD_BYTES
         if all(size + spare <= self._limit(topic) for topic in topics):
             return
-        for topic in self._topics.look_again([topic.name for topic in topics]):
+        for topic in self._topics.describe_again([topic.name for topic in topics]):
             if size + spare > (limit := self._limit(topic)):
                 setting = (
                     "its max.message.bytes" if limit == topic.message_bytes_max else "our message.max.bytes"
@@ -432,9 +426,7 @@ class KafkaLog:
         open_places = {place: at for place, at in starts.items() if at < ends[place]}
         until = time.monotonic() + FIND_S
         if isinstance(task_id, bytes):
-            counts: dict[str, int] = {}
-            for topic, _ in here:
-                counts[topic] = counts.get(topic, 0) + 1
+            counts = Counter(topic for topic, _ in here)
             likely = {
                 place: at
                 for place, at in open_places.items()

@@ -259,13 +259,8 @@ def _parked_of(kind: str, record: Message) -> ParkedTask | None:
     headers: Any = record.headers() or []
     found = {name: value for name, value in headers if isinstance(value, bytes)}
     try:
-        return ParkedTask(
-            kind,
-            parse_id(found["id"].decode()),
-            bytes(record.value() or b""),
-            found["reason"].decode(),
-            int(found["at_ms"]),
-        )
+        task_id, reason = parse_id(found["id"].decode()), found["reason"].decode()
+        return ParkedTask(kind, task_id, bytes(record.value() or b""), reason, int(found["at_ms"]))
     except (KeyError, ValueError):
         return None
 
@@ -285,15 +280,10 @@ def _take_in(database: sqlite3.Connection, kind: str, low: int, records: Sequenc
 
 def _others(database: sqlite3.Connection, tasks: Sequence[ParkedTask]) -> list[tuple[str, bytes]]:
     """Returns the keys of these tasks' other records that have no tombstone yet."""
-    found: dict[tuple[str, bytes], None] = {}
     new = {(task.kind, key_of(task)) for task in tasks}
-    for task in tasks:
-        for (key,) in database.execute(
-            "SELECT key FROM alive WHERE id = ? AND kind = ?", (task.id, task.kind)
-        ):
-            if (task.kind, key) not in new:
-                found[task.kind, key] = None
-    return list(found)
+    query = "SELECT kind, key FROM alive WHERE id = ? AND kind = ?"
+    found = dict.fromkeys(row for task in tasks for row in database.execute(query, (task.id, task.kind)))
+    return [row for row in found if row not in new]
 
 
 def _dropped(

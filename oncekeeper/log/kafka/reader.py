@@ -196,7 +196,7 @@ class Reader:
                 self._met.add(topic)
             self._consumer.assign([TopicPartition(*place, offset) for place, offset in places.items()])
         except KafkaException as error:
-            raise self._unusable("reading", error) from None
+            raise self._unusable(error) from None
 
     def _fetch(self, until: float) -> list[Message]:
         """Returns records and ends of partitions. Waits until there is at least one."""
@@ -205,7 +205,7 @@ class Reader:
                 got = self._consumer.consume(1, max(0.0, min(_TURN_S, until - time.monotonic())))
                 got += self._consumer.consume(_ROUND, 0) if got else []
             except KafkaException as error:
-                raise self._unusable("reading", error) from None
+                raise self._unusable(error) from None
             found = []
             for record in got:
                 said = record.error()
@@ -215,7 +215,7 @@ class Reader:
                     self._place = None
                     raise Passed(said.str())
                 elif said.code() not in PASSING:
-                    raise self._unusable("reading", KafkaException(said))
+                    raise self._unusable(KafkaException(said))
             if found:
                 return found
             if time.monotonic() >= until:
@@ -224,7 +224,7 @@ class Reader:
                     f"{self._address}: reading: no answer within {READ_S:g} s: {self.words.why()}"
                 )
 
-    def _unusable(self, what: str, error: KafkaException) -> LogUnusable:
+    def _unusable(self, error: KafkaException) -> LogUnusable:
         self._place = None
         why = self.words.why(error) if code_of(error) in PASSING else self._settings.clean(in_words(error))
-        return LogUnusable(f"{self._address}: {what}: {why}")
+        return LogUnusable(f"{self._address}: reading: {why}")

@@ -143,7 +143,7 @@ class Sender:
             self._lingering = dict.fromkeys(
                 ("linger.ms", "queue.buffering.max.ms"), str(self._timeout_ms // 2)
             )
-            self._discard()
+            self.close()
         with self._call(message_bytes_max) as (producer, call):
             turns = []
             for row in rows:
@@ -164,9 +164,6 @@ class Sender:
                 if not self._hand_over_one(producer, call, record, note):
                     break
 
-    def close(self) -> None:
-        self._discard()
-
     @contextlib.contextmanager
     def _call(self, message_bytes_max: int) -> Iterator[tuple[Producer, _Call]]:
         call, trouble = _Call(), self.words.count
@@ -182,7 +179,7 @@ class Sender:
             call.fail(error.args[0])
             call.fatal = True
         except BaseException:
-            self._discard()  # the producer may still have records for which nobody waits any more
+            self.close()  # the producer may still have records for which nobody waits any more
             raise
         if not (whole and call.confirmed == call.handed):
             self._report(call, clear=trouble == self.words.count)
@@ -260,7 +257,7 @@ class Sender:
 
     def _ready(self, message_bytes_max: int) -> Producer:
         if self._producer is not None and self._limit > message_bytes_max:
-            self._discard()
+            self.close()
         if self._producer is None:
             producer = self._make(message_bytes_max)
             # This also saves time: a producer that is used before it is connected waits half a second for its
@@ -313,13 +310,13 @@ class Sender:
         try:
             producer.poll(0)
         except KafkaException as fatal:
-            self._discard()
+            self.close()
             raise Unsent(f"{self._address}: {self._settings.clean(in_words(fatal))}") from None
         if silence is not None:
             raise Unsent(f"{self._address}: no broker answers: {self.words.why(silence)}")
         self.words.forget()
 
-    def _discard(self) -> None:
+    def close(self) -> None:
         producer, self._producer = self._producer, None
         if producer is not None:
             with contextlib.suppress(KafkaException):  # a fatal error; the next call makes a new producer
@@ -330,7 +327,7 @@ class Sender:
         """Raises Unsent or UnknownAppend for a call that failed."""
         missing = call.handed - call.confirmed - call.failed
         if call.fatal or missing:
-            self._discard()
+            self.close()
         code, said = next(iter(call.failures.items()), (KafkaError._TIMED_OUT, "no answer"))
         why = self._settings.clean(said)
         if code == KafkaError.CLUSTER_AUTHORIZATION_FAILED:

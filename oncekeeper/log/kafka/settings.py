@@ -73,16 +73,7 @@ _NO_SYNTAX = (
     (re.compile(r"\s#"), "# begins no comment here, but is"),
     (re.compile(r"\\([=:#!]|$)"), "the backslash escapes nothing here, but is"),
 )
-_SECRETS = {
-    "sasl.password",
-    "ssl.key.password",
-    "ssl.key.pem",
-    "ssl.keystore.password",
-    "sasl.oauthbearer.config",
-    "sasl.oauthbearer.client.secret",
-    "sasl.oauthbearer.assertion.private.key.pem",
-    "sasl.oauthbearer.assertion.private.key.passphrase",
-}
+_SECRETS = {"sasl.oauthbearer.config"}  # the names of all other secrets have one of the following words
 _SECRET_WORDS = ("password", "passphrase", "secret", "key.pem", "token")
 _NO_SECRETS = {"sasl.oauthbearer.token.endpoint.url"}  # it sounds like a secret, but is an address
 _PRODUCER = (

@@ -164,7 +164,7 @@ class Topics:
             raise LogUnusable(_NOT_KNOWN.format(name))
         return found[name]
 
-    def look_again(self, names: Iterable[str]) -> list[Topic]:
+    def describe_again(self, names: Iterable[str]) -> list[Topic]:
         """Returns these topics as they are now, because people may have changed their settings."""
         found = self._admin.describe(names)
         self._known |= {name: topic for name, topic in found.items() if name in self._known}

@@ -81,6 +81,6 @@ async def test_a_task_whose_key_is_forgotten_may_submit_anew(keep_days: int, day
 
     log.append_once([], ReturnMark(bytes(16), "pay", b'"first"'))
     ledger = Ledger(1, LedgerSettings(keyed_retention_ms=keep_days * DAY_MS))
-    part: Any = SimpleNamespace(run=run, look=run, wall_ms=lambda: day * DAY_MS)
+    part: Any = SimpleNamespace(run=run, query=run, wall_ms=lambda: day * DAY_MS)
     await LogCleaner(ledger, part, DAY_MS, part, lambda: True, lambda: True, {}).turn()
     assert (log.append_once([], ReturnMark(bytes(16), "pay", b'"second"')) is not None) is is_new
