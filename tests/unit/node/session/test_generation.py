@@ -52,7 +52,7 @@ class Node:
         async def barrier() -> bool:
             return self.has_majority
 
-        part = cast(Any, SimpleNamespace(look=call, group=None))
+        part = cast(Any, SimpleNamespace(query=call, group=None))
         clock = cast(Any, SimpleNamespace(lease_ms=lambda: self.lease_ms, wall_ms=lambda: NOW_MS))
         clock.monotonic_ms = clock.lease_ms
         note = RestoreNote(Path("/nonexistent"))

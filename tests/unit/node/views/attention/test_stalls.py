@@ -206,7 +206,7 @@ def test_delayed_tasks_that_no_node_takes_from_the_store_are_stuck(
 ) -> None:
     one.world.submit("pay", 1, due_ms=9_000)
     assert one.after(1_000) == []
-    monkeypatch.setattr("oncekeeper.node.coordinator.waiting.due_queue.DueQueue.look", lambda *_: [])
+    monkeypatch.setattr("oncekeeper.node.coordinator.waiting.due_queue.DueQueue.poll", lambda *_: [])
     assert one.after(15_000) == [("start", 1)]
 
 
