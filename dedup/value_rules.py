@@ -58,7 +58,7 @@ class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True, d
 
     @cached_property
     def takes_turns(self) -> bool:
-        """Whether a task of a value starts only when the one that got its place before it has ended."""
+        """Whether a task of a value starts only when the one that got its permit before it has ended."""
         return self.keeps_order or self.unique == "unfinished"
 
     @cached_property

@@ -110,7 +110,7 @@ class LedgerEvents:
             case Suspected() | QueueChanged() | LimitChanged():
                 self._performer.soon()
             case ValuesFreed(keys) if self._coordinator.waits_for(keys):
-                asyncio.get_running_loop().call_soon(self._performer.feed, m.PlacesFreed(keys))
+                asyncio.get_running_loop().call_soon(self._performer.feed, m.PermitsFreed(keys))
                 if not self._proposer.has_made(proposal):
                     self._replica.want_news()  # in economy, a node learns late of other nodes' entries
             case Deleted(ids):

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar, runtime_checkable
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.delay_port import DelayReads
+from oncekeeper.log.delay_port import WaitReads
 from oncekeeper.log.port import Item, TaskLog
 from oncekeeper.node.chaos_hooks import Recorder
 from oncekeeper.node.cluster.bundles import BundleStore
@@ -53,7 +53,7 @@ class LogReads(Protocol):
     """The methods of a TaskLog (oncekeeper/log/port.py) with which a node reads its partitions."""
 
     @property
-    def delays(self) -> DelayReads: ...
+    def delays(self) -> WaitReads: ...
 
     def read(self, partition: int, offset: int, tasks_max: int, bytes_max: int) -> list[Item]: ...
 

@@ -100,7 +100,7 @@ def _value_settings(draw: random.Random) -> ValueSettings:
         tasks_max=draw.choice((1, 6, usual.tasks_max)),
         line_tasks=draw.choice((1, 2, 4, usual.line_tasks)),
         ready_max=draw.choice((1, 2, usual.ready_max)),
-        placed_max=draw.choice((1, 3, usual.placed_max)),
+        admitted_max=draw.choice((1, 3, usual.admitted_max)),
         merging_max=draw.choice((2, usual.merging_max)),
         sweep_rows=draw.choice((1, 3, usual.sweep_rows)),
         sweep_ms=draw.choice((300, usual.sweep_ms, usual.sweep_ms)),

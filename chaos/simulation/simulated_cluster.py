@@ -51,7 +51,7 @@ from oncekeeper.chaos.simulation.users.upgrader import install_new_release
 from oncekeeper.chaos.simulation.workload import CODED, HOUR_MS
 from oncekeeper.chaos.simulation.world import LONG_PAUSE, PARTITIONS, RunOptions, World
 from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.log.delay_port import Delayed
+from oncekeeper.log.delay_port import WaitRow
 from oncekeeper.log.port import Fetched
 from oncekeeper.node.node import Node
 from oncekeeper.raft.ledger.state import LedgerCorrupt
@@ -101,7 +101,7 @@ class SimulatedCluster:
         self.clients = Clients(world)
         self.clients.people = self._people()
         self.faults = RandomFaults(world, self.nodes, self.agents)
-        self._searched_for: set[Delayed] = set()
+        self._searched_for: set[WaitRow] = set()
 
     @property
     def processes(self) -> dict[str, Process]:
@@ -228,10 +228,10 @@ class SimulatedCluster:
             f"{id_text(holder)} has ended, and still has a permit in the ledger of {name}"
             for name, process in self.processes.items()
             if process.node is not None
-            for holder in filter(self.world.values.needs_no_permit, process.node.ledger.values.places)
+            for holder in filter(self.world.values.needs_no_permit, process.node.ledger.values.permits)
         ]
 
-    def _kept(self) -> list[Delayed]:
+    def _kept(self) -> list[WaitRow]:
         """Returns the rows that are still in the store of delayed tasks. Leaves out rows that are due long after
         the run, and that only the leader's slow search (node/leader/delay_cleaner.py) would delete."""
         rows, until_ms = [], self.clients.loop.clock.wall_ms() + FAR_MS // 8
@@ -264,7 +264,7 @@ class SimulatedCluster:
                 self.judge.reached.add("the leader searches for a row")
                 self.scheduler.after(0.0, process.loop, process.loop.enter, _search, node)
 
-    def _was_stored_late(self, row: Delayed) -> bool:
+    def _was_stored_late(self, row: WaitRow) -> bool:
         found = (item for _, item in self.log.delays.fetch([row]) if isinstance(item, Fetched))
         return any(
             self.judge.expected_starts.was_stored_late(each) or self._has_long_debounce(each, row)
@@ -272,7 +272,7 @@ class SimulatedCluster:
             for each in item.batch.ids
         )
 
-    def _has_long_debounce(self, task_id: TaskId, row: Delayed) -> bool:
+    def _has_long_debounce(self, task_id: TaskId, row: WaitRow) -> bool:
         task = self.world.values.tasks.get(task_id)
         left_ms = row.due_ms - self.clients.loop.clock.wall_ms()
         return task is not None and task.rule.debounce_ms > 0 and 1000 * HEALED_S < left_ms < 2 * HOUR_MS

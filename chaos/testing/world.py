@@ -125,7 +125,7 @@ class MemoryWorld:
                 self._may_requeue |= isinstance(event, Freed | Resolved)
                 self._feed_all(m.Tick())
             case ValuesFreed(keys):
-                self._feed_all(m.PlacesFreed(keys))
+                self._feed_all(m.PermitsFreed(keys))
             case Deleted(ids):
                 self._feed_all(m.TasksCancelled(ids))
             case _:

@@ -157,7 +157,7 @@ class Claimer:
             self._next_claim_ms = self._state.now_ms + self._settings.next_claim_ms
         # Each proposal costs all nodes a write to the disk. So settlements alone wait until the proposal before
         # them is answered, as in Nagle's algorithm (RFC 896). They do not wait while claims count against a limit,
-        # because other tasks may need their places.
+        # because other tasks may need their slots.
         if commands or not (self.tickets or self._awaits_claim) or self._ledger.limits.charged:
             settles: list[Command] = []
             for session, settlements, closings in self._closings.gather():
@@ -198,7 +198,7 @@ class Claimer:
         return list(claims.values()), list(expired.values())
 
     def _claims_at_once(self, admits: list[Admitting]) -> list[Claiming]:
-        """Claims tasks in the proposal that asks for their places, if workers are free for them and no other task
+        """Claims tasks in the proposal that asks for their permits, if workers are free for them and no other task
         waits for these. That saves an entry of the ledger."""
         claims: _Claims = {}
         for admitting in admits:
@@ -269,18 +269,18 @@ class Claimer:
             self._gate.declared()
 
     def _admit_answered(self, admitting: Admitting, answer: object) -> None:
-        placed, spans = [], self._state.admissions.answered(admitting, answer, self._state.now_ms)
+        admitted, spans = [], self._state.admissions.answered(admitting, answer, self._state.now_ms)
         for piece, span in share_out(admitting.pieces, spans) if spans else ():
             piece.enter(SliceState.SORTING)
             if span.outcome is Outcome.SETTLED:
-                placed.append(piece)
+                admitted.append(piece)
             elif span.outcome is Outcome.LIMITED:
                 self._intake.line_up(piece)
             elif span.outcome is Outcome.UNALLOCATED:
                 self._dispatcher.park("dead", *under_own_ids(piece))
             else:
                 self._intake.route(piece, span)
-        self._intake.placed(placed, admitting.rule)
+        self._intake.admitted(admitted, admitting.rule)
 
     def _refused(self, claiming: Claiming, piece: TaskSlice) -> None:
         """The claim was refused for a reason that is not about the tasks."""

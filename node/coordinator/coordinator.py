@@ -140,7 +140,7 @@ class Coordinator:
                 state.dependents.ended(ids)
                 if ids is None:
                     state.lines.freed(None)
-            case m.PlacesFreed(keys):
+            case m.PermitsFreed(keys):
                 intake.freed(keys)
             case m.TasksEnded(ids):
                 state.dependents.ended(ids)
@@ -250,7 +250,7 @@ class Coordinator:
         return self._state.dependents.flows
 
     def waits_for(self, keys: tuple[bytes, ...]) -> bool:
-        """Whether tasks may wait here for one of these values, so that the node must send ``PlacesFreed``."""
+        """Whether tasks may wait here for one of these values, so that the node must send ``PermitsFreed``."""
         return self._state.partitions.waits_for(keys) or self._state.lines.waits_for(keys)
 
     @property

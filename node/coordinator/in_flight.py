@@ -70,7 +70,7 @@ class Claiming(msgspec.Struct):
     needs_place: bool = False
     grace_ms: int = 0
     is_at_once: bool = False
-    """Whether the same proposal asks for the places of the tasks."""
+    """Whether the same proposal asks for the permits of the tasks."""
     pieces: list[TaskSlice] = msgspec.field(default_factory=list)
 
     @property
@@ -79,8 +79,8 @@ class Claiming(msgspec.Struct):
 
 
 class Ticket(msgspec.Struct):
-    """What one proposal asked of the ledger, in the order of its commands: settlements, rulings, the places of the
-    tasks that it claims at once, claims, other places."""
+    """What one proposal asked of the ledger, in the order of its commands: settlements, rulings, the permits of the
+    tasks that it claims at once, claims, other permits."""
 
     session: int
     settles: list[list[Closing]] = msgspec.field(default_factory=list)

@@ -15,12 +15,12 @@ from oncekeeper.log.delay_port import has_order
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.pasts import by_past, divided
 from oncekeeper.node.coordinator.base.slices import JoinedSlice, SliceState, TaskSlice, is_keyed, share_out
-from oncekeeper.node.coordinator.joined_tasks import join_placed
+from oncekeeper.node.coordinator.joined_tasks import join_admitted
 from oncekeeper.node.coordinator.state import CoordinatorState
 from oncekeeper.node.coordinator.waiting.delays import due_by_message, is_far_retry, is_kept
 from oncekeeper.node.coordinator.waiting.forwarder import LOOK_MS
 from oncekeeper.raft.ledger.commands import Outcome, Span
-from oncekeeper.raft.ledger.value_table import RATE_LOOK_MS_MAX, ValuePlace
+from oncekeeper.raft.ledger.value_table import RATE_LOOK_MS_MAX, Permit
 
 DUE_LOOK_MS = 10_000
 EARLY_LOOK_MS = 50
@@ -178,7 +178,7 @@ class Intake:
                 self.settled(piece)
                 if piece.is_sure:
                     self._lines.ended(piece)
-                # A former owner may have written a row. On Kafka the row at this place may be another task's.
+                # A former owner may have written a row. On Kafka the row at this offset may be another task's.
                 if due_by_message(piece) and not self._partitions.queues:
                     self._delays.ended(piece)
             case Outcome.SUSPECT:
@@ -252,11 +252,11 @@ class Intake:
         if not piece.batch.after:
             self._line_up_for_value(piece)
             return
-        # A task with a place has its wait behind it. If it waited again for a task that somebody has retried, that
-        # one could be waiting for the place.
+        # A task with a permit has its wait behind it. If it waited again for a task that somebody has retried, that
+        # one could be waiting for the permit.
         lined_up = self._ledger.values.have_lined_up(piece.ids, bool(piece.batch.per))
-        for part, has_place in divided(piece, lined_up):
-            if has_place or not self._waits_for_tasks(part):
+        for part, has_permit in divided(piece, lined_up):
+            if has_permit or not self._waits_for_tasks(part):
                 self._line_up_for_value(part)
 
     def _line_up_for_value(self, piece: TaskSlice) -> None:
@@ -264,29 +264,29 @@ class Intake:
             self._line_up_free(piece)
             return
         for some in piece.unjoined():
-            for part, place in self._lines.enter(some, rule):
-                self._line_up_placed(part, place)
+            for part, permit in self._lines.enter(some, rule):
+                self._line_up_admitted(part, permit)
 
-    def placed(self, pieces: list[TaskSlice], rule: ValueRule) -> None:
-        """The ledger has just given these tasks of one partition and handler places for their values."""
+    def admitted(self, pieces: list[TaskSlice], rule: ValueRule) -> None:
+        """The ledger has just given these tasks of one partition and handler permits for their values."""
         if rule.merges or any(map(self.may_have_run, pieces)):
             self.sort_now(pieces)  # a debounced task must wait, and may have been replaced already
             return
-        for piece in join_placed(pieces, self.may_join):
+        for piece in join_admitted(pieces, self.may_join):
             self._line_up_free(piece)
 
     def freed(self, keys: tuple[bytes, ...]) -> None:
-        """The limits of these values may let a further task have a place, or start."""
+        """The limits of these values may let a further task have a permit, or start."""
         self._lines.freed(keys)
         for piece in self._partitions.take_freed(keys):
             self.back(piece)
 
     def ready_at_once(self, pieces: list[TaskSlice]) -> list[TaskSlice]:
-        """Returns tasks of one partition and handler, which are asking for places, ready for a claim. Returns none
-        of them if one may have to wait for more than its place."""
+        """Returns tasks of one partition and handler, which are asking for permits, ready for a claim. Returns none
+        of them if one may have to wait for more than its permit."""
         if self._other_apps.unfit or any(map(self.may_have_run, pieces)):
             return []
-        joined = join_placed(pieces, self.may_join)
+        joined = join_admitted(pieces, self.may_join)
         if not all(map(self._is_plain, joined)):
             return []
         for piece in joined:
@@ -301,25 +301,25 @@ class Intake:
             return False
         return self.may_join(piece) and not any(past.runs_apart for _, past in by_past(self._ledger, piece))
 
-    def _line_up_placed(self, piece: TaskSlice, place: ValuePlace) -> None:
+    def _line_up_admitted(self, piece: TaskSlice, permit: Permit) -> None:
         piece.enter(SliceState.SORTING)
         wall_ms = self._state.wall_ms
-        if wait_ms := self._ledger.values.wait_ms(place):
+        if wait_ms := self._ledger.values.wait_ms(permit):
             # Look less often as the wait goes on, and so in the end from the store. In memory, ``freed`` usually
             # ends the wait before that.
-            wait_ms = max(wait_ms, min((self._ledger.now_ms - place.since_ms) // 10, RATE_LOOK_MS_MAX))
-        wait_ms = place.due_ms - wall_ms if place.due_ms > wall_ms else wait_ms
+            wait_ms = max(wait_ms, min((self._ledger.now_ms - permit.since_ms) // 10, RATE_LOOK_MS_MAX))
+        wait_ms = permit.due_ms - wall_ms if permit.due_ms > wall_ms else wait_ms
         if is_far_retry(wait_ms):
             self._delays.hand_on(piece, wall_ms + wait_ms)
         elif wait_ms > 0:
             look_ms = self._state.now_ms + min(wait_ms, DUE_LOOK_MS)
-            self._partitions.wait(piece, look_ms, Outcome.NEW, b"" if place.due_ms > wall_ms else place.key)
+            self._partitions.wait(piece, look_ms, Outcome.NEW, b"" if permit.due_ms > wall_ms else permit.key)
         else:
-            if place.due_ms:
+            if permit.due_ms:
                 # It takes the turn of the tasks that it has replaced. Otherwise a steady stream of submits would
                 # keep it from ever getting a busy worker.
-                piece.ready_ms = place.due_ms
-                piece.turn = self._gate.own_ms(place.due_ms), -piece.offset
+                piece.ready_ms = permit.due_ms
+                piece.turn = self._gate.own_ms(permit.due_ms), -piece.offset
             self._line_up_free(piece)
 
     def _line_up_free(self, piece: TaskSlice) -> None:

@@ -108,8 +108,8 @@ def join(
         yield _joined(each) if isinstance(each, _Group) else each
 
 
-def join_placed(pieces: Sequence[TaskSlice], may_join: Callable[[TaskSlice], bool]) -> list[TaskSlice]:
-    """Joins tasks of one partition that have just got places for their values. Their order does not matter any
+def join_admitted(pieces: Sequence[TaskSlice], may_join: Callable[[TaskSlice], bool]) -> list[TaskSlice]:
+    """Joins tasks of one partition that have just got permits for their values. Their order does not matter any
     more, and they may come from any batches."""
     if len(pieces) < 2 or not may_join(pieces[0]):
         return list(pieces)

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.delay_port import Delayed, DelayStore, FetchedRows, fetched_up_to
+from oncekeeper.log.delay_port import FetchedRows, WaitRow, WaitStore, fetched_up_to
 from oncekeeper.log.port import Appended
 from oncekeeper.node.chaos_hooks import CrashPoint
 from oncekeeper.node.coordinator.base import messages as m
@@ -44,18 +44,16 @@ class OpenRows:
     is left out, too, and ``locked`` names the row.
     """
 
-    def __init__(
-        self, store: DelayStore, tell: Callable[[KeyMissing], None], has_lines: bool = False
-    ) -> None:
+    def __init__(self, store: WaitStore, tell: Callable[[KeyMissing], None], has_lines: bool = False) -> None:
         self._store = store
         self._has_lines = has_lines
         self._tell = tell
         self.due, self.standing = store.due, store.standing
         self.lines, self.reservations = store.lines, store.reservations
-        self.locked: dict[int, Delayed] = {}
+        self.locked: dict[int, WaitRow] = {}
         """By the number of its line."""
 
-    def fetch(self, rows: Sequence[Delayed], bytes_max: int = 0) -> FetchedRows:
+    def fetch(self, rows: Sequence[WaitRow], bytes_max: int = 0) -> FetchedRows:
         if self.locked:
             rows = [row for row in rows if row.line not in self.locked]
         try:
@@ -70,25 +68,23 @@ class OpenRows:
                 self.locked[rows[0].line] = rows[0]
             return []
 
-    def find(self, task_id: TaskId) -> list[Delayed]:
+    def find(self, task_id: TaskId) -> list[WaitRow]:
         try:
             return self._store.find(task_id)
         except KeyMissing as error:
             self._tell(error)
             return []
 
-    def enqueue(self, rows: Sequence[Delayed]) -> list[Appended]:
+    def enqueue(self, rows: Sequence[WaitRow]) -> list[Appended]:
         try:
             return self._store.enqueue(rows)
         except KeyMissing:
             return self._store.enqueue([row for row in rows if self.fetch([row])])
 
 
-def load_open_lines(
-    store: DelayStore, load: m.LoadLines, tell: Callable[[KeyMissing], None]
-) -> m.LinesLoaded:
+def load_open_lines(store: WaitStore, load: m.LoadLines, tell: Callable[[KeyMissing], None]) -> m.LinesLoaded:
     rows = OpenRows(store, tell, has_lines=True)
-    loaded = load_lines(cast(DelayStore, rows), load)
+    loaded = load_lines(cast(WaitStore, rows), load)
     return replace(loaded, locked=tuple(rows.locked.values()))
 
 
@@ -150,11 +146,11 @@ class DelayEffects:
         )
 
     def _answer(self, log: LogReads, effect: m.StoreRead | m.Defer | m.MoveDelayed | m.EnqueueDue) -> m.Event:
-        store = cast(DelayStore, log.delays)  # effects that write come with the whole log
+        store = cast(WaitStore, log.delays)  # effects that write come with the whole log
         if isinstance(effect, m.LoadLines):
             return load_open_lines(store, effect, self._locked)
         if isinstance(effect, _DUE):
-            store = cast(DelayStore, OpenRows(store, self._locked))
+            store = cast(WaitStore, OpenRows(store, self._locked))
         return answer_of_store(store, effect)
 
     def _locked(self, error: KeyMissing) -> None:

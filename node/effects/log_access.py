@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar, cast
 
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.delay_port import DelayReads
+from oncekeeper.log.delay_port import WaitReads
 from oncekeeper.log.plugins import LogAddress, LogPlugin
 from oncekeeper.log.port import Item, TaskLog, UnknownAppend
 from oncekeeper.node.ports import DelayIndexPart, GroupPart, LogNews, OnRead, ReadSpan
@@ -76,7 +76,7 @@ class LogThread(NearLog):
 class GroupReader:
     """Reads this node's partitions from the group's buffers, and all delayed tasks from their index."""
 
-    def __init__(self, group: Any, partitions: int, delays: DelayReads) -> None:
+    def __init__(self, group: Any, partitions: int, delays: WaitReads) -> None:
         self._group = group
         self.partitions = partitions
         self.delays = delays

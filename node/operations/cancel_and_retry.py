@@ -345,7 +345,7 @@ async def _until_in_line(node: LedgerAndLog, retried: list[TaskId], timeout_ms: 
     without that. Raises ApiError 504 if it takes too long."""
 
     def is_outside(task_id: TaskId) -> bool:
-        return node.ledger.describe(task_id).why == "revived" and task_id not in node.ledger.values.places
+        return node.ledger.describe(task_id).why == "revived" and task_id not in node.ledger.values.permits
 
     pauses = timeout_ms // APPENDED_LOOK_MS
     while retried:

@@ -33,7 +33,7 @@ def open_task(ledger: Ledger, info: HandlerInfo, body: bytes) -> TaskId | None:
     """Returns the task into which this replica would merge a new task of a unique handler."""
     rule = parse_rule(info.per)
     assert rule is not None
-    permit = ledger.values.open_place(value_keys(rule, info.name, [body])[0])
+    permit = ledger.values.open_permit(value_keys(rule, info.name, [body])[0])
     if permit is None or permit.rule != rule:
         return None
     # Only the ledger knows whether a task of a paused queue can stand for the new one.
@@ -68,7 +68,7 @@ class FirstTasks:
 
     def _is_undecided(self, task_id: TaskId) -> bool:
         ledger = self._node.ledger
-        has_permit = task_id in ledger.values.places
+        has_permit = task_id in ledger.values.permits
         return not has_permit and ledger.describe(task_id).state in ("new", "unallocated")
 
     def _is_worth_waiting(self, info: HandlerInfo) -> bool:

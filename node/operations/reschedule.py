@@ -42,8 +42,8 @@ from oncekeeper.log.delay_port import (
     ENQUEUE,
     RUN,
     Deferral,
-    Delayed,
     LogPosition,
+    WaitRow,
     WaitsFor,
     fetch_heads,
 )
@@ -190,7 +190,7 @@ def _why_not(node: NodeApi, task_id: TaskId, refused: Refused) -> ApiError:
             if state not in PENDING:
                 return too_late(state, task_id, "reschedule")
             why = "cannot reschedule: it waits for its turn in its queue, and for no time"
-            if (permit := node.ledger.values.places.get(task_id)) is not None and permit.due_ms > wall_ms():
+            if (permit := node.ledger.values.permits.get(task_id)) is not None and permit.due_ms > wall_ms():
                 why = "cannot reschedule: its debounce decides when it starts"
             return ApiError(409, why, outcome="not delayed", state=state, id=id_text(task_id))
 
@@ -280,7 +280,7 @@ class Rescheduler:
         return NotDelayed() if is_known else NoSuchTask()
 
     def _has_unused_permit(self, task_id: TaskId) -> bool:
-        return (permit := self._ledger.values.places.get(task_id)) is not None and not permit.was_claimed
+        return (permit := self._ledger.values.permits.get(task_id)) is not None and not permit.was_claimed
 
     async def _under(
         self, hold: _Hold, keep: Callable[[TaskLog], _Kept], task_id: TaskId, due_ms: int
@@ -489,7 +489,7 @@ def _deferral(place: Located, due_ms: int) -> Deferral:
     return Deferral(place.partition, place.offset, due_ms, way, place.batch)
 
 
-def _in_queue(log: TaskLog, task_id: TaskId, rows: list[Delayed]) -> list[Located]:
+def _in_queue(log: TaskLog, task_id: TaskId, rows: list[WaitRow]) -> list[Located]:
     """The copies that were appended to the task's queue. Empty if such a copy has run and waits for its retry."""
     copies = [place for place in log.find(task_id) if place.batch.then == ENQUEUED]
     retries = any(

@@ -18,7 +18,7 @@ from oncekeeper.dedup.claims import cut
 from oncekeeper.dedup.ids import KEY_BYTES, Ids, TaskId, id_text
 from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.log.children import children_of
-from oncekeeper.log.delay_port import Delayed, WaitsFor, enqueued
+from oncekeeper.log.delay_port import WaitRow, WaitsFor, enqueued
 from oncekeeper.log.locating import parked_messages
 from oncekeeper.log.pages import ParkedCursor, PartitionCursor, StoreCursor, pages
 from oncekeeper.log.port import PAGE_BYTES, ParkedTask
@@ -133,7 +133,7 @@ def _merging_keys(batch: TaskBatch) -> list[bytes]:
     return value_keys(rule, batch.handler, batch.bodies) if rule is not None and rule.merges else []
 
 
-def _as_due(row: Delayed | None, batch: TaskBatch) -> TaskBatch:
+def _as_due(row: WaitRow | None, batch: TaskBatch) -> TaskBatch:
     """The row says when a delayed task is due, because somebody may have rescheduled it."""
     if row is None or not batch.due_ms:
         return batch

@@ -57,7 +57,7 @@ from oncekeeper.dedup.claims import cut
 from oncekeeper.dedup.executed import ExecutedSet
 from oncekeeper.dedup.ids import NO_IDS, Ids, TaskId, ids_of
 from oncekeeper.dedup.runmap import RunMap
-from oncekeeper.log.delay_port import WHEN_RESUMED_MS, Delayed
+from oncekeeper.log.delay_port import WHEN_RESUMED_MS, WaitRow
 from oncekeeper.log.generation import Generation
 from oncekeeper.log.pages import Entry, PageCursor, ParkedCursor, PartitionCursor, StoreCursor, pages
 from oncekeeper.log.port import Fetched, ParkedTask, TaskLog
@@ -330,7 +330,7 @@ class Recovery:
         # If a row was due, ignore the ledger's due time for the retry: somebody may have rescheduled the retry.
         by_rows = _LostTime(lost.until_ms, lost.due_ms, lost.reach)
         due = StoreCursor(PAGE, partitions, until_ms=lost.due_ms)
-        untimed = StoreCursor(PAGE, partitions, after=Delayed(WHEN_RESUMED_MS, 0, 0))
+        untimed = StoreCursor(PAGE, partitions, after=WaitRow(WHEN_RESUMED_MS, 0, 0))
         for cursor, period in (due, by_rows), (untimed, lost):
             async for items in self._read(cursor):
                 await self._doubt_begun(((item, period.reached(item)) for item in items), period)
@@ -465,11 +465,11 @@ class Recovery:
 
     async def _cancel_missing_with_permits(self, partitions: Sequence[int], lost: _LostTime) -> None:
         def missing() -> list[Ids]:
-            return list(_merged(self._among([ids_of(self.ledger.values.places)], is_found=False)))
+            return list(_merged(self._among([ids_of(self.ledger.values.permits)], is_found=False)))
 
         if missing():  # they may be among the stored tasks that were not due
             async for _ in self._read(
-                StoreCursor(PAGE, partitions, Delayed(lost.due_ms, 0, 0), WHEN_RESUMED_MS)
+                StoreCursor(PAGE, partitions, WaitRow(lost.due_ms, 0, 0), WHEN_RESUMED_MS)
             ):
                 pass
         for ids in missing():

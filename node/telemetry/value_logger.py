@@ -29,7 +29,7 @@ class ValueLogger:
         if not self._lines.is_watched:
             return
         lead = self._ledger.describe(lead).into or lead  # the same entry may have merged that one, too
-        permit = self._ledger.values.places.get(lead)
+        permit = self._ledger.values.permits.get(lead)
         # All nodes apply the entry, and apply it again when they start. Only the owner says it, and only once.
         if permit is not None and self._owns_any(frozenset({permit.partition})):
             self._lines.say(MERGED, permit.handler, ids, f"task {id_text(lead)} runs in its place")

@@ -1,4 +1,4 @@
-"""The protocol ``DelayStore``. A store keeps delayed tasks until they are due, so that the committed position of
+"""The protocol ``WaitStore``. A store keeps delayed tasks until they are due, so that the committed position of
 their partition can move past them.
 
 A task's *place* is its partition and offset in the log. Neighbouring tasks with the same due time wait in one
@@ -124,7 +124,7 @@ class Deferral(msgspec.Struct, frozen=True):
     batch: TaskBatch
 
 
-class Delayed(msgspec.Struct, frozen=True, order=True, gc=False):
+class WaitRow(msgspec.Struct, frozen=True, order=True, gc=False):
     """A row, or a part of one. Rows sort by due time. The last row of a page is the cursor for the next page."""
 
     due_ms: int
@@ -153,7 +153,7 @@ class Delayed(msgspec.Struct, frozen=True, order=True, gc=False):
         return self.reason is not WaitsFor.TIME and self.due_ms % 2 == 1
 
 
-FetchedRows = list[tuple[Delayed, Fetched | Undecodable]]
+FetchedRows = list[tuple[WaitRow, Fetched | Undecodable]]
 
 
 class LogPosition(msgspec.Struct, frozen=True, gc=False):
@@ -175,27 +175,27 @@ class LinesInStore(msgspec.Struct, frozen=True):
 
 class Reservation(msgspec.Struct, frozen=True, gc=False):
     offset: int
-    row: Delayed  # in which the task waits now
+    row: WaitRow  # in which the task waits now
 
 
-class DelayReads(Protocol):
-    """The reading half of a DelayStore. Its methods raise LogUnusable."""
+class WaitReads(Protocol):
+    """The reading half of a WaitStore. Its methods raise LogUnusable."""
 
     def due(
-        self, partitions: Iterable[int], until_ms: int, after: Delayed | None, limit: int
-    ) -> list[Delayed]:
+        self, partitions: Iterable[int], until_ms: int, after: WaitRow | None, limit: int
+    ) -> list[WaitRow]:
         """Returns the next rows after the cursor that are due up to ``until_ms``, by due time, at most
         ``limit``."""
         ...
 
-    def fetch(self, rows: Sequence[Delayed], bytes_max: int = 0) -> FetchedRows:
+    def fetch(self, rows: Sequence[WaitRow], bytes_max: int = 0) -> FetchedRows:
         """Returns the tasks of these rows that still wait for the same time. A row may come back in several parts.
         Tasks that were dropped or moved in the meantime are left out.
 
         With ``bytes_max``, stops after the row with which the answer reaches that size: see ``fetch_page``."""
         ...
 
-    def find(self, task_id: TaskId) -> list[Delayed]:
+    def find(self, task_id: TaskId) -> list[WaitRow]:
         """Returns where a task with this id waits, each time as a row of one task."""
         ...
 
@@ -203,7 +203,7 @@ class DelayReads(Protocol):
         """Returns those of the tasks that wait here, at whatever place."""
         ...
 
-    def standing(self, place: LogPosition) -> list[Delayed]:
+    def standing(self, place: LogPosition) -> list[WaitRow]:
         """Returns the rows that wait at these places, for whatever time, in the order of their places."""
         ...
 
@@ -229,7 +229,7 @@ class DelayReads(Protocol):
 
 
 @runtime_checkable
-class DelayStore(DelayReads, Protocol):
+class WaitStore(WaitReads, Protocol):
     """Keeps delayed tasks. A write is durable when it returns, all or none. Writes raise Unsent or UnknownAppend,
     as those of the log do."""
 
@@ -247,7 +247,7 @@ class DelayStore(DelayReads, Protocol):
         """Deletes the tasks at these places from the store, and returns how many they were."""
         ...
 
-    def enqueue(self, rows: Sequence[Delayed]) -> list[Appended]:
+    def enqueue(self, rows: Sequence[WaitRow]) -> list[Appended]:
         """Appends the tasks that ``fetch`` returns for these rows to their partitions again, and drops the rows.
         Both happen in one transaction, or the append comes first. A crash in between then leaves a task twice, and
         only one of the two can be claimed."""
@@ -267,7 +267,7 @@ def fetched_up_to(bytes_max: int, of_each_row: Iterable[FetchedRows]) -> Fetched
     return found
 
 
-def fetch_page(store: DelayReads, rows: Sequence[Delayed]) -> tuple[FetchedRows, int]:
+def fetch_page(store: WaitReads, rows: Sequence[WaitRow]) -> tuple[FetchedRows, int]:
     """Fetches the first rows, up to PAGE_BYTES. Returns their tasks, and how many rows they were."""
     found = store.fetch(rows, PAGE_BYTES)
     if sum(bytes_of(item) for _, item in found) < PAGE_BYTES:
@@ -281,7 +281,7 @@ def fetch_page(store: DelayReads, rows: Sequence[Delayed]) -> tuple[FetchedRows,
     )
 
 
-def fetch_heads(store: DelayReads, rows: Sequence[Delayed]) -> FetchedRows:
+def fetch_heads(store: WaitReads, rows: Sequence[WaitRow]) -> FetchedRows:
     """Does ``fetch`` in little memory, for callers that need only ids and options: all bodies are empty."""
     heads: FetchedRows = []
     while rows:
@@ -309,7 +309,7 @@ def gathered(places: Iterable[LogPosition]) -> list[LogPosition]:
     return [LogPosition(partition, *run) for partition in sorted(runs) for run in joined(runs[partition])]
 
 
-def after_in(partition: int, after: Delayed | None) -> tuple[int, int]:
+def after_in(partition: int, after: WaitRow | None) -> tuple[int, int]:
     """Converts a cursor, which may be in another partition, to (due_ms, offset) for the rows of this partition."""
     if after is None:
         return -1, -1

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any, Protocol
 
-from oncekeeper.log.delay_port import WAYS, Delayed, LogPosition, WaitsFor, after_in, waits_for
+from oncekeeper.log.delay_port import WAYS, LogPosition, WaitRow, WaitsFor, after_in, waits_for
 from oncekeeper.message.envelope import BATCH_TASKS_MAX
 
 SHIFT = 44
@@ -101,7 +101,7 @@ def overlapping(ask: Ask, start: int, end: int) -> list[Row]:
     return [(*row[:5],) for row in ask(_OVERLAPPING, (start, end)) if row[0] + row[1] > start]
 
 
-def standing(ask: Ask, number: int, place: LogPosition) -> list[Delayed]:
+def standing(ask: Ask, number: int, place: LogPosition) -> list[WaitRow]:
     """Returns the parts of rows at these places, for whatever time they wait. ``number``: what "partition" means in
     the table."""
     start = number << SHIFT | place.offset
@@ -109,13 +109,13 @@ def standing(ask: Ask, number: int, place: LogPosition) -> list[Delayed]:
     found = []
     for at, count, _, due_ms, way in overlapping(ask, start, end):
         low, high = max(at, start), min(at + count, end)
-        found.append(Delayed(due_ms, place.partition, low & OFFSETS, high - low, WAYS[way]))
+        found.append(WaitRow(due_ms, place.partition, low & OFFSETS, high - low, WAYS[way]))
     return found
 
 
 def due(
-    ask: Ask, numbers: Mapping[int, int], until_ms: int, after: Delayed | None, limit: int
-) -> list[Delayed]:
+    ask: Ask, numbers: Mapping[int, int], until_ms: int, after: WaitRow | None, limit: int
+) -> list[WaitRow]:
     """Returns the next rows after the cursor that are due up to ``until_ms``, by due time. ``numbers``: for each
     partition, what "partition" means in the table.
 
@@ -127,7 +127,7 @@ def due(
         due_ms, offset = after_in(partition, after)
         cursor = due_ms, (number << SHIFT) + min(offset, OFFSETS)
         rows = _due(ask, number, cursor, until_ms, limit)
-        found.append([Delayed(at, partition, place & OFFSETS, n, WAYS[way]) for at, place, n, way in rows])
+        found.append([WaitRow(at, partition, place & OFFSETS, n, WAYS[way]) for at, place, n, way in rows])
     return list(islice(heapq.merge(*found), limit))
 
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from oncekeeper.dedup.ids import TaskId, ids_of
 from oncekeeper.errors import InvalidTask
-from oncekeeper.log.delay_port import Delayed, LogPosition
+from oncekeeper.log.delay_port import LogPosition, WaitRow
 from oncekeeper.log.pages import decoded
 from oncekeeper.log.port import LOADED_AT_ONCE, KeyedLog, Located, ParkedTask, TaskLog
 from oncekeeper.message.envelope import ENQUEUED, TaskBatch
@@ -25,7 +25,7 @@ class Whereabouts(NamedTuple):
     """All copies of one task."""
 
     entries: Sequence[Located]
-    rows: Sequence[Delayed]
+    rows: Sequence[WaitRow]
     parked: Sequence[ParkedTask]
     committed: Mapping[int, int]
 
@@ -33,7 +33,7 @@ class Whereabouts(NamedTuple):
         return entry.offset < self.committed.get(entry.partition, 0)
 
     @property
-    def current(self) -> Delayed | Located | None:
+    def current(self) -> WaitRow | Located | None:
         """The copy from which the task will run; None if it is parked, or has ended.
 
         A row overrules the entries, whose messages still have the due time from before a reschedule. For the same

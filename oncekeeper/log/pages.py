@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple, Protocol, TypeVar
 
-from oncekeeper.log.delay_port import Delayed, FetchedRows, LogPosition, fetch_heads, fetch_page
+from oncekeeper.log.delay_port import FetchedRows, LogPosition, WaitRow, fetch_heads, fetch_page
 from oncekeeper.log.port import Fetched, ParkedTask, TaskLog
 
 P = TypeVar("P", covariant=True)
@@ -27,7 +27,7 @@ class Entry(NamedTuple):
     """Tasks that stand together in a partition, and their row if they wait in the store."""
 
     item: Fetched
-    row: Delayed | None = None
+    row: WaitRow | None = None
 
 
 class PageCursor(Protocol[P]):
@@ -39,7 +39,7 @@ class StoreCursor(NamedTuple):
 
     rows_max: int
     partitions: Collection[int] | None = None  # None: all
-    after: Delayed | None = None
+    after: WaitRow | None = None
     until_ms: int = EVER_MS
     with_bodies: bool = False  # then a page also ends at PAGE_BYTES
 
@@ -107,7 +107,7 @@ def decoded(found: FetchedRows) -> list[Entry]:
     return [Entry(item, row) for row, item in found if isinstance(item, Fetched)]
 
 
-def _split(items: Iterable[Fetched], rows: Sequence[Delayed], end: int) -> Iterator[Entry]:
+def _split(items: Iterable[Fetched], rows: Sequence[WaitRow], end: int) -> Iterator[Entry]:
     """Cuts the items at the borders of the rows, and at ``end``. Both are in the order of their offsets."""
     ahead = deque(rows)
     for item in items:

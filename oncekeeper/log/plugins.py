@@ -18,7 +18,7 @@ from oncekeeper.encryption.key_source import Source
 from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
 from oncekeeper.errors import LogUnusable
 from oncekeeper.host.libraries import require
-from oncekeeper.log.delay_port import DelayStore
+from oncekeeper.log.delay_port import WaitStore
 from oncekeeper.log.port import TaskLog
 from oncekeeper.log.postgresql.urls import is_postgres
 
@@ -106,7 +106,7 @@ class _CheckedPlugin:
         try:
             self._require(log, TaskLog)
             if not hasattr(self._plugin, "delays"):  # a store with an index exists only in a running node
-                self._require(log.delays, DelayStore)
+                self._require(log.delays, WaitStore)
         except LogUnusable:
             if hasattr(log, "close"):
                 log.close()
@@ -164,6 +164,6 @@ def refuse_plain(plugin: LogPlugin, address: LogAddress) -> None:
         raise ValueError(f"encryption_keys: log={scheme!r} cannot encrypt tasks: use another log, or no keys")
 
 
-def open_place(address: LogAddress, *, create: bool = False) -> TaskLog:
+def open_permit(address: LogAddress, *, create: bool = False) -> TaskLog:
     """Opens the log of a cluster. Raises LogUnusable."""
     return plugin_of(address.url).open(address, create=create)

@@ -14,7 +14,7 @@ import msgspec
 
 from oncekeeper.dedup.ids import KEY_BYTES, RANGE_ID_MAX, Ids, TaskId, id_text, keyed_id
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.delay_port import DelayStore
+from oncekeeper.log.delay_port import WaitStore
 from oncekeeper.log.generation import Generation
 from oncekeeper.log.items import PAGE_BYTES as PAGE_BYTES
 from oncekeeper.log.items import Appended as Appended
@@ -217,7 +217,7 @@ class TaskLog(Protocol):
     def partitions(self) -> int: ...
 
     @property
-    def delays(self) -> DelayStore:
+    def delays(self) -> WaitStore:
         """The store in which tasks wait outside their partitions. Use it in the same thread as the log."""
         ...
 

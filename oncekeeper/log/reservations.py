@@ -17,10 +17,10 @@ from oncekeeper.log.delay_port import (
     WHEN_ADMITTED_MS,
     WHEN_EXECUTED_MS,
     WHEN_RESUMED_MS,
-    Delayed,
     LinesInStore,
     LogPosition,
     Reservation,
+    WaitRow,
     gathered,
 )
 from oncekeeper.log.delay_table import OFFSETS, SHIFT, Ask, Database
@@ -84,6 +84,6 @@ def _having(ask: Ask, number: int, wanted: Sequence[int]) -> frozenset[int]:
 def of_line(ask: Ask, number: int, below: LogPosition, line: int, until_ms: int) -> list[Reservation]:
     found = ask(_BOTH, (~number, line, (number << SHIFT) + below.offset - _BELOW, until_ms))
     return [
-        Reservation(at & OFFSETS, Delayed(due_ms, below.partition, place & OFFSETS, count, WAYS[way]))
+        Reservation(at & OFFSETS, WaitRow(due_ms, below.partition, place & OFFSETS, count, WAYS[way]))
         for at, due_ms, place, count, way in found
     ]

@@ -273,7 +273,7 @@ def _close(state: LedgerState, settlement: Settlement, ids: Ids, count: int, cla
         waiting = Waiting(claim.fence, claim.attempt, now, "released", now)
         if state.limits.charged:
             state.limits.never_started(ids, claim.fence)
-        if state.values.places:
+        if state.values.permits:
             state.values.never_started(ids, claim.fence)
     state.move(ids, count, claim, waiting)
     state.events.append(Freed(ids))

@@ -43,7 +43,7 @@ def check_invariants(state: LedgerState) -> None:
     _check_leases(state)
     _check_schedules(state)
     _check_limits(state)
-    _check_places(state)
+    _check_permits(state)
     for ids, past in state.pasts.items():
         known = all(value is not None for _, value in state.states.spans(ids))
         _require(known, f"{ids} is new or executed, and has {past}")
@@ -156,15 +156,15 @@ def _check_limits(state: LedgerState) -> None:
     _require(not running, f"tasks run under limits that are not counted: {running}")
 
 
-def _check_places(state: LedgerState) -> None:
+def _check_permits(state: LedgerState) -> None:
     values, built = state.values, ValueTable(state.values.row())
-    for task_id, place in values.places.items():
+    for task_id, place in values.permits.items():
         value = state.states.get(task_id)
         has_ended = isinstance(value, Cancelled | MergedTask) or state.executed.spans(ids_of([task_id]))[0][1]
         _require(not has_ended, f"{place} belongs to a task that has ended")
         _require(place.is_running == isinstance(value, OpenClaim), f"{place} belongs to {value}")
         _require(
-            not place.is_open or values.open_place(place.key) is place, f"{place} is open beside another"
+            not place.is_open or values.open_permit(place.key) is place, f"{place} is open beside another"
         )
         _require(not place.merge or state.merged.count_under(place.merge) > 0, f"{place} stands for nothing")
         _require(values.wait_ms(place) == built.wait_ms(place), f"the counts for {place} are wrong")

@@ -245,7 +245,7 @@ class Ledger(LedgerReads):
         state = self._state
         items = state.states.unended.runs + state.states.failed.entries + state.executed.keyed_count
         items += state.tokens.spans + len(state.leases)
-        items += len(state.values.places) + state.values.starts.total
+        items += len(state.values.permits) + state.values.starts.total
         if state.version >= FAILED_APART_SINCE:  # older programs must get the same checksum
             items += state.executed.range_containers * CONTAINER_ITEMS
         if items <= CHECKSUM_ITEMS_MAX:

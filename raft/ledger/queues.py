@@ -101,8 +101,8 @@ def cancel(state: LedgerState, command: Cancel) -> Answered:
         else:
             if command.running and isinstance(value, OpenClaim) and state.version >= STOPPED_SINCE:
                 state.stopped.set(part, command.by)
-                for place in state.values.of(part) if state.version >= IN_TURNS_SINCE else ():
-                    state.values.close(place)  # a later submit would be cancelled with it
+                for permit in state.values.of(part) if state.version >= IN_TURNS_SINCE else ():
+                    state.values.close(permit)  # a later submit would be cancelled with it
             put(spans, count, Outcome.BUSY)
     return Answered(tuple(spans))
 

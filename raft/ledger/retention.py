@@ -59,12 +59,12 @@ def _retire_failed(state: LedgerState, step: int, entries_max: int) -> None:
 def _forget(state: LedgerState, ids: Ids, value: TaskValue) -> None:
     """Forgets the tasks, except those that have a permit. Their retention begins anew."""
     # A cancelled run may have a million ids, and none of them has a permit.
-    if isinstance(value, Cancelled) or not state.values.places or not any(state.values.of(ids)):
+    if isinstance(value, Cancelled) or not state.values.permits or not any(state.values.of(ids)):
         state.forget(ids, len(ids), value)
         return
     since = "due_ms" if isinstance(value, Waiting) else "at_ms"
     renewed = replace(value, **{since: state.now_ms})
-    others = ids_of(task_id for task_id in ids if task_id not in state.values.places)
+    others = ids_of(task_id for task_id in ids if task_id not in state.values.permits)
     for place in list(state.values.of(ids)):
         state.move(ids_of([place.id]), 1, value, renewed)
     state.forget(others, len(others), value)

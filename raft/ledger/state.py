@@ -347,7 +347,7 @@ class LedgerState:
         self.enter(ids, count, new)
         if old is not None:
             self._tidy(old)
-        if self.values.places:
+        if self.values.permits:
             self._follow(ids, new)
 
     def _follow(self, ids: Ids, new: TaskValue | None) -> None:
@@ -388,7 +388,7 @@ class LedgerState:
             raise LedgerCorrupt(
                 f"of {count} ids to execute, {removed} had a state and {added} were not executed"
             )
-        if self.values.places:
+        if self.values.permits:
             self._follow(ids, None)
 
     def forget(self, ids: Ids, count: int, old: TaskValue) -> None:

@@ -1,10 +1,10 @@
-"""The places that tasks hold for their values (``per``). A part of the ledger's state from version 6 on.
+"""The permits that tasks hold for their values (``per``). A part of the ledger's state from version 6 on.
 
-A task with a ``ValueRule`` is granted a claim only while it has a *place* (raft/ledger/values.py gives it one). The
-ledger knows nothing of the tasks that wait for a place, so its memory does not grow with their number.
+A task with a ``ValueRule`` is granted a claim only while it has a permit (raft/ledger/values.py gives it one). The
+ledger knows nothing of the tasks that wait for a permit, so its memory does not grow with their number.
 
-    the rule has       the task keeps its place until
-    only limits        its attempt has ended; a retry needs a new place
+    the rule has       the task keeps its permit until
+    only limits        its attempt has ended; a retry needs a new permit
     ordered            it is executed or cancelled; a dead letter keeps it if ``if_dead`` is "wait"
     unique, debounce   it has ended, because the tasks that were merged into it end with it
 """
@@ -25,11 +25,11 @@ from oncekeeper.raft.ledger.recent_starts import RecentStarts, StartGroup
 
 VALUES_SINCE = 6
 IN_TURNS_SINCE = 7
-"""A value may have several places although its tasks must not overlap: after a recovery, a stop, or when a handler
+"""A value may have several permits although its tasks must not overlap: after a recovery, a stop, or when a handler
 has submitted its successor. From this version on, only the first can be claimed."""
 UNCLAIMED_MAX = 32
-"""How many tasks of one value may have a place and wait for a worker. So one value cannot fill a node's lanes."""
-PLACES_MAX = 1_048_576
+"""How many tasks of one value may have a permit and wait for a worker. So one value cannot fill a node's lanes."""
+PERMITS_MAX = 1_048_576
 STARTS_MAX = 8_388_608
 RUNNING_LOOK_MS = 50
 RATE_LOOK_MS_MAX = 600_000
@@ -38,12 +38,12 @@ LEAD_FAILED = "the failure of task "
 """With an id behind it: who has cancelled a merged task."""
 
 
-class ValuePlace(msgspec.Struct, array_like=True, gc=False):
+class Permit(msgspec.Struct, array_like=True, gc=False):
     id: TaskId
     key: bytes
     handler: str
     rule: ValueRule
-    partition: int  # with ``offset``: where the task stood in the log when it got the place
+    partition: int  # with ``offset``: where the task stood in the log when it got the permit
     offset: int
     since_ms: int  # ledger time
     is_open: bool = False
@@ -63,15 +63,15 @@ class ValuePlace(msgspec.Struct, array_like=True, gc=False):
 
 
 class _Value(msgspec.Struct, gc=False):
-    places: dict[TaskId, ValuePlace] = {}
+    permits: dict[TaskId, Permit] = {}
     running: int = 0
-    open: ValuePlace | None = None
+    open: Permit | None = None
 
 
 class ValuesRow(msgspec.Struct, frozen=True, array_like=True):
     """``ValueTable`` as it stands in a snapshot."""
 
-    places: tuple[ValuePlace, ...] = ()
+    permits: tuple[Permit, ...] = ()
     starts: tuple[StartGroup, ...] = ()
     merges_given: int = 0
     spared: tuple[tuple[int, int], ...] = ()
@@ -80,14 +80,14 @@ class ValuesRow(msgspec.Struct, frozen=True, array_like=True):
 
 class ValueTable:
     def __init__(self, row: ValuesRow = ValuesRow()) -> None:  # noqa: B008 - it is frozen
-        self.places: dict[TaskId, ValuePlace] = {}
+        self.permits: dict[TaskId, Permit] = {}
         self._values: dict[bytes, _Value] = {}
         self.unclaimed: Counter[tuple[int, str]] = Counter()
-        """How many tasks have a place and were not claimed since, by partition and handler."""
-        self.leads: dict[int, ValuePlace] = {}
-        """By ``ValuePlace.merge``."""
+        """How many tasks have a permit and were not claimed since, by partition and handler."""
+        self.leads: dict[int, Permit] = {}
+        """By ``Permit.merge``."""
         self.queues: dict[TaskId, str] = {}
-        """Of the open places with ``unique="waiting"``. From version 7 on."""
+        """Of the open permits with ``unique="waiting"``. From version 7 on."""
         self.merges_given = row.merges_given
         self.spared = Counter(dict(row.spared))
         """How many ids of the executed set were merged, and never ran. Keys are counted by the start of their
@@ -98,36 +98,36 @@ class ValueTable:
             self.ended.set(ids, lead)
         self.starts = RecentStarts(row.starts)
         self.freed: list[bytes] = []
-        """The values for which the proposal that is being applied may have made a place free."""
-        for place in row.places:
-            self.add(place)
+        """The values for which the proposal that is being applied may have made a permit free."""
+        for permit in row.permits:
+            self.add(permit)
 
     def row(self) -> ValuesRow:
         spared, ended = tuple(sorted(self.spared.items())), tuple(self.ended.items())
-        return ValuesRow(tuple(self.places.values()), self.starts.groups(), self.merges_given, spared, ended)
+        return ValuesRow(tuple(self.permits.values()), self.starts.groups(), self.merges_given, spared, ended)
 
     # --- questions --------------------------------------------------------------------------------------------
 
-    def holders(self, key: bytes) -> Iterable[ValuePlace]:
+    def holders(self, key: bytes) -> Iterable[Permit]:
         value = self._values.get(key)
-        return () if value is None else value.places.values()
+        return () if value is None else value.permits.values()
 
-    def open_place(self, key: bytes) -> ValuePlace | None:
-        """Returns the place of the task into which a new task of this value would be merged."""
+    def open_permit(self, key: bytes) -> Permit | None:
+        """Returns the permit of the task into which a new task of this value would be merged."""
         value = self._values.get(key)
         return None if value is None else value.open
 
     def free(self, key: bytes, rule: ValueRule, ending: int = 0) -> int:
-        """Returns how many more tasks of the value may get a place, once ``ending`` of its running ones have given
+        """Returns how many more tasks of the value may get a permit, once ``ending`` of its running ones have given
         theirs up. With a rule that merges, limits apply only to claims, so that there is a task to merge into."""
-        if len(self.places) >= PLACES_MAX or (rule.starts and self.starts.total >= STARTS_MAX):
+        if len(self.permits) >= PERMITS_MAX or (rule.starts and self.starts.total >= STARTS_MAX):
             return 0
         if rule.merges:
             return 1
         value = self._values.get(key)
         if value is None and rule.ordered and not (rule.starts or ending):
             return 1
-        held = 0 if value is None else len(value.places)
+        held = 0 if value is None else len(value.permits)
         waiting = 0 if value is None else held - value.running
         free = UNCLAIMED_MAX - waiting
         # This runs for each task on each replica, so it avoids the calls of ``min`` and ``max``.
@@ -137,101 +137,103 @@ class ValueTable:
             free = min(free, rule.starts - self.starts.of(key) - waiting)
         return free if free > 0 else 0
 
-    def wait_ms(self, place: ValuePlace, granted: int = 0, version: int = IN_TURNS_SINCE) -> int:
+    def wait_ms(self, permit: Permit, granted: int = 0, version: int = IN_TURNS_SINCE) -> int:
         """Returns 0 if the limits of its value let this task be claimed now, else when to look again. ``granted``:
         how many other tasks of the value are about to be claimed. ``version``: that of the ledger's rules."""
-        rule = place.rule
-        if rule.starts and self.starts.of(place.key) + granted >= rule.starts:
+        rule = permit.rule
+        if rule.starts and self.starts.of(permit.key) + granted >= rule.starts:
             return min(max(rule.window_ms // rule.starts // 10, RUNNING_LOOK_MS), RATE_LOOK_MS_MAX)
-        value = self._values[place.key]
-        if not (value.running or granted) and len(value.places) == 1:
+        value = self._values[permit.key]
+        if not (value.running or granted) and len(value.permits) == 1:
             return 0
         is_full = 0 < rule.at_once <= value.running + granted
         # The retry of a debounced task could otherwise undo a later run, with older arguments.
         if rule.debounce_ms or (rule.takes_turns and version >= IN_TURNS_SINCE):
-            is_full |= next(iter(value.places)) != place.id
+            is_full |= next(iter(value.permits)) != permit.id
         return RUNNING_LOOK_MS if is_full else 0
 
     def may_claim(self, ids: Ids, version: int) -> list[tuple[int, bool]]:
         """Returns (count, whether they may be claimed) for the ids in their order."""
         allowed: list[bool] = []
         granted: dict[bytes, int] = {}
-        for place in map(self.places.get, ids):
-            if place is None or self.wait_ms(place, before := granted.get(place.key, 0), version):
+        for permit in map(self.permits.get, ids):
+            if permit is None or self.wait_ms(permit, before := granted.get(permit.key, 0), version):
                 allowed.append(False)
             else:
-                granted[place.key] = before + 1
+                granted[permit.key] = before + 1
                 allowed.append(True)
         return in_spans(allowed)
 
     def have_lined_up(self, ids: Ids, is_marked: bool) -> list[tuple[int, bool]]:
-        """Returns (count, whether they surely have a place that they got in their line) for these ids.
-        A recovery gives places at offset 0, and only to tasks whose message has a rule (``is_marked``)."""
-        if not self.places:
+        """Returns (count, whether they surely have a permit that they got in their line) for these ids.
+        A recovery gives permits at offset 0, and only to tasks whose message has a rule (``is_marked``)."""
+        if not self.permits:
             return [(len(ids), False)]
         first = 1 if is_marked else 0
-        return in_spans([place is not None and place.offset >= first for place in map(self.places.get, ids)])
+        return in_spans(
+            [permit is not None and permit.offset >= first for permit in map(self.permits.get, ids)]
+        )
 
-    def of(self, ids: Ids) -> Iterator[ValuePlace]:
-        return filter(None, map(self.places.get, ids))
+    def of(self, ids: Ids) -> Iterator[Permit]:
+        return filter(None, map(self.permits.get, ids))
 
     # --- changes ----------------------------------------------------------------------------------------------
 
-    def add(self, place: ValuePlace) -> None:
-        self.places[place.id] = place
-        value = self._values.get(place.key)
+    def add(self, permit: Permit) -> None:
+        self.permits[permit.id] = permit
+        value = self._values.get(permit.key)
         if value is None:
-            value = self._values[place.key] = _Value()
-        value.places[place.id] = place
-        value.running += place.is_running
-        if place.is_open:
-            value.open = place
-        if place.merge:
-            self.leads[place.merge] = place
-        if not place.was_claimed:
-            self.unclaimed[place.partition, place.handler] += 1
+            value = self._values[permit.key] = _Value()
+        value.permits[permit.id] = permit
+        value.running += permit.is_running
+        if permit.is_open:
+            value.open = permit
+        if permit.merge:
+            self.leads[permit.merge] = permit
+        if not permit.was_claimed:
+            self.unclaimed[permit.partition, permit.handler] += 1
 
-    def remove(self, place: ValuePlace) -> None:
-        value = self._values[place.key]
-        del self.places[place.id], value.places[place.id]
-        value.running -= place.is_running
-        if place.is_open:
+    def remove(self, permit: Permit) -> None:
+        value = self._values[permit.key]
+        del self.permits[permit.id], value.permits[permit.id]
+        value.running -= permit.is_running
+        if permit.is_open:
             value.open = None
-            self.queues.pop(place.id, None)
-        if not value.places:
-            del self._values[place.key]
-        if place.merge:
-            self.leads.pop(place.merge, None)
-        if not place.was_claimed:
-            self._count_as_claimed(place)
-        self.freed.append(place.key)
+            self.queues.pop(permit.id, None)
+        if not value.permits:
+            del self._values[permit.key]
+        if permit.merge:
+            self.leads.pop(permit.merge, None)
+        if not permit.was_claimed:
+            self._count_as_claimed(permit)
+        self.freed.append(permit.key)
 
-    def close(self, place: ValuePlace) -> None:
+    def close(self, permit: Permit) -> None:
         """No further task is merged into this one."""
-        if place.is_open:
-            place.is_open, self._values[place.key].open = False, None
-            self.queues.pop(place.id, None)
+        if permit.is_open:
+            permit.is_open, self._values[permit.key].open = False, None
+            self.queues.pop(permit.id, None)
 
-    def put_before_newer(self, place: ValuePlace) -> None:
-        """Lets the tasks that stand behind this one in its partition also follow it among the places."""
-        holders = self._values[place.key].places
+    def put_before_newer(self, permit: Permit) -> None:
+        """Lets the tasks that stand behind this one in its partition also follow it among the permits."""
+        holders = self._values[permit.key].permits
         for other in list(holders.values()):
-            if other.partition == place.partition and other.offset > place.offset:
+            if other.partition == permit.partition and other.offset > permit.offset:
                 holders[other.id] = holders.pop(other.id)
-                self.places[other.id] = self.places.pop(other.id)  # a snapshot has them in this order
+                self.permits[other.id] = self.permits.pop(other.id)  # a snapshot has them in this order
 
-    def _count_as_claimed(self, place: ValuePlace) -> None:
-        place.was_claimed, where = True, (place.partition, place.handler)
+    def _count_as_claimed(self, permit: Permit) -> None:
+        permit.was_claimed, where = True, (permit.partition, permit.handler)
         if left := self.unclaimed[where] - 1:
             self.unclaimed[where] = left
         else:
             del self.unclaimed[where]
 
-    def merge_number(self, place: ValuePlace) -> int:
-        if not place.merge:
-            self.merges_given = place.merge = self.merges_given + 1
-            self.leads[place.merge] = place
-        return place.merge
+    def merge_number(self, permit: Permit) -> int:
+        if not permit.merge:
+            self.merges_given = permit.merge = self.merges_given + 1
+            self.leads[permit.merge] = permit
+        return permit.merge
 
     def spare(self, ids: Ids, generations: list[int]) -> None:
         """These merged tasks were added to the executed set, whose generations began at these times."""
@@ -246,47 +248,47 @@ class ValueTable:
 
     def started(self, ids: Ids, fence: int, within_ms: int) -> None:
         """These ids were granted, and start up to ``within_ms`` after their node asked."""
-        for place in self.of(ids):
-            if place.rule.starts:
-                self.starts.add(place.key, place.rule.window_ms, within_ms, fence)
+        for permit in self.of(ids):
+            if permit.rule.starts:
+                self.starts.add(permit.key, permit.rule.window_ms, within_ms, fence)
 
     def never_started(self, ids: Ids, fence: int) -> None:
-        for place in self.of(ids):
-            if place.rule.starts:
-                self.starts.take_back(place.key, place.rule.window_ms, fence)
+        for permit in self.of(ids):
+            if permit.rule.starts:
+                self.starts.take_back(permit.key, permit.rule.window_ms, fence)
 
     def tick(self, now_ms: int) -> None:
         self.freed += self.starts.tick(now_ms)
 
-    def changed(self, ids: Ids, new: object) -> list[ValuePlace]:
-        """These tasks have a new state; None: they were executed. Returns the places that were given up, and into
+    def changed(self, ids: Ids, new: object) -> list[Permit]:
+        """These tasks have a new state; None: they were executed. Returns the permits that were given up, and into
         whose tasks others were merged."""
         ended = []
-        for place in list(self.of(ids)):
+        for permit in list(self.of(ids)):
             if type(new) is OpenClaim:
-                self._claim(place)
-            elif new is None or not _keeps_place(place.rule, new):
-                self.remove(place)
-                if place.merge:
-                    ended.append(place)
-            elif place.is_running:
-                place.is_running = False
-                self._values[place.key].running -= 1
+                self._claim(permit)
+            elif new is None or not _keeps_permit(permit.rule, new):
+                self.remove(permit)
+                if permit.merge:
+                    ended.append(permit)
+            elif permit.is_running:
+                permit.is_running = False
+                self._values[permit.key].running -= 1
         return ended
 
-    def _claim(self, place: ValuePlace) -> None:
-        value = self._values[place.key]
-        if len(value.places) - value.running >= UNCLAIMED_MAX:
-            self.freed.append(place.key)
-        place.is_running = True
+    def _claim(self, permit: Permit) -> None:
+        value = self._values[permit.key]
+        if len(value.permits) - value.running >= UNCLAIMED_MAX:
+            self.freed.append(permit.key)
+        permit.is_running = True
         value.running += 1
-        if not place.was_claimed:
-            self._count_as_claimed(place)
-        if place.rule.unique != "unfinished":
-            self.close(place)  # this run may miss what a later submit is about
+        if not permit.was_claimed:
+            self._count_as_claimed(permit)
+        if permit.rule.unique != "unfinished":
+            self.close(permit)  # this run may miss what a later submit is about
 
 
-def _keeps_place(rule: ValueRule, new: object) -> bool:
+def _keeps_permit(rule: ValueRule, new: object) -> bool:
     if isinstance(new, Dead):
         return bool(rule.ordered) and rule.if_dead == "wait"
     if rule.ordered or rule.merges:

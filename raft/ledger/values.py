@@ -1,10 +1,11 @@
-"""The command Admit: tasks get a place for their value (raft/ledger/value_table.py), or are merged into another.
+"""The command Admit: tasks get a permit for their value (raft/ledger/value_table.py), or are merged into another.
 
-**Exclusion and limits.** A value has only as many places as its rule allows, and a claim needs a place.
+**Exclusion and limits.** A value has only as many permits as its rule allows, and a claim needs a permit.
 
 **Order.** The ledger does not know the order. All tasks of a value stand in one partition, and each owner of that
-partition asks for them in the order of the log. An ordered task keeps its place until it has ended, so the next one
-cannot overtake it. After a recovery from a backup, suspects and dead letters may lack their places, and ask, too.
+partition asks for them in the order of the log. An ordered task keeps its permit until it has ended, so the next
+one cannot overtake it. After a recovery from a backup, suspects and dead letters may lack their permits, and ask,
+too.
 
 **No submit is swallowed.** Only a task that was never claimed is merged, and only into an *open* one. A task stops
 being open with its first claim, so its run begins after all submits that it stands for. ``unique="unfinished"`` is
@@ -40,7 +41,7 @@ from oncekeeper.raft.ledger.commands import (
 )
 from oncekeeper.raft.ledger.state import LedgerState, check_name, check_number, check_text, put, reject
 from oncekeeper.raft.ledger.suspects import standing
-from oncekeeper.raft.ledger.value_table import IN_TURNS_SINCE, ValuePlace
+from oncekeeper.raft.ledger.value_table import IN_TURNS_SINCE, Permit
 
 
 def admit(state: LedgerState, command: Admit) -> Answered:
@@ -50,8 +51,8 @@ def admit(state: LedgerState, command: Admit) -> Answered:
     at = 0
     for part, count, outcome, fence, detail in _standings(state, command.ids):
         if outcome is Outcome.NEW and not command.rule.merges:
-            for number, has_place in _give_places(state, command, part, at):
-                put(spans, number, Outcome.SETTLED if has_place else Outcome.LIMITED)
+            for number, has_permit in _give_permits(state, command, part, at):
+                put(spans, number, Outcome.SETTLED if has_permit else Outcome.LIMITED)
         elif outcome is Outcome.NEW:
             for number, task_id in enumerate(part, at):
                 put(spans, 1, _admit_one(state, command, task_id, number))
@@ -68,7 +69,7 @@ def admit(state: LedgerState, command: Admit) -> Answered:
 
 
 def _holds_back(rule: ValueRule, outcome: Outcome) -> bool:
-    """Whether a task that cannot be claimed now needs a place, so that the later ones wait for it."""
+    """Whether a task that cannot be claimed now needs a permit, so that the later ones wait for it."""
     if outcome is Outcome.DEAD:
         return bool(rule.ordered) and rule.if_dead == "wait"
     return outcome is Outcome.SUSPECT and rule.keeps_order
@@ -77,12 +78,12 @@ def _holds_back(rule: ValueRule, outcome: Outcome) -> bool:
 def change_rule(state: LedgerState, command: ChangeRule) -> Done:
     state.check_ids("ids", command.ids)
     rule = _checked(command.rule)
-    for place in list(state.values.of(command.ids)):
-        if rule.is_like(place.rule) and not place.is_running:
-            place.rule = rule
-            state.values.freed.append(place.key)
-            if rule.ordered and rule.if_dead == "run" and isinstance(state.states.get(place.id), Dead):
-                state.values.remove(place)
+    for permit in list(state.values.of(command.ids)):
+        if rule.is_like(permit.rule) and not permit.is_running:
+            permit.rule = rule
+            state.values.freed.append(permit.key)
+            if rule.ordered and rule.if_dead == "run" and isinstance(state.states.get(permit.id), Dead):
+                state.values.remove(permit)
     return Done()
 
 
@@ -108,7 +109,7 @@ def _check(state: LedgerState, command: Admit) -> None:
 
 @lru_cache(maxsize=4096)
 def _checked(rule: ValueRule) -> ValueRule:
-    """Returns one object for all equal rules, so that the places share it."""
+    """Returns one object for all equal rules, so that the permits share it."""
     check_text("rule", rule.text)
     if rule.problem:
         reject(f"rule: {rule.problem}")
@@ -123,22 +124,22 @@ def _standings(state: LedgerState, ids: Ids) -> Iterator[tuple[Ids, int, Outcome
             yield part, count, *standing(value)
 
 
-def _give_places(state: LedgerState, command: Admit, ids: Ids, at: int) -> list[tuple[int, bool]]:
-    """Gives places to tasks that may be claimed, and cannot be merged. Returns (count, whether they have one)."""
+def _give_permits(state: LedgerState, command: Admit, ids: Ids, at: int) -> list[tuple[int, bool]]:
+    """Gives permits to tasks that may be claimed, and cannot be merged. Returns (count, whether they have one)."""
     values, rule, keys = state.values, command.rule, command.keys
     handler, partition, offsets, now_ms = command.handler, command.partition, command.offsets, state.now_ms
-    has_place = []
+    has_permit = []
     for number, task_id in enumerate(ids, at):
         key = keys[number * KEY_BYTES : (number + 1) * KEY_BYTES]
-        if task_id not in values.places and values.free(key, rule):
-            values.add(ValuePlace(task_id, key, handler, rule, partition, offsets[number], now_ms))
-        has_place.append(task_id in values.places)
-    return in_spans(has_place)
+        if task_id not in values.permits and values.free(key, rule):
+            values.add(Permit(task_id, key, handler, rule, partition, offsets[number], now_ms))
+        has_permit.append(task_id in values.permits)
+    return in_spans(has_permit)
 
 
 def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> Outcome:
     values, rule = state.values, command.rule
-    if task_id in values.places:
+    if task_id in values.permits:
         return Outcome.SETTLED
     key = command.keys[at * KEY_BYTES : (at + 1) * KEY_BYTES]
     value = state.states.get(task_id)
@@ -148,29 +149,27 @@ def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> 
     is_parked = isinstance(value, Dead) or (isinstance(value, Suspect) and bool(value.held_by))
     if not (is_parked or values.free(key, rule)):
         return Outcome.LIMITED
-    place = ValuePlace(
-        task_id, key, command.handler, rule, command.partition, command.offsets[at], state.now_ms
-    )
-    place.was_claimed = isinstance(value, Suspect | Dead)  # it does not wait for a worker
+    permit = Permit(task_id, key, command.handler, rule, command.partition, command.offsets[at], state.now_ms)
+    permit.was_claimed = isinstance(value, Suspect | Dead)  # it does not wait for a worker
     if rule.debounce_ms:
-        place.first_ms = place.last_ms = command.times_ms[at]
+        permit.first_ms = permit.last_ms = command.times_ms[at]
     if rule.merges and _is_untouched(state, task_id):
-        if (other := values.open_place(key)) is None:
-            place.is_open = True
+        if (other := values.open_permit(key)) is None:
+            permit.is_open = True
         elif _must_run_itself(state, command, at, other):
             values.close(other)
-            place.is_open = True
+            permit.is_open = True
         elif state.entries + values.ended.runs < state.settings.entries_max // 2:
-            return _merge(state, place, other)  # the other half of the entries is for claims
-    values.add(place)
-    if place.is_open and command.queue and state.version >= IN_TURNS_SINCE:
+            return _merge(state, permit, other)  # the other half of the entries is for claims
+    values.add(permit)
+    if permit.is_open and command.queue and state.version >= IN_TURNS_SINCE:
         values.queues[task_id] = command.queue
-    if rule.debounce_ms and place.was_claimed:
-        values.put_before_newer(place)  # a node asks for keyed tasks and for others in separate commands
+    if rule.debounce_ms and permit.was_claimed:
+        values.put_before_newer(permit)  # a node asks for keyed tasks and for others in separate commands
     return Outcome.SETTLED
 
 
-def _must_run_itself(state: LedgerState, command: Admit, at: int, other: ValuePlace) -> bool:
+def _must_run_itself(state: LedgerState, command: Admit, at: int, other: Permit) -> bool:
     """Whether the open task of the value cannot stand for this one."""
     if other.rule.unique != command.rule.unique:
         return True  # the other task may have started, or have arguments that are too old
@@ -193,7 +192,7 @@ def _is_untouched(state: LedgerState, task_id: TaskId) -> bool:
     return value is None or (isinstance(value, Waiting) and value.how == "held")
 
 
-def _merge(state: LedgerState, new: ValuePlace, old: ValuePlace) -> Outcome:
+def _merge(state: LedgerState, new: Permit, old: Permit) -> Outcome:
     values = state.values
     is_newer = new.offset > old.offset if new.partition == old.partition else new.last_ms >= old.last_ms
     if not (new.rule.debounce_ms and is_newer):
@@ -207,7 +206,7 @@ def _merge(state: LedgerState, new: ValuePlace, old: ValuePlace) -> Outcome:
     return Outcome.SETTLED
 
 
-def _merge_into(state: LedgerState, task_id: TaskId, lead: ValuePlace, had_place: bool = False) -> None:
+def _merge_into(state: LedgerState, task_id: TaskId, lead: Permit, had_place: bool = False) -> None:
     ids = ids_of([task_id])
     state.move(ids, 1, state.states.get(task_id), MergedTask(0, state.values.merge_number(lead)))
     state.events.append(TasksMerged(ids, lead.id, had_place))

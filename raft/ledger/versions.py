@@ -69,7 +69,7 @@ know only version 2 would count other majorities (raft/messages.py, MEMBERS). Ve
 with a key of their own. From version 5 on, a leader may end the session of a silent node (raft/ledger/sessions.py).
 From version 6 on, the sessions that wait for limits have one order in all scopes (raft/ledger/limits.py), the
 ledger remembers how attempts were lost (dedup/pasts.py), it forgets no task that waits for a retry, dead
-letters can be closed, tasks hold places for their values (raft/ledger/values.py), remote workers have leases
+letters can be closed, tasks hold permits for their values (raft/ledger/values.py), remote workers have leases
 (raft/ledger/leases.py), and a schedule can leave out firings that would overlap (raft/ledger/overlaps.py).
 From version 7 on, failed tasks take no room from claims (``FAILED_APART_SINCE``), and the nodes choose for how long
 keys are remembered (raft/ledger/key_keeping.py).

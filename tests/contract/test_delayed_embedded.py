@@ -15,7 +15,7 @@ import pytest
 
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.encryption.keyring import KeyMissing
-from oncekeeper.log.delay_port import RUN, Deferral, Delayed, LogPosition
+from oncekeeper.log.delay_port import RUN, Deferral, LogPosition, WaitRow
 from oncekeeper.log.delay_table import SPAN_SHIFT, SPANS_NEAR
 from oncekeeper.log.embedded.file import log_path
 from oncekeeper.log.embedded.log import EmbeddedLog, open_log
@@ -59,13 +59,13 @@ def tasks(start: int, count: int, body: bytes = b"{}") -> TaskBatch:
     )
 
 
-def deferred(log: EmbeddedLog, start: int, count: int) -> Delayed:
+def deferred(log: EmbeddedLog, start: int, count: int) -> WaitRow:
     (place,) = log.append([tasks(start, count)])
     log.delays.defer([Deferral(place.partition, place.base, NOW_MS, RUN, tasks(start, count))])
-    return Delayed(NOW_MS, place.partition, place.base, count)
+    return WaitRow(NOW_MS, place.partition, place.base, count)
 
 
-def everything(log: EmbeddedLog) -> list[Delayed]:
+def everything(log: EmbeddedLog) -> list[WaitRow]:
     return log.delays.due(range(4), FAR_MS, None, 10**6)
 
 

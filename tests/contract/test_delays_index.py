@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from oncekeeper.dedup.ids import Ids, TaskId
-from oncekeeper.log.delay_port import RUN, WAYS, Delayed
+from oncekeeper.log.delay_port import RUN, WAYS, WaitRow
 from oncekeeper.log.kafka.delay_index import (
     END,
     FORMAT,
@@ -66,10 +66,10 @@ class Index:
     def apply(self, changes: list[DelayChange], position: int = 0, source: int = 0) -> None:
         self.writer.apply({source: (changes, position)})
 
-    def everything(self) -> list[Delayed]:
+    def everything(self) -> list[WaitRow]:
         return self.reader.due([0, 1, 3, OTHER], FAR_MS, None, 10**6)
 
-    def fetch_everything(self) -> list[tuple[Delayed, Fetched | Undecodable]]:
+    def fetch_everything(self) -> list[tuple[WaitRow, Fetched | Undecodable]]:
         return self.reader.fetch(self.everything())
 
     def close(self) -> None:
@@ -116,20 +116,20 @@ def test_what_was_put_together_is_one_row_and_what_was_not_is_none(index: Index)
 def test_a_place_that_waits_stays_as_it_is_by_a_put_and_changes_by_a_move(index: Index) -> None:
     index.apply([put(0, 0, 1, NOW_MS + 5), put(0, 0, 1, NOW_MS + 7)])
     index.apply([put(0, 0, 1, NOW_MS + 6)])
-    assert index.everything() == [Delayed(NOW_MS + 5, 0, 0)]
+    assert index.everything() == [WaitRow(NOW_MS + 5, 0, 0)]
     index.apply([put(0, 0, 1, NOW_MS + 80, kind=MOVE), put(0, 0, 1, NOW_MS + 90, kind=MOVE)])
     index.apply([put(0, 0, 1, NOW_MS + 6)])
-    assert index.everything() == [Delayed(NOW_MS + 90, 0, 0)]
-    assert index.reader.fetch([Delayed(NOW_MS + 5, 0, 0)]) == []
-    assert index.fetch_everything() == [(Delayed(NOW_MS + 90, 0, 0), Fetched(0, 0, task(1, NOW_MS + 90)))]
+    assert index.everything() == [WaitRow(NOW_MS + 90, 0, 0)]
+    assert index.reader.fetch([WaitRow(NOW_MS + 5, 0, 0)]) == []
+    assert index.fetch_everything() == [(WaitRow(NOW_MS + 90, 0, 0), Fetched(0, 0, task(1, NOW_MS + 90)))]
 
 
 def test_a_tombstone_ends_its_place_and_no_other_of_the_same_task(index: Index) -> None:
     index.apply(
         [put(0, 0, 1, NOW_MS), put(0, 7, 1, NOW_MS + 1), DelayChange(END, 0, 0, 1), DelayChange(END, 0, 3, 9)]
     )
-    assert index.everything() == [Delayed(NOW_MS + 1, 0, 7)]
-    assert index.reader.find(1) == [Delayed(NOW_MS + 1, 0, 7)]
+    assert index.everything() == [WaitRow(NOW_MS + 1, 0, 7)]
+    assert index.reader.find(1) == [WaitRow(NOW_MS + 1, 0, 7)]
     index.apply([DelayChange(END, 0, 7, 1)])
     assert (index.reader.counts(), index.reader.find(1)) == ({}, [])
 
@@ -138,7 +138,7 @@ def test_records_that_are_read_again_in_their_order_change_nothing(index: Index)
     changes = [put(0, 0, 1, NOW_MS + 5), DelayChange(END, 0, 0, 1), put(0, 2, 2, NOW_MS + 6)]
     index.apply(changes, 3)
     index.apply(changes, 3)
-    assert (index.everything(), index.reader.counts()) == ([Delayed(NOW_MS + 6, 0, 2)], {0: 1})
+    assert (index.everything(), index.reader.counts()) == ([WaitRow(NOW_MS + 6, 0, 2)], {0: 1})
 
 
 def test_a_position_moves_over_offsets_that_hold_nothing(index: Index) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.log.delay_port import RUN, Deferral, Delayed
+from oncekeeper.log.delay_port import RUN, Deferral, WaitRow
 from oncekeeper.log.port import Fetched, Unsent
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.leader.delay_cleaner import DelayCleaner
@@ -59,7 +59,7 @@ def delay(log: Any, start: int, count: int) -> None:
 
 
 def waiting(log: Any) -> list[int]:
-    rows: list[Delayed] = log.delays.due(range(4), 1 << 60, None, 10**6)
+    rows: list[WaitRow] = log.delays.due(range(4), 1 << 60, None, 10**6)
     items = [item for _, item in log.delays.fetch(rows) if isinstance(item, Fetched)]
     return sorted(int(task_id) for item in items for task_id in item.batch.ids)
 

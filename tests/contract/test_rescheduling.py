@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.log.delay_port import ENQUEUE, Deferral, Delayed, LogPosition
+from oncekeeper.log.delay_port import ENQUEUE, Deferral, LogPosition, WaitRow
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.operations.reschedule import waits_for
 
@@ -14,13 +14,13 @@ NEW_MS = OLD_MS - 3_600_000
 ID = 77
 
 
-def waits(log: Any) -> Delayed:
+def waits(log: Any) -> WaitRow:
     batch = TaskBatch(
         queue="q", handler="h", ids=Ids(((ID, 1),)), bodies=(b"{}",), due_ms=OLD_MS, then=ENQUEUE
     )
     (place,) = log.append([batch])
     log.delays.defer([Deferral(place.partition, place.base, OLD_MS, ENQUEUE, batch)])
-    return Delayed(OLD_MS, place.partition, place.base, 1, ENQUEUE)
+    return WaitRow(OLD_MS, place.partition, place.base, 1, ENQUEUE)
 
 
 def test_a_moved_task_waits_for_its_new_time_and_for_no_other(log: Any) -> None:

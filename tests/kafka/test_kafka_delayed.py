@@ -20,7 +20,7 @@ from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.local_kafka.broker import Kafka
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.delay_port import Deferral, Delayed, LogPosition
+from oncekeeper.log.delay_port import Deferral, LogPosition, WaitRow
 from oncekeeper.log.kafka.delay_follower import FollowedReads
 from oncekeeper.log.kafka.delay_index import DelayChange, DelayIndex, IndexReads
 from oncekeeper.log.kafka.delay_records import change_of
@@ -73,11 +73,11 @@ def changes(records: Iterable[Message]) -> Iterator[DelayChange]:
             yield change_of(record)[0]
 
 
-def deferred(log: KafkaLog, start: int, count: int, due_ms: int = NOW_MS) -> Delayed:
+def deferred(log: KafkaLog, start: int, count: int, due_ms: int = NOW_MS) -> WaitRow:
     """Tasks of one partition of the default queue that wait. Their place is made up: nobody looks at it."""
     task = deferral(start, count, due_ms)
     store(log).defer([task])
-    return Delayed(due_ms, task.partition, task.offset, count)
+    return WaitRow(due_ms, task.partition, task.offset, count)
 
 
 def deferral(start: int, count: int, due_ms: int = NOW_MS) -> Deferral:
@@ -91,7 +91,7 @@ def store(log: KafkaLog) -> KafkaDelays:
     return log.delays
 
 
-def everything(log: KafkaLog) -> list[Delayed]:
+def everything(log: KafkaLog) -> list[WaitRow]:
     return joined(store(log).due(range(4), FAR_MS, None, 10**6))
 
 
@@ -116,7 +116,7 @@ def test_whoever_takes_a_partition_over_has_its_tasks_and_what_became_of_them(
     assert store(other).counts() == {row.partition: 9}
     assert store(other).drop([LogPosition(row.partition, row.offset, 3)]) == 3
     assert store(other).move([LogPosition(row.partition, row.offset + 9)], NOW_MS + 11) == 1
-    assert store(log).find(1009) == [Delayed(NOW_MS + 11, row.partition, row.offset + 9)]
+    assert store(log).find(1009) == [WaitRow(NOW_MS + 11, row.partition, row.offset + 9)]
     assert tasks(log) == tasks(other) == [1003, 1004, 1005, 1006, 1008, 1009]
 
 
@@ -143,8 +143,8 @@ def test_a_task_that_was_rescheduled_while_it_was_put_waits_for_the_new_time_wha
 
     monkeypatch.setattr(sender, "send_each", late)
     row = deferred(log, 1000, 10)
-    moved = Delayed(NOW_MS + 9, row.partition, row.offset, 5)
-    assert everything(log) == [Delayed(NOW_MS, row.partition, row.offset + 5, 5), moved]
+    moved = WaitRow(NOW_MS + 9, row.partition, row.offset, 5)
+    assert everything(log) == [WaitRow(NOW_MS, row.partition, row.offset + 5, 5), moved]
 
 
 def test_a_node_is_told_for_which_partitions_others_put_or_moved_tasks(
@@ -201,7 +201,7 @@ def test_tasks_of_a_topic_that_was_made_anew_wait_beside_those_of_the_old_one(
 def test_readers_on_other_threads_see_what_was_written(log: KafkaLog) -> None:
     deferred(log, 1000, 5)
     reads = store(log)._follower.reads()
-    found: list[list[Delayed]] = []
+    found: list[list[WaitRow]] = []
     thread = threading.Thread(target=lambda: found.append(reads.due([1], FAR_MS, None, 10)))
     thread.start()
     thread.join()
@@ -355,7 +355,7 @@ def test_nothing_is_given_to_be_run_by_an_index_that_may_be_behind_of_what_it_sh
         reads.close()
 
 
-def gives(reads: FollowedReads, row: Delayed) -> bool:
+def gives(reads: FollowedReads, row: WaitRow) -> bool:
     try:
         return len(reads.fetch([row])) == 1
     except LogUnusable:

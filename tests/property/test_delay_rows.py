@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from oncekeeper.log import delay_table as delay_rows
-from oncekeeper.log.delay_port import Delayed, LogPosition
+from oncekeeper.log.delay_port import LogPosition, WaitRow
 from oncekeeper.log.delay_table import SHIFT, SPAN_SHIFT, Row
 from tests.support.searches import tries
 
@@ -50,7 +50,7 @@ class Table:
     def ask(self, statement: str, values: Any) -> list[tuple[Any, ...]]:
         return self.database.execute(statement, values).fetchall()
 
-    def page(self, partition: int, after: Delayed | None, until_ms: int, limit: int) -> list[Delayed]:
+    def page(self, partition: int, after: WaitRow | None, until_ms: int, limit: int) -> list[WaitRow]:
         return delay_rows.due(self.ask, {partition: partition}, until_ms, after, limit)
 
     def all(self, partition: int, limit: int) -> Iterator[tuple[int, int]]:
@@ -62,7 +62,7 @@ class Table:
             after = page[-1]
 
 
-def tasks_of(rows: list[Delayed]) -> list[tuple[int, int]]:
+def tasks_of(rows: list[WaitRow]) -> list[tuple[int, int]]:
     return [(row.due_ms, row.offset + at) for row in rows for at in range(row.count)]
 
 

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.log.delay_port import ENQUEUE, RUN, Deferral, Delayed, LogPosition
+from oncekeeper.log.delay_port import ENQUEUE, RUN, Deferral, LogPosition, WaitRow
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.port import Fetched
 from oncekeeper.message.envelope import TaskBatch
@@ -50,7 +50,7 @@ class Play:
         assert isinstance(item, Fetched)
         then = self.draw.choice([RUN, RUN, ENQUEUE])
         self.log.delays.defer([Deferral(place.partition, place.base, due_ms, then, item.batch)])
-        row = Delayed(due_ms, place.partition, place.base, count, then)
+        row = WaitRow(due_ms, place.partition, place.base, count, then)
         for n in range(count):
             self.due[first + n] = due_ms
             self.places[first + n] = (place.partition, place.base + n)
@@ -75,7 +75,7 @@ class Play:
                     self.log.delays.enqueue(rows)
                     self.later(lambda enqueue=effect: self.dues.fetched(FetchDue(enqueue.rows), ()))  # type: ignore[misc]
 
-    def fetched(self, fetch: FetchDue, found: list[tuple[Delayed, Any]], asked_ms: int) -> None:
+    def fetched(self, fetch: FetchDue, found: list[tuple[WaitRow, Any]], asked_ms: int) -> None:
         for row, epoch, item in self.dues.fetched(fetch, found):
             assert epoch == self.epochs[row.partition]
             if self.draw.random() < 0.2:  # not to be claimed yet: it waits in memory, and is looked up again
@@ -85,12 +85,12 @@ class Play:
             self.fire(row, item, asked_ms)
             self.later(lambda row=row: self.dues.settled(row, row.offset, row.count))  # type: ignore[misc]
 
-    def wait(self, row: Delayed, at: int) -> None:
+    def wait(self, row: WaitRow, at: int) -> None:
         for offset, count in ((row.offset, at), (row.offset + at, row.count - at)):
             if count:
                 self.dues.again(row, offset, count)
 
-    def fire(self, row: Delayed, item: object, asked_ms: int) -> None:
+    def fire(self, row: WaitRow, item: object, asked_ms: int) -> None:
         assert isinstance(item, Fetched)
         for task_id in item.batch.ids:
             assert isinstance(task_id, int)
@@ -201,22 +201,22 @@ def test_what_is_delayed_fires_once_and_never_early(first: int) -> None:
 
 
 def test_tasks_in_hand_are_not_fetched_again_when_the_rest_of_their_row_is_loaded() -> None:
-    it, row = DueQueue(dues.DueSettings(), 1_000), Delayed(1_000, 0, 0, 10)
+    it, row = DueQueue(dues.DueSettings(), 1_000), WaitRow(1_000, 0, 0, 10)
     it.assign({0: 1})
     it.resumed([row])
     (fetch,) = (each for each in it.poll(1_000, 50) if isinstance(each, FetchDue))
     it.fetched(fetch, [(row, None)])
     it.settled(row, 0, 3)
     it.left(row, 8, 2)
-    it.resumed([Delayed(1_000, 0, 2, 8)])
-    assert it.poll(1_000, 50) == [FetchDue((Delayed(1_000, 0, 8, 2),))]
+    it.resumed([WaitRow(1_000, 0, 2, 8)])
+    assert it.poll(1_000, 50) == [FetchDue((WaitRow(1_000, 0, 8, 2),))]
 
 
-def _holds_nothing(self: object, row: Delayed) -> bool:
+def _holds_nothing(self: object, row: WaitRow) -> bool:
     return False
 
 
-def _forgets_what_is_cut(self: DueQueue, load: LoadDue, rows: list[Delayed]) -> None:
+def _forgets_what_is_cut(self: DueQueue, load: LoadDue, rows: list[WaitRow]) -> None:
     _LOADED(self, LoadDue(load.partition, load.epoch, load.until_ms, load.after, 10**6), rows)
 
 

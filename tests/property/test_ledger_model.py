@@ -141,14 +141,14 @@ def test_a_planted_bug_is_seen(
 
 PLANTED_IN_VALUES = [
     ("a claim needs no place", ledger_claims, "if has_place:", "if True:"),
-    ("a start that never was counts", ledger_claims, "if state.values.places:", "if False:"),
+    ("a start that never was counts", ledger_claims, "if state.values.permits:", "if False:"),
     ("a retried task is merged", ledger_values, " and _is_untouched(state, task_id)", ""),
     ("debounce keeps the first task", ledger_values, "new.offset > old.offset", "False"),
     ("a burst has no longest wait", ledger_values, "min(old.first_ms, new.first_ms)", "new.first_ms"),
-    ("a running task is open", value_table, 'place.rule.unique != "unfinished"', "False"),
+    ("a running task is open", value_table, 'permit.rule.unique != "unfinished"', "False"),
     ("a dead letter holds back nothing", value_table, 'rule.if_dead == "wait"', "False"),
     ("a retry gives up its turn", value_table, "if rule.ordered or rule.merges:", "if rule.merges:"),
-    ("one claim passes the limit", value_table, "granted[place.key] = before + 1", "pass"),
+    ("one claim passes the limit", value_table, "granted[permit.key] = before + 1", "pass"),
     ("nobody hears that a rate has room", value_table, "self.freed += self.starts", "self.starts"),
     ("nobody hears that a claim has made room", value_table, ">= UNCLAIMED_MAX", "> UNCLAIMED_MAX"),
     ("the first step of time counts", recent_starts, "group.steps + 1, now_ms", "2, now_ms"),

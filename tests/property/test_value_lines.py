@@ -113,7 +113,7 @@ class ValueWorld(World):
     def check_end(self):
         settle_all(self)
         self.ledger.check_invariants()
-        assert not self.ledger.values.places
+        assert not self.ledger.values.permits
         for task_id in self.value_of:
             assert self.ledger.describe(task_id).state in ("executed", "dead", "cancelled")
             assert self.effects[task_id] <= 1
@@ -208,12 +208,12 @@ def test_a_flood_stays_in_the_store_and_hides_no_other_value(monkeypatch):
 
 def test_many_values_wait_in_the_store_and_not_in_the_ledger(monkeypatch):
     never_fails(monkeypatch)
-    settings = ValueSettings(ready_max=20, placed_max=10, sweep_rows=16)
+    settings = ValueSettings(ready_max=20, admitted_max=10, sweep_rows=16)
     world = ValueWorld(1, {"app.book": ValueRule("account", 1)}, nodes=1, values=settings)
     world.propose((PutQueue("default", True),))
     world.put("app.book", list(range(1_500)))
     world.work(30)
-    assert len(world.ledger.values.places) == 4 * 10
+    assert len(world.ledger.values.permits) == 4 * 10
     assert sum(piece.count for piece in world.nodes["n1"].coordinator.in_hand()) <= 4 * (20 + 2 * 16)
     world.propose((PutQueue("default", False),))
     world.check_end()
@@ -251,7 +251,7 @@ def test_a_new_owner_finds_the_task_with_the_place_behind_many_that_came_later(m
     world.put("app.book", [7] * 40, due_ms=world.wall_ms + 3_000)
     node = world.nodes["n1"]
     *_, last = world.put("app.book", [7] * 4)
-    while len(world.effects) < 3 or last not in world.ledger.values.places:
+    while len(world.effects) < 3 or last not in world.ledger.values.permits:
         if node.works:
             node.work_one()
         elif node.asked:
@@ -407,7 +407,7 @@ def test_a_task_that_a_recovery_has_put_in_doubt_keeps_its_turn_after_its_wait(m
     world.propose((Claim(joined.session, Ids(((*first, 1),))), Leave(joined.session)))
     world.read()
     world.work(300)
-    assert (world.starts_of(7), [*world.ledger.values.places]) == ([], first)
+    assert (world.starts_of(7), [*world.ledger.values.permits]) == ([], first)
     world.propose((Rule(Ids(((*first, 1),)), Verdict.EXECUTED, "eve"),))
     world.work(30)
     assert world.starts_of(7) == later

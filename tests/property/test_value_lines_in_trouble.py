@@ -101,7 +101,7 @@ def test_a_keyed_task_that_its_former_owner_has_stored_late_is_not_overtaken(mon
 def test_large_tasks_of_many_values_leave_room_for_other_handlers(monkeypatch, is_paused):
     never_fails(monkeypatch)
     rules = {"app.book": ORDERED}
-    settings = ValueSettings(placed_max=2 if is_paused else 512, sweep_rows=4)
+    settings = ValueSettings(admitted_max=2 if is_paused else 512, sweep_rows=4)
     world = ValueWorld(1, rules, nodes=1, values=settings, bodies_bytes_max=200_000)
     world.handlers = {**world.handlers, "app.other": msgspec.structs.replace(handler("app.other"), kind="io")}
     world.slots["io"] = 1
@@ -317,7 +317,7 @@ def test_a_line_goes_on_if_a_former_owner_has_given_a_place_to_a_task_in_its_mid
 def test_a_new_owner_finds_the_tasks_that_take_all_room_for_places(monkeypatch, are_stored):
     """The former owner has given places to the last two lines, and has not claimed their tasks."""
     never_fails(monkeypatch)
-    settings = ValueSettings(placed_max=2, ready_max=1 if are_stored else 100, sweep_rows=1, idle_ms=300)
+    settings = ValueSettings(admitted_max=2, ready_max=1 if are_stored else 100, sweep_rows=1, idle_ms=300)
     world = ValueWorld(1, {"app.book": ORDERED}, nodes=1, values=settings)
     world.nodes["n1"].kill()
     world.put("app.book", list(range(100)))

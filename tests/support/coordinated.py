@@ -102,7 +102,7 @@ class World:
             elif isinstance(event, ValuesFreed):
                 for node in list(self.nodes.values()):
                     if node.coordinator.waits_for(event.keys):
-                        node.feed(m.PlacesFreed(event.keys))
+                        node.feed(m.PermitsFreed(event.keys))
         if len(ended := ended_by(effects)):
             for node in list(self.nodes.values()):
                 node.feed(m.TasksEnded(ended))

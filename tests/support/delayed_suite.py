@@ -17,10 +17,10 @@ from oncekeeper.log.delay_port import (
     ENQUEUE,
     RUN,
     Deferral,
-    Delayed,
-    DelayStore,
     LinesInStore,
     LogPosition,
+    WaitRow,
+    WaitStore,
     enqueued,
     reserved_lines,
     when_admitted,
@@ -70,19 +70,19 @@ def submit(log: Log, start: int, count: int, due_ms: int, then: str = RUN) -> li
     ]
 
 
-def delayed(log: Log, start: int, count: int, due_ms: int, then: str = RUN) -> Delayed:
+def delayed(log: Log, start: int, count: int, due_ms: int, then: str = RUN) -> WaitRow:
     (task,) = submit(log, start, count, due_ms, then)
     log.delays.defer([task])
-    return Delayed(due_ms, task.partition, task.offset, count, then)
+    return WaitRow(due_ms, task.partition, task.offset, count, then)
 
 
-def everything(log: Log) -> list[Delayed]:
+def everything(log: Log) -> list[WaitRow]:
     return joined(log.delays.due(log.ends(), FAR_MS, None, 10**6))
 
 
-def joined(rows: list[Delayed]) -> list[Delayed]:
+def joined(rows: list[WaitRow]) -> list[WaitRow]:
     """Neighbours as one: in how many pieces a store learns of what was written at once is not promised."""
-    found: list[Delayed] = []
+    found: list[WaitRow] = []
     for row in rows:
         last = found[-1] if found else None
         if last and (last.due_ms, last.partition, last.end, last.then) == (
@@ -99,7 +99,7 @@ def one_by_one(batches: list[TaskBatch]) -> list[TaskBatch]:
     return [each.part(at, 1) for each in batches for at in range(len(each))]
 
 
-def ids_of(log: Log, rows: list[Delayed]) -> list[int]:
+def ids_of(log: Log, rows: list[WaitRow]) -> list[int]:
     found: list[int] = []
     for _, item in log.delays.fetch(rows):
         assert isinstance(item, Fetched)
@@ -108,7 +108,7 @@ def ids_of(log: Log, rows: list[Delayed]) -> list[int]:
 
 
 def test_a_new_store_of_delayed_tasks_is_empty(log: Log) -> None:
-    assert isinstance(log.delays, DelayStore)
+    assert isinstance(log.delays, WaitStore)
     assert (everything(log), log.delays.counts(), log.delays.find(1)) == ([], {}, [])
 
 
@@ -121,7 +121,7 @@ def test_what_was_deferred_is_found_whole_with_its_message(log: Log) -> None:
     for part, item in found:
         cut = whole.part(part.offset - row.offset, part.count)
         assert item == Fetched(row.partition, part.offset, cut)
-    assert log.delays.find(107) == [Delayed(NOW_MS + 5, row.partition, row.offset + 7, 1, ENQUEUE)]
+    assert log.delays.find(107) == [WaitRow(NOW_MS + 5, row.partition, row.offset + 7, 1, ENQUEUE)]
 
 
 def test_only_what_is_due_by_then_and_of_these_partitions_is_given(log: Log) -> None:
@@ -143,7 +143,7 @@ def test_a_task_is_located_on_its_whole_way(log: Log) -> None:
     assert [each.current for each in locate(log, [1, 2]).values()] == [first, None]
 
     log.delays.defer([task])
-    row = Delayed(NOW_MS, task.partition, task.offset, 1, ENQUEUE)
+    row = WaitRow(NOW_MS, task.partition, task.offset, 1, ENQUEUE)
     entries, _ = PartitionCursor(task.partition, task.offset, 10, 1 << 20, with_rows=True).read(log)
     assert [each.row for each in entries] == [row]
     log.commit(log.ends())
@@ -161,7 +161,7 @@ def test_a_task_is_located_on_its_whole_way(log: Log) -> None:
 def test_pages_follow_the_due_order_over_all_partitions_and_miss_nothing(log: Log) -> None:
     draw = random.Random(5)
     rows = [delayed(log, 1 + 10 * n, draw.randint(1, 3), NOW_MS + draw.randrange(8)) for n in range(60)]
-    paged: list[Delayed] = []
+    paged: list[WaitRow] = []
     while page := log.delays.due(log.ends(), FAR_MS, paged[-1] if paged else None, 7):
         assert len(page) <= 7
         paged += page
@@ -271,7 +271,7 @@ def test_what_is_left_of_a_row_is_enqueued_and_the_rest_of_it_is_not(log: Log) -
     assert [place.count for place in appended] == [1, 1, 1]
     found = [log.read(place.partition, place.base, 1, 1)[0] for place in appended]
     assert [list(item.batch.ids) for item in found if isinstance(item, Fetched)] == [[10], [12], [14]]
-    assert everything(log) == [Delayed(NOW_MS + 90, row.partition, row.offset + 3, 1, ENQUEUE)]
+    assert everything(log) == [WaitRow(NOW_MS + 90, row.partition, row.offset + 3, 1, ENQUEUE)]
 
 
 def test_a_keyed_task_is_found_by_its_id(log: Log) -> None:
@@ -349,7 +349,7 @@ def test_neighbouring_single_tasks_are_fetched_and_dropped_each_by_its_own_row(l
     places = log.append_to([(0, each) for each in batches])
     tasks = [Deferral(0, place.base, NOW_MS, RUN, each) for place, each in zip(places, batches, strict=True)]
     log.delays.defer(tasks)
-    rows = [Delayed(NOW_MS, 0, task.offset, len(task.batch)) for task in tasks]
+    rows = [WaitRow(NOW_MS, 0, task.offset, len(task.batch)) for task in tasks]
     assert log.delays.move([LogPosition(0, rows[4].offset)], NOW_MS + 1) == 1
     assert log.delays.drop([LogPosition(0, rows[1].offset, 2), LogPosition(0, rows[10].offset)]) == 3
     kept = (0, 3, 5, 6, 7, 8, 9, 11)

@@ -355,13 +355,13 @@ def compare(ledger: Ledger, model: NaiveLedger) -> None:
 
 
 def compare_values(ledger: Ledger, model: NaiveValues) -> None:
-    assert [(each, place.key, place.is_open) for each, place in ledger.values.places.items()] == [
+    assert [(each, place.key, place.is_open) for each, place in ledger.values.permits.items()] == [
         (each, place.key, place.is_open) for each, place in model.places.items()
     ]
     for each, place in model.places.items():
         if times_ms := place.times_ms:
             due_ms = min(max(times_ms) + place.rule.debounce_ms, min(times_ms) + place.rule.debounce_max_ms)
-            assert ledger.values.places[each].due_ms == due_ms
+            assert ledger.values.permits[each].due_ms == due_ms
     assert {each: ledger.describe(each).into for each in model.merged} == model.merged
     assert ledger.counts().merged == len(model.merged)
     assert [ledger.values.starts.of(key) for key in VALUES] == [model.count(key)[2] for key in VALUES]

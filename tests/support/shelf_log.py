@@ -3,7 +3,7 @@ The URL ``shelf:a,b`` leaves out the parts a and b."""
 
 from types import SimpleNamespace
 
-from oncekeeper.log.delay_port import DelayStore
+from oncekeeper.log.delay_port import WaitStore
 from oncekeeper.log.embedded.log import open_log
 from oncekeeper.log.port import TaskLog
 
@@ -18,7 +18,7 @@ def _open(place, *, create):
     log = open_log(directory, create=create, partitions=place.partitions, cluster_id=place.cluster_id)
     parts = _parts(log, TaskLog, without)
     if "delays" in parts:
-        parts["delays"] = SimpleNamespace(**_parts(log.delays, DelayStore, without))
+        parts["delays"] = SimpleNamespace(**_parts(log.delays, WaitStore, without))
     return SimpleNamespace(**parts)
 
 

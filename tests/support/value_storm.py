@@ -144,7 +144,7 @@ class StormNode(FakeNode):
                 if isinstance(event, c.Deleted):
                     news.append(m.TasksCancelled(event.ids))
                 elif isinstance(event, c.ValuesFreed) and self.coordinator.waits_for(event.keys):
-                    news.append(m.PlacesFreed(event.keys))
+                    news.append(m.PermitsFreed(event.keys))
             if self.coordinator.has_dependents and (ended := dependents.ended_by(effects)):
                 news.append(m.TasksEnded(ended))
             if self.applied in self.tickets:
@@ -259,7 +259,7 @@ class Storm(World):
             tasks_max=draw.choice((1, 12, usual.tasks_max)),
             line_tasks=draw.choice((1, 2, 3, usual.line_tasks)),
             ready_max=draw.choice((1, 2, usual.ready_max)),
-            placed_max=draw.choice((1, 3, usual.placed_max)),
+            admitted_max=draw.choice((1, 3, usual.admitted_max)),
             merging_max=draw.choice((2, usual.merging_max)),
             sweep_rows=draw.choice((1, 3, usual.sweep_rows)),
             sweep_ms=draw.choice((300, FAR_SWEEP_MS, FAR_SWEEP_MS)),
@@ -418,7 +418,7 @@ class Storm(World):
 
     def remedy(self):
         """Retries or closes the dead letters that hold back their values."""
-        for task_id in [each for each in self.ledger.values.places if self.state(each) == "dead"]:
+        for task_id in [each for each in self.ledger.values.permits if self.state(each) == "dead"]:
             if self.random.random() < 0.5:
                 self.propose((c.Close(ids_of([task_id])),))
             else:
@@ -497,7 +497,7 @@ class Storm(World):
             for node in self.nodes.values():
                 node.commit()
             before, self.open = self.open, {each: None for each in self.open if self.state(each) not in ENDED}
-            if not (self.open or self.ledger.values.places):
+            if not (self.open or self.ledger.values.permits):
                 return
             if len(self.open) < len(before):
                 moved_ms = self.now_ms

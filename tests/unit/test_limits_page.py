@@ -54,7 +54,7 @@ LIMITS: dict[str, int | str] = {
     "people": "raft.ledger.access:ACCESS_MAX",
     "starts in": "declarations.limits:COUNT_MAX",
     "the time in": "declarations.limits:WINDOW_MS_MAX",
-    "tasks with `per`": "raft.ledger.value_table:PLACES_MAX",
+    "tasks with `per`": "raft.ledger.value_table:PERMITS_MAX",
     "starts within": "raft.ledger.value_table:STARTS_MAX",
     "the `weight`": "declarations.limits:WEIGHT_MAX",
     "`priority`": "message.envelope:PRIORITY_MAX",

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 from oncekeeper.chaos.simulation.machines.loop import Killed
 from oncekeeper.chaos.simulation.world import NodeIncarnation, World
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.delay_port import DelayStore, WaitsFor, waits_for
+from oncekeeper.log.delay_port import WaitsFor, WaitStore, waits_for
 from oncekeeper.log.port import TaskLog, UnknownAppend, Unsent
 from oncekeeper.node.effects.log_access import NearLog
 from oncekeeper.node.ports import OnRead, ReadSpan
@@ -110,7 +110,7 @@ class _Writer:
 class _DelayWriter:
     """The writing half of the store of delayed tasks."""
 
-    def __init__(self, writer: _Writer, store: DelayStore) -> None:
+    def __init__(self, writer: _Writer, store: WaitStore) -> None:
         self._writer = writer
         self._store = store
 

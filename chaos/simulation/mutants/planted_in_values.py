@@ -27,18 +27,18 @@ def _plant(name: str, what: str, put_in: PutIn) -> Plant:
 _IN_LEDGER = (
     _plant(
         "retry-loses-its-turn",
-        "an ordered task gives up its place when it fails",
-        edit(value_table, "_keeps_place", "if rule.ordered or rule.merges:", "if rule.merges:"),
+        "an ordered task gives up its permit when it fails",
+        edit(value_table, "_keeps_permit", "if rule.ordered or rule.merges:", "if rule.merges:"),
     ),
     _plant(
         "dead-holds-nothing-back",
-        'a dead letter gives up its place, also with if_dead="wait"',
-        edit(value_table, "_keeps_place", 'rule.if_dead == "wait"', "False"),
+        'a dead letter gives up its permit, also with if_dead="wait"',
+        edit(value_table, "_keeps_permit", 'rule.if_dead == "wait"', "False"),
     ),
     _plant(
         "dead-always-holds-back",
-        'a dead letter keeps its place, also with if_dead="run"',
-        edit(value_table, "_keeps_place", 'rule.if_dead == "wait"', "True"),
+        'a dead letter keeps its permit, also with if_dead="run"',
+        edit(value_table, "_keeps_permit", 'rule.if_dead == "wait"', "True"),
     ),
     _plant(
         "one-more-of-a-value",
@@ -53,12 +53,12 @@ _IN_LEDGER = (
     _plant(
         "merged-into-a-running-task",
         "a submit is merged into a task that has started already",
-        edit(ValueTable, "_claim", 'place.rule.unique != "unfinished"', "False"),
+        edit(ValueTable, "_claim", 'permit.rule.unique != "unfinished"', "False"),
     ),
     _plant(
         "unfinished-is-waiting",
         'unique="unfinished" merges only until the task starts',
-        edit(ValueTable, "_claim", 'place.rule.unique != "unfinished"', "True"),
+        edit(ValueTable, "_claim", 'permit.rule.unique != "unfinished"', "True"),
     ),
     _plant(
         "debounce-keeps-the-first",
@@ -73,7 +73,7 @@ _IN_LEDGER = (
     _plant(
         "merged-into-a-stopped-task",
         "a submit is merged into a unique task that was told to stop",
-        rule(queues, "cancel", "Cancel", "state.values.close(place)", "pass"),
+        rule(queues, "cancel", "Cancel", "state.values.close(permit)", "pass"),
     ),
     _plant(
         "successor-swallowed",
@@ -83,14 +83,14 @@ _IN_LEDGER = (
     _plant(
         "old-rule-stays",
         "tasks that have a permit keep their rule after a deploy",
-        rule(values, "change_rule", "ChangeRule", "rule.is_like(place.rule)", "False"),
+        rule(values, "change_rule", "ChangeRule", "rule.is_like(permit.rule)", "False"),
     ),
 )
 _IN_COORDINATOR = (
     _plant(
         "holder-waits-again",
         "a task that has its turn waits again for a retried task, which waits for the turn",
-        edit(Intake, "line_up", "if has_place or not", "if not"),
+        edit(Intake, "line_up", "if has_permit or not", "if not"),
     ),
     _plant(
         "carried-rule-ignored",
@@ -161,8 +161,8 @@ _IN_COORDINATOR = (
     ),
     _plant(
         "debounce-not-awaited",
-        "a debounced task starts as soon as it has a place",
-        edit(Intake, "_line_up_placed", "place.due_ms - wall_ms", "0"),
+        "a debounced task starts as soon as it has a permit",
+        edit(Intake, "_line_up_admitted", "permit.due_ms - wall_ms", "0"),
     ),
     Plant(
         "stored-lines-not-found",

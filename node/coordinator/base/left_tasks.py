@@ -11,7 +11,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 
-from oncekeeper.log.delay_port import Delayed
+from oncekeeper.log.delay_port import WaitRow
 from oncekeeper.node.coordinator.base.slices import StreamName
 
 RANGES_MAX = 20_000
@@ -79,7 +79,7 @@ class LeftRows:
     """The due tasks that were left in the store: for each stream and partition, in the order of the store."""
 
     def __init__(self) -> None:
-        self._rows: dict[tuple[StreamName, int], list[Delayed]] = {}
+        self._rows: dict[tuple[StreamName, int], list[WaitRow]] = {}
         self._epochs: Mapping[int, int] = {}
         self._size = 0
         self.tasks: Counter[int] = Counter()
@@ -97,13 +97,13 @@ class LeftRows:
             self._size -= len(self._rows.pop(key))
             self.tasks.pop(key[1], None)
 
-    def leave(self, name: StreamName, row: Delayed) -> None:
+    def leave(self, name: StreamName, row: WaitRow) -> None:
         if row.partition in self._epochs:
             heapq.heappush(self._rows.setdefault((name, row.partition), []), row)
             self._size += 1
             self.tasks[row.partition] += row.count
 
-    def take(self, wanted: Callable[[StreamName, int], int]) -> Iterator[Delayed]:
+    def take(self, wanted: Callable[[StreamName, int], int]) -> Iterator[WaitRow]:
         """Takes out the first rows of each stream. ``wanted``: how many tasks a stream wants from a partition."""
         for key, rows in list(self._rows.items()):
             count = wanted(*key)

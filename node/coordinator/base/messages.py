@@ -13,7 +13,7 @@ from typing import NamedTuple
 import msgspec
 
 from oncekeeper.dedup.ids import Ids, TaskId
-from oncekeeper.log.delay_port import Deferral, Delayed, LogPosition
+from oncekeeper.log.delay_port import Deferral, LogPosition, WaitRow
 from oncekeeper.log.port import Fetched, Item, ParkedTask, Undecodable
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.base.flow_walk import Flow, FlowState
@@ -158,7 +158,7 @@ class TasksEnded(msgspec.Struct, frozen=True):
     ids: Ids
 
 
-class PlacesFreed(msgspec.Struct, frozen=True):
+class PermitsFreed(msgspec.Struct, frozen=True):
     """The values with these keys may have a free place."""
 
     keys: tuple[bytes, ...]
@@ -201,13 +201,13 @@ class DelayedMoved(msgspec.Struct, frozen=True):
 
 class DueLoaded(msgspec.Struct, frozen=True):
     load: LoadDue
-    rows: tuple[Delayed, ...]
+    rows: tuple[WaitRow, ...]
 
 
 class DueFetched(msgspec.Struct, frozen=True):
     fetch: FetchDue
-    found: tuple[tuple[Delayed, Fetched | Undecodable], ...]
-    rest: tuple[Delayed, ...] = ()
+    found: tuple[tuple[WaitRow, Fetched | Undecodable], ...]
+    rest: tuple[WaitRow, ...] = ()
     """Rows that were asked for, too, but did not fit into the answer."""
 
 
@@ -217,14 +217,14 @@ class DueEnqueued(msgspec.Struct, frozen=True):
 
     enqueue: EnqueueDue
     partitions: frozenset[int]
-    left: tuple[tuple[Delayed, Fetched | Undecodable], ...] = ()
+    left: tuple[tuple[WaitRow, Fetched | Undecodable], ...] = ()
 
 
 class LookedUp(msgspec.Struct, frozen=True):
     """The answer to LookUp: the rows that the store has at these places, whatever their due time is."""
 
     ticket: int
-    rows: tuple[Delayed, ...]
+    rows: tuple[WaitRow, ...]
     stored: frozenset[TaskId] = frozenset()
     """With ``by_id``: those of the tasks that have a row, at whatever place."""
 
@@ -260,7 +260,7 @@ Event = (
     SessionBegan | SessionLost | Assigned | HandlersKnown | WasRead | MoreToRead | Answers | Reported
     | WasParked | Confirmed | Deferred | DelayedMoved | DueLoaded | DueFetched | DueEnqueued | LookedUp
     | DelaysChanged | TasksCancelled | TasksEnded | TaskStopped | OthersAsked | Forwarded | Tick | Drain
-    | EconomyChanged | WorkerReached | OthersUse | Unfollowed | PlacesFreed | LinesLoaded | FlowsWalked
+    | EconomyChanged | WorkerReached | OthersUse | Unfollowed | PermitsFreed | LinesLoaded | FlowsWalked
 )  # fmt: skip
 
 

@@ -19,7 +19,7 @@ from typing import ClassVar, Final, NamedTuple, TypeVar
 import msgspec
 
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of
-from oncekeeper.log.delay_port import Delayed
+from oncekeeper.log.delay_port import WaitRow
 from oncekeeper.message.envelope import ENQUEUED, TaskBatch
 from oncekeeper.raft.ledger.commands import Span
 
@@ -114,7 +114,7 @@ class TaskSlice(msgspec.Struct, eq=False):
     batch: TaskBatch
     at: int
     count: int
-    row: Delayed | None = None
+    row: WaitRow | None = None
     state: SliceState = SliceState.SORTING
     ready_ms: int = 0
     """Since when they could run (epoch), for people; 0: unknown."""

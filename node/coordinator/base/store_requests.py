@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from oncekeeper.dedup.ids import TaskId
-from oncekeeper.log.delay_port import Delayed, Reservation, WaitsFor
+from oncekeeper.log.delay_port import Reservation, WaitRow, WaitsFor
 from oncekeeper.log.port import Fetched, Undecodable
 
 ALL: Final = 1 << 62
@@ -20,20 +20,20 @@ class LoadDue(msgspec.Struct, frozen=True):
     partition: int
     epoch: int
     until_ms: int
-    after: Delayed | None
+    after: WaitRow | None
     limit: int
 
 
 class FetchDue(msgspec.Struct, frozen=True):
     """``store.fetch(rows)``. The answer is DueFetched."""
 
-    rows: tuple[Delayed, ...]
+    rows: tuple[WaitRow, ...]
 
 
 class EnqueueDue(msgspec.Struct, frozen=True):
     """``store.enqueue(rows)``. The answer is DueEnqueued."""
 
-    rows: tuple[Delayed, ...]
+    rows: tuple[WaitRow, ...]
 
 
 class LineWanted(msgspec.Struct, frozen=True, gc=False):
@@ -61,19 +61,19 @@ class LoadLines(msgspec.Struct, frozen=True):
 
 class LinesLoaded(msgspec.Struct, frozen=True):
     load: LoadLines
-    found: tuple[tuple[Delayed, Fetched | Undecodable], ...]
+    found: tuple[tuple[WaitRow, Fetched | Undecodable], ...]
     ends: tuple[int, ...]
     """For each line: ``found`` has all of its tasks from the wanted offset up to this one."""
-    swept: tuple[Delayed, ...]
+    swept: tuple[WaitRow, ...]
     reserved: dict[int, tuple[int, list[Reservation]]] = {}
     """For each line that has reservations: an offset, and those below it."""
     is_bare: bool = False
-    locked: tuple[Delayed, ...] = ()
+    locked: tuple[WaitRow, ...] = ()
     """For each line that has one: the first row whose encryption key is missing. ``found`` lacks it, and the rest
     of its line."""
     log_end: int = ALL
     """Where the partition ended after the rows were found. Only Kafka's store can have rows beyond that."""
-    holders: tuple[tuple[Delayed, Fetched | Undecodable], ...] = ()
+    holders: tuple[tuple[WaitRow, Fetched | Undecodable], ...] = ()
 
     @property
     def has_dependents(self) -> bool:

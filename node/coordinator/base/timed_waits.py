@@ -1,4 +1,4 @@
-"""The pieces that wait in memory until a time, or until the ledger frees a place of their value (pure)."""
+"""The pieces that wait in memory until a time, or until the ledger frees a permit of their value (pure)."""
 
 from __future__ import annotations
 

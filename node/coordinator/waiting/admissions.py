@@ -1,4 +1,4 @@
-"""Asks the ledger for places for the first tasks of the lines that may go on (value_lines.py) (pure).
+"""Asks the ledger for permits for the first tasks of the lines that may go on (value_lines.py) (pure).
 
 The request for a task goes into the same proposal as the settlement of the task before it. If a worker is free, its
 claim goes there, too (node/coordinator/claimer.py). So the next task of an account starts one entry of the ledger
@@ -45,7 +45,7 @@ class Admitting(msgspec.Struct):
     lines: dict[bytes, ValueLine] = {}
     pieces: list[TaskSlice] = []
     counted: int = 0
-    """How many of them will probably add to the places."""
+    """How many of them will probably add to the permits."""
     is_claimed: bool = False
     """Whether the same proposal claims them."""
 
@@ -126,9 +126,9 @@ class Admissions:
         return list(found.values())
 
     def _given_up(self, closings: Iterable[Closing]) -> Iterator[bytes]:
-        for closing in closings if self._ledger.values.places else ():
+        for closing in closings if self._ledger.values.permits else ():
             if closing.result is Result.DONE:
-                yield from (place.key for place in self._ledger.values.of(closing.piece.ids))
+                yield from (permit.key for permit in self._ledger.values.of(closing.piece.ids))
 
     def _take(self, turns: Turns, most: int, found: _Found) -> int:
         """Lets the lines of one handler and partition take turns. Returns how many tasks they have given."""
@@ -142,7 +142,9 @@ class Admissions:
                 break  # an earlier task may become ready during the pause
             count = most - total
             if head is not None and adds:
-                room = (self._settings.merging_max if head.rule.merges else self._settings.placed_max) - used
+                room = (
+                    self._settings.merging_max if head.rule.merges else self._settings.admitted_max
+                ) - used
                 if room <= 0:
                     break
                 count = count if head.rule.merges or count < room else room

@@ -31,10 +31,10 @@ from oncekeeper.log.delay_port import (
     RUN,
     WHEN_RESUMED_MS,
     Deferral,
-    Delayed,
-    DelayStore,
     LogPosition,
+    WaitRow,
     WaitsFor,
+    WaitStore,
     fetch_page,
     has_order,
     waits_for,
@@ -115,7 +115,7 @@ def is_far_retry(delay_ms: int) -> bool:
 class DueEntry:
     """A row that is due, and the log entry that belongs to it."""
 
-    row: Delayed
+    row: WaitRow
     epoch: int
     item: Fetched | Undecodable
 
@@ -133,7 +133,7 @@ class Delays:
     left: LeftRows = field(factory=LeftRows, init=False)
     lines_written: Mailbox[_Kept] = field(factory=Mailbox, init=False)
     """Pieces from ``until_admitted`` that the store has now."""
-    _wanted: set[Delayed] = field(factory=set, init=False)
+    _wanted: set[WaitRow] = field(factory=set, init=False)
     """Rows that were left, and are being fetched again."""
     _resumed: ResumedTasks = field(factory=ResumedTasks, init=False)
     _paused: frozenset[str] = frozenset()
@@ -265,7 +265,7 @@ class Delays:
             if waits_for(kept[1]) is WaitsFor.VALUE and self._partitions.is_ours(kept[0])
         ]
         self._due_queue.resumed(
-            Delayed(due_ms, piece.partition, piece.offset, piece.count)
+            WaitRow(due_ms, piece.partition, piece.offset, piece.count)
             for piece, due_ms in written
             if waits_for(due_ms) is WaitsFor.QUEUE
             and piece.batch.queue not in self._paused
@@ -275,7 +275,7 @@ class Delays:
     def _note_dependents(self, written: list[_Kept]) -> None:
         for piece, due_ms in written:
             if waits_for(due_ms) is WaitsFor.TASKS and self._partitions.is_ours(piece):
-                self._dependents.stored(Delayed(due_ms, piece.partition, piece.offset, piece.count), piece)
+                self._dependents.stored(WaitRow(due_ms, piece.partition, piece.offset, piece.count), piece)
 
     def deferred(self, ticket: int) -> list[TaskSlice]:
         """The store has written the tasks. Returns the pieces that ``confirmed`` must get after a Confirm.
@@ -290,7 +290,7 @@ class Delays:
                 self.tasks -= piece.count
                 continue
             self._due_queue.stored(
-                (Delayed(due_ms, piece.partition, piece.offset, piece.count, _way(piece.batch)),)
+                (WaitRow(due_ms, piece.partition, piece.offset, piece.count, _way(piece.batch)),)
             )
             self._unconfirmed[piece] = None
             if waits_for(due_ms) is not WaitsFor.TIME:
@@ -387,7 +387,7 @@ class Delays:
 
         Otherwise a queue that cannot be written would hold up the others.
         """
-        parts: dict[str, list[Delayed]] = {}
+        parts: dict[str, list[WaitRow]] = {}
         for row in effect.rows:
             parts.setdefault(self._partitions.queues.get(row.partition, ""), []).append(row)
         return (EnqueueDue(tuple(rows)) for rows in parts.values())
@@ -401,17 +401,17 @@ class Delays:
     def found_shelves(self) -> Sequence[tuple[int, int]]:
         return self._resumed.shelves.take()
 
-    def hurry(self, row: Delayed) -> None:
+    def hurry(self, row: WaitRow) -> None:
         self._due_queue.hurry(row)
 
     def is_in_hand(self, partition: int, offset: int) -> bool:
         """Whether this node has the task at this place in its memory, from the log or from the store."""
         return self._partitions.is_in_hand(partition, offset) or self._due_queue.is_busy(partition, offset)
 
-    def not_in_hand(self, rows: Iterable[Delayed]) -> Iterator[Delayed]:
+    def not_in_hand(self, rows: Iterable[WaitRow]) -> Iterator[WaitRow]:
         return (part for row in rows for part in self._due_queue.not_busy(row))
 
-    def take_in_hand(self, row: Delayed) -> list[Delayed]:
+    def take_in_hand(self, row: WaitRow) -> list[WaitRow]:
         """Returns the parts of a fetched row that this node did not have in memory yet."""
         parts = self._due_queue.not_busy(row)
         for part in parts:
@@ -460,7 +460,7 @@ class Delays:
 
         The others wait in the store, durably, so the position may pass them.
         """
-        rows: dict[int, list[Delayed]] = {}
+        rows: dict[int, list[WaitRow]] = {}
         for row in event.rows:
             rows.setdefault(row.partition, []).append(row)
         runs: list[TaskSlice] = []
@@ -521,7 +521,7 @@ class Delays:
 
 
 def answer_of_store(
-    store: DelayStore, effect: m.Defer | m.MoveDelayed | m.EnqueueDue | m.StoreRead
+    store: WaitStore, effect: m.Defer | m.MoveDelayed | m.EnqueueDue | m.StoreRead
 ) -> m.Event:
     """Performs an effect on the store, and returns the event that answers it."""
     match effect:
@@ -551,7 +551,7 @@ def answer_of_store(
             return m.LookedUp(ticket, tuple(row for tasks in read for row in _standing(store, tasks)))
 
 
-def _standing(store: DelayStore, read: Fetched) -> Iterator[Delayed]:
+def _standing(store: WaitStore, read: Fetched) -> Iterator[WaitRow]:
     """Yields the rows of exactly these tasks.
 
     Rows of other tasks may have the same offsets, if a topic was deleted and made anew:
@@ -565,7 +565,7 @@ def _standing(store: DelayStore, read: Fetched) -> Iterator[Delayed]:
             yield row
 
 
-def _rows_of(piece: TaskSlice) -> list[Delayed]:
+def _rows_of(piece: TaskSlice) -> list[WaitRow]:
     """Returns the parts of rows that have exactly the tasks of a piece from the store."""
     return [part_of(part.row, part.offset, part.count) for part in piece.unjoined() if part.row is not None]
 

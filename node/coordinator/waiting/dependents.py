@@ -32,8 +32,8 @@ from typing import NamedTuple
 from oncekeeper.dedup.ids import NO_IDS, Ids, TaskId, id_text, ids_of
 from oncekeeper.log.delay_port import (
     WHEN_EXECUTED_MS,
-    Delayed,
     Reservation,
+    WaitRow,
     WaitsFor,
     has_order,
     when_executed,
@@ -137,10 +137,10 @@ class Dependents:
         self.flows = Flows(ledger)
         self._number = 0
         self._by_key: dict[int, set[int]] = {}
-        self._rows: dict[int, dict[Delayed, _Awaited]] = {}
+        self._rows: dict[int, dict[WaitRow, _Awaited]] = {}
         """By awaited key."""
         self._known = 0
-        self.due: Mailbox[Delayed] = Mailbox()
+        self.due: Mailbox[WaitRow] = Mailbox()
         """The rows of the store whose tasks have to be looked at again."""
         self.freed: Mailbox[TaskSlice] = Mailbox()
         """The pieces from memory that have to be looked at again."""
@@ -223,7 +223,7 @@ class Dependents:
         self.tasks -= piece.count
         return piece
 
-    def stored(self, row: Delayed, piece: TaskSlice) -> None:
+    def stored(self, row: WaitRow, piece: TaskSlice) -> None:
         """The store has this row of a dependent. If the awaited task ended during the write, it is due now."""
         before = self._awaited_by(piece)
         if not before.awaited or when_executed(before.key, row.may_have_run) != row.due_ms:
@@ -302,10 +302,10 @@ class Dependents:
         awaited = rows.get(row) or rows.get(next(parts, row))
         return awaited is not None and self._end_of(awaited.id) is awaited.end
 
-    def _rows_like(self, row: Delayed) -> Mapping[Delayed, _Awaited]:
+    def _rows_like(self, row: WaitRow) -> Mapping[WaitRow, _Awaited]:
         return self._rows.get((row.due_ms - WHEN_EXECUTED_MS) >> 1, {})
 
-    def unknown(self, rows: Iterable[Delayed]) -> list[Delayed]:
+    def unknown(self, rows: Iterable[WaitRow]) -> list[WaitRow]:
         """Returns the rows that must be fetched and checked. Leaves out a row if this node has indexed it, and only
         the end of its awaited task can free it."""
         return [row for row in rows if not ((awaited := self._rows_like(row).get(row)) and awaited.is_only)]

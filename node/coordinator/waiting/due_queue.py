@@ -31,7 +31,7 @@ import msgspec
 
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.runmap import RunMap
-from oncekeeper.log.delay_port import ENQUEUE, Delayed, LogPosition, WaitsFor, gathered, waits_for
+from oncekeeper.log.delay_port import ENQUEUE, LogPosition, WaitRow, WaitsFor, gathered, waits_for
 from oncekeeper.node.coordinator.base.store_requests import ALL, EnqueueDue, FetchDue, LoadDue
 from oncekeeper.node.coordinator.waiting.timing_wheel import TimingWheel
 
@@ -56,16 +56,16 @@ class _Known(msgspec.Struct):
     """How far a partition was loaded: up to the row ``after``, its cursor."""
 
     epoch: int
-    after: Delayed | None = None
+    after: WaitRow | None = None
     cut: bool = True  # more rows may follow soon after the cursor: the last page was full, or none came yet
     loading: bool = False
     stale: bool = False  # somebody moved rows while a page was being loaded
-    rows: set[Delayed] = msgspec.field(default_factory=set)  # in the wheel
-    late: list[Delayed] = msgspec.field(default_factory=list)
+    rows: set[WaitRow] = msgspec.field(default_factory=set)  # in the wheel
+    late: list[WaitRow] = msgspec.field(default_factory=list)
     """Rows that were stored while a page was being loaded. The page may have been read before they were stored, and
     so lack them, although its end moves the cursor past them."""
 
-    def holds(self, row: Delayed) -> bool:
+    def holds(self, row: WaitRow) -> bool:
         """Whether a row that is stored now is before the cursor, so that no later page will contain it."""
         return self.after is not None and row <= self.after
 
@@ -79,12 +79,12 @@ class _Busy:
     def __len__(self) -> int:
         return sum(map(len, self.by_partition.values()))
 
-    def add(self, row: Delayed) -> None:
+    def add(self, row: WaitRow) -> None:
         if row.partition not in self.by_partition:
             self.by_partition[row.partition] = RunMap()
         self.by_partition[row.partition].set(Ids(((row.offset, row.count),)), row.due_ms)
 
-    def parts(self, row: Delayed, are_busy: bool) -> list[Delayed]:
+    def parts(self, row: WaitRow, are_busy: bool) -> list[WaitRow]:
         """Returns the parts of the row that are busy, or those that are not."""
         busy = self.by_partition.get(row.partition)
         if not busy:
@@ -96,7 +96,7 @@ class _Busy:
             at += count
         return parts
 
-    def remove(self, row: Delayed) -> bool:
+    def remove(self, row: WaitRow) -> bool:
         """Returns whether some of the row's tasks were busy."""
         parts = self.parts(row, True)
         for part in parts:
@@ -104,14 +104,14 @@ class _Busy:
         return bool(parts)
 
 
-def part_of(row: Delayed, offset: int, count: int) -> Delayed:
-    return Delayed(row.due_ms, row.partition, offset, count, row.then)
+def part_of(row: WaitRow, offset: int, count: int) -> WaitRow:
+    return WaitRow(row.due_ms, row.partition, offset, count, row.then)
 
 
-def _runs(rows: Iterable[Delayed]) -> Iterator[tuple[Delayed, list[Delayed]]]:
+def _runs(rows: Iterable[WaitRow]) -> Iterator[tuple[WaitRow, list[WaitRow]]]:
     """Groups rows that follow each other without a gap and have the same due time. Yields each group after one row
     that covers it. Single submits have a row each, and ``_Busy`` takes as long for one row as for a group."""
-    run: list[Delayed] = []
+    run: list[WaitRow] = []
     due_ms = partition = end = 0
     for row in rows:
         if run and (row.offset != end or row.due_ms != due_ms or row.partition != partition):
@@ -126,13 +126,13 @@ def _runs(rows: Iterable[Delayed]) -> Iterator[tuple[Delayed, list[Delayed]]]:
 class DueQueue:
     def __init__(self, settings: DueSettings, wall_ms: int) -> None:
         self._settings = settings
-        self._wheel: TimingWheel[Delayed] = TimingWheel(wall_ms)
+        self._wheel: TimingWheel[WaitRow] = TimingWheel(wall_ms)
         self._known: dict[int, _Known] = {}
         # The key says whether the rows are to be enqueued.
-        self._due: dict[bool, deque[Delayed]] = {False: deque(), True: deque()}
+        self._due: dict[bool, deque[WaitRow]] = {False: deque(), True: deque()}
         self._busy = _Busy()
         self._settled: list[
-            Delayed
+            WaitRow
         ] = []  # still busy, so that they are not fetched again before they are dropped
         self._drops: list[LogPosition] = []
 
@@ -180,7 +180,7 @@ class DueQueue:
             until_ms = max(cursor_ms, wall_ms + s.horizon_ms)
             yield LoadDue(number, known.epoch, until_ms, known.after, s.rows_max - len(known.rows))
 
-    def loaded(self, load: LoadDue, rows: Sequence[Delayed]) -> None:
+    def loaded(self, load: LoadDue, rows: Sequence[WaitRow]) -> None:
         known = self._known.get(load.partition)
         if known is None or known.epoch != load.epoch:
             return
@@ -192,12 +192,12 @@ class DueQueue:
         known.cut = len(rows) >= load.limit
         # If the page was not full, it holds all rows up to ``until_ms``:
         # the cursor is after the last possible one.
-        known.after = rows[-1] if known.cut else Delayed(load.until_ms, load.partition, ALL)
+        known.after = rows[-1] if known.cut else WaitRow(load.until_ms, load.partition, ALL)
         for row in rows:
             self._insert(known, row)
         self.stored(late)
 
-    def stored(self, rows: Iterable[Delayed]) -> None:
+    def stored(self, rows: Iterable[WaitRow]) -> None:
         """This node has written these rows to the store. Those before the cursor go into the wheel."""
         for row in rows:
             known = self._known.get(row.partition)
@@ -210,7 +210,7 @@ class DueQueue:
             elif known.loading:
                 known.late.append(row)
 
-    def _insert(self, known: _Known, row: Delayed) -> None:
+    def _insert(self, known: _Known, row: WaitRow) -> None:
         if row not in self._wheel and self._busy.parts(row, False):
             self._wheel.insert(row.due_ms, row)
             known.rows.add(row)
@@ -231,13 +231,13 @@ class DueQueue:
         effects.extend(self._loads(wall_ms))
         return effects
 
-    def _is_due(self, row: Delayed, way: bool) -> None:
+    def _is_due(self, row: WaitRow, way: bool) -> None:
         for part in self._busy.parts(row, False):
             self._busy.add(part)
             self._due[way].append(part)
 
-    def _take(self, way: bool, wall_ms: int, room: int, rows_max: int) -> tuple[Delayed, ...]:
-        taken: list[Delayed] = []
+    def _take(self, way: bool, wall_ms: int, room: int, rows_max: int) -> tuple[WaitRow, ...]:
+        taken: list[WaitRow] = []
         due = self._due[way]
         while due and room > 0 and len(taken) < rows_max:
             row = due.popleft()
@@ -260,7 +260,7 @@ class DueQueue:
         latest = wall_ms + LOOK_MS_MAX
         return latest if due_ms is None else min(due_ms, latest)
 
-    def resumed(self, rows: Iterable[Delayed]) -> None:
+    def resumed(self, rows: Iterable[WaitRow]) -> None:
         """The queue of these rows was resumed, so they are due now."""
         for whole, run in _runs(rows):
             if whole.partition not in self._known:
@@ -272,7 +272,7 @@ class DueQueue:
                 self._busy.add(whole)
                 self._due[False].extend(run)
 
-    def hurry(self, row: Delayed) -> None:
+    def hurry(self, row: WaitRow) -> None:
         """Fetches a row whose wait may be over, even if many others were due before it."""
         if row.partition in self._known:
             self._is_due(row, row.then == ENQUEUE)
@@ -281,10 +281,10 @@ class DueQueue:
         busy = self._busy.by_partition.get(partition)
         return busy is not None and busy.get(offset) is not None
 
-    def not_busy(self, row: Delayed) -> list[Delayed]:
+    def not_busy(self, row: WaitRow) -> list[WaitRow]:
         return self._busy.parts(row, False)
 
-    def take(self, row: Delayed) -> None:
+    def take(self, row: WaitRow) -> None:
         """Another part of the coordinator has fetched these tasks. Nothing is busy in a paused partition, because
         ``assign`` would never forget it."""
         if row.partition in self._known:
@@ -297,7 +297,7 @@ class DueQueue:
 
     # --- how they ended -------------------------------------------------------------------------------------
 
-    def fetched(self, fetch: FetchDue, found: Sequence[tuple[Delayed, T]]) -> list[tuple[Delayed, int, T]]:
+    def fetched(self, fetch: FetchDue, found: Sequence[tuple[WaitRow, T]]) -> list[tuple[WaitRow, int, T]]:
         """Returns what to run, each with the epoch of its partition.
 
         Tasks that were moved or deleted in the store meanwhile are missing in ``found``, and are forgotten. Then
@@ -311,12 +311,12 @@ class DueQueue:
             self._busy.add(whole)
         return ours
 
-    def put_off(self, rows: Sequence[Delayed]) -> None:
+    def put_off(self, rows: Sequence[WaitRow]) -> None:
         """These rows of a FetchDue were not fetched, because the answer was large enough. The next fetch begins
         with them."""
         self._due[False].extendleft(part for row in rows[::-1] for part in self._busy.parts(row, True)[::-1])
 
-    def settled(self, row: Delayed, offset: int, count: int) -> None:
+    def settled(self, row: WaitRow, offset: int, count: int) -> None:
         """The ledger has these tasks of a due row executed, dead or cancelled, or they were parked."""
         self._settled.append(part_of(row, offset, count))
 
@@ -324,12 +324,12 @@ class DueQueue:
         """Lets the store delete these tasks, because they were cancelled."""
         self._drops.append(place)
 
-    def moved(self, row: Delayed, offset: int, count: int, due_ms: int) -> None:
+    def moved(self, row: WaitRow, offset: int, count: int, due_ms: int) -> None:
         """The store has moved these tasks of a due row to another due time, durably."""
         self.left(row, offset, count)
         self.stored((msgspec.structs.replace(row, offset=offset, count=count, due_ms=due_ms),))
 
-    def again(self, row: Delayed, offset: int, count: int) -> None:
+    def again(self, row: WaitRow, offset: int, count: int) -> None:
         """Fetches these tasks of a due row again before they run. They waited in memory, and somebody may have
         deleted or moved them in the store meanwhile."""
         if row.partition in self._known:
@@ -337,7 +337,7 @@ class DueQueue:
             self._busy.add(part)
             self._due[part.then == ENQUEUE].append(part)
 
-    def left(self, row: Delayed, offset: int, count: int) -> None:
+    def left(self, row: WaitRow, offset: int, count: int) -> None:
         """This node has finished with these tasks of a due row."""
         self._busy.remove(part_of(row, offset, count))
 

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from oncekeeper.log.delay_port import (
     SHELF_NUMBERS,
     WHEN_RESUMED_MS,
-    Delayed,
+    WaitRow,
     WaitsFor,
     shelf_of,
     when_resumed,
@@ -33,7 +33,7 @@ _END_MS = 2 * WHEN_RESUMED_MS
 @dataclass(slots=True)
 class _Scan:
     epoch: int
-    after: Delayed
+    after: WaitRow
     loading: bool = False
     anew: bool = False
     """Whether to ignore the page that is being loaded, and begin again:
@@ -82,7 +82,7 @@ class ResumedTasks:
                 paused_ms = next((due_ms for due_ms in self._paused if due_ms > scan.after.due_ms), _END_MS)
                 yield LoadDue(number, scan.epoch, paused_ms - 1, scan.after, PAGE_ROWS)
 
-    def loaded(self, load: LoadDue, rows: Sequence[Delayed]) -> Sequence[Delayed]:
+    def loaded(self, load: LoadDue, rows: Sequence[WaitRow]) -> Sequence[WaitRow]:
         """Returns those of the rows that may run now."""
         scan = self._scans.get(load.partition)
         if scan is None or scan.epoch != load.epoch:
@@ -111,6 +111,6 @@ def is_scan(load: LoadDue) -> bool:
     return load.until_ms > WHEN_RESUMED_MS
 
 
-def _before(partition: int, due_ms: int) -> Delayed:
+def _before(partition: int, due_ms: int) -> WaitRow:
     """Returns a cursor before all rows of this due time."""
-    return Delayed(due_ms - 1, partition, ALL)
+    return WaitRow(due_ms - 1, partition, ALL)

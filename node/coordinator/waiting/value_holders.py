@@ -1,8 +1,8 @@
-"""Goes through the places of a node's partitions at intervals, and mends what would keep a value waiting (pure).
+"""Goes through the permits of a node's partitions at intervals, and mends what would keep a value waiting (pure).
 
-A place may have an older rule than the handler's code, and then gets the new one.
+A permit may have an older rule than the handler's code, and then gets the new one.
 
-The task that holds a place is usually in the node's hands, or the first of its line. But a former owner may have
+The task that holds a permit is usually in the node's hands, or the first of its line. But a former owner may have
 asked for it, and an earlier task may have joined the line since. Or a new rule has ended its debounce while it
 waits in the store for the old time. So the node looks by id for each holder that it does not have.
 """
@@ -22,9 +22,9 @@ from oncekeeper.node.coordinator.waiting.delays import Delays
 from oncekeeper.node.coordinator.waiting.value_line import slices_of
 from oncekeeper.node.coordinator.waiting.value_lines import ValueLines
 from oncekeeper.raft.ledger.commands import ChangeRule, Outcome
-from oncekeeper.raft.ledger.value_table import IN_TURNS_SINCE, ValuePlace
+from oncekeeper.raft.ledger.value_table import IN_TURNS_SINCE, Permit
 
-STEP_PLACES = 256  # in one turn of the event loop
+STEP_PERMITS = 256  # in one turn of the event loop
 STEP_MS = 10
 
 
@@ -41,7 +41,7 @@ class ValueHolders:
     changes: Mailbox[ChangeRule] = field(factory=Mailbox, init=False)
     """For the next proposal. If they are lost, the next round finds them again."""
     _look_ms = 0
-    _rest: list[ValuePlace] = field(factory=list, init=False)
+    _rest: list[Permit] = field(factory=list, init=False)
     _sought: dict[TaskId, tuple[int, int]] = field(factory=dict, init=False)
     """When each holder was looked for first, and last. The pauses double, because most holders are not lost."""
     _sought_before: dict[TaskId, tuple[int, int]] = field(factory=dict, init=False)
@@ -53,51 +53,51 @@ class ValueHolders:
         if now_ms < self._look_ms:
             return
         if not self._rest:
-            self._rest = list(self._ledger.values.places.values())
+            self._rest = list(self._ledger.values.permits.values())
             self._sought_before, self._sought = self._sought, {}
         changed: dict[ValueRule, list[TaskId]] = {}
-        for place in self._rest[-STEP_PLACES:]:
-            if place.partition in self._lines.owned and self._ledger.values.places.get(place.id) is place:
-                if (rule := self._new_rule(place)) is not None:
-                    changed.setdefault(rule, []).append(place.id)
-                if self._could_go_on(place, wall_ms):
-                    self._seek(place, now_ms)
-        del self._rest[-STEP_PLACES:]
+        for permit in self._rest[-STEP_PERMITS:]:
+            if permit.partition in self._lines.owned and self._ledger.values.permits.get(permit.id) is permit:
+                if (rule := self._new_rule(permit)) is not None:
+                    changed.setdefault(rule, []).append(permit.id)
+                if self._could_go_on(permit, wall_ms):
+                    self._seek(permit, now_ms)
+        del self._rest[-STEP_PERMITS:]
         if not self.changes:  # else the node cannot propose now
             self.changes += [ChangeRule(ids_of(ids), rule) for rule, ids in changed.items()]
         self._look_ms = now_ms + (STEP_MS if self._rest else self._settings.idle_ms)
 
-    def _new_rule(self, place: ValuePlace) -> ValueRule | None:
-        info = self._lanes.handlers.get(place.handler)
-        if info is None or place.is_running or self._ledger.version < IN_TURNS_SINCE:
+    def _new_rule(self, permit: Permit) -> ValueRule | None:
+        info = self._lanes.handlers.get(permit.handler)
+        if info is None or permit.is_running or self._ledger.version < IN_TURNS_SINCE:
             return None
         rule = parse_rule(info.per)
-        return rule if rule is not None and rule != place.rule and rule.is_like(place.rule) else None
+        return rule if rule is not None and rule != permit.rule and rule.is_like(permit.rule) else None
 
-    def _could_go_on(self, place: ValuePlace, wall_ms: int) -> bool:
-        if place.since_ms >= self._ledger.now_ms - self._settings.idle_ms or place.due_ms > wall_ms:
+    def _could_go_on(self, permit: Permit, wall_ms: int) -> bool:
+        if permit.since_ms >= self._ledger.now_ms - self._settings.idle_ms or permit.due_ms > wall_ms:
             return False
-        return place.was_claimed or not self._ledger.values.wait_ms(place)
+        return permit.was_claimed or not self._ledger.values.wait_ms(permit)
 
-    def _seek(self, place: ValuePlace, now_ms: int) -> None:
-        first_ms, last_ms = self._sought[place.id] = self._sought_before.get(place.id, (now_ms, now_ms))
+    def _seek(self, permit: Permit, now_ms: int) -> None:
+        first_ms, last_ms = self._sought[permit.id] = self._sought_before.get(permit.id, (now_ms, now_ms))
         if now_ms - last_ms < last_ms - first_ms:
             return
-        (span,) = self._ledger.classify(ids_of([place.id]))
+        (span,) = self._ledger.classify(ids_of([permit.id]))
         if span.outcome in (Outcome.DEAD, Outcome.EARLY):
-            del self._sought[place.id]
+            del self._sought[permit.id]
         else:
-            self._sought[place.id] = first_ms, now_ms
-            self._find(place)
+            self._sought[permit.id] = first_ms, now_ms
+            self._find(permit)
 
-    def _find(self, place: ValuePlace) -> None:
-        owned = self._lines.owned[place.partition]
-        line = owned.lines.get(when_admitted(place.key))
+    def _find(self, permit: Permit) -> None:
+        owned = self._lines.owned[permit.partition]
+        line = owned.lines.get(when_admitted(permit.key))
         if line and (
-            tasks := [(at, each) for at, each in line.present() if each.piece.id_at(at) == place.id]
+            tasks := [(at, each) for at, each in line.present() if each.piece.id_at(at) == permit.id]
         ):
             self.found += slices_of(self._lines.take(line, tasks))
             self._lines.wake(line)
-        elif not self._store.is_in_hand(place.partition, place.offset):
+        elif not self._store.is_in_hand(permit.partition, permit.offset):
             self._lines.is_used = True
-            owned.sought[place.id] = bool(place.rule.debounce_ms) and not place.was_claimed
+            owned.sought[permit.id] = bool(permit.rule.debounce_ms) and not permit.was_claimed

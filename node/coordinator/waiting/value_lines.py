@@ -32,7 +32,7 @@ from oncekeeper.node.coordinator.waiting.dependents import Dependents
 from oncekeeper.node.coordinator.waiting.value_line import UNKNOWN, InLine, ValueLine, slices_of
 from oncekeeper.node.coordinator.waiting.value_shelf import ValueShelf
 from oncekeeper.raft.ledger.commands import Outcome
-from oncekeeper.raft.ledger.value_table import VALUES_SINCE, ValuePlace
+from oncekeeper.raft.ledger.value_table import VALUES_SINCE, Permit
 
 Turns = tuple[int, str, bool]
 """Names the lines that take turns: a partition, a handler, and whether their tasks add to the permits."""
@@ -106,13 +106,13 @@ class ValueLines:
 
     # --- tasks come and go ------------------------------------------------------------------------------------
 
-    def enter(self, piece: TaskSlice, rule: ValueRule) -> list[tuple[TaskSlice, ValuePlace]]:
+    def enter(self, piece: TaskSlice, rule: ValueRule) -> list[tuple[TaskSlice, Permit]]:
         """Puts the tasks into their lines. Returns those that have a permit already."""
         if not self._partitions.is_ours(piece):
             return []
         self.entered += piece.count
         piece.enter(SliceState.IN_LINE)
-        owned, permits = self.owned[piece.partition], map(self._ledger.values.places.get, piece.ids)
+        owned, permits = self.owned[piece.partition], map(self._ledger.values.permits.get, piece.ids)
         # A task with an order whose wait in the store is over joins its line there, and is loaded in its turn.
         has_waited = piece.row is not None and piece.row.reason is not WaitsFor.VALUE
         joins_in_store = has_waited and rule.keeps_order and self.may_store
@@ -142,7 +142,7 @@ class ValueLines:
                 continue
             for part, span in share_out((piece,), self._ledger.classify(piece.ids)):
                 for offset, key, task_id in self._each(part) if span.outcome is not Outcome.EXECUTED else ():
-                    if task_id not in self._ledger.values.places:  # else its permit holds them back
+                    if task_id not in self._ledger.values.permits:  # else its permit holds them back
                         self.open(self.owned[part.partition], when_admitted(key)).put(offset, None)
 
     def ended(self, piece: TaskSlice) -> None:
@@ -239,10 +239,10 @@ class ValueLines:
         # A task that was passed may be waiting for the very one that ends.
         free = values.free(head.key, head.rule, 0 if line.passed else self.ending.get(head.key, 0))
         # A former owner of the partition may have asked for the head since we put it into the line.
-        return free or head.piece.id_at(next(iter(line.tasks))) in values.places
+        return free or head.piece.id_at(next(iter(line.tasks))) in values.permits
 
     def turns_of(self, head: InLine) -> Turns:
-        is_merged = head.rule.merges and self._ledger.values.open_place(head.key) is not None
+        is_merged = head.rule.merges and self._ledger.values.open_permit(head.key) is not None
         return head.piece.partition, head.piece.batch.handler, not is_merged
 
     # --- what people see --------------------------------------------------------------------------------------

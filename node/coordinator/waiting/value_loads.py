@@ -15,7 +15,7 @@ from itertools import groupby, islice, takewhile
 
 from attrs import define
 
-from oncekeeper.log.delay_port import WHEN_RESUMED_MS, Delayed, FetchedRows, WaitsFor, shelf_of
+from oncekeeper.log.delay_port import WHEN_RESUMED_MS, FetchedRows, WaitRow, WaitsFor, shelf_of
 from oncekeeper.node.coordinator.base.partitions import Partitions
 from oncekeeper.node.coordinator.base.settings import ValueSettings
 from oncekeeper.node.coordinator.base.store_requests import ALL, LinesLoaded, LineWanted, LoadLines
@@ -181,7 +181,7 @@ class ValueLoads:
         line.passed = tuple(passed)
         line.loaded(known_to, cleared_to)
 
-    def _swept(self, owned: OwnedLines, shelf: ValueShelf, rows: tuple[Delayed, ...]) -> None:
+    def _swept(self, owned: OwnedLines, shelf: ValueShelf, rows: tuple[WaitRow, ...]) -> None:
         lines = 0
         for number, same in groupby(rows, lambda row: row.line):
             lines, owned.is_bare, is_new = lines + 1, False, number not in owned.lines

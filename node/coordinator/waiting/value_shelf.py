@@ -1,7 +1,7 @@
 """What a node knows of the lines (value_lines.py) that are only in the store, for one partition (pure).
 
 The lines of one handler, or of one order, have neighbouring numbers: a *shelf*. The node keeps a fixed number of
-bits for a shelf, however many values it has. A set bit says that a line may be in the store, so that a freed place
+bits for a shelf, however many values it has. A set bit says that a line may be in the store, so that a freed permit
 opens it. The order does not depend on the bits.
 
 A *sweep* goes through a shelf by number, and opens each line. That finds the lines of a former owner, lets the

@@ -11,9 +11,9 @@ from collections.abc import Iterator, Sequence
 from operator import attrgetter
 
 from oncekeeper.log.delay_port import (
-    Delayed,
-    DelayReads,
     LogPosition,
+    WaitReads,
+    WaitRow,
     WaitsFor,
     fetch_page,
 )
@@ -23,10 +23,10 @@ from oncekeeper.node.coordinator.waiting.due_queue import part_of
 _due_of, _offset_of = attrgetter("due_ms"), attrgetter("offset")
 
 
-def load_lines(store: DelayReads, load: LoadLines) -> LinesLoaded:
+def load_lines(store: WaitReads, load: LoadLines) -> LinesLoaded:
     stored = store.lines(load.partition, [each.number for each in load.lines])
     listed = [each for each in load.lines if each.number in stored.with_rows and each.offset != ALL]
-    rows: list[Delayed] = []
+    rows: list[WaitRow] = []
     ends = {each.number: ALL for each in load.lines}
     reached = {each.number: each.end for each in load.lines}
     for wanted, (some, end) in zip(listed, _listed(store, load, listed), strict=True):
@@ -66,16 +66,16 @@ def load_lines(store: DelayReads, load: LoadLines) -> LinesLoaded:
     )
 
 
-def _rows(store: DelayReads, partition: int, first: tuple[int, int], last: int, limit: int) -> list[Delayed]:
+def _rows(store: WaitReads, partition: int, first: tuple[int, int], last: int, limit: int) -> list[WaitRow]:
     """Returns the rows from a number and offset on, up to those with the number ``last``."""
-    return store.due((partition,), last, Delayed(first[0], partition, first[1] - 1), limit)
+    return store.due((partition,), last, WaitRow(first[0], partition, first[1] - 1), limit)
 
 
 def _listed(
-    store: DelayReads, load: LoadLines, lines: Sequence[LineWanted]
-) -> Iterator[tuple[Sequence[Delayed], int]]:
+    store: WaitReads, load: LoadLines, lines: Sequence[LineWanted]
+) -> Iterator[tuple[Sequence[WaitRow], int]]:
     """Yields the next rows of each line, and the offset up to which these are all. Swept lines share a query."""
-    page: list[Delayed] = []
+    page: list[WaitRow] = []
     page_end = 0  # the page has all rows whose numbers are below this one
     for wanted in lines:
         number = wanted.number
@@ -90,7 +90,7 @@ def _listed(
             yield _of_line(store, load.partition, wanted)
 
 
-def _of_line(store: DelayReads, partition: int, wanted: LineWanted) -> tuple[list[Delayed], int]:
+def _of_line(store: WaitReads, partition: int, wanted: LineWanted) -> tuple[list[WaitRow], int]:
     number, offset, limit = wanted.number, wanted.offset, wanted.tasks_max + 1
     rows = _rows(store, partition, (number, offset), number + 1, limit)
     # The rows of tasks that may have run have the odd number, and the query above begins with the first of them.
@@ -111,9 +111,9 @@ def _of_line(store: DelayReads, partition: int, wanted: LineWanted) -> tuple[lis
     return rows, end
 
 
-def _first_tasks(rows: Sequence[Delayed], end: int, count: int) -> tuple[list[Delayed], int]:
+def _first_tasks(rows: Sequence[WaitRow], end: int, count: int) -> tuple[list[WaitRow], int]:
     """Returns the rows of the first ``count`` tasks, and the offset up to which these are all."""
-    first: list[Delayed] = []
+    first: list[WaitRow] = []
     for row in sorted(rows, key=_offset_of):
         if row.count > count:
             return [*first, part_of(row, row.offset, count)] if count else first, row.offset + count

@@ -19,7 +19,7 @@ from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.log.delay_port import (
     WHEN_ADMITTED_MS,
     WHEN_EXECUTED_MS,
-    Delayed,
+    WaitRow,
     fetch_heads,
     when_executed,
 )
@@ -48,7 +48,7 @@ _END_MS = WHEN_ADMITTED_MS
 class _Waiting(NamedTuple):
     """The rows with one due time."""
 
-    first: Delayed
+    first: WaitRow
     batch: TaskBatch
     tasks: int
 
@@ -126,7 +126,7 @@ class BlockedTasks:
             state, tasks, (batch.handler,), (), task, f"Task {task} waits for task {id_text(awaited)}."
         )
 
-    async def _is_circle(self, node: LedgerAndLog, awaited: TaskId, row: Delayed) -> bool:
+    async def _is_circle(self, node: LedgerAndLog, awaited: TaskId, row: WaitRow) -> bool:
         if awaited in self._followed or not self._to_follow:
             return (stall := self.stalls.get(row.due_ms)) is not None and stall.cause == "circle"
         self._followed.add(awaited)
@@ -137,7 +137,7 @@ class BlockedTasks:
 def _page(log: TaskLog, partitions: Sequence[int], from_ms: int) -> tuple[list[_Waiting], int]:
     """Returns what waits from this due time on, and the due time at which the next page begins."""
     delays = log.delays
-    rows = delays.due(partitions, _END_MS - 1, Delayed(from_ms, -1, 0), ROWS)
+    rows = delays.due(partitions, _END_MS - 1, WaitRow(from_ms, -1, 0), ROWS)
     groups = [list(some) for _, some in groupby(rows, lambda row: row.due_ms)]
     next_ms = _END_MS
     if len(rows) == ROWS or len(groups) > AWAITED:

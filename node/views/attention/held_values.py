@@ -18,14 +18,14 @@ from itertools import islice
 from attrs import define, field
 
 from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.log.delay_port import Delayed, when_admitted
+from oncekeeper.log.delay_port import WaitRow, when_admitted
 from oncekeeper.log.locating import message_of
 from oncekeeper.log.port import TaskLog
 from oncekeeper.node.api import LedgerAndLog
 from oncekeeper.node.telemetry.stall import NAMES_MAX, Stall
 from oncekeeper.node.views.task.value_of_task import doing, value_text
 from oncekeeper.raft.ledger.ledger import Ledger
-from oncekeeper.raft.ledger.value_table import ValuePlace
+from oncekeeper.raft.ledger.value_table import Permit
 from oncekeeper.text.words import span_text
 
 LONG_STALLS = 30
@@ -50,8 +50,8 @@ class HeldValues:
     async def scan(self, partitions: Collection[int]) -> list[Stall]:
         """Raises LogUnusable."""
         ledger, own = self._node.ledger, frozenset(partitions)
-        found: dict[str, list[ValuePlace]] = {"dead_first": [], "doubt_first": [], "long_first": []}
-        permits = list(ledger.values.places.values())
+        found: dict[str, list[Permit]] = {"dead_first": [], "doubt_first": [], "long_first": []}
+        permits = list(ledger.values.permits.values())
         for at in range(0, len(permits), PERMITS_AT_ONCE):
             old_ms, counts = ledger.now_ms - LONG_STALLS * self._stall_ms, ledger.counts()
             for permit in permits[at : at + PERMITS_AT_ONCE]:
@@ -64,7 +64,7 @@ class HeldValues:
         before, self._examples = self._examples, {}
         return [await self._stall(cause, some, before) for cause, some in found.items() if some]
 
-    async def _awaited(self, old: list[ValuePlace]) -> list[ValuePlace]:
+    async def _awaited(self, old: list[Permit]) -> list[Permit]:
         """Returns those of the permits behind which tasks wait. A line that stands still is in the store."""
         lined = {permit.id: permit for permit in old if not permit.rule.merges}
         known = {task_id: has for task_id, has in self._is_awaited.items() if task_id in lined}
@@ -77,9 +77,7 @@ class HeldValues:
         self._is_awaited = known
         return [permit for permit in old if known.get(permit.id, True)]
 
-    async def _stall(
-        self, cause: str, permits: list[ValuePlace], before: dict[TaskId, tuple[str, str]]
-    ) -> Stall:
+    async def _stall(self, cause: str, permits: list[Permit], before: dict[TaskId, tuple[str, str]]) -> Stall:
         ledger, first = self._node.ledger, permits[0]  # the oldest
         if (example := before.get(first.id)) is None:
             batch = await self._node.with_log(partial(message_of, first.id))
@@ -95,7 +93,7 @@ class HeldValues:
         return Stall(cause, len(permits), handlers, (queue,) if queue else (), task, detail)
 
 
-def _cause(ledger: Ledger, permit: ValuePlace, old_ms: int, for_people: int) -> str:
+def _cause(ledger: Ledger, permit: Permit, old_ms: int, for_people: int) -> str:
     """Returns "" if the task is in nobody's way. ``for_people``: how many tasks are dead, or in doubt until a
     person acts."""
     rule = permit.rule
@@ -114,13 +112,13 @@ def _cause(ledger: Ledger, permit: ValuePlace, old_ms: int, for_people: int) -> 
         return "long_first" if rule.at_once else ""
     if permit.is_open:
         return "long_first" if permit.merge else ""
-    has_follower = (permit.is_running or rule.takes_turns) and ledger.values.open_place(permit.key)
+    has_follower = (permit.is_running or rule.takes_turns) and ledger.values.open_permit(permit.key)
     # The time of a debounced task counts from the first submit of its burst.
     return "long_first" if has_follower and permit.since_ms + rule.debounce_max_ms < old_ms else ""
 
 
-def _has_followers(log: TaskLog, permit: ValuePlace) -> bool:
+def _has_followers(log: TaskLog, permit: Permit) -> bool:
     delays = log.delays
     number = when_admitted(permit.key)
-    rows = delays.due([permit.partition], number + 1, Delayed(number, -1, 0), 2)
+    rows = delays.due([permit.partition], number + 1, WaitRow(number, -1, 0), 2)
     return any((row.offset, row.count) != (permit.offset, 1) for row in rows)

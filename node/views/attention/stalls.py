@@ -34,7 +34,7 @@ from attrs import define, field
 
 from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.delay_port import Delayed, fetch_heads
+from oncekeeper.log.delay_port import WaitRow, fetch_heads
 from oncekeeper.log.port import Fetched, TaskLog
 from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.api import LedgerAndLog
@@ -109,7 +109,7 @@ class StallWatch:
     """For each group: its sample, and since when that task has been the sample."""
     _stuck_groups: dict[Hashable, Stall] = field(factory=dict, init=False)
     _attempts: Counter[_Stream] = field(factory=Counter, init=False)
-    _firsts_before: frozenset[tuple[int, int] | Delayed] = field(default=frozenset(), init=False)
+    _firsts_before: frozenset[tuple[int, int] | WaitRow] = field(default=frozenset(), init=False)
     """Where the first tasks in the log were at the last scan."""
     _blocked: BlockedTasks = field(factory=BlockedTasks, init=False)
     _held: HeldValues = field(init=False)

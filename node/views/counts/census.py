@@ -22,7 +22,7 @@ from oncekeeper.dedup.ids import Ids, united
 from oncekeeper.dedup.runmap import RunMap
 from oncekeeper.log.delay_port import (
     WHEN_RESUMED_MS,
-    Delayed,
+    WaitRow,
     WaitsFor,
 )
 from oncekeeper.log.pages import EVER_MS, Entry, PageCursor, PartitionCursor, StoreCursor, pages
@@ -123,7 +123,7 @@ class _Page(NamedTuple):
 async def _pages(node: LedgerAndLog, starts: Mapping[int, int], only_due: bool) -> AsyncIterator[_Page]:
     """Yields the tasks of the store, and then those of the log. In this order, a row overrules its message."""
     store = StoreCursor(ROWS_AT_ONCE, with_bodies=True)
-    due = store._replace(until_ms=wall_ms()), store._replace(after=Delayed(WHEN_RESUMED_MS - 1, 0, 0))
+    due = store._replace(until_ms=wall_ms()), store._replace(after=WaitRow(WHEN_RESUMED_MS - 1, 0, 0))
     async for page in pages(node.with_log, *map(_Grouping, due if only_due else [store])):
         yield page
     ends = await node.with_log(lambda log: log.ends())

@@ -9,7 +9,7 @@ from operator import attrgetter
 import msgspec
 
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.delay_port import WHEN_ADMITTED_MS, Delayed, fetch_heads
+from oncekeeper.log.delay_port import WHEN_ADMITTED_MS, WaitRow, fetch_heads
 from oncekeeper.log.pages import EVER_MS
 from oncekeeper.log.port import Fetched, TaskLog
 from oncekeeper.node.api import NodeApi, PartitionStatus, cache_of
@@ -73,12 +73,12 @@ def _of_lines(
     delays = log.delays
     if not (partitions := sorted(delays.paused_counts().keys() & partitions)):
         return [], (0, [])
-    start = Delayed(max(from_ms, WHEN_ADMITTED_MS), -1, 0)
+    start = WaitRow(max(from_ms, WHEN_ADMITTED_MS), -1, 0)
     page = delays.due(partitions, EVER_MS, start, ROWS)
     # The first row of a line may be that of its running task, so take two.
     lines = [list(islice(some, 2)) for _, some in islice(groupby(page, attrgetter("line")), LOOKED_AT)]
     next_ms = lines[-1][0].line + 2 if len(page) == ROWS or len(lines) == LOOKED_AT else 0
-    lines += (delays.due(partitions, number + 1, Delayed(number, -1, 0), 2) for number in oldest)
+    lines += (delays.due(partitions, number + 1, WaitRow(number, -1, 0), 2) for number in oldest)
     heads = [
         (row.line, item)
         for row, item in fetch_heads(delays, sorted({row for line in lines for row in line}))

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from oncekeeper.log.delay_port import (
     WHEN_ADMITTED_MS,
     WHEN_RESUMED_MS,
-    Delayed,
+    WaitRow,
 )
 from oncekeeper.node.history.model import NoCursor
 
@@ -17,7 +17,7 @@ CURSOR = "due."
 class DelayedCursor(NamedTuple):
     """The page begins after this row. Of the next row, the first ``skip`` tasks were on the page before."""
 
-    after: Delayed
+    after: WaitRow
     skip: int
 
     def __str__(self) -> str:
@@ -25,10 +25,10 @@ class DelayedCursor(NamedTuple):
         return f"{CURSOR}{row.due_ms}.{row.partition}.{row.offset}.{self.skip}"
 
 
-BEGIN = DelayedCursor(Delayed(0, 0, 0), 0)
-PAUSED = DelayedCursor(Delayed(WHEN_RESUMED_MS, 0, 0), 0)
+BEGIN = DelayedCursor(WaitRow(0, 0, 0), 0)
+PAUSED = DelayedCursor(WaitRow(WHEN_RESUMED_MS, 0, 0), 0)
 """The tasks after this cursor wait for their queue to be resumed."""
-IN_LINES = DelayedCursor(Delayed(WHEN_ADMITTED_MS, 0, 0), 0)
+IN_LINES = DelayedCursor(WaitRow(WHEN_ADMITTED_MS, 0, 0), 0)
 """The tasks after this cursor wait in the line of their value."""
 
 
@@ -39,4 +39,4 @@ def parse_cursor(after: str) -> DelayedCursor:
     if len(numbers) != 4 or not all(part.isascii() and part.isdigit() and len(part) < 19 for part in numbers):
         raise NoCursor(after)
     due_ms, partition, offset, skip = map(int, numbers)
-    return DelayedCursor(Delayed(due_ms, partition, offset), skip)
+    return DelayedCursor(WaitRow(due_ms, partition, offset), skip)

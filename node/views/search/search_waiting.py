@@ -13,8 +13,8 @@ from oncekeeper.dedup.ids import TaskId, parse_id
 from oncekeeper.log.delay_port import (
     WHEN_ADMITTED_MS,
     WHEN_RESUMED_MS,
-    Delayed,
     LogPosition,
+    WaitRow,
     WaitsFor,
     fetch_heads,
     when_admitted,
@@ -121,7 +121,7 @@ class _Lister:
             following = str(DelayedCursor(before, first_left.at))
         return await self._rows(matches), following
 
-    def _read_store(self, after: Delayed, limit: int, log: TaskLog) -> tuple[list[Entry], Delayed | None]:
+    def _read_store(self, after: WaitRow, limit: int, log: TaskLog) -> tuple[list[Entry], WaitRow | None]:
         """Returns a page, and the row after which the next one begins."""
         wanted = self._wanted
         takes_most = not (wanted.queue or wanted.handler or wanted.since or wanted.until or wanted.shown_as)
@@ -212,26 +212,26 @@ class _Lister:
         return row
 
 
-def _only_permits(ledger: Ledger, state: str) -> list[Delayed] | None:
+def _only_permits(ledger: Ledger, state: str) -> list[WaitRow] | None:
     """Millions of tasks may wait in the lines of values. None of them is blocked, and those that run or are
     debounced have a permit. Returns the rows that may be in this state; None if all may."""
     if state == ShownState.WAITING or (state == ShownState.DELAYED and ledger.counts().retrying):
         return None
     now_ms = wall_ms()
     return [
-        Delayed(when_admitted(permit.key), permit.partition, permit.offset)
-        for permit in (ledger.values.places.values() if state != "blocked" else ())
+        WaitRow(when_admitted(permit.key), permit.partition, permit.offset)
+        for permit in (ledger.values.permits.values() if state != "blocked" else ())
         if (permit.is_running if state == ShownState.RUNNING else debounced_until(permit) > now_ms)
     ]
 
 
 def _read_permits(
-    log: TaskLog, permits: Sequence[Delayed], after: Delayed, rows_max: int
-) -> tuple[list[Entry], Delayed | None]:
-    last = Delayed(after.line, after.partition, after.offset)
+    log: TaskLog, permits: Sequence[WaitRow], after: WaitRow, rows_max: int
+) -> tuple[list[Entry], WaitRow | None]:
+    last = WaitRow(after.line, after.partition, after.offset)
     some = heapq.nsmallest(rows_max, (permit for permit in permits if permit > last))
     rows = [
-        Delayed(row.due_ms, permit.partition, permit.offset, 1, row.then)
+        WaitRow(row.due_ms, permit.partition, permit.offset, 1, row.then)
         for permit in some
         for row in log.delays.standing(LogPosition(permit.partition, permit.offset))
         if row.reason is WaitsFor.VALUE

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from oncekeeper.dedup.claims import cut
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of
-from oncekeeper.log.delay_port import Delayed, WaitsFor
+from oncekeeper.log.delay_port import WaitRow, WaitsFor
 from oncekeeper.log.locating import Whereabouts
 from oncekeeper.log.pages import EVER_MS
 from oncekeeper.log.port import ParkedTask
@@ -24,7 +24,7 @@ from oncekeeper.node.history.model import Attempt, Ending
 from oncekeeper.node.views.task.merged_tasks import acting_for
 from oncekeeper.raft.ledger.commands import Outcome
 from oncekeeper.raft.ledger.ledger import Ledger
-from oncekeeper.raft.ledger.value_table import ValuePlace
+from oncekeeper.raft.ledger.value_table import Permit
 
 LEDGER_LAG_MS = 2000
 """The ledger's clock moves in steps, so it is always a little behind."""
@@ -141,7 +141,7 @@ def statuses(ledger: Ledger, ids: Ids, known: Circumstances, now_ms: int) -> Ite
 def _alike(ledger: Ledger, ids: Ids, *, is_postponed: bool) -> Iterable[Ids]:
     """Divides tasks that ``classify`` takes for equal. Each debounced task has a time of its own, and a retry that
     is due in the ledger may have been postponed in the store."""
-    permits, retried = ledger.values.places, set(ledger.retried(ids) if is_postponed else ())
+    permits, retried = ledger.values.permits, set(ledger.retried(ids) if is_postponed else ())
     if not retried and (not permits or permits.keys().isdisjoint(ids)):
         return [ids]
     kinds = groupby((debounced_until(permits.get(each)), each in retried) for each in ids)
@@ -149,7 +149,7 @@ def _alike(ledger: Ledger, ids: Ids, *, is_postponed: bool) -> Iterable[Ids]:
 
 
 def _unclaimed(ledger: Ledger, task_id: TaskId, known: Circumstances, now_ms: int) -> TaskStatus:
-    standing, permit, due_ms = ledger.describe(task_id), ledger.values.places.get(task_id), known.due_ms
+    standing, permit, due_ms = ledger.describe(task_id), ledger.values.permits.get(task_id), known.due_ms
     if standing.state != "waiting" and permit is None and known.if_new is not ShownState.WAITING:
         return TaskStatus(known.if_new)
     left_ms = standing.due_ms - ledger.now_ms
@@ -178,11 +178,11 @@ def ledger_state(ledger: Ledger, task_id: TaskId, if_new: ShownState = ShownStat
     return status_of(ledger, task_id, Circumstances(if_new=if_new), EVER_MS).state
 
 
-def debounced_until(permit: ValuePlace | None) -> int:
+def debounced_until(permit: Permit | None) -> int:
     return permit.due_ms if permit is not None and permit.is_open else 0
 
 
-def due_ms_of(batch: TaskBatch | None, row: Delayed | None) -> int:
+def due_ms_of(batch: TaskBatch | None, row: WaitRow | None) -> int:
     """Returns the time before which the tasks do not start; 0 if there is none. A row overrules the message."""
     if row is not None:
         return row.due_ms if row.reason is WaitsFor.TIME else 0
@@ -192,7 +192,7 @@ def due_ms_of(batch: TaskBatch | None, row: Delayed | None) -> int:
 def circumstances_of(found: Whereabouts) -> Circumstances:
     """Returns what its copies say of a task. They do not tell its ``dependency``."""
     current, message = found.current, found.message
-    if isinstance(current, Delayed):
+    if isinstance(current, WaitRow):
         due_ms = due_ms_of(None, current)
     else:
         due_ms = due_ms_of(message if current is None else current.batch, None)

@@ -21,7 +21,7 @@ from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.value_keys import value_keys, values_of
 from oncekeeper.node.views.task.state import debounced_until
 from oncekeeper.raft.ledger.ledger import Ledger, TaskState
-from oncekeeper.raft.ledger.value_table import VALUES_SINCE, ValuePlace
+from oncekeeper.raft.ledger.value_table import VALUES_SINCE, Permit
 from oncekeeper.text.cutting import cut
 from oncekeeper.text.words import counted, span_text
 from oncekeeper.worker.messages import HandlerInfo
@@ -111,7 +111,7 @@ def value_of(
     """Returns None if the task has no rule. ``batch``: its message. ``is_ready``: it waits for no time and no
     earlier task."""
     (task_id,) = batch.ids
-    permit = ledger.values.places.get(task_id)
+    permit = ledger.values.permits.get(task_id)
     declared = "" if info is None else info.per
     rule = permit.rule if permit is not None else parse_rule(rule_in_force(declared, batch.per))
     if rule is None:
@@ -135,12 +135,12 @@ def value_of(
 
 
 def _in_the_way(
-    ledger: Ledger, rule: ValueRule, key: bytes, own: ValuePlace | None, text: str
-) -> tuple[list[ValuePlace], str]:
+    ledger: Ledger, rule: ValueRule, key: bytes, own: Permit | None, text: str
+) -> tuple[list[Permit], str]:
     """A task without a permit waits for all that have one. A task with a permit waits only for running ones,
     or with debounce for the earlier ones."""
     values = ledger.values
-    others: Iterable[ValuePlace] = takewhile(lambda each: each is not own, values.holders(key))
+    others: Iterable[Permit] = takewhile(lambda each: each is not own, values.holders(key))
     if own is not None and not rule.debounce_ms:
         others = (each for each in values.holders(key) if each.is_running)
     behind = list(islice(others, BEHIND_MAX))
@@ -189,7 +189,7 @@ def _remedy(task_id: TaskId, now: TaskState) -> str:
     return f"It goes on after `oncekeeper in-doubt resolve {name}`." if now.held_by else ""
 
 
-def _holds(permit: ValuePlace, now: TaskState, text: str) -> str:
+def _holds(permit: Permit, now: TaskState, text: str) -> str:
     if now.state == "dead":
         return f"It holds back all later tasks for {text}, until it is retried or closed."
     if now.state != "suspect" and now.why != "retry":

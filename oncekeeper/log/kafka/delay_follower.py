@@ -35,7 +35,7 @@ from oncekeeper.dedup.ids import TaskId
 from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
 from oncekeeper.errors import LogUnusable
 from oncekeeper.host.systems import boot_ns
-from oncekeeper.log.delay_port import Delayed, FetchedRows, LinesInStore, LogPosition, Reservation
+from oncekeeper.log.delay_port import FetchedRows, LinesInStore, LogPosition, Reservation, WaitRow
 from oncekeeper.log.kafka.admin import Admin
 from oncekeeper.log.kafka.delay_index import (
     END,
@@ -367,7 +367,7 @@ class DelayFollower:
 
 
 class FollowedReads:
-    """Reads the index of a follower, as DelayReads. For one thread. Never waits for the broker.
+    """Reads the index of a follower, as WaitReads. For one thread. Never waits for the broker.
 
     ``due``, ``fetch`` and ``standing`` decide what runs. So they raise LogUnusable if the index is not up to date
     (``DelayFollower.expect_current``).
@@ -413,16 +413,16 @@ class FollowedReads:
             self._follower.check_current()
 
     def due(
-        self, partitions: Iterable[int], until_ms: int, after: Delayed | None, limit: int
-    ) -> list[Delayed]:
+        self, partitions: Iterable[int], until_ms: int, after: WaitRow | None, limit: int
+    ) -> list[WaitRow]:
         self._be_current()
         return self.ask(lambda file: file.due(partitions, until_ms, after, limit))
 
-    def fetch(self, rows: Sequence[Delayed], bytes_max: int = 0) -> FetchedRows:
+    def fetch(self, rows: Sequence[WaitRow], bytes_max: int = 0) -> FetchedRows:
         self._be_current()
         return self.ask(lambda file: file.fetch(rows, bytes_max))
 
-    def find(self, task_id: TaskId) -> list[Delayed]:
+    def find(self, task_id: TaskId) -> list[WaitRow]:
         self._be_current(decides=False)
         return self.ask(lambda file: file.find(task_id))
 
@@ -430,7 +430,7 @@ class FollowedReads:
         self._be_current()
         return self.ask(lambda file: file.having_rows(ids))
 
-    def standing(self, place: LogPosition) -> list[Delayed]:
+    def standing(self, place: LogPosition) -> list[WaitRow]:
         self._be_current()
         return self.ask(lambda file: file.standing(place))
 

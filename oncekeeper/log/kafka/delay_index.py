@@ -42,11 +42,11 @@ from oncekeeper.log import delay_table as rows_of
 from oncekeeper.log import reservations
 from oncekeeper.log.delay_port import (
     WAYS,
-    Delayed,
     FetchedRows,
     LinesInStore,
     LogPosition,
     Reservation,
+    WaitRow,
     WaitsFor,
     counted,
     fetched_up_to,
@@ -422,7 +422,7 @@ def _as_submitted(item: Fetched | Undecodable, own_ms: int | None) -> Fetched | 
 
 
 class IndexReads(IndexFile):
-    """Reads the index, as DelayReads. There may be several readers, each in a thread of its own."""
+    """Reads the index, as WaitReads. There may be several readers, each in a thread of its own."""
 
     def __init__(self, file: Path, ring: KeyRing = NO_KEYS) -> None:
         super().__init__(file, READ_CACHE_BYTES)
@@ -461,15 +461,15 @@ class IndexReads(IndexFile):
         self._partitions = {slot: partition for partition, slot in self._slots.items()}
 
     def due(
-        self, partitions: Iterable[int], until_ms: int, after: Delayed | None, limit: int
-    ) -> list[Delayed]:
+        self, partitions: Iterable[int], until_ms: int, after: WaitRow | None, limit: int
+    ) -> list[WaitRow]:
         with self._snapshot():
             slots = {
                 partition: slot for partition in partitions if (slot := self._slot(partition)) is not None
             }
             return rows_of.due(self._rows, slots, until_ms, after, limit)
 
-    def standing(self, place: LogPosition) -> list[Delayed]:
+    def standing(self, place: LogPosition) -> list[WaitRow]:
         slot = self._slot(place.partition)
         return [] if slot is None else rows_of.standing(self._rows, slot, place)
 
@@ -481,7 +481,7 @@ class IndexReads(IndexFile):
         slot = self._slot(below.partition)
         return [] if slot is None else reservations.of_line(self._rows, slot, below, line, until_ms)
 
-    def ids(self, place: LogPosition | Delayed) -> list[tuple[int, TaskId]]:
+    def ids(self, place: LogPosition | WaitRow) -> list[tuple[int, TaskId]]:
         """Returns offset and id of each task that waits at these places."""
         if (slot := self._slot(place.partition)) is None:
             return []
@@ -491,14 +491,14 @@ class IndexReads(IndexFile):
         )
         return [(at & OFFSETS, task_id) for at, task_id in rows]
 
-    def fetch(self, rows: Sequence[Delayed], bytes_max: int = 0) -> FetchedRows:
+    def fetch(self, rows: Sequence[WaitRow], bytes_max: int = 0) -> FetchedRows:
         return fetched_up_to(bytes_max, map(self._fetch, rows))
 
-    def _fetch(self, row: Delayed) -> FetchedRows:
+    def _fetch(self, row: WaitRow) -> FetchedRows:
         parts = self.standing(LogPosition(row.partition, row.offset, row.count))
         return [found for part in parts if part.due_ms == row.due_ms for found in self._messages(part)]
 
-    def _messages(self, row: Delayed) -> Iterator[tuple[Delayed, Fetched | Undecodable]]:
+    def _messages(self, row: WaitRow) -> Iterator[tuple[WaitRow, Fetched | Undecodable]]:
         start = (self._slot(row.partition) or 0) << SHIFT | row.offset
         rows = self._rows(
             "SELECT place, id, crc, message, due_ms FROM messages LEFT JOIN own_dues USING (place)"
@@ -524,7 +524,7 @@ class IndexReads(IndexFile):
             part = msgspec.structs.replace(row, offset=item.base, count=item.end - item.base)
             yield part, _as_submitted(item, rows[item.base - row.offset][-1])
 
-    def find(self, task_id: TaskId) -> list[Delayed]:
+    def find(self, task_id: TaskId) -> list[WaitRow]:
         places = self._rows(
             "SELECT place FROM messages WHERE id_hash = ? AND id = ?", (_id_hash(task_id), task_id)
         )

@@ -22,7 +22,7 @@ import msgspec
 
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.delay_port import Deferral, Delayed, LogPosition, enqueued, fetch_page, gathered
+from oncekeeper.log.delay_port import Deferral, LogPosition, WaitRow, enqueued, fetch_page, gathered
 from oncekeeper.log.kafka.admin import Admin
 from oncekeeper.log.kafka.delay_follower import DelayFollower, FollowedReads
 from oncekeeper.log.kafka.delay_index import MOVE, PUT
@@ -44,7 +44,7 @@ class QueueAppender(Protocol):
 
 
 class KafkaDelays(FollowedReads):
-    """The DelayStore on Kafka. Only one thread at a time may use it."""
+    """The WaitStore on Kafka. Only one thread at a time may use it."""
 
     def __init__(
         self, log: QueueAppender, admin: Admin, topic: Topic, sender: Sender, follower: DelayFollower
@@ -85,12 +85,12 @@ class KafkaDelays(FollowedReads):
         except LogUnusable as error:
             raise UnknownAppend(f"stored, but not indexed: {error}") from error
 
-    def _waiting(self, kind: str, row: Delayed, batch: TaskBatch) -> Records:
+    def _waiting(self, kind: str, row: WaitRow, batch: TaskBatch) -> Records:
         sources, by = self._topic.partitions, self._follower.name
         place = row.partition, row.offset, row.due_ms, row.then
         return waiting(self._topic.name, sources, kind, *place, batch, by, self._follower.ring)
 
-    def _end(self, rows: Iterable[Delayed]) -> None:
+    def _end(self, rows: Iterable[WaitRow]) -> None:
         tombstones: list[dict[str, Any]] = []
         with self._nothing_sent():
             for row in rows:
@@ -102,7 +102,7 @@ class KafkaDelays(FollowedReads):
     def defer(self, tasks: Sequence[Deferral]) -> None:
         if not tasks:
             return
-        free: list[tuple[Delayed, TaskBatch]] = []
+        free: list[tuple[WaitRow, TaskBatch]] = []
         displaced: list[tuple[int, TaskBatch]] = []
         with self._nothing_sent():
             self.catch_up()
@@ -120,7 +120,7 @@ class KafkaDelays(FollowedReads):
             self._send(record for row, batch in free for record in self._waiting(PUT, row, batch))
             free = [part for row, batch in free for part in self._overruled(row, batch)]
 
-    def _overruled(self, put: Delayed, batch: TaskBatch) -> Iterator[tuple[Delayed, TaskBatch]]:
+    def _overruled(self, put: WaitRow, batch: TaskBatch) -> Iterator[tuple[WaitRow, TaskBatch]]:
         """Yields the parts that wait for another time in the index, because another process wrote records for them
         first.
 
@@ -131,12 +131,12 @@ class KafkaDelays(FollowedReads):
             if (row.due_ms, row.then) != (put.due_ms, put.then):
                 yield row, batch.part(row.offset - put.offset, row.count)
 
-    def _places(self, task: Deferral) -> Iterator[tuple[Delayed, TaskBatch, list[tuple[int, TaskId]]]]:
+    def _places(self, task: Deferral) -> Iterator[tuple[WaitRow, TaskBatch, list[tuple[int, TaskId]]]]:
         """Yields the parts of these tasks, each with the ids that wait there already, usually because the tasks
         were read before a crash."""
 
-        def part(start: int, count: int) -> tuple[Delayed, TaskBatch]:
-            row = Delayed(task.due_ms, task.partition, start, count, task.then)
+        def part(start: int, count: int) -> tuple[WaitRow, TaskBatch]:
+            row = WaitRow(task.due_ms, task.partition, start, count, task.then)
             return row, task.batch.part(start - task.offset, count)
 
         at, end = task.offset, task.offset + len(task.batch)
@@ -163,7 +163,7 @@ class KafkaDelays(FollowedReads):
             self._send(record for row, batch in moved for record in self._waiting(MOVE, row, batch))
         return sum(row.count for row, _ in moved)
 
-    def _standing(self, places: Iterable[LogPosition]) -> list[Delayed]:
+    def _standing(self, places: Iterable[LogPosition]) -> list[WaitRow]:
         return [
             row
             for place in gathered(places)
@@ -176,7 +176,7 @@ class KafkaDelays(FollowedReads):
         self._end(standing)
         return sum(row.count for row in standing)
 
-    def enqueue(self, rows: Sequence[Delayed]) -> list[Appended]:
+    def enqueue(self, rows: Sequence[WaitRow]) -> list[Appended]:
         appended: list[Appended] = []
         while rows:
             with self._nothing_sent():

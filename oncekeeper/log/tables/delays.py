@@ -18,11 +18,11 @@ from oncekeeper.log import reservations
 from oncekeeper.log.delay_port import (
     WAYS,
     Deferral,
-    Delayed,
     FetchedRows,
     LinesInStore,
     LogPosition,
     Reservation,
+    WaitRow,
     counted,
     enqueued,
     fetch_page,
@@ -74,7 +74,7 @@ class _BatchReader:
         self._log = log
         self._last: Fetched | None = None
 
-    def tasks_of(self, row: Delayed) -> Fetched | Undecodable:
+    def tasks_of(self, row: WaitRow) -> Fetched | Undecodable:
         whole = self._last
         if not (
             whole and whole.partition == row.partition and whole.base <= row.offset and row.end <= whole.end
@@ -87,7 +87,7 @@ class _BatchReader:
 
 
 class TableDelays:
-    """The DelayStore in the tables of a log."""
+    """The WaitStore in the tables of a log."""
 
     def __init__(self, log: LogTables, clock_ms: Callable[[], int]) -> None:
         self._log = log
@@ -127,7 +127,7 @@ class TableDelays:
             reservations.release(database, wanted)
         return sum(row[1] for row in dropped)
 
-    def enqueue(self, rows: Sequence[Delayed]) -> list[Appended]:
+    def enqueue(self, rows: Sequence[WaitRow]) -> list[Appended]:
         appended: list[Appended] = []
         while rows:
             with self._log._write() as database:
@@ -158,18 +158,18 @@ class TableDelays:
     # --- reading --------------------------------------------------------------------------------------------
 
     def due(
-        self, partitions: Iterable[int], until_ms: int, after: Delayed | None, limit: int
-    ) -> list[Delayed]:
+        self, partitions: Iterable[int], until_ms: int, after: WaitRow | None, limit: int
+    ) -> list[WaitRow]:
         with self._log._snapshot():
             numbers = {partition: partition for partition in partitions}
             return rows_of.due(self._log._rows, numbers, until_ms, after, limit)
 
-    def fetch(self, rows: Sequence[Delayed], bytes_max: int = 0) -> FetchedRows:
+    def fetch(self, rows: Sequence[WaitRow], bytes_max: int = 0) -> FetchedRows:
         reader = _BatchReader(self._log)
         each = (found for near in _near(rows) for found in self._fetch_near(near, reader))
         return fetched_up_to(bytes_max, each)
 
-    def _fetch_near(self, rows: Sequence[Delayed], reader: _BatchReader) -> Iterator[FetchedRows]:
+    def _fetch_near(self, rows: Sequence[WaitRow], reader: _BatchReader) -> Iterator[FetchedRows]:
         """Yields what ``_fetch`` returns for each row. One query finds all small tasks that were submitted one by
         one."""
         start = rows[0].partition << SHIFT
@@ -187,21 +187,21 @@ class TableDelays:
             else:
                 yield [(row, Fetched(row.partition, row.offset, batch))]
 
-    def _fetch(self, row: Delayed, reader: _BatchReader) -> FetchedRows:
+    def _fetch(self, row: WaitRow, reader: _BatchReader) -> FetchedRows:
         return [
             (part, reader.tasks_of(part))
             for part in self.standing(LogPosition(row.partition, row.offset, row.count))
             if part.due_ms == row.due_ms
         ]
 
-    def find(self, task_id: TaskId) -> list[Delayed]:
+    def find(self, task_id: TaskId) -> list[WaitRow]:
         places = (LogPosition(found.partition, found.offset) for found in self._log.find(task_id))
         return sorted(row for place in places for row in self.standing(place))
 
     def having_rows(self, ids: Sequence[TaskId]) -> set[TaskId]:
         return {task_id for task_id in ids if self.find(task_id)}
 
-    def standing(self, place: LogPosition) -> list[Delayed]:
+    def standing(self, place: LogPosition) -> list[WaitRow]:
         return rows_of.standing(self._log._rows, place.partition, place)
 
     def lines(self, partition: int, numbers: Sequence[int]) -> LinesInStore:
@@ -220,10 +220,10 @@ class TableDelays:
         return rows_of.untimed_count(self._log._rows, partition, low_ms, high_ms)
 
 
-def _near(rows: Sequence[Delayed]) -> Iterator[list[Delayed]]:
+def _near(rows: Sequence[WaitRow]) -> Iterator[list[WaitRow]]:
     """Yields the rows in their order, in groups. Rows share a group if each has one task, and stands shortly behind
     the one before."""
-    near: list[Delayed] = []
+    near: list[WaitRow] = []
     for row in rows:
         if near and not (
             row.count == near[-1].count == 1

@@ -226,7 +226,7 @@ def test_the_newest_task_of_a_burst_stands_for_all_until_the_longest_wait():
     it = Values(DEBOUNCED)
     for task_id, at_ms, due_ms in ((2, 10_000, 11_000), (3, 10_900, 11_900), (4, 11_800, 12_500)):
         assert it.admit(task_id, at_ms=at_ms) == [PLACED]
-        assert it.ledger.values.places[task_id].due_ms == due_ms
+        assert it.ledger.values.permits[task_id].due_ms == due_ms
     assert it.admit(1, at_ms=99_000) == [MERGED]  # it stands earlier in the log
     assert [it.ledger.describe(each).into for each in (1, 2, 3)] == [4, 4, 4]
     assert it.start(3, 4) == [MERGED, GRANTED]
@@ -256,4 +256,4 @@ def test_a_wrong_request_changes_nothing(command, cause):
     answer = it.do(command)
     assert isinstance(answer, Rejected)
     assert cause in answer.reason
-    assert not it.ledger.values.places
+    assert not it.ledger.values.permits

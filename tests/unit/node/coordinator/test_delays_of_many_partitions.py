@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 
-from oncekeeper.log.delay_port import Delayed
+from oncekeeper.log.delay_port import WaitRow
 from oncekeeper.node.coordinator.base.messages import DueLoaded
 from oncekeeper.node.coordinator.base.partitions import Partitions
 from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
@@ -31,7 +31,7 @@ def test_pages_are_loaded_anew_a_few_partitions_at_a_time() -> None:
         effects = delays.poll(now_ms, WALL_MS, True, 1_000)
         asked = [each for each in effects if isinstance(each, LoadDue) and not is_scan(each)]
         for load in asked:
-            rows = tuple(Delayed(WALL_MS + 30_000 + at, load.partition, at) for at in range(ROWS))
+            rows = tuple(WaitRow(WALL_MS + 30_000 + at, load.partition, at) for at in range(ROWS))
             delays.loaded(DueLoaded(load, rows))
         return {load.partition for load in asked}
 

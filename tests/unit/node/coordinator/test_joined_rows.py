@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of
-from oncekeeper.log.delay_port import Delayed, LogPosition, when_executed, when_resumed
+from oncekeeper.log.delay_port import LogPosition, WaitRow, when_executed, when_resumed
 from oncekeeper.log.port import Fetched
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.base import messages as m
@@ -58,7 +58,7 @@ def in_store(world: World) -> dict[TaskId, int]:
     return {task: row.due_ms for row, item in found if isinstance(item, Fetched) for task in item.batch.ids}
 
 
-def fetched(*rows: Delayed) -> list[TaskSlice]:
+def fetched(*rows: WaitRow) -> list[TaskSlice]:
     pieces = read([single(number) for number in range(1, len(rows) + 1)])
     for piece, row in zip(pieces, rows, strict=True):
         piece.partition, piece.offset, piece.row, piece.ready_ms = row.partition, row.offset, row, 0
@@ -66,10 +66,10 @@ def fetched(*rows: Delayed) -> list[TaskSlice]:
 
 
 @pytest.mark.parametrize(
-    "other", [Delayed(RESUMED_MS, 1, 6), Delayed(RESUMED_MS + 1, 0, 6)], ids=["partition", "may have run"]
+    "other", [WaitRow(RESUMED_MS, 1, 6), WaitRow(RESUMED_MS + 1, 0, 6)], ids=["partition", "may have run"]
 )
-def test_only_rows_of_one_partition_and_due_time_are_joined(other: Delayed) -> None:
-    first, last = Delayed(RESUMED_MS, 0, 7), Delayed(RESUMED_MS, 0, 5)
+def test_only_rows_of_one_partition_and_due_time_are_joined(other: WaitRow) -> None:
+    first, last = WaitRow(RESUMED_MS, 0, 7), WaitRow(RESUMED_MS, 0, 5)
     both, alone = joined(fetched(first, other, last))
     assert (both.places(), both.offset, alone.row) == (((5, 1), (7, 1)), 5, other)
     assert [part.row for part in both.unjoined()] == [last, first]
@@ -77,7 +77,7 @@ def test_only_rows_of_one_partition_and_due_time_are_joined(other: Delayed) -> N
 
 @pytest.mark.parametrize("due_ms", [5_000, when_executed(7, False)])
 def test_rows_that_waited_for_a_time_or_a_task_are_not_joined(due_ms: int) -> None:
-    assert [piece.count for piece in joined(fetched(Delayed(due_ms, 0, 0), Delayed(due_ms, 0, 1)))] == [1, 1]
+    assert [piece.count for piece in joined(fetched(WaitRow(due_ms, 0, 0), WaitRow(due_ms, 0, 1)))] == [1, 1]
 
 
 def test_resumed_tasks_are_claimed_as_few_runs() -> None:
