@@ -15,7 +15,7 @@ from collections import Counter
 from random import Random
 from typing import Any
 
-from oncekeeper.chaos.invariants.task_life import LifeStage
+from oncekeeper.chaos.invariants.task_life import TERMINAL, LifeStage
 from oncekeeper.chaos.simulation.expected_starts import MOVED
 from oncekeeper.chaos.simulation.expected_values import ValueTask
 from oncekeeper.chaos.simulation.users.attention import Attention
@@ -261,8 +261,7 @@ class Customers:
         world, expected, attention = self.world, self.expected, Attention(self.clients, stall_ms=0)
         while True:
             await asyncio.sleep(LOOK_S)
-            waiting = [expected.tasks[each] for each in world.open_tasks() if each in expected.tasks]
-            if world.scheduler.now < world.healed_s or not waiting:
+            if world.scheduler.now < world.healed_s or not (waiting := self._open_tasks()):
                 continue
             letters = [each for each in expected.tasks.values() if expected.holds_back(each)]
             held_back = {each.line for each in letters}
@@ -279,6 +278,12 @@ class Customers:
                 for task in limited:
                     world.judge.reached.add("a value has used up its rate")
                     await self.clients.cancel(task.id)
+
+    def _open_tasks(self) -> list[ValueTask]:
+        """A task may also be stored although its submit got no answer."""
+        acknowledged, expected = set(self.world.open_tasks()), self.expected
+        unended = (each for each in expected.tasks.values() if expected.state(each) not in TERMINAL)
+        return [each for each in unended if each.id in acknowledged or self.world.log.find(each.id)]
 
     def _beyond_their_rate(self, waiting: list[ValueTask]) -> list[ValueTask]:
         """Returns the tasks that may have to wait for an hour. A claim that was lost may count as a start."""
