@@ -11,7 +11,7 @@ import json
 import signal
 import subprocess
 from collections.abc import Mapping
-from contextlib import closing, suppress
+from contextlib import closing
 from typing import Any, Self
 
 from oncekeeper.chaos.harness.waiting import WAIT_S, NotInTime, eventually
@@ -63,8 +63,7 @@ class NodeProcesses:
     def kill(self, *nodes: str) -> None:
         """Sends SIGKILL, and waits until the processes are gone."""
         for node in nodes:
-            with suppress(ProcessLookupError):
-                self.processes[node].kill()
+            self.processes[node].kill()
         for node in nodes:
             self.processes.pop(node).wait(END_S_MAX)
 
@@ -179,7 +178,7 @@ class NodeProcesses:
         eventually(f"{', '.join(wanted)} take work", are_up, seconds or self.wait_s)
 
     def wait_idle(self, seconds: float = 0.0, *, committed: bool = False) -> dict[str, Any]:
-        """Waits until no task runs or waits, except suspects that need a person. Returns the status.
+        """Waits until no task runs or waits, except tasks in doubt that need a person. Returns the status.
 
         ``committed``: also until every position is committed."""
         seen: dict[str, Any] = {}

@@ -154,9 +154,11 @@ class Nodes(NodeProcesses):
             "a node tells its term", lambda: max((t for _, t in self.roles().values()), default=0), WAIT_S
         )
 
+    def others(self, node: str) -> tuple[str, ...]:
+        return tuple(each for each in self.names if each != node)
+
     def followers(self) -> tuple[str, ...]:
-        leader = self.leader()
-        return tuple(node for node in self.names if node != leader)
+        return self.others(self.leader())
 
     def wait_up(self, *nodes: str, seconds: float = 0.0) -> None:
         """Waits until the nodes take work. By default waits only for running nodes, because a fault may have ended
@@ -171,10 +173,7 @@ class Nodes(NodeProcesses):
         def strike() -> None:
             self.kill(*(node for node in nodes if self.is_running(node)))
 
-        def heal() -> None:
-            self.start_dead(*nodes)
-
-        return Fault("killed", nodes, strike, heal)
+        return Fault("killed", nodes, strike, lambda: self.start_dead(*nodes))
 
     def paused(self, *nodes: str) -> Fault:
         """Suspends only the nodes' own processes with SIGSTOP; their workers continue. Healed by SIGCONT."""

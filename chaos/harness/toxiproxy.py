@@ -112,8 +112,7 @@ class Toxiproxy:
                 return
 
     def close(self) -> None:
-        if self._process.poll() is None:
-            self._process.kill()
+        self._process.kill()
         self._process.wait(10)
 
     def call(self, method: str, path: str, body: object = None) -> Any:
@@ -160,8 +159,5 @@ class Proxy:
         # until the bytes that the toxic holds are delivered. If the other end of the connection is gone, it waits
         # for ever (seen with 2.12.0).
         self.server.call("DELETE", f"/proxies/{self.name}")
-        self.server.call("POST", "/proxies", self._made)
-
-    @property
-    def _made(self) -> dict[str, str]:
-        return {"name": self.name, "listen": self.listen, "upstream": self.upstream}
+        body = {"name": self.name, "listen": self.listen, "upstream": self.upstream}
+        self.server.call("POST", "/proxies", body)

@@ -12,7 +12,6 @@ import signal
 import subprocess
 import sys
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Self
@@ -114,8 +113,7 @@ class WorkerProcesses:
     def kill(self, *names: str) -> None:
         """Sends SIGKILL, and waits until the processes are gone. Their reapers end the handlers."""
         for name in names:
-            with suppress(ProcessLookupError):
-                self.processes[name].kill()
+            self.processes[name].kill()
         for name in names:
             self.ended(name)
 

@@ -100,7 +100,7 @@ def _change_minds(stage: Stage) -> None:
 
 
 def _rule_twice(stage: Stage) -> None:
-    """A person first rules on an earlier claim, which is refused, and then on the claim that was lost."""
+    """A person first resolves an earlier claim, which is refused, and then the claim that was lost."""
     nodes = stage.nodes
     task_id = stage.trap("careful", "before", "kill_worker")
     stage.taken(task_id)

@@ -63,9 +63,8 @@ def leader_paused(stage: Stage) -> None:
 
 def _paused(stage: Stage, node: str) -> None:
     nodes = stage.nodes
-    others = tuple(each for each in nodes.names if each != node)
     with stage.during(nodes.paused(node)):
-        nodes.leader(others)
+        nodes.leader(nodes.others(node))
         stage.flow()
         stage.hold(LAPSE_S)
     nodes.wait_up()

@@ -34,6 +34,14 @@ def shimmed(stage: Stage, *nodes: str) -> dict[str, Shim]:
     return shims
 
 
+def slow_syncs(name: str, shims: dict[str, Shim], sync_ms: int) -> Fault:
+    def tell(ms: int) -> None:
+        for shim in shims.values():
+            shim.tell(sync_ms=ms)
+
+    return Fault(name, tuple(shims), lambda: tell(sync_ms), lambda: tell(0))
+
+
 @scenario(
     13, "wall clocks an hour apart, then strobing", "leases and leaders are unaffected", needs=no_compiler
 )
@@ -87,8 +95,7 @@ def disk_full(stage: Stage) -> None:
 
     fault = Fault("disk full", (node,), lambda: limit(FULL_BYTES), heal)
     with stage.during(fault):
-        others = tuple(each for each in nodes.names if each != node)
-        nodes.leader(others)
+        nodes.leader(nodes.others(node))
         stage.flow()
         eventually(
             f"{node} stops: it can promise nothing any more", lambda: not nodes.is_running(node), WAIT_S
@@ -100,8 +107,7 @@ def disk_full(stage: Stage) -> None:
 def disk_slow(stage: Stage) -> None:
     nodes = stage.nodes
     node = nodes.leader()
-    (shim,) = shimmed(stage, node).values()
-    with stage.during(Fault("slow fsync", (node,), lambda: shim.tell(sync_ms=400), shim.tell)):
+    with stage.during(slow_syncs("slow fsync", shimmed(stage, node), 400)):
         stage.flow(20, 60.0)
         stage.hold(3.0)
         stage.notes.append(f"each fsync of {node} took 400 ms longer; {nodes.leader()} leads now")
@@ -115,15 +121,9 @@ def disk_slow(stage: Stage) -> None:
     settings=USUAL_LEASES,
 )
 def disks_slow(stage: Stage) -> None:
-    names = stage.nodes.names
-    shims = shimmed(stage, *names)
-
-    def slow_down(sync_ms: int = 0) -> None:
-        for shim in shims.values():
-            shim.tell(sync_ms=sync_ms)
-
+    shims = shimmed(stage, *stage.nodes.names)
     before = stage.nodes.roles()
-    with stage.during(Fault("slow fsync", names, lambda: slow_down(500), slow_down)):
+    with stage.during(slow_syncs("slow fsync", shims, 500)):
         for _ in range(3):
             stage.hold(3.0)
             stage.flow(5, 60.0)
@@ -152,11 +152,8 @@ def disk_fails(stage: Stage) -> None:
 
 
 def _newest_segment(directory: Path) -> Path:
-    return max((p for p in directory.rglob("*") if p.is_file() and p.stat().st_size > 4096), key=_order)
-
-
-def _order(path: Path) -> tuple[int, str]:
-    return (path.stat().st_mtime_ns, path.name)
+    files = (path for path in directory.rglob("*") if path.is_file() and path.stat().st_size > 4096)
+    return max(files, key=lambda path: (path.stat().st_mtime_ns, path.name))
 
 
 def _damaged(stage: Stage, name: str, damage: Callable[[Path], str]) -> None:

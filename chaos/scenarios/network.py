@@ -14,15 +14,11 @@ CUT_S = 4.0  # twice the session's timeout, so that sessions lapse during the fa
 TERMS_MAX = 10
 
 
-def _others(stage: Stage, node: str) -> tuple[str, ...]:
-    return tuple(each for each in stage.nodes.names if each != node)
-
-
 @scenario(1, "both links of the leader are cut", "a new leader; the old one confirms nothing", smoke=True)
 def leader_isolated(stage: Stage) -> None:
     nodes = stage.nodes
     old = nodes.leader()
-    others = _others(stage, old)
+    others = nodes.others(old)
     cut = nodes.links.cut("leader isolated", [(old, each) for each in others])
     with stage.during(cut, resume_bound_ms=2_000):
         struck = now_ns()  # now all its links are cut
@@ -50,7 +46,7 @@ def _few_elections(stage: Stage) -> Iterator[None]:
 def follower_isolated(stage: Stage) -> None:
     nodes = stage.nodes
     follower = stage.random.choice(nodes.followers())
-    cut = nodes.links.cut("follower isolated", [(follower, each) for each in _others(stage, follower)])
+    cut = nodes.links.cut("follower isolated", [(follower, each) for each in nodes.others(follower)])
     with _few_elections(stage), stage.no_submit_fails(), stage.during(cut):
         stage.flow()
         stage.hold(CUT_S)
@@ -72,7 +68,7 @@ def all_apart(stage: Stage) -> None:
 def bridge(stage: Stage) -> None:
     nodes = stage.nodes
     middle = stage.random.choice(nodes.names)
-    one, other = _others(stage, middle)
+    one, other = nodes.others(middle)
     with _few_elections(stage), stage.during(nodes.links.cut("bridge", [(one, other)])):
         stage.flow()
         stage.hold(CUT_S)
@@ -83,7 +79,7 @@ def bridge(stage: Stage) -> None:
 def follower_deaf(stage: Stage) -> None:
     nodes = stage.nodes
     deaf = stage.random.choice(nodes.followers())
-    directions = [(each, deaf) for each in _others(stage, deaf)]
+    directions = [(each, deaf) for each in nodes.others(deaf)]
     with _few_elections(stage), stage.during(nodes.links.one_way("follower deaf", directions)):
         stage.flow()
         stage.hold(CUT_S)
@@ -96,7 +92,7 @@ def follower_deaf(stage: Stage) -> None:
 def leader_mute(stage: Stage) -> None:
     nodes = stage.nodes
     mute = nodes.leader()
-    directions = [(mute, each) for each in _others(stage, mute)]
+    directions = [(mute, each) for each in nodes.others(mute)]
     with stage.during(nodes.links.one_way("leader mute", directions)):
         began = time.monotonic()
         stage.within(
@@ -105,7 +101,7 @@ def leader_mute(stage: Stage) -> None:
             lambda: nodes.roles().get(mute, ("leader", 0))[0] != "leader",
             began,
         )
-        nodes.leader(_others(stage, mute))
+        nodes.leader(nodes.others(mute))
         stage.flow()
 
 

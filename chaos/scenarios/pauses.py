@@ -14,7 +14,7 @@ from oncekeeper.chaos.harness.nodes import TIMEOUTS, WAIT_S, Nodes
 from oncekeeper.chaos.harness.shim import no_compiler
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.recording import events as h
-from oncekeeper.chaos.scenarios.disks import shimmed
+from oncekeeper.chaos.scenarios.disks import shimmed, slow_syncs
 from oncekeeper.chaos.scenarios.run import scenario
 from oncekeeper.chaos.scenarios.stage import Stage
 from oncekeeper.chaos.strike_and_heal import Fault
@@ -28,7 +28,7 @@ HELD, CHECKED = Kind("chaos.lasting", "hold"), Kind("chaos.lasting_checked", "ch
 
 @contextmanager
 def long_tasks(stage: Stage, *kinds: Kind) -> Iterator[None]:
-    """Lets tasks run during the whole block, and expects that no task of the cluster becomes a suspect."""
+    """Lets tasks run during the whole block, and expects that no task of the cluster is ever in doubt."""
     home, since = stage.nodes.home, len(stage.nodes.history.submitted)
     if stage.nodes.is_own:
         for number in range(LONG_TASKS):
@@ -115,18 +115,10 @@ def network_away(stage: Stage) -> None:
 
 @scenario(23, "all disks are slow, or stall for up to 30 s", HOLDS, settings=DEFAULTS, needs=no_compiler)
 def disks_stall(stage: Stage) -> None:
-    shims = shimmed(stage, *stage.nodes.names).values()
-
-    def slow(sync_ms: int) -> Fault:
-        def tell(ms: int) -> None:
-            for shim in shims:
-                shim.tell(sync_ms=ms)
-
-        return Fault(f"syncs of {sync_ms} ms", stage.nodes.names, lambda: tell(sync_ms), lambda: tell(0))
-
+    shims = shimmed(stage, *stage.nodes.names)
     with long_tasks(stage, HELD, CHECKED):
         for sync_ms, seconds in ((50, 5), (200, 10), (4_000, 1), (30_000, 1)):
-            _each_for(stage, slow(sync_ms), seconds)
+            _each_for(stage, slow_syncs(f"syncs of {sync_ms} ms", shims, sync_ms), seconds)
 
 
 @scenario(3, "a node with hold tasks is off the network for longer than grace_ms", HOLDS, settings=DEFAULTS)

@@ -5,8 +5,8 @@
 2. A client submits about 100 tasks a second to four handlers. Three have a sound check, and one has
    ``on_doubt="rerun"``.
 3. The scenario injects its faults, and heals them.
-4. The cluster must resume running tasks. Then the client stops, and all tasks must end, except for suspects that
-   need a person. All positions must be committed.
+4. The cluster must resume running tasks. Then the client stops, and all tasks must end, except for tasks in doubt
+   that need a person. All positions must be committed.
 5. The history is collected and judged.
 """
 

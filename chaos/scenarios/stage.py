@@ -98,8 +98,8 @@ class Stage:
         """Waits until the task's fault has happened, and returns the task that had it.
 
         That may be another task. If the worker dies for another reason between the effect and the trap, the task is
-        ruled executed, and never comes to its trap. Then the scenario expects that the task was a suspect, and sets
-        the trap for a new task.
+        resolved as executed, and never comes to its trap. Then the scenario expects that the task was in doubt, and
+        sets the trap for a new task.
         """
         text = id_text(task_id)
         trap = self.nodes.home / "traps" / text
@@ -163,7 +163,7 @@ class Stage:
         self.afterwards.append(find_violations)
 
     def were_suspects(self, tasks: Iterable[TaskId]) -> None:
-        """Expects that each of these tasks, whose worker or node died in the middle of it, became a suspect."""
+        """Expects that each of these tasks, whose worker or node died in the middle of it, was in doubt."""
 
         def find_violations(history: History) -> list[str]:
             suspects = {each.id for each in history.decisions if isinstance(each, h.Suspected)}

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import ExitStack
+from functools import partial
 
 from oncekeeper.chaos.harness.strangers import KINDS, crowd
 from oncekeeper.chaos.scenarios.run import Scenario
@@ -12,23 +12,20 @@ from oncekeeper.chaos.scenarios.stage import Stage
 STRANGERS = 300
 
 
-def _crowded(kind: str) -> Callable[[Stage], None]:
-    def play(stage: Stage) -> None:
-        nodes = stage.nodes
-        sessions = _sessions(stage)
-        killed = stage.random.choice(nodes.followers())
-        with ExitStack() as stack:
-            for port in ("http", "raft"):
-                stack.enter_context(stage.during(crowd(kind, STRANGERS, nodes.cluster, port)))
-            with stage.during(nodes.killed(killed)):
-                stage.flow()
-            nodes.wait_up()
+def _crowded(kind: str, stage: Stage) -> None:
+    nodes = stage.nodes
+    sessions = _sessions(stage)
+    killed = stage.random.choice(nodes.followers())
+    with ExitStack() as stack:
+        for port in ("http", "raft"):
+            stack.enter_context(stage.during(crowd(kind, STRANGERS, nodes.cluster, port)))
+        with stage.during(nodes.killed(killed)):
             stage.flow()
-        for node, session in _sessions(stage).items():
-            fine = node == killed or session == sessions.get(node)
-            stage.expect(fine, f"{node} lost its session while strangers crowded it")
-
-    return play
+        nodes.wait_up()
+        stage.flow()
+    for node, session in _sessions(stage).items():
+        fine = node == killed or session == sessions.get(node)
+        stage.expect(fine, f"{node} lost its session while strangers crowded it")
 
 
 def _sessions(stage: Stage) -> dict[str, int]:
@@ -43,7 +40,7 @@ CROWDS = tuple(
         f"strangers-{kind}",
         f"{STRANGERS} {kind} strangers at the HTTP ports and at the Raft ports, and a follower is killed",
         "no node is fenced, and the follower comes back meanwhile",
-        _crowded(kind),
+        partial(_crowded, kind),
     )
     for kind in KINDS
 )

@@ -11,8 +11,8 @@ The rules, with the numbers of their invariants:
 - Raft (3, 10, 11). All nodes apply the same entry at each index, only after a majority has synced it, and have
   equal digests. A repeated proposal is applied once. A snapshot never takes a node back, and a read shows
   everything that was applied before it.
-- Claims and suspects (3, 4, 5, 9). A task starts and takes effect only under its present claim. Each incarnation
-  testifies once about a task, and a ruling closes only the claim that it names.
+- Claims and doubts (3, 4, 5, 9). A task starts and takes effect only under its present claim. Each incarnation
+  testifies once about a task, and a resolution closes only the claim that it names.
 - Time (4, 12). No session lapses while its node may still work, and the ledger's time never runs ahead of the true
   time. No task starts before it is due, after its cancel was acknowledged, or on a node that does not serve its
   queue.
@@ -291,8 +291,8 @@ class Judge(RunRecord):
                 self.note("ledger", type(event).__name__.upper(), None, f"{effects.index}: {text}")
 
     def _ruled_by_person(self, ruled: h.Ruled) -> None:
-        """Checks a person's ruling. People look at the effects before they rule, so a wrong verdict means that the
-        ledger applied the ruling to another claim than the person meant."""
+        """Checks a person's resolution. People look at the effects first, so a wrong verdict means that the
+        ledger applied the resolution to another claim than the person meant."""
         if ruled.verdict is c.Verdict.NOT_EXECUTED and ruled.id in self._acted:
             text = f'a person\'s "not executed" closes the claim of fence {ruled.fence}, and it took effect'
             self.violated(5, f"{id_text(ruled.id)}: {text}", ruled.id)

@@ -6,12 +6,13 @@ import dataclasses
 import gc
 import multiprocessing
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
+from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 
 from oncekeeper.chaos.simulation.mutants.planted import BY_NAME
-from oncekeeper.chaos.simulation.run_record import Violation
 from oncekeeper.chaos.simulation.simulated_cluster import RunReport, run_seed
 from oncekeeper.chaos.simulation.world import RunOptions
 from oncekeeper.dedup.ids import TaskId, id_text
@@ -22,46 +23,21 @@ FAULTS = frozenset({"FAULT", "HEAL", "HEALED", "BOOT", "KILL", "POWER", "FATAL",
 
 
 @dataclass
-class RunOutcome:
-    """The result of a run. It is small, because thousands of them are sent between processes."""
+class RunOutcome(RunReport):
+    """The result of a run. It has no events, because thousands of results are sent between processes."""
 
-    seed: int
-    nodes: int
-    digest: str
-    virtual_s: float
-    steps: int
-    tasks: int
-    effects: int
-    faults: list[str]
-    reached: set[str]
-    violations: list[Violation] = field(default_factory=list)
     kept_faults: tuple[int, ...] | None = None
     """The numbers of the faults that are needed for the violation."""
     history: list[str] = field(default_factory=list)
 
-    @property
-    def failed(self) -> bool:
-        return bool(self.violations)
-
 
 def run_one(seed: int, options: RunOptions, plant: str = "", shrink: bool = True) -> RunOutcome:
     report = _run(seed, options, plant)
-    outcome = RunOutcome(
-        report.seed,
-        report.nodes,
-        report.digest,
-        report.virtual_s,
-        report.steps,
-        report.tasks,
-        report.effects,
-        report.faults,
-        report.reached,
-        report.violations,
-    )
+    outcome = RunOutcome(**vars(report))
+    outcome.events = []
     if report.failed:
         if shrink:
-            kept, report = _shrink(report, options, plant)
-            outcome.kept_faults = kept
+            outcome.kept_faults, report = _shrink(report, options, plant)
         outcome.history = tell(report)
     return outcome
 
@@ -110,14 +86,9 @@ def replay_command(outcome: RunOutcome, options: RunOptions, plant: str) -> str:
         words.append(f"--nodes {options.nodes}")
     if plant:
         words.append(f"--plant {plant}")
-    if options.long_lives:
-        words.append("--long-lives")
-    if options.members:
-        words.append("--members")
-    if options.limits:
-        words.append("--limits")
-    if options.values:
-        words.append("--values")
+    for flag in ("long_lives", "members", "limits", "values"):
+        if getattr(options, flag):
+            words.append(f"--{flag.replace('_', '-')}")
     if options.workers:
         words.append(f"--workers {options.workers}")
     if options.fault:
@@ -130,12 +101,15 @@ def replay_command(outcome: RunOutcome, options: RunOptions, plant: str) -> str:
 # --- many -------------------------------------------------------------------------------------------------------
 
 
-def _begin() -> None:
-    gc.freeze()  # the collections between the runs need not look at the imported modules
-
-
-def _chunk(seeds: Sequence[int], options: RunOptions, plant: str) -> list[RunOutcome]:
-    return [run_one(seed, options, plant) for seed in seeds]
+@contextmanager
+def _pool(jobs: int, initializer: Callable[[], None] | None = None) -> Iterator[ProcessPoolExecutor]:
+    # Spawn the processes, instead of forking them. Otherwise a run could depend on what this process did before.
+    with ProcessPoolExecutor(jobs, multiprocessing.get_context("spawn"), initializer) as pool:
+        try:
+            yield pool
+        except BaseException:
+            pool.shutdown(wait=False, cancel_futures=True)
+            raise
 
 
 def run_many(seeds: Sequence[int], options: RunOptions, plant: str, jobs: int) -> Iterator[RunOutcome]:
@@ -144,18 +118,9 @@ def run_many(seeds: Sequence[int], options: RunOptions, plant: str, jobs: int) -
         for seed in seeds:
             yield run_one(seed, options, plant)
         return
-    chunks = [seeds[at : at + CHUNK] for at in range(0, len(seeds), CHUNK)]
-    # Spawn the processes, instead of forking them. Otherwise a run could depend on what this process did before.
-    with ProcessPoolExecutor(
-        jobs, mp_context=multiprocessing.get_context("spawn"), initializer=_begin
-    ) as pool:
-        futures = [pool.submit(_chunk, chunk, options, plant) for chunk in chunks]
-        try:
-            for future in futures:
-                yield from future.result()
-        except BaseException:
-            pool.shutdown(wait=False, cancel_futures=True)
-            raise
+    # With gc.freeze, the collections between the runs need not look at the imported modules.
+    with _pool(jobs, gc.freeze) as pool:
+        yield from pool.map(partial(run_one, options=options, plant=plant), seeds, chunksize=CHUNK)
 
 
 @dataclass
@@ -177,11 +142,5 @@ def find_plant(name: str, seeds: Sequence[int], options: RunOptions) -> PlantFou
 def find_plants(
     names: Sequence[str], seeds: Sequence[int], options: RunOptions, jobs: int
 ) -> Iterator[PlantFound]:
-    with ProcessPoolExecutor(jobs, mp_context=multiprocessing.get_context("spawn")) as pool:
-        futures = [pool.submit(find_plant, name, seeds, options) for name in names]
-        try:
-            for future in futures:
-                yield future.result()
-        except BaseException:
-            pool.shutdown(wait=False, cancel_futures=True)
-            raise
+    with _pool(jobs) as pool:
+        yield from pool.map(partial(find_plant, seeds=seeds, options=options), names)

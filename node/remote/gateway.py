@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Final
 
 import msgspec
+from attrs import define
 
 from oncekeeper.node.api import Unavailable
 from oncekeeper.node.cluster.config import NodeConfig
@@ -42,31 +43,24 @@ class _Worker(msgspec.Struct, eq=False):
     is_allowed: Callable[[], bool]
 
 
+@define(eq=False, slots=False)
 class Gateway:
     """``handlers`` returns those that the cluster has. ``is_ready``: whether this node's ledger can be trusted.
     ``on_load`` gets what another node uses of the workers; None when its connection has ended."""
 
-    def __init__(
-        self,
-        config: NodeConfig,
-        ledger: Ledger,
-        clock_ms: Callable[[], int],
-        *,
-        propose: Callable[[tuple[Command, ...], int], Awaitable[Effects]],
-        recovered_until: Callable[[], Awaitable[int]],
-        handlers: Callable[[], Mapping[str, HandlerInfo]],
-        is_ready: Callable[[], bool],
-        on_load: Callable[[str, NodeLoad | None], None],
-    ) -> None:
-        self._config = config
-        self._ledger = ledger
-        self._clock_ms = clock_ms
-        self._handlers = handlers
-        self._is_ready = is_ready
-        self._on_load = on_load
-        self._lease_ms = config.worker_lease_ms
+    _config: NodeConfig
+    _ledger: Ledger
+    _clock_ms: Callable[[], int]
+    _propose: Callable[[tuple[Command, ...], int], Awaitable[Effects]]
+    _recovered_until: Callable[[], Awaitable[int]]
+    _handlers: Callable[[], Mapping[str, HandlerInfo]]
+    _is_ready: Callable[[], bool]
+    _on_load: Callable[[str, NodeLoad | None], None]
+
+    def __attrs_post_init__(self) -> None:
+        self._lease_ms = self._config.worker_lease_ms
         round_ms = self._lease_ms // r.PINGS // 2
-        self.keeper = LeaseKeeper(ledger, propose, recovered_until, self._renewed, round_ms)
+        self.keeper = LeaseKeeper(self._ledger, self._propose, self._recovered_until, self._renewed, round_ms)
         self._workers: dict[int, _Worker] = {}
         self._nodes: dict[str, Callable[[relay.FromGateway], None]] = {}
         self._channels: dict[LinkChannel[r.FromWorker], None] = {}  # ordered, so that simulations repeat

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
-from oncekeeper.chaos.simulation.faults.strikes import Healer, Strikes
+from oncekeeper.chaos.simulation.faults.strikes import (
+    FaultKinds,
+    Healer,
+    Strikes,
+    heal_each,
+)
 from oncekeeper.chaos.simulation.machines.process import Process
 from oncekeeper.chaos.simulation.world import LONG_PAUSE
 
@@ -12,7 +15,7 @@ FIRING, ALL_DOWN, MOVING = "firing is cut short", "all are down", "reschedule is
 
 
 class AimedAtClocks(Strikes):
-    def aimed_at_times(self) -> dict[str, tuple[int, Callable[[float], Healer | None]]]:
+    def aimed_at_times(self) -> FaultKinds:
         return {
             FIRING: (2, self._firing_cut_short),
             ALL_DOWN: (1, self._all_down),
@@ -57,8 +60,7 @@ class AimedAtClocks(Strikes):
 
         def heal() -> None:
             world.pausing -= 1
-            for each in heals:
-                each()
+            heal_each(heals)
 
         return heal
 
@@ -68,9 +70,7 @@ class AimedAtClocks(Strikes):
         world = self.world
 
         def leave() -> None:
-            process = self._process(self._name())
-            if process is not None and process.node is not None:
-                process.loop.enter(process.node.stop)
+            self._stop(until)
             if world.scheduler.now < until - 1.5:
                 world.scheduler.after(0.7 + self.random.random(), world.driver, leave)
 
@@ -78,19 +78,7 @@ class AimedAtClocks(Strikes):
 
     def _all_down(self, until: float) -> Healer:
         """Stops all nodes, for so long that some firings are missed."""
-        names = list(self.world.names)
-        self.nodes.stay_down.update(names)
-        for name in names:
-            process = self._process(name)
-            if process is not None:
-                process.die()
-
-        def heal() -> None:
-            self.nodes.stay_down.difference_update(names)
-            for name in names:
-                self.nodes.start(name)
-
-        return heal
+        return self._keep_down(*self.world.names)
 
     def _moving_cut_short(self, until: float) -> Healer:
         """Strikes a random node right after a delayed task was moved. That node may own the task's partition."""
@@ -111,7 +99,6 @@ class AimedAtClocks(Strikes):
 
         def heal() -> None:
             world.moving -= 1
-            for each in heals:
-                each()
+            heal_each(heals)
 
         return heal

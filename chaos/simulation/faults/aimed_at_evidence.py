@@ -3,9 +3,12 @@ data are an older copy."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
-from oncekeeper.chaos.simulation.faults.strikes import Healer, Strikes
+from oncekeeper.chaos.simulation.faults.strikes import (
+    FaultKinds,
+    Healer,
+    Strikes,
+    heal_each,
+)
 from oncekeeper.chaos.simulation.machines.machine import MachineProcess
 from oncekeeper.chaos.simulation.machines.process import Process
 from oncekeeper.node.pools.slot import Handed
@@ -14,7 +17,7 @@ from oncekeeper.worker.messages import Work
 
 
 class AimedAtEvidence(Strikes):
-    def aimed_at_evidence(self) -> dict[str, tuple[int, Callable[[float], Healer | None]]]:
+    def aimed_at_evidence(self) -> FaultKinds:
         return {
             "witness comes back": (3, self._witness_comes_back),
             "workers hang": (3, self._workers_hang),
@@ -97,8 +100,7 @@ class AimedAtEvidence(Strikes):
         ends = [world.watch("start", begun), world.watch("session opened", joined)]
 
         def heal() -> None:
-            for end in (*ends, *cuts):
-                end()
+            heal_each((*ends, *cuts))
             world.long_work -= 1
             world.favoured.remove("wire")
 
@@ -138,10 +140,7 @@ class AimedAtEvidence(Strikes):
             process.die()
             put_back(part)
 
-        def watch() -> None:
-            ends.append(world.watch("start", started))
-
-        world.scheduler.after(0.8, world.driver, watch)
+        world.scheduler.after(0.8, world.driver, lambda: ends.append(world.watch("start", started)))
 
         def heal() -> None:
             world.favoured.remove("wire")
@@ -159,17 +158,14 @@ class AimedAtEvidence(Strikes):
         if world.lost_ids or world.lists.keys() - names:
             return None
 
-        def stop_all() -> None:
-            self.nodes.stay_down.update(names)
-            for name in names:
-                process = self._process(name)
-                if process is not None:
-                    process.die()
+        def stop_all() -> Healer:
+            start_all = self._keep_down(*names)
             # A recovery waits only for grace_ms. So backup.md says to stop workers with longer tasks.
             for agent in self.agents.those(
                 lambda each: any(map(outlasts, each.pools._dispatcher._handed.values()))
             ):
                 agent.die()
+            return start_all
 
         def outlasts(handed: Handed) -> bool:
             return handed.work.grace_ms > world.grace_ms
@@ -177,13 +173,11 @@ class AimedAtEvidence(Strikes):
         stop_all()
 
         def heal() -> None:
-            stop_all()  # other faults and upgrades may have started nodes in the meantime
+            start_all = stop_all()  # other faults and upgrades may have started nodes in the meantime
             # the clocks must be right, because nodes recognise the backup's tasks by the time of their submit
             if not world.walls_jumped:
                 self._play_lost_time()
-            self.nodes.stay_down.difference_update(names)
-            for name in names:
-                self.nodes.start(name)
+            start_all()
 
         return heal
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from oncekeeper.chaos.simulation.faults.aimed_at_evidence import AimedAtEvidence
-from oncekeeper.chaos.simulation.faults.strikes import Healer
+from oncekeeper.chaos.simulation.faults.strikes import FaultKinds, Healer, heal_each, slow_down
 from oncekeeper.chaos.simulation.machines.agents import AgentProcess
 from oncekeeper.chaos.simulation.machines.links import SimulatedLink
 from oncekeeper.chaos.simulation.workload import POLICY
@@ -25,8 +25,8 @@ QUICK_RESTORE = f"{REMOTE}the cluster is restored"
 
 
 class AimedAtWorkers(AimedAtEvidence):
-    def aimed_at_workers(self) -> dict[str, tuple[int, Callable[[float], Healer | None]]]:
-        kinds: dict[str, tuple[int, Callable[[float], Healer | None]]] = {
+    def aimed_at_workers(self) -> FaultKinds:
+        kinds: FaultKinds = {
             f"{REMOTE}killed": (10, self._worker_killed),
             f"{REMOTE}paused": (8, self._worker_paused),
             f"{REMOTE}cut off": (10, self._worker_cut_off),
@@ -107,8 +107,8 @@ class AimedAtWorkers(AimedAtEvidence):
             name = self.random.choice([*gateways, self._name()])
             if self.random.random() < 0.5:
                 self.nodes.power_off(name)
-            elif (process := self._process(name)) is not None:
-                process.die()
+            else:
+                self._kill_now(name)
 
         return self._during_long_task(strike)
 
@@ -123,12 +123,7 @@ class AimedAtWorkers(AimedAtEvidence):
                 cuts.append(self._cut_off([process]))
 
         end = self._during_long_task(strike)
-
-        def heal() -> None:
-            for each in (end, *cuts):
-                each()
-
-        return heal
+        return lambda: heal_each((end, *cuts))
 
     def _quick_restore(self, until: float) -> Healer:
         """Restores the cluster within the lease of a worker that runs a long task, and does not hear of it."""
@@ -203,14 +198,7 @@ class AimedAtWorkers(AimedAtEvidence):
 
     def _worker_slow_path(self, until: float) -> Healer:
         paths = [path for each in self._some_workers() for path in (each.up, each.down)]
-        for path in paths:
-            path.latency_s, path.jitter_s = 0.03, 0.15
-
-        def heal() -> None:
-            for path in paths:
-                path.latency_s, path.jitter_s = 0.0002, 0.0006
-
-        return heal
+        return slow_down(paths, 0.03, 0.15)
 
     def _disturb_links(self, go_silent: bool, until: float) -> Healer:
         """Strikes connections of workers and between nodes, just when they carry work or reports."""

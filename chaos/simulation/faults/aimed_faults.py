@@ -8,9 +8,15 @@ heartbeat, or a task that runs longer than its node's lease. All of this can als
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable
+from functools import partial
 
-from oncekeeper.chaos.simulation.faults.strikes import Healer, Strikes
+from oncekeeper.chaos.simulation.faults.strikes import (
+    FaultKinds,
+    Healer,
+    Strikes,
+    both_ways,
+    heal_each,
+)
 from oncekeeper.chaos.simulation.machines.disk import Loss
 from oncekeeper.chaos.simulation.machines.process import Process
 from oncekeeper.chaos.simulation.world import LATE_SNAPSHOT, LINE_IS_CUT, LONG_PAUSE
@@ -27,7 +33,7 @@ CROWD_STALL_S = 1.25
 
 
 class AimedFaults(Strikes):
-    def aimed(self) -> dict[str, tuple[int, Callable[[float], Healer | None]]]:
+    def aimed(self) -> FaultKinds:
         return {
             "forgetful voter": (2, self._forgetful_voter),
             "old leader is back": (3, self._old_leader_is_back),
@@ -75,9 +81,7 @@ class AimedFaults(Strikes):
         Meanwhile the leader may remove the entries that follow this snapshot from its journal."""
         world, leader = self.world, self._leader()
         name = self.random.choice([each for each in world.names if each != leader])
-        self.nodes.stay_down.add(name)
-        if (process := self._process(name)) is not None:
-            process.die()
+        start_again = self._keep_down(name)
 
         def suspend(target: str) -> None:
             if target == name:
@@ -86,8 +90,7 @@ class AimedFaults(Strikes):
 
         def start() -> None:
             world.network.on_snapshot = suspend
-            self.nodes.stay_down.discard(name)
-            self.nodes.start(name)
+            start_again()
 
         def heal() -> None:
             world.network.on_snapshot = None
@@ -129,40 +132,26 @@ class AimedFaults(Strikes):
         leader = self._leader()
         names.sort(key=lambda name: (name != leader, name))
         keepers, laggards = names[: len(names) // 2], names[len(names) // 2 :]
-        behind = self._cut(
-            [(a, b) for a in laggards for b in [*names, forgetful] if a != b and b not in laggards]
-        )
-        back = self._cut(
-            [(b, a) for a in laggards for b in [*names, forgetful] if a != b and b not in laggards]
-        )
+        pairs = [(a, b) for a in laggards for b in (*keepers, forgetful)]
+        behind = self._cut(pairs)
+        back = self._cut([(b, a) for a, b in pairs])
         away: list[Healer] = []
 
         def turn() -> None:
             if world.scheduler.now >= until:
                 return  # the fault was healed before
-            others = [forgetful, *laggards]
-            away.append(self._cut([pair for a in keepers for b in others for pair in ((a, b), (b, a))]))
-            process = self._process(forgetful)
-            if process is not None:
-                process.die()
+            apart = both_ways(keepers, [forgetful, *laggards])
+            away.append(self._cut(apart))
+            self._kill_now(forgetful)
             self.nodes.machines[forgetful].raft_store_deleted()
             behind()
             back()
-            for a in keepers:  # these paths were cut twice, and the two calls above have healed them
-                for b in others:
-                    world.network.cut(a, b)
-                    world.network.cut(b, a)
+            for a, b in apart:  # these paths were cut twice, and the two calls above have healed them
+                world.network.cut(a, b)
 
         left_s = until - world.scheduler.now
         world.scheduler.after(left_s * (0.2 + 0.4 * self.random.random()), world.driver, turn)
-
-        def heal() -> None:
-            behind()
-            back()
-            for each in away:
-                each()
-
-        return heal
+        return lambda: heal_each((behind, back, *away))
 
     def _old_leader_is_back(self, until: float) -> Healer | None:
         """A former leader, which does not know yet that there is a new one, can reach only one node of the other
@@ -173,21 +162,21 @@ class AimedFaults(Strikes):
         draw.shuffle(others)
         side = [leader, *others[: len(others) // 2 - 1]]
         rest = [name for name in world.names if name not in side]
-        pairs = [pair for a in side for b in rest for pair in ((a, b), (b, a))]
+        pairs = both_ways(side, rest)
         heals = [self._cut(pairs)]
         for a, b in pairs:
             world.network.reset(a, b)  # so that the others elect a leader at once
         end_s = min(until, world.scheduler.now + 0.9)
         copies = {name: self.nodes.machines[name].copy() for name in rest}
 
-        def look() -> None:
+        def await_leader() -> None:
             if world.scheduler.now >= end_s:
                 return
             new = self._leader()
             if new in rest:
                 world.scheduler.after(0.05 + 0.15 * draw.random(), world.driver, turn, new)
             else:
-                world.scheduler.after(0.02, world.driver, look)
+                world.scheduler.after(0.02, world.driver, await_leader)
 
         def turn(new: str) -> None:
             if world.scheduler.now >= until:
@@ -196,13 +185,7 @@ class AimedFaults(Strikes):
             back = ruined or new
             if ruined is None:
                 self.nodes.power_off(back, Loss.ALL)
-            for name in rest:
-                process = self._process(name)
-                self.nodes.stay_down.add(name)
-                if process is not None:
-                    process.die()
-            heals.append(lambda: self.nodes.stay_down.difference_update(rest))
-            heals.extend(lambda name=name: self.nodes.start(name) for name in rest)  # type: ignore[misc]
+            heals.append(self._keep_down(*rest))
             if ruined is not None and draw.random() < 0.5:
                 copies[ruined]("directory")
             elif ruined is not None:
@@ -213,13 +196,8 @@ class AimedFaults(Strikes):
                 world.network.heal(back, name)
             world.scheduler.after(0.005, world.driver, self.nodes.start, back)
 
-        world.scheduler.after(0.02, world.driver, look)
-
-        def heal() -> None:
-            for each in heals:
-                each()
-
-        return heal
+        world.scheduler.after(0.02, world.driver, await_leader)
+        return partial(heal_each, heals)
 
     def _voter_dies(self, until: float) -> Healer:
         """Kills a node right after its vote, and restarts it at once, while the candidate that got the vote is cut
@@ -233,9 +211,7 @@ class AimedFaults(Strikes):
             if process is None:
                 return
             others = [name for name in world.names if name not in (voter, candidate)]
-            cuts.append(
-                self._cut([pair for name in others for pair in ((candidate, name), (name, candidate))])
-            )
+            cuts.append(self._cut(both_ways([candidate], others)))
             world.scheduler.after(0.0012, world.driver, end, process, candidate)
 
         def end(process: Process, candidate: str) -> None:
@@ -297,12 +273,7 @@ class AimedFaults(Strikes):
             later = 0.6 + (until - world.scheduler.now - 0.6) * draw.random()
             world.scheduler.after(later, world.driver, self._power_all, until)
         heals.append(world.watch("replica failed", stopped))
-
-        def heal() -> None:
-            for each in heals:
-                each()
-
-        return heal
+        return partial(heal_each, heals)
 
     def _power_at_effect(self, until: float) -> Healer:
         """Cuts the power of a machine while its workers run a task, or right after one took effect."""
@@ -380,8 +351,7 @@ class AimedFaults(Strikes):
             end()
             world.long_work -= 1
             world.favoured.remove("crunch")
-            for each in cuts:
-                each()
+            heal_each(cuts)
 
         return heal
 
@@ -404,10 +374,4 @@ class AimedFaults(Strikes):
             cuts.append(self._cut([(name, other) for other in world.names if other != name], reset=False))
 
         end = world.watch("heartbeat", beat)
-
-        def heal() -> None:
-            end()
-            for each in cuts:
-                each()
-
-        return heal
+        return lambda: heal_each((end, *cuts))

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 
 from oncekeeper.chaos.simulation.faults.aimed_at_workers import AimedAtWorkers
-from oncekeeper.chaos.simulation.faults.strikes import Healer
+from oncekeeper.chaos.simulation.faults.strikes import FaultKinds, Healer, heal_each
 from oncekeeper.chaos.simulation.world import PARTITIONS
 from oncekeeper.worker.messages import Work
 
@@ -14,7 +14,7 @@ ABSENT, ALL_SLEEP = "a holder is absent", "all machines sleep"
 
 
 class Pauses(AimedAtWorkers):
-    def pauses(self) -> dict[str, tuple[int, Callable[[float], Healer | None]]]:
+    def pauses(self) -> FaultKinds:
         return {
             ABSENT: (8, partial(self._beside_long_tasks, self._be_absent)),
             ALL_SLEEP: (3, partial(self._beside_long_tasks, self._sleep_everywhere)),
@@ -34,7 +34,7 @@ class Pauses(AimedAtWorkers):
 
         def begun(host: str, work: Work) -> None:
             if work.handler == "wire":
-                stop_watching()
+                heal_each(watches)
                 scheduler.after(0.3 * self.random.random(), world.driver, soon, host)
 
         def soon(host: str) -> None:
@@ -44,12 +44,8 @@ class Pauses(AimedAtWorkers):
 
         watches = [world.watch(kind, begun) for kind in ("start", "remote start")]
 
-        def stop_watching() -> None:
-            for end in watches:
-                end()
-
         def heal() -> None:
-            stop_watching()
+            heal_each(watches)
             world.long_work -= 1
 
         return heal

@@ -8,7 +8,6 @@ its disk, because a majority of the disks must survive.
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable
 
 import oncekeeper.node.coordinator.waiting.delays
 from oncekeeper.chaos.recording import events as h
@@ -16,7 +15,7 @@ from oncekeeper.chaos.simulation.faults.aimed_at_clocks import AimedAtClocks
 from oncekeeper.chaos.simulation.faults.aimed_faults import AimedFaults
 from oncekeeper.chaos.simulation.faults.pauses import Pauses
 from oncekeeper.chaos.simulation.faults.slowness import SLOW_FOR_S, Slowness
-from oncekeeper.chaos.simulation.faults.strikes import Healer
+from oncekeeper.chaos.simulation.faults.strikes import FaultKinds, Healer, slow_down
 from oncekeeper.chaos.simulation.machines.agents import SimulatedAgents
 from oncekeeper.chaos.simulation.machines.files import any_bit
 from oncekeeper.chaos.simulation.machines.nodes import SimulatedNodes
@@ -37,7 +36,7 @@ class RandomFaults(AimedFaults, AimedAtClocks, Pauses, Slowness):
     def __init__(self, world: World, nodes: SimulatedNodes, agents: SimulatedAgents) -> None:
         super().__init__(world, nodes, agents)
         world.healed_s = 2.0 + 1.5 * world.random.random()
-        self._kinds: dict[str, tuple[int, Callable[[float], Healer | None]]] = {
+        self._kinds: FaultKinds = {
             "kill": (5, self._kill),
             "kill at a file operation": (4, self._kill_at_file),
             "kill between log writes": (3, self._kill_between_writes),
@@ -173,9 +172,7 @@ class RandomFaults(AimedFaults, AimedAtClocks, Pauses, Slowness):
         """Kills the node, and sets a crash point for its next start."""
         name = self._name()
         self.world.crash_at[name] = f"{self.random.choice(STEPS)}:{self.random.randrange(1, 12)}"
-        process = self._process(name)
-        if process is not None:
-            process.die()
+        self._kill_now(name)
 
     def _kill_worker(self, until: float) -> None:
         machine = self.nodes.machines[self._name()]
@@ -183,22 +180,7 @@ class RandomFaults(AimedFaults, AimedAtClocks, Pauses, Slowness):
             machine.workers[self.random.choice(sorted(machine.workers))].die(-9)
 
     def _stay_down(self, until: float) -> Healer:
-        name = self._name()
-        self.nodes.stay_down.add(name)
-        process = self._process(name)
-        if process is not None:
-            process.die()
-
-        def heal() -> None:
-            self.nodes.stay_down.discard(name)
-            self.nodes.start(name)
-
-        return heal
-
-    def _stop(self, until: float) -> None:
-        process = self._process(self._name())
-        if process is not None and process.node is not None:
-            process.loop.enter(process.node.stop)
+        return self._keep_down(self._name())
 
     def _pause(self, until: float) -> None:
         self._hold(self._name(), until)
@@ -250,14 +232,7 @@ class RandomFaults(AimedFaults, AimedAtClocks, Pauses, Slowness):
 
     def _slow_links(self, until: float) -> Healer:
         paths = [self.world.network.path(*pair) for pair in self._around(self._name())]
-        for path in paths:
-            path.latency_s, path.jitter_s = 0.05, 0.2
-
-        def heal() -> None:
-            for path in paths:
-                path.latency_s, path.jitter_s = 0.0002, 0.0006
-
-        return heal
+        return slow_down(paths, 0.05, 0.2)
 
     # --- disks ------------------------------------------------------------------------------------------------
 
@@ -283,9 +258,7 @@ class RandomFaults(AimedFaults, AimedAtClocks, Pauses, Slowness):
         name = self._ruin()
         if name is None:
             return
-        process = self._process(name)
-        if process is not None:
-            process.die()
+        self._kill_now(name)
         files = self.nodes.machines[name].files
         paths = [path for path in sorted(files.disk.names) if files.size(path)]
         if paths:
@@ -301,9 +274,7 @@ class RandomFaults(AimedFaults, AimedAtClocks, Pauses, Slowness):
         name = self._ruin()
         if name is None:
             return
-        process = self._process(name)
-        if process is not None:
-            process.die()
+        self._kill_now(name)
         self.nodes.machines[name].raft_store_deleted()
 
     # --- clocks and neighbours --------------------------------------------------------------------------------

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
-from oncekeeper.chaos.simulation.faults.strikes import Healer, Strikes
+from oncekeeper.chaos.simulation.faults.strikes import (
+    FaultKinds,
+    Strikes,
+)
 from oncekeeper.chaos.simulation.machines.loop import Speed
 
 DISK_STALLS = "disk stalls"
@@ -13,7 +14,7 @@ SLOW_FOR_S = {"slow disk": 2.0, DISK_STALLS: 2.0, "starved": 2.0}
 
 
 class Slowness(Strikes):
-    def slowness(self) -> dict[str, tuple[int, Callable[[float], Healer | None]]]:
+    def slowness(self) -> FaultKinds:
         return {
             "slow disk": (4, self._slow_disk),
             DISK_STALLS: (4, self._disk_stalls),

@@ -2,15 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 
 from oncekeeper.chaos.simulation.machines.agents import SimulatedAgents
 from oncekeeper.chaos.simulation.machines.disk import Loss
+from oncekeeper.chaos.simulation.machines.network import Path
 from oncekeeper.chaos.simulation.machines.nodes import SimulatedNodes
 from oncekeeper.chaos.simulation.machines.process import Process
 from oncekeeper.chaos.simulation.world import World
 
 Healer = Callable[[], None]
+FaultKinds = dict[str, tuple[int, Callable[[float], Healer | None]]]
+"""By name: a fault's weight in the random choice, and the function that strikes until a given time."""
+
+
+def heal_each(healers: Iterable[Healer]) -> None:
+    for heal in healers:
+        heal()
+
+
+def both_ways(side: Sequence[str], others: Sequence[str]) -> list[tuple[str, str]]:
+    return [pair for a in side for b in others for pair in ((a, b), (b, a))]
+
+
+def slow_down(paths: list[Path], latency_s: float, jitter_s: float) -> Healer:
+    for path in paths:
+        path.latency_s, path.jitter_s = latency_s, jitter_s
+    return lambda: heal_each(path.reset_latency for path in paths)
 
 
 class Strikes:
@@ -40,6 +58,28 @@ class Strikes:
         process = self.nodes.processes.get(name)
         return process if process is not None and process.alive else None
 
+    def _kill_now(self, name: str) -> None:
+        if (process := self._process(name)) is not None:
+            process.die()
+
+    def _keep_down(self, *names: str) -> Healer:
+        """Kills the nodes. Only the healer starts them again."""
+        self.nodes.stay_down.update(names)
+        for name in names:
+            self._kill_now(name)
+
+        def heal() -> None:
+            self.nodes.stay_down.difference_update(names)
+            for name in names:
+                self.nodes.start(name)
+
+        return heal
+
+    def _stop(self, until: float) -> None:
+        process = self._process(self._name())
+        if process is not None and process.node is not None:
+            process.loop.enter(process.node.stop)
+
     def _kill_soon(self, name: str) -> None:
         """Kills the node after a random number of callbacks, so that it can die at any await."""
         process = self._process(name)
@@ -68,8 +108,7 @@ class Strikes:
         return heal
 
     def _around(self, name: str) -> list[tuple[str, str]]:
-        others = [other for other in self.world.names if other != name]
-        return [pair for other in others for pair in ((name, other), (other, name))]
+        return both_ways([name], [other for other in self.world.names if other != name])
 
     def _loss(self) -> Loss:
         return self.random.choice((Loss.RANDOM, Loss.RANDOM, Loss.ALL))

@@ -48,10 +48,12 @@ class Path:
     __slots__ = ("cut", "cut_at", "jitter_s", "latency_s")
 
     def __init__(self) -> None:
-        self.latency_s = 0.0002
-        self.jitter_s = 0.0006
+        self.reset_latency()
         self.cut = False
         self.cut_at = 0.0
+
+    def reset_latency(self) -> None:
+        self.latency_s, self.jitter_s = 0.0002, 0.0006
 
 
 class SimulatedPeer:
@@ -293,7 +295,7 @@ class Network:
     def heal_all(self) -> None:
         for (source, target), path in self._paths.items():
             self.heal(source, target)
-            path.latency_s, path.jitter_s = 0.0002, 0.0006
+            path.reset_latency()
 
     # --- making and losing connections --------------------------------------------------------------------------
 
