@@ -1,7 +1,7 @@
 """Writes the results of a run into a directory: history.jsonl, run.json, and trace.json.
 
-trace.json shows the run over time: tasks, leaders, faults and suspects. It has the trace event format of Chrome,
-which https://ui.perfetto.dev and other viewers open.
+trace.json shows the run over time: tasks, leaders, faults and tasks in doubt. It has the trace event format of
+Chrome, which https://ui.perfetto.dev and other viewers open.
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ class TraceReport:
                 self._add("i", node, "claims", id_text(each.id), each.returned_ns, s="t")
 
     def _add_suspects(self, history: History) -> None:
-        """Adds a span for each suspect, from the loss of its claim to the ruling."""
+        """Adds a span for each task in doubt, from the loss of its claim to its resolution."""
         for each in history.decisions:
             match each:
                 case events.Suspected(why=why, node=node):

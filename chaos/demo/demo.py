@@ -9,7 +9,7 @@ Each of these faults happens once:
 - The mail service sends a receipt only after the shop has stopped waiting: the handler raises TimeoutError.
 - The leader (the whole node) is killed when a third of the orders is charged.
 
-Each kill turns some tasks into suspects. The demo shows the evidence that settled them.
+Each kill leaves some tasks in doubt. The demo shows the evidence that settled them.
 
 ``failover_ms`` is the time from the leader's death until a task was settled under the next leader. To measure it,
 the two other nodes are asked every few milliseconds. The time ends when one of them knows a leader of a later term,
@@ -30,7 +30,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -89,20 +89,17 @@ def run_demo(
     outcome: DemoResult | None = None
     try:
         with signals_interrupt():
-            outcome = _run(home, count, quiet, log, console)
+            if log == KAFKA and not quiet:
+                print("starting a Kafka broker …", flush=True)
+            with trial_log(log, home, "demo") as trial:
+                result = Demo(home, count, quiet, trial, console).run()
+            outcome = result
         return outcome
     finally:
         if directory is None and outcome is not None and outcome.is_right:
             shutil.rmtree(home, ignore_errors=True)
         elif not quiet:
             print(f"everything that was written is in {home}", file=sys.stderr)
-
-
-def _run(home: Path, count: int, quiet: bool, log: str, console: bool) -> DemoResult:
-    if log == KAFKA and not quiet:
-        print("starting a Kafka broker …", flush=True)
-    with trial_log(log, home, "demo") as trial:
-        return Demo(home, count, quiet, trial, console).run()
 
 
 class Demo:
@@ -191,16 +188,16 @@ class Demo:
             self._say(f"submitted {len(at_once):,} orders and {len(receipts):,} receipts in {seconds:.1f} s")
             self._say(f"the mail service will answer too late for order {receipts[-1]['order_id']}")
             with self._progress(len(orders)) as show:
-                self._until(api, lambda: charges_standing(self._shop) >= len(orders) // 3, show)
+                self._until(lambda: charges_standing(self._shop) >= len(orders) // 3, show)
                 self._kill_leader(cluster, api, lambda: self._submit_spare(client, spare, 1))
                 self._submit_spare(client, spare, SPARE_ORDERS)
                 if broker is not None:
-                    self._restart_broker(broker, api, show)
+                    self._restart_broker(broker, show)
                     self._submit(client, "shop.charge", orders[rest_at:], _charge_body)
                     self._say(f"submitted the other {later:,} orders")
-                self._until(api, lambda: self._is_finished(api), show)
+                self._until(lambda: self._is_finished(api), show)
 
-    def _restart_broker(self, broker: Broker, api: Api, show: Callable[[int], None]) -> None:
+    def _restart_broker(self, broker: Broker, show: Callable[[int], None]) -> None:
         """Kills the broker and starts it again. During that time the nodes run the tasks that they have already
         read."""
         pid = broker.pid
@@ -208,7 +205,7 @@ class Demo:
         self._say(f"killed the Kafka broker, process {pid}, with SIGKILL")
         began = time.monotonic()
         broker.start(wait=False)
-        self._until(api, lambda: broker.number in broker.alive(), show)
+        self._until(lambda: broker.number in broker.alive(), show)
         broker.wait_ready({broker.number})
         self._outcome.broker_restarts += 1
         self._say(f"started it again; it answers after {time.monotonic() - began:.1f} s")
@@ -232,10 +229,10 @@ class Demo:
         except CliError:
             return False  # there is no leader at the moment
         self._outcome.unresolved = answer["tasks"]["suspect"]
-        # Do not wait for suspects that need a person. The result will show them.
+        # Do not wait for tasks in doubt that need a person. The result will show them.
         return bool(answer["idle"]) and answer["tasks"]["suspect"] == answer["held"]
 
-    def _until(self, api: Api, reached: Callable[[], bool], show: Callable[[int], None]) -> None:
+    def _until(self, reached: Callable[[], bool], show: Callable[[int], None]) -> None:
         """Kills the workers that wait to be killed, and shows the progress. Ends when ``reached()`` is true, or
         when there is no more progress."""
         patience_s = KAFKA_STALL_S_MAX if self._trial.is_kafka else STALL_S_MAX
@@ -296,7 +293,7 @@ class Demo:
     # --- the evidence --------------------------------------------------
 
     def _collect_evidence(self, cluster: ClusterDirectory, api: Api) -> None:
-        """Finds all tasks that were suspects, in the histories of all nodes, and collects what happened to some of
+        """Finds all tasks that were in doubt, in the histories of all nodes, and collects what happened to some of
         them."""
         suspects = _suspects_of(cluster)
         self._outcome.suspects = len(suspects)
@@ -375,12 +372,9 @@ def _where(place: str) -> str:
 def _suspects_of(cluster: ClusterDirectory) -> list[str]:
     found: set[TaskId] = set()
     for node in cluster.peers:
-        history = HistoryFile(cluster.node_dir(node) / "history.db")
-        try:
+        with closing(HistoryFile(cluster.node_dir(node) / "history.db")) as history:
             for event in history.events_of(EventKind.SUSPECTED, HISTORY_EVENTS_MAX):
                 found.update(event.ids)
-        finally:
-            history.close()
     return sorted(id_text(each) for each in found)
 
 

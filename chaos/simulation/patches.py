@@ -138,11 +138,8 @@ def patched(seed: int, options: RunOptions) -> Iterator[None]:
         (oncekeeper.node.session.ledger_comparison, "EVERY_MS", 1_000),
         (Node, "_fatal", _fatal),
         (TaskSlice, "checks_moves", True),
-        (
-            oncekeeper.raft.consensus.pysyncobj.library,
-            "monotonicTime",
-            float,
-        ),  # the library reads its clock, and decides nothing by it
+        # The library reads its clock, and decides nothing by it.
+        (oncekeeper.raft.consensus.pysyncobj.library, "monotonicTime", float),
         (oncekeeper.raft.storage.snapshot_store, "_with_pauses", iter),  # it would pause in real time
         # Make the Bloom filter so small and full that it is often wrong, because that must not matter.
         (oncekeeper.dedup.key_generation, "FILTER_KEYS_MIN", 8),

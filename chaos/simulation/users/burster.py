@@ -5,20 +5,17 @@ from __future__ import annotations
 import asyncio
 from random import Random
 
-from oncekeeper.chaos.simulation.users.clients import Clients, Unreached
+from oncekeeper.chaos.simulation.users.clients import Clients, SimulatedUser
 from oncekeeper.chaos.simulation.workload import POLICY
 from oncekeeper.chaos.simulation.world import PARTITIONS
 from oncekeeper.dedup.ids import TaskId, ids_of
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.raft.ledger.commands import AllocateIds
 
 BURSTS_MAX = 4
 PROGRAMS = 3
 
 
-class Burster:
-    quiet = True  # it causes no new tasks after its work has ended
-
+class Burster(SimulatedUser):
     def __init__(self, clients: Clients, seed: int) -> None:
         self.clients = clients
         # Its own random numbers, so that no other user draws the same ids.
@@ -39,11 +36,9 @@ class Burster:
         """Returns task ids as if several programs took turns to submit. Each program counts up in its own range of
         ids."""
         count = PROGRAMS * each
-        try:
-            answers = await self.clients.ask(lambda face: face.propose((AllocateIds(count),), 1500))
-        except Unreached:
+        if not (ids := list(await self.clients.allocate(count))):
             return [self.random.randbytes(16) for _ in range(count)]
-        return [answers[0].start + program * each + at for at in range(each) for program in range(PROGRAMS)]
+        return [ids[program * each + at] for at in range(each) for program in range(PROGRAMS)]
 
     def _store(self, ids: list[TaskId]) -> None:
         """Stores the tasks in one partition. Most have the same handler, and one task may be stored twice."""
@@ -62,9 +57,3 @@ class Burster:
         world.burst_ids.update(ids)
         world.seen_appended(lambda: world.log.append_to(rows))
         world.wake(frozenset({partition}))
-
-    async def end(self) -> None:
-        """Does nothing: its tasks end like all others."""
-
-    async def guard(self) -> None:
-        """Does nothing, for the same reason as ``end``."""

@@ -9,11 +9,10 @@ from random import Random
 import msgspec
 
 from oncekeeper.chaos.simulation.users.attention import BLOCKED, Attention
-from oncekeeper.chaos.simulation.users.clients import Clients, Unreached
+from oncekeeper.chaos.simulation.users.clients import Clients, SimulatedUser, random_ids
 from oncekeeper.dedup.ids import Ids, id_text, united
 from oncekeeper.message.envelope import IF_FAILS, TaskBatch
 from oncekeeper.message.flows import with_flows
-from oncekeeper.raft.ledger import commands as c
 
 LOOK_S = 0.2
 PATIENCE_S = 0.3
@@ -21,9 +20,7 @@ PATIENCE_S = 0.3
 clients may retry the failed tasks."""
 
 
-class ChainSubmitter:
-    quiet = True  # it causes no new tasks after its work has ended
-
+class ChainSubmitter(SimulatedUser):
     def __init__(self, clients: Clients, seed: int) -> None:
         self.clients = clients
         # Its own random numbers, so that no other user draws the same ids.
@@ -45,12 +42,7 @@ class ChainSubmitter:
         before = draw.sample(recent, min(len(recent), draw.choice((0, 1, 1, 2))))
         runs = tuple(run for ids in before for run in ids.runs)
         after = united(Ids(runs, tuple(key for ids in before for key in ids.keys)))
-        try:
-            answers = await self.clients.ask(lambda face: face.propose((c.AllocateIds(count),), 1500))
-        except Unreached:
-            ids = Ids((), tuple(draw.getrandbits(128).to_bytes(16, "big") for _ in range(count)))
-        else:
-            ids = Ids(((answers[0].start, count),))
+        ids = await self.clients.allocate(count) or random_ids(draw, count)
         if_fails = draw.choice(("", "", *IF_FAILS)) if after else ""
         if self._flow_random.random() < 0.5:
             after = with_flows(after, self._flow_random.choice((after, *before)))
@@ -69,9 +61,6 @@ class ChainSubmitter:
         self.clients.world.judge.expected_dependents.submitted(batch)
         await self.clients.append(batch)
         self._submitted.append(ids)
-
-    async def end(self) -> None:
-        """Does nothing: ``guard`` cancels the blocked tasks."""
 
     async def guard(self) -> None:
         """Cancels the dependents that ``attention`` shows as blocked, as a person would. If ``attention`` misses

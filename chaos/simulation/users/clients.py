@@ -1,5 +1,5 @@
-"""Simulated clients. They submit tasks, submit again if they get no answer, cancel and retry tasks, rule on
-suspects, and read.
+"""Simulated clients. They submit tasks, submit again if they get no answer, cancel and retry tasks, resolve
+tasks in doubt, and read.
 
 They run on an event loop of their own, which never dies. Their requests go to the node's ``LocalNodeApi``, like
 those of the HTTP API. The request or its answer may be lost if the node dies. Clients write tasks to the log
@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import zlib
 from collections.abc import Awaitable, Callable, Coroutine
+from random import Random
 from typing import Any, Protocol
 
 import msgspec
@@ -37,6 +38,11 @@ NAMES = ("pay", "pay", "mail", "mail", "slow", "count", "crunch", "post", "wire"
 QUICK = ("pay", "mail", "count", "post", "bad")
 
 
+def random_ids(draw: Random, count: int) -> Ids:
+    """Returns random keys as ids. The client library uses such ids, so that submitting works without a node."""
+    return Ids((), tuple(draw.getrandbits(128).to_bytes(16, "big") for _ in range(count)))
+
+
 class Unreached(Exception):
     """No node answered. The outcome is unknown, except if ``surely_not`` is set. ``ended``: the node itself
     reported the failure, and does nothing more for this request.
@@ -54,16 +60,19 @@ class SimulatedUser(Protocol):
 
     @property
     def quiet(self) -> bool:
-        """Whether nothing that this client has requested will make new tasks."""
+        """Whether nothing that this client has requested will make new tasks after its work has ended."""
+        return True
 
     async def work(self) -> None:
         """Works until the last fault is healed."""
 
     async def end(self) -> None:
         """Makes sure that everything that this client has requested comes to an end."""
+        return  # most tasks end by themselves
 
     async def guard(self) -> None:
         """Continues until the end of the run."""
+        return
 
 
 class Clients:
@@ -148,6 +157,22 @@ class Clients:
                 raise Unreached(str(error), ended=True) from error
             raise
 
+    async def allocate(self, count: int) -> Ids:
+        """Returns new range ids; none if the node does not answer."""
+        try:
+            answers = await self.ask(lambda face: face.propose((c.AllocateIds(count),), 1500))
+        except Unreached:
+            return Ids()
+        return Ids(((answers[0].start, count),))
+
+    async def propose_until_answered(self, command: c.Command) -> None:
+        while True:
+            try:
+                await self.ask(lambda face: face.propose((command,), 1500))
+                return
+            except Unreached:
+                await asyncio.sleep(0.2)
+
     def _serve(
         self,
         process: NodeIncarnation,
@@ -214,13 +239,7 @@ class Clients:
     async def _submit_run(self) -> None:
         draw, name = self.random, self._handler()
         count = draw.choice((1, 1, 2, 3, 5, 8))
-        try:
-            answers = await self.ask(lambda face: face.propose((c.AllocateIds(count),), 1500))
-        except Unreached:
-            # Use random keys as ids, as the client library does, so that submitting works without a node.
-            ids = Ids((), tuple(draw.getrandbits(128).to_bytes(16, "big") for _ in range(count)))
-        else:
-            ids = Ids(((answers[0].start, count),))
+        ids = await self.allocate(count) or random_ids(draw, count)
         due_ms = 0
         if draw.random() < (0.5 if self.world.walls_wrong else 0.12):
             due_ms = self.loop.clock.wall_ms() + draw.randrange(200, 1500)
@@ -369,13 +388,7 @@ class Clients:
             await asyncio.sleep(max(0.0, self.world.healed_s + 1.6 - self.world.scheduler.now))
 
     async def resume(self, queue: str = "default") -> None:
-        while True:
-            try:
-                await self.ask(lambda face: face.propose((c.PutQueue(queue, False, "client"),), 1500))
-            except Unreached:
-                await asyncio.sleep(0.2)
-            else:
-                return
+        await self.propose_until_answered(c.PutQueue(queue, False, "client"))
 
     async def _read(self) -> None:
         """Checks that a read is linearizable: after the barrier, the node knows all that was applied before."""
@@ -394,16 +407,16 @@ class Clients:
         if index < highest:
             judge.violated(3, f"a read behind a barrier sees index {index}, and {highest} was applied before")
 
-    # --- rulings ------------------------------------------------------------------------------------------------
+    # --- resolutions --------------------------------------------------------------------------------------------
 
     async def _rule_on_suspects(self) -> None:
-        """A person who sometimes rules on suspects, after looking at their effects."""
+        """A person who sometimes resolves tasks in doubt, after looking at their effects."""
         world, judge = self.world, self.world.judge
         while True:
             await asyncio.sleep(0.4)
             if world.scheduler.now < world.people_away_until:
                 continue
-            # People think before they rule, and the task may have changed by then.
+            # People think before they decide, and the task may have changed by then.
             seen = [(task_id, fence, self.looked_at(task_id)) for task_id, fence in await self._held()]
             await asyncio.sleep(self.random.choice((0.0, 0.3, 1.0)))
             for task_id, fence, verdict in seen:
@@ -411,7 +424,7 @@ class Clients:
                     judge.reached.add("a person's ruling")
 
     async def _rule_slowly(self) -> None:
-        """A person who thinks for so long that the task has often been claimed again before the ruling."""
+        """A person who thinks for so long that the task has often been claimed again meanwhile."""
         world = self.world
         while True:
             await asyncio.sleep(0.3)
@@ -434,7 +447,7 @@ class Clients:
         return c.Verdict.EXECUTED if self.world.effects[task_id] else c.Verdict.NOT_EXECUTED
 
     async def rule(self, task_id: TaskId, verdict: c.Verdict, fence: int) -> bool:
-        """Rules on a suspect. If there is no answer, tries again with any node, as the command line does."""
+        """Resolves a task in doubt. If there is no answer, tries again with any node, as the command line does."""
         self.world.judge.note("client", "RULES", task_id, f"{verdict.name} under {fence}")
         for _ in range(2):
             try:
@@ -448,7 +461,7 @@ class Clients:
         return False
 
     async def _held(self) -> list[tuple[TaskId, int]]:
-        """Returns the suspects that wait for a person, with their fences, as a node lists them."""
+        """Returns the tasks in doubt that wait for a person, with their fences, as a node lists them."""
 
         async def listed(face: LocalNodeApi) -> list[tuple[TaskId, int]]:
             runs = face.ledger.suspects(None, 1000)

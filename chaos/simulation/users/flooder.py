@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from random import Random
 
-from oncekeeper.chaos.simulation.users.clients import Clients
+from oncekeeper.chaos.simulation.users.clients import Clients, SimulatedUser
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.message.envelope import TaskBatch
 
@@ -13,9 +13,7 @@ TASKS_A_WORKER = 4
 BATCHES = 40
 
 
-class Flooder:
-    quiet = True  # it causes no new tasks after its work has ended
-
+class Flooder(SimulatedUser):
     def __init__(self, clients: Clients, seed: int) -> None:
         self.clients = clients
         self.random = Random(f"flooder {seed}")
@@ -31,9 +29,3 @@ class Flooder:
                 TaskBatch(queue="default", handler=handler, ids=ids, bodies=(b"{}",) * count)
             )
             await asyncio.sleep(pause_s)
-
-    async def end(self) -> None:
-        """Does nothing: all its tasks end by themselves."""
-
-    async def guard(self) -> None:
-        """Does nothing, for the same reason as ``end``."""

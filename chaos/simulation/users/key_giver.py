@@ -5,14 +5,12 @@ from __future__ import annotations
 import asyncio
 from random import Random
 
-from oncekeeper.chaos.simulation.users.clients import Clients, Unreached
+from oncekeeper.chaos.simulation.users.clients import Clients, SimulatedUser, Unreached
 from oncekeeper.node.local_api import LocalNodeApi
 from oncekeeper.raft.ledger import commands as c
 
 
-class KeyGiver:
-    quiet = True  # it never causes new tasks
-
+class KeyGiver(SimulatedUser):
     def __init__(self, clients: Clients, seed: int) -> None:
         self.clients = clients
         # Its own random numbers, so that it does not change those of the rest of the run.
@@ -37,9 +35,6 @@ class KeyGiver:
     async def end(self) -> None:
         while self._keys and not await self._look():
             await asyncio.sleep(0.2)
-
-    async def guard(self) -> None:
-        """Does nothing: people may keep their access after the run."""
 
     async def _put(self, name: str, digest: bytes) -> None:
         """Gives a key with this digest, or takes access away if it is empty."""

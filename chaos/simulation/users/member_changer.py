@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from oncekeeper.chaos.simulation.machines.nodes import SimulatedNodes
-from oncekeeper.chaos.simulation.users.clients import Clients, Unreached
+from oncekeeper.chaos.simulation.users.clients import Clients, SimulatedUser, Unreached
 from oncekeeper.node.api import ApiError
 from oncekeeper.node.cluster.roster import peers_of
 from oncekeeper.node.local_api import LocalNodeApi
@@ -24,7 +24,9 @@ NEVER = 0.15
 OBSERVES = 0.4
 
 
-class MemberChanger:
+class MemberChanger(SimulatedUser):
+    quiet = False
+
     def __init__(self, clients: Clients, nodes: SimulatedNodes) -> None:
         self._clients = clients
         self._world = clients.world
@@ -34,7 +36,6 @@ class MemberChanger:
         self._observers: set[str] = set()
         self._absent: list[str] = []
         """Nodes that were added, and whose machines never start."""
-        self.quiet = False
 
     async def work(self) -> None:
         world, draw = self._world, self._world.random
@@ -80,9 +81,6 @@ class MemberChanger:
             world.judge.note(name, "TOLD", None, "who belongs to the cluster now")
             world.judge.reached.add("a lost node was told of the others")
             self._nodes.processes[name].die()
-
-    async def guard(self) -> None:
-        pass
 
     async def _add(self, replaces: str, observes: bool) -> None:
         name, world = self._spare.pop(0), self._world

@@ -11,7 +11,7 @@ import asyncio
 from random import Random
 
 from oncekeeper.chaos.simulation.users.attention import BLOCKED, Attention
-from oncekeeper.chaos.simulation.users.clients import Clients, Unreached
+from oncekeeper.chaos.simulation.users.clients import Clients, SimulatedUser, random_ids
 from oncekeeper.chaos.simulation.workload import HOURLY, PARTNER_QUEUE
 from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.message.envelope import IF_FAILS, TaskBatch
@@ -24,9 +24,7 @@ BATCHES = 24
 STALL_MS = 500
 
 
-class Partner:
-    quiet = True  # it leaves nothing behind that submits more tasks, as a schedule would
-
+class Partner(SimulatedUser):
     def __init__(self, clients: Clients, seed: int) -> None:
         self.clients = clients
         # Its own random numbers, so that it does not change those that the rest of the run draws.
@@ -49,7 +47,9 @@ class Partner:
     async def _submit(self, handler: str) -> Ids:
         world, draw = self.clients.world, self.random
         count = draw.choice((3, 9) if handler == HOURLY else (1, 2, 3))
-        ids = await self._ids(count)
+        ids = random_ids(draw, count)
+        if draw.random() >= 0.3:
+            ids = await self.clients.allocate(count) or ids
         now_ms = self.clients.loop.clock.wall_ms()
         # The ledger must not forget a task that another one waits for.
         after = self._last if draw.random() < 0.15 and not world.options.long_lives else Ids()
@@ -71,19 +71,6 @@ class Partner:
         await self.clients.append(batch)
         return ids
 
-    async def _ids(self, count: int) -> Ids:
-        keys = Ids((), tuple(self.random.getrandbits(128).to_bytes(16, "big") for _ in range(count)))
-        if self.random.random() < 0.3:
-            return keys
-        try:
-            answers = await self.clients.ask(lambda face: face.propose((c.AllocateIds(count),), 1500))
-        except Unreached:
-            return keys
-        return Ids(((answers[0].start, count),))
-
-    async def end(self) -> None:
-        """Does nothing: ``guard`` lets the last tasks end."""
-
     async def guard(self) -> None:
         world = self.clients.world
         while world.scheduler.now < world.healed_s or any(each not in self._hourly for each in self._open()):
@@ -91,14 +78,7 @@ class Partner:
         await self._check_why()
         await self._check_attention()
         world.limits.lift(f"handler:{HOURLY}")
-        lifted = c.PutLimit(f"handler:{HOURLY}", Limit(by="client"))
-        while True:
-            try:
-                await self.clients.ask(lambda face: face.propose((lifted,), 1500))
-            except Unreached:
-                await asyncio.sleep(LOOK_S)
-            else:
-                return
+        await self.clients.propose_until_answered(c.PutLimit(f"handler:{HOURLY}", Limit(by="client")))
 
     def _open(self) -> list[TaskId]:
         return self.clients.world.open_tasks()

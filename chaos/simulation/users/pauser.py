@@ -4,16 +4,13 @@ from __future__ import annotations
 
 import asyncio
 
-from oncekeeper.chaos.simulation.users.clients import Clients
-from oncekeeper.dedup.ids import Ids
+from oncekeeper.chaos.simulation.users.clients import Clients, SimulatedUser, random_ids
 from oncekeeper.message.envelope import TaskBatch
 
 QUEUE = "shelf"
 
 
-class Pauser:
-    quiet = True  # it causes no new tasks after its work has ended
-
+class Pauser(SimulatedUser):
     def __init__(self, clients: Clients) -> None:
         self.clients = clients
 
@@ -22,9 +19,7 @@ class Pauser:
         while not await self.clients.pause(QUEUE):
             await asyncio.sleep(0.1)
         while world.scheduler.now < world.healed_s - 0.3:
-            ids = Ids(
-                (), tuple(draw.getrandbits(128).to_bytes(16, "big") for _ in range(draw.choice((1, 3))))
-            )
+            ids = random_ids(draw, draw.choice((1, 3)))
             name = draw.choice(self.clients.names)
             await self.clients.append(
                 TaskBatch(queue=QUEUE, handler=name, ids=ids, bodies=(b"{}",) * len(ids))
@@ -33,6 +28,3 @@ class Pauser:
 
     async def end(self) -> None:
         await self.clients.resume(QUEUE)
-
-    async def guard(self) -> None:
-        """Does nothing: the queue stays resumed."""

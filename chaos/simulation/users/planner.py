@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from oncekeeper.chaos.simulation.expected_firings import SCHEDULES, Known
-from oncekeeper.chaos.simulation.users.clients import Clients, Unreached
+from oncekeeper.chaos.simulation.users.clients import Clients, SimulatedUser, Unreached
 from oncekeeper.chaos.simulation.workload import CATCH_UPS, EVERY_MS, HASTY_MS, POLICY, body_of, overlap_of
 from oncekeeper.message.envelope import batches_of
 from oncekeeper.message.times import wall_ms
@@ -32,7 +32,7 @@ firing takes some time."""
 Act = Callable[[LocalNodeApi], Awaitable[Any]]
 
 
-class Planner:
+class Planner(SimulatedUser):
     def __init__(self, clients: Clients, name: str, is_hasty: bool) -> None:
         """``is_hasty``: the schedule fires so often that its tasks would overlap."""
         self.clients = clients

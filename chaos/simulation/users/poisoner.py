@@ -1,12 +1,12 @@
 """A client that submits tasks which kill their process, each just after innocent tasks that run in the same
-process."""
+process. A poison task ends by itself: it becomes a dead letter, or stops crashing."""
 
 from __future__ import annotations
 
 import asyncio
 from random import Random
 
-from oncekeeper.chaos.simulation.users.clients import Clients
+from oncekeeper.chaos.simulation.users.clients import Clients, SimulatedUser
 from oncekeeper.chaos.simulation.workload import FRAIL, POISON
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.message.envelope import TaskBatch
@@ -14,9 +14,7 @@ from oncekeeper.message.envelope import TaskBatch
 POISONS_MAX = 3
 
 
-class Poisoner:
-    quiet = True  # it causes no new tasks after its work has ended
-
+class Poisoner(SimulatedUser):
     def __init__(self, clients: Clients, seed: int) -> None:
         self.clients = clients
         # Its own random numbers, so that no other user draws the same ids.
@@ -33,9 +31,3 @@ class Poisoner:
                 await self.clients.append(TaskBatch(queue="default", handler=name, ids=ids, bodies=(b"{}",)))
                 await asyncio.sleep(0.06 * draw.random())
             await asyncio.sleep(draw.random())
-
-    async def end(self) -> None:
-        """Does nothing: a poison task becomes a dead letter, or stops crashing."""
-
-    async def guard(self) -> None:
-        """Does nothing, for the same reason as ``end``."""

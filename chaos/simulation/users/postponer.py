@@ -16,12 +16,11 @@ import asyncio
 
 from oncekeeper.chaos.invariants.task_life import TERMINAL, LifeStage
 from oncekeeper.chaos.simulation.expected_starts import MOVED, REFUSED, UNKNOWN
-from oncekeeper.chaos.simulation.users.clients import Clients, Unreached
-from oncekeeper.dedup.ids import Ids, TaskId, id_text
+from oncekeeper.chaos.simulation.users.clients import Clients, SimulatedUser, Unreached, random_ids
+from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import ApiError
 from oncekeeper.node.operations.reschedule import reschedule
-from oncekeeper.raft.ledger import commands as c
 
 FAR_MS = 3_600_000
 HANDLERS = ("count", "post", "mail", "pay", "slow", "bad")
@@ -31,9 +30,7 @@ AGAIN_S = 0.15
 NO_SUCH = "no such task"
 
 
-class Postponer:
-    quiet = True  # it causes no new tasks after its work has ended
-
+class Postponer(SimulatedUser):
     def __init__(self, clients: Clients) -> None:
         self.clients = clients
         world = self.world = clients.world
@@ -52,7 +49,7 @@ class Postponer:
             elif task_id is None or (choice < 0.35 and len(self.expected.far) < 6):
                 await self._submit()
             elif choice < 0.5 and task_id not in self.expected.far:
-                await self._cancel(task_id)
+                await self.clients.cancel(task_id)
                 await self.clients.revive(task_id)
                 await self.reschedule(task_id, self._now_ms() + 3000)
             elif choice < 0.8:
@@ -60,11 +57,11 @@ class Postponer:
             elif choice < 0.9:
                 await asyncio.gather(self._move(task_id), self._move(task_id))
             else:
-                await asyncio.gather(self._cancel(task_id), self._move(task_id))
+                await asyncio.gather(self.clients.cancel(task_id), self._move(task_id))
 
     async def end(self) -> None:
         """Moves tasks that are due in an hour to the present time. Tasks whose move was acknowledged are not moved
-        again: they must run by themselves."""
+        again: they must run by themselves. No late request can undo this."""
         for task_id in self.expected.far:
             while not self._has_ended(task_id) and not self._is_soon(task_id):
                 if await self.reschedule(task_id, self._now_ms() + 100) == NO_SUCH:
@@ -72,12 +69,9 @@ class Postponer:
                 life = self.world.judge.lives.get(task_id)
                 if life is not None and life.state is LifeStage.SUSPECT:
                     # A clock that was an hour fast started the task, and its node was lost. Its row is due in an
-                    # hour, and no node looks at it before. The refusal tells people to rule on the suspect.
+                    # hour, and no node looks at it before. The refusal tells people to resolve the task.
                     await self.clients.rule(task_id, self.clients.looked_at(task_id), life.fence)
                 await asyncio.sleep(AGAIN_S)
-
-    async def guard(self) -> None:
-        """Does nothing: no late request can undo what ``end`` did."""
 
     def _is_soon(self, task_id: TaskId) -> bool:
         due_ms = self.expected.exactly_ms(task_id)
@@ -98,13 +92,9 @@ class Postponer:
         draw = self.random
         is_far = draw.random() < 0.6
         count = draw.choice((1, 1, 3))
-        ids = Ids((), tuple(draw.getrandbits(128).to_bytes(16, "big") for _ in range(count)))
+        ids = random_ids(draw, count)
         if draw.random() < 0.5:
-            try:
-                answers = await self.clients.ask(lambda face: face.propose((c.AllocateIds(count),), 1500))
-                ids = Ids(((answers[0].start, count),))
-            except Unreached:
-                pass  # use random ids, as the client library does
+            ids = await self.clients.allocate(count) or ids
         now_ms = self._now_ms()
         due_ms = now_ms + (FAR_MS if is_far else draw.randrange(150, 2600))
         batch = TaskBatch(
@@ -177,6 +167,3 @@ class Postponer:
                 task_id,
             )
         return NO_SUCH
-
-    async def _cancel(self, task_id: TaskId) -> None:
-        await self.clients.cancel(task_id)

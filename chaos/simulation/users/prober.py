@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from random import Random
 
-from oncekeeper.chaos.simulation.users.clients import Clients
+from oncekeeper.chaos.simulation.users.clients import Clients, SimulatedUser
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.message.envelope import TaskBatch
 
@@ -19,9 +19,7 @@ ROUND_TASKS = 8
 LOOK_S = 0.05
 
 
-class Prober:
-    quiet = True  # it causes no new tasks after its work has ended
-
+class Prober(SimulatedUser):
     def __init__(self, clients: Clients, seed: int) -> None:
         self.clients = clients
         self.random = Random(f"prober {seed}")
@@ -51,6 +49,3 @@ class Prober:
                 return float("inf")
             await asyncio.sleep(LOOK_S)
         return world.scheduler.now - began
-
-    async def guard(self) -> None:
-        """Does nothing: all its tasks end by themselves."""

@@ -6,16 +6,15 @@ from __future__ import annotations
 import asyncio
 
 from oncekeeper.chaos.simulation.machines.simulated_writer import SimulatedWriter
-from oncekeeper.chaos.simulation.users.clients import QUICK, Clients, Unreached
+from oncekeeper.chaos.simulation.users.clients import QUICK, Clients, SimulatedUser
 from oncekeeper.dedup.ids import TaskId, ids_of, keyed_id
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.raft.ledger.commands import AllocateIds
 
 PROGRAMS = 3
 THREADS_MAX = 3
 
 
-class SharingPrograms:
+class SharingPrograms(SimulatedUser):
     def __init__(self, clients: Clients, writer: SimulatedWriter) -> None:
         self.clients = clients
         self.random = writer.random
@@ -48,11 +47,7 @@ class SharingPrograms:
             await self.clients.cancel(next(iter(programs[0][0].ids)))
 
     async def _ids(self, count: int) -> list[TaskId]:
-        try:
-            answers = await self.clients.ask(lambda face: face.propose((AllocateIds(count),), 1500))
-        except Unreached:
-            return [self.random.randbytes(16) for _ in range(count)]
-        return list(range(answers[0].start, answers[0].start + count))
+        return list(await self.clients.allocate(count)) or [self.random.randbytes(16) for _ in range(count)]
 
     def _task(self, handler: str, task_id: TaskId) -> TaskBatch:
         draw, now_ms = self.random, self.clients.loop.clock.wall_ms()
@@ -65,9 +60,3 @@ class SharingPrograms:
         key, body = f"{handler}-{self._keys}", draw.choice((b"{}", b"{}", b'{"other":1}'))
         ids = ids_of([keyed_id("default", key)])
         return TaskBatch(handler=handler, ids=ids, bodies=(body,), keys=(key,), submitted_ms=now_ms)
-
-    async def end(self) -> None:
-        """Does nothing: its tasks end like all others."""
-
-    async def guard(self) -> None:
-        """Does nothing, for the same reason as ``end``."""
