@@ -14,49 +14,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from oncekeeper.chaos.invariants.claims import (
-    claims_and_settles_are_linear,
-    effects_happen_under_committed_claims,
-    effects_precede_their_settles,
-    leases_end_before_their_sessions_lapse,
-    no_effect_after_the_claim_was_lost,
-    old_fences_are_rejected,
-    starts_follow_their_claims,
-)
-from oncekeeper.chaos.invariants.linearizable import (
-    answers_fit_the_log,
-    claims_are_of_open_sessions,
-    the_log_keeps_the_order_of_time,
-)
-from oncekeeper.chaos.invariants.order_search import answers_without_indexes_have_an_order
-from oncekeeper.chaos.invariants.positions import (
-    executed_ids_outlive_what_could_bring_them_back,
-    positions_never_go_back,
-    positions_pass_nothing_open,
-)
-from oncekeeper.chaos.invariants.replicas import (
-    counters_are_true,
-    every_fault_was_healed,
-    memory_is_bounded,
-    one_leader_a_term,
-    progress_after_healing,
-    replicas_agree,
-)
-from oncekeeper.chaos.invariants.suspects import (
-    no_suspect_waits_where_evidence_exists,
-    one_testimony_each,
-    only_the_holder_causes_doubt,
-    testimony_tells_the_truth,
-)
-from oncekeeper.chaos.invariants.tasks import (
-    cancelled_tasks_never_start,
-    delayed_tasks_are_never_early,
-    each_acknowledged_task_ends_once,
-    effects_are_as_many_as_allowed,
-    failed_attempts_took_no_effect,
-    merged_tasks_end_with_the_task_that_stands_for_them,
-    nothing_runs_that_nobody_submitted,
-    what_was_acknowledged_survives,
+from oncekeeper.chaos.invariants import (
+    claims,
+    linearizable,
+    order_search,
+    positions,
+    replicas,
+    suspects,
+    tasks,
 )
 from oncekeeper.chaos.recording.events import History
 
@@ -74,72 +39,78 @@ INVARIANTS = (
     Invariant(
         1,
         "each acknowledged task ends, once",
-        (each_acknowledged_task_ends_once, nothing_runs_that_nobody_submitted),
+        (tasks.each_acknowledged_task_ends_once, tasks.nothing_runs_that_nobody_submitted),
     ),
     Invariant(
         2,
         "no effect is lost or doubled",
         (
-            effects_are_as_many_as_allowed,
-            failed_attempts_took_no_effect,
-            merged_tasks_end_with_the_task_that_stands_for_them,
+            tasks.effects_are_as_many_as_allowed,
+            tasks.failed_attempts_took_no_effect,
+            tasks.merged_tasks_end_with_the_task_that_stands_for_them,
         ),
     ),
     Invariant(
         3,
         "claims, settles and rulings are linearizable, fences grow",
         (
-            claims_and_settles_are_linear,
-            answers_fit_the_log,
-            answers_without_indexes_have_an_order,
-            the_log_keeps_the_order_of_time,
-            claims_are_of_open_sessions,
+            claims.claims_and_settles_are_linear,
+            linearizable.answers_fit_the_log,
+            order_search.answers_without_indexes_have_an_order,
+            linearizable.the_log_keeps_the_order_of_time,
+            linearizable.claims_are_of_open_sessions,
         ),
     ),
     Invariant(
         4,
         "work starts under a committed claim and a lease",
         (
-            effects_happen_under_committed_claims,
-            starts_follow_their_claims,
-            leases_end_before_their_sessions_lapse,
+            claims.effects_happen_under_committed_claims,
+            claims.starts_follow_their_claims,
+            claims.leases_end_before_their_sessions_lapse,
         ),
     ),
     Invariant(
         5,
         "old fences are rejected",
-        (old_fences_are_rejected, no_effect_after_the_claim_was_lost, effects_precede_their_settles),
+        (
+            claims.old_fences_are_rejected,
+            claims.no_effect_after_the_claim_was_lost,
+            claims.effects_precede_their_settles,
+        ),
     ),
-    Invariant(6, "positions pass nothing open", (positions_pass_nothing_open,)),
-    Invariant(7, "positions never go back", (positions_never_go_back,)),
+    Invariant(6, "positions pass nothing open", (positions.positions_pass_nothing_open,)),
+    Invariant(7, "positions never go back", (positions.positions_never_go_back,)),
     Invariant(
         8,
         "executed ids outlive what could bring them back",
-        (executed_ids_outlive_what_could_bring_them_back,),
+        (positions.executed_ids_outlive_what_could_bring_them_back,),
     ),
     Invariant(
         9,
         "doubt is settled by evidence, once",
         (
-            one_testimony_each,
-            only_the_holder_causes_doubt,
-            testimony_tells_the_truth,
-            no_suspect_waits_where_evidence_exists,
+            suspects.one_testimony_each,
+            suspects.only_the_holder_causes_doubt,
+            suspects.testimony_tells_the_truth,
+            suspects.no_suspect_waits_where_evidence_exists,
         ),
     ),
-    Invariant(10, "replicas agree, terms have one leader", (replicas_agree, one_leader_a_term)),
-    Invariant(11, "what was acknowledged survives", (what_was_acknowledged_survives,)),
+    Invariant(
+        10, "replicas agree, terms have one leader", (replicas.replicas_agree, replicas.one_leader_a_term)
+    ),
+    Invariant(11, "what was acknowledged survives", (tasks.what_was_acknowledged_survives,)),
     Invariant(
         12,
         "cancelled tasks never start, delayed ones are never early",
-        (cancelled_tasks_never_start, delayed_tasks_are_never_early),
+        (tasks.cancelled_tasks_never_start, tasks.delayed_tasks_are_never_early),
     ),
     Invariant(
         13,
         "it goes on after healing, in bounded memory",
-        (progress_after_healing, every_fault_was_healed, memory_is_bounded),
+        (replicas.progress_after_healing, replicas.every_fault_was_healed, replicas.memory_is_bounded),
     ),
-    Invariant(14, "counters are true", (counters_are_true,)),
+    Invariant(14, "counters are true", (replicas.counters_are_true,)),
 )
 
 ALL: tuple[Checker, ...] = tuple(checker for invariant in INVARIANTS for checker in invariant.checkers)

@@ -16,8 +16,8 @@ WAKING_NS = 500 * MS
 
 
 def claims_and_settles_are_linear(history: History) -> list[str]:
-    """3 and 9: every decision is allowed in the state that the earlier decisions produced. Fences grow. Suspects
-    only run again if evidence allows it."""
+    """3 and 9: every decision is allowed in the state that the earlier decisions produced. Fences grow. Tasks in
+    doubt only run again if evidence allows it."""
     wrong = []
     for life in lives(history).values():
         wrong += life.wrong
@@ -93,11 +93,12 @@ def _lease_ends(history: History) -> dict[tuple[str, int], list[tuple[int, int]]
 
 
 def no_effect_after_the_claim_was_lost(history: History) -> list[str]:
-    """5: after a claim became a suspect, nothing takes effect under its fence, because its worker had been stopped
-    before."""
+    """5: after a claim was lost, nothing takes effect under its fence, because its worker had been stopped
+    before. Such an effect does harm only if the doubt was already resolved. Otherwise testimony or a check may
+    still find the effect."""
     return [
         f"{id_text(id_)}: took effect under fence {fence} {late_ns / MS:.1f} ms after that claim was lost"
-        for id_, fence, late_ns in late_effects(history)
+        for id_, fence, late_ns in _effects_after(history, h.Suspected)
     ]
 
 
@@ -125,16 +126,8 @@ def leases_end_before_their_sessions_lapse(history: History) -> list[str]:
     return wrong
 
 
-def late_effects(history: History) -> list[tuple[TaskId, int, int]]:
-    """Returns (id, fence, how late in ns) for every effect that came after its claim had become a suspect.
-
-    Such an effect does harm only if the suspect was already closed. Otherwise testimony or a check may still find
-    the effect."""
-    return _effects_after(history, h.Suspected)
-
-
 def zombies(history: History) -> list[tuple[TaskId, int, int]]:
-    """Returns (id, fence, how late in ns) for every effect that came after a ruling had closed its claim."""
+    """Returns (id, fence, how late in ns) for every effect that came after a resolution had closed its claim."""
     return _effects_after(history, h.Ruled)
 
 
@@ -153,8 +146,8 @@ def _effects_after(
 
 
 def old_fences_are_rejected(history: History) -> list[str]:
-    """5: the ledger accepts a settlement only with the fence of the open claim, or of the suspect that the claim
-    became."""
+    """5: the ledger accepts a settlement only with the fence of the open claim, or of the lost claim of a task
+    in doubt."""
     wrong = []
     highest: dict[TaskId, int] = {}
     for each in history.decisions:

@@ -15,7 +15,7 @@ MS = 1_000_000
 
 
 def each_acknowledged_task_ends_once(history: History) -> list[str]:
-    """1: each acknowledged task ends in exactly one final state. (A suspect that waits for a person has not
+    """1: each acknowledged task ends in exactly one final state. (A task in doubt that waits for a person has not
     ended.)"""
     wrong = []
     known = lives(history)
@@ -38,8 +38,8 @@ def nothing_runs_that_nobody_submitted(history: History) -> list[str]:
 
 
 def effects_are_as_many_as_allowed(history: History) -> list[str]:
-    """2: a task with a sound check has exactly one effect. Other tasks may have one more for each ruling that let
-    them run again."""
+    """2: a task with a sound check has exactly one effect. Other tasks may have one more for each resolution that
+    let them run again."""
     wrong = []
     known, effects = lives(history), history.effects_by_id()
     entered = set() if history.sink_is_exact else {each.id for each in history.starts}

@@ -16,7 +16,7 @@ from oncekeeper.chaos.recording.operations import Call, answered, unanswered
 from oncekeeper.chaos.recording.replay import Incomplete, entries_of, replay
 from oncekeeper.chaos.workload.sink import CLOSED, EFFECT
 from oncekeeper.dedup.executed import RETENTION_MS
-from oncekeeper.dedup.ids import Ids, parse_id
+from oncekeeper.dedup.ids import parse_id
 from oncekeeper.log.embedded.log import open_log
 from oncekeeper.log.port import Fetched, TaskLog
 from oncekeeper.node.chaos_hooks import token_of
@@ -195,22 +195,17 @@ def _payloads(history: h.History, said: list[Said]) -> dict[int, Said]:
 def tell_log(history: h.History, log: TaskLog) -> None:
     """Adds the place of each task in the log, and the tasks that are parked. Closes the log."""
     history.placed, history.parked = [], set()
-    try:
+    with contextlib.closing(log):
         for partition, end in log.ends().items():
             at = 0
             while at < end and (items := log.read(partition, at, READ_TASKS, 64 << 20)):
                 for item in items:
                     at = item.end
                     if isinstance(item, Fetched):
-                        history.placed += _placed(item.partition, item.base, item.batch.ids)
+                        for offset, task_id in enumerate(item.batch.ids, item.base):
+                            history.placed.append(h.Placed(item.partition, offset, task_id))
         for kind in ("dead", "suspect"):
             after = 0
             while page := log.parked(kind, after, 1000):
                 after = page[-1][0]
                 history.parked |= {task.id for _, task in page}
-    finally:
-        log.close()
-
-
-def _placed(partition: int, base: int, ids: Ids) -> list[h.Placed]:
-    return [h.Placed(partition, base + at, task_id) for at, task_id in enumerate(ids)]

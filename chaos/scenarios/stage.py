@@ -60,14 +60,11 @@ class Stage:
 
     # --- work -----------------------------------------------------------------------------------------------
 
-    def effects(self) -> int:
-        return self.nodes.sink.size()
-
     def flow(self, tasks: int = 40, seconds: float = PROGRESS_S) -> None:
         """Waits until this many more tasks have started and taken effect."""
-        before = self.effects()
-        wanted = before + 2 * tasks * RECORD.size
-        eventually(f"{tasks} more tasks take effect", lambda: self.effects() >= wanted, seconds, 0.03)
+        sink = self.nodes.sink
+        wanted = sink.size() + 2 * tasks * RECORD.size
+        eventually(f"{tasks} more tasks take effect", lambda: sink.size() >= wanted, seconds, 0.03)
 
     def hold(self, seconds: float) -> None:
         """Sleeps, so that a fault lasts for this long. The history records what happens in that time."""

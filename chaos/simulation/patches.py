@@ -41,6 +41,7 @@ from oncekeeper.chaos.simulation.machines.workers import (
     SimulatedSupervisor,
     SimulatedWorkerProcess,
 )
+from oncekeeper.chaos.simulation.mutants.plant import replaced
 from oncekeeper.chaos.simulation.world import LINE_IS_CUT, LONG_PAUSE, RunOptions
 from oncekeeper.dedup.bloom import BloomFilter
 from oncekeeper.node.coordinator.base.settings import CoordinatorSettings, ValueSettings
@@ -199,11 +200,7 @@ def patched(seed: int, options: RunOptions) -> Iterator[None]:
 @contextlib.contextmanager
 def stand_ins(places: list[tuple[Any, str, Any]]) -> Iterator[None]:
     """Sets the attribute ``name`` of each owner to a value, and restores them at the end."""
-    before = [(place, name, getattr(place, name)) for place, name, _ in places]
-    for place, name, stand_in in places:
-        setattr(place, name, stand_in)
-    try:
+    with contextlib.ExitStack() as stack:
+        for each in places:
+            stack.enter_context(replaced(*each))
         yield
-    finally:
-        for place, name, value in before:
-            setattr(place, name, value)

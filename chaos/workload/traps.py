@@ -39,7 +39,7 @@ def befall(home: Path, id_text: str, moment: str) -> None:
         trap.unlink()
     except FileNotFoundError:
         return
-    DEEDS[deed](home, id_text)
+    _strike(deed, home, id_text)
 
 
 def node_pid() -> int:
@@ -48,36 +48,30 @@ def node_pid() -> int:
     return int(stat.rpartition(")")[2].split()[1])
 
 
-def _kill_node(home: Path, id_text: str) -> None:
-    os.kill(node_pid(), signal.SIGKILL)
-    time.sleep(60)  # wait here: the kernel kills this worker when its parent dies
-
-
-def _kill_worker(home: Path, id_text: str) -> None:
-    os.kill(os.getpid(), signal.SIGKILL)
-
-
-def _crash(home: Path, id_text: str) -> None:
-    ctypes.string_at(0)
-
-
-def _hang(home: Path, id_text: str) -> None:
-    time.sleep(600)
-
-
-def _hold_interpreter(home: Path, id_text: str) -> None:
-    # PyDLL keeps the interpreter's lock during the call, so no other thread of this process can run.
-    ctypes.PyDLL(None).sleep(600)
-
-
-def _eat_memory(home: Path, id_text: str) -> None:
-    hoard = []
-    while True:
-        hoard.append(bytearray(os.urandom(1) * (8 << 20)))
-
-
-def _fail(home: Path, id_text: str) -> None:
-    raise RuntimeError("as told")
+def _strike(deed: str, home: Path, id_text: str) -> None:
+    match deed:
+        case "kill_node":
+            os.kill(node_pid(), signal.SIGKILL)
+            time.sleep(60)  # wait here: the kernel kills this worker when its parent dies
+        case "kill_worker":
+            os.kill(os.getpid(), signal.SIGKILL)
+        case "crash":
+            ctypes.string_at(0)
+        case "hang":
+            time.sleep(600)
+        case "hold_interpreter":
+            # PyDLL keeps the interpreter's lock during the call, so no other thread of this process can run.
+            ctypes.PyDLL(None).sleep(600)
+        case "eat_memory":
+            hoard = []
+            while True:
+                hoard.append(bytearray(os.urandom(1) * (8 << 20)))
+        case "fail":
+            raise RuntimeError("as told")
+        case "wait":
+            _wait(home, id_text)
+        case _:
+            raise KeyError(deed)
 
 
 def _wait(home: Path, id_text: str) -> None:
@@ -86,15 +80,3 @@ def _wait(home: Path, id_text: str) -> None:
     deadline = time.monotonic() + 60
     while time.monotonic() < deadline and not (home / "released" / id_text).exists():
         time.sleep(0.01)
-
-
-DEEDS = {
-    "kill_node": _kill_node,
-    "kill_worker": _kill_worker,
-    "crash": _crash,
-    "hang": _hang,
-    "hold_interpreter": _hold_interpreter,
-    "eat_memory": _eat_memory,
-    "fail": _fail,
-    "wait": _wait,
-}

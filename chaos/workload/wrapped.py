@@ -59,13 +59,10 @@ def _told(function: Callable[..., Any], sink: Sink, home: Path) -> Callable[...,
     return told
 
 
-def _from_environment() -> App:
-    return wrap(load_app(os.environ[APP], os.environ.get(APP_DIR) or None), Path(os.environ[HOME]))
-
-
 def __getattr__(name: str) -> Any:
     # Load the application only when a node asks for ``app``, and not when this module is imported.
     if name != "app":
         raise AttributeError(name)
-    globals()["app"] = made = _from_environment()
+    app = load_app(os.environ[APP], os.environ.get(APP_DIR) or None)
+    globals()["app"] = made = wrap(app, Path(os.environ[HOME]))
     return made

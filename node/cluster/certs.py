@@ -119,6 +119,7 @@ def certify(
     authority, authority_key = _read_authority(files)
     names = [x509.UniformResourceIdentifier(node_uri(cluster_id, node)), *map(_host_name, hosts)]
     usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
+    authority_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(authority_key.public_key())
     certificate = (
         _builder(f"{node} of {cluster_id}", key, days, authority.not_valid_after_utc)
         .issuer_name(authority.subject)
@@ -126,7 +127,7 @@ def certify(
         .add_extension(_key_usage(signs_certificates=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
         .add_extension(x509.SubjectAlternativeName(names), critical=False)
-        .add_extension(_authority_id(authority_key), critical=False)
+        .add_extension(authority_id, critical=False)
     )
     return _sign(certificate, authority_key)
 
@@ -185,10 +186,6 @@ def _key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
         encipher_only=False,
         decipher_only=False,
     )
-
-
-def _authority_id(key: ec.EllipticCurvePrivateKey) -> x509.AuthorityKeyIdentifier:
-    return x509.AuthorityKeyIdentifier.from_issuer_public_key(key.public_key())
 
 
 def _host_name(host: str) -> x509.GeneralName:

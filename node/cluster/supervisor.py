@@ -61,10 +61,6 @@ class Event:
 NodeCommand = Callable[[ClusterDirectory, str, int], list[str]]
 
 
-def ignore(event: Event) -> None:
-    pass
-
-
 class Supervisor:
     """``run`` returns after ``stop`` was called and all nodes have ended."""
 
@@ -76,7 +72,7 @@ class Supervisor:
         console: bool = False,
         die_with_us: bool = False,
         command: NodeCommand | None = None,
-        on_event: Callable[[Event], None] = ignore,
+        on_event: Callable[[Event], None] = lambda event: None,
         reaps_orphans: bool | None = None,
     ) -> None:
         self.cluster = cluster
@@ -274,10 +270,8 @@ class Supervisor:
             await asyncio.sleep(END_POLL_S)
 
     async def _pause(self, seconds: float) -> None:
-        try:
+        with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._stopping.wait(), seconds)
-        except TimeoutError:
-            return
 
     def _spawn(self, node: str) -> subprocess.Popen[bytes]:
         # Do not use asyncio's subprocesses: they would be killed when our event loop is closed.

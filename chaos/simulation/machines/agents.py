@@ -44,10 +44,7 @@ class AgentProcess:
         self.agent: Agent | None = None
         self._agents = agents
         world.judge.expected_workers.lease_left_ms[self.name] = self._lease_left_ms
-        world.scheduler.after(0.001, self.loop, self.loop.enter, self._begin)
-
-    def _begin(self) -> None:
-        self.loop.create_task(self._run())
+        self.loop.start_after(0.001, self._run)
 
     async def _run(self) -> None:
         world = self._world

@@ -167,6 +167,15 @@ class SimulatedTimer(msgspec.Struct, eq=False):
         return self._callback is None
 
 
+def complete(future: asyncio.Future[Any], result: Any, error: BaseException | None) -> None:
+    if future.done():
+        return
+    if error is not None:
+        future.set_exception(error)
+    else:
+        future.set_result(result)
+
+
 class NumberedFuture(asyncio.Future):  # type: ignore[type-arg]
     __slots__ = ("number",)
     number: int
@@ -350,6 +359,9 @@ class ProcessLoop(_Loop, Actor):  # type: ignore[misc]
         if self.missed is None:
             self._run_ready()
 
+    def start_after(self, delay_s: float, work: Callable[..., Coroutine[Any, Any, None]], *args: Any) -> None:
+        self.scheduler.after(delay_s, self, self.enter, lambda: self.create_task(work(*args)))
+
     def wait_for_disk(self) -> None:
         """Lets the time of a sync pass, if the loop itself syncs. A thread has waited before its work began."""
         if self._is_stepping and (seconds := self.speed.next_sync_s(self.scheduler.now)):
@@ -444,16 +456,8 @@ class ProcessLoop(_Loop, Actor):  # type: ignore[misc]
             self.dead = True
             return
         self.scheduler.after(
-            0.0001 + 0.001 * self.scheduler.random.random(), self, self._told, future, result, error
+            0.0001 + 0.001 * self.scheduler.random.random(), self, complete, future, result, error
         )
-
-    def _told(self, future: Any, result: Any, error: BaseException | None) -> None:
-        if future.done():
-            return
-        if error is not None:
-            future.set_exception(error)
-        else:
-            future.set_result(result)
 
     def close_all(self) -> None:
         """Called at the end of the simulation. Closes unfinished tasks, without warnings."""

@@ -206,22 +206,15 @@ class SimulatedTransport:
     async def stop(self) -> None:
         self.shut()
 
-    def shut(self) -> None:
-        """Closes all connections, as the kernel does when a process has ended."""
+    def shut(self, tell: bool = True) -> None:
+        """Closes all connections, as the kernel does when a process has ended. Without ``tell`` the other ends do
+        not notice it, as after a power loss."""
         if self.closed:
             return
         self.closed = True
         for peer in self.peers.values():
             if peer.connection is not None:
-                peer.connection.close(self.node_id)
-        self.network.gone(self)
-
-    def vanish(self) -> None:
-        """Ends all connections when the machine loses its power: the other ends do not notice it."""
-        self.closed = True
-        for peer in self.peers.values():
-            if peer.connection is not None:
-                peer.connection.close(self.node_id, tell=False)
+                peer.connection.close(self.node_id, tell)
         self.network.gone(self)
 
     def send(self, name: str, message: Message) -> bool:

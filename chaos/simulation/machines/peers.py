@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 
 from oncekeeper.chaos.simulation.machines.links import SimulatedLink
+from oncekeeper.chaos.simulation.machines.loop import complete
 from oncekeeper.chaos.simulation.world import NodeIncarnation, World
 from oncekeeper.node.api import PeerAnswer, PeerUnreachable
 from oncekeeper.node.links import LinkBroken
@@ -34,10 +35,7 @@ async def ask(
         peer = world.processes.get(name)
         if not there.cut and peer is not None and peer.alive:
             # A held process handles the request when it continues.
-            scheduler.after(0, peer.loop, peer.loop.enter, serve, peer)
-
-    def serve(peer: NodeIncarnation) -> None:
-        peer.loop.create_task(respond(peer))
+            peer.loop.start_after(0, respond, peer)
 
     async def respond(peer: NodeIncarnation) -> None:
         if peer.node is not None:
@@ -46,11 +44,7 @@ async def ask(
 
     def depart(told: PeerAnswer) -> None:
         if not back.cut and process.alive:
-            scheduler.after(0, process.loop, process.loop.enter, hear, told)
-
-    def hear(told: PeerAnswer) -> None:
-        if not answer.done():
-            answer.set_result(told)
+            scheduler.after(0, process.loop, process.loop.enter, complete, answer, told, None)
 
     scheduler.after(there.latency_s, world.driver, arrive)
     try:

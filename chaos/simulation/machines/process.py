@@ -131,10 +131,7 @@ class Process:
         return not self.loop.dead
 
     def start(self) -> None:
-        self.world.scheduler.after(0.001, self.loop, self.loop.enter, self._begin)
-
-    def _begin(self) -> None:
-        self.loop.create_task(self._run())
+        self.loop.start_after(0.001, self._run)
 
     async def _run(self) -> None:
         try:
@@ -178,10 +175,7 @@ class Process:
             return
         self.loop.dead = True
         if self.transport is not None:
-            if power:
-                self.transport.vanish()
-            else:
-                self.transport.shut()
+            self.transport.shut(tell=not power)
         self.world.links.process_ended(self.loop, power)
         self._on_end(self, power)
 

@@ -17,7 +17,7 @@ from typing import Any, Protocol
 import msgspec
 
 from oncekeeper.chaos.invariants.task_life import LifeStage
-from oncekeeper.chaos.simulation.machines.loop import ProcessLoop, SimulatedClock
+from oncekeeper.chaos.simulation.machines.loop import ProcessLoop, SimulatedClock, complete
 from oncekeeper.chaos.simulation.machines.simulated_writer import SimulatedWriter
 from oncekeeper.chaos.simulation.workload import POLICY
 from oncekeeper.chaos.simulation.world import EPOCH_MS, LONG_PAUSE, NodeIncarnation, World
@@ -99,14 +99,11 @@ class Clients:
         world = self.world
         for _ in range(CLIENTS):
             self.busy += 1
-            world.scheduler.after(0.4, self.loop, self.loop.enter, self._begin)
+            world.scheduler.after(0.4, self.loop, self.loop.enter, lambda: self._run(self._client()))
         for person in self.people:
             self.busy += 1
             world.scheduler.after(0.45, self.loop, self.loop.enter, self._begin_person, person)
         world.scheduler.after(1.0, self.loop, self.loop.enter, self._begin_rulings)
-
-    def _begin(self) -> None:
-        self._run(self._client())
 
     def _begin_person(self, person: SimulatedUser) -> None:
         self._run(self._person(person))
@@ -191,20 +188,9 @@ class Clients:
                 result, error = None, Unavailable(str(raised))
             except (Unsent, UnknownAppend) as raised:
                 result, error = None, OutcomeUnknown(str(raised))
-            self.world.scheduler.after(
-                0.0002, self.loop, self.loop.enter, self._answered, answer, result, error
-            )
+            self.world.scheduler.after(0.0002, self.loop, self.loop.enter, complete, answer, result, error)
 
         process.loop.create_task(serve())
-
-    @staticmethod
-    def _answered(answer: asyncio.Future[Any], result: Any, error: BaseException | None) -> None:
-        if answer.done():
-            return
-        if error is not None:
-            answer.set_exception(error)
-        else:
-            answer.set_result(result)
 
     # --- what they do -------------------------------------------------------------------------------------------
 
