@@ -2,7 +2,7 @@
 their partition can move past them.
 
 A task's *place* is its partition and offset in the log. Neighbouring tasks with the same due time wait in one
-*row*. Rows never overlap.
+*row*. Rows never overlap. A *line* is all tasks that wait for the same value of ``per``.
 
     read, not due --defer--> waits --due, fetch--> run --settled--> drop
                                    --enqueue-----> appended anew, and no longer here

@@ -21,15 +21,8 @@ from oncekeeper.log.port import ParkedTask, TaskResult
 def seal_parked(ring: KeyRing, tasks: Sequence[ParkedTask]) -> Sequence[ParkedTask]:
     if not ring.writes:
         return tasks
-    texts = ring.seal(
-        [
-            (
-                _name(task),
-                msgspec.msgpack.encode((task.reason.encode("utf-8", "surrogatepass"), task.message)),
-            )
-            for task in tasks
-        ]
-    )
+    contents = ((task.reason.encode("utf-8", "surrogatepass"), task.message) for task in tasks)
+    texts = ring.seal(list(zip(map(_name, tasks), map(msgspec.msgpack.encode, contents), strict=True)))
     # A text is not sealed if the keys have changed to "plain" since we asked.
     return [
         msgspec.structs.replace(task, message=text, reason="") if is_sealed(text) else task
@@ -63,6 +56,11 @@ def show_parked(ring: KeyRing, task: ParkedTask) -> ParkedTask:
 def results_of(tasks: Iterable[ParkedTask]) -> list[TaskResult]:
     """Returns results that a log has stored like parked tasks, without those that cannot be decrypted any more."""
     return [TaskResult(each.id, each.reason, each.message) for each in tasks if not is_sealed(each.message)]
+
+
+def lists_before(tasks: Iterable[ParkedTask], before_ms: int) -> list[TaskResult]:
+    """Returns lists of children that a log has stored like parked tasks before this time; 0: at any time."""
+    return [TaskResult(one.id, one.reason, one.message) for one in tasks if not 0 < before_ms <= one.at_ms]
 
 
 _decode = msgspec.msgpack.Decoder(tuple[bytes, bytes]).decode

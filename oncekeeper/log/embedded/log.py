@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import sqlite3
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Any
@@ -20,8 +20,7 @@ from oncekeeper.errors import LogUnusable
 from oncekeeper.log.delay_table import OFFSETS, SHIFT, Database
 from oncekeeper.log.embedded.file import checkpoint, connect, log_path, needs_checkpoint, prepare
 from oncekeeper.log.port import Appended, LogMissing, UnknownAppend, Unsent
-from oncekeeper.log.tables.log import PARTITIONS_MAX, TableLog
-from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.log.tables.log import PARTITIONS_MAX, Bounds, Piece, TableLog
 from oncekeeper.message.times import wall_ms
 
 PARTITIONS_DEFAULT = 12
@@ -185,16 +184,11 @@ class EmbeddedLog(TableLog):
         if self._database.in_transaction:  # after some errors SQLite has rolled back already
             self._database.execute("ROLLBACK")
 
-    def _standing(self, database: Database, partitions: Iterable[int]) -> dict[int, tuple[int, int]]:
+    def _standing(self, database: Database, partitions: Iterable[int]) -> Bounds:
         rows = database.execute('SELECT partition, "end", committed FROM partitions')
         return {partition: (end, committed) for partition, end, committed in rows.fetchall()}
 
-    def _put(
-        self,
-        database: Database,
-        pieces: Sequence[tuple[int, TaskBatch, int, bytes]],
-        standing: Mapping[int, tuple[int, int]],
-    ) -> list[Appended]:
+    def _put(self, database: Database, pieces: Sequence[Piece], standing: Bounds) -> list[Appended]:
         appended = super()._put(database, pieces, standing)
         tasks = sum([end for end, _ in standing.values()])
         self.has_met_others = self._has_waited and 0 <= self._tasks < tasks

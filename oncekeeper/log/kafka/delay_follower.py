@@ -215,10 +215,12 @@ class DelayFollower:
         self._say("")
 
     def _open_index(self, topic: Topic) -> None:
-        index = self._index
-        if index is None:
-            index = DelayIndex(self.file, self._cluster_id, f"{topic.id}/{topic.partitions}")
-            self._index = index
+        index, generation = self._index, f"{topic.id}/{topic.partitions}"
+        if index is None or not index.is_of(generation):
+            if index is not None:
+                index.close()
+                self.life = 0
+            index = self._index = DelayIndex(self.file, self._cluster_id, generation)
             try:
                 index.open()
             except IndexDamaged as error:
@@ -226,11 +228,6 @@ class DelayFollower:
             except LogUnusable:
                 self._index = None
                 raise
-        elif not index.is_of(f"{topic.id}/{topic.partitions}"):
-            index.close()
-            self._index = None
-            self.life = 0
-            return self._open_index(topic)
         if not self._damage:
             self._damage = index_is_too_old(topic, index.seen_ms(), wall_ms())
         if self._damage:
@@ -246,7 +243,6 @@ class DelayFollower:
             self._damage = ""
             self._positions = positions
             self._turn.notify_all()
-        return None
 
     def _assign(self, topic: Topic) -> None:
         self._versions.forget()
@@ -366,6 +362,7 @@ class DelayFollower:
         return found, others
 
 
+@define(eq=False, slots=False)
 class FollowedReads:
     """Reads the index of a follower, as WaitReads. For one thread. Never waits for the broker.
 
@@ -373,10 +370,9 @@ class FollowedReads:
     (``DelayFollower.expect_current``).
     """
 
-    def __init__(self, follower: DelayFollower) -> None:
-        self._follower = follower
-        self._file: IndexReads | None = None
-        self._life = 0
+    _follower: DelayFollower
+    _file: IndexReads | None = field(default=None, init=False)
+    _life = 0
 
     def close(self) -> None:
         if self._file is not None:
@@ -407,7 +403,11 @@ class FollowedReads:
                     self._follower.damaged(f"{self._follower.file}: it is gone" if is_gone else str(error))
             raise
 
-    def _be_current(self, decides: bool = True) -> None:
+    def _read(self, question: Callable[[IndexReads], T], decides: bool = True) -> T:
+        self._be_current(decides)
+        return self.ask(question)
+
+    def _be_current(self, decides: bool) -> None:
         """Called before each read. ``decides``: its answer decides what runs."""
         if decides:
             self._follower.check_current()
@@ -415,41 +415,31 @@ class FollowedReads:
     def due(
         self, partitions: Iterable[int], until_ms: int, after: WaitRow | None, limit: int
     ) -> list[WaitRow]:
-        self._be_current()
-        return self.ask(lambda file: file.due(partitions, until_ms, after, limit))
+        return self._read(lambda file: file.due(partitions, until_ms, after, limit))
 
     def fetch(self, rows: Sequence[WaitRow], bytes_max: int = 0) -> FetchedRows:
-        self._be_current()
-        return self.ask(lambda file: file.fetch(rows, bytes_max))
+        return self._read(lambda file: file.fetch(rows, bytes_max))
 
     def find(self, task_id: TaskId) -> list[WaitRow]:
-        self._be_current(decides=False)
-        return self.ask(lambda file: file.find(task_id))
+        return self._read(lambda file: file.find(task_id), decides=False)
 
     def having_rows(self, ids: Sequence[TaskId]) -> set[TaskId]:
-        self._be_current()
-        return self.ask(lambda file: file.having_rows(ids))
+        return self._read(lambda file: file.having_rows(ids))
 
     def standing(self, place: LogPosition) -> list[WaitRow]:
-        self._be_current()
-        return self.ask(lambda file: file.standing(place))
+        return self._read(lambda file: file.standing(place))
 
     def lines(self, partition: int, numbers: Sequence[int]) -> LinesInStore:
-        self._be_current()
-        return self.ask(lambda file: file.lines(partition, numbers))
+        return self._read(lambda file: file.lines(partition, numbers))
 
     def reservations(self, below: LogPosition, line: int, until_ms: int) -> list[Reservation]:
-        self._be_current()
-        return self.ask(lambda file: file.reservations(below, line, until_ms))
+        return self._read(lambda file: file.reservations(below, line, until_ms))
 
     def counts(self) -> dict[int, int]:
-        self._be_current(decides=False)
-        return self.ask(lambda file: file.counts())
+        return self._read(lambda file: file.counts(), decides=False)
 
     def paused_counts(self) -> dict[int, int]:
-        self._be_current(decides=False)
-        return self.ask(lambda file: file.paused_counts())
+        return self._read(lambda file: file.paused_counts(), decides=False)
 
     def untimed_count(self, partition: int, low_ms: int, high_ms: int) -> int:
-        self._be_current(decides=False)
-        return self.ask(lambda file: file.untimed_count(partition, low_ms, high_ms))
+        return self._read(lambda file: file.untimed_count(partition, low_ms, high_ms), decides=False)

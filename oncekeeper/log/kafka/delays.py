@@ -14,22 +14,22 @@ the caller repeats the call.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
-from typing import Any, Protocol
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any
 
 import msgspec
+from attrs import define
 
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.delay_port import Deferral, LogPosition, WaitRow, enqueued, fetch_page, gathered
 from oncekeeper.log.kafka.admin import Admin
-from oncekeeper.log.kafka.delay_follower import DelayFollower, FollowedReads
+from oncekeeper.log.kafka.delay_follower import FollowedReads
 from oncekeeper.log.kafka.delay_index import MOVE, PUT
 from oncekeeper.log.kafka.delay_records import ended, waiting
-from oncekeeper.log.kafka.sender import Sender
+from oncekeeper.log.kafka.sender import Sender, nothing_sent
 from oncekeeper.log.kafka.topic_rules import Topic
-from oncekeeper.log.port import Appended, Fetched, UnknownAppend, Unsent
+from oncekeeper.log.port import Appended, Fetched, UnknownAppend
 from oncekeeper.message.envelope import TaskBatch
 
 WRITE_S = 10.0
@@ -37,29 +37,20 @@ READ_S = 3.0  # short, because a person or a program waits for the answer
 Records = Iterator[dict[str, Any]]
 
 
-class QueueAppender(Protocol):
-    """The method of the log that appends to a given partition."""
-
-    def append_to(self, batches: Sequence[tuple[int, TaskBatch]]) -> list[Appended]: ...
-
-
+@define(eq=False, slots=False)
 class KafkaDelays(FollowedReads):
     """The WaitStore on Kafka. Only one thread at a time may use it."""
 
-    def __init__(
-        self, log: QueueAppender, admin: Admin, topic: Topic, sender: Sender, follower: DelayFollower
-    ) -> None:
-        super().__init__(follower)
-        self._log = log
-        self._admin = admin
-        self._topic = topic
-        self._sender = sender
+    _append_to: Callable[[Sequence[tuple[int, TaskBatch]]], list[Appended]]
+    _admin: Admin
+    _topic: Topic
+    _sender: Sender
 
     def close(self) -> None:
         super().close()
         self._sender.close()
 
-    def _be_current(self, decides: bool = True) -> None:
+    def _be_current(self, decides: bool) -> None:
         self.catch_up(READ_S)
 
     def catch_up(self, within_s: float = WRITE_S) -> None:
@@ -70,15 +61,8 @@ class KafkaDelays(FollowedReads):
 
     # --- writing ------------------------------------------------------------------------------------------------
 
-    @contextmanager
-    def _nothing_sent(self) -> Iterator[None]:
-        try:
-            yield
-        except LogUnusable as error:
-            raise Unsent(str(error)) from error
-
     def _send(self, records: Iterable[dict[str, Any]]) -> None:
-        with self._nothing_sent():
+        with nothing_sent():
             self._sender.send_each(records, self._topic.message_bytes_max)
         try:
             self.catch_up()
@@ -92,7 +76,7 @@ class KafkaDelays(FollowedReads):
 
     def _end(self, rows: Iterable[WaitRow]) -> None:
         tombstones: list[dict[str, Any]] = []
-        with self._nothing_sent():
+        with nothing_sent():
             for row in rows:
                 tasks = self.ask(lambda file: file.ids(row))  # noqa: B023  # the lambda is called at once
                 tombstones += ended(self._topic.name, self._topic.partitions, row.partition, tasks)
@@ -104,7 +88,7 @@ class KafkaDelays(FollowedReads):
             return
         free: list[tuple[WaitRow, TaskBatch]] = []
         displaced: list[tuple[int, TaskBatch]] = []
-        with self._nothing_sent():
+        with nothing_sent():
             self.catch_up()
             for task in tasks:
                 for row, batch, taken in self._places(task):
@@ -115,7 +99,7 @@ class KafkaDelays(FollowedReads):
         if displaced:
             # The queue's topic was deleted and created again, and tasks of the old topic wait at the same offsets.
             # Append the new tasks again, so that they get other offsets.
-            self._log.append_to(displaced)
+            self._append_to(displaced)
         while free:
             self._send(record for row, batch in free for record in self._waiting(PUT, row, batch))
             free = [part for row, batch in free for part in self._overruled(row, batch)]
@@ -127,7 +111,7 @@ class KafkaDelays(FollowedReads):
         Compaction keeps only the last record of a task, which is ours. So our record must have the time that is in
         the index. Otherwise the next index that is built from the topic would undo a reschedule.
         """
-        for row in self.ask(lambda file: file.standing(LogPosition(put.partition, put.offset, put.count))):
+        for row in self._rows_at(LogPosition(put.partition, put.offset, put.count)):
             if (row.due_ms, row.then) != (put.due_ms, put.then):
                 yield row, batch.part(row.offset - put.offset, row.count)
 
@@ -140,8 +124,7 @@ class KafkaDelays(FollowedReads):
             return row, task.batch.part(start - task.offset, count)
 
         at, end = task.offset, task.offset + len(task.batch)
-        place = LogPosition(task.partition, at, end - at)
-        for row in self.ask(lambda file: file.standing(place)):
+        for row in self._rows_at(LogPosition(task.partition, at, end - at)):
             if row.offset > at:
                 yield *part(at, row.offset - at), []
             yield *part(row.offset, row.count), self.ask(lambda file: file.ids(row))  # noqa: B023
@@ -150,7 +133,7 @@ class KafkaDelays(FollowedReads):
             yield *part(at, end - at), []
 
     def move(self, places: Sequence[LogPosition], due_ms: int, was_ms: int | None = None) -> int:
-        with self._nothing_sent():
+        with nothing_sent():
             self.catch_up()
             standing = [row for row in self._standing(places) if was_ms in (None, row.due_ms)]
             found = self.ask(lambda file: file.fetch(standing))
@@ -164,14 +147,13 @@ class KafkaDelays(FollowedReads):
         return sum(row.count for row, _ in moved)
 
     def _standing(self, places: Iterable[LogPosition]) -> list[WaitRow]:
-        return [
-            row
-            for place in gathered(places)
-            for row in self.ask(lambda file: file.standing(place))  # noqa: B023
-        ]
+        return [row for place in gathered(places) for row in self._rows_at(place)]
+
+    def _rows_at(self, place: LogPosition) -> list[WaitRow]:
+        return self.ask(lambda file: file.standing(place))
 
     def drop(self, places: Iterable[LogPosition]) -> int:
-        with self._nothing_sent():
+        with nothing_sent():
             standing = self._standing(places)
         self._end(standing)
         return sum(row.count for row in standing)
@@ -179,12 +161,12 @@ class KafkaDelays(FollowedReads):
     def enqueue(self, rows: Sequence[WaitRow]) -> list[Appended]:
         appended: list[Appended] = []
         while rows:
-            with self._nothing_sent():
+            with nothing_sent():
                 found, count = fetch_page(self, rows)
             # Leave messages that cannot be decoded. The node makes dead letters of them when it fetches them.
             standing = [(row, item) for row, item in found if isinstance(item, Fetched)]
             again = [(row.partition, enqueued(item.batch, row.due_ms)) for row, item in standing]
-            appended += self._log.append_to(again)
+            appended += self._append_to(again)
             self._end(row for row, _ in standing)
             rows = rows[count:]
         return appended

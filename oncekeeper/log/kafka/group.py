@@ -29,6 +29,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from attrs import define, field
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 
 from oncekeeper.encryption.keyring import NO_KEYS, KeyMissing, KeyRing
@@ -66,37 +67,29 @@ LAST_COMMIT_S = 2.0
 _Rebalance = Callable[[Consumer, list[TopicPartition]], None]
 
 
+@define(eq=False, slots=False, repr=False)  # the settings have passwords
 class Group:
     """The node's membership in the consumer group. Call ``listen`` first. After that only the event loop may call
     the public methods, except ``commit``, which any thread may call. Methods with ``_`` run in the group's thread.
     """
 
-    def __init__(
-        self,
-        settings: Mapping[str, Any],
-        names: Names,
-        *,
-        protocol: str = "auto",
-        queues: frozenset[str] = frozenset(),
-        claim: Callable[[], None] = lambda: None,
-        ring: KeyRing = NO_KEYS,
-    ) -> None:
-        """``queues``: those from which the node takes tasks; empty: all.
+    _settings: Mapping[str, Any]
+    _names: Names
+    protocol: str = "auto"
+    _serves: frozenset[str] = field(default=frozenset(), alias="queues")
+    """The queues from which the node takes tasks; empty: all."""
+    _claim: Callable[[], None] = lambda: None
+    """Called before the node first joins, and raises if the log belongs to another cluster. Otherwise nodes of two
+    clusters would share the partitions, and each would run a part of the other's tasks."""
+    _ring: KeyRing = NO_KEYS
 
-        ``claim`` is called before the node first joins, and raises if the log belongs to another cluster.
-        Otherwise nodes of two clusters would share the partitions, and each would run a part of the other's tasks.
-        """
+    def __attrs_post_init__(self) -> None:
         self.positions: Mapping[int, int] = {}
         """The partitions that this node owns, each with the position from which it reads. Changes on the event
         loop, before on_change is called."""
-        self.protocol = NEW if protocol == "auto" else protocol
-        self._may_fall_back = protocol == "auto"
-        self._settings = settings
-        self._names = names
-        self._serves = queues
+        self._may_fall_back = self.protocol == "auto"
+        self.protocol = NEW if self._may_fall_back else self.protocol
         self._also: tuple[frozenset[str], frozenset[str]] = frozenset(), frozenset()
-        self._claim = claim
-        self._ring = ring
         self._is_claimed = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self._buffers = Buffers()
@@ -220,10 +213,14 @@ class Group:
         self._thread.join(timeout_s)
 
     def _place(self, partition: int) -> TopicPartition:
-        topic, number = self._names.place(partition)
-        return TopicPartition(topic, number)
+        return TopicPartition(*self._names.place(partition))
 
     # --- the thread -------------------------------------------------------------------------------------------
+
+    @property
+    def _client(self) -> Consumer:
+        assert self._consumer is not None, "the node has joined the group"
+        return self._consumer
 
     def _run(self) -> None:
         while True:
@@ -242,7 +239,7 @@ class Group:
                     self._join(membership)
                 self._update_subscription()
                 self._skip_stuck()
-                self._commit(self._consumer)
+                self._commit(self._client)
                 self._poll()
             except Exception as error:  # noqa: BLE001 - a thread that died would leave a node that looks alive
                 self._failed(error)
@@ -261,8 +258,7 @@ class Group:
         self._consumer = Consumer(settings, logger=self._client_log.logger)
 
     def _leave(self) -> None:
-        consumer, self._consumer = self._consumer, None
-        assert consumer is not None
+        consumer, self._consumer = self._client, None
         try:
             self._last_commit(consumer)
             consumer.close()
@@ -306,9 +302,8 @@ class Group:
         if now < self._topics_at:
             return
         self._topics_at = now + TOPICS_S
-        assert self._consumer is not None
         try:
-            known = self._consumer.list_topics(timeout=LIST_TOPICS_S).topics
+            known = self._client.list_topics(timeout=LIST_TOPICS_S).topics
         except KafkaException as error:
             # Stay a member. The node works on the tasks that it has fetched, and the client connects again by
             # itself.
@@ -320,14 +315,14 @@ class Group:
         topics = frozenset(
             topic for topic in known if self._names.is_queue_topic(topic) and self._is_served(topic)
         )
-        self._check_membership(self._consumer, is_needed=bool(topics))
+        self._check_membership(self._client, is_needed=bool(topics))
         # A topic that the broker has not named this time stays.
         topics = topics.union(filter(self._is_served, self._subscribed))
         is_changed, self._subscribed = topics != self._subscribed, topics
         if is_changed and not topics:
-            self._consumer.unsubscribe()
+            self._client.unsubscribe()
         elif is_changed:
-            self._consumer.subscribe(
+            self._client.subscribe(
                 sorted(topics),
                 on_assign=self._caught(self._on_assign),
                 on_revoke=self._caught(self._on_revoke),
@@ -367,16 +362,14 @@ class Group:
         return caught
 
     def _consume(self, count: int, timeout_s: float) -> list[Message]:
-        assert self._consumer is not None
-        records = self._consumer.consume(count, timeout_s)
+        records = self._client.consume(count, timeout_s)
         if self._broken is not None:
             raise self._broken
         if self.protocol == NEW and self._versions.lack(NEW_GROUPS):
             raise KafkaException(KafkaError(KafkaError._UNSUPPORTED_FEATURE, NO_NEW_GROUPS))
         return records
 
-    def _commit(self, consumer: Consumer | None) -> None:
-        assert consumer is not None
+    def _commit(self, consumer: Consumer) -> None:
         stored = False
         for number, position in self._buffers.take_commits().items():
             topic, partition = self._names.place(number)
@@ -391,14 +384,12 @@ class Group:
 
     def _resume(self) -> bool:
         """Continues partitions that have room again. Returns whether others are still paused."""
-        assert self._consumer is not None
         again, others = self._buffers.with_room()
         if again:
-            self._consumer.resume([self._place(number) for number in again])
+            self._client.resume([self._place(number) for number in again])
         return others
 
     def _poll(self) -> None:
-        assert self._consumer is not None
         if not self._subscribed:
             time.sleep(POLL_S)
             return
@@ -420,7 +411,6 @@ class Group:
     def _read_again(self, records: list[Message]) -> None:
         """Checks all partitions, because a broker may have restarted. ``records`` may be from before and after
         that, so they are fetched again."""
-        assert self._consumer is not None
         for (topic, kafka_partition), some in by_partition(records).items():
             errors = [record for record in some if _is_failure(record)]
             self._take(self._names.number(topic, kafka_partition), topic, kafka_partition, errors)
@@ -428,7 +418,7 @@ class Group:
             marks = self._marks[number]
             marks.check_from(self._buffers.fetched_up_to(number))
             try:
-                self._consumer.seek(TopicPartition(*self._names.place(number), marks.start))
+                self._client.seek(TopicPartition(*self._names.place(number), marks.start))
             except KafkaException:  # the client does not fetch this partition at the moment
                 self._read_from(number, marks.start)
 
@@ -452,8 +442,7 @@ class Group:
             found = items(number, topic, kafka_partition, tasks, queue, self._ring, keep_locked=True)
         is_new, pause = self._buffers.add(number, found, end)
         if pause:
-            assert self._consumer is not None
-            self._consumer.pause([self._place(number)])
+            self._client.pause([self._place(number)])
         return is_new
 
     def _has_lost_tasks(self, number: int, tasks: list[Message], end: int) -> bool:
@@ -556,25 +545,22 @@ class Group:
     # --- what Kafka deleted ------------------------------------------------------------------------------------
 
     def _bounds(self, number: int) -> tuple[int, int]:
-        assert self._consumer is not None
-        low, high = self._consumer.get_watermark_offsets(self._place(number), timeout=ASK_S, cached=False)
+        low, high = self._client.get_watermark_offsets(self._place(number), timeout=ASK_S, cached=False)
         return int(low), int(high)
 
     def _low(self, number: int) -> int:
         return self._bounds(number)[0]
 
     def _read_from(self, number: int, offset: int) -> TopicPartition:
-        assert self._consumer is not None
         place = self._place(number)
-        self._consumer.incremental_unassign([self._place(number)])
+        self._client.incremental_unassign([self._place(number)])
         place.offset = offset
-        self._consumer.incremental_assign([place])
+        self._client.incremental_assign([place])
         return place
 
     def _stop(self, number: int, position: int, low: int) -> None:
-        assert self._consumer is not None
         self._block(number, position, low)
-        self._consumer.pause([self._place(number)])
+        self._client.pause([self._place(number)])
 
     def _block(self, number: int, position: int, low: int) -> None:
         self._buffers.block(number, position, low)
@@ -586,10 +572,9 @@ class Group:
         for number in self._buffers.take_skips():
             low = self._low(number)
             place = self._read_from(number, low)
-            assert self._consumer is not None
-            self._consumer.resume([self._place(number)])
-            self._consumer.store_offsets(offsets=[place])
-            self._consumer.commit(asynchronous=True)
+            self._client.resume([self._place(number)])
+            self._client.store_offsets(offsets=[place])
+            self._client.commit(asynchronous=True)
             self._uncommitted += 1
             self._buffers.reopen(number, low)
             self._marks[number] = QueueMarks(low, low)  # An accepted loss must not stop the partition again.

@@ -40,7 +40,7 @@ from oncekeeper.log.kafka.names import KafkaAddress, Names, parse_url
 from oncekeeper.log.kafka.parked import ParkedTopics
 from oncekeeper.log.kafka.reader import Passed, Reader
 from oncekeeper.log.kafka.records import items, messages
-from oncekeeper.log.kafka.sender import SEND_TIMEOUT_MS, PartitionRecords, Sender
+from oncekeeper.log.kafka.sender import SEND_TIMEOUT_MS, PartitionRecords, Sender, nothing_sent
 from oncekeeper.log.kafka.settings import KafkaSettings
 from oncekeeper.log.kafka.sizes import (
     AGAIN_BYTES,
@@ -65,8 +65,9 @@ from oncekeeper.log.port import (
     UnknownAppend,
     Unsent,
 )
-from oncekeeper.log.sealed_parking import results_of
+from oncekeeper.log.sealed_parking import lists_before, results_of
 from oncekeeper.message.envelope import SMALL_BODY_BYTES, TaskBatch
+from oncekeeper.message.times import wall_ms
 
 FIND_RECORDS_MAX = 2_000_000
 FIND_S = 10.0
@@ -171,7 +172,7 @@ class KafkaLog:
         whole process."""
         # Use another sender, because the topic of delayed tasks allows larger messages than those of the queues.
         sender = Sender(self.address, self._settings, self._send_timeout_ms)
-        self._delays = KafkaDelays(self, self._admin, self._topics.delay, sender, follower)
+        self._delays = KafkaDelays(follower, self.append_to, self._admin, self._topics.delay, sender)
         return self._delays
 
     def _reader(self) -> Reader:
@@ -185,12 +186,10 @@ class KafkaLog:
         """Stores batches, and returns when the brokers have confirmed them. Runs of ids are spread over a queue's
         partitions."""
         pieces: list[tuple[Topic, int, TaskBatch]] = []
-        try:
+        with nothing_sent():
             for queue in dict.fromkeys(batch.queue for batch in batches):
                 topic = self._topics.of_queue(queue)
                 pieces += self._cut([batch for batch in batches if batch.queue == queue], topic)
-        except LogUnusable as error:
-            raise Unsent(str(error)) from error
         return self._append(pieces, lists_of(batches))
 
     def append_to(self, batches: Sequence[tuple[int, TaskBatch]]) -> list[Appended]:
@@ -235,7 +234,7 @@ class KafkaLog:
             # Otherwise many clients that each submit one task would all use the same partition.
             first = random.randrange(topic.partitions)
             turns = self._turns[topic.name] = Turns(topic.partitions, first, moves_keys=False)
-        for partition, piece in turns.rows(batches, time.time_ns() // 1_000_000):
+        for partition, piece in turns.rows(batches, wall_ms()):
             yield topic, partition, piece
 
     def _rows(
@@ -321,12 +320,10 @@ class KafkaLog:
         partition's end."""
         if not positions:
             return
-        try:
+        with nothing_sent():
             places = {number: self._place(number) for number in positions}
             ends = self._admin.ends(places.values())
             standing = self._standing(places.values())
-        except LogUnusable as error:
-            raise Unsent(str(error)) from error
         for number, place in places.items():
             if positions[number] > ends[place]:
                 raise ValueError(
@@ -344,19 +341,13 @@ class KafkaLog:
         except LogUnusable as error:
             raise UnknownAppend(str(error)) from error
 
-    def retain(self, keep_ms: int, now_ms: int) -> int:
-        """Deletes the records below the committed positions, up to the first one that is newer than keep_ms."""
-        try:
-            return self._retain(keep_ms, now_ms)
-        except LogUnusable as error:
-            raise Unsent(str(error)) from error
-
     def risks(self) -> list[str]:
         return self._topics.risks()
 
-    def _retain(self, keep_ms: int, now_ms: int) -> int:
-        here = self._places()
-        committed = self._standing(here)
+    @nothing_sent()
+    def retain(self, keep_ms: int, now_ms: int) -> int:
+        """Deletes the records below the committed positions, up to the first one that is newer than keep_ms."""
+        committed = self._standing(self._places())
         lows = self._admin.lows(committed)
         some = {place: at for place, at in committed.items() if at > lows[place]}
         younger = self._admin.since(some, max(0, now_ms - keep_ms + 1))
@@ -562,14 +553,12 @@ class KafkaLog:
     # --- results ------------------------------------------------------------------------------------------------
 
     def keep_results(self, results: Sequence[TaskResult]) -> None:
-        now_ms = time.time_ns() // 1_000_000
-        try:
+        now_ms = wall_ms()
+        with nothing_sent():
             topic = self._kept()
             for each in results:
                 what = f"the result of task {id_text(each.id)}"
                 self._check_fit(what, len(each.text), [self._topics.of_results()], AGAIN_BYTES)
-        except LogUnusable as error:
-            raise Unsent(str(error)) from error
         topic.add([ParkedTask(_RESULT, each.id, each.text, each.handler, now_ms) for each in results])
 
     def kept_results(self, ids: Ids) -> list[TaskResult]:
@@ -600,11 +589,7 @@ class KafkaLog:
     def kept_lists(self, ids: Ids, before_ms: int = 0) -> list[TaskResult]:
         # A list that was stored again has several records, of which the newest comes last.
         found = {(each.id, each.message): each for each in self._kept().find(ids, also_older=True)}.values()
-        return [
-            TaskResult(each.id, each.reason, each.message)
-            for each in found
-            if not 0 < before_ms <= each.at_ms
-        ]
+        return lists_before(found, before_ms)
 
     def _kept(self) -> ParkedTopics:
         """Returns the store of results, which keeps them like parked tasks. It is made at the first use."""

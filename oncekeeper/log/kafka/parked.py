@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import hashlib
 import sqlite3
-import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, TypeVar
 
@@ -30,10 +29,11 @@ from oncekeeper.errors import InvalidTask, LogUnusable
 from oncekeeper.log.kafka.admin import Admin
 from oncekeeper.log.kafka.marks import RecordMark, mark_of
 from oncekeeper.log.kafka.reader import Passed, Reader
-from oncekeeper.log.kafka.sender import Sender
+from oncekeeper.log.kafka.sender import Sender, nothing_sent
 from oncekeeper.log.kafka.topic_rules import Topic, index_is_too_old
-from oncekeeper.log.port import PAGE_BYTES, ParkedTask, Unsent
+from oncekeeper.log.port import PAGE_BYTES, ParkedTask
 from oncekeeper.log.sealed_parking import open_parked, seal_parked, show_parked
+from oncekeeper.message.times import wall_ms
 from oncekeeper.message.wire import decode_task
 from oncekeeper.text.cutting import cut_bytes
 
@@ -85,10 +85,8 @@ class ParkedTopics:
         if not tasks:
             return
         tasks = seal_parked(self._ring, [self._fitting(task) for task in tasks])
-        try:
+        with nothing_sent():
             replaced = self._with_index(lambda database: _others(database, tasks))
-        except LogUnusable as error:
-            raise Unsent(str(error)) from error
         # Write the new records first, and then the tombstones. After a crash in between, the older records are
         # still there, but the newer ones count.
         self._send(self._records(tasks) + self._tombstones(replaced))
@@ -103,10 +101,8 @@ class ParkedTopics:
     def drop(self, tasks: Sequence[ParkedTask]) -> None:
         if not tasks:
             return
-        try:
+        with nothing_sent():
             dropped = self._with_index(lambda database: _dropped(database, tasks, self._ring))
-        except LogUnusable as error:
-            raise Unsent(str(error)) from error
         self._send(self._tombstones(dropped))
 
     def _tombstones(self, keys: Iterable[tuple[str, bytes]]) -> list[dict[str, Any]]:
@@ -179,19 +175,17 @@ class ParkedTopics:
     def _with_index(self, ask: Callable[[sqlite3.Connection], T]) -> T:
         """Runs ``ask`` on the database, after it has everything that is in the topics now."""
         try:
-            now_ms = time.time_ns() // 1_000_000
+            now_ms = wall_ms()
             if any(index_is_too_old(topic, self._seen_ms, now_ms) for topic in self._topics.values()):
                 self.close()
             ends = self._admin.ends((topic.name, 0) for topic in self._topics.values())
             if any(self._has_lost(kind, ends[topic.name, 0]) for kind, topic in self._topics.items()):
                 self.close()
-            if self._database is None:
-                self._open()
-            assert self._database is not None
+            database = self._database or self._open()
             for kind, topic in self._topics.items():
-                self._catch_up(self._database, kind, topic.name, ends[topic.name, 0])
+                self._catch_up(database, kind, topic.name, ends[topic.name, 0])
             self._seen_ms = now_ms
-            return ask(self._database)
+            return ask(database)
         except sqlite3.Error as error:
             self.close()
             raise LogUnusable(f"the index of parked tasks: {error}") from error
@@ -200,13 +194,14 @@ class ParkedTopics:
         read, last = self._next.get(kind, 0), self._marks.get(kind)
         return read not in (0, end) and self._reader().has_lost(self._topics[kind].name, read, last, end)
 
-    def _open(self) -> None:
+    def _open(self) -> sqlite3.Connection:
         # With an empty name SQLite keeps the database in memory, and moves it to a temporary file if it grows.
         self._database = sqlite3.connect("", isolation_level=None, check_same_thread=False)
         self._database.execute("PRAGMA journal_mode = MEMORY")
         self._database.executescript(_SCHEMA)
         self._next = dict.fromkeys(self._topics, 0)
         self._marks = {}
+        return self._database
 
     def _catch_up(self, database: sqlite3.Connection, kind: str, topic: str, end: int) -> None:
         low = None

@@ -13,6 +13,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
+from attrs import define
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 
 from oncekeeper.errors import LogUnusable
@@ -67,22 +68,20 @@ class Passed(Exception):
     """The partition does not have this offset: Kafka deleted it, or it is above the end."""
 
 
+@define(eq=False, slots=False)
 class Reader:
     """Reads records of one or more partitions in order. Only one thread at a time may use it."""
 
-    def __init__(
-        self,
-        address: KafkaAddress,
-        settings: KafkaSettings,
-        group: str,
-        ends: Callable[[list[Place]], dict[Place, int]],
-    ) -> None:
-        self._ends = ends
+    _address: KafkaAddress
+    _settings: KafkaSettings
+    _group: str
+    _ends: Callable[[list[Place]], dict[Place, int]]
+
+    def __attrs_post_init__(self) -> None:
+        address, settings = self._address, self._settings
         self.words = LastError(settings)
-        self._address = address
-        self._settings = settings
         try:
-            self._consumer = consumer_alone(address, settings, group, self.words.note, fetch_wait_ms=10)
+            self._consumer = consumer_alone(address, settings, self._group, self.words.note, fetch_wait_ms=10)
         except (KafkaException, ValueError, TypeError) as error:
             raise LogUnusable(f"{address}: kafka settings: {settings.clean(in_words(error))}") from None
         self._met: set[str] = set()

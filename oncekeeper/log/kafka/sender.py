@@ -60,6 +60,15 @@ _REFUSALS = {
 Note = Callable[[KafkaError | None, Message], None]
 
 
+@contextlib.contextmanager
+def nothing_sent() -> Iterator[None]:
+    """Turns LogUnusable into Unsent. For the steps of a write that come before anything is sent."""
+    try:
+        yield
+    except LogUnusable as error:
+        raise Unsent(str(error)) from error
+
+
 class PartitionRecords(msgspec.Struct):
     """Records for one partition, as arguments of ``produce_batch``, and the offsets at which they were stored."""
 

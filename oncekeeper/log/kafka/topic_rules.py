@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
 from oncekeeper.errors import LogUnusable
@@ -131,16 +131,14 @@ def check_task_topic(topic: Topic, demands: Demands) -> None:
         raise _wrong(topic, f"partitions={topic.partitions}", f"{demands.partitions} at least, as configured")
     if topic.partitions > PARTITIONS_MAX:
         raise _wrong(topic, f"partitions={topic.partitions}", f"{PARTITIONS_MAX} at most")
-    _check_replication(topic, demands)
-    check_rights(topic, ("READ", "WRITE"))
+    _check_replicas_and_rights(topic, demands)
 
 
 def check_compacted_topic(topic: Topic, demands: Demands) -> None:
     _check_compacts(topic, "parked tasks would be lost")
     if topic.partitions != 1:
         raise _wrong(topic, f"partitions={topic.partitions}", "1: its records have one order")
-    _check_replication(topic, demands)
-    check_rights(topic, ("READ", "WRITE"))
+    _check_replicas_and_rights(topic, demands)
 
 
 def check_delay_topic(topic: Topic, tasks: Topic, demands: Demands) -> None:
@@ -156,8 +154,7 @@ def check_delay_topic(topic: Topic, tasks: Topic, demands: Demands) -> None:
             f"max.message.bytes={topic.message_bytes_max}",
             f"{wanted} at least: what topic {tasks.name} takes must fit in here too",
         )
-    _check_replication(topic, demands)
-    check_rights(topic, ("READ", "WRITE"))
+    _check_replicas_and_rights(topic, demands)
 
 
 def _check_compacts(topic: Topic, otherwise: str) -> None:
@@ -166,15 +163,12 @@ def _check_compacts(topic: Topic, otherwise: str) -> None:
         raise _wrong(topic, f"cleanup.policy={policy}", f"'compact': with 'delete' {otherwise}")
 
 
-def _check_replication(topic: Topic, demands: Demands) -> None:
+def _check_replicas_and_rights(topic: Topic, demands: Demands) -> None:
     if demands.replication is not None and topic.replication < demands.replication:
         raise _wrong(
             topic, f"replication={topic.replication}", f"{demands.replication} at least, as configured"
         )
-
-
-def check_rights(topic: Topic, rights: Iterable[str]) -> None:
-    if topic.may is not None and (lacking := [right for right in rights if right not in topic.may]):
+    if topic.may is not None and (lacking := sorted({"READ", "WRITE"} - topic.may)):
         raise LogUnusable(
             f"topic {topic.name}: no permission to {' and '.join(lacking)} "
             f"(allowed are: {', '.join(sorted(topic.may)) or 'nothing'})"

@@ -110,12 +110,8 @@ class Topics:
         tasks = there.get(self._names.default)
         wanted = tasks.partitions if tasks else self._demands.partitions or PARTITIONS_DEFAULT
         for name in missing:
-            if name == self._names.default:
-                partitions, config = wanted, task_topic_config()
-            elif name == self._names.delay:
-                partitions, config = wanted, compacted_topic_config()
-            else:
-                partitions, config = 1, compacted_topic_config()
+            partitions = wanted if name in (self._names.default, self._names.delay) else 1
+            config = task_topic_config() if name == self._names.default else compacted_topic_config()
             self._admin.create(name, partitions, replication, config, wished_config(config, replication))
 
     def of_queue(self, queue: str) -> Topic:

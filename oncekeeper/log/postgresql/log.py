@@ -32,7 +32,7 @@ from oncekeeper.log.postgresql.address import PostgresAddress
 from oncekeeper.log.postgresql.connection import NOT_PREPARED, Connection
 from oncekeeper.log.postgresql.lives import STANDS, Lives, Seen, follow_life
 from oncekeeper.log.postgresql.schema import prepare
-from oncekeeper.log.tables.log import TableLog
+from oncekeeper.log.tables.log import Bounds, Piece, TableLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import wall_ms
 
@@ -85,7 +85,7 @@ class PostgresLog(TableLog):
         connection = None
         try:
             connection = Connection(self.address)
-            self._check(connection)
+            prepare(connection, self.address, self._create, self._partitions, self.cluster_id)
             self.lives = follow_life(connection, self.seen)
             self._commit_again(connection)
         except (psycopg.Error, LogUnusable) as error:
@@ -96,19 +96,6 @@ class PostgresLog(TableLog):
             raise LogUnusable(self._text(error)) from error
         self._connection = connection
         return connection
-
-    def _check(self, connection: Connection) -> None:
-        meta = prepare(connection, self.address, self._create, self._partitions, self.cluster_id)
-        if self.cluster_id and meta.cluster_id and meta.cluster_id != self.cluster_id:
-            raise LogUnusable(
-                f"{self.address}: belongs to cluster {meta.cluster_id}, not to {self.cluster_id}: give "
-                "each cluster a schema of its own, by ?schema=NAME at the end of the URL"
-            )
-        if meta.partitions != self._partitions:
-            raise LogUnusable(
-                f"{self.address}: has partitions={meta.partitions}, not {self._partitions}: the number is fixed "
-                "when a log is made"
-            )
 
     def _commit_again(self, connection: Connection) -> None:
         """Commits the positions again that the server has lost. If one of its processes crashes, the server loses
@@ -172,7 +159,7 @@ class PostgresLog(TableLog):
             ).fetchall()[0][0]
         )
 
-    def _standing(self, database: Database, partitions: Iterable[int]) -> dict[int, tuple[int, int]]:
+    def _standing(self, database: Database, partitions: Iterable[int]) -> Bounds:
         numbers = sorted(set(partitions))
         # Most appends are single tasks. With ANY, an append would take the server a third longer.
         which, wanted = ("= ?", numbers[0]) if len(numbers) == 1 else ("= ANY(?)", numbers)
@@ -227,12 +214,7 @@ class PostgresLog(TableLog):
         do not see each other's rows before they commit."""
         return -(self._clock_ms() << 20 | random.getrandbits(20))
 
-    def _put(
-        self,
-        database: Database,
-        pieces: Sequence[tuple[int, TaskBatch, int, bytes]],
-        standing: Mapping[int, tuple[int, int]],
-    ) -> list[Appended]:
+    def _put(self, database: Database, pieces: Sequence[Piece], standing: Bounds) -> list[Appended]:
         appended = super()._put(database, pieces, standing)
         for place in appended:
             self._grown[place.partition] = place.base + place.count
@@ -272,7 +254,7 @@ class PostgresLog(TableLog):
         try:
             return connection.execute(statement, values).fetchall()
         except psycopg.Error as error:
-            if not self._is_writing(connection):
+            if not connection.raw.pgconn.pipeline_status:  # not inside of ``_write``
                 self.close()
                 # The server may have ended the connection while it was idle. Only a query can safely be repeated.
                 if connection is former and is_alone and _is_cut(error) and statement.startswith("SELECT"):
@@ -289,9 +271,6 @@ class PostgresLog(TableLog):
 
     def _containing(self, text: bytes) -> tuple[str, object]:
         return "message LIKE ?", b"%" + text.replace(b"\\", b"\\\\").replace(b"_", b"\\_") + b"%"
-
-    def _is_writing(self, connection: Connection) -> bool:
-        return connection.raw.pgconn.pipeline_status != 0
 
     @contextmanager
     def _snapshot(self) -> Iterator[None]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from contextlib import closing
 
 from oncekeeper.log.plugins import LogAddress, LogPlugin, ring_of
 from oncekeeper.log.port import TaskLog
@@ -35,11 +36,8 @@ class PostgresPlugin:
         return LogListener(self._log(address, create=True), memory)
 
     def nodes_at(self, address: LogAddress) -> list[str]:
-        log = self._log(address, create=False)
-        try:
+        with closing(self._log(address, create=False)) as log:
             return nodes_at(log)
-        finally:
-            log.close()
 
     def _log(self, address: LogAddress, create: bool) -> PostgresLog:
         return PostgresLog(

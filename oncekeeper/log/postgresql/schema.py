@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import msgspec
 import psycopg
 
 from oncekeeper.errors import LogUnusable
@@ -56,15 +55,10 @@ CREATE TABLE {schema}.delayed_counts (partition integer PRIMARY KEY, tasks bigin
 """
 
 
-class Meta(msgspec.Struct, frozen=True):
-    cluster_id: str
-    partitions: int
-
-
 def prepare(
     connection: Connection, address: PostgresAddress, create: bool, partitions: int, cluster_id: str
-) -> Meta:
-    """Creates the tables if there are none, all or none of them. Raises LogUnusable and psycopg.Error."""
+) -> None:
+    """Creates all tables in one transaction, or checks those that exist. Raises LogUnusable and psycopg.Error."""
     _check_server(connection, address)
     try:
         if not has_table(connection.raw, connection.schema, "meta"):
@@ -84,7 +78,15 @@ def prepare(
             f"{address}: format {meta.get('format')} is not the format {FORMAT} that this version reads: use the "
             "version of Oncekeeper that wrote it"
         )
-    return Meta(meta["cluster_id"], int(meta["partitions"]))
+    if cluster_id and meta["cluster_id"] not in ("", cluster_id):
+        raise LogUnusable(
+            f"{address}: belongs to cluster {meta['cluster_id']}, not to {cluster_id}: give "
+            "each cluster a schema of its own, by ?schema=NAME at the end of the URL"
+        )
+    if (found := int(meta["partitions"])) != partitions:
+        raise LogUnusable(
+            f"{address}: has partitions={found}, not {partitions}: the number is fixed when a log is made"
+        )
 
 
 def _check_server(connection: Connection, address: PostgresAddress) -> None:
@@ -109,15 +111,8 @@ def _create(connection: Connection, partitions: int, cluster_id: str) -> None:
         if not has_schema(connection.raw, connection.schema):
             connection.raw.execute(f"CREATE SCHEMA {schema}".encode())
         connection.raw.execute(_SCHEMA.format(schema=schema).encode())
-        connection.executemany(
-            "INSERT INTO meta VALUES (?, ?)",
-            [
-                ("format", str(FORMAT)),
-                ("cluster_id", cluster_id),
-                ("partitions", str(partitions)),
-                ("life", ""),
-            ],
-        )
+        meta = {"format": str(FORMAT), "cluster_id": cluster_id, "partitions": str(partitions), "life": ""}
+        connection.executemany("INSERT INTO meta VALUES (?, ?)", list(meta.items()))
         begin_life(connection)
         connection.executemany(
             "INSERT INTO partitions VALUES (?, 0, 0)", [(number,) for number in range(partitions)]

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby
-from typing import Any
 
 from oncekeeper.dedup.ids import Ids, TaskId, united
+from oncekeeper.log.delay_table import Ask
 from oncekeeper.message.envelope import BATCH_TASKS_MAX, TaskBatch, ids_in
 
 KEYS = 500  # how many keys one statement looks up
@@ -25,7 +25,7 @@ class FirstCopies:
 
     def __init__(
         self,
-        rows: Callable[[str, Sequence[object]], list[tuple[Any, ...]]],
+        rows: Ask,
         decode: Callable[[int, bytes], TaskBatch | None],
         parked: Callable[[bytes], TaskBatch | None],
     ) -> None:

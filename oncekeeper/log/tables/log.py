@@ -52,7 +52,7 @@ from oncekeeper.log.port import (
     Undecodable,
     page_length,
 )
-from oncekeeper.log.sealed_parking import open_parked, results_of, seal_parked, show_parked
+from oncekeeper.log.sealed_parking import lists_before, open_parked, results_of, seal_parked, show_parked
 from oncekeeper.log.sifting import Needles, Sifted, has_needles
 from oncekeeper.log.tables.delays import TableDelays
 from oncekeeper.log.tables.first_copies import KEYS, FirstCopies, has_repeats, without_copies
@@ -75,7 +75,8 @@ _SWAP_GENERATION = (
     "INSERT INTO meta VALUES ('generation', ?)"
     " ON CONFLICT (name) DO UPDATE SET value = excluded.value WHERE meta.value = ?"
 )
-_Piece = tuple[int, TaskBatch, int, bytes]  # a row to append: partition, batch, checksum, message
+Piece = tuple[int, TaskBatch, int, bytes]  # a row to append: partition, batch, checksum, message
+Bounds = Mapping[int, tuple[int, int]]  # by partition: its end and its committed position
 
 
 class TableLog:
@@ -105,7 +106,7 @@ class TableLog:
         """
         raise NotImplementedError
 
-    def _standing(self, database: Database, partitions: Iterable[int]) -> dict[int, tuple[int, int]]:
+    def _standing(self, database: Database, partitions: Iterable[int]) -> Bounds:
         """Returns end and committed position of at least these partitions. Both stay as they are until the end of
         the transaction."""
         raise NotImplementedError
@@ -179,7 +180,7 @@ class TableLog:
             known = self.known(batches)
             return self._put(database, self._new(pieces, known), standing), known
 
-    def _new(self, pieces: list[_Piece], known: Iterable[TaskId]) -> list[_Piece]:
+    def _new(self, pieces: list[Piece], known: Iterable[TaskId]) -> list[Piece]:
         """Leaves out the tasks with ``known`` keys, and all other second copies."""
         batches = [piece[1] for piece in pieces]
         stored = self._first_copies().sent_again(batches).union(known)
@@ -205,12 +206,12 @@ class TableLog:
             known = self._first_copies().of_keys(_keyed_ids(batches))
             return self._put(database, self._new(pieces, known), standing)
 
-    def _assigned(self, batches: Sequence[TaskBatch]) -> list[_Piece]:
+    def _assigned(self, batches: Sequence[TaskBatch]) -> list[Piece]:
         """Chooses the partitions. Also encodes everything before the lock is taken, so that other writers wait
         less."""
         return self._pieces(self._turns.rows(batches, self._clock_ms()))
 
-    def _to_lock(self, pieces: Sequence[_Piece]) -> set[int]:
+    def _to_lock(self, pieces: Sequence[Piece]) -> set[int]:
         """Returns the partitions to lock: those of these rows, and one more for each row that the log may have
         already. That one is computed from the row's first id, so all writers of the same task lock the same
         partition, wherever they store the task. The keys of a row with ``per`` belong to different partitions, so
@@ -225,12 +226,7 @@ class TableLog:
                 partitions.add(batch.ids.runs[0][0] % self._partitions)
         return partitions
 
-    def _put(
-        self,
-        database: Database,
-        pieces: Sequence[_Piece],
-        standing: Mapping[int, tuple[int, int]],
-    ) -> list[Appended]:
+    def _put(self, database: Database, pieces: Sequence[Piece], standing: Bounds) -> list[Appended]:
         """Inserts rows. Called inside of a transaction."""
         if not pieces:
             return []
@@ -269,7 +265,7 @@ class TableLog:
         standing = self._standing(database, {partition for partition, _ in batches})
         return self._put(database, self._pieces(batches), standing)
 
-    def _pieces(self, rows: Iterable[tuple[int, TaskBatch]]) -> list[_Piece]:
+    def _pieces(self, rows: Iterable[tuple[int, TaskBatch]]) -> list[Piece]:
         rows = list(rows)
         messages = self.ring.seal([encode_parts(batch) for _, batch in rows])
         return [
@@ -562,12 +558,7 @@ class TableLog:
             )
 
     def kept_lists(self, ids: Ids, before_ms: int = 0) -> list[TaskResult]:
-        found = self._find_stored(ids, f"place < 0 AND kind <> '{_RESULT}'")
-        return [
-            TaskResult(each.id, each.reason, each.message)
-            for each in found
-            if not 0 < before_ms <= each.at_ms
-        ]
+        return lists_before(self._find_stored(ids, f"place < 0 AND kind <> '{_RESULT}'"), before_ms)
 
     def drop_results(self, before_ms: int) -> None:
         """Deletes the results that were stored before this time."""

@@ -7,13 +7,13 @@ there.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any
 
 from oncekeeper.encryption.keyring import readable_part
 from oncekeeper.errors import InvalidTask
-from oncekeeper.log.delay_table import SHIFT, Database
+from oncekeeper.log.delay_table import SHIFT, Ask, Database
 from oncekeeper.message.rows import decode_ids
 
 ROWS = 200  # read, and deleted, in one transaction
@@ -32,11 +32,7 @@ _Row = tuple[int, int, int | None, int, int]
 
 
 class Retention:
-    def __init__(
-        self,
-        write: Callable[[], AbstractContextManager[Database]],
-        rows: Callable[[str, Sequence[object]], list[tuple[Any, ...]]],
-    ) -> None:
+    def __init__(self, write: Callable[[], AbstractContextManager[Database]], rows: Ask) -> None:
         self._write = write
         self._rows = rows
         self._next: dict[int, int] = {}  # where the next sweep of a partition begins
