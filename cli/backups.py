@@ -30,12 +30,8 @@ def create(backup: BackupArgument, dir: DirOption = None, json: JsonOption = Fal
     refuse_nodeless(cluster)
     log = load_config(cluster.config_path(cluster.here[0])).log
     elsewhere = "" if plugin_of(log).is_of_one_machine else log
-    _tell(
-        "created",
-        backups.create(cluster, backup.absolute(), lambda: _caught_up(cluster), elsewhere),
-        backup,
-        json,
-    )
+    made = backups.create(cluster, backup.absolute(), lambda: _caught_up(cluster), elsewhere)
+    _tell("created", made, backup, json)
 
 
 @backup_app.command("verify")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 import time
 from pathlib import Path
@@ -12,7 +13,7 @@ from typer import Argument, Option, Typer
 from oncekeeper.cli.access import environment
 from oncekeeper.cli.api import directory_of, named_or_above
 from oncekeeper.cli.console import running_link
-from oncekeeper.cli.foreground import run_foreground
+from oncekeeper.cli.foreground import Foreground
 from oncekeeper.cli.machines import files, init, invite, log_settings
 from oncekeeper.cli.options import (
     AppDirOption,
@@ -130,7 +131,7 @@ def up(
         if not is_held(cluster.node_lock(name)):
             refuse_taken_ports(cluster, name)
     if not detach:
-        return run_foreground(cluster, restart=restart, console=console, timeout_s=timeout, as_json=json)
+        return asyncio.run(Foreground(cluster, restart, console, json).run(timeout))
     if cluster.has_other_machines:
         start_detached(cluster, restart=restart, console=console, timeout_s=timeout, is_enough=has_started)
         report_running(cluster, json)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json as json_module
 import os
+import signal
 import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -16,12 +17,19 @@ from typer import Option
 from oncekeeper.cli.api import Api, connect, connect_directory, user_name
 from oncekeeper.cli.options import ClusterOption, JsonOption
 from oncekeeper.cli.output import DONE, BadUsage, CliError, note, print_json
+from oncekeeper.connection.discovery import find_cluster
+from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
+from oncekeeper.errors import LogUnusable
+from oncekeeper.log.plugins import ring_of
 from oncekeeper.node.cluster.addresses import is_loopback
+from oncekeeper.node.cluster.directory import CONSOLE_LOCK
+from oncekeeper.node.cluster.files import ClusterError, write_atomically
+from oncekeeper.node.cluster.locks import hold_lock, is_held, lock_holder
+from oncekeeper.node.cluster.spawning import die_with
 
 if TYPE_CHECKING:
     from oncekeeper.console.access import Person
     from oncekeeper.console.settings import Settings
-    from oncekeeper.encryption.keyring import KeyRing
 
 LOOPBACK = "127.0.0.1"
 POLL_S = 0.05
@@ -52,15 +60,8 @@ def console(
     If no console runs for this cluster, this command runs one, until Ctrl-C.
     """
     from oncekeeper.console.access import Person
-    from oncekeeper.node.cluster.directory import CONSOLE_LOCK
-    from oncekeeper.node.cluster.files import ClusterError
-    from oncekeeper.node.cluster.locks import hold_lock, is_held
 
     if supervisor:
-        import signal
-
-        from oncekeeper.node.cluster.spawning import die_with
-
         die_with(supervisor, signal.SIGTERM)
     api = connect(cluster)
     directory = api.directory
@@ -90,7 +91,8 @@ def console(
 
             def ready(at: str) -> None:
                 try:
-                    _write_place(directory, at)
+                    place = json_module.dumps({"url": at, "pid": os.getpid()})
+                    write_atomically(directory / "console.json", place + "\n")
                 except ClusterError as error:
                     if supervisor:
                         raise
@@ -135,16 +137,8 @@ def _run(api: Api, listen: str, url: str, settings: Settings, ready: Any) -> Non
     addresses, token, tls = api.way
     file, ring = _memory(api.directory)
     provider = SignInProvider(settings.sign_in, token) if settings.sign_in is not None else None
-    made = ConsoleServer(
-        NodeClient(addresses, token, tls),
-        Signer(token),
-        api.name,
-        url,
-        file,
-        provider,
-        settings.webhook,
-        ring,
-    )
+    nodes = NodeClient(addresses, token, tls)
+    made = ConsoleServer(nodes, Signer(token), api.name, url, file, provider, settings.webhook, ring)
     shown = f"[{host}]" if ":" in host else host
     try:
         asyncio.run(serve(made, host, ports, lambda port: ready(url or f"http://{shown}:{port}/")))
@@ -154,11 +148,6 @@ def _run(api: Api, listen: str, url: str, settings: Settings, ready: Any) -> Non
 
 def _memory(directory: Path | None) -> tuple[Path | None, KeyRing]:
     """Returns the file with what the console must remember, and the keys that encrypt it."""
-    from oncekeeper.connection.discovery import find_cluster
-    from oncekeeper.encryption.keyring import NO_KEYS
-    from oncekeeper.errors import LogUnusable
-    from oncekeeper.log.plugins import ring_of
-
     log = find_cluster(directory).log if directory is not None else None
     if directory is None or log is None:
         return None, NO_KEYS
@@ -194,12 +183,6 @@ def running_link(directory: Path) -> str:
 # --- where the console of a data directory listens ----------------------------------------------------------
 
 
-def _write_place(directory: Path, url: str) -> None:
-    from oncekeeper.node.cluster.files import write_atomically
-
-    write_atomically(directory / "console.json", json_module.dumps({"url": url, "pid": os.getpid()}) + "\n")
-
-
 def _read_place(directory: Path) -> dict[str, Any]:
     try:
         found = json_module.loads((directory / "console.json").read_text("utf-8"))
@@ -214,9 +197,6 @@ def _last_port(directory: Path | None) -> int | None:
 
 def running_url(directory: Path) -> str:
     """Returns the address of the console that runs for this directory. Waits if it has just been started."""
-    from oncekeeper.node.cluster.directory import CONSOLE_LOCK
-    from oncekeeper.node.cluster.locks import lock_holder
-
     deadline = time.monotonic() + START_S_MAX
     while True:
         place = _read_place(directory)

@@ -18,7 +18,7 @@ from typer import Argument, Option
 
 from oncekeeper.cli.api import Api, Unanswered, connect, directory_of, user_name
 from oncekeeper.cli.options import ClusterOption, DirOption, JsonOption, seconds
-from oncekeeper.cli.output import BadUsage, CliError, note, print_table, tell
+from oncekeeper.cli.output import BadUsage, CliError, note, print_json, print_table, tell
 from oncekeeper.connection.pem_files import read_pem
 from oncekeeper.encryption.private_files import exposure
 from oncekeeper.message.envelope import time_text
@@ -32,6 +32,7 @@ from oncekeeper.text.lists import items_in
 if TYPE_CHECKING:
     from oncekeeper.node.api import DeployedCode
 
+KEY_FILE = Path("deploy.key")
 POLL_S = 0.1
 CHECK_S = 100.0
 TROUBLE_S = 10.0
@@ -52,9 +53,7 @@ def deploy(
     shows: Annotated[
         bool, Option("--list", help="Only show what was deployed, and what runs where.")
     ] = False,
-    key: Annotated[Path, Option(help="Signs the code; see `oncekeeper certs deployer`.")] = Path(
-        "deploy.key"
-    ),
+    key: Annotated[Path, Option(help="Signs the code; see `oncekeeper certs deployer`.")] = KEY_FILE,
     timeout: Annotated[float, Option(parser=seconds, help="Time until all nodes must run the code.")] = 120.0,
     cluster: ClusterOption = None,
     json: JsonOption = False,
@@ -216,11 +215,8 @@ def _show(api: Api, as_json: bool) -> None:
         for each in _history(nodes)
     ]
     if as_json:
-        tell(
-            {"deployments": rows, "trouble": {node.node: node.trouble for node in nodes if node.trouble}},
-            True,
-            "",
-        )
+        trouble = {node.node: node.trouble for node in nodes if node.trouble}
+        print_json({"deployments": rows, "trouble": trouble})
         return
     print_table(
         ("number", "code", "by", "at", "runs on"),
@@ -253,9 +249,7 @@ def read_signing_key(path: Path) -> Ed25519PrivateKey:
 
 
 def deployer(
-    file: Annotated[Path, Argument(help="Where the private key goes. It must be on no node.")] = Path(
-        "deploy.key"
-    ),
+    file: Annotated[Path, Argument(help="Where the private key goes. It must be on no node.")] = KEY_FILE,
     json: JsonOption = False,
 ) -> None:
     """Create a key that signs code for `oncekeeper deploy`, and print its public key."""

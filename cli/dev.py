@@ -373,12 +373,8 @@ def show_logs(cluster: ClusterDirectory, show: Callable[[Line], None]) -> None:
 def is_of_interest(line: Line) -> bool:
     """Whether `dev` shows this line. It hides the node's own lines of level "info". Lines that name only a worker
     are shown: they have the output of the application's import, or of programs that tasks start."""
-    is_ours = str(line.get("logger")).startswith("oncekeeper.") and not line.keys() & {
-        "task",
-        "handler",
-        "worker",
-    }
-    return not is_ours or line.get("level") != "info"
+    is_ours = str(line.get("logger")).startswith("oncekeeper.")
+    return not is_ours or line.get("level") != "info" or bool(line.keys() & {"task", "handler", "worker"})
 
 
 class Outdated(Exception):

@@ -180,9 +180,3 @@ def _picture(rows: list[dict[str, Any]], counts: dict[str, int]) -> Any:
         f"{state_name(state)} {counts[state]:,}" for state in STATES if counts.get(state)
     )
     return table
-
-
-def run_foreground(
-    cluster: ClusterDirectory, *, restart: bool, console: bool, timeout_s: float, as_json: bool
-) -> int:
-    return asyncio.run(Foreground(cluster, restart, console, as_json).run(timeout_s))

@@ -134,25 +134,17 @@ def merged(files: Sequence[TailedLog]) -> Iterator[Line]:
 
 
 def printer(as_json: bool, *, names_nodes: bool) -> Callable[[Line], None]:
-    return print_raw if as_json else Printer(names_nodes).show
+    if as_json:
+        return print_json
+    from rich.text import Text
 
+    screen = console()
 
-def print_raw(line: Line) -> None:
-    print_json(line)
-
-
-class Printer:
-    def __init__(self, names_nodes: bool) -> None:
-        self._console = console()
-        self._names_nodes = names_nodes
-
-    def show(self, line: Line) -> None:
-        from rich.text import Text
-
+    def show(line: Line) -> None:
         text = Text()
         if at := local_time(str(line.get("time", ""))):
             text.append(f"{at} ", "dim")
-        if self._names_nodes and "node" in line:
+        if names_nodes and "node" in line:
             text.append(f"{line['node']} ", "dim")
         if "task" in line:
             # A log entry that could not be decoded has no handler.
@@ -161,7 +153,9 @@ class Printer:
         text.append(printable(str(line.get("message", ""))).replace("\n", "\n    "), colour)
         if trace := line.get("exception"):
             text.append("\n" + "\n".join(f"    {each}" for each in printable(str(trace)).splitlines()), "dim")
-        self._console.print(text, soft_wrap=True)
+        screen.print(text, soft_wrap=True)
+
+    return show
 
 
 def local_time(text: str) -> str:

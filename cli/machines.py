@@ -39,7 +39,8 @@ from oncekeeper.node.cluster.config import load_config, read_shared
 from oncekeeper.node.cluster.directory import ClusterDirectory, exists, open_cluster
 from oncekeeper.node.cluster.files import CertFiles
 from oncekeeper.node.cluster.free_ports import is_answered, is_this_machine
-from oncekeeper.node.cluster.supervisor import refuse_other_user
+from oncekeeper.node.cluster.locks import is_held
+from oncekeeper.node.cluster.supervisor import refuse_other_user, start_node
 from oncekeeper.text.words import counted
 
 node_app = Typer()
@@ -353,7 +354,7 @@ def _add(
     *,
     votes: bool = True,
 ) -> None:
-    from oncekeeper.cli.members import add_to_list, follow_list, has_caught_up, start_added, wait_for
+    from oncekeeper.cli.members import add_to_list, follow_list, has_caught_up, wait_for
     from oncekeeper.node.cluster.joining import never_joined
 
     refuse_other_user(open_cluster(directory))
@@ -368,7 +369,8 @@ def _add(
     _refuse_keyless(cluster)
     cluster, name = add_to_list(api, cluster, host, replaces, votes)
     if host is None:
-        start_added(cluster, name)
+        if not is_held(cluster.supervisor_lock):  # a supervisor starts the node by itself
+            start_node(cluster, name)
     elif name in never_joined(cluster):
         _invite(cluster, [name], port, wait_s, as_json)
     else:

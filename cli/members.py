@@ -22,9 +22,8 @@ from oncekeeper.node.cluster.directory import (
     open_cluster,
 )
 from oncekeeper.node.cluster.files import CertFiles
-from oncekeeper.node.cluster.locks import hold_lock, is_held
+from oncekeeper.node.cluster.locks import hold_lock
 from oncekeeper.node.cluster.roster import peers_of
-from oncekeeper.node.cluster.supervisor import start_node
 from oncekeeper.raft.members import Members
 from oncekeeper.text.text_files import read_text, toml_of
 
@@ -132,11 +131,6 @@ def add_to_list(
             if host is None and error.details.get("status") in REFUSED:
                 shutil.rmtree(cluster.node_dir(name), ignore_errors=True)
             raise
-
-
-def start_added(cluster: ClusterDirectory, node: str) -> None:
-    if not is_held(cluster.supervisor_lock):  # a supervisor starts the node by itself
-        start_node(cluster, node)
 
 
 def wait_for(

@@ -148,9 +148,8 @@ def _switch(verb: str, name: str, is_new: bool, cluster: str | None, json: bool)
     api = connect(cluster)
     known: list[str] = []
     with suppress(CliError):  # a pause may be urgent, and must not depend on this list
-        for local in (
-            () if is_new else (1, None)
-        ):  # ask the other nodes only if this one does not know the name
+        # Ask the other nodes only if this one does not know the name.
+        for local in () if is_new else (1, None):
             if name not in known:
                 rows = api.get("/v1/queues", local=local)["queues"]
                 known = [row["queue"] for row in rows if row.get("known", True) or row["paused"]]

@@ -166,7 +166,7 @@ def retry(
         raise BadUsage("give either ids, or --cause (and with it --dry-run)")
     if task_ids:
         return _change_each("retry", "may run again", task_ids, cluster, json)
-    return _change_by_cause("retry", "run again", "may run again", str(cause), dry_run, cluster, json)
+    return _change_by_cause("retry", str(cause), dry_run, cluster, json)
 
 
 @task_app.command("close")
@@ -184,20 +184,14 @@ def close(
         raise BadUsage("give either ids, or --cause (and with it --dry-run)")
     if task_ids:
         return _change_each("close", "is closed", task_ids, cluster, json, reason=reason)
-    return _change_by_cause("close", "be closed", "closed", str(cause), dry_run, cluster, json, reason=reason)
+    return _change_by_cause("close", str(cause), dry_run, cluster, json, reason=reason)
 
 
 def _change_by_cause(
-    verb: str,
-    would: str,
-    did: str,
-    cause: str,
-    dry_run: bool,
-    cluster: str | None,
-    json: bool,
-    **more: object,
+    verb: str, cause: str, dry_run: bool, cluster: str | None, json: bool, **more: object
 ) -> int:
     """Retries or closes all dead letters of a cause."""
+    would, did = ("run again", "may run again") if verb == "retry" else ("be closed", "closed")
     api = connect(cluster)
     ids = _dead_of(api, cause)
     if not ids and not json:

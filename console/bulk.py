@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 from urllib.parse import urlencode
 
 import msgspec
+from msgspec.json import encode
 
 from oncekeeper.console.node_client import Answer, NodeClient, error_of
 from oncekeeper.console.store import Activity, BulkJob, FoundTask, Store
@@ -135,7 +136,7 @@ class BulkJobs:
         ids = self._store.ids(job.id)[: min(job.handled, FOLLOWED_MAX)]
         counts: Counter[str] = Counter()
         for at in range(0, len(ids), PIECE):
-            answer = await self._nodes.ask("POST", "/v1/tasks/states", _pack({"ids": ids[at : at + PIECE]}))
+            answer = await self._nodes.ask("POST", "/v1/tasks/states", encode({"ids": ids[at : at + PIECE]}))
             if answer.status != 200:
                 return {}
             counts.update(msgspec.json.decode(answer.body, type=dict[str, dict[str, int]])["states"])
@@ -197,7 +198,7 @@ class BulkJobs:
             self._end(job, "done")
 
     async def _piece(self, job: BulkJob, ids: list[str]) -> None:
-        body = _pack({"ids": ids, "by": job.by, **({"reason": job.reason} if job.act == "close" else {})})
+        body = encode({"ids": ids, "by": job.by, **({"reason": job.reason} if job.act == "close" else {})})
         answer = await self._patiently(job, "POST", f"/v1/tasks/{job.act}", body)
         outcome = _read(answer, BulkOutcome)
         lost = LOST if answer.is_second or job.id in self._interrupted else ""
@@ -223,10 +224,6 @@ class BulkJobs:
                 raise Stopped
             job.trouble = f"{error_of(answer)}. It goes on when a node answers."
             await asyncio.sleep(AGAIN_S)
-
-
-def _pack(content: object) -> bytes:
-    return msgspec.json.encode(content)
 
 
 def _read(answer: Answer, kind: type[T]) -> T:

@@ -312,14 +312,8 @@ class ConsoleServer:
         return reply(self._me_of(request[PERSON]))
 
     def _me_of(self, person: Person) -> Me:
-        return Me(
-            person.name,
-            person.may_act,
-            person.is_admin,
-            self._name,
-            self._watcher.picture,
-            self._provider_name,
-        )
+        picture = self._watcher.picture
+        return Me(person.name, person.may_act, person.is_admin, self._name, picture, self._provider_name)
 
     async def _page(self, request: web.Request) -> web.Response:
         """Serves the page. For a person who is signed in, the page contains the answer of /v1/me, so it can show
@@ -345,18 +339,18 @@ class ConsoleServer:
     async def _act(self, request: web.Request) -> web.Response:
         if request.path == SUBMIT:
             request = request.clone(client_max_size=SUBMIT_BYTES_MAX)
-        body = await decode(request, dict[str, msgspec.Raw])
+        body: dict[str, Any] = await decode(request, dict[str, msgspec.Raw])
         name = request[PERSON].name
         if request.path == SUBMIT:
-            body["submitted_by"] = _raw(f"{name}, in the console")
+            body["submitted_by"] = f"{name}, in the console"
         else:
-            body["by"] = _raw(name)
+            body["by"] = name
         if request.path == SUBMIT or request.path.endswith("/fire"):
             # Get the id first, so that repeating the request at another node cannot submit a second task.
             ids = await self._nodes.ask("POST", "/v1/ids", b'{"count": 1}')
             if ids.status != 200:
                 return pass_on(ids)
-            body["id"] = _raw(str(msgspec.json.decode(ids.body)["start"]))
+            body["id"] = str(msgspec.json.decode(ids.body)["start"])
         answer = await self._nodes.ask("POST", request.rel_url.raw_path, msgspec.json.encode(body))
         if answer.status in (200, 409, 504):  # in all other cases, nothing can have happened
             self._store.add_activity(_activity_of(name, request.path, body, answer))
@@ -387,11 +381,7 @@ def _event(name: str, content: Any) -> bytes:
     return b"event: %s\ndata: %s\n\n" % (name.encode(), msgspec.json.encode(content))
 
 
-def _raw(text: str) -> msgspec.Raw:
-    return msgspec.Raw(msgspec.json.encode(text))
-
-
-def _activity_of(name: str, path: str, body: dict[str, msgspec.Raw], answer: Answer) -> Activity:
+def _activity_of(name: str, path: str, body: dict[str, Any], answer: Answer) -> Activity:
     """Returns what a person did, for the list of all acts.
 
     ``path``: /v1/KIND, /v1/KIND/ACT or /v1/KIND/NAME/ACT."""

@@ -11,7 +11,7 @@ import logging
 import time
 from collections import deque
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
 import msgspec
@@ -123,10 +123,8 @@ class Watcher:
             if self._open_pages:
                 await asyncio.sleep(POLL_S)
             else:
-                try:
+                with suppress(TimeoutError):
                     await asyncio.wait_for(self._asked.wait(), IDLE_POLL_S)
-                except TimeoutError:
-                    continue
 
     def _from_before(self, error: str) -> Picture:
         before = self.picture or Picture(at_ms=wall_ms())

@@ -1,13 +1,13 @@
 """Fires the periodic tasks that django-celery-beat keeps as rows, which people change while the nodes run.
 
     every 5 s: beat:look --a row is due--> beat:send, with a key --> apply_async
-                         --a row is due before the next look--> beat:look at that row, delayed until then
+                         --a row is due before the next poll--> beat:look at that row, delayed until then
 
 The package's own ``ModelEntry`` decides whether a row is due, so all columns mean what they mean under beat.
 
-Any number of looks may run at once, and each may die at any step. A look first submits ``beat:send``, with a key
-that is made of the row's last run. Only then does it write the new run into the row. So every look that finds the
-same last run submits the same key, which runs once.
+``beat:look`` polls the table. Any number of polls may run at once, and each may die at any step. A poll first
+submits ``beat:send``, with a key that is made of the row's last run. Only then does it write the new run into the
+row. So every poll that finds the same last run submits the same key, which runs once.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class BeatRows:
         self._read: tuple[object, float] = (None, -math.inf)
         """The table's last change when all rows were read, and when that was."""
         self._complained_s = -math.inf
-        # The next look does the work of one that has failed, or that has waited in a paused queue.
+        # The next poll does the work of one that has failed, or that has waited in a paused queue.
         self._look = app.task(
             name="beat:look",
             schedule=every(self._look_s),
@@ -106,7 +106,7 @@ class BeatRows:
                         due_s[model.pk] = self._fire_if_due(model)
                     except Exception as error:  # noqa: BLE001 - one wrong row must not stop the others
                         wrong.append(f"periodic task {model.name!r}: {type(error).__name__}: {error}")
-        except Exception as error:  # noqa: BLE001 - the database is away; the next look tries again
+        except Exception as error:  # noqa: BLE001 - the database is away; the next poll tries again
             wrong.append(f"the periodic tasks cannot be read: {type(error).__name__}: {error}")
         finally:
             close_old_connections()
@@ -114,7 +114,7 @@ class BeatRows:
             self._complain("\n".join(wrong))
 
     def _complain(self, text: str) -> None:
-        """Makes the look a dead letter, so that people see it, but not every five seconds."""
+        """Makes the poll a dead letter, so that people see it, but not every five seconds."""
         _log.error("%s", text)
         if time.monotonic() - self._complained_s >= COMPLAIN_S:
             self._complained_s = time.monotonic()
@@ -129,7 +129,7 @@ class BeatRows:
                 if not self._rows.filter(name=name, **columns).exists():
                     self._rows.update_or_create(name=name, defaults=columns)
                 self._unwritten.pop(name, None)
-            except Exception as error:  # noqa: BLE001 - the next look tries again
+            except Exception as error:  # noqa: BLE001 - the next poll tries again
                 wrong.append(f"beat_schedule[{name!r}] cannot be stored: {type(error).__name__}: {error}")
 
     def _due_soon(self) -> list[int]:
@@ -140,19 +140,19 @@ class BeatRows:
         return [row for row, due_s in list(self._due_s.items()) if due_s < now_s + self._look_s]
 
     def _fire_if_due(self, model: Any) -> float:
-        """Fires the row if it is due. Returns when it needs the next look."""
+        """Fires the row if it is due. Returns when it needs the next poll."""
         last_run_at = model.last_run_at  # ModelEntry replaces None
         entry = self._entry(model, app=self._celery)
         is_due, wait_s = entry.is_due()
         if is_due:
             self._fire(entry, last_run_at)
             if model.one_off:
-                wait_s = 0  # the look after its run disables it
+                wait_s = 0  # the poll after its run disables it
         elif not model.enabled:
             return math.inf
         due_s: float = time.time() + wait_s
         if wait_s < self._look_s:
-            # Rounded up, so that the looks of several processes have the same key, and none comes too early.
+            # Rounded up, so that the polls of several processes have the same key, and none comes too early.
             step = math.ceil(due_s * 50)
             due = datetime.fromtimestamp(step / 50, UTC)
             self._look.options(key=f"look {model.pk} {step}", due=due, submit_now=True).submit(model.pk)
@@ -164,7 +164,7 @@ class BeatRows:
         since = last_run_at or model.date_changed
         key = f"send {model.pk} {model.total_run_count} {since.isoformat()}"
         texts = (dumps(entry.args), dumps(entry.kwargs), dumps(entry.options))
-        with suppress(KeyConflict):  # another look has sent this run, and a person has changed the row since
+        with suppress(KeyConflict):  # another poll has sent this run, and a person has changed the row since
             self._send.options(key=key, submit_now=True).submit(entry.name, entry.task, *texts)
         self._rows.filter(
             pk=model.pk, enabled=True, last_run_at=last_run_at, total_run_count=model.total_run_count

@@ -73,9 +73,8 @@ def _join_by_saved_group(backend: Any, request: Any, sends: Sends, count: Callab
 
 
 def _are_ready(members: GroupResult) -> bool:
-    return all(
-        each.ready() for each in reversed(members.results)
-    )  # the last members are mostly the last to end
+    # The last members are mostly the last to end.
+    return all(each.ready() for each in reversed(members.results))
 
 
 def _unlock(backend: Any, request: Any, sends: Sends, members: GroupResult, name: str) -> None:

@@ -39,9 +39,8 @@ def on_doubt_of(runner: TaskRunner) -> Any:
         check = CeleryCheck(
             runner, lambda running, args, kwargs: given.took_effect(running, _by_name(task, args, kwargs))
         )
-        runner.ask = (
-            check.ask
-        )  # also for checks.sql: Celery's retry is a new task, which the mark does not stop
+        # Also for checks.sql: Celery's retry is a new task, which the mark does not stop.
+        runner.ask = check.ask
         check.verify = getattr(given, "verify", None)
         check.with_marks = getattr(given, "with_marks", None)
         check.prepare_marks = getattr(given, "prepare_marks", None)

@@ -20,7 +20,7 @@ from celery.exceptions import SoftTimeLimitExceeded, Terminated, TimeLimitExceed
 from oncekeeper.celery import revokes
 
 _TICK_S = 0.05
-_LOOK_S = 0.5  # between two looks for a revoke
+_LOOK_S = 0.5  # between two checks for a revoke
 _GRACE_S = 3.0  # how long a terminated task may take to end
 
 _log = logging.getLogger("oncekeeper.celery")
@@ -86,7 +86,7 @@ class Interrupter:
                 self._has_work.set()
                 try:
                     self._interrupt_if_due(task, time.monotonic())
-                except Exception as error:  # noqa: BLE001 - the next look tries again
+                except Exception as error:  # noqa: BLE001 - the next check tries again
                     _log.warning("it is not known whether a running task was revoked: %s", error)
 
     def _interrupt_if_due(self, task: Watched, now: float) -> None:

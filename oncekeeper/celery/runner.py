@@ -95,7 +95,7 @@ class TaskRunner:
         running = current_task()
         if running.after.ids and not running.after.failed and arguments.celery:
             return "not run: it was sent for the failure of a task that was executed after all"
-        with self._sending(arguments, running.id_text, running.attempt > 1) as sends:
+        with sending(self._app, self.task.backend, arguments, running.id_text, running.attempt > 1) as sends:
             try:
                 request = self.request(arguments, running.id_text, sends.is_repeated)
             except Exception as error:  # for example, accept_content does not allow the message
@@ -125,7 +125,7 @@ class TaskRunner:
 
     def finish(self, arguments: CeleryCall, task_id: str, result: object = None) -> None:
         """Does what follows the code of a task that has taken effect, and whose worker died."""
-        with self._sending(arguments, task_id, True) as sends:
+        with sending(self._app, self.task.backend, arguments, task_id, True) as sends:
             request = self.request(arguments, task_id)
             if self._is_revoked(request, revokes.TERMINATE, arguments.since):
                 request._announce_revoked("terminated", True, None, False)
@@ -133,15 +133,10 @@ class TaskRunner:
             self._trace(_Attempt(request, sends, self._stored_success(request) or (lambda: result)))
 
     def cancel(self, arguments: CeleryCall, task_id: str) -> None:
-        with self._sending(arguments, task_id, True):
+        with sending(self._app, self.task.backend, arguments, task_id, True):
             self.request(arguments, task_id)._announce_revoked("cancelled", False, None, False)
 
     # --- around the tracer ------------------------------------------------------------------------------------
-
-    def _sending(
-        self, arguments: CeleryCall, task_id: str, is_repeated: bool
-    ) -> AbstractContextManager[Sends]:
-        return sending(self._app, self.task.backend, arguments, task_id, is_repeated)
 
     def request(self, arguments: CeleryCall, task_id: str, is_redelivered: bool = False) -> Request:
         if self._usual is not None and not (arguments.args or arguments.kwargs or arguments.celery):

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from oncekeeper.conversion.pydantic_models import is_model, unchecked
-from oncekeeper.conversion.values import are_equal
+from oncekeeper.conversion.values import are_equal, parts_of
 from oncekeeper.errors import InvalidHandler
 
 POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
@@ -119,13 +119,7 @@ def _custom(kind: object) -> type | None:
     """Returns the first type that msgspec does not know. Looks into containers and unions, not into classes."""
     if isinstance(kind, msgspec.inspect.CustomType):
         return None if is_model(kind.cls) else kind.cls
-    parts: list[object] = []
-    for attribute in ("item_type", "key_type", "value_type", "type"):
-        parts.append(getattr(kind, attribute, None))
-    for attribute in ("item_types", "types"):
-        parts.extend(getattr(kind, attribute, ()))
-    found = (_custom(part) for part in parts if isinstance(part, msgspec.inspect.Type))
-    return next((custom for custom in found if custom), None)
+    return next(filter(None, map(_custom, parts_of(kind))), None)
 
 
 # --- defaults ---------------------------------------------------------------------------------------------------

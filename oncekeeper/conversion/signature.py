@@ -132,11 +132,9 @@ class Signature:
         return True
 
     def _stored_as(self, field: str) -> Any:
-        return (
-            Any
-            if field in self._tagged
-            else self._hints.get(field, msgspec.UnsetType if field in self._local else Any)
-        )
+        if field in self._tagged:
+            return Any
+        return self._hints.get(field, msgspec.UnsetType if field in self._local else Any)
 
     def _define(self) -> type[msgspec.Struct]:
         fields: list[tuple[str, Any, Any]] = []
@@ -363,11 +361,9 @@ class Signature:
         caller, positional = self._caller, self._positional
         if not self._is_fixed:
             given = self._arrive(body)
-            return (
-                caller.call(given, mark_of(body))
-                if caller.wrappers
-                else caller.call(caller.with_defaults(given))
-            )
+            if caller.wrappers:
+                return caller.call(given, mark_of(body))
+            return caller.call(caller.with_defaults(given))
         try:
             values = self._values(self._decode(body))
         except UNDECODABLE as error:

@@ -101,10 +101,15 @@ def kinds_in(kind: kinds.Type) -> Iterator[kinds.Type]:
             continue
         seen.add(id(each))
         yield each
-        parts = [getattr(each, name, None) for name in ("item_type", "key_type", "value_type", "type")]
-        parts += [*getattr(each, "item_types", ()), *getattr(each, "types", ())]
-        parts += [field.type for field in getattr(each, "fields", ())]
-        left += [part for part in parts if isinstance(part, kinds.Type)]
+        left += parts_of(each)
+        left += [field.type for field in getattr(each, "fields", ())]
+
+
+def parts_of(kind: object) -> list[kinds.Type]:
+    """Returns the kinds directly inside of a container or a union."""
+    parts = [getattr(kind, name, None) for name in ("item_type", "key_type", "value_type", "type")]
+    parts += [*getattr(kind, "item_types", ()), *getattr(kind, "types", ())]
+    return [part for part in parts if isinstance(part, kinds.Type)]
 
 
 def is_exact(kind: kinds.Type) -> bool:

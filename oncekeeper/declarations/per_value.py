@@ -110,9 +110,8 @@ def rule_for_bodies(declared: ValueRule, name: str, function: Callable[..., Any]
         hints = hints_of(name, function)
     else:
         function, call = called, call_text(called, declared.per)
-        with suppress(
-            InvalidHandler
-        ):  # Celery and Django need no hints, so these may be only for type checkers
+        # Celery and Django need no hints, so these may be only for type checkers.
+        with suppress(InvalidHandler):
             hints = hints_of(name, function)
     defaults: Mapping[str, object]
     if declared.per == ALL_ARGUMENTS:

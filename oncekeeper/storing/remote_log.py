@@ -133,14 +133,14 @@ class _NodesLog:
 
 
 class WorkersLog(_NodesLog):
-    """A log without marks, such as Kafka."""
+    """A log that cannot store tasks and a ReturnMark in one transaction, such as Kafka."""
 
     def check_large(self, batches: Sequence[TaskBatch]) -> None:
         self._read(calls.CheckTasks(_rows(batches)))
 
 
 class WorkersTableLog(_NodesLog):
-    """A log that has marks, and can look up keys."""
+    """A log that stores tasks and a ReturnMark in one transaction, and can look up keys."""
 
     def append_new(self, batches: Sequence[TaskBatch]) -> tuple[list[Appended], set[TaskId] | None]:
         """Returns None for the known tasks if they may be those that this very call has stored at another node."""

@@ -26,7 +26,7 @@ ANSWER_S: Final = 2.0
 PAUSE_S: Final = 1.0
 """The pause between two tries to connect."""
 ALONE_MAX: Final = 100
-"""After this many requests without company, the program writes by itself again."""
+"""After this many requests during which nobody else has submitted, the program writes by itself again."""
 _ANSWER_BYTES: Final = 4096
 
 
@@ -51,7 +51,7 @@ class WriterLink:
         return self._is_greeted or self._take_greeting(self._socket)
 
     def want(self) -> None:
-        """Notes that the program has company. Connects, if a node of this machine listens. Never waits."""
+        """Notes that others submit, too. Connects, if a node of this machine listens. Never waits."""
         self._alone = 0
         if self._socket is not None or time.monotonic() < self._connect_at:
             return

@@ -13,7 +13,7 @@ from unittest import mock
 
 import pytest
 
-from oncekeeper.cli.logs import Printer
+from oncekeeper.cli.logs import printer
 from oncekeeper.cli.program import run
 from oncekeeper.connection.discovery import find_cluster
 from oncekeeper.console.settings import BadSettings, read_settings
@@ -315,7 +315,7 @@ def test_text_of_users_cannot_steer_the_terminal_in_lists_and_logs(node, capsys,
     node.answers["GET /v1/attention"] = 200, {"needs": [need]}
     node.answers["GET /v1/tasks"] = 200, {"tasks": [row], "unreachable": []}
     if command == "logs":
-        Printer(names_nodes=False).show({"task": "1", "handler": text, "message": text, "exception": text})
+        printer(False, names_nodes=False)({"task": "1", "handler": text, "message": text, "exception": text})
     else:
         assert run(command.split()) == 0
     printed = "".join(capsys.readouterr())

@@ -11,7 +11,7 @@ import pytest
 
 from oncekeeper.cli import logs
 from oncekeeper.cli.dev import data_directory
-from oncekeeper.cli.logs import Printer, TailedLog, merged
+from oncekeeper.cli.logs import TailedLog, merged, printer
 from oncekeeper.cli.output import CliError
 from oncekeeper.node.cluster.directory import create, open_cluster
 
@@ -57,7 +57,7 @@ def test_only_the_end_of_a_large_file_is_read(tmp_path: Path, monkeypatch: pytes
 
 def test_brackets_and_errors_are_shown_as_they_are(capsys: pytest.CaptureFixture[str]) -> None:
     about = {"task": "7", "handler": "shop.mail", "level": "warning", "exception": "Traceback\nValueError"}
-    Printer(names_nodes=False).show({"message": "[red]is no colour[/red]", **about})
+    printer(False, names_nodes=False)({"message": "[red]is no colour[/red]", **about})
     assert capsys.readouterr().out == "shop.mail 7 [red]is no colour[/red]\n    Traceback\n    ValueError\n"
 
 
@@ -72,7 +72,7 @@ def test_dev_does_not_touch_the_data_of_a_cluster(tmp_path: Path) -> None:
 
 
 def test_a_line_about_a_task_without_a_handler_is_shown(capsys: pytest.CaptureFixture[str]) -> None:
-    Printer(names_nodes=False).show({"task": "k17", "message": "is dead"})
+    printer(False, names_nodes=False)({"task": "k17", "message": "is dead"})
     assert capsys.readouterr().out == "k17 is dead\n"
 
 
