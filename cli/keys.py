@@ -19,7 +19,7 @@ from oncekeeper.cli.options import DirOption, JsonOption
 from oncekeeper.cli.output import BadUsage, CliError, note, print_json, print_table, tell
 from oncekeeper.encryption.key_source import KEY_BYTES, PLAIN, Source, id_of_key, ring_text
 from oncekeeper.encryption.keyring import keys_in
-from oncekeeper.log.plugins import open_permit, source_of
+from oncekeeper.log.plugins import open_place, source_of
 from oncekeeper.node.cluster.config import load_config
 from oncekeeper.node.cluster.containers import open_here
 from oncekeeper.node.cluster.directory import ClusterDirectory, refuse_nodeless
@@ -195,7 +195,7 @@ def _needed(cluster: ClusterDirectory, nodes: dict[str, dict[str, Any]]) -> dict
 
 def _heads(cluster: ClusterDirectory) -> Iterator[tuple[str, Iterator[bytes]]]:
     config = load_config(cluster.config_path(cluster.here[0]))
-    with closing(open_permit(msgspec.structs.replace(config.log_place, index_dir=None))) as log:
+    with closing(open_place(msgspec.structs.replace(config.log_place, index_dir=None))) as log:
         yield "the task log", log.heads()
     for name in cluster.here:
         if (path := cluster.node_dir(name) / "history.db").exists():

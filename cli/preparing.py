@@ -16,7 +16,7 @@ from oncekeeper.cli.changed_code import keep_loaded
 from oncekeeper.cli.output import BadUsage, CliError, note
 from oncekeeper.encryption.key_source import Source
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.plugins import open_permit
+from oncekeeper.log.plugins import open_place
 from oncekeeper.node.cluster.bundles import deployed_code, read_public_keys
 from oncekeeper.node.cluster.config import check_app, check_history, load_config, refuse_shown_password
 from oncekeeper.node.cluster.directory import (
@@ -223,7 +223,7 @@ def open_log(cluster: ClusterDirectory) -> None:
     """Makes the task log, or checks the one that is there,
     so that the user sees errors at once and not in a node's log."""
     place = load_config(cluster.config_path(cluster.here[0])).log_place
-    open_permit(msgspec.structs.replace(place, index_dir=None), create=True).close()
+    open_place(msgspec.structs.replace(place, index_dir=None), create=True).close()
 
 
 def open_history(url: str, cluster: ClusterDirectory) -> None:

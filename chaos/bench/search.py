@@ -16,7 +16,7 @@ from oncekeeper.chaos.bench.measure import BenchPlan, BenchRow, median, rounded
 from oncekeeper.chaos.bench.nodes import BenchNodes, running_nodes
 from oncekeeper.cli.output import CliError
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.log.plugins import open_permit
+from oncekeeper.log.plugins import open_place
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.cluster.config import load_config
@@ -41,7 +41,7 @@ def search(plan: BenchPlan, cluster: ClusterDirectory) -> Iterator[BenchRow]:
 def fill(cluster: ClusterDirectory, count: int, is_single: bool) -> None:
     """Replaces the tasks in the log."""
     place = load_config(cluster.config_path(cluster.here[0])).log_place
-    with closing(open_permit(msgspec.structs.replace(place, index_dir=None), create=False)) as log:
+    with closing(open_place(msgspec.structs.replace(place, index_dir=None), create=False)) as log:
         log.retain(0, wall_ms() + 1)
         first, size = FIRST_ORDER[is_single], 1 if is_single else AT_ONCE
         for start in range(first, first + count, AT_ONCE):

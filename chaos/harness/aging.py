@@ -14,7 +14,7 @@ from dataclasses import dataclass
 import msgspec
 
 from oncekeeper.dedup.ids import KEY_BYTES, Ids, TaskId, ids_of, keyed_id
-from oncekeeper.log.plugins import open_permit
+from oncekeeper.log.plugins import open_place
 from oncekeeper.log.port import ParkedTask
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import wall_ms
@@ -129,7 +129,7 @@ def age_cluster(cluster: ClusterDirectory, age: Age) -> AgingLedger:
         journal, snapshots = open_store(store, cluster.cluster_id, has_peers=False)
         journal.close()  # the node drops its entries, as after a snapshot from a leader
         snapshots.write(ledger.applied_index, term, ledger.freeze())()
-    with closing(open_permit(msgspec.structs.replace(config.log_place, index_dir=None), create=False)) as log:
+    with closing(open_place(msgspec.structs.replace(config.log_place, index_dir=None), create=False)) as log:
         for at in range(0, len(dead), _AT_ONCE):
             log.park([_letter(*each) for each in dead[at : at + _AT_ONCE]])
     return ledger

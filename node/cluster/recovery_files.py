@@ -18,7 +18,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.plugins import LogAddress, open_permit, plugin_of
+from oncekeeper.log.plugins import LogAddress, open_place, plugin_of
 from oncekeeper.log.port import LogMissing, UnknownAppend, Unsent
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.cluster.addresses import Address, check_hosts
@@ -83,7 +83,7 @@ def _working_nodes(target: LogAddress) -> list[str]:
     """Returns addresses of nodes that still work with the log. Writes a question into the log, which such nodes
     answer. The server's list of connections is less exact: it has machines that have vanished, and lacks those
     behind a pooler."""
-    with suppress(LogMissing), closing(open_permit(target)) as log:
+    with suppress(LogMissing), closing(open_place(target)) as log:
         if (record := log.generation()) is not None:
             asked = log.put_generation(replace(record, asked=record.asked + 1)).asked
             until = time.monotonic() + ANSWER_S

@@ -164,6 +164,6 @@ def refuse_plain(plugin: LogPlugin, address: LogAddress) -> None:
         raise ValueError(f"encryption_keys: log={scheme!r} cannot encrypt tasks: use another log, or no keys")
 
 
-def open_permit(address: LogAddress, *, create: bool = False) -> TaskLog:
+def open_place(address: LogAddress, *, create: bool = False) -> TaskLog:
     """Opens the log of a cluster. Raises LogUnusable."""
     return plugin_of(address.url).open(address, create=create)

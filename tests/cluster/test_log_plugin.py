@@ -7,7 +7,7 @@ import pytest
 
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.embedded.file import log_path
-from oncekeeper.log.plugins import LogAddress, open_permit
+from oncekeeper.log.plugins import LogAddress, open_place
 from oncekeeper.node.cluster.settings import ConfigError, check_log
 from tests.support.real_cluster import RealCluster
 
@@ -52,7 +52,7 @@ def test_a_node_runs_plain_delayed_and_dependent_tasks_from_a_plugins_log(tmp_pa
 )
 def test_a_missing_part_is_named_when_the_log_is_opened(tmp_path, url, said):
     with pytest.raises(LogUnusable, match=said):
-        open_permit(LogAddress(url=url, directory=tmp_path), create=True)
+        open_place(LogAddress(url=url, directory=tmp_path), create=True)
 
 
 def test_a_plugin_that_does_not_encrypt_is_refused_in_a_cluster_with_keys(tmp_path):

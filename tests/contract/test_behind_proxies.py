@@ -19,7 +19,7 @@ from oncekeeper.connection import api_client
 from oncekeeper.connection.discovery import Cluster, tls_context
 from oncekeeper.connection.proxies import unused_proxy
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.log.plugins import LogAddress, open_permit
+from oncekeeper.log.plugins import LogAddress, open_place
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.agent.agent import NotWelcome
 from oncekeeper.node.agent.dialer import Dialer
@@ -43,7 +43,7 @@ BODIES = tuple(json.dumps(each).encode() for each in ORDERS)
 def node(tmp_path, monkeypatch):
     monkeypatch.setattr(remote_log, "QUICK_S", 60.0)  # a call that is repeated would be counted twice
     place = LogAddress(url="embedded", directory=tmp_path, partitions=3)
-    with log_node(tmp_path, open_permit(place, create=True)) as made:
+    with log_node(tmp_path, open_place(place, create=True)) as made:
         made.apply(AllocateIds(1000))
         yield made
 

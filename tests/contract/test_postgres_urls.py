@@ -10,7 +10,7 @@ import psycopg
 import pytest
 
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.plugins import LogAddress, open_permit
+from oncekeeper.log.plugins import LogAddress, open_place
 from oncekeeper.node.cluster.settings import check_history
 from oncekeeper.node.history.model import HistoryAway
 from oncekeeper.node.history.postgres import HistoryDatabase, open_history
@@ -44,7 +44,7 @@ def ports() -> Iterator[dict[str, int]]:
 )
 def test_one_url_serves_log_history_and_outbox(form: str, ports: dict[str, int], tmp_path: Path) -> None:
     url = form.format(**ports)
-    with closing(open_permit(LogAddress(url=url, directory=tmp_path, partitions=1), create=True)) as log:
+    with closing(open_place(LogAddress(url=url, directory=tmp_path, partitions=1), create=True)) as log:
         log.append([run(1, 3)])
         assert log.ends() == {0: 3}
     check_history(url)
@@ -70,7 +70,7 @@ def test_a_schema_that_would_hide_the_tables_of_the_application_is_refused(
         r"would hide them\. Choose another name, such as \?schema=oncekeeper_shop",
     )
     with pytest.raises(LogUnusable, match=advice):
-        open_permit(LogAddress(url=url, directory=tmp_path), create=True)
+        open_place(LogAddress(url=url, directory=tmp_path), create=True)
     with pytest.raises(HistoryAway, match=advice):
         open_history(url, "c1")
     with psycopg.connect(plain) as application:
@@ -81,6 +81,6 @@ def test_a_user_of_our_own_name_may_have_the_default_schema(ports: dict[str, int
     with psycopg.connect(f"postgresql://postgres@127.0.0.1:{ports['port']}/postgres") as admin:
         admin.execute("CREATE ROLE oncekeeper LOGIN; CREATE SCHEMA oncekeeper AUTHORIZATION oncekeeper")
     url = f"postgresql://oncekeeper@127.0.0.1:{ports['port']}/postgres"
-    with closing(open_permit(LogAddress(url=url, directory=tmp_path, partitions=1), create=True)) as log:
+    with closing(open_place(LogAddress(url=url, directory=tmp_path, partitions=1), create=True)) as log:
         assert log.ends() == {0: 0}
     open_history(url, "c1").close()

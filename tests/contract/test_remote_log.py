@@ -24,7 +24,7 @@ from oncekeeper.log.children import child_of
 from oncekeeper.log.finding import handlers_of
 from oncekeeper.log.generation import RESTORE_MARK
 from oncekeeper.log.memory import MemoryLog
-from oncekeeper.log.plugins import LogAddress, open_permit
+from oncekeeper.log.plugins import LogAddress, open_place
 from oncekeeper.log.port import ParkedTask, TaskResult, TooLarge, UnknownAppend, Unsent
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.rows import encode_batch
@@ -67,7 +67,7 @@ def on_each_log(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[LogN
     elif request.param == "encrypted":
         keys = f"file:{write_keys(tmp_path / 'keys', os.urandom(32).hex())}"
     place = LogAddress(url=url, directory=tmp_path, partitions=3, encryption_keys=keys)
-    with log_node(tmp_path, open_permit(place, create=True)) as made:
+    with log_node(tmp_path, open_place(place, create=True)) as made:
         made.apply(AllocateIds(10_000))
         yield made
     if keys:
