@@ -41,9 +41,6 @@ class NetworkFaults:
     def between(self, one: str, other: str) -> Proxy:
         return self.proxies[max(one, other), min(one, other)]
 
-    def stream(self, sender: str, receiver: str) -> str:
-        return UP if sender > receiver else DOWN
-
     # --- faults -----------------------------------------------------------------------------------------------
 
     def cut(self, name: str, pairs: Iterable[tuple[str, str]]) -> Fault:
@@ -57,7 +54,7 @@ class NetworkFaults:
 
         def strike() -> None:
             for sender, receiver in ways:
-                stream = self.stream(sender, receiver)
+                stream = UP if sender > receiver else DOWN
                 self.between(sender, receiver).add(f"cut-{stream}", "timeout", stream, {"timeout": 0})
 
         return self._fault(name, ways, strike)

@@ -64,11 +64,7 @@ def _allowed(life: TaskLife, policy: str) -> tuple[int, int]:
     # a policy or a person closed the task, without looking for its effect
     told = executed and life.by not in ("", "testimony", "check")
     least = 1 if executed and not told else 0
-    most = 1 + life.revivals
-    if policy == "check":
-        most = 1
-    else:
-        most += _permitted(life, policy)
+    most = 1 if policy == "check" else 1 + life.revivals + _permitted(life, policy)
     if life.state is LifeStage.NEW:
         most = 0
     elif life.state is LifeStage.CANCELLED:

@@ -132,8 +132,7 @@ class Run:
 
 def play(scenario: Scenario, plan: ScenarioPlan, logs: Path) -> Run:
     """Plays a scenario once. If it fails, the nodes' logs are copied to ``logs``."""
-    run = Run(scenario, plan.seed)
-    run.skipped = scenario.needs()
+    run = Run(scenario, plan.seed, skipped=scenario.needs())
     if run.skipped:
         return run
     began = time.monotonic()

@@ -21,7 +21,7 @@ import json
 import os
 import shutil
 import sqlite3
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from importlib.metadata import version
 from pathlib import Path
 from typing import Final
@@ -89,7 +89,8 @@ def create(cluster: ClusterDirectory, target: Path, caught_up: Callable[[], str]
     try:
         target.mkdir(mode=0o700, parents=True, exist_ok=True)
         last_entry = _copy(cluster, target, caught_up, has_log=not log)
-        files = {str(path.relative_to(target)): _digest(path) for path in _files(target)}
+        paths = filter(Path.is_file, sorted(target.rglob("*")))
+        files = {str(path.relative_to(target)): _digest(path) for path in paths}
         made_ms = wall_ms()
         others = tuple(node for node in cluster.peers if node not in cluster.here)
         made = Backup(
@@ -238,10 +239,6 @@ def unpack(source: Path, made: Backup, directory: Path, ran_until_ms: int, host:
 def _refuse_content(directory: Path) -> None:
     if directory.exists() and not (directory.is_dir() and not any(directory.iterdir())):
         raise ClusterError(f"{directory}: is not empty; name a new or empty directory")
-
-
-def _files(folder: Path) -> Iterator[Path]:
-    return (path for path in sorted(folder.rglob("*")) if path.is_file())
 
 
 def _digest(path: Path) -> tuple[int, str]:

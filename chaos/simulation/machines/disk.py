@@ -108,11 +108,8 @@ def _survivors(pending: list[Change], rng: random.Random) -> list[Change]:
     share = rng.random()
     kept: list[Change] = []
     for change in pending:
-        if isinstance(change, Truncate):
-            if rng.random() < share:
-                kept.append(change)
-            continue
-        kept += [piece for piece in _sectors(change) if rng.random() < share]
+        pieces = [change] if isinstance(change, Truncate) else _sectors(change)
+        kept += [piece for piece in pieces if rng.random() < share]
     return kept
 
 

@@ -226,9 +226,7 @@ class SimulatedTransport:
 
     def has_room(self, name: str) -> bool:
         peer = self.peers.get(name)
-        if peer is None or peer.connection is None:
-            return False
-        return self.node_id not in peer.connection.full
+        return peer is not None and peer.connection is not None and self.node_id not in peer.connection.full
 
 
 class Network:

@@ -351,9 +351,6 @@ class SimulatedWorkerProcess:
         if self._worker is not None:
             self._worker.die(-9)
 
-    def rss_bytes(self) -> int:
-        return 0
-
 
 class SimulatedEvidence:
     """Replaces WorkJournals in node/system.py. node/pools/evidence.py, which judges the journals, is the real

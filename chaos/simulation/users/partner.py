@@ -73,15 +73,12 @@ class Partner(SimulatedUser):
 
     async def guard(self) -> None:
         world = self.clients.world
-        while world.scheduler.now < world.healed_s or any(each not in self._hourly for each in self._open()):
+        while world.scheduler.now < world.healed_s or set(world.open_tasks()) - self._hourly.keys():
             await asyncio.sleep(LOOK_S)
         await self._check_why()
         await self._check_attention()
         world.limits.lift(f"handler:{HOURLY}")
         await self.clients.propose_until_answered(c.PutLimit(f"handler:{HOURLY}", Limit(by="client")))
-
-    def _open(self) -> list[TaskId]:
-        return self.clients.world.open_tasks()
 
     async def _check_attention(self) -> None:
         """Tasks that wait for a rate are not stuck, so ``attention`` must not show them."""
@@ -97,7 +94,7 @@ class Partner(SimulatedUser):
         """Waits until ``why`` names the hourly rate for each of its tasks that is still open. If that never
         happens, the run ends with open tasks."""
         judge = self.clients.world.judge
-        while waiting := [each for each in self._open() if each in self._hourly]:
+        while waiting := [each for each in self.clients.world.open_tasks() if each in self._hourly]:
             told = [
                 limit_in_the_way(process.node.ledger, self._hourly[each], HOURLY)
                 for process in self.clients.world.processes.values()
