@@ -69,7 +69,7 @@ def wait_for(path: str) -> None:
 
 
 class Outbox:
-    def look(self) -> None: ...
+    def survey(self) -> None: ...
 
     def serve(self, client: object) -> None:
         with open(Path(__file__).with_name("movers"), "a") as file:

@@ -154,7 +154,7 @@ def test_tasks_between_those_of_other_handlers_are_noted_in_bounded_memory(
     work(world, 60)
     assert len(world.effects) == 102
     for partition in world.nodes["n1"].coordinator._state.partitions._owned.values():
-        assert sum(len(line.ranges) for line in partition.left.lines.values()) <= 4
+        assert sum(len(each.ranges) for each in partition.left.streams.values()) <= 4
         assert len(partition.offsets._starts) <= 8
     lift(world)
     settle_all(world)

@@ -11,6 +11,7 @@ import random
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
+from datetime import UTC, datetime
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -27,6 +28,7 @@ from oncekeeper.node.views.cluster.status import cluster_status
 from oncekeeper.node.views.counts import census
 from oncekeeper.node.views.counts.demand import count_demand
 from oncekeeper.node.views.counts.queues import list_queues
+from oncekeeper.node.views.graph import related_tasks
 from oncekeeper.node.views.graph.graph import graph_of
 from oncekeeper.node.views.graph.related_tasks import RelatedTasks
 from oncekeeper.node.views.graph.tree import tree_of
@@ -39,7 +41,7 @@ from oncekeeper.node.views.task.results import wait_until_ended
 from oncekeeper.node.views.task.state import Reason, ShownState
 from oncekeeper.node.views.task.task_facts import Facts
 from oncekeeper.text.words import state_name
-from tests.support.http_node import FakeNode
+from tests.support.http_node import NOW_MS, FakeNode
 from tests.support.searches import tries
 
 app = App("views", retries=0)
@@ -148,9 +150,11 @@ class Scene:
 @pytest.fixture
 def scene(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Scene]:
     node = FakeNode(tmp_path)
-    with InMemoryCluster(nodes=2, partitions=3) as cluster, closing(node.records):
+    start = datetime.fromtimestamp(NOW_MS / 1000, UTC)  # the history would prune older rows, in its own time
+    with InMemoryCluster(nodes=2, partitions=3, start=start) as cluster, closing(node.records):
         monkeypatch.setattr(times, "time", SimpleNamespace(time_ns=lambda: cluster.wall_ms * 1_000_000))
-        monkeypatch.setattr(dependencies, "BRIEF_S", 3600)
+        for module in census, dependencies, related_tasks:  # they give up after some time
+            monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=float))
         cluster.use(app)
         yield Scene(cluster, node)
 

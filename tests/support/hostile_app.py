@@ -42,7 +42,7 @@ def run(name: str, do: str) -> Any:
 def threaded(name: str, do: str = "") -> Any:
     if do == "waits":
         catch(name)
-        wait_for_file(f"released/{name}")
+        wait_for_file(HOME / "released" / name)  # a neighbour may clear the environment
     return run(name, do)
 
 

@@ -114,7 +114,7 @@ def everything(log: TaskLog) -> dict[int, list[Fetched]]:
 
 
 def test_a_new_log_has_its_partitions_and_no_task(log: TaskLog) -> None:
-    assert isinstance(log, TaskLog)
+    assert {name for name in dir(TaskLog) if name[0] != "_"} <= set(dir(log))
     assert (log.partitions, log.ends(), log.committed()) == (
         4,
         dict.fromkeys(range(4), 0),
