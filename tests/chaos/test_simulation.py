@@ -25,6 +25,7 @@ from oncekeeper.chaos.simulation.runner import find_plant, run_one
 from oncekeeper.chaos.simulation.simulated_cluster import SimulatedCluster, run_seed
 from oncekeeper.chaos.simulation.world import LONG_PAUSE, RunOptions
 from oncekeeper.cli.program import run
+from oncekeeper.context import running_task
 from oncekeeper.dedup.ids import ids_of
 from oncekeeper.log.port import Unsent
 from oncekeeper.log.tables.log import TableLog
@@ -260,6 +261,7 @@ def test_nothing_of_the_real_machine_decides_what_happens_in_a_run():
     assert [report.violations for report in reports] == [[], []]  # a violation ends a run early
     assert {function: call for function, call in calls.items() if function not in HARMLESS} == {}
     assert "log.embedded.log._query" in calls  # the calls are seen
+    assert running_task() is None, "later submits of this process would have a simulated parent"
 
 
 @contextlib.contextmanager

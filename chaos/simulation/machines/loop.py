@@ -106,7 +106,7 @@ class Scheduler:
     def run(self, until: float) -> None:
         """Runs all events before ``until``, or until an event deletes all others."""
         self._is_cleared = False
-        self._run(until)
+        contextvars.copy_context().run(self._run, until)  # simulated workers leave their current task set
         if self._error is not None:
             raise self._error
 
