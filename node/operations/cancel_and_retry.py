@@ -35,7 +35,7 @@ from oncekeeper.dedup.ids import TaskId, id_text, ids_of
 from oncekeeper.errors import InvalidTask, LogUnusable
 from oncekeeper.letters import ON_CANCELLED
 from oncekeeper.log.delay_port import LogPosition, has_order
-from oncekeeper.log.locating import stored_positions
+from oncekeeper.log.locating import stored_positions, valid_copy
 from oncekeeper.log.port import ParkedTask, ScannedLog, TaskLog, UnknownAppend, Unsent
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import wall_ms
@@ -392,8 +392,10 @@ def _park(
                 return decode_task(task.message), None
             except InvalidTask as error:
                 unusable = str(error)
-    places = log.find(task_id)
-    batch = places[-1].batch if places else None if unusable else passed().get(task_id)
+    copies = [each.batch for each in log.find(task_id)]
+    if not isinstance(log, ScannedLog):
+        copies = copies[-1:]  # an earlier task with this key was forgotten
+    batch = valid_copy(copies) if copies else None if unusable else passed().get(task_id)
     if batch is not None:
         copy = ParkedTask("dead", task_id, encode_task(batch), BROUGHT_BACK, wall_ms())
         log.park([copy])

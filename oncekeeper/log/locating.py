@@ -91,6 +91,12 @@ def message_of(task_id: TaskId, log: TaskLog, *, scan: bool = True) -> TaskBatch
     return next((entry.batch for entry in log.find(task_id)), None)
 
 
+def valid_copy(copies: Sequence[TaskBatch]) -> TaskBatch:
+    """Chooses among the records of a task in a log that stores every submit of a key. Later submits may have other
+    arguments or options, and do not count. But a copy that was enqueued when it became due replaces the first."""
+    return next((batch for batch in reversed(copies) if batch.then == ENQUEUED), copies[0])
+
+
 def spare_copies(copies: Mapping[tuple[int, int], TaskId], log: TaskLog) -> set[tuple[int, int]]:
     """Takes tasks by their partitions and offsets, and returns those at which another copy of the task is the
     current one. It does not scan."""

@@ -52,6 +52,7 @@ from oncekeeper.log.kafka.sizes import (
 )
 from oncekeeper.log.kafka.topic_rules import Demands, Topic
 from oncekeeper.log.kafka.topics import Topics, claim
+from oncekeeper.log.locating import valid_copy
 from oncekeeper.log.partitioning import Turns, partition_of_key
 from oncekeeper.log.port import (
     Appended,
@@ -455,7 +456,9 @@ class KafkaLog:
         }
         wanted, until = set(ids), time.monotonic() + FIND_S
         for some, _ in self._search(wanted, starts):
-            found |= {next(iter(each.batch.ids)): each.batch for each in some}
+            for each in some:
+                (task_id,) = each.batch.ids
+                found[task_id] = valid_copy([found.get(task_id, each.batch), each.batch])
             if len(found) == len(wanted) or time.monotonic() > until:
                 break
         return found
