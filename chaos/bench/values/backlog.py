@@ -27,7 +27,8 @@ def backlog(plan: BenchPlan, nodes: BenchNodes, count: int) -> BenchRow:
     first, queue = effects(), f"/v1/queues/{values_app.BACKLOG_QUEUE}"
     nodes.api.act(f"{queue}/pause")
     values_app.waiting.submit_many((number, number) for number in range(first, first + count))
-    eventually("the nodes have read all tasks", nodes.have_read_all, READ_S_MAX, 0.5)
+    if not plan.is_kafka:  # there, a paused queue is not read
+        eventually("the nodes have read all tasks", nodes.have_read_all, READ_S_MAX, 0.5)
     paused_mb = peak_mb()
     times = [time.perf_counter()]
     nodes.api.act(f"{queue}/resume")
