@@ -184,6 +184,7 @@ class World:
 
         # Settings of the run's nodes, drawn from the seed.
         self.late_ms = self.random.choice(LATE_MS)
+        self.deploys_rules = False  # such a deploy restarts all nodes and workers
         self.judge = Judge(self.scheduler, self.log, self.late_ms, self.happened, self.lease_left_ms)
         self.network = Network(self.scheduler, self.machines, on_wire=seed % 8 == 1)
         self.links = Links(self.scheduler, partial(self.happened, "packet"))

@@ -22,6 +22,7 @@ def deploy_rules(world: World, agents: SimulatedAgents, seed: int) -> None:
     change = draw.choice(("adds", "removes", "relaxes", *[""] * 6))
     if not change or world.options.long_lives:
         return
+    world.deploys_rules = True
     judged = {name: rule.text for name, rule in world.rules.items()}
     if change == "relaxes":
         other = {name: _stricter(rule).text for name, rule in world.rules.items()}

@@ -99,7 +99,9 @@ class AimedAtWorkers(AimedAtEvidence):
     def _node_of_workers_dies(self, until: float) -> Healer:
         """Kills a node while a worker runs a long task. Without other faults no worker may suffer from that."""
         world = self.world
-        is_alone = len(self.names) == 1 and not (world.upgrades or world.options.members)
+        is_alone = len(self.names) == 1 and not (
+            world.upgrades or world.deploys_rules or world.options.members
+        )
         world.judge.expected_workers.leases_must_last = is_alone and len(world.names) > 2
 
         def strike(worker: AgentProcess) -> None:
