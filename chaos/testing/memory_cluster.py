@@ -211,7 +211,7 @@ class InMemoryCluster:
         lapse.
 
         Schedules fire during that time. But the clock does not move on just for a schedule, because the call would
-        then never end.
+        then never end. It stops after 60 days, for example if a unique task waits behind one that is in doubt.
         """
         self._run_until(lambda: False, self.now_ms + IDLE_MS_MAX)
 
