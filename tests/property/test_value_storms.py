@@ -22,8 +22,8 @@ PLANTS = {
     )
 } | {
     "carried-rule-ignored": edit(Lanes, "rule_of", "if carried:", "if False:"),
-    "old-rule-kept": edit(ValueHolders, "poll", "self._new_rule(place)", "None"),
-    "holder-not-sought": edit(ValueHolders, "poll", "self._seek(place, now_ms)", "pass"),
+    "old-rule-kept": edit(ValueHolders, "poll", "self._new_rule(permit)", "None"),
+    "holder-not-sought": edit(ValueHolders, "poll", "self._seek(permit, now_ms)", "pass"),
 }
 
 

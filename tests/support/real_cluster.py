@@ -290,7 +290,7 @@ class RealCluster(NodeProcesses):
         wanted = tuple(
             checker
             for checker in checkers.ALL
-            if not (open_suspects and checker is checkers.each_acknowledged_task_ends_once)
+            if not (open_suspects and checker is checkers.tasks.each_acknowledged_task_ends_once)
         )
         wrong = checkers.violations(history, wanted)
         assert not wrong, self._report(wrong)
