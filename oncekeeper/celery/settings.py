@@ -1,5 +1,8 @@
 """What becomes of each of Celery's settings, task options and signals. None is ignored in silence.
 
+`celery worker` is Celery's own, so only what asks something of the broker matters to it: ``check_worker`` applies
+the tables that end in BY_BROKER. Where Oncekeeper's processes host the tasks, ``check`` applies all tables:
+
     WORKS       Celery's own code or this adapter does what the setting says
     HARMLESS    it tunes something that does not exist here, and no task behaves differently without it
     WARNED      it has no effect, and a person may miss that; each node logs a warning when it starts
@@ -30,7 +33,7 @@ WORKS: Final = {
         mongodb_* redis_* s3_* result_accept_content result_backend_* result_cache_max result_chord_*
         result_compression result_expires result_extended result_failure_expires result_serializer""",
     "the sender": """
-        broker_url broker_host broker_write_url broker_pool_limit broker_pool_acquire_timeout enable_utc timezone
+        broker_url broker_host broker_pool_limit broker_pool_acquire_timeout enable_utc timezone
         security_* task_always_eager task_annotations task_compression task_create_missing_queues
         task_default_exchange task_default_priority task_default_queue task_default_routing_key
         task_eager_propagates task_inherit_parent_priority task_publish_retry task_publish_retry_policy
@@ -123,22 +126,24 @@ def _has_broker_rules(queues: Any) -> bool:
     return False
 
 
-_NO_EVENTS = SettingRule("no events are sent, so Flower shows nothing; use `oncekeeper console`")
+_NO_EVENTS = SettingRule("no events are sent, so Flower shows nothing; use `celery worker`")
 _BY_MEMORY = SettingRule(
     "a node replaces a process when it grows too large; see the node's setting memory_bytes_max"
 )
 _NO_REQUEUE = SettingRule(
     "a task that exceeds its time limit becomes a dead letter", lambda value: value is False
 )
-_TO_A_QUEUE = "use direct or topic exchanges; every task runs on one node"
-_NO_WORKER = "it is a part of Celery's worker, which does not run; remove it"
+_TO_A_QUEUE = "use direct or topic exchanges; every task runs on one worker"
+_NO_WORKER = "it is a part of Celery's worker; use `celery worker`, or remove it"
 
-WARNED: Final = {
-    "task_acks_on_failure_or_timeout": _NO_REQUEUE,
-    "task_acks_on_timeout": _NO_REQUEUE,
+WARNED_BY_BROKER: Final = {
     "task_queues": SettingRule(
         "a queue has no expiry, greatest length or dead letter exchange", _has_broker_rules
     ),
+}
+WARNED: Final = WARNED_BY_BROKER | {
+    "task_acks_on_failure_or_timeout": _NO_REQUEUE,
+    "task_acks_on_timeout": _NO_REQUEUE,
     "task_send_sent_event": _NO_EVENTS,
     "worker_max_memory_per_child": _BY_MEMORY,
     "worker_max_tasks_per_child": _BY_MEMORY,
@@ -149,12 +154,17 @@ WARNED: Final = {
     "worker_send_task_events": _NO_EVENTS,
 }
 
-REFUSED: Final = {
+REFUSED_BY_BROKER: Final = {
     "broker_read_url": SettingRule(
-        f"nodes read only from {SCHEME}; remove it", lambda value: value and not str(value).startswith(SCHEME)
+        f"workers read only from {SCHEME}; remove it",
+        lambda value: value and not str(value).startswith(SCHEME),
     ),
     "broker_transport": SettingRule(
         "it overrides broker_url; remove it", lambda value: value not in (None, "oncekeeper")
+    ),
+    "broker_write_url": SettingRule(
+        f"what follows a task is stored together with its end, so it must go to {SCHEME}; remove it",
+        lambda value: value and not str(value).startswith(SCHEME),
     ),
     "result_backend": SettingRule(
         "rpc:// sends results through the broker; use a backend that stores them, such as a database or Redis",
@@ -164,6 +174,8 @@ REFUSED: Final = {
     "task_default_exchange_type": SettingRule(_TO_A_QUEUE, _is_broadcast),
     "task_protocol": SettingRule("remove it; Celery's default is 2", lambda value: int(value) != 2),
     "task_queues": SettingRule(_TO_A_QUEUE, _has_broadcast),
+}
+REFUSED: Final = REFUSED_BY_BROKER | {
     "worker_agent": SettingRule(_NO_WORKER),
     "worker_autoscaler": SettingRule(
         _NO_WORKER, lambda value: _name(value) != _name(DEFAULTS["worker_autoscaler"])
@@ -175,7 +187,7 @@ REFUSED: Final = {
         "name a queue in the node's setting `queues`, and send the tasks to that queue"
     ),
     "worker_max_tasks_per_child": SettingRule(
-        "a process runs many tasks; let a task that needs a new process start one", lambda value: value == 1
+        "a process runs many tasks; use `celery worker`", lambda value: value == 1
     ),
     "worker_pool": SettingRule(
         "use 'prefork' or 'threads'",
@@ -197,7 +209,7 @@ WARNED_OPTIONS: Final = {"acks_on_failure_or_timeout": _NO_REQUEUE, "acks_on_tim
 _ON_THREADS: Final = {"soft_time_limit": SettingRule("as in Celery, it needs worker_pool='prefork'")}
 REFUSED_OPTIONS: Final = {
     "Strategy": SettingRule(
-        "nodes hand each message to its task at once; use Celery's own",
+        "each message must start one task, so that its end can be recorded; use Celery's own",
         lambda value: symbol_by_name(value) is not symbol_by_name(Task.Strategy),
     )
 }
@@ -223,20 +235,17 @@ def is_known(setting: str) -> bool:
     return any(fnmatchcase(setting, pattern) for pattern in patterns)
 
 
+def check_worker(celery: Celery) -> list[str]:
+    """Returns the warnings for `celery worker`. Raises ApplicationError, which names all that is refused."""
+    _refuse(celery, REFUSED_BY_BROKER)
+    return list(_settings(celery.conf, WARNED_BY_BROKER, "has no effect"))
+
+
 def check(celery: Celery) -> list[str]:
-    """Returns the warnings for the application. Raises ApplicationError, which names all that is refused."""
+    """The same for an application whose tasks run in Oncekeeper's own processes."""
     conf = celery.conf
-    refused = [
-        *_settings(conf, REFUSED, "is not supported"),
-        *_options(celery, REFUSED_OPTIONS, "is not supported"),
-    ]
-    refused += sorted(
-        f"the bootstep {_name(step)} is not supported: move its work to the signal worker_process_init"
-        for steps in celery.steps.values()
-        for step in steps
-    )
-    if refused:
-        raise ApplicationError("\n".join(refused))
+    steps = sorted(_name(step) for steps in celery.steps.values() for step in steps)
+    _refuse(celery, REFUSED, *(f"the bootstep {each} is not supported: {_NO_WORKER}" for each in steps))
     unknown = [name for name in DEFAULTS if conf.get(name) != DEFAULTS[name] and not is_known(name)]
     return [
         *_settings(conf, WARNED, "has no effect"),
@@ -245,6 +254,16 @@ def check(celery: Celery) -> list[str]:
         *_receivers(),
         *(f"{name} may have no effect: it is newer than this release of Oncekeeper" for name in unknown),
     ]
+
+
+def _refuse(celery: Celery, rules: Mapping[str, SettingRule], *others: str) -> None:
+    verdict = "is not supported"
+    if refused := [
+        *_settings(celery.conf, rules, verdict),
+        *_options(celery, REFUSED_OPTIONS, verdict),
+        *others,
+    ]:
+        raise ApplicationError("\n".join(refused))
 
 
 def _settings(conf: Any, rules: Mapping[str, SettingRule], verdict: str) -> Iterator[str]:

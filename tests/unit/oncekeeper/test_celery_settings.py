@@ -77,7 +77,7 @@ def test_the_settings_of_an_ordinary_django_project_start_and_what_they_lose_is_
     celery.config_from_object(written, namespace="CELERY")
     assert settings.check(celery) == [
         "this value of task_send_sent_event has no effect: no events are sent, so Flower shows nothing; use "
-        "`oncekeeper console`",
+        "`celery worker`",
         "this value of worker_max_tasks_per_child has no effect: a node replaces a process when it grows too "
         "large; see the node's setting memory_bytes_max",
     ]
@@ -86,6 +86,7 @@ def test_the_settings_of_an_ordinary_django_project_start_and_what_they_lose_is_
 REFUSED = {
     "broker_read_url": "redis://:secret@localhost",
     "broker_transport": "redis",
+    "broker_write_url": "redis://:secret@localhost",
     "result_backend": "rpc://",
     "task_create_missing_queue_exchange_type": "fanout",
     "task_default_exchange_type": "headers",
@@ -124,6 +125,15 @@ def test_one_error_names_all_refused_settings_and_shows_no_password() -> None:
 
 def test_each_setting_without_effect_is_warned_of() -> None:
     assert named(settings.check(celery_with(**WARNED))) == list(settings.WARNED)
+
+
+def test_celerys_own_worker_is_told_only_of_what_the_broker_lacks() -> None:
+    with pytest.raises(ApplicationError) as raised:
+        settings.check_worker(celery_with(**REFUSED))
+    assert named(str(raised.value).splitlines()) == [
+        each for each in REFUSED if not each.startswith("worker_")
+    ]
+    assert named(settings.check_worker(celery_with(**WARNED))) == ["task_queues"]
 
 
 def test_a_soft_time_limit_is_warned_of_only_on_threads() -> None:
