@@ -102,9 +102,9 @@ postgres-tests: $(STAMP) get-pgbouncer ## PostgreSQL 12 and 18, fetched once; th
 	done; \
 	ONCEKEEPER_TESTS_AS_GUEST=1 $(BIN)/python -m pytest -q $(SIDE_BY_SIDE) -m "" $(ON_POSTGRES)
 
-.PHONY: celery-canvas
-celery-canvas: $(STAMP) get-celery-source get-redis ## Celery's own tests of chains and chords, on its worker and on our nodes
-	$(BIN)/python -m tests.celery_canvas both
+.PHONY: celery-tests
+celery-tests: $(STAMP) get-celery-source get-redis ## Celery's own integration tests, on Redis and on Oncekeeper
+	$(BIN)/python -m tests.celery_integration
 
 smoke: $(STAMP) get-toxiproxy ## the short set of the fault suite on real nodes, and the tests of its checkers
 	$(BIN)/python -m pytest -q $(SIDE_BY_SIDE) -m "" tests/chaos/test_scenarios_smoke.py tests/chaos/test_checkers.py

@@ -1,1 +1,0 @@
-"""Runs Celery's own integration tests of its canvas on our nodes: `make celery-canvas`."""

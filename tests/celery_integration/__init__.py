@@ -1,0 +1,1 @@
+"""Runs Celery's own integration tests on Redis and on Oncekeeper: `make celery-tests`."""

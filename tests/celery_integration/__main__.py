@@ -1,0 +1,112 @@
+"""Runs Celery's integration tests. Fails if one passes only on Redis, unless the manual names it with the reason.
+
+    redis        Celery's worker, with Redis as its broker
+    oncekeeper   the same, with oncekeeper://
+    hosted       only the tests of the canvas, whose tasks run on a node
+
+Redis always has the results. The outcomes are kept, so one side can run again alone. The tests mostly wait, so they
+run in several parts at once, each with its own Redis and its own node.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import re
+import subprocess
+import sys
+import tempfile
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+from oncekeeper.node.cluster.directory import create
+from tests.support.places import ALONE, place_settings
+from tests.support.programs import ROOT, run_program, tool
+from tests.support.redis_server import redis_server
+
+SIDES = {"redis": "t/integration", "oncekeeper": "t/integration", "hosted": "t/integration/test_canvas.py"}
+REPORTS = ROOT / "build" / "celery-tests"
+PLUGINS = "celery.contrib.pytest tests.celery_integration.plugin no:cacheprovider no:django no:oncekeeper"
+
+
+def prepare(side: str, source: str, undo: ExitStack) -> dict[str, str]:
+    """Starts what one part needs, and returns its environment."""
+    port = undo.enter_context(redis_server())
+    data = Path(undo.enter_context(tempfile.TemporaryDirectory()), "data")
+    env = os.environ | {
+        "REDIS_HOST": "127.0.0.1",
+        "REDIS_PORT": str(port),
+        "TEST_BACKEND": f"redis://127.0.0.1:{port}",
+        "TEST_BROKER": f"redis://127.0.0.1:{port}" if side == "redis" else "oncekeeper://",
+        "ONCEKEEPER_CLUSTER": str(data),
+        "ONCE_TEST_SIDE": side,
+        "ONCE_TEST_OUTCOMES": str(REPORTS / f"{side}.jsonl"),
+        "PATH": os.pathsep.join((str(Path(sys.executable).parent), os.environ["PATH"])),
+        "PYTHONPATH": os.pathsep.join((source, str(ROOT))),
+    }
+    if side != "redis":
+        place = place_settings("application:app", is_remote=side != "hosted")
+        create(data, nodes=1, app_dir=Path(__file__).parent, settings=ALONE, **place)
+        cluster = [sys.executable, "-m", "oncekeeper", "cluster"]
+        run_program([*cluster, "up", "--detach"], env=env)
+        undo.callback(run_program, [*cluster, "down", "--timeout", "10"], env=env)
+    return env
+
+
+def run(side: str, tests: Sequence[str], parts: int) -> None:
+    source = tool("get-celery-source")
+    command = [sys.executable, "-m", "pytest", "-v", "--tb=short", "--timeout=300", *tests]
+    command += (f"-p{each}" for each in PLUGINS.split())
+    with ExitStack() as undo:
+        for part, env in enumerate([prepare(side, source, undo) for _ in range(parts)]):
+            output = undo.enter_context((REPORTS / f"{side}{part}.txt").open("w"))
+            env["ONCE_TEST_PART"] = f"{part}/{parts}"
+            undo.enter_context(subprocess.Popen(command, env=env, cwd=source, stdout=output, stderr=output))
+
+
+def outcomes(side: str) -> dict[str, str]:
+    return dict(map(json.loads, (REPORTS / f"{side}.jsonl").read_text().splitlines()))
+
+
+def missed(side: str) -> list[str]:
+    """Returns the tests that have passed on Redis but not on this side, and that the manual does not excuse."""
+    page = (ROOT / "docs/reference/celery.md").read_text()
+    way = "hosted" if side == "hosted" else "`celery worker`"
+    excused = set(re.findall(r"`(test_[\w.]+)`", " ".join(re.findall(rf"(?m)^\| {way} \|.*", page))))
+    found = outcomes(side)
+    wanted = [
+        name for name, each in outcomes("redis").items() if each == "passed" and name.startswith(SIDES[side])
+    ]
+    assert wanted, "no test has passed on Redis"
+    return [
+        name
+        for name in wanted
+        if found.get(name) != "passed" and excused.isdisjoint(re.split(r"[/:\[]", name))
+    ]
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("--side", action="append", choices=SIDES)
+    parser.add_argument("--missed", action="store_true", help="only the tests that the last run has missed")
+    parser.add_argument("--parts", type=int, default=5)
+    given = parser.parse_args()
+    REPORTS.mkdir(parents=True, exist_ok=True)
+    print(f"This takes some minutes. The output of the tests goes to {REPORTS}", flush=True)
+    for side in (sides := given.side or SIDES):
+        if not given.missed:
+            (REPORTS / f"{side}.jsonl").write_text("")
+            run(side, [SIDES[side]], given.parts)
+        elif tests := missed(side):
+            run(side, tests, min(given.parts, len(tests)))
+        print(
+            f"{side}: {dict(Counter(outcomes(side).values()))}", *missed(side), sep="\n  MISSED ", flush=True
+        )
+    return int(any(map(missed, sides)))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

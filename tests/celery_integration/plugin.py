@@ -1,0 +1,30 @@
+"""A plugin for pytest. It chooses the tests of one part, and writes down how each has ended."""
+
+import json
+import os
+from contextlib import nullcontext
+
+from celery.contrib.testing import worker
+
+NOT_RUN = ("test_run_worker", "test_on_failure_returns_fast_with_unreachable_backend")
+"""They do not use the broker under test, and connect to a fixed host or port that is not the test's own."""
+_outcomes = set()
+
+if os.environ["ONCE_TEST_SIDE"] == "hosted":
+    worker.start_worker = lambda *_, **__: nullcontext()
+
+
+def pytest_collection_modifyitems(items):
+    part, parts = map(int, os.environ["ONCE_TEST_PART"].split("/"))
+    items[:] = [each for each in items if each.name not in NOT_RUN][part::parts]
+
+
+def pytest_runtest_logreport(report):
+    _outcomes.add(report.outcome)  # of its set-up, its subtests, its call and its teardown
+
+
+def pytest_runtest_logfinish(nodeid):
+    worst = min(_outcomes, key=("failed", "skipped", "passed").index)
+    _outcomes.clear()
+    with open(os.environ["ONCE_TEST_OUTCOMES"], "a") as file:
+        file.write(json.dumps([nodeid, worst]) + "\n")
