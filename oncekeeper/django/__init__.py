@@ -21,4 +21,20 @@ if not TYPE_CHECKING:  # a type checker that saw __getattr__ would accept any na
     def __getattr__(name: str) -> object:
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return getattr(import_module(f"{__name__}.project"), name)
+        return getattr(_project(), name)
+
+
+def _project() -> object:
+    import django
+    from django.apps import apps
+    from django.core.exceptions import AppRegistryNotReady
+
+    try:
+        return import_module(f"{__name__}.project")
+    except AppRegistryNotReady:
+        # The App loads the backends of the databases, and one has imported a model. Only this is a reason to
+        # start Django here, because its models may import the module that is asking for ``task``.
+        if apps.loading:
+            raise
+    django.setup()
+    return import_module(f"{__name__}.project")

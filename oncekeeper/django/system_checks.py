@@ -56,13 +56,8 @@ def _of_databases(given: ProjectSettings) -> Iterator[Any]:
                 hint='Turn it on, or leave the database out of ONCEKEEPER["DATABASES"].',
                 id="oncekeeper.E004",
             )
-        connection = connections[alias]
-        if connection.vendor == "sqlite" and connection.is_in_memory_db() and not is_testing():
-            yield checks.Warning(
-                f"The database {alias!r} is in memory, so no node can read its outbox.",
-                hint="Use a file, except in tests.",
-                id="oncekeeper.W002",
-            )
+        if connections[alias].vendor == "sqlite" and not is_testing():
+            yield from _of_sqlite(connections[alias])
     for alias in connections:
         if (size := pool_size(alias)) is not None and size <= given.threads:
             yield checks.Warning(
@@ -71,6 +66,24 @@ def _of_databases(given: ProjectSettings) -> Iterator[Any]:
                 hint='Raise the pool\'s max_size, or lower ONCEKEEPER["THREADS"].',
                 id="oncekeeper.W003",
             )
+
+
+def _of_sqlite(connection: Any) -> Iterator[Any]:
+    mode = connection.settings_dict["OPTIONS"].get("transaction_mode") or "DEFERRED"
+    if connection.is_in_memory_db():
+        yield checks.Warning(
+            f"The database {connection.alias!r} is in memory, so no node can read its outbox.",
+            hint="Use a file, except in tests.",
+            id="oncekeeper.W002",
+        )
+    elif mode.upper() == "DEFERRED":
+        # SQLite does not let a transaction that has read wait for another writer, whatever its timeout is.
+        yield checks.Warning(
+            f"Nodes and tasks write to the database {connection.alias!r}, too. A transaction that reads and then "
+            'writes at that moment fails with "database is locked".',
+            hint='Add "transaction_mode": "IMMEDIATE" to its OPTIONS. Then transactions wait for each other.',
+            id="oncekeeper.W005",
+        )
 
 
 def check_connections(databases: Sequence[str] | None = None, **_: Any) -> list[Any]:

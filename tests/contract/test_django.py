@@ -11,6 +11,7 @@ import pytest
 import sqlalchemy as sa
 
 from oncekeeper import App, CurrentTask, checks
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.cli.preparing import open_log
 from oncekeeper.node.cluster.directory import create
 from tests.support.django_project import DjangoProject, new_postgres, sqlite_in
@@ -202,6 +203,7 @@ FILE = {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}
                 ({"ONCEKEEPER": {"DATABASES": []}}, "checks.django needs the database 'default' to be"),
                 ({"DATABASES": {"default": FILE | {"AUTOCOMMIT": False}}}, "(oncekeeper.E004)"),
                 ({"DATABASES": {"default": FILE | {"NAME": ":memory:"}}}, "(oncekeeper.W002)"),
+                ({"DATABASES": {"default": FILE}}, "(oncekeeper.W005)"),
                 ({"DATABASES": {"default": POOLED}, "ONCEKEEPER": {"THREADS": 8}}, "(oncekeeper.W003)"),
             ]
         ),
@@ -210,6 +212,47 @@ FILE = {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}
 def test_a_set_up_that_would_fail_is_reported(tmp_path: Path, settings: dict[str, Any], said: str) -> None:
     project = DjangoProject.of_site(tmp_path, **settings)
     assert said in project.manage("check", "--fail-level", "WARNING", expect=1)
+
+
+VISITS = """
+import time
+from django.db import transaction
+from shop.models import Effect
+from shop.tasks import notify
+for _ in range(100):
+    with transaction.atomic():
+        Effect.objects.count()
+        time.sleep(0.01)
+        notify.submit("visit")
+    time.sleep(0.02)
+"""
+
+
+@NIGHTLY
+def test_views_on_sqlite_work_beside_a_node_if_check_has_no_warning(tmp_path: Path) -> None:
+    options = {"OPTIONS": {"transaction_mode": "IMMEDIATE"}}
+    project = DjangoProject.of_site(tmp_path, sqlite_in(tmp_path) | options)
+    project.manage("check", "--fail-level", "WARNING")
+    project.manage("migrate")
+    with project.nodes():
+        project.script(VISITS)
+        eventually("all have run", lambda: project.query("SELECT count(*) FROM shop_effect") == [(100,)])
+
+
+@NIGHTLY
+def test_the_backend_of_a_database_may_import_a_model(tmp_path: Path) -> None:
+    project = DjangoProject.of_site(tmp_path, sqlite_in(tmp_path) | {"ENGINE": "shop"})
+    project.append("mysite/settings.py", "INSTALLED_APPS += ['django.contrib.contenttypes']\n")
+    project.append(
+        "shop/base.py",
+        "from django.db.backends.sqlite3.base import DatabaseWrapper\n"
+        "from django.contrib.contenttypes.models import ContentType\n",
+    )
+    load = "import oncekeeper; print(*oncekeeper.load_app('oncekeeper.django:app').handlers)"
+    assert (
+        "django.shop.tasks.notify"
+        in project.python("-c", load, DJANGO_SETTINGS_MODULE="mysite.settings").split()
+    )
 
 
 @NIGHTLY
