@@ -26,6 +26,7 @@ from oncekeeper.cli.options import (
 )
 from oncekeeper.cli.output import DONE, BadUsage, CliError, note, print_json, tell
 from oncekeeper.cli.preparing import (
+    app_named,
     as_named,
     check_application,
     check_keys,
@@ -173,7 +174,7 @@ def files(
     given = log_settings(log, partitions, kafka_properties, encryption_keys=keys and check_keys(keys))
     if coordinate_only:
         given = {**given, "coordinate_only": True}
-    cluster = write_files(directory_of(dir), hosts, app or "", given, service or ())
+    cluster = write_files(directory_of(dir), hosts, app_named(app or "", None)[0], given, service or ())
     text = f"{cluster.dir} has the files of {', '.join(cluster.peers)}. Keep ca.key out of the containers."
     tell({"dir": str(cluster.dir), "nodes": list(cluster.peers)}, json, text)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import os
 import sys
+from importlib.util import find_spec
 
 from oncekeeper.app import App
 from oncekeeper.errors import ApplicationError, OncekeeperError
@@ -30,18 +31,14 @@ def load_app(target: str, app_dir: str | os.PathLike[str] | None = None) -> App:
         if sys.path[:1] != [directory]:
             sys.path.insert(0, directory)
     try:
-        module = importlib.import_module(module_name)
+        module, found = _find(module_name, attribute)
     except (Exception, SystemExit) as error:
         # The user's module may raise anything at import. The node must report it, and not start.
         place = f" (from {os.path.abspath(app_dir)})" if app_dir is not None else ""
         raise ApplicationError(
             f"app={target!r}: importing {module_name}{place} failed: {type(error).__name__}: {error}"
         ) from error
-    found: object = module
-    for name in attribute.split("."):
-        found = getattr(found, name, None)
-    celery = sys.modules.get("celery")
-    if celery is not None and isinstance(found, celery.Celery):
+    if _is_celery(found):
         found = _of_celery(found, target)
     if not isinstance(found, App):
         apps = [name for name, value in vars(module).items() if isinstance(value, App)]
@@ -60,6 +57,40 @@ def load_app(target: str, app_dir: str | os.PathLike[str] | None = None) -> App:
     except ApplicationError as error:
         raise ApplicationError(f"app={target!r}: {error}") from None
     return found
+
+
+def _find(module_name: str, attribute: str) -> tuple[object, object]:
+    """Returns the module, and what it has under that name, or None.
+
+    Commands add ":app" to a name without a colon. So "NAME:app" also means whatever `celery -A NAME` finds."""
+    try:
+        module = importlib.import_module(module_name)
+    except ModuleNotFoundError as error:  # the last part may be an attribute
+        if attribute == "app" and error.name == module_name and (celery := _as_celery_finds(module_name)):
+            return None, celery
+        raise
+    found: object = module
+    for name in attribute.split("."):
+        found = getattr(found, name, None)
+    if attribute == "app" and not isinstance(found, App) and not _is_celery(found):
+        return module, _as_celery_finds(module_name) or found
+    return module, found
+
+
+def _as_celery_finds(name: str) -> object:
+    if hasattr(sys.modules.get(name), "__path__") and find_spec(f"{name}.celery"):
+        importlib.import_module(f"{name}.celery")  # Celery would hide its errors
+    if "celery" not in sys.modules:
+        return None
+    try:
+        found = importlib.import_module("celery.app.utils").find_app(name, imp=importlib.import_module)
+    except (AttributeError, ImportError):  # the caller reports that it has found nothing
+        return None
+    return found if _is_celery(found) else None
+
+
+def _is_celery(found: object) -> bool:
+    return isinstance(found, getattr(sys.modules.get("celery"), "Celery", ()))
 
 
 def _of_celery(celery: object, target: str) -> App:

@@ -39,9 +39,9 @@ def app_of(celery: Celery) -> App:
     clients.served[url] = app
     runners: dict[str, TaskRunner] = {}
     wrong = []
-    for task in celery.tasks.values():
+    for known_as, task in celery.tasks.items():  # a task may also be registered under a former name
         try:
-            name, runner = _declare(app, worker, TaskRunner(app, worker, task))
+            name, runner = _declare(app, worker, TaskRunner(app, worker, task), name=fit(known_as))
             runners[name] = runner
         except InvalidHandler as error:
             wrong.append(str(error))

@@ -9,6 +9,7 @@ merged only if its sender says that nothing waits for it.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from functools import lru_cache
 from typing import Any, NamedTuple
@@ -57,7 +58,7 @@ def value_options(task: Any) -> ValueOptions:
     options |= _given(task, "concurrency", "rate")
     if "per" in options and task.rate_limit and "rate" in options:
         raise InvalidHandler(
-            f"{handler_of(task.name)}: with per, rate and rate_limit mean the same: leave one of them out"
+            f"{handler_of(task.name)}: with per, rate and rate_limit limit the same: leave one of them out"
         )
     if "per" in options and task.rate_limit and (limit := rate_of(task)):
         options["rate"] = limit
@@ -77,11 +78,14 @@ def calling(task: Any, handler: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def rate_of(task: Any) -> str | None:
-    """Returns the task's ``rate_limit`` as a handler's ``rate``."""
+    """Returns the task's ``rate_limit`` as a handler's ``rate``.
+
+    Celery spreads the starts evenly, and a ``rate`` allows all starts of its window at once. So the window is as
+    short as can be, but about a second at least: the ledger loses a tenth of a second or more on each."""
     if task.app.conf.worker_disable_rate_limits or not (per_second := rate(task.rate_limit)):
         return None
-    starts, _, unit = str(task.rate_limit).partition("/")
-    return f"{starts}/{unit or 's'}" if starts.isdigit() else f"1/{max(1, round(1000 / per_second))}ms"
+    starts = max(1, round(per_second))
+    return f"{starts}/{math.ceil(round(1000 * starts / per_second, 6))}ms"
 
 
 def as_sent(url: str, name: str, ignores_result: bool) -> tuple[ValueOptions, bool]:

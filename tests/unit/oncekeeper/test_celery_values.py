@@ -141,7 +141,7 @@ def test_a_message_that_cannot_obey_its_rule_is_refused(app: Celery, sent: list[
             {"per": "account", "debounce": 1, "rate_limit": 1, "ignore_result": True},
             "leave out per or the limits",
         ),
-        ({"per": "account", "rate": "1/s", "rate_limit": "2/s"}, "mean the same"),
+        ({"per": "account", "rate": "1/s", "rate_limit": "2/s"}, "limit the same"),
         ({"per": "account", "ordered": True, "serializer": "pickle"}, 'use serializer="json"'),
     ],
 )
@@ -164,7 +164,42 @@ def served(app: Celery) -> Any:
 def test_with_per_the_rate_limit_holds_for_each_value(app: Celery):
     task = declare(app, post, per="entry", rate_limit="10/m")
     handler = served(app).handlers[f"celery.{task.name}"]
-    assert (handler.per, handler.starts) == ("entry starts=10 window_ms=60000 call=entry;", 0)
+    assert (handler.per, handler.starts) == ("entry starts=1 window_ms=6000 call=entry;", 0)
+
+
+@pytest.mark.parametrize(
+    ("limit", "starts", "window_ms"),
+    [("20/m", 1, 3000), ("7/h", 1, 514_286), (0.5, 1, 2000), ("100/m", 2, 1200), ("6000/m", 100, 1000)],
+)
+def test_a_rate_limit_spreads_the_starts(app: Celery, limit: object, starts: int, window_ms: int):
+    task = declare(app, post, rate_limit=limit)
+    handler = served(app).handlers[f"celery.{task.name}"]
+    assert (handler.starts, handler.window_ms) == (starts, window_ms)
+
+
+def test_each_task_that_celerys_registry_takes_gets_a_handler(app: Celery):
+    class OnlyCalled(app.Task):
+        name = "called"
+
+        def __call__(self): ...
+
+    class Partly(app.Task):
+        name, run = "partly", partial(post, "entry")
+
+    def annotated(order: Unknown, /, *more: int, id: object = MISSING, **rest: Unknown): ...  # noqa: F821
+
+    async def coroutine(): ...
+
+    def generator():
+        yield
+
+    tasks = [app.register_task(each()) for each in (OnlyCalled, Partly)]
+    tasks += [declare(app, each) for each in (annotated, coroutine, generator)]
+    tasks += [declare(app, post, time_limit=each) for each in (0, 0.0001, 10**9)]
+    tasks += [declare(app, post, rate_limit=each) for each in ("", "0/s", "1000000/s", "0.01/h")]
+    app.tasks["former.name"] = tasks[2]
+    names = ["former.name", *(task.name for task in tasks)]
+    assert {f"celery.{name}" for name in names} <= served(app).handlers.keys()
 
 
 def test_a_firing_that_would_pass_by_the_rule_of_its_task_is_refused(app: Celery):

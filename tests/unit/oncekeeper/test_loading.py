@@ -5,8 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from celery.app.utils import find_app
 
-from oncekeeper import ApplicationError, load_app
+from oncekeeper import App, ApplicationError, load_app, loading
+from oncekeeper.cli.preparing import app_named
 
 
 def module(directory: Path, name: str, text: str) -> str:
@@ -58,3 +60,31 @@ def test_a_target_that_names_no_app_is_refused(target: str) -> None:
 def test_a_directory_that_is_missing_is_named(tmp_path: Path) -> None:
     with pytest.raises(ApplicationError, match="nowhere does not exist"):
         load_app("a:b", tmp_path / "nowhere")
+
+
+CELERY = "from celery import Celery\n{} = Celery(set_as_current=False)\n"
+NAMED_FOR_CELERY = {
+    "as_django": {"__init__": "from .celery import app as celery_app", "celery": CELERY.format("app")},
+    "as_package": {"__init__": "", "celery": CELERY.format("any_name")},
+    "as_flask": {"__init__": CELERY.format("celery_app")},
+    "as_attribute.celery": {"__init__": CELERY.format("celery") + "app = 'of the web'"},
+    "as_module.worker": {"worker": CELERY.format("celery")},
+    "as_hidden.app": {"__init__": "from .app import celery as app", "app": CELERY.format("celery")},
+    "as_beside": {"__init__": "from . import app\n" + CELERY.format("celery"), "app": ""},
+    "as_colon:queue": {"__init__": CELERY.format("queue") + CELERY.format("app")},
+}
+
+
+@pytest.mark.parametrize("name", NAMED_FOR_CELERY)
+def test_a_name_means_what_it_means_to_celery(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    (package := tmp_path / name.replace(":", ".").partition(".")[0]).mkdir()
+    for file, text in NAMED_FOR_CELERY[name].items():
+        module(package, file, text)
+    monkeypatch.syspath_prepend(tmp_path)
+    found, app = [], App("celery")
+    app.task(name="any")(lambda: None)
+    monkeypatch.setattr(loading, "_of_celery", lambda celery, _: found.append(celery) or app)
+    load_app(*app_named(name, None))
+    assert found == [find_app(name)]
