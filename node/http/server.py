@@ -26,6 +26,7 @@ from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, NodeApi, Unavailable
 from oncekeeper.node.cluster.addresses import Address, is_loopback
 from oncekeeper.node.cluster.tls import NodeTls
+from oncekeeper.node.http.broker import RELAY
 from oncekeeper.node.http.error_responses import response_to
 from oncekeeper.node.http.requests import (
     BLOCKS,
@@ -44,6 +45,7 @@ from oncekeeper.node.http.submit_rounds import SubmitRounds
 from oncekeeper.node.http.worker_log import WORKER_LOG
 from oncekeeper.node.http.workers import SOCKETS
 from oncekeeper.node.operations.access import ADMIN, holder_of
+from oncekeeper.node.operations.broadcast_relay import BroadcastRelay
 from oncekeeper.node.operations.first_tasks import FirstTasks
 from oncekeeper.node.operations.submit import IdBlocks
 from oncekeeper.node.operations.worker_log import LogForWorkers
@@ -109,6 +111,8 @@ class HttpServer:
         app[ROUNDS] = SubmitRounds()
         app[FIRSTS] = FirstTasks(self._node)
         app[WORKER_LOG] = LogForWorkers(self._node)
+        app[RELAY] = BroadcastRelay(self._node)
+        app.on_shutdown.append(lambda app: app[RELAY].close())
         for route in ROUTES:
             serve = self._serve(route)
             app.router.add_route(route.method, route.path, serve, name=route.name)

@@ -31,13 +31,7 @@ class Bindings:
         if kind not in ("direct", "topic"):
             raise NotSupported(f"the {kind} exchange {exchange!r}", "send the task to a queue")
         found = {
-            name
-            for to, pattern, name in bound
-            if to == exchange
-            and (
-                pattern == routing_key
-                or (kind == "topic" and _fits(pattern.split("."), routing_key.split(".")))
-            )
+            name for to, pattern, name in bound if to == exchange and is_routed(kind, pattern, routing_key)
         }
         if not found:
             raise NotSupported(
@@ -45,6 +39,13 @@ class Bindings:
                 "name the queue in task_queues",
             )
         return sorted(found)
+
+
+def is_routed(kind: str, pattern: str, routing_key: str) -> bool:
+    """Whether an exchange of this kind gives a message to a queue that is bound with ``pattern``."""
+    if kind == "topic":
+        return _fits(pattern.split("."), routing_key.split("."))
+    return kind == "fanout" or pattern == routing_key
 
 
 def _fits(pattern: list[str], words: list[str]) -> bool:

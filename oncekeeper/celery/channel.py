@@ -1,31 +1,38 @@
-"""kombu's channel for ``oncekeeper://``. It stores task messages, and answers remote control. Nothing consumes
-tasks from it, because nodes run them."""
+"""kombu's channel for ``oncekeeper://``. A task is stored in the log, and comes to a worker through its feed.
+Remote control and events travel as broadcasts."""
 
 from __future__ import annotations
 
 import os
-from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from amqp.protocol import queue_declare_ok_t
 from celery import current_app
+from celery.events.event import EVENT_EXCHANGE_NAME
 from kombu import Message
 from kombu.transport import base
-from kombu.utils import json
 
 from oncekeeper import KeyConflict
-from oncekeeper.celery import control
-from oncekeeper.celery.bindings import Bindings
+from oncekeeper.celery import control, queues
+from oncekeeper.celery.bindings import Bindings, is_routed
+from oncekeeper.celery.broadcasts import Delivered, Listener, Parcel, Reader, publish_soon
 from oncekeeper.celery.clients import client_of
 from oncekeeper.celery.errors import NotSupported
-from oncekeeper.celery.message import JSON, ready
+from oncekeeper.celery.message import ready
 from oncekeeper.celery.sends import sends_here
+from oncekeeper.message.broadcasts import Topic
+
+Callback = Callable[[Message], None]
 
 _CONTROL = ".pidbox"  # the end of the names of remote control's exchanges and queues
-NO_WORKER = "Oncekeeper's nodes run the tasks. Start them with `oncekeeper cluster up --app MODULE:NAME`"
-_replies: dict[str, deque[Message]] = {}
+_REPLY = "reply."  # the beginning of the name of its exchange for replies
+_OF_WORKER = "worker."  # the beginning of the routing keys of events that tell nothing about tasks
+_EVENTS_PAUSE_S = 0.05
+_GOSSIP_PAUSE_S = 1.0  # each worker hears the heartbeats of all others, so it fetches many at once
+_calls: dict[str, control.ControlCall] = {}
 """By the id of the thread that has asked. It may publish on one connection, and read the replies on another."""
 
 
@@ -34,8 +41,10 @@ class CeleryChannel(base.StdChannel):
         self.connection = transport
         self._url = transport.client.hostname
         self._bindings = Bindings()
-        self._asker = ""
         self._options = transport.client.transport_options
+        self._cancels: dict[str, Callable[[], object]] = {}  # by the tags of consumers
+        self._pid = os.getpid()
+        self.client = queues.QueueLengths(self._url)
 
     def prepare_message(
         self, body: Any, priority: int | None, content_type: str, encoding: str, headers: Any, properties: Any
@@ -49,16 +58,25 @@ class CeleryChannel(base.StdChannel):
         return message
 
     def basic_publish(self, message: Message, exchange: str = "", routing_key: str = "", **_: Any) -> None:
-        if exchange.endswith(_CONTROL):
-            self._control(message)
-            return
-        if "task" not in message.headers:
-            if exchange == current_app.conf.event_exchange:
-                return  # nobody can listen to events, and the nodes warn of task_send_sent_event
+        if "task" in message.headers:
+            self._store(message, exchange, routing_key)
+        elif _is_of_replies(exchange):
+            control.reply(client_of(self._url), message, exchange, routing_key)
+        elif exchange.endswith(_CONTROL):
+            call = control.ControlCall(client_of(self._url), message)
+            call.send(exchange, routing_key)
+            if call.asker is not None:
+                _calls[call.asker] = call
+        elif _is_of_events(exchange):
+            topic: Topic = "heartbeats" if routing_key.startswith(_OF_WORKER) else "events"
+            publish_soon(client_of(self._url), Parcel.of(message, exchange, routing_key).broadcast(topic))
+        else:
             raise NotSupported(
                 f"this message to {exchange or routing_key!r}",
-                "it takes only tasks of task_protocol=2, and no other messages",
+                "it takes only tasks of task_protocol=2, remote control and events",
             )
+
+    def _store(self, message: Message, exchange: str, routing_key: str) -> None:
         message.delivery_info = {"exchange": exchange, "routing_key": routing_key}
         client, sends = client_of(self._url), sends_here()
         for queue in self._bindings.queues_of(exchange, routing_key):
@@ -69,55 +87,82 @@ class CeleryChannel(base.StdChannel):
                 else:
                     sends.add(client, task)
 
-    def _control(self, message: Message) -> None:
-        message.accept = {message.content_type}  # this process has made the message
-        request = message.decode()
-        for reply in control.answer(client_of(self._url), request):
-            if "ticket" in request:
-                headers = {"ticket": request["ticket"]}
-                replies = _replies.setdefault(request["reply_to"]["routing_key"], deque())
-                replies.append(Message(json.dumps(reply), content_type=JSON, headers=headers))
-
     def exchange_declare(self, exchange: str = "", type: str = "direct", **_: Any) -> None:
         self._bindings.types[exchange] = type
 
-    def queue_declare(self, queue: str = "", passive: bool = False, **_: Any) -> queue_declare_ok_t:
-        if passive:
-            raise NotSupported("counting the messages of a queue", "use `oncekeeper queue list`")
-        return queue_declare_ok_t(queue, 0, 0)
+    def queue_declare(self, queue: str = "", passive: bool = False, **_: Any) -> Any:
+        if queue.endswith(_CONTROL):
+            return queue_declare_ok_t(queue, 0, 0)
+        declared = queues.DeclaredQueue(self._url, queue)
+        return queue_declare_ok_t(*declared) if passive else declared
 
     def queue_bind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
         self._bindings.bound.add((exchange, routing_key, queue))
 
-    def queue_purge(self, *_: Any, **__: Any) -> None:
-        raise NotSupported("purge", "use `oncekeeper task cancel`")
+    def after_reply_message_received(self, queue: str) -> None:
+        self._bindings.bound = {each for each in self._bindings.bound if each[2] != queue}
 
-    def basic_consume(self, queue: str, callback: Callable[[Message], None], **_: Any) -> None:
-        if not queue.endswith(_CONTROL):
+    def queue_purge(self, queue: str, **_: Any) -> int:
+        return queues.purge(client_of(self._url), queue)
+
+    def basic_consume(self, queue: str, callback: Callback, consumer_tag: str, **_: Any) -> None:
+        transport = self.connection
+        exchange, pattern = next((each[:2] for each in self._bindings.bound if each[2] == queue), ("", ""))
+        if _is_of_replies(exchange):
+            transport.asking = _calls.pop(pattern), callback
+            self._cancels[consumer_tag] = partial(setattr, transport, "asking", None)
+        elif exchange.endswith(_CONTROL) or _is_of_events(exchange):
+            self._cancels[consumer_tag] = self._listen(exchange, pattern, callback).cancel
+        elif transport.feed is not None:
+            transport.feed.consume(queue, consumer_tag, callback)
+            transport.task_queues[consumer_tag] = queue
+            self._cancels[consumer_tag] = partial(transport.feed.cancel, consumer_tag)
+        else:
             self.basic_get(queue)
-        self._asker, self._on_reply = queue.partition(".")[0], callback
-        self.connection.consuming = self
 
-    def deliver_reply(self) -> bool:
-        """Returns False if there is none. All replies are there when the request has been published."""
-        if not (replies := _replies.get(self._asker)):
-            return False
-        self._on_reply(replies.popleft())
-        return True
+    def _listen(self, exchange: str, pattern: str, callback: Callback) -> Listener:
+        def deliver(topic: Topic, parcel: Parcel) -> None:
+            if parcel.exchange != exchange or not is_routed(kind, pattern, parcel.routing_key):
+                return
+            if topic in control.TOPICS:
+                callback(control.received(topic, parcel, self.connection.task_queues.values()))
+            else:
+                callback(Delivered(parcel))
+
+        kind = self._bindings.types.get(exchange, "topic")
+        if exchange.endswith(_CONTROL):
+            topics, pause_s = control.TOPICS, 0.0
+        elif pattern.startswith(_OF_WORKER):
+            topics, pause_s = ("heartbeats",), _GOSSIP_PAUSE_S
+        else:
+            topics, pause_s = ("heartbeats", "events"), _EVENTS_PAUSE_S
+        return Listener(Reader(client_of(self._url), topics), self.connection.inbox, deliver, pause_s)
 
     def basic_get(self, queue: str, **_: Any) -> None:
-        raise NotSupported(f"consuming from the queue {queue!r}, as workers, events and rpc:// do", NO_WORKER)
+        raise NotSupported(
+            f"consuming from the queue {queue!r} outside of a worker, as rpc:// does",
+            "only workers get tasks, and results need a backend that stores them",
+        )
 
-    def message_to_python(self, message: Message) -> Message:
-        # A reply is JSON that this process has made, so it does not matter what the application accepts.
-        message.payload  # noqa: B018 - kombu keeps it
-        return message
+    def basic_cancel(self, consumer_tag: str) -> None:
+        self.connection.task_queues.pop(consumer_tag, None)
+        # A forked child must leave its parent's consumers alone.
+        if (cancel := self._cancels.pop(consumer_tag, None)) and self._pid == os.getpid():
+            cancel()
 
-    def basic_cancel(self, *_: Any) -> None:
-        _replies.pop(self._asker, None)
-
-    def basic_qos(self, *_: Any, **__: Any) -> None:
-        """There is nothing to prefetch."""
+    def basic_qos(self, prefetch_size: int = 0, prefetch_count: int = 0, *_: Any, **__: Any) -> None:
+        if self.connection.feed is not None:
+            self.connection.feed.qos(prefetch_count)
 
     def close(self) -> None:
         """The client stays open for the other channels of this process."""
+        for tag in list(self._cancels):
+            self.basic_cancel(tag)
+
+
+def _is_of_replies(exchange: str) -> bool:
+    return exchange.startswith(_REPLY) and exchange.endswith(_CONTROL)
+
+
+def _is_of_events(exchange: str) -> bool:
+    return exchange in (EVENT_EXCHANGE_NAME, current_app.conf.event_exchange)

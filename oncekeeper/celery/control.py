@@ -1,135 +1,198 @@
-"""Answers Celery's remote control in the program that asks, in place of the workers."""
+"""Celery's remote control. Celery's own workers get each request as a broadcast, and reply in the same way. For
+hosted workers, the program that asks makes the replies itself (answers.py).
+
+Nodes check a token only against the topic of a broadcast. So a worker checks that the command belongs to the topic
+on which it came. Replies may have the arguments of tasks, so they go to an address that only the asker can read.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import logging
+import math
+import secrets
+import time
+from collections import OrderedDict, deque
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
-from datetime import UTC, datetime, timedelta
-from typing import Any
+from functools import partial
+from typing import Any, Final
 
-from celery import current_app
-from kombu import Queue
+from kombu import Message
+from kombu.exceptions import ContentDisallowed, OperationalError
+from kombu.matcher import match
+from kombu.utils import json
 
-from oncekeeper import Client, ClusterUnreachable, Refused, UnknownTask
-from oncekeeper.celery import revokes
+from oncekeeper import Client, UnknownTask
+from oncekeeper.celery import answers, broadcasts, revokes
+from oncekeeper.celery.broadcasts import NO_RELAY, Delivered, Parcel, Reader
+from oncekeeper.celery.consumers import ANY_NODE, Consumer, consumers_of
 from oncekeeper.celery.errors import NotSupported
-from oncekeeper.celery.names import APP, OWN_QUEUE, fit
+from oncekeeper.celery.message import JSON
+from oncekeeper.celery.names import fit, hostname_of
+from oncekeeper.message.broadcasts import Topic, address_of
 
-_ANY_NODE = "oncekeeper"
+_log = logging.getLogger("oncekeeper.celery")
 
+TOPICS: Final[tuple[Topic, ...]] = ("probes", "revokes", "questions", "commands")
+_REVOKES: Final = ("revoke", "terminate")
+_CARRIED: Final[Mapping[Topic, tuple[str, ...]]] = {
+    "probes": ("ping", "stats", "active_queues", "registered", "clock", "heartbeat"),
+    "revokes": (*_REVOKES, "hello"),  # with hello, a new worker tells the others what it knows to be revoked
+    "questions": ("active", "reserved", "scheduled", "revoked", "query_task", "enable_events"),
+}
+"""All others are commands, also those that an application adds."""
+_AMONG_OWN: Final = {"hello", "heartbeat", "election"}  # they mean nothing to hosted workers
+_TICKETS_MAX: Final = 100
 
-def hostname_of(node: str) -> str:
-    return f"celery@{node}"
-
-
-def answer(client: Client, request: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """Carries out the request, and returns a reply for each node or host that runs tasks. Raises NotSupported."""
-    command, arguments = request["method"], request["arguments"]
-    replies: dict[str, Any]
-    if command == "revoke":
-        ids = revokes.revoke(
-            client, arguments["task_id"], arguments.get("terminate"), arguments.get("signal")
-        )
-        return [{hostname_of(_ANY_NODE): {"ok": f"tasks {', '.join(ids)} flagged as revoked"}}]
-    if command == "ping":
-        replies = {node: {"ok": "pong"} for node in _nodes(client)}
-    elif command == "active":
-        replies = _active(client, bool(arguments.get("safe")))
-    elif command == "active_queues":
-        replies = {node: _queues(row.get("queues")) for node, row in _nodes(client).items()}
-    elif command == "stats":
-        replies = {node: _stats(row) for node, row in _nodes(client).items()}
-    else:
-        raise NotSupported(
-            f"the remote control command {command!r}",
-            "it has revoke, ping, active, active_queues and stats; "
-            "for all else use the command `oncekeeper` or its console",
-        )
-    named = {hostname_of(node): reply for node, reply in replies.items()}
-    return [{name: reply} for name, reply in named.items() if name in (request["destination"] or named)]
+_tickets: OrderedDict[str, tuple[str, tuple[str, ...]]] = OrderedDict()
+"""In a worker: for its latest requests, the asker's address and the worker's queues. kombu publishes the reply on
+another connection."""
 
 
-def _nodes(client: Client) -> dict[str, Mapping[str, Any]]:
-    """Returns the nodes that answer and run tasks, each with what it says of itself, and the hosts of remote
-    workers."""
-    try:
+def topic_of(request: Mapping[str, Any]) -> Topic:
+    if request["method"] == "registered" and (request.get("arguments") or {}).get("taskinfoitems"):
+        return "commands"  # like ``conf``, it may show secrets
+    return next((topic for topic, methods in _CARRIED.items() if request["method"] in methods), "commands")
+
+
+def received(topic: Topic, parcel: Parcel, queues: Collection[str]) -> Message:
+    """Returns a request for the worker that consumes from ``queues``."""
+
+    def admit(request: Mapping[str, Any]) -> None:
+        if topic not in (topic_of(request), "commands"):
+            raise ContentDisallowed(f"the command {request['method']!r} may not be sent among the {topic}")
+        if reply_to := request.get("reply_to"):
+            # The sender must not choose where the worker publishes with its own token.
+            reply_to["exchange"] = f"reply.{parcel.exchange}"
+            _tickets[request["ticket"]] = parcel.reply_to or "nobody", tuple(queues)
+            if len(_tickets) > _TICKETS_MAX:
+                _tickets.popitem(last=False)
+
+    return Delivered(parcel, admit)
+
+
+def reply(client: Client, message: Message, exchange: str, routing_key: str) -> None:
+    address, queues = _tickets[message.headers["ticket"]]
+    parcel = Parcel.of(message, exchange, routing_key, queues=queues)
+    broadcasts.publish_soon(client, parcel.broadcast("replies", address))
+
+
+class ControlCall:
+    """One request and its replies, in the program that asks."""
+
+    def __init__(self, client: Client, message: Message) -> None:
+        message.accept = {message.content_type}  # this process has made the message
+        self._client, self._message = client, message
+        self._request: dict[str, Any] = message.decode()
+        self._command, self._arguments = self._request["method"], self._request["arguments"]
+        self.asker: str | None = self._request.get("reply_to", {}).get("routing_key")
+        """The routing key of the replies; None if none are wanted."""
+        self._reader: Reader | None = None
+        self._heard: deque[Parcel] = deque()
+        self._hosted: dict[str, tuple[Consumer, Any]] = {}
+        self._scheduled: answers.ScheduledTasks | None = None
+
+    def send(self, exchange: str, routing_key: str) -> None:
+        """Raises NotSupported, Refused if the token does not allow the command, and OperationalError."""
+        if self._command in _REVOKES:
+            self._store_revoke()
         try:
-            rows = client.request("GET", "/v1/nodes")["nodes"]
-            return _hosts(client) | {
-                row["node"]: row for row in rows if row["up"] and not row.get("coordinate_only")
-            }
-        except Refused as error:
-            if error.status != 403:
+            only_hosted = self._answer_for_hosted()
+            if self._command == "scheduled":
+                self._scheduled = answers.ScheduledTasks(self._client)
+            if not only_hosted:
+                self._broadcast(exchange, routing_key)
+        except NO_RELAY as error:
+            # kombu would repeat the request for ever after one of our own errors.
+            if self._command in _REVOKES:
+                return
+            if self.asker is None or (self._hosted and isinstance(error, UnknownTask)):
+                raise OperationalError(broadcasts.reason_of(error)) from error
+            self._hosted.clear()
+            _log.warning("no worker can be asked: %s", broadcasts.reason_of(error))
+
+    def _store_revoke(self) -> None:
+        terminates = self._command == "terminate" or bool(self._arguments.get("terminate"))
+        ids = revokes.revoke(
+            self._client, self._arguments["task_id"], terminates, self._arguments.get("signal")
+        )
+        self._hosted[hostname_of(ANY_NODE)] = Consumer(), {"ok": f"tasks {', '.join(ids)} flagged as revoked"}
+
+    def _answer_for_hosted(self) -> bool:
+        """Returns whether nobody else would answer."""
+        if self._command in _AMONG_OWN or (self._command in _REVOKES and self.asker is None):
+            return False
+        consumers = consumers_of(self._client)
+        if self._command in _REVOKES:
+            if consumers.own:
+                self._hosted.clear()
+            return not consumers.own
+        hosted = {name: each for name, each in consumers.hosted.items() if self._is_for(hostname_of(name))}
+        if not hosted:
+            return False
+        try:
+            replies = answers.of_hosted(self._client, hosted, self._command, self._arguments)
+        except NotSupported as error:
+            if not consumers.own:
                 raise
-        # A submitter's token may not list the nodes, but health checks of web servers need an answer.
-        return {_ANY_NODE: {}} if client.request("GET", "/v1/health")["ok"] else {}
-    except ClusterUnreachable:
-        return {}
+            _log.warning("%s", error)
+            return False
+        self._hosted = {hostname_of(name): (hosted[name], each) for name, each in replies.items()}
+        return not consumers.own
 
+    def _is_for(self, hostname: str) -> bool:
+        if destination := self._request["destination"]:
+            return hostname in destination
+        pattern, matcher = self._request.get("pattern"), self._request.get("matcher")
+        return not (pattern and matcher) or bool(match(hostname, pattern, matcher))
 
-def _hosts(client: Client) -> dict[str, Mapping[str, Any]]:
-    """Remote workers are named after their hosts, as Celery's workers are. So those of one host count as one."""
-    try:
-        rows = client.request("GET", "/v1/workers")["workers"]
-    except Refused as error:
-        if error.status != 404:
-            raise
-        return {}  # the nodes' release has no remote workers
-    hosts: dict[str, Mapping[str, Any]] = {}
-    for row in rows:  # the newest first
-        if row["state"] != "out of reach":
-            others = hosts.get(row["host"], row)["queues"]
-            queues = sorted({*others, *row["queues"]}) if others and row["queues"] else []
-            started = datetime.now(UTC) - timedelta(milliseconds=row["since_ms_ago"])
-            hosts[row["host"]] = {"queues": queues, "started": started.isoformat()}
-    return hosts
+    def _broadcast(self, exchange: str, routing_key: str) -> None:
+        secret = secrets.token_hex(16)
+        parcel = Parcel.of(self._message, exchange, routing_key, reply_to=address_of(secret))
+        broadcasts.publish(self._client, [parcel.broadcast(topic_of(self._request))])
+        self._reader = Reader(self._client, ["replies"], secret)
 
-
-def _queues(served: list[str] | None) -> list[dict[str, Any]]:
-    """``served``: the node's setting ``queues``. Without it, a node serves all queues of the application."""
-    known = {fit(name): queue for name, queue in current_app.amqp.queues.items()}
-    queues = (known.get(name) or Queue(name) for name in served or known if name != OWN_QUEUE)
-    return [queue.as_dict(recurse=True) for queue in queues]
-
-
-def _stats(node: Mapping[str, Any]) -> dict[str, Any]:
-    """Programs mostly ask for these to learn whether a worker is up. A node has none of Celery's other figures."""
-    started_s = _seconds(node.get("started"))
-    return {"pid": node.get("pid"), "uptime": started_s and round(datetime.now().timestamp() - started_s)}
-
-
-def _active(client: Client, is_safe: bool) -> dict[str, list[dict[str, Any]]]:
-    found: dict[str, list[dict[str, Any]]] = {node: [] for node in _nodes(client)}
-    # As in Celery, a node that does not answer is missing from the replies.
-    with suppress(ClusterUnreachable):
-        for row in client.tasks("running") if found else ():
-            with suppress(UnknownTask):
-                task = client.handle(row["id"]).info()
-                is_celerys = (task.handler or "").startswith(f"{APP}.") and task.queue != OWN_QUEUE
-                node = (task.node or "").partition("/")[0]  # a remote worker's name begins with its host
-                if not is_celerys or task.state != "running" or node not in found:
+    def next_reply(self, timeout_s: float | None) -> Message:
+        """Raises TimeoutError if there is none. Hosted workers come last, because one of Celery's own may have the
+        same name. Then the two give one reply."""
+        until_s = time.monotonic() + (math.inf if timeout_s is None else timeout_s)
+        while self._reader is not None and not self._heard:
+            wait_s = max(0.0, min(until_s - time.monotonic(), broadcasts.WAIT_S))
+            with suppress(*NO_RELAY):
+                self._heard += (parcel for _, parcel in self._reader.read(wait_s))
+                if self._heard or time.monotonic() < until_s:
                     continue
-                body = task.arguments or {}
-                rest = body.get("celery", {})
-                headers = rest.get("headers", {})
-                name = headers.get("task") or str(task.handler).removeprefix(f"{APP}.")
-                priority = rest.get("properties", {}).get("priority")
-                found[node].append(
-                    {
-                        "id": body.get("id") or task.id,
-                        "name": headers.get("shadow") or name,
-                        "type": name,
-                        "args": headers.get("argsrepr") if is_safe else body.get("args", []),
-                        "kwargs": headers.get("kwargsrepr") if is_safe else body.get("kwargs", {}),
-                        "hostname": hostname_of(node),
-                        "time_start": _seconds(row.get("started")),
-                        "acknowledged": True,
-                        "delivery_info": {**rest.get("delivery", {}), "priority": priority},
-                        "worker_pid": None,
-                    }
-                )
-    return found
+            self._reader = None
+        if self._heard:
+            parcel = self._heard.popleft()
+            return Delivered(parcel, partial(self._complete, set(map(fit, parcel.queues)).__contains__))
+        if not self._hosted:
+            raise TimeoutError
+        hostname = min(self._hosted)
+        replies = {hostname: self._take_hosted(hostname)}
+        message = Message(json.dumps(replies), content_type=JSON, headers={"ticket": self._request["ticket"]})
+        message.decode()  # kombu keeps the payload, so it does not matter what the application accepts
+        return message
+
+    def _complete(self, serves: Callable[[str], bool], replies: dict[str, Any]) -> None:
+        for hostname, own in replies.items():
+            hosted = self._take_hosted(hostname) if hostname in self._hosted else []
+            if isinstance(own, list):
+                known = set(map(_identity, own)) if hosted else ()
+                own += [each for each in hosted if _identity(each) not in known]
+                own += self._take_scheduled(hostname, serves)
+
+    def _take_hosted(self, hostname: str) -> Any:
+        consumer, answer = self._hosted.pop(hostname)
+        return self._take_scheduled(hostname, consumer.serves) or answer
+
+    def _take_scheduled(self, hostname: str, serves: Callable[[str], bool]) -> list[dict[str, Any]]:
+        is_safe = bool(self._arguments.get("safe"))
+        return [] if self._scheduled is None else self._scheduled.take(hostname, serves, is_safe)
 
 
-def _seconds(time: str | None) -> float | None:
-    return datetime.fromisoformat(time).timestamp() if time else None
+def _identity(item: Any) -> object:
+    """Of a task's name with its options, of a queue, or of a request."""
+    if isinstance(item, str):
+        return item.partition(" [")[0]
+    return item.get("request", item).get("id") or item["name"]

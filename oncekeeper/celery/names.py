@@ -11,6 +11,8 @@ OWN = "oncekeeper:"
 """The names of the adapter's own handlers begin with this."""
 OWN_QUEUE = "celery.oncekeeper"
 """The queue of these handlers."""
+OWN_WORKER = "celery-"
+"""In the list of remote workers, the ``code`` of Celery's own worker begins with this."""
 
 _UNFIT = re.compile(r"[^A-Za-z0-9_.:-]|^[.:-]")
 _RESERVED = re.compile(rf"^{OWN}|(^|\.)on_(dead|held)$")
@@ -28,3 +30,7 @@ def fit(name: str) -> str:
 
 def handler_of(task_name: str) -> str:
     return f"{APP}.{fit(task_name)}"
+
+
+def hostname_of(node: str) -> str:
+    return f"celery@{node}"

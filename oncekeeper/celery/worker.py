@@ -18,8 +18,8 @@ from celery.concurrency import get_implementation
 from kombu.serialization import prepare_accept_content
 
 from oncekeeper import current_worker
-from oncekeeper.celery.control import hostname_of
 from oncekeeper.celery.interrupter import Interrupter
+from oncekeeper.celery.names import hostname_of
 
 _CONCURRENCY_MAX = 8
 

@@ -35,6 +35,7 @@ SILENT_S = 1.0
 BALANCED_TRIES, BALANCED_PAUSE_S = 40, 0.01
 """A load balancer may choose a dead node many times in a row, until its own checks notice."""
 
+_NEW_ROUTES = "/v1/broker/"  # during an upgrade, only some nodes have them
 _FIRST_BYTES = 16 * 1024
 _SENT_BYTES = 64 * 1024
 _decode = msgspec.json.Decoder(dict[str, Any]).decode
@@ -173,6 +174,9 @@ class ApiClient:
                     maybe = True
                     on_lost(node)
                 failures.append(f"{node}: {text}")
+                continue
+            if reply.status == 404 and turns and path.startswith(_NEW_ROUTES):
+                failures.append(f"{node}: its release is too old")
                 continue
             self._first = number
             refused = UnknownTask if reply.status == 404 else Refused

@@ -506,7 +506,7 @@ def test_a_program_with_addresses_and_a_submitters_token_sends_revokes_and_pings
         (later := app.send_task("echo", ["never"], countdown=3600)).revoke()
         with pytest.raises(TaskRevokedError):
             later.get(WAIT_S)
-        assert app.control.inspect().ping() == {"celery@oncekeeper": {"ok": "pong"}}
+        assert app.control.inspect().ping() == {shop.hostname: {"ok": "pong"}}
 
 
 @pytest.mark.nightly

@@ -329,6 +329,10 @@ async def test_these_are_all_routes_that_a_workers_token_opens(call: Caller) -> 
             opened.add(f"{route.method} {route.path}")
     assert opened == {
         "GET /v1/me",
+        "GET /v1/broker/consumers",
+        "GET /v1/broker/queues/{queue}",
+        "POST /v1/broker/listen",
+        "POST /v1/broker/publish",
         "GET /v1/handlers",
         "GET /v1/tasks/{id}",
         "GET /v1/tasks/{id}/result",

@@ -118,11 +118,7 @@ def test_a_message_that_is_too_large_is_refused_when_it_is_sent(app: Celery):
 @pytest.mark.parametrize(
     ("act", "named"),
     [
-        (lambda app: app.control.inspect().scheduled(), "command 'scheduled'"),
-        (lambda app: app.control.shutdown(), "command 'shutdown'"),
-        (lambda app: app.control.revoke_by_stamped_headers({"a": 1}), "command 'revoke_by_stamped_headers'"),
         (lambda app: app.control.revoke("a", terminate=True, signal="HUP"), "signal='HUP'"),
-        (lambda app: app.control.purge(), "purge"),
         (
             lambda app: app.send_task("add", exchange="everybody", routing_key="all"),
             "fanout exchange 'everybody'",
@@ -136,6 +132,14 @@ def test_what_is_not_supported_is_refused_by_name(app: Celery, act: Any, named: 
     with pytest.raises(NotSupported, match=named):
         act(app)
     assert stored(app) == []
+
+
+def test_without_a_node_nobody_replies_and_no_number_is_made_up(app: Celery):
+    assert app.control.ping() == []
+    with pytest.raises(OperationalError, match="is stopped"):
+        app.control.shutdown()
+    with app.connection() as connection, pytest.raises(OSError, match="is stopped"):
+        connection.channel().client.llen("celery")
 
 
 def test_a_revoke_is_stored_without_a_node(app: Celery):
