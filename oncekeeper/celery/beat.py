@@ -1,8 +1,8 @@
-"""Does the work of ``celery beat``, without its process.
+"""Does the work of ``celery beat``, without its process, for hosted workers.
 
 Each entry of ``beat_schedule`` becomes a handler with a schedule, so the cluster's leader fires each of its times
-once. The handler calls ``apply_async`` as beat does. That call belongs to the handler's task, and is stored once
-with its end, so the handler may run again after a crash.
+once. The handler calls ``apply_async`` as beat does. The task has the key of that run (beat_runs.py), so the
+handler may run again after a crash, and beat may run beside it.
 
 Such a handler ends long before the task that it has sent. So an entry with ``"options": {"overlap": "skip"}`` gets
 a handler that runs the Celery task itself (``DirectEntry``).
@@ -16,23 +16,23 @@ import base64
 import logging
 import sys
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta, tzinfo
-from itertools import groupby
+from datetime import UTC, timedelta
 from typing import Any, Final
 
 from celery import Celery
 from celery.backends.base import DisabledBackend
 from celery.beat import BeatLazyFunc, ScheduleEntry, Scheduler
-from celery.schedules import crontab, schedule
+from celery.schedules import crontab
 from kombu import serialization
 from kombu.exceptions import KombuError
 
-from oncekeeper import App, ApplicationError, InvalidHandler, InvalidSchedule, current_task, every
+from oncekeeper import App, ApplicationError, InvalidHandler, InvalidSchedule, current_task
+from oncekeeper.celery import beat_runs
+from oncekeeper.celery.beat_times import timing
+from oncekeeper.celery.clients import persistently
 from oncekeeper.celery.message import CeleryCall
 from oncekeeper.celery.names import OWN_QUEUE, fit
-from oncekeeper.celery.sends import Sends
 from oncekeeper.celery.values import value_options
 
 _log = logging.getLogger("oncekeeper.celery")
@@ -64,14 +64,8 @@ class DirectEntry:
 def declare(celery: Celery, app: App) -> list[DirectEntry]:
     """Adds the handlers that send Celery's periodic tasks to ``app``, and returns the entries that need another
     kind of handler. Raises ApplicationError, which names each entry that cannot be kept."""
-    entries = dict(celery.conf.beat_schedule)
-    # Beat also sends the task if there is no result backend, where it does nothing.
-    has_results = celery.conf.result_expires and not isinstance(celery.backend, DisabledBackend)
-    if has_results and not celery.backend.supports_autoexpire:
-        cleanup = {"task": "celery.backend_cleanup", "schedule": crontab("0", "4")}
-        entries.setdefault("celery.backend_cleanup", {**cleanup, "options": {"expires": 12 * 3600}})
     wrong, direct = [], []
-    for name, fields in entries.items():
+    for name, fields in _entries(celery).items():
         try:
             entry = ScheduleEntry(**{**fields, "name": name, "app": celery})
             if not isinstance(entry.task, str) or entry.schedule is None:
@@ -85,6 +79,16 @@ def declare(celery: Celery, app: App) -> list[DirectEntry]:
     if wrong:
         raise ApplicationError("\n".join(wrong))
     return direct
+
+
+def _entries(celery: Celery) -> dict[str, Any]:
+    entries = dict(celery.conf.beat_schedule)
+    # Beat also sends the task if there is no result backend, where it does nothing.
+    has_results = celery.conf.result_expires and not isinstance(celery.backend, DisabledBackend)
+    if has_results and not celery.backend.supports_autoexpire:
+        cleanup = {"task": "celery.backend_cleanup", "schedule": crontab("0", "4")}
+        entries.setdefault("celery.backend_cleanup", {**cleanup, "options": {"expires": 12 * 3600}})
+    return entries
 
 
 def has_rows(celery: Celery) -> bool:
@@ -131,35 +135,35 @@ def _direct_entry(celery: Celery, entry: ScheduleEntry) -> DirectEntry:
         "headers": {"celery_beat_task": True},
         "delivery": {"exchange": "", "routing_key": queue},  # Celery sends a retry there
     }
-    own = {"name": _name_of(entry), "queue": fit(queue), "expires": expires}
+    own = {"name": name_of(entry.name), "queue": fit(queue), "expires": expires}
     return DirectEntry(
         task, CeleryCall(celery=message), {**own, "schedule": when, "tz": zone, "overlap": overlap}
     )
 
 
-def _name_of(entry: ScheduleEntry) -> str:
-    return f"beat:{fit(str(entry.name))}"
+def name_of(entry_name: object) -> str:
+    return f"beat:{fit(str(entry_name))}"
 
 
-def _declare_entry(celery: Celery, app: App, entry: ScheduleEntry) -> None:
+def _declare_entry(celery: Celery, app: App, entry: ScheduleEntry, is_fired: bool = True) -> None:
     when, zone = timing(entry.schedule)
 
     def send_entry() -> None:
         if _is_past_deadline(celery, entry.schedule):
             _log.warning("%s is not sent: it is later than beat_cron_starting_deadline allows", entry.name)
         else:
-            send(celery, app, entry)
+            at_ms = current_task().scheduled_ms
+            send(celery, entry, beat_runs.key_at(entry, at_ms) if at_ms else "")
 
-    app.task(name=_name_of(entry), schedule=when, tz=zone, **OPTIONS)(send_entry)
+    fired: dict[str, Any] = {"schedule": when, "tz": zone} if is_fired else {}
+    app.task(name=name_of(entry.name), **fired, **OPTIONS)(send_entry)
 
 
-def send(celery: Celery, app: App, entry: ScheduleEntry) -> None:
-    """Sends the entry's task with beat's own code, which also evaluates lazy arguments and sets a header."""
-    # Sends gives it a key that another attempt gives it again. On Kafka nothing else would keep it from running
-    # twice.
-    with Sends(app.client, current_task().id_text, None, False) as sends, sends.holding():
+def send(celery: Celery, entry: ScheduleEntry, key: str) -> None:
+    """Sends the entry's task with beat's own code, which also evaluates lazy arguments and sets a header. Without
+    the ``key`` of a run, only other attempts of this handler's task share it."""
+    with beat_runs.Run(key or current_task().id_text, persistently).sending():
         Scheduler(celery, lazy=True).apply_async(entry, advance=False)
-        sends.store()
 
 
 def _is_past_deadline(celery: Celery, when: object) -> bool:
@@ -167,61 +171,3 @@ def _is_past_deadline(celery: Celery, when: object) -> bool:
         return False
     since = when.now().astimezone(UTC) - timedelta(seconds=max(1, celery.conf.beat_cron_starting_deadline))
     return bool(when.remaining_estimate(since) > timedelta(0))
-
-
-def timing(when: Any) -> tuple[str, str]:
-    """Returns one of Celery's schedules as ``schedule`` and ``tz`` of a handler. Raises ValueError if it has rules
-    that they cannot express."""
-    if _behaves_as(when, crontab):
-        fields = (
-            _field(when.minute, range(60)),
-            _field(when.hour, range(24)),
-            _field(when.day_of_month, range(1, 32)),
-            _field(when.month_of_year, range(1, 13)),
-            _field(when.day_of_week, range(7)),
-        )
-        return f"clock {' '.join(fields)}", _zone_name(when.tz)
-    if _behaves_as(when, schedule):
-        if not when.relative or when.run_every < timedelta(days=1):
-            return str(every(when.run_every)), ""
-        if when.run_every == timedelta(days=1):
-            return "clock 0 0 * * *", _zone_name(when.tz)
-        raise ValueError("relative=True is not supported for more than a day: use a crontab")
-    remedy = "a row of django-celery-beat" if type(when).__name__ in ("solar", "clocked") else "a crontab"
-    raise ValueError(
-        f"a schedule of the class {type(when).__name__} is not supported here: use {remedy}, or an interval "
-        "whose task decides whether there is work"
-    )
-
-
-def _behaves_as(when: Any, known: type[Any]) -> bool:
-    if not isinstance(when, known):
-        return False
-    if abs(when.maybe_make_aware(when.now()) - datetime.now(UTC)) > timedelta(minutes=1):
-        raise ValueError("its nowfun does not return the present time: remove it, and set timezone")
-    if type(when).__module__ == "django_celery_beat.tzcrontab":  # adds only a time zone
-        return True
-    methods = ("is_due", "remaining_estimate", "remaining_delta")
-    return all(getattr(type(when), name, None) is getattr(known, name, None) for name in methods)
-
-
-def _field(numbers: set[int], possible: range) -> str:
-    """Returns a field of a cron line in a short form, because people read it in ``oncekeeper schedule list``."""
-    ordered = sorted(numbers)
-    if len(ordered) > 2 and ordered == list(possible[:: (step := ordered[1] - ordered[0])]):
-        return "*" if step == 1 else f"*/{step}"
-    runs = [[n for _, n in run] for _, run in groupby(enumerate(ordered), lambda pair: pair[1] - pair[0])]
-    return ",".join(str(run[0]) if len(run) == 1 else f"{run[0]}-{run[-1]}" for run in runs)
-
-
-def _zone_name(zone: tzinfo) -> str:
-    if name := getattr(zone, "key", None) or getattr(zone, "zone", None):  # of zoneinfo, or of pytz
-        return str(name)
-    if zone == UTC:
-        return "UTC"
-    if type(zone).__name__ in ("LocalTimezone", "tzlocal"):  # with enable_utc=False, and no timezone
-        with suppress(ImportError):  # Celery 5.5 does not bring it, and our extra may not be installed
-            from tzlocal import get_localzone_name
-
-            return str(get_localzone_name())
-    raise ValueError(f"the time zone {zone!r} has no name: set timezone to one such as 'Europe/Berlin'")

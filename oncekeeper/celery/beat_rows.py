@@ -28,6 +28,7 @@ from kombu.utils.json import dumps, loads
 
 from oncekeeper import App, ApplicationError, GiveUp, KeyConflict, every
 from oncekeeper.celery.beat import OPTIONS, send
+from oncekeeper.celery.beat_runs import key_of_due
 from oncekeeper.host.libraries import require
 
 _log = logging.getLogger("oncekeeper.celery")
@@ -35,6 +36,7 @@ _log = logging.getLogger("oncekeeper.celery")
 LOOK_S: Final = 5  # as in django-celery-beat
 READ_ALL_S: Final = 300  # as in django-celery-beat: QuerySet.update() does not mark the table as changed
 COMPLAIN_S: Final = 3600
+_RUN: Final = "oncekeeper_run"  # among the options, because workers of release 0.2 take no further argument
 _ROWS_A_QUERY: Final = 500
 
 
@@ -48,7 +50,7 @@ class BeatRows:
         require("django-celery-beat")
         from django_celery_beat import models, schedulers  # not at the top: Django must be set up first
 
-        self._celery, self._app = celery, app
+        self._celery = celery
         self._rows, self._changes = models.PeriodicTask.objects, models.PeriodicTasks
         self._entry = schedulers.ModelEntry
         self._look_s = max(1, celery.conf.beat_max_loop_interval or LOOK_S)
@@ -90,7 +92,8 @@ class BeatRows:
     def send(self, name: str, task: str, args: str, kwargs: str, options: str) -> None:
         """Sends the task of a row. The last three arguments are JSON as kombu writes it, which keeps times."""
         fields = {"args": loads(args), "kwargs": loads(kwargs), "options": loads(options)}
-        send(self._celery, self._app, ScheduleEntry(name, task, app=self._celery, **fields))
+        key = fields["options"].pop(_RUN, "")
+        send(self._celery, ScheduleEntry(name, task, app=self._celery, **fields), key)
 
     def fire_due(self, row: int | None = None) -> None:
         """Fires the rows that are due, or only the one with this primary key."""
@@ -163,7 +166,7 @@ class BeatRows:
         # A row that was disabled and enabled again has lost its last run, but has a new time of change.
         since = last_run_at or model.date_changed
         key = f"send {model.pk} {model.total_run_count} {since.isoformat()}"
-        texts = (dumps(entry.args), dumps(entry.kwargs), dumps(entry.options))
+        texts = (dumps(entry.args), dumps(entry.kwargs), dumps({**entry.options, _RUN: key_of_due(entry)}))
         with suppress(KeyConflict):  # another poll has sent this run, and a person has changed the row since
             self._send.options(key=key, submit_now=True).submit(entry.name, entry.task, *texts)
         self._rows.filter(

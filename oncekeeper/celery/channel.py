@@ -16,7 +16,7 @@ from kombu import Message
 from kombu.transport import base
 
 from oncekeeper import KeyConflict
-from oncekeeper.celery import control, queues
+from oncekeeper.celery import beat_runs, control, queues
 from oncekeeper.celery.bindings import Bindings, is_routed
 from oncekeeper.celery.broadcasts import Delivered, Listener, Parcel, Reader, publish_soon
 from oncekeeper.celery.clients import client_of
@@ -82,7 +82,9 @@ class CeleryChannel(base.StdChannel):
         for queue in self._bindings.queues_of(exchange, routing_key):
             task = ready(message, self._url, queue, self._options, sends.since if sends else None)
             with suppress(KeyConflict):  # an earlier try of this publish has stored it
-                if sends is None:
+                if (run := beat_runs.current.get()) is not None:
+                    run.store(client, task)
+                elif sends is None:
                     task.to(client)
                 else:
                     sends.add(client, task)

@@ -27,6 +27,8 @@ class Consumers(NamedTuple):
     """The nodes that run tasks, and the hosts of `oncekeeper worker`. The workers of one host count as one."""
     own: list[Consumer]
     """Celery's own workers."""
+    releases: set[str]
+    """Of the hosted ones."""
 
     def count_of(self, queue: str) -> int:
         return sum(each.serves(queue) for each in (*self.hosted.values(), *self.own))
@@ -38,7 +40,7 @@ def consumers_of(client: Client) -> Consumers:
         answer = client.request("GET", "/v1/broker/consumers")
     except UnknownTask:
         answer = _of_earlier_release(client)
-    found = Consumers({}, [])
+    found = Consumers({}, [], set())
     for row in answer["workers"]:
         if row["state"] == "out of reach":
             continue
@@ -46,11 +48,13 @@ def consumers_of(client: Client) -> Consumers:
         if row["code"].startswith(OWN_WORKER):
             found.own.append(worker)
         else:
+            found.releases.add(row["release"])
             others = found.hosted.get(row["host"], worker).queues
             found.hosted[row["host"]] = worker._replace(
                 queues=others and worker.queues and others | worker.queues
             )
     for row in answer["nodes"]:
+        found.releases.add(row["version"])
         queues = frozenset(row.get("queues") or ())
         found.hosted[row["node"]] = Consumer(queues, seconds_of(row.get("started")), row.get("pid"))
     return found
@@ -62,10 +66,8 @@ def _of_earlier_release(client: Client) -> dict[str, Any]:
     except Refused as error:
         if error.status != 403:
             raise
-        return {
-            "nodes": [{"node": ANY_NODE}],
-            "workers": [],
-        }  # such nodes tell a submitter only that they live
+        # Such nodes tell a submitter only that they live.
+        return {"nodes": [{"node": ANY_NODE, "version": "0.2.0"}], "workers": []}
     workers = []
     with suppress(UnknownTask):  # a release without remote workers
         workers = client.request("GET", "/v1/workers")["workers"]

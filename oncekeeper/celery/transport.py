@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import selectors
-import sys
 import time
 import traceback
 from importlib.metadata import version
@@ -17,6 +16,7 @@ from celery.beat import Service
 from celery.worker.consumer import Gossip, Mingle
 from kombu.transport import base
 
+from oncekeeper.celery import own_beat
 from oncekeeper.celery.channel import Callback, CeleryChannel
 from oncekeeper.celery.clients import SCHEME, UNREACHED
 from oncekeeper.celery.control import ControlCall
@@ -24,11 +24,6 @@ from oncekeeper.celery.feeds import Feed, Inbox
 from oncekeeper.host.libraries import require
 
 require("celery", by=f"the broker {SCHEME}")
-
-_NO_BEAT = (
-    f"`celery beat` cannot use the broker {SCHEME}. Oncekeeper's nodes send the periodic tasks, "
-    "so each would run twice"
-)
 
 
 class CeleryTransport(base.Transport):
@@ -58,10 +53,10 @@ class CeleryTransport(base.Transport):
         return self._inbox
 
     def establish_connection(self) -> CeleryTransport:
-        # `celery -q beat` imports this module too late for ``beat_init``, and does not print a SystemExit.
-        if any(frame.f_code is Service.start.__code__ for frame, _ in traceback.walk_stack(None)):
-            print(_NO_BEAT, file=sys.stderr)
-            raise SystemExit(1)
+        # `celery -q beat` imports this module too late for ``beat_init``.
+        for frame, _ in traceback.walk_stack(None):
+            if frame.f_code is Service.start.__code__:
+                own_beat.attach(frame.f_locals["self"])
         return self
 
     def close_connection(self, connection: CeleryTransport) -> None:
@@ -115,7 +110,4 @@ Mingle.compatible_transports.add(CeleryTransport.driver_type)
 Gossip.compatible_transports.add(CeleryTransport.driver_type)
 
 
-@signals.beat_init.connect
-def _refuse_beat(sender: Any, **_: Any) -> None:
-    if str(sender.app.conf.broker_write_url).startswith(SCHEME):
-        raise SystemExit(_NO_BEAT)
+signals.beat_init.connect(own_beat.attach)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 import sqlite3
 import subprocess
 import sys
@@ -22,10 +21,9 @@ from kombu.exceptions import ContentDisallowed
 from oncekeeper import TaskInfo
 from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
 from oncekeeper.dedup.ids import keyed_id
-from tests.support.celery_tasks import HOME, Shop, running_shop, survives_kills_and_revokes
+from tests.support.celery_tasks import Shop, running_shop, survives_kills_and_revokes
 from tests.support.places import PLACES, both_places
 from tests.support.postgres import running_postgres
-from tests.support.programs import run_program
 from tests.support.real_postgres import log_url
 from tests.support.redis_server import redis_server
 
@@ -425,28 +423,6 @@ def test_a_task_that_ignores_terminate_is_killed(shop: Shop):
     with pytest.raises(TaskRevokedError):
         result.get(WAIT_S)
     task_of(shop, result, "suspect")
-
-
-@pytest.mark.nightly
-@pytest.mark.parametrize("program", ["worker", "beat"])
-def test_celerys_own_worker_and_beat_refuse_to_start(shop: Shop, program: str):
-    command = [sys.executable, "-m", "celery", "-A", "tests.support.celery_tasks:app", program]
-    command += ["--schedule", str(shop.home / "schedule")]
-    env = os.environ | {HOME: str(shop.home)}
-    ended = run_program(command, env=env, timeout=WAIT_S, expect=1)
-    assert f"`celery {program}` cannot use the broker oncekeeper://" in ended.stderr
-
-
-@pytest.mark.nightly
-def test_a_quiet_beat_ends_before_it_sends_a_task(tmp_path: Path):
-    (tmp_path / "ticks.py").write_text(
-        "from celery import Celery\n"
-        "app = Celery(broker='oncekeeper://')\n"
-        "app.conf.beat_schedule = {'tick': {'task': 'tick', 'schedule': 0.1}}\n"
-    )
-    command = [sys.executable, "-m", "celery", "-q", "-A", "ticks:app", "beat"]
-    ended = run_program(command, cwd=tmp_path, timeout=WAIT_S, expect=None)
-    assert "`celery beat` cannot use the broker oncekeeper://" in ended.stderr
 
 
 @pytest.mark.nightly

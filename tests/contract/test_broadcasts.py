@@ -29,14 +29,10 @@ from tests.support.http_node import TOKEN, Caller, FakeNode
 WAIT_S = 20
 
 
-class LinkedNode(FakeNode):
+class CoordinatingNode(FakeNode):
     @property
     def identity(self) -> Any:
         return replace(super().identity, coordinate_only=True)
-
-    @property
-    def peers(self) -> Any:
-        return self.answers
 
 
 class Nodes:
@@ -53,8 +49,8 @@ class Nodes:
         self._to_close: list[Any] = []
         for name in (names := ("a", "b", "old")):
             (folder / name).mkdir()
-            node: Any = LinkedNode(folder / name)
-            node.answers, node.ask_peer = dict.fromkeys({*names} - {name}), self._peers.ask
+            node: Any = CoordinatingNode(folder / name)
+            node.peers, node.ask_peer = dict.fromkeys({*names} - {name}), self._peers.ask
             if name == "old":
                 monkeypatch.setattr(
                     server, "ROUTES", [each for each in ROUTES if "/broker/" not in each.path]

@@ -11,7 +11,7 @@ from celery.schedules import crontab
 from hypothesis import example, given, reject
 from hypothesis import strategies as st
 
-from oncekeeper.celery.beat import timing
+from oncekeeper.celery.beat_times import timing
 from oncekeeper.schedules import parse
 
 # Changes by an hour, by half an hour, by two hours, at midnight, before midnight, at 2:45, and none.

@@ -16,6 +16,7 @@ Queues = Annotated[tuple[str, ...], Meta(description="empty: all")]
 
 class ConsumingNode(msgspec.Struct):
     node: str
+    version: str
     pid: int
     started: str | None
     queues: Queues = ()
@@ -23,6 +24,7 @@ class ConsumingNode(msgspec.Struct):
 
 class ConsumingWorker(msgspec.Struct):
     host: str
+    release: str
     code: str
     queues: Queues
     state: WorkerState
@@ -41,11 +43,16 @@ class _Peer(ConsumingNode):
 async def list_consumers(node: NodeApi) -> ConsumersAnswer:
     who = node.identity
     own = _Peer(
-        who.node, who.pid, when(who.started_ms), tuple(node.local_status().queues), who.coordinate_only
+        who.node,
+        who.version,
+        who.pid,
+        when(who.started_ms),
+        tuple(node.local_status().queues),
+        who.coordinate_only,
     )
     peers, _ = await ask_all(node, "/v1/node", _Peer)
     nodes = (each for each in (own, *peers.values()) if not each.coordinate_only)
     return ConsumersAnswer(
-        [ConsumingNode(each.node, each.pid, each.started, each.queues) for each in nodes],
+        [ConsumingNode(each.node, each.version, each.pid, each.started, each.queues) for each in nodes],
         msgspec.convert(worker_rows(node), list[ConsumingWorker], from_attributes=True),
     )

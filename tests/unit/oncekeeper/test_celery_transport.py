@@ -6,19 +6,23 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from celery import Celery
+from celery.beat import Scheduler
+from celery.schedules import crontab
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
 from kombu.exceptions import EncodeError, OperationalError
 
 from oncekeeper import App, Client, CurrentTask, KeyConflict, NoCluster, UnknownSubmit
-from oncekeeper.celery import beat, bindings
+from oncekeeper.celery import beat, beat_runs, bindings, own_beat
 from oncekeeper.celery.clients import client_of
+from oncekeeper.celery.consumers import Consumers
 from oncekeeper.celery.errors import NotSupported
 from oncekeeper.celery.names import fit
 from oncekeeper.cli.preparing import open_log
@@ -168,3 +172,54 @@ def test_a_periodic_task_is_stored_once_if_its_sender_runs_again(app: Celery):
         with Running(CurrentTask(task_id, handler.name, attempt), None):
             handler.function()
     assert len({batch.keys for batch in stored(app)}) == 2
+
+
+NOON = datetime(2020, 5, 4, 12, tzinfo=UTC)
+
+
+@pytest.fixture
+def new_beat(app: Celery, monkeypatch: pytest.MonkeyPatch) -> Any:
+    """Makes a beat, as a function that sends the entry "a" so many seconds after noon."""
+
+    def make(hosted_release: str = "0.3.0") -> Any:
+        monkeypatch.setattr(own_beat, "consumers_of", lambda _: Consumers({}, [], {hosted_release}))
+        own_beat.attach(SimpleNamespace(app=app, scheduler=(scheduler := Scheduler(app))))
+
+        def send(seconds: int) -> None:
+            now_ns = (int(NOON.timestamp()) + seconds) * 10**9
+            monkeypatch.setattr(beat_runs, "time", SimpleNamespace(time_ns=lambda: now_ns))
+            entry = scheduler.schedule["a"]
+            entry.last_run_at = NOON + timedelta(seconds=seconds - 3600)
+            scheduler.reserve(entry)
+            scheduler.apply_async(entry, advance=False)
+
+        return send
+
+    return make
+
+
+@pytest.mark.parametrize("hourly", [3600, crontab("0")])
+def test_two_beats_and_a_hosted_worker_store_each_run_once(app: Celery, new_beat: Any, hourly: Any):
+    app.conf.beat_schedule = {"a": {"task": "report", "schedule": hourly, "args": (1,)}}
+    beat.declare(app, ours := App("celery"))
+    task = CurrentTask(7, "celery.beat:a", 1, scheduled_ms=int(NOON.timestamp()) * 1000)
+    with Running(task, None):
+        ours.handlers[task.handler].function()
+    first, second, counts = new_beat(), new_beat(), []
+    for send, seconds in ((first, 1), (second, 3599), (first, 3601), (new_beat(), 3700), (second, 7200)):
+        send(seconds)
+        counts.append(len(stored(app)))
+    assert counts == [1, 1, 2, 2, 3]
+
+
+def test_a_scheduler_may_send_an_entry_for_each_tenant(app: Celery, new_beat: Any):
+    app.conf.beat_schedule = {"a": {"task": "report", "schedule": 3600}}
+    for send in [new_beat(), new_beat()] * 3:
+        send(1)
+    assert len(stored(app)) == 3
+
+
+def test_beat_does_not_start_beside_hosted_workers_that_use_other_keys(new_beat: Any, caplog: Any):
+    with pytest.raises(SystemExit):
+        new_beat("0.2.0")
+    assert "Upgrade them first" in caplog.text

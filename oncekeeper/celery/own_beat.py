@@ -1,0 +1,86 @@
+"""Lets ``celery beat`` send each run under its key (beat_runs.py), whichever class its scheduler has."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from typing import Any, Final, TypeVar
+
+from oncekeeper import NoCluster
+from oncekeeper.celery.beat import name_of
+from oncekeeper.celery.beat_runs import Run, key_of_due
+from oncekeeper.celery.clients import SCHEME, UNREACHED, client_of
+from oncekeeper.celery.consumers import consumers_of
+from oncekeeper.celery.names import APP
+
+T = TypeVar("T")
+
+_log = logging.getLogger("oncekeeper.celery")
+
+_WITHOUT_KEYS: Final = ("0.1.", "0.2.")  # releases whose hosted workers give runs other keys
+_AGAIN_S: Final = 1.0
+_TELL_S: Final = 60
+_RUNS_MAX: Final = 100_000  # a scheduler in a database may have a new entry for each run
+
+
+def attach(sender: Any, **_: Any) -> None:
+    """``sender``: beat's service."""
+    url, scheduler = str(sender.app.conf.broker_write_url), vars(sender).get("scheduler")
+    if url.startswith(SCHEME) and scheduler is not None and not hasattr(scheduler, "oncekeeper"):
+        keyed = scheduler.oncekeeper = _KeyedScheduler(scheduler, url)
+        scheduler.reserve, scheduler.apply_async = keyed.reserve, keyed.apply_async
+        releases = _patiently(lambda: consumers_of(client_of(url)).releases)
+        if any(each.startswith(_WITHOUT_KEYS) for each in releases):
+            _log.critical(  # beat does not print a SystemExit
+                "beat cannot start: nodes or workers of an earlier release send the periodic tasks, so each would "
+                "run twice. Upgrade them first"
+            )
+            raise SystemExit(1)
+
+
+class _KeyedScheduler:
+    """It looks up the scheduler's methods at each call, because monitors replace them in the class."""
+
+    def __init__(self, scheduler: Any, url: str) -> None:
+        self._scheduler, self._url = scheduler, url
+        self._reserved: tuple[object, str] = None, ""
+        self._runs: dict[str, Run] = {}
+
+    def reserve(self, entry: Any) -> Any:
+        self._reserved = entry, key_of_due(entry)
+        return type(self._scheduler).reserve(self._scheduler, entry)
+
+    def apply_async(self, entry: Any, *args: Any, **kwargs: Any) -> Any:
+        if entry.options.get("overlap", "allow") != "allow":
+            if _patiently(lambda: self._is_fired_by_cluster(entry)):
+                return None
+            _log.warning(
+                "overlap of %s has no effect under beat: give its task the option unique", entry.name
+            )
+        key = self._reserved[1] if self._reserved[0] is entry else key_of_due(entry)
+        # If the key is that of the last call, the numbers go on. So this beat never takes its own task for a copy.
+        run = self._runs.pop(entry.name, None)
+        run = self._runs[entry.name] = run if run is not None and run.key == key else Run(key, _patiently)
+        if len(self._runs) > _RUNS_MAX:
+            del self._runs[next(iter(self._runs))]
+        with run.sending():
+            return type(self._scheduler).apply_async(self._scheduler, entry, *args, **kwargs)
+
+    def _is_fired_by_cluster(self, entry: Any) -> bool:
+        """Hosted workers run such an entry without a message, and so without a key."""
+        handlers = client_of(self._url).request("GET", "/v1/handlers")["handlers"]
+        return any(row["name"] == f"{APP}.{name_of(entry.name)}" and row["schedule"] for row in handlers)
+
+
+def _patiently(act: Callable[[], T]) -> T:
+    """After an error, beat would go on and leave the run out."""
+    told_s = None
+    while True:
+        try:
+            return act()
+        except (*UNREACHED, NoCluster) as error:
+            if told_s is None or time.monotonic() - told_s > _TELL_S:
+                _log.warning("beat waits: %s", error)
+                told_s = time.monotonic()
+        time.sleep(_AGAIN_S)
