@@ -224,12 +224,17 @@ class SimulatedCluster:
 
     def _leftovers(self) -> list[str]:
         """Returns what workers, nodes and ledgers still keep of ended tasks."""
-        return self.agents.leftovers() + [
-            f"{id_text(holder)} has ended, and still has a permit in the ledger of {name}"
-            for name, process in self.processes.items()
-            if process.node is not None
-            for holder in filter(self.world.values.needs_no_permit, process.node.ledger.values.permits)
-        ]
+        found = [*self.agents.leftovers()]
+        for name, process in self.processes.items():
+            if process.node is not None:
+                ledger = process.node.ledger
+                ended = filter(self.world.values.needs_no_permit, ledger.values.permits)
+                found += [
+                    f"{id_text(each)} has ended, and still has a permit in the ledger of {name}"
+                    for each in ended
+                ]
+                found += [f"the firing {each} is still in the ledger of {name}" for each in ledger.firings]
+        return found
 
     def _kept(self) -> list[WaitRow]:
         """Returns the rows that are still in the store of delayed tasks. Leaves out rows that are due long after
