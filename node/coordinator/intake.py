@@ -218,7 +218,8 @@ class Intake:
 
     def _is_for_store(self, piece: TaskSlice, span: Span) -> bool:
         if span.outcome is Outcome.EARLY and is_far_retry(span.detail):
-            return True
+            # Without a permit it is no retry: a reschedule holds it. With a later time, others would pass it.
+            return not has_order(piece.batch) or any(self._ledger.values.of(piece.ids))
         closed = span.outcome is Outcome.EXECUTED or span.outcome in _NOT_FINAL
         if piece.row is not None or closed or not is_kept(piece.batch):
             return False
@@ -314,6 +315,10 @@ class Intake:
         elif wait_ms > 0:
             look_ms = self._state.now_ms + min(wait_ms, DUE_LOOK_MS)
             self._partitions.wait(piece, look_ms, Outcome.NEW, b"" if permit.due_ms > wall_ms else permit.key)
+        elif permit.due_ms and piece.row is None and not (permit.was_claimed or self.may_have_run(piece)):
+            # A debounced task starts from its row. A former owner may have stored one for a longer debounce, and
+            # a retry would otherwise wait for that time.
+            self._delays.hand_on(piece, permit.due_ms)
         else:
             if permit.due_ms:
                 # It takes the turn of the tasks that it has replaced. Otherwise a steady stream of submits would
