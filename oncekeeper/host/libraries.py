@@ -37,7 +37,7 @@ CORE: Final = {
 
 LOWEST: Final = CORE | {
     "sqlalchemy": "2.0",
-    "celery": "5.5",
+    "celery": "5.3",
     "django": "5.2",
     "django-celery-beat": "2.8",
     "django-celery-results": "2.6",

@@ -14,6 +14,10 @@ if os.environ["ONCE_TEST_SIDE"] == "hosted":
     worker.start_worker = lambda *_, **__: nullcontext()
 
 
+def pytest_ignore_collect(collection_path):
+    return collection_path.name == "test_backend.py" or None  # it needs Azure's library, and an account
+
+
 def pytest_collection_modifyitems(items):
     part, parts = map(int, os.environ["ONCE_TEST_PART"].split("/"))
     items[:] = [each for each in items if each.name not in NOT_RUN][part::parts]

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from celery import Celery, chord
+from celery import VERSION, Celery, chord
 from celery.exceptions import NotRegistered, Reject, TaskRevokedError, TimeLimitExceeded, WorkerLostError
 from kombu.exceptions import ContentDisallowed
 
@@ -168,8 +168,8 @@ def test_retry_ignore_and_reject_work_as_in_celery(shop: Shop):
     )
     assert shop.effects("flaky") == ["0", "1", "2"]
     assert shop.refuse.delay("requeue").get(WAIT_S) == "redelivered"
-    with pytest.raises(Reject):
-        shop.refuse.delay("drop").get(WAIT_S)
+    task_of(shop, dropped := shop.refuse.delay("drop"), "dead")
+    assert isinstance(dropped.result, Reject) if VERSION >= (5, 7) else dropped.state == "PENDING"
     task_of(shop, ignored := shop.refuse.delay("ignore"), "executed")
     assert ignored.state == "PENDING"
 

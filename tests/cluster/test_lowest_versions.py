@@ -38,8 +38,6 @@ MAIN_PATHS = {
 OF_THE_LIBRARY = (
     "names_what_is_wrong and frob",  # the wording is that of newer versions of typer
     "imports_none_of_what_it_does_not_need",  # older ones always import rich
-    "each_time_sends_the_task_with_its_arguments",  # beat's header is newer than Celery 5.5
-    "retry_ignore_and_reject_work",  # Celery 5.5 leaves a rejected task PENDING
 )
 """These tests expect something of a library that its lowest version does in another way."""
 EACH_HELP = """

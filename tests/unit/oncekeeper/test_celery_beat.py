@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
-from celery import Celery
+from celery import VERSION, Celery
 from celery.beat import BeatLazyFunc
 from celery.schedules import BaseSchedule, crontab
 
@@ -116,7 +116,7 @@ def test_each_time_sends_the_task_with_its_arguments_and_options(oncekeeper_clus
     celery.send_task = lambda *args, producer, **options: sent.append((*args, options))
     oncekeeper_cluster.use(declared(celery))
     oncekeeper_cluster.advance("30s")
-    options = {"queue": "mail", "headers": {"celery_beat_task": True}}
+    options = {"queue": "mail"} | ({"headers": {"celery_beat_task": True}} if VERSION >= (5, 7) else {})
     assert sent == [("shop.report", [number], {"to": "ann"}, options) for number in range(3)]
 
 
