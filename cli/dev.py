@@ -30,7 +30,7 @@ from oncekeeper.cli.console import running_link
 from oncekeeper.cli.logs import LOOK_S, Line, RawOption, TailedLog, merged, printer
 from oncekeeper.cli.options import AppDirOption, ConsoleOption, DirOption
 from oncekeeper.cli.output import DONE, BadUsage, CliError, note
-from oncekeeper.cli.preparing import app_named, check_application, open_log, prepare
+from oncekeeper.cli.preparing import app_named, check_application, prepare
 from oncekeeper.cli.starting import (
     bring_down,
     check_restart,
@@ -42,6 +42,7 @@ from oncekeeper.cli.starting import (
 from oncekeeper.connection.discovery import DEV_LOCK, DEV_MARK, DEV_TERMINAL
 from oncekeeper.declarations.includes import python_files
 from oncekeeper.node.cluster.directory import CONSOLE_LOCK, ClusterDirectory, create, exists, open_cluster
+from oncekeeper.node.cluster.first_use import open_log
 from oncekeeper.node.cluster.locks import hold_lock, is_held
 from oncekeeper.node.cluster.spawning import spawn, spawn_node
 from oncekeeper.node.cluster.supervisor import console_command, drain_s

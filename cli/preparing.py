@@ -10,13 +10,10 @@ import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-import msgspec
-
 from oncekeeper.cli.changed_code import keep_loaded
 from oncekeeper.cli.output import BadUsage, CliError, note
 from oncekeeper.encryption.key_source import Source
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.plugins import open_place
 from oncekeeper.node.cluster.bundles import deployed_code, read_public_keys
 from oncekeeper.node.cluster.config import check_app, check_history, load_config, refuse_shown_password
 from oncekeeper.node.cluster.directory import (
@@ -27,6 +24,7 @@ from oncekeeper.node.cluster.directory import (
     open_cluster,
     refuse_nodeless,
 )
+from oncekeeper.node.cluster.first_use import open_log
 from oncekeeper.node.cluster.locks import hold_lock
 from oncekeeper.node.cluster.spawning import child_environment
 from oncekeeper.node.history.model import HistoryAway
@@ -217,13 +215,6 @@ def check_keys(text: str) -> str:
     source = Source.parse(text, Path.cwd())
     source.read()
     return str(source)
-
-
-def open_log(cluster: ClusterDirectory) -> None:
-    """Makes the task log, or checks the one that is there,
-    so that the user sees errors at once and not in a node's log."""
-    place = load_config(cluster.config_path(cluster.here[0])).log_place
-    open_place(msgspec.structs.replace(place, index_dir=None), create=True).close()
 
 
 def open_history(url: str, cluster: ClusterDirectory) -> None:

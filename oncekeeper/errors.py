@@ -7,7 +7,10 @@ to do.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from pathlib import Path
 
 
 class OncekeeperError(Exception):
@@ -58,6 +61,9 @@ class LogUnusable(OncekeeperError):
 
 class NoCluster(OncekeeperError):
     """No cluster was named, or there is none at the named place."""
+
+    missing: Path | None = None
+    """The data directory that was looked for, if the error is that it has no cluster yet."""
 
 
 class ClusterUnreachable(OncekeeperError):

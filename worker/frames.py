@@ -116,7 +116,7 @@ class BrokenFrame(Exception):
     """The bytes that were received are not in the format of frames."""
 
 
-def encode(message: Down | Up) -> bytearray:
+def encode(message: msgspec.Struct) -> bytearray:
     buffer = bytearray(4)
     _encoder.encode_into(message, buffer, 4)
     buffer[:4] = (len(buffer) - 4).to_bytes(4, "big")

@@ -13,14 +13,14 @@ REACH_S = 60.0
 AGAIN_S = 0.2
 
 
-def learn_cluster() -> None:
+def learn_cluster(name: str | None = None) -> None:
     """Asks a node for the cluster's id, and for the kind of its log. Raises NoCluster, or LogUnusable if no node
     tells within REACH_S.
 
     Call it before the application is imported, which may make a client. No handler may run without the id: the
     marks of ``checks.sql`` have it, so a check elsewhere would not find them.
     """
-    cluster = find_cluster()
+    cluster = find_cluster(name)
     tls = tls_context(cluster.ca) if any(url.startswith("https") for url in cluster.urls) else None
     nodes = ApiClient(cluster.addresses, cluster.token, tls, str(cluster))
     until = time.monotonic() + REACH_S

@@ -13,7 +13,9 @@ import os
 import select
 import signal
 import time
+from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 
 from oncekeeper.host.pidfds import open_process, signal_process
 from oncekeeper.host.systems import IS_LINUX, kill_marked
@@ -33,13 +35,18 @@ def kill_strays(variable: str, wait_s: float) -> bool:
     ``wait_s``. Call it only while the journal has no worker."""
     if not IS_LINUX:
         return kill_marked(f"{VARIABLE}={variable}", wait_s=wait_s)
-    entry = f"\0{VARIABLE}={variable}\0".encode()
+    has = partial(_has, entry=f"\0{VARIABLE}={variable}\0".encode())
     deadline = time.monotonic() + wait_s
     # Look again after each round, because a process may have forked meanwhile.
-    while found := [pid for pid in map(int, filter(str.isdecimal, os.listdir("/proc"))) if _has(pid, entry)]:
-        if not all([_kill(pid, entry, deadline) for pid in found]) or time.monotonic() > deadline:  # noqa: C419
+    while found := list(filter(has, processes())):
+        ended = [kill_if(pid, has, deadline - time.monotonic()) for pid in found]
+        if not all(ended) or time.monotonic() > deadline:
             return False
     return True
+
+
+def processes() -> Iterator[int]:
+    return map(int, filter(str.isdecimal, os.listdir("/proc")))
 
 
 def _has(pid: int, entry: bytes) -> bool:
@@ -50,19 +57,19 @@ def _has(pid: int, entry: bytes) -> bool:
         return False  # it has ended, or belongs to another user
 
 
-def _kill(pid: int, entry: bytes, deadline: float) -> bool:
-    """Returns whether the process has ended by the deadline."""
+def kill_if(pid: int, is_marked: Callable[[int], bool], wait_s: float) -> bool:
+    """Returns whether the marked process has ended within ``wait_s``."""
     try:
         process = open_process(pid)
     except OSError as error:
         return isinstance(error, ProcessLookupError)
     try:
-        if not _has(pid, entry):
+        if not is_marked(pid):
             return True  # it has ended, and another process may have got its number
         with suppress(ProcessLookupError, PermissionError):
             signal_process(process, signal.SIGKILL)
         ended = select.poll()
         ended.register(process, select.POLLIN)
-        return bool(ended.poll(max(0.0, deadline - time.monotonic()) * 1000))
+        return bool(ended.poll(max(0.0, wait_s) * 1000))
     finally:
         os.close(process)

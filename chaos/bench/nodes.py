@@ -17,9 +17,9 @@ from oncekeeper.chaos.harness.node_processes import NodeProcesses
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.cli.api import Api, connect_directory
 from oncekeeper.cli.output import CliError
-from oncekeeper.cli.preparing import open_log
 from oncekeeper.cli.starting import node_rows, output_tail, wait_ready
 from oncekeeper.node.cluster.directory import ClusterDirectory, create
+from oncekeeper.node.cluster.first_use import open_log
 
 APP = "oncekeeper.chaos.bench.app:app"
 READY_S_MAX = 300.0  # fifty nodes start slowly on one machine

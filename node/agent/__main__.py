@@ -17,18 +17,18 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from functools import partial
 from pathlib import Path
 
 import msgspec
 import uvloop
 
-from oncekeeper.connection.discovery import find_cluster, tls_context
+from oncekeeper.connection.discovery import find_cluster
 from oncekeeper.connection.proxies import unused_proxy
 from oncekeeper.errors import NoCluster
 from oncekeeper.host.systems import BOOT_CLOCK, try_lock
 from oncekeeper.node.agent.agent import Agent, AgentSettings, NotWelcome
-from oncekeeper.node.agent.dialer import Dialer
+from oncekeeper.node.agent.dialer import connects_to
+from oncekeeper.node.agent.failed_callbacks import end_at_once
 from oncekeeper.node.agent.first_process import leave_process_1
 from oncekeeper.node.agent.log_writer import LogWriter
 from oncekeeper.node.agent.options import WorkerOptions
@@ -59,7 +59,6 @@ def journal_folder() -> Iterator[Path]:
 
 async def run(options: WorkerOptions, folder: Path) -> None:
     cluster, host = find_cluster(), socket.gethostname()
-    dialer = Dialer(cluster.token, tls_context(cluster.ca) if cluster.urls[0].startswith("https") else None)
     pool_settings = PoolSettings(
         cpu_workers=options.cpu_workers,
         isolated_workers=options.isolated_workers,
@@ -86,7 +85,7 @@ async def run(options: WorkerOptions, folder: Path) -> None:
         drain_s=options.drain_s,
         replaces_app=options.replaces_app,
     )
-    connects = [partial(dialer.connect, url) for url in cluster.urls]
+    connects = connects_to(cluster)
     agent = Agent(settings, connects, make_pools, lambda: time.clock_gettime_ns(BOOT_CLOCK) // 1_000_000)
     set_up_logging(host, as_json=options.logs_json, handler=LogWriter(sys.stderr.fileno()))
     if unused := unused_proxy(cluster.addresses[0], cluster.urls[0].startswith("https")):
@@ -101,18 +100,6 @@ async def run(options: WorkerOptions, folder: Path) -> None:
         await agent.run()
     finally:
         logging.shutdown()  # so that an error is the last line
-
-
-def end_at_once(loop: asyncio.AbstractEventLoop, context: dict[str, object]) -> None:
-    """Ends the process if one of its own callbacks has failed. Otherwise it would keep its lease, and its tasks
-    would wait for ever. The reapers kill the handlers."""
-    error = context.get("exception")
-    if "transport" in context or ("future" in context and isinstance(error, ConnectionError)):
-        return  # a connection that was given up during its handshake; the agent tells of lost ones itself
-    loop.default_exception_handler(context)
-    if isinstance(error, Exception) and "handle" in context:
-        logging.shutdown()
-        os._exit(1)
 
 
 def main(text: str) -> None:

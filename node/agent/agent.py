@@ -15,21 +15,23 @@ import logging
 import random
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
-from typing import Final, assert_never
+from typing import Final, Generic, TypeVar, assert_never
 
 import msgspec
 
 from oncekeeper.message.decoding_errors import UNDECODABLE
+from oncekeeper.node.agent.agent_pools import AgentPools
 from oncekeeper.node.agent.failed_starts import FailedStarts
 from oncekeeper.node.agent.first_link import first_link
 from oncekeeper.node.agent.held_works import HeldWorks
 from oncekeeper.node.links import Link, LinkBroken, LinkChannel, packed
 from oncekeeper.node.pools.events import PoolEvent, Printed, WorkerFailed, WorkerStartError, log_event
-from oncekeeper.node.pools.pools import WorkerPools
 from oncekeeper.worker import remote_messages as r
 from oncekeeper.worker.messages import Ended, Mode, Part, Report
 
 _log = logging.getLogger("oncekeeper.worker")
+
+Pools = TypeVar("Pools", bound=AgentPools)
 
 ANSWER_S: Final = 5.0
 """How long a node may take to accept a worker that has no lease."""
@@ -66,7 +68,7 @@ class AgentSettings(msgspec.Struct, frozen=True, kw_only=True):
     replaces_app: bool = False
 
 
-class Agent:
+class Agent(Generic[Pools]):
     """``connects``: one function for each address of the cluster. They raise LinkBroken or NotWelcome.
     ``clock_ms``: the clock of the pools' leases."""
 
@@ -74,7 +76,7 @@ class Agent:
         self,
         settings: AgentSettings,
         connects: Sequence[Callable[[], Awaitable[Link]]],
-        make_pools: Callable[[Callable[[list[Report]], None], Callable[[PoolEvent], None]], WorkerPools],
+        make_pools: Callable[[Callable[[list[Report]], None], Callable[[PoolEvent], None]], Pools],
         clock_ms: Callable[[], int],
     ) -> None:
         self._settings = settings
@@ -86,7 +88,7 @@ class Agent:
         self.lease = 0
         self.name = ""
         self._held = HeldWorks()
-        self._incarnation = self._connections = 0
+        self.incarnation = self._connections = 0
         self._lease_ms = self._deadline_ms = 0
         self._fence_timer: asyncio.TimerHandle | None = None
         self._former: r.Statement | None = None
@@ -108,7 +110,7 @@ class Agent:
     def stop(self) -> None:
         """Lets the running tasks finish, and makes ``run`` end."""
         self._stop.set()
-        self._tell_rooms()
+        self.tell_rooms()
 
     def interrupt(self) -> None:
         """As ``stop``, but kills the tasks if the worker is stopping already."""
@@ -167,7 +169,7 @@ class Agent:
                 asked_ms = 0
                 while self.lease and (not self._held.is_empty or self._open_claims or not asked_ms):
                     asked_ms = self._clock_ms()
-                    self._send(r.LeasePing(asked_ms, is_urgent=True))
+                    self.renew()
                     await asyncio.sleep(POLL_S)
                     while self.lease and self._confirmed_ms < asked_ms:
                         await asyncio.sleep(POLL_S)
@@ -175,10 +177,15 @@ class Agent:
         self._say_goodbye()
         try:
             async with asyncio.timeout(LEAVE_S_MAX):
-                while self.lease or self._former is not None:
+                while not self.has_told_all:
                     await asyncio.sleep(POLL_S)
         except TimeoutError:
             _log.warning("no node could be told that this worker ends: its lease will lapse")
+
+    @property
+    def has_told_all(self) -> bool:
+        """Whether it has no lease, and the ledger knows what became of the tasks of its last one."""
+        return not self.lease and self._former is None
 
     def _say_goodbye(self) -> None:
         self._send(r.Goodbye(r.Statement(self.lease, self._held.outcomes())))
@@ -252,7 +259,7 @@ class Agent:
         hello = r.Enlistment(
             settings.host,
             settings.secret,
-            self._incarnation,
+            self.incarnation,
             self.lease,
             self._connections,
             now_ms,
@@ -276,7 +283,7 @@ class Agent:
         self.lease, self.name, self._lease_ms = welcome.lease, welcome.name, welcome.lease_ms
         self._channel, self._former, self._trouble = channel, None, ""
         self._confirmed(sent_ms, welcome.index)
-        self._tell_rooms()
+        self.tell_rooms()
         if self._is_leaving:
             self._say_goodbye()
 
@@ -284,6 +291,9 @@ class Agent:
         while True:
             await asyncio.sleep(self._lease_ms / r.PINGS / 1000)
             self._send(r.LeasePing(self._clock_ms()))
+
+    def renew(self) -> None:
+        self._send(r.LeasePing(self._clock_ms(), is_urgent=True))
 
     def _send(self, message: r.FromWorker) -> None:
         if self._channel is not None:
@@ -301,7 +311,7 @@ class Agent:
                     self._send(r.Uncollected(outcomes))
                 self._open_claims = len(message.open) + len(message.doubted)
                 self._tell_uncollected(message)
-                self.pools.forget_doubts(set)  # nobody will read the journals: we have their reports
+                self.pools.forget_doubts(self._held.fences)
                 for task_id in message.stopped:
                     self.pools.stop_task(task_id)
             case r.TurnedAway(why, is_final):
@@ -324,7 +334,7 @@ class Agent:
         self._deadline_ms = deadline_ms
         self.pools.set_lease(deadline_ms * 1_000_000)
         self._check_lease()
-        self._tell_rooms()
+        self.tell_rooms()
 
     def _check_lease(self) -> None:
         if (left_ms := self._deadline_ms - self._clock_ms()) > 0:
@@ -338,7 +348,7 @@ class Agent:
         self._deadline_ms = 0
         if self._fence_timer is not None:
             self._fence_timer.cancel()
-        self._tell_rooms()
+        self.tell_rooms()
 
     async def _begin_anew(self) -> None:
         """Ends all work of a lease that is gone, and keeps its outcomes for the next Enlistment."""
@@ -351,7 +361,7 @@ class Agent:
         if self.lease and not self._is_told:
             self._former = r.Statement(self.lease, self._held.outcomes())
         self._held, self.lease, self._open_claims, self._has_lapsed = HeldWorks(), 0, 0, False
-        self._incarnation += 1
+        self.incarnation += 1
         if self._is_leaving and self._former is None:
             # Do not connect again, which would take a new lease. ``run`` cancels this wait.
             await asyncio.Event().wait()
@@ -437,7 +447,7 @@ class Agent:
             if self._starts.is_hopeless and self._channel is not None:  # processes also need a node to start
                 self.stop()
         if not isinstance(event, Printed):
-            asyncio.get_running_loop().call_soon(self._tell_rooms)
+            asyncio.get_running_loop().call_soon(self.tell_rooms)
         elif event.line.task and (follower := self._held.follower_of(event.line.fence)) is not None:
             self._say(follower.node, r.Output(event.line))
 
@@ -445,7 +455,7 @@ class Agent:
         has_lease = self._clock_ms() < self._deadline_ms or self._channel is None
         return self.pools.rooms() if has_lease and not (self._stop.is_set() or self._starts.trouble) else {}
 
-    def _tell_rooms(self) -> None:
+    def tell_rooms(self) -> None:
         if self._channel is not None and (rooms := self._present_rooms()) != self._rooms:
             self._rooms = rooms
             self._channel.send(r.RoomsChanged(rooms))

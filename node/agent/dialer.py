@@ -3,13 +3,21 @@
 from __future__ import annotations
 
 import ssl
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 
 import msgspec
 from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import ConnectionClosed, InvalidMessage, InvalidStatus, WebSocketException
 
-from oncekeeper.connection.discovery import CA_VARIABLE, CLUSTER_VARIABLE, TOKEN_VARIABLE
+from oncekeeper.connection.discovery import (
+    CA_VARIABLE,
+    CLUSTER_VARIABLE,
+    TOKEN_VARIABLE,
+    Cluster,
+    tls_context,
+)
 from oncekeeper.connection.proxies import OF_BALANCER, proxy_text, tls_advice
 from oncekeeper.node.agent.agent import NotWelcome
 from oncekeeper.node.links import PACKET_BYTES_MAX, LinkBroken
@@ -43,6 +51,12 @@ class WebSocketLink:
 
     def abort(self) -> None:
         self._connection.transport.abort()
+
+
+def connects_to(cluster: Cluster) -> list[Callable[[], Awaitable[WebSocketLink]]]:
+    """Returns a function for each address of the cluster. Raises NoCluster."""
+    dialer = Dialer(cluster.token, tls_context(cluster.ca) if cluster.urls[0].startswith("https") else None)
+    return [partial(dialer.connect, url) for url in cluster.urls]
 
 
 class Dialer:

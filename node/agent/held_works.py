@@ -66,6 +66,10 @@ class HeldWorks:
     def is_empty(self) -> bool:
         return not self._running and not self._claims
 
+    def fences(self) -> set[int]:
+        """Returns the claims that the ledger may still ask about."""
+        return set(self._claims)
+
     def may_take(self, work: Work) -> bool:
         """False if this worker may have said of these tasks that it has never got them."""
         return work.mode is not Mode.RUN or work.fence > self._refused_up_to

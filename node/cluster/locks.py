@@ -60,6 +60,15 @@ def is_held(path: Path) -> bool:
         os.close(file)
 
 
+def is_shared(path: Path) -> bool:
+    """Whether any process holds a shared lock on the file. Two that ask at the same moment may see each other."""
+    try:
+        with path.open("rb") as file:
+            return not try_lock(file.fileno())
+    except FileNotFoundError:
+        return False
+
+
 def lock_holder(path: Path) -> int:
     """Returns the pid of the process that holds the lock, or 0 if there is none,
     or if it has not written its pid yet."""

@@ -27,7 +27,15 @@ from oncekeeper.message.times import wall_ms
 from oncekeeper.node.cluster.config import ConfigError, load_config, load_with_origins
 from oncekeeper.node.cluster.directory import CONSOLE_LOCK, ClusterDirectory, open_cluster, refuse_taken_ports
 from oncekeeper.node.cluster.files import CertFiles, ClusterError
-from oncekeeper.node.cluster.locks import Locked, hold_lock, is_held, live_holder, lock_holder, signal_holder
+from oncekeeper.node.cluster.locks import (
+    Locked,
+    hold_lock,
+    is_held,
+    is_shared,
+    live_holder,
+    lock_holder,
+    signal_holder,
+)
 from oncekeeper.node.cluster.log_files import rotate, rotate_own
 from oncekeeper.node.cluster.spawning import die_with, node_command, spawn
 
@@ -40,6 +48,8 @@ STEADY_S = 10.0  # a node that lived so long starts with the shortest backoff ag
 LOCK_POLL_S = 0.2
 MEMBERS_POLL_S = 0.5
 CONSOLE = "console"  # the console's name among our child processes
+WORKERS_LOCK = "workers.lock"  # Celery's workers on this machine share it (node/companion/local_nodes.py)
+FOR_WORKERS_LOCK = "for-workers.lock"  # a supervisor holds it if it ends with these workers
 END_POLL_S = 0.05
 REAP_S = 1.0
 SETTLE_S_MAX = 20.0
@@ -348,7 +358,12 @@ def start_node(cluster: ClusterDirectory, node: str) -> subprocess.Popen[bytes]:
 
 
 def start_supervisor(
-    cluster: ClusterDirectory, *, restart: bool, die_with_us: bool = False, console: bool = False
+    cluster: ClusterDirectory,
+    *,
+    restart: bool,
+    die_with_us: bool = False,
+    console: bool = False,
+    for_workers: bool = False,
 ) -> subprocess.Popen[bytes]:
     """Starts a supervisor in the background. It goes on when this process ends or the terminal is closed."""
     if is_held(cluster.supervisor_lock):
@@ -359,6 +374,8 @@ def start_supervisor(
         command.append("--no-restart")
     if console:
         command.append("--console")
+    if for_workers:
+        command.append("--for-workers")
     if die_with_us:
         command += ["--die-with", str(os.getpid())]
     return _start_background(command, cluster.dir / "supervisor.log")
@@ -388,14 +405,27 @@ def _write_line(line: dict[str, object]) -> None:
         print(json.dumps({"at_ms": wall_ms(), "supervisor": os.getpid(), **line}), flush=True)
 
 
-async def _main(cluster: ClusterDirectory, restart: bool, nodes_die_with_us: bool, console: bool) -> int:
+def _stop_after_workers(supervisor: Supervisor) -> None:
+    if is_shared(supervisor.cluster.dir / WORKERS_LOCK):
+        asyncio.get_running_loop().call_later(LOCK_POLL_S, _stop_after_workers, supervisor)
+    else:
+        supervisor.stop()
+
+
+async def _main(
+    cluster: ClusterDirectory, restart: bool, nodes_die_with_us: bool, console: bool, for_workers: bool
+) -> int:
     supervisor = Supervisor(
         cluster, restart=restart, console=console, die_with_us=nodes_die_with_us, on_event=write_event
     )
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, supervisor.stop)
-    await supervisor.run()
+    with contextlib.ExitStack() as held:
+        if for_workers:
+            held.enter_context(hold_lock(cluster.dir / FOR_WORKERS_LOCK, f"a supervisor of {cluster.dir}"))
+            _stop_after_workers(supervisor)
+        await supervisor.run()
     return 0
 
 
@@ -404,6 +434,7 @@ def main() -> int:
     parser.add_argument("--dir", required=True, type=Path)
     parser.add_argument("--no-restart", action="store_true")
     parser.add_argument("--console", action="store_true")
+    parser.add_argument("--for-workers", action="store_true")
     parser.add_argument("--die-with", type=int, default=0, metavar="PID")
     asked = parser.parse_args()
     if asked.die_with:
@@ -411,7 +442,13 @@ def main() -> int:
         die_with(asked.die_with, signal.SIGTERM)
     try:
         return asyncio.run(
-            _main(open_cluster(asked.dir), not asked.no_restart, bool(asked.die_with), asked.console)
+            _main(
+                open_cluster(asked.dir),
+                not asked.no_restart,
+                bool(asked.die_with),
+                asked.console,
+                asked.for_workers,
+            )
         )
     except (ClusterError, ConfigError) as error:
         _write_line({"event": "failed", "detail": str(error)})

@@ -328,7 +328,7 @@ class Slot:
     def _untold_parts(self, handed: Handed, why: str, is_by_node: bool) -> Iterator[Part]:
         states = bytes(handed.record.states)
         ends = [
-            None if told else _ended(handed, position, states[position])
+            None if told else _ended(handed.work.mode, states[position], position in handed.timed_out)
             for position, told in enumerate(handed.told)
         ]
         # Tasks before the last one that began have returned. They are in doubt if their results were not stored
@@ -350,8 +350,15 @@ class Slot:
             at = position
 
 
-def _ended(handed: Handed, position: int, state: int) -> Ended:
-    if handed.work.mode is Mode.CHECK:
+def part_by_state(mode: Mode, state: int, why: str) -> Part:
+    """Returns how one task has ended of which only the state byte tells."""
+    ended = _ended(mode, state, False)
+    error = _lost(ended, why)
+    return Part(0, 1, ended, None, error, cause=cause_of_text(error) if ended is Ended.INVALID else None)
+
+
+def _ended(mode: Mode, state: int, has_timed_out: bool) -> Ended:
+    if mode is Mode.CHECK:
         return Ended.NOT_STARTED if state == State.NOT_STARTED else Ended.UNSURE
     if state == State.NOT_STARTED:
         return Ended.NOT_STARTED
@@ -361,19 +368,23 @@ def _ended(handed: Handed, position: int, state: int) -> Ended:
         return Ended.RAISED
     if state == State.REFUSED:
         return Ended.INVALID
-    return Ended.TIMED_OUT if position in handed.timed_out else Ended.CRASHED
+    return Ended.TIMED_OUT if has_timed_out else Ended.CRASHED
 
 
-def _error(ended: Ended, handed: Handed, why: str) -> str:
+def _lost(ended: Ended, why: str) -> str:
     if ended is Ended.DONE:
         return f"the result was lost with its worker: {why}"
     if ended in (Ended.RAISED, Ended.INVALID):
         return f"the error was lost with its worker: {why}"
+    return why
+
+
+def _error(ended: Ended, handed: Handed, why: str) -> str:
     if ended is Ended.TIMED_OUT and handed.stopped:
         return "stopped while it ran"
     if ended is Ended.TIMED_OUT:
         return f"killed at {ttr_text(handed.work.ttr_ms)}"
-    return why
+    return _lost(ended, why)
 
 
 def describe_end(status: int, killed_why: str) -> str:

@@ -15,7 +15,7 @@ from oncekeeper.message.decoding_errors import UNDECODABLE
 from oncekeeper.message.envelope import PRIORITY_MAX
 from oncekeeper.message.validation import check_options
 from oncekeeper.node.remote.catalog import decode_handlers, encode_code
-from oncekeeper.node.views.task.served_queues import unknown_queue
+from oncekeeper.node.views.task.served_queues import unknown_queue, with_implied
 from oncekeeper.raft.ledger.commands import Enlist
 from oncekeeper.raft.ledger.leases import QUEUES_MAX
 from oncekeeper.raft.ledger.state import LedgerSettings
@@ -82,6 +82,8 @@ def enlisting(
         _check_handler(info)
     if wrong := unknown_queue(queues, handlers):
         raise Unwelcome(wrong)
+    queues = with_implied(queues, handlers)
+    queues &= allowed or queues
     if len(queues) > QUEUES_MAX:
         raise Unwelcome(f"queues: a worker may name {QUEUES_MAX} at most, not {len(queues)}")
     _check_application(handlers, known, hello.replaces_app, allowed)

@@ -32,21 +32,12 @@ def app_of(celery: Celery) -> App:
         raise ApplicationError(
             f"broker_url must begin with {clients.SCHEME}, or no task would reach the nodes"
         )
-    worker = CeleryWorker(celery, settings.check(celery))
+    worker, warnings = CeleryWorker(celery), settings.check(celery)
     app = (
         App(APP, threads=worker.concurrency) if worker.has_threads else App(APP, processes=worker.concurrency)
     )
     clients.served[url] = app
-    runners: dict[str, TaskRunner] = {}
-    wrong = []
-    for known_as, task in celery.tasks.items():  # a task may also be registered under a former name
-        try:
-            name, runner = _declare(app, worker, TaskRunner(app, worker, task), name=fit(known_as))
-            runners[name] = runner
-        except InvalidHandler as error:
-            wrong.append(str(error))
-    if wrong:
-        raise ApplicationError("\n".join(wrong))
+    runners = declare_tasks(app, worker)
     if beat.has_rows(celery):
         from oncekeeper.celery import beat_rows  # not at the top: it needs Django
 
@@ -60,12 +51,29 @@ def app_of(celery: Celery) -> App:
 
     @app.worker_start
     def start() -> None:
-        worker.start()
+        worker.start(warnings)
         for runner in runners.values():
             runner.prepare()
 
     app.worker_stop(worker.stop)
     return app
+
+
+def declare_tasks(
+    app: App, worker: CeleryWorker, runner_class: type[TaskRunner] = TaskRunner
+) -> dict[str, TaskRunner]:
+    """Declares a handler for each task. Returns their runners, by the handlers' names. Raises ApplicationError."""
+    runners: dict[str, TaskRunner] = {}
+    wrong = []
+    for known_as, task in worker.app.tasks.items():  # a task may also be registered under a former name
+        try:
+            name, runner = _declare(app, worker, runner_class(app, worker, task), name=fit(known_as))
+            runners[name] = runner
+        except InvalidHandler as error:
+            wrong.append(str(error))
+    if wrong:
+        raise ApplicationError("\n".join(wrong))
+    return runners
 
 
 def _declare(app: App, worker: CeleryWorker, runner: TaskRunner, **others: Any) -> tuple[str, TaskRunner]:
@@ -76,7 +84,8 @@ def _declare(app: App, worker: CeleryWorker, runner: TaskRunner, **others: Any) 
         return runner.run(CeleryCall(args, kwargs or {}, id, celery or {}))
 
     queue = getattr(task, "queue", None) or conf.task_default_queue
-    usual = {"name": fit(task.name), "queue": fit(getattr(queue, "name", queue)), "rate": rate_of(task)}
+    rate = rate_of(task) if runner.is_hosted else None  # Celery's own worker keeps it
+    usual = {"name": fit(task.name), "queue": fit(getattr(queue, "name", queue)), "rate": rate}
     values = value_options(task)
     declared = app.task(
         **(usual | values.options | others),

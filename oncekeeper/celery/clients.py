@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from oncekeeper import App, Client, ClusterUnreachable, SubmitFailed, UnknownSubmit, current_task
+from oncekeeper.celery.first_use import connect
 
 T = TypeVar("T")
 
@@ -41,4 +42,4 @@ def client_of(url: str) -> Client:
     """Returns the one client of this process for the URL. Raises NoCluster."""
     if url in served:
         return served[url].client
-    return _clients.get(url) or _clients.setdefault(url, Client(url))
+    return _clients.get(url) or _clients.setdefault(url, connect(url))

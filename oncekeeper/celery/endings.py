@@ -30,7 +30,7 @@ from oncekeeper.celery.worker import CeleryWorker
 _NOT_STARTED = (states.PENDING, states.RECEIVED, states.RETRY, states.REJECTED)
 _RAISED = re.compile(
     rf"(?!InDoubt|InvalidHandler|MemoryError|TimeIsUp|Retry: {RETRIED})\w+(: |$)"
-    r"|.*the error was lost with the node$"
+    r"|.*the error was lost with (the node$|its worker: )"
 )
 """Matches the reasons of dead letters that the task has raised. All others are the cluster's own."""
 

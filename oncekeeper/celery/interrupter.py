@@ -17,6 +17,7 @@ from dataclasses import dataclass
 
 from celery.exceptions import SoftTimeLimitExceeded, Terminated, TimeLimitExceeded
 
+from oncekeeper import TimeIsUp
 from oncekeeper.celery import revokes
 
 _TICK_S = 0.05
@@ -68,6 +69,10 @@ class Interrupter:
             if task.is_main:
                 self._main = task
             yield
+        except TimeIsUp as error:  # on a thread, or from `oncekeeper task cancel --running`
+            if task.terminated_at is not None:
+                raise Interrupted(Terminated(None)) from error
+            raise
         finally:
             if task.is_main:
                 self._main = None

@@ -72,12 +72,15 @@ _attempt: ContextVar[_Attempt] = ContextVar("oncekeeper_celery_attempt")
 class TaskRunner:
     declared: Task[..., Any]
     """The handler that calls this runner."""
+    is_hosted = True
+    """False in Celery's own worker (worker/celery/pool_side.py)."""
+    _prepared_in = 0  # the pid that the tracer knows
 
     def __init__(self, app: App, worker: CeleryWorker, task: Any, usual: CeleryCall | None = None) -> None:
         """``usual`` is the call for tasks without arguments, such as those of a schedule."""
         self.task = task
         self._usual = usual
-        self._retries_in_place = value_options(task).retries_in_place
+        self.retries_in_place = value_options(task).retries_in_place
         self.recording: Recording = lambda _: nullcontext()
         self.ask: Callable[[CurrentTask, CeleryCall], bool | Found | None] | None = None
         """The user's check, if it is asked after errors."""
@@ -106,7 +109,7 @@ class TaskRunner:
             if persistently(partial(self._is_revoked, request, revokes.REVOKE, arguments.since)):
                 request._announce_revoked("revoked", False, None, False)
                 return "not run: it was revoked"
-            if request.revoked():
+            if self.is_hosted and request.revoked():
                 return "not run: it has expired"
             if (
                 request.eta
@@ -115,10 +118,10 @@ class TaskRunner:
             ):
                 self._send_again(request, sends)
                 return f"not run yet: it is due at {request.eta}"
-            if self._retries_in_place:
+            if self.retries_in_place:
                 sends.in_place = request.id
                 request.request_dict["retries"] = request.request_dict.get("retries", 0) + running.attempt - 1
-            signals.task_received.send(sender=self._worker, request=request)
+            self._receive(request)
             # A copy, because the task's code may change its arguments.
             ask = None if self.ask is None else partial(self.ask, running, deepcopy(arguments))
             return self._trace(_Attempt(request, sends, ask=ask))
@@ -158,6 +161,9 @@ class TaskRunner:
         conf = self._worker.app.conf
         return bool(conf.worker_deduplicate_successful_tasks and (conf.task_acks_late or self.task.acks_late))
 
+    def _receive(self, request: Request) -> None:
+        signals.task_received.send(sender=self._worker, request=request)
+
     def _stored_success(self, request: Request) -> Callable[[], Any] | None:
         """Returns a stand-in for the task's code, if an earlier attempt has stored its result."""
         if request.ignore_result or not self._worker.has_results:
@@ -193,7 +199,7 @@ class TaskRunner:
         except (TimeIsUp, KeyboardInterrupt, InDoubt):
             raise
         except BaseException as error:
-            if not attempt.has_returned:
+            if not attempt.has_returned or not (self.is_hosted or isinstance(error, Exception)):
                 raise
             task_ready(attempt.request)
             _log.exception("it has returned, but Celery failed after that")
@@ -203,6 +209,8 @@ class TaskRunner:
         request = attempt.request
         args, kwargs, canvas = request.message.payload
         fields = {**request.request_dict, "is_eager": False, **(canvas or {})}
+        if self._prepared_in != os.getpid():
+            self.prepare()
         _attempt.set(attempt)
         attempt.sends.doubt_reruns = self.doubt_reruns
         request.on_reject = partial(self._rejected, attempt)
@@ -258,18 +266,18 @@ class TaskRunner:
         that moment it is ours."""
         task, has_custom = self.task, trace.task_has_custom
         code = task if has_custom(task, "__call__") else task.run
-        if self._retries_in_place:
-            _refuse_changes(task)
-        for name in ("retry", "replace"):
-            setattr(task, name, _held(getattr(task, name)))
-        with ExitStack() as undo:
-            if "run" in vars(task):
-                undo.callback(setattr, task, "run", task.run)
-            else:
-                undo.callback(delattr, task, "run")
-            undo.callback(setattr, trace, "task_has_custom", has_custom)
-            task.run = wraps(task.run)(partial(self._call, code))
-            trace.task_has_custom = lambda each, name: name != "__call__" and has_custom(each, name)
+        if not self._prepared_in:
+            if self.retries_in_place:
+                _refuse_changes(task)
+            for name in ("retry", "replace"):
+                setattr(task, name, _held(getattr(task, name)))
+        self._prepared_in = os.getpid()
+        with (
+            replacing(task, "run", wraps(task.run)(partial(self._call, code))),
+            replacing(
+                trace, "task_has_custom", lambda each, name: name != "__call__" and has_custom(each, name)
+            ),
+        ):
             app = self._worker.app
             self._tracer = trace.build_tracer(task.name, task, app.loader, self._worker.hostname, app=app)
 
@@ -277,45 +285,48 @@ class TaskRunner:
 
     def _call(self, code: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         attempt = _attempt.get()
-        request, running = attempt.request, current_task()
-        hard_s, soft_s = request.time_limits
-        watched = Watched(
-            soft_s or self.task.soft_time_limit,
-            hard_s or self.task.time_limit,
-            partial(self._is_revoked, request, since=datetime.now(UTC)),
-            partial(self._kill, request, running.id_text),
-        )
         # The only effect of chord_unlock is the callback that it sends.
         attempt.sends.holds = self.task.name == "celery.chord_unlock"
         try:
-            if attempt.stand_in is not None:
-                value = attempt.stand_in()
-            else:
-                value = self._checked(attempt, watched, partial(code, *args, **kwargs))
+            with self._around_code():
+                value = (
+                    attempt.stand_in or partial(self._checked, attempt, partial(code, *args, **kwargs))
+                )()
         except AlreadyExecuted:  # checks.sql has found the effect of an earlier attempt
             value = None
         except InDoubt as error:
             raise Interrupted(error) from None
-        except TimeIsUp as error:  # on a thread, or from `oncekeeper task cancel --running`
-            if watched.terminated_at is not None:
-                raise Interrupted(Terminated(None)) from error
-            raise
-        except (SystemExit, KeyboardInterrupt) as error:
-            # The tracer must not see it: Celery's Request reports a lost worker, so both would.
-            lost = WorkerLostError(f"the task raised {error!r}")
-            raise Interrupted(lost.with_traceback(error.__traceback__)) from None
         finally:
             attempt.sends.holds = True
         attempt.has_returned = True
         return value
 
-    def _checked(self, attempt: _Attempt, watched: Watched, code: Callable[[], Any]) -> Any:
+    @contextmanager
+    def _around_code(self) -> Iterator[None]:
+        try:
+            yield
+        except (SystemExit, KeyboardInterrupt) as error:
+            # The tracer must not see it: Celery's Request reports a lost worker, so both would.
+            lost = WorkerLostError(f"the task raised {error!r}")
+            raise Interrupted(lost.with_traceback(error.__traceback__)) from None
+
+    def _watching(self, request: Request) -> AbstractContextManager[object]:
+        hard_s, soft_s = request.time_limits
+        watched = Watched(
+            soft_s or self.task.soft_time_limit,
+            hard_s or self.task.time_limit,
+            partial(self._is_revoked, request, since=datetime.now(UTC)),
+            partial(self._kill, request, current_task().id_text),
+        )
+        return self._worker.interrupter.watching(watched)
+
+    def _checked(self, attempt: _Attempt, code: Callable[[], Any]) -> Any:
         """Calls the task's code. If that raises and the check finds the effect, Celery sees a success.
 
         Celery's ``retry`` does not say that there was no effect, so the error that led to it counts."""
         running, handler = current_task(), self.declared.handler
         try:
-            with self.recording(running), self._worker.interrupter.watching(watched):
+            with self.recording(running), self._watching(attempt.request):
                 return code()
         except Ignore:
             raise
@@ -358,6 +369,17 @@ def sending(
             raise
         sends.retry_if_asked()
         sends.store()
+
+
+@contextmanager
+def replacing(owner: object, name: str, value: object) -> Iterator[None]:
+    with ExitStack() as undo:
+        if name in vars(owner):
+            undo.callback(setattr, owner, name, vars(owner)[name])
+        else:
+            undo.callback(delattr, owner, name)
+        setattr(owner, name, value)
+        yield
 
 
 def mark_failed(

@@ -13,6 +13,7 @@ from weakref import WeakSet
 
 from celery import signals
 from celery.beat import Service
+from celery.worker import WorkController
 from celery.worker.consumer import Gossip, Mingle
 from kombu.transport import base
 
@@ -111,3 +112,11 @@ Gossip.compatible_transports.add(CeleryTransport.driver_type)
 
 
 signals.beat_init.connect(own_beat.attach)
+
+
+@signals.worker_init.connect
+def _add_steps(sender: object = None, **_: Any) -> None:
+    if isinstance(sender, WorkController) and str(sender.app.conf.broker_read_url).startswith(SCHEME):
+        # By name, because programs that only send need none of these modules.
+        sender.app.steps["worker"].add("oncekeeper.worker.celery.steps:LeaseStep")
+        sender.app.steps["consumer"].add("oncekeeper.worker.celery.steps:FeedStep")

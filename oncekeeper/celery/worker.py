@@ -27,9 +27,8 @@ _CONCURRENCY_MAX = 8
 class CeleryWorker:
     """The sender of a worker's signals. It has the attributes that receivers commonly read."""
 
-    def __init__(self, app: Celery, warnings: list[str]) -> None:
+    def __init__(self, app: Celery, hostname: str = hostname_of("oncekeeper")) -> None:
         self.app = app
-        self._warnings = warnings
         pool = str(getattr(app.conf.worker_pool, "__module__", app.conf.worker_pool))
         self.has_threads = "thread" in pool
         self.pool_cls = get_implementation("threads" if self.has_threads else "prefork")
@@ -39,13 +38,13 @@ class CeleryWorker:
             # the application's database.
             self.concurrency = min(os.cpu_count() or 1, _CONCURRENCY_MAX)
         self.controller = self.consumer = self
-        self.hostname = hostname_of("oncekeeper")
+        self.hostname = hostname
         self.accept: set[str] | None = prepare_accept_content(app.conf.accept_content)
         self.has_results = not isinstance(app.backend, DisabledBackend)
         self.interrupter = Interrupter()
         self._is_first = True
 
-    def start(self) -> None:
+    def start(self, warnings: list[str]) -> None:
         app, here = self.app, current_worker()
         if here is not None:
             self.hostname, self._is_first = hostname_of(here.node), here.is_first
@@ -59,7 +58,7 @@ class CeleryWorker:
         signals.worker_process_init.send(sender=self.hostname)
         self.interrupter.start()
         if self._is_first:
-            for warning in self._warnings:
+            for warning in warnings:
                 logging.getLogger("oncekeeper.celery").warning("%s", warning)
             signals.worker_ready.send(sender=self)
 

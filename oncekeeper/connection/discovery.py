@@ -243,10 +243,12 @@ def _by_directory(directory: Path) -> Cluster:
         found = msgspec.convert(content, ClusterFile)
         secret = bytes.fromhex(read_text(secret_file, is_ascii=True).strip())
     except (FileNotFoundError, NotADirectoryError) as error:
-        raise NoCluster(
+        refusal = NoCluster(
             f"{error.filename} does not exist: name a cluster (its directory or addresses) by --cluster or "
             f"{CLUSTER_VARIABLE}, or make one with `oncekeeper dev MODULE` or `oncekeeper cluster up`"
-        ) from None
+        )
+        refusal.missing = directory if error.filename == str(file) else None
+        raise refusal from None
     except OSError as error:
         raise NoCluster(f"{error.filename}: {error.strerror}") from None
     except (BadText, msgspec.MsgspecError) as error:

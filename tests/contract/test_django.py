@@ -12,8 +12,8 @@ import sqlalchemy as sa
 
 from oncekeeper import App, CurrentTask, checks
 from oncekeeper.chaos.harness.waiting import eventually
-from oncekeeper.cli.preparing import open_log
 from oncekeeper.node.cluster.directory import create
+from oncekeeper.node.cluster.first_use import open_log
 from tests.support.django_project import DjangoProject, new_postgres, sqlite_in
 from tests.support.postgres import running_server
 

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from oncekeeper.cli.preparing import open_log
 from oncekeeper.node.cluster.directory import create
+from oncekeeper.node.cluster.first_use import open_log
 from oncekeeper.worker.messages import Ended
 from tests.support.adapted.deeds import MISHAPS, NOTES, RESULTS
 from tests.support.recorder import lines

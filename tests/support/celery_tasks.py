@@ -3,13 +3,16 @@ a file, where the tests count it."""
 
 from __future__ import annotations
 
+import ctypes
 import json
 import os
 import signal
 import socket
+import subprocess
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -159,6 +162,24 @@ def celery_of(home: Path) -> Celery:
         while not (home / f"go {name}").exists():
             time.sleep(0.02)
 
+    def hang(name: str) -> None:
+        write(home, f"{name} hangs")
+        libc, mutex = ctypes.CDLL(None), ctypes.create_string_buffer(64)
+        for _ in range(2):
+            libc.pthread_mutex_lock(mutex)
+
+    task(name="hang", time_limit=1)(hang)
+    task(name="hang_late", time_limit=1, acks_late=True)(hang)
+    task(name="requeued", acks_late=True, reject_on_worker_lost=True)(step)
+    task(name="for_a_person", on_doubt="hold")(step)
+
+    @task(on_doubt=lambda name: was_written(name=name))
+    def delegate(name: str) -> None:
+        """Its effect is that of a program which has left its session and its environment."""
+        script = f"echo {name}-began $PPID $$ >> effects; until [ -e 'go {name}' ]; do sleep 0.05; done"
+        command = ["/bin/sh", "-c", f"{script}; echo {name} done >> effects"]
+        subprocess.run(command, cwd=home, env={}, start_new_session=True, check=True)
+
     @task(bind=True, per="account", ordered=True, acks_late=True, default_retry_delay=0.2)
     def post(self: Task, entry: str, account: str = "main", **how: Any) -> str:
         write(home, f"{account} {entry}{self.request.retries}")
@@ -256,12 +277,15 @@ class Shop:
     """What a test sees: the application as a sender has it, and its effects."""
 
     def __init__(self, home: Path, is_remote: bool = False) -> None:
-        from oncekeeper import Client
-
         self.home, self.is_remote = home, is_remote
         self.hostname = f"celery@{socket.gethostname() if is_remote else 'n1'}"
         self.app = celery_of(home)
-        self.client = Client(home / "oncekeeper-data")
+
+    @cached_property
+    def client(self) -> Any:
+        from oncekeeper import Client
+
+        return Client(self.home / "oncekeeper-data")
 
     def __getattr__(self, name: str) -> Any:
         return self.app.tasks[name]

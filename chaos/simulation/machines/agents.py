@@ -41,7 +41,7 @@ class AgentProcess:
         self.loop.machine = self.machine
         self.loop.on_killed = self.die
         self.up, self.down = network.Path(), network.Path()
-        self.agent: Agent | None = None
+        self.agent: Agent[WorkerPools] | None = None
         self._agents = agents
         world.judge.expected_workers.lease_left_ms[self.name] = self._lease_left_ms
         self.loop.start_after(0.001, self._run)
@@ -137,7 +137,7 @@ class SimulatedAgents:
         self.live.remove(process)
         self._start_within(0.8)
 
-    def those(self, are: Callable[[Agent], bool]) -> list[AgentProcess]:
+    def those(self, are: Callable[[Agent[WorkerPools]], bool]) -> list[AgentProcess]:
         return [each for each in self.live if each.agent is not None and are(each.agent)]
 
     def leftovers(self) -> list[str]:

@@ -7,6 +7,9 @@ from collections.abc import Mapping, Set
 from oncekeeper.node.api import NodeApi
 from oncekeeper.worker.messages import HandlerInfo
 
+CELERYS_QUEUE = "celery.oncekeeper"
+"""The queue of the Celery adapter's own handlers (oncekeeper/celery/names.py)."""
+
 
 def declared_queues(handlers: Mapping[str, HandlerInfo]) -> set[str]:
     infos = handlers.values()
@@ -17,9 +20,14 @@ def unknown_queue(served: Set[str], handlers: Mapping[str, HandlerInfo]) -> str:
     """Returns what is wrong with the queues that a node was told to serve; "" if the application names them all."""
     declared = declared_queues(handlers) | {"default"}
     unknown = sorted(served - declared)
-    if not unknown:
+    if not unknown or CELERYS_QUEUE in declared:  # in Celery, any call or router may name a new queue
         return ""
     return f"queues: the application names no queue {unknown[0]!r}, only {', '.join(sorted(declared))}"
+
+
+def with_implied(served: frozenset[str], handlers: Mapping[str, HandlerInfo]) -> frozenset[str]:
+    """Adds the queue that all workers of a Celery application serve. Empty ``served`` means all queues."""
+    return served and served | declared_queues(handlers) & {CELERYS_QUEUE}
 
 
 def unserved_queues(node: NodeApi, found: Set[str]) -> list[str]:

@@ -25,10 +25,10 @@ from oncekeeper.celery.clients import client_of
 from oncekeeper.celery.consumers import Consumers
 from oncekeeper.celery.errors import NotSupported
 from oncekeeper.celery.names import fit
-from oncekeeper.cli.preparing import open_log
 from oncekeeper.handlers import Running
 from oncekeeper.message.envelope import NAME, TaskBatch
 from oncekeeper.node.cluster.directory import create
+from oncekeeper.node.cluster.first_use import open_log
 
 
 @pytest.fixture

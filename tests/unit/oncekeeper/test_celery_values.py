@@ -17,10 +17,10 @@ from oncekeeper.celery import application, bindings, clients
 from oncekeeper.celery.errors import NotSupported
 from oncekeeper.celery.message import ReadyMessage
 from oncekeeper.celery.values import value_options
-from oncekeeper.cli.preparing import open_log
 from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.cluster.directory import create
+from oncekeeper.node.cluster.first_use import open_log
 from tests.support.docs import examples
 from tests.unit.oncekeeper.test_celery_transport import stored
 

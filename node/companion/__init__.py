@@ -1,0 +1,1 @@
+"""The process beside Celery's worker that makes it a remote worker (docs/internals/celery.md)."""

@@ -1,0 +1,140 @@
+"""Celery's own worker runs tasks with the cluster's guarantees, and each end gives Celery's state."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing
+from typing import Any
+
+import pytest
+from celery import chord
+
+from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
+from tests.support.late_bank import late_bank
+from tests.support.own_workers import OwnShop, own_shop
+
+nightly = pytest.mark.nightly
+
+
+@pytest.fixture(scope="module")
+def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OwnShop]:
+    home = tmp_path_factory.mktemp("celery")
+    results = f"db+sqlite:///{home}/results.db"
+    with own_shop(
+        home, shop_database=f"sqlite:///{home}/shop.db", result_backend=results, worker_lost_wait=0.1
+    ) as shop:
+        assert shop.held.delay(name="early").state == "PENDING"  # this also makes the backend's tables
+        worker = shop.start("-Q", "celery,mail").ready()
+        yield shop
+        assert worker.end() == 0
+
+
+def end_of(result: Any) -> tuple[str, Any]:
+    eventually("it has ended", result.ready)
+    return result.state, result.result if result.successful() else type(result.result).__name__
+
+
+def test_what_was_sent_before_the_first_worker_runs_and_so_does_a_canvas(shop: OwnShop):
+    members = [shop.echo.s(1).set(queue="mail"), shop.flaky.s("flaky")]
+    assert end_of(chord(members, shop.held.s(name="joined")).delay()) == ("SUCCESS", "joined")
+    eventually("the first task has run", lambda: shop.effects("early"))
+    assert [shop.effects(each) for each in ("early", "flaky", "joined")] == [
+        ["[]"],
+        ["0", "1", "2"],
+        ["[[1, 2]]"],
+    ]
+
+
+def test_a_check_decides_about_a_lost_process_and_no_errback_runs(shop: OwnShop):
+    names, results = ("before", "after"), []
+    for name in names:
+        shop.set(f"trap {name} {name}")
+        first = shop.checked.s(name=name).on_error(shop.errback.si(f"{name}-errback"))
+        results.append((first | shop.held.s(name=f"{name}-next")).delay())
+    for name, result in zip(names, results, strict=True):
+        assert end_of(result) == ("SUCCESS", f"{name}-next")
+        assert [len(shop.effects(name + each)) for each in ("", "-next", "-errback")] == [1, 1, 0]
+
+
+@nightly
+@pytest.mark.parametrize(("task", "errbacks"), [("held", 1), ("for_a_person", 0)])
+def test_a_lost_task_waits_for_a_person_and_its_chain_goes_on(shop: OwnShop, task: str, errbacks: int):
+    shop.set(f"trap after {task}")
+    first = shop.app.tasks[task].s(name=task).on_error(shop.errback.si(f"{task}-errback"))
+    result = (first | shop.held.s(name=f"{task}-next")).delay().parent
+    doubt = eventually("it is in doubt", lambda: shop.in_state("suspect").get(result.id))
+    assert result.state == ("FAILURE" if errbacks else "PENDING")
+    shop.client.request("POST", "/v1/suspects/rule", json={"ids": [doubt], "verdict": "executed"})
+    eventually("its chain goes on", lambda: shop.effects(f"{task}-next"))
+    shop.command("wait", "--idle", "--timeout", "60")
+    assert [len(shop.effects(task + each)) for each in ("", "-next", "-errback")] == [1, 1, errbacks]
+
+
+@nightly
+def test_acks_late_repeats_a_lost_task_only_if_celery_would(shop: OwnShop):
+    for name in ("late", "requeued"):
+        shop.set(f"trap after {name}")
+    late, requeued = shop.late.delay(name="late"), shop.requeued.delay(name="requeued")
+    assert (end_of(late), end_of(requeued)) == (("FAILURE", "WorkerLostError"), ("SUCCESS", "requeued"))
+    eventually("it is a dead letter", lambda: late.id in shop.in_state("dead"))
+    assert (len(shop.effects("late")), len(shop.effects("requeued"))) == (1, 2)
+
+
+@nightly
+def test_failures_are_dead_letters_with_celerys_errors(shop: OwnShop):
+    results = [shop.fail.delay(name="fail"), shop.leave.delay(), shop.hang_late.delay("hang")]
+    assert [end_of(each)[1] for each in results] == ["KeyError", "WorkerLostError", "TimeLimitExceeded"]
+    results += shop.echo.apply_async((1,), serializer="pickle"), shop.refuse.delay("reject")
+    eventually("all are dead letters", lambda: {each.id for each in results} <= shop.in_state("dead").keys())
+    assert (shop.effects("fail"), shop.effects("hang")) == (["fails"], ["hangs"])
+    assert end_of(shop.refuse.delay("requeue")) == ("SUCCESS", "redelivered")
+
+
+@nightly
+def test_revoked_expired_and_cancelled_tasks_end_with_their_programs(shop: OwnShop):
+    terminated, cancelled = shop.delegate.delay("terminated"), shop.delegate.delay("cancelled")
+    eventually("both run", lambda: shop.effects("terminated-began") and shop.effects("cancelled-began"))
+    revoked = shop.held.delay(name="revoked")
+    expired = shop.held.apply_async(kwargs={"name": "expired"}, expires=0.001)
+    revoked.revoke()
+    terminated.revoke(terminate=True)
+    shop.client.handle(shop.in_state("running")[cancelled.id]).cancel(running=True)
+    assert {end_of(each)[0] for each in (terminated, cancelled, revoked, expired)} == {"REVOKED"}
+    shop.command("wait", "--idle", "--timeout", "60")
+    for name in (names := ("terminated", "cancelled", "revoked", "expired")):
+        shop.set(f"go {name}")
+    assert end_of(shop.echo.apply_async((1,), countdown=1)) == ("SUCCESS", 1)
+    assert [shop.effects(name) for name in names] == [[]] * 4
+
+
+@nightly
+def test_an_ordered_task_keeps_its_place_through_retries(shop: OwnShop):
+    shop.post.delay("a", retries=2)
+    shop.post.delay("b", requeues=True)
+    assert end_of(shop.post.delay("c")) == ("SUCCESS", "c")
+    assert shop.effects("main") == ["a0", "a1", "a2", "b0", "b1", "c0"]
+
+
+@nightly
+def test_checks_sql_writes_once_and_a_late_bank_charges_once(shop: OwnShop):
+    with closing(sqlite3.connect(shop.home / "shop.db")) as database, late_bank() as bank:
+        database.execute("CREATE TABLE bookings (name)")
+        shop.set("trap before x")
+        shop.set("trap after y")
+        steps = shop.book.s(name="x") | shop.book.s(name="y") | shop.pay.si(bank.url("late-order"))
+        assert end_of(steps.delay()) == ("SUCCESS", None)
+        assert database.execute("SELECT * FROM bookings").fetchall() == [("x",), ("y",)]
+    assert bank.charges("late-order") == 1
+
+
+@nightly
+def test_queues_change_while_a_task_runs(shop: OwnShop):
+    running, extra = shop.wait.delay("changing"), shop.echo.apply_async((1,), queue="extra")
+    eventually("it runs", lambda: shop.effects("changing"))
+    shop.app.control.add_consumer("extra", reply=True, limit=1, timeout=WAIT_S)
+    assert end_of(extra) == ("SUCCESS", 1)
+    shop.app.control.cancel_consumer("extra", reply=True, limit=1, timeout=WAIT_S)
+    shop.set("go changing")
+    assert (end_of(running), end_of(shop.echo.delay(2))) == (("SUCCESS", "gone"), ("SUCCESS", 2))
+    assert shop.effects("changing") == ["waits"]

@@ -1,0 +1,246 @@
+"""Follows one claimed task through Celery's main process, and tells the companion how it has ended.
+
+Acknowledgements decide nothing. Mostly the task's own process says how it ended. These ends only Celery knows:
+
+    Celery                                     the task is             Celery records
+    drops a revoked or expired task            executed, with a note   REVOKED
+    terminates it for a revoke                 executed, with a note   REVOKED
+    cannot read the message                    a dead letter           nothing
+    kills it at its hard time limit            a dead letter           TimeLimitExceeded
+    loses its process, with ``on_doubt``       in doubt                nothing: the policy decides
+    loses its process, and would requeue it    in doubt, and rerun     nothing
+    loses its process, with ``acks_late``      a dead letter           WorkerLostError
+    loses its process otherwise                in doubt, and held      WorkerLostError
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from datetime import UTC, datetime
+from functools import cache, partial
+from typing import Any
+
+import msgspec
+from billiard.einfo import ExceptionInfo
+from celery.exceptions import Terminated, TimeLimitExceeded, WorkerLostError
+from celery.worker import state
+from celery.worker.request import Request
+
+from oncekeeper import context
+from oncekeeper.celery.message import CeleryCall
+from oncekeeper.celery.runner import sending
+from oncekeeper.celery.sends import sends_here
+from oncekeeper.celery.values import value_options
+from oncekeeper.raised.reading import one_line
+from oncekeeper.worker.causes import cause_of_text
+from oncekeeper.worker.celery.pool_side import REVOKED, DeclaredTasks, error_in
+from oncekeeper.worker.companion_frames import TaskEnded, TaskHanded
+from oncekeeper.worker.messages import Culprit, Ended, Mode, Part
+from oncekeeper.worker.ticket_runner import task_of
+from oncekeeper.worker.tickets import CodeStage, TicketTable
+from oncekeeper.worker.work_journal import State
+
+_UNREAD = "InvalidTaskError: Celery's worker has refused the message; its log says why"
+
+_decode = msgspec.msgpack.Decoder(TaskEnded).decode
+_log = logging.getLogger("oncekeeper.celery")
+
+
+class Delivery:
+    """It is also the channel of its message. A check, or a task of the adapter's own, has no message and no
+    request."""
+
+    no_ack_consumers = None
+
+    def __init__(
+        self,
+        handed: TaskHanded,
+        declared: DeclaredTasks,
+        table: TicketTable,
+        on_end: Callable[[TaskEnded], None],
+    ) -> None:
+        self.handed = handed
+        self.call = CeleryCall()
+        self.request: Any = None
+        self.is_in_pool = self.is_requeued = self.is_sent_again = False
+        self._is_hidden = False  # whether Celery must not record an end
+        self._declared = declared
+        self._table = table
+        self._on_end = on_end
+
+    @property
+    def is_valid(self) -> bool:
+        return self._table.is_valid(self.handed.ticket)
+
+    def end(self, ended: Ended | None = None, why: str = "", culprit: Culprit = Culprit.ITSELF) -> None:
+        """Without ``ended``, the journal tells how the task has ended."""
+        part = None
+        if ended is Ended.DONE:
+            part = Part(0, 1, ended, (msgspec.json.encode(why),))
+        elif ended is not None:
+            part = Part(0, 1, ended, None, why, cause=cause_of_text(why), culprit=culprit)
+        self._on_end(TaskEnded(self.handed.ticket.number, part))
+
+    def basic_ack(self, *_: Any, **__: Any) -> None:
+        if self.request is None:
+            self.end(Ended.INVALID, _UNREAD)
+
+    basic_reject = basic_ack
+
+    @contextmanager
+    def recording(self) -> Iterator[None]:
+        """In this context Celery may record an end. Chords count it as they count the ends in the pool."""
+        before = context.enter(task := task_of(self.handed.work))
+        try:
+            sends = sending(
+                self._declared.app, self.request.task.backend, self.call, task.id_text, task.attempt > 1
+            )
+            with nullcontext() if sends_here() else sends:
+                yield
+        finally:
+            context.leave(before)
+
+    # --- what the pool reports ----------------------------------------------------------------------------------
+
+    def callbacks(self, given: dict[str, Any]) -> dict[str, Any]:
+        """Returns the options of ``apply_async``, with callbacks that decide whether to call those in ``given``."""
+        return given | {
+            "callback": partial(self._returned, given),
+            "error_callback": partial(self._failed, given),
+            "timeout_callback": partial(self._timed_out, given),
+        }
+
+    def _returned(self, given: dict[str, Any], value: Any) -> None:
+        if isinstance(value, ExceptionInfo):  # the pools without processes report a SystemExit in this way
+            self._failed(given, value)
+            return
+        ended, outcome = _decode(value[0]), value[1]
+        try:
+            if self.request is not None and isinstance(outcome, tuple):
+                with self.recording() if outcome[0] else nullcontext():
+                    given["callback"](outcome)
+            elif self.request is not None:
+                self._hide(ended.part.error if ended.part else "")
+                if outcome == REVOKED:
+                    self.request.send_event("task-revoked", terminated=False, signum=None, expired=False)
+            elif ended.part is not None and ended.part.error:
+                _log.warning("%s: %s", self.handed.work.handler, ended.part.error)
+        finally:
+            self._on_end(ended)
+
+    def _timed_out(self, given: dict[str, Any], soft: bool, timeout: float) -> None:
+        if self.request is not None and not self._is_hidden:
+            with self.recording():
+                given["timeout_callback"](soft=soft, timeout=timeout)
+
+    def _failed(self, given: dict[str, Any], info: Any) -> None:
+        """The task's process has not said how the task ended."""
+        error, ticket = error_in(info), self.handed.ticket
+        stage, why = self._table.stage(ticket), one_line(error)
+        if self._table.state(ticket) != State.STARTED or not self.is_valid:
+            self._hide("")
+            self.end()
+        elif self.request is None:
+            self.end(Ended.UNSURE if self.handed.work.mode is Mode.CHECK else Ended.CRASHED, why)
+        elif self.request._already_cancelled or is_set(state.should_terminate):
+            self._hide("")
+            self.end(Ended.CRASHED, "a cold shutdown has ended it", Culprit.NODE)
+        elif self._is_for_policy(error, stage):
+            self._hide(why)
+            self.end(Ended.CRASHED, why)
+        else:
+            try:
+                with self.recording():
+                    given["error_callback"](info)
+            finally:
+                self.end(*self._verdict(error, stage, why))
+
+    def _is_for_policy(self, error: BaseException, stage: CodeStage) -> bool:
+        """Whether the task may still succeed, so that Celery must not run its errbacks."""
+        if (
+            isinstance(error, Terminated | TimeLimitExceeded)
+            or self.request._already_revoked
+            or stage is CodeStage.EXITED
+        ):
+            return False
+        task = self.request.task
+        # A new message would lose the task's place among those of its value.
+        keeps_place = getattr(task, "retry_on_worker_lost", False) and value_options(task).retries_in_place
+        is_celerys = (
+            task.name.startswith("celery.") and self._declared.runners[self.handed.work.handler].doubt_reruns
+        )
+        return (
+            stage is CodeStage.RETURNED
+            or getattr(task, "on_doubt", None) is not None
+            or keeps_place
+            or is_celerys
+        )
+
+    def _verdict(self, error: BaseException, stage: CodeStage, why: str) -> tuple[Ended, str]:
+        if self.request._already_revoked:
+            return Ended.DONE, "terminated while it ran"
+        if self.is_sent_again:
+            return Ended.DONE, "its process was lost, and it was sent again"
+        if self.is_requeued:
+            return Ended.CRASHED, why
+        if stage is CodeStage.RETURNED:
+            return Ended.DONE, f"it has returned, but Celery failed after that: {type(error).__name__}"
+        if stage is CodeStage.EXITED:
+            return Ended.INVALID, f"{WorkerLostError.__name__}: the task has exited"
+        # Celery has recorded a failure, so a doubt must not run the task again.
+        reruns = self._declared.runners[self.handed.work.handler].doubt_reruns
+        return Ended.INVALID if reruns or isinstance(error, TimeLimitExceeded) else Ended.CRASHED, why
+
+    def _hide(self, doubt: str) -> None:
+        self._is_hidden = True
+        if self.request is not None:
+            state.task_ready(self.request)
+            if doubt:
+                _log.warning("Task %s has no result yet: %s", self.request.humaninfo(), doubt)
+
+
+def is_set(flag: int | None) -> bool:
+    """Celery's flags for a shutdown are exit codes, so 0 counts."""
+    return flag is not None and flag is not False
+
+
+class _DeliveredRequest(Request):
+    def __init__(self, message: Any, *args: Any, **kwargs: Any) -> None:
+        super().__init__(message, *args, **kwargs)
+        self._delivery: Delivery = message.channel
+        self._delivery.request = self
+        if self.eta is not None and self.eta > datetime.now(UTC):
+            self._eta = None  # it has waited in the log, and a person may have ended its wait
+
+    def revoked(self) -> bool:
+        if self._delivery.is_in_pool or self._delivery.is_valid:
+            return bool(super().revoked())
+        state.task_ready(self)
+        self._delivery.end()
+        return True  # it has gone back to the cluster
+
+    def _announce_revoked(self, reason: str, *args: Any, **kwargs: Any) -> None:
+        with self._delivery.recording():
+            super()._announce_revoked(reason, *args, **kwargs)
+        if not self._delivery.is_in_pool:
+            self._delivery.end(
+                Ended.DONE, f"not run: it {'has expired' if reason == 'expired' else 'was revoked'}"
+            )
+
+    def reject(self, requeue: bool = False) -> None:
+        self._delivery.is_requeued |= requeue and not self.acknowledged
+        super().reject(requeue)
+        if not self._delivery.is_in_pool:
+            self._delivery.end(None if requeue else Ended.INVALID, _UNREAD)
+
+    def _retry_worker_lost(self, *args: Any) -> bool:
+        self._delivery.is_sent_again = bool(super()._retry_worker_lost(*args))
+        return self._delivery.is_sent_again
+
+
+@cache
+def delivered(request_class: type) -> type:
+    """Returns a task's class of requests, with what tells a Delivery of the ends in the main process."""
+    return type(request_class.__name__, (_DeliveredRequest, request_class), {})

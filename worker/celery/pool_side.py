@@ -1,0 +1,175 @@
+"""Runs in a process or thread of Celery's pool, in place of Celery's call of its tracer.
+
+The task goes through the same handler and runner as on a node. But Celery's main process sends the first signals,
+keeps the time limits, and must get the tracer's outcome.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+from billiard import common
+from celery import Celery, current_app
+from celery.exceptions import Reject, WorkerShutdown, WorkerTerminate
+from celery.worker.request import Request
+
+from oncekeeper import App, Client
+from oncekeeper.celery import clients, endings
+from oncekeeper.celery.application import declare_tasks
+from oncekeeper.celery.names import APP, OWN_WORKER
+from oncekeeper.celery.runner import TaskRunner
+from oncekeeper.celery.worker import CeleryWorker
+from oncekeeper.connection.discovery import find_cluster
+from oncekeeper.context import TaskHost
+from oncekeeper.submits import inherited
+from oncekeeper.worker.attempt_runner import hosts
+from oncekeeper.worker.companion_frames import TaskEnded, TaskHanded
+from oncekeeper.worker.forks import end_child
+from oncekeeper.worker.handlers import calls_of_app
+from oncekeeper.worker.lineage import Lineage, mark_this_process
+from oncekeeper.worker.remote_cluster import learn_cluster
+from oncekeeper.worker.results import KeptResults
+from oncekeeper.worker.source_digest import source_digest
+from oncekeeper.worker.ticket_runner import run_entered
+from oncekeeper.worker.tickets import CodeStage, TaskTicket, TicketTable
+
+REVOKED = "revoked"
+
+_decode = msgspec.msgpack.Decoder(TaskHanded).decode
+_marks: dict[int, Lineage] = {}  # by pid
+_marking = threading.Lock()
+sides: dict[str, tuple[DeclaredTasks, TicketTable]] = {}
+"""For each worker of this process, by the path of its journal."""
+
+
+@dataclass(slots=True)
+class _Job:
+    table: TicketTable
+    ticket: TaskTicket
+    fields: dict[str, Any]  # of the request in the main process
+    outcome: Any = None
+    """For the main process: what the tracer has returned, or REVOKED."""
+
+
+_job: ContextVar[_Job] = ContextVar("oncekeeper_celery_job")
+
+
+def error_in(info: Any) -> BaseException:
+    """Returns the exception in one of billiard's ``ExceptionInfo``."""
+    error = info.exception
+    return error.exc if type(error).__name__ == "ExceptionWithTraceback" else error  # type: ignore[no-any-return]
+
+
+class _PoolRequest(Request):
+    """Leaves to the request in the main process what Celery does there."""
+
+    def on_accepted(self, *_: Any) -> None:
+        self.acknowledged = not self.task.acks_late
+
+    def on_success(self, outcome: tuple[bool, Any, float]) -> None:
+        _job.get().outcome = outcome
+        if outcome[0] and isinstance(error := error_in(outcome[1]), Reject):
+            self.reject(error.requeue)
+
+    def _announce_revoked(self, *args: Any) -> None:
+        super()._announce_revoked(*args)
+        _job.get().outcome = REVOKED
+
+
+class PoolRunner(TaskRunner):
+    _request_class = _PoolRequest
+    is_hosted = False
+
+    def _receive(self, request: Request) -> None:
+        request.request_dict.update(_job.get().fields)
+
+    def _watching(self, request: Request) -> AbstractContextManager[object]:
+        return nullcontext()
+
+    @contextmanager
+    def _around_code(self) -> Iterator[None]:
+        job, pid = _job.get(), os.getpid()
+        try:
+            yield
+        except BaseException as error:
+            if os.getpid() != pid:
+                end_child(error)
+            is_exit = isinstance(error, SystemExit | KeyboardInterrupt)
+            if is_exit and not _is_signalled() and not isinstance(error, WorkerShutdown | WorkerTerminate):
+                job.table.reach(job.ticket, CodeStage.EXITED)
+            raise
+        if os.getpid() != pid:
+            end_child()
+        job.table.reach(job.ticket, CodeStage.RETURNED)
+
+
+class DeclaredTasks:
+    """The handlers for the tasks that a Celery application has now. Raises ApplicationError."""
+
+    def __init__(self, celery: Celery, hostname: str) -> None:
+        self._url = celery.conf.broker_write_url
+        self.tasks = dict(celery.tasks)
+        self.worker = CeleryWorker(celery, hostname)
+        self.app = App(APP, cluster=self._url)
+        self.runners = declare_tasks(self.app, self.worker, PoolRunner)
+        endings.declare(self.app, self.worker, self.runners)
+        self.calls = calls_of_app(self.app)
+        # All run in the same pool, and so share its slots.
+        self.infos = tuple(
+            msgspec.structs.replace(each.info, kind="isolated") for each in self.calls.values()
+        )
+        modules = (type(task).__module__ for task in self.tasks.values())
+        self.source = OWN_WORKER + source_digest(os.getcwd(), modules)
+        self._host = TaskHost(KeptResults(self._client, self.app.handlers))
+
+    def _client(self) -> Client:
+        return self.app.client
+
+    def install(self) -> None:
+        """Lets this process, and those that it forks, run the handlers."""
+        cluster = find_cluster(self._url)
+        if cluster.directory is None and cluster.own is None:
+            learn_cluster(self._url)
+        clients.served[self._url] = self.app
+        hosts.append(self._host)
+        inherited.pass_on()
+
+    def uninstall(self) -> None:
+        hosts.remove(self._host)
+
+
+def run_in_pool(journal: str, hostname: str, packed: bytes, fields: dict[str, Any]) -> tuple[bytes, Any]:
+    """``packed``: a TaskHanded. Returns a packed TaskEnded, and the outcome for Celery, if there is one."""
+    if journal not in sides:  # the pool has spawned this process, and not forked it
+        sides[journal] = DeclaredTasks(current_app._get_current_object(), hostname), TicketTable(journal)
+        sides[journal][0].install()
+    (declared, table), handed = sides[journal], _decode(packed)
+    job, ended = _Job(table, handed.ticket, fields), TaskEnded(handed.ticket.number)
+    calls = declared.calls.get(handed.work.handler)
+    if calls is not None and table.enter(handed.ticket, _marks.get(os.getpid()) or _mark()):
+        before = _job.set(job)
+        try:
+            ended = run_entered(table, handed, calls)
+        finally:
+            _job.reset(before)
+            # A process that is being ended keeps the ticket, so that the companion kills its programs.
+            if ended.part is not None or not _is_signalled():
+                table.leave(handed.ticket)
+    return msgspec.msgpack.encode(ended), job.outcome
+
+
+def _mark() -> Lineage:
+    with _marking:
+        return _marks.get(os.getpid()) or _marks.setdefault(os.getpid(), mark_this_process())
+
+
+def _is_signalled() -> bool:
+    """Whether billiard has raised SystemExit because of a signal."""
+    return bool(common._should_have_exited[0])

@@ -1,0 +1,65 @@
+"""What the main process of Celery's worker and its companion (node/companion/) tell each other, in the frames of
+worker/frames.py. Both are of the same release."""
+
+from __future__ import annotations
+
+import msgspec
+
+from oncekeeper.worker.frames import Stop
+from oncekeeper.worker.messages import HandlerInfo, Part, Work
+from oncekeeper.worker.tickets import TaskTicket
+
+
+class _Frame(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    pass
+
+
+class Serve(_Frame, frozen=True):
+    """Which tasks the worker takes from now on. Without queues it takes none."""
+
+    handlers: tuple[HandlerInfo, ...]
+    queues: tuple[str, ...]
+    source: str = ""  # as in an Enlistment
+
+
+class Capacity(_Frame, frozen=True):
+    slots: int  # how many long tasks may be claimed
+    prefetch: int  # how many tasks the pool gets at once
+
+
+class TaskEnded(_Frame, frozen=True):
+    """The pool will do nothing more for this ticket. A process that still has it must be killed."""
+
+    ticket: int
+    part: Part | None = None  # None: the journal tells how the task ended
+    started_ms: int = 0  # 0: ``part`` is not from the task's own process
+    busy_us: int = 0
+    pid: int = 0
+
+
+class WakeLoop(_Frame, frozen=True):
+    """The companion sends it back. So any thread can wake the worker's event loop."""
+
+
+class Enlisted(_Frame, frozen=True):
+    """The worker has its first lease."""
+
+    journal: str
+
+
+class TaskHanded(_Frame, frozen=True):
+    ticket: TaskTicket
+    work: Work  # of one task
+
+
+class LineToLog(_Frame, frozen=True):
+    level: int
+    text: str
+
+
+class CannotServe(_Frame, frozen=True):
+    why: str
+
+
+ToCompanion = Serve | Capacity | TaskEnded | WakeLoop | Stop
+FromCompanion = Enlisted | TaskHanded | LineToLog | CannotServe | WakeLoop

@@ -1,0 +1,82 @@
+"""Marks a process that has no reaper as its parent, so that it can be killed together with all that it has started.
+
+The mark is a random number. On Linux it is the process's soft limit on file locks, which the kernel does not
+enforce. A child inherits it through fork and exec, also with another environment or session, and /proc shows it.
+The mark is also the variable of worker/strays.py, which is all that other systems have.
+"""
+
+from __future__ import annotations
+
+import os
+import resource
+import signal
+from contextlib import suppress
+from functools import partial
+from typing import NamedTuple
+
+from oncekeeper.host.systems import IS_LINUX
+from oncekeeper.worker import strays
+
+_RLIMIT_LOCKS = 10  # asm-generic/resource.h
+_WAIT_S = 60.0
+
+
+class Lineage(NamedTuple):
+    """A process, and the programs that it has started."""
+
+    pid: int
+    mark: int
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether the mark is a limit. Only then can the process be told from a later one with its pid."""
+        return bool(self.mark & 1)
+
+    def is_alive(self) -> bool:
+        if self.is_exact:
+            return _has(self.mark, self.pid)
+        with suppress(OSError):
+            os.kill(self.pid, 0)
+            return True
+        return False
+
+    def kill(self, trusts_pid: bool = True) -> None:
+        """Blocks until all have ended. The process dies first, or its task could see a program fail, and say that
+        it had no effect. ``trusts_pid``: the process was alive a short time ago."""
+        has = partial(_has, self.mark)
+        ended: set[int] = set()  # zombies keep their limits
+        found = [self.pid] if self.is_exact else []
+        while found:
+            ended.update(pid for pid in found if strays.kill_if(pid, has, _WAIT_S))
+            found = [pid for pid in strays.processes() if pid not in ended and has(pid)]
+        if trusts_pid and not self.is_exact:
+            with suppress(OSError):
+                os.kill(self.pid, signal.SIGKILL)
+        while not strays.kill_strays(str(self.mark), _WAIT_S):
+            pass  # one of them hangs in the kernel
+
+
+def mark_this_process() -> Lineage:
+    mark = 1 << 62 | int.from_bytes(os.urandom(7)) | 1
+    _set_limit(mark)
+    mark -= not _has(mark, os.getpid())
+    os.environ[strays.VARIABLE] = str(mark)
+    return Lineage(os.getpid(), mark)
+
+
+def drop_inherited_mark() -> None:
+    _set_limit(resource.RLIM_INFINITY)
+
+
+def _set_limit(soft: int) -> None:
+    if IS_LINUX:
+        with suppress(OSError, ValueError):  # an administrator has set a hard limit
+            resource.setrlimit(_RLIMIT_LOCKS, (soft, resource.RLIM_INFINITY))
+
+
+def _has(mark: int, pid: int) -> bool:
+    try:
+        with open(f"/proc/{pid}/limits", "rb") as file:
+            return b" %d " % mark in file.read()
+    except (FileNotFoundError, ProcessLookupError, PermissionError):
+        return False
