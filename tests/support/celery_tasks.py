@@ -180,6 +180,13 @@ def celery_of(home: Path) -> Celery:
         command = ["/bin/sh", "-c", f"{script}; echo {name} done >> effects"]
         subprocess.run(command, cwd=home, env={}, start_new_session=True, check=True)
 
+    @task()
+    def quick(name: str, delegates: bool = False) -> None:
+        if delegates:
+            delegate.run(name)
+        else:
+            write(home, f"{name} done")
+
     @task(bind=True, per="account", ordered=True, acks_late=True, default_retry_delay=0.2)
     def post(self: Task, entry: str, account: str = "main", **how: Any) -> str:
         write(home, f"{account} {entry}{self.request.retries}")
