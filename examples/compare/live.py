@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
 
-from running import CELERY_ON_OURS, OURS, Setup, prepared
+from running import CELERY_ON_OURS, CELERYS_WORKER, OURS, Setup, prepared
 from servers import NONE, POSTGRES, REDIS, SYNCING_REDIS, running_server
 
 from oncekeeper.chaos.bench.live.cases import CASES, REST
@@ -38,6 +38,7 @@ SYSTEMS = {
     "dramatiq-sync": replace(DRAMATIQ, server=SYNCING_REDIS),
     "taskiq-sync": replace(TASKIQ, server=SYNCING_REDIS),
     "celery-sync": replace(CELERY, server=SYNCING_REDIS),
+    CELERYS_WORKER: replace(CELERY, system=CELERYS_WORKER, server=NONE),
     CELERY_ON_OURS: Setup(CELERY_ON_OURS, server=NONE),
     f"{OURS}-postgres": Setup(OURS, server=POSTGRES),
     "pgqueuer": Setup("pgqueuer", ("python with_pgqueuer.py",), server=POSTGRES),

@@ -25,6 +25,8 @@ HERE = Path(__file__).resolve().parent
 OURS = "oncekeeper"
 CELERY_ON_OURS = "oncekeeper-celery"
 """Celery's tasks, unchanged, on Oncekeeper's nodes."""
+CELERYS_WORKER = "oncekeeper-celery-worker"
+"""Celery's own worker, with Oncekeeper as its broker. It starts a cluster of one node."""
 STALL_S = 20.0
 """How long the comparison waits for a task that does not start."""
 
@@ -45,7 +47,7 @@ class Setup:
 
     @property
     def module(self) -> str:
-        return "with_celery" if self.system == CELERY_ON_OURS else f"with_{self.system}"
+        return "with_celery" if self.system in (CELERY_ON_OURS, CELERYS_WORKER) else f"with_{self.system}"
 
 
 class Run:
@@ -54,7 +56,7 @@ class Run:
     def __init__(self, setup: Setup, home: Path, peers: Path, server: Server) -> None:
         self.setup = setup
         self.is_ours = setup.system in (OURS, CELERY_ON_OURS)
-        self._peers = peers
+        self._peers = peers = Path(sys.prefix) if setup.system == CELERYS_WORKER else peers
         self._python = sys.executable if self.is_ours else peers / "bin" / "python"
         self._server = server
         self._home = Path(tempfile.mkdtemp(prefix=f"{setup.system}-", dir=home))
@@ -70,7 +72,7 @@ class Run:
             "ONCEKEEPER_CLUSTER": str(self.cluster),
             "PYTHONPATH": str(HERE),
         }
-        if setup.system == CELERY_ON_OURS:
+        if setup.system in (CELERY_ON_OURS, CELERYS_WORKER):
             self._variables["CELERY_BROKER_URL"] = "oncekeeper://"
 
     def start(self) -> None:
@@ -108,7 +110,7 @@ class Run:
         if any(process.poll() is not None for process in self._processes):
             said = (self._home / "workers.log").read_text()[-2000:]
             raise SystemExit(f"a worker of {self.setup.name} has ended. It said:\n{said}")
-        return [self._server.pid, *(process.pid for process in self._processes)]
+        return [each.pid for each in (self._server, *self._processes) if each.pid]
 
     @cached_property
     def _node_pids(self) -> list[int]:
@@ -151,10 +153,9 @@ class Run:
         self._processes.clear()
 
     def close(self) -> None:
-        if self.is_ours:
+        self._kill_workers()
+        if self.cluster.exists():
             self.oncekeeper("cluster", "down", "--timeout", "1", "--dir", str(self.cluster), check=False)
-        else:
-            self._kill_workers()
 
     def submit(self, *words: object) -> float:
         """Submits tasks (tasks.py), and returns how many seconds that took."""

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
-from running import CELERY_ON_OURS, STALL_S, Run, Setup
+from running import CELERY_ON_OURS, CELERYS_WORKER, STALL_S, Run, Setup
 from servers import POSTGRES
 from tasks import REDELIVER_S, STEPS
 
@@ -81,6 +81,7 @@ PEERS = {
         Setup(CELERY_ON_OURS, variables=LINKS),
         Setup(CELERY_ON_OURS, variables={**LINKS, "COMPARE_CHECK": "1"}, note="a check"),
         Setup(CELERY_ON_OURS, variables={**LINKS, "COMPARE_LATE": "1"}, note="acks_late"),
+        Setup(CELERYS_WORKER, (f"{CELERY} -c 8",), {**LINKS, "COMPARE_CHECK": "1"}, "a check"),
         Setup("celery", (f"{CELERY} -c 8",), LINKS),
         Setup("celery", (f"{CELERY} -c 8",), {**LINKS, "COMPARE_LATE": "1"}, "acks_late"),
     ),
