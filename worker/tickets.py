@@ -39,6 +39,7 @@ class CodeStage(IntEnum):
     RUNNING = 0
     RETURNED = 1
     EXITED = 2  # it has raised SystemExit by itself
+    RECORDED = 3  # Celery has recorded its end, and only what it has sent is left to store
 
 
 class TicketTable:

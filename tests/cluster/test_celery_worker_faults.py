@@ -12,10 +12,11 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from celery import chord
 
 from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
 from oncekeeper.node.cluster.locks import lock_holder
-from tests.support.own_workers import OwnShop, OwnWorker, own_shop
+from tests.support.own_workers import OwnShop, own_shop
 from tests.support.places import up_and_down
 from tests.support.programs import children, run_program
 
@@ -50,19 +51,17 @@ def kill_together(pids: list[int]) -> None:
                 os.kill(pid, number)
 
 
-def occupy(shop: OwnShop, worker: OwnWorker) -> list[int]:
+def occupy(shop: OwnShop) -> list[int]:
     """Lets a task run in a pool of one, with claimed tasks behind it. Returns the pids of it and its program."""
     for _ in range(60):  # so that the node learns that they are short
         shop.quick.delay("warm")
     eventually("they have run", lambda: len(shop.effects("warm")) == 60)
     shop.command("wait", "--idle", "--timeout", "60")
-    worker.process.send_signal(signal.SIGSTOP)
-    shop.quick.delay("slow", delegates=True)
-    eventually("it is claimed", lambda: shop.in_state("running"))
-    for _ in range(QUICK):
+    shop.command("queue", "pause", "celery")
+    shop.set("trap slow")
+    for _ in range(QUICK + 1):
         shop.quick.delay("behind")
-    eventually("others are claimed", lambda: len(shop.in_state("running")) > 1)
-    worker.process.send_signal(signal.SIGCONT)
+    shop.command("queue", "resume", "celery")
     return [int(pid) for pid in eventually("it runs", lambda: shop.effects("slow-began"))[0].split()]
 
 
@@ -90,7 +89,7 @@ def only_the_running_task_is_in_doubt(shop: OwnShop, pids: list[int]) -> None:
 )
 def test_after_a_kill_only_the_running_task_is_in_doubt(shop: OwnShop, victims: str, pool: str):
     worker = shop.start("-c", "1", "-P", pool).ready()
-    pids = occupy(shop, worker)
+    pids = occupy(shop)
     known = {
         "main": [worker.process.pid],
         "pool": pids[:1],
@@ -106,7 +105,7 @@ def test_after_a_kill_only_the_running_task_is_in_doubt(shop: OwnShop, victims: 
 
 def test_a_cold_shutdown_leaves_only_the_running_task_in_doubt(shop: OwnShop):
     worker = shop.start("-c", "1").ready()
-    pids = occupy(shop, worker)
+    pids = occupy(shop)
     worker.end(signal.SIGQUIT)
     assert nodes(shop) == [0, 0]
     shop.start().ready()
@@ -115,7 +114,7 @@ def test_a_cold_shutdown_leaves_only_the_running_task_in_doubt(shop: OwnShop):
 
 def test_after_a_restart_of_the_machine_all_claimed_tasks_are_in_doubt_at_once(shop: OwnShop):
     worker = shop.start("-c", "1").ready()
-    pids = occupy(shop, worker)
+    pids = occupy(shop)
     kill_together([worker.process.pid, worker.companion, worker.reaper, *nodes(shop), *pids])
     shop.start(OK_BOOT_ID="another").ready()
     eventually(
@@ -129,7 +128,7 @@ def test_after_a_restart_of_the_machine_all_claimed_tasks_are_in_doubt_at_once(s
 @pytest.mark.parametrize("pool", ["prefork", "threads", "solo"])
 def test_a_warm_shutdown_finishes_the_running_task_and_gives_the_others_back(shop: OwnShop, pool: str):
     worker = shop.start("-c", "1", "-P", pool, "--pidfile", str(shop.home / "pid")).ready()
-    occupy(shop, worker)
+    occupy(shop)
     worker.process.terminate()
     eventually("it stops", lambda: "Warm shutdown" in worker.log.read_text())
     shop.set("go slow")
@@ -187,14 +186,13 @@ def test_two_workers_share_one_cluster_which_outlives_either_and_its_own_death(t
 
 def test_a_worker_with_addresses_and_a_workers_token_testifies_for_its_predecessor(shop: OwnShop):
     with up_and_down(shop.home):
-        lines = shop.command("cluster", "env", "--role", "worker").stdout.splitlines()
-        env = dict(line.split("=", 1) for line in lines if line.startswith("ONCEKEEPER_"))
+        env = shop.command("cluster", "env", "--role", "worker")
         env |= {"CELERY_BROKER_URL": "oncekeeper://", "TMPDIR": str(shop.home)}
         refused = shop.start(**env | {"ONCEKEEPER_TOKEN": "wrong"})
         assert refused.process.wait(WAIT_S) == 1
         assert "does not accept ONCEKEEPER_TOKEN" in refused.log.read_text()
         worker = shop.start("-c", "1", **env).ready()
-        pids = occupy(shop, worker)
+        pids = occupy(shop)
         kill_together([worker.process.pid, worker.companion, worker.reaper])
         successor = shop.start(**env).ready()
         only_the_running_task_is_in_doubt(shop, pids)
@@ -252,3 +250,41 @@ def test_the_fixture_celery_worker_runs_a_task_that_is_declared_after_its_start(
         [sys.executable, "-m", "pytest", "-p", "celery.contrib.pytest"], cwd=tmp_path, timeout=3 * WAIT_S
     )
     assert not lock_holder(tmp_path / "oncekeeper-data" / "supervisor.lock")
+
+
+@pytest.mark.parametrize(
+    ("options", "settings"),
+    [
+        ("--max-tasks-per-child 1 -B -s {home}/beat", {}),
+        ("--max-memory-per-child 1 --autoscale 2,0", {}),
+        ("--prefetch-multiplier 1", {"worker_pool_start_method": "spawn"}),
+        ("-P gevent", {}),
+    ],
+)
+def test_each_kind_of_pool_keeps_time_limits_and_terminates(
+    tmp_path: Path, options: str, settings: dict[str, str]
+):
+    with own_shop(tmp_path, NO_LAPSE, **settings) as shop:
+        worker = shop.start(*options.format(home=tmp_path).split()).ready()
+        late, revoked = shop.wait.apply_async(("late",), time_limit=5), shop.wait.delay("revoked")
+        (shop.held.s(name="first") | shop.held.s(name="second")).delay()
+        eventually("it runs", lambda: shop.effects("revoked"))
+        revoked.revoke(terminate=True)
+        shop.command("wait", "--idle", "--timeout", "60")
+        assert (list(shop.in_state("dead")), shop.in_state("suspect")) == ([late.id], {})
+        assert (worker.end(), type(late.result).__name__, revoked.state) == (
+            0,
+            "TimeLimitExceeded",
+            "REVOKED",
+        )
+        assert [len(shop.effects(each)) for each in ("late", "revoked", "first", "second")] == [1, 1, 1, 1]
+
+
+def test_a_chord_counts_a_member_that_ends_in_the_main_process(tmp_path: Path):
+    with own_shop(tmp_path, NO_LAPSE) as shop:
+        shop.start("-c", "1", "--soft-time-limit", "2").ready()
+        soft = shop.wait.delay("soft")
+        result = chord([shop.echo.s(1), shop.hang.s("member")], shop.held.s(name="callback")).delay()
+        shop.command("wait", "--idle", "--timeout", "60")
+        assert (soft.result, result.state) == ("soft", "FAILURE")
+        assert (shop.effects("member"), shop.effects("callback")) == (["hangs"], [])

@@ -181,9 +181,10 @@ def celery_of(home: Path) -> Celery:
         subprocess.run(command, cwd=home, env={}, start_new_session=True, check=True)
 
     @task()
-    def quick(name: str, delegates: bool = False) -> None:
-        if delegates:
-            delegate.run(name)
+    def quick(name: str) -> None:
+        if (trap := home / "trap slow").exists():
+            trap.unlink()
+            delegate.run("slow")
         else:
             write(home, f"{name} done")
 

@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from datetime import UTC, datetime
 from functools import cache, partial
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -66,6 +67,7 @@ class Delivery:
         self.request: Any = None
         self.is_in_pool = self.is_requeued = self.is_sent_again = False
         self._is_hidden = False  # whether Celery must not record an end
+        self._has_failed = False
         self._declared = declared
         self._table = table
         self._on_end = on_end
@@ -87,7 +89,9 @@ class Delivery:
         if self.request is None:
             self.end(Ended.INVALID, _UNREAD)
 
-    basic_reject = basic_ack
+    def basic_reject(self, _tag: object, requeue: bool) -> None:
+        if not self.is_in_pool:
+            self.end(None if requeue else Ended.INVALID, _UNREAD)
 
     @contextmanager
     def recording(self) -> Iterator[None]:
@@ -116,6 +120,9 @@ class Delivery:
         if isinstance(value, ExceptionInfo):  # the pools without processes report a SystemExit in this way
             self._failed(given, value)
             return
+        if not isinstance(value[0], bytes):  # the pool has killed the task's greenlet
+            self._failed(given | {"error_callback": lambda _: None}, SimpleNamespace(exception=Terminated()))
+            return
         ended, outcome = _decode(value[0]), value[1]
         try:
             if self.request is not None and isinstance(outcome, tuple):
@@ -131,12 +138,16 @@ class Delivery:
             self._on_end(ended)
 
     def _timed_out(self, given: dict[str, Any], soft: bool, timeout: float) -> None:
-        if self.request is not None and not self._is_hidden:
+        if not (soft or self._has_failed):  # the pool gevent calls no other callback
+            record = {"error_callback": lambda _: given["timeout_callback"](soft=False, timeout=timeout)}
+            self._failed(record, SimpleNamespace(exception=TimeLimitExceeded(timeout)))
+        elif self.request is not None and not self._is_hidden:
             with self.recording():
                 given["timeout_callback"](soft=soft, timeout=timeout)
 
     def _failed(self, given: dict[str, Any], info: Any) -> None:
         """The task's process has not said how the task ended."""
+        self._has_failed = True
         error, ticket = error_in(info), self.handed.ticket
         stage, why = self._table.stage(ticket), one_line(error)
         if self._table.state(ticket) != State.STARTED or not self.is_valid:
@@ -159,6 +170,8 @@ class Delivery:
 
     def _is_for_policy(self, error: BaseException, stage: CodeStage) -> bool:
         """Whether the task may still succeed, so that Celery must not run its errbacks."""
+        if stage is CodeStage.RECORDED:
+            return True
         if (
             isinstance(error, Terminated | TimeLimitExceeded)
             or self.request._already_revoked
@@ -232,8 +245,6 @@ class _DeliveredRequest(Request):
     def reject(self, requeue: bool = False) -> None:
         self._delivery.is_requeued |= requeue and not self.acknowledged
         super().reject(requeue)
-        if not self._delivery.is_in_pool:
-            self._delivery.end(None if requeue else Ended.INVALID, _UNREAD)
 
     def _retry_worker_lost(self, *args: Any) -> bool:
         self._delivery.is_sent_again = bool(super()._retry_worker_lost(*args))

@@ -7,6 +7,7 @@ keeps the time limits, and must get the tracer's outcome.
 from __future__ import annotations
 
 import os
+import signal
 import threading
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -15,9 +16,9 @@ from dataclasses import dataclass
 from typing import Any
 
 import msgspec
-from billiard import common
+from billiard import common, pool
 from celery import Celery, current_app
-from celery.exceptions import Reject, WorkerShutdown, WorkerTerminate
+from celery.exceptions import Reject, SoftTimeLimitExceeded, WorkerShutdown, WorkerTerminate
 from celery.worker.request import Request
 
 from oncekeeper import App, Client
@@ -56,6 +57,8 @@ class _Job:
     fields: dict[str, Any]  # of the request in the main process
     outcome: Any = None
     """For the main process: what the tracer has returned, or REVOKED."""
+    is_in_tracer: bool = False
+    is_overdue: bool = False  # its soft time limit came while it was not
 
 
 _job: ContextVar[_Job] = ContextVar("oncekeeper_celery_job")
@@ -72,9 +75,12 @@ class _PoolRequest(Request):
 
     def on_accepted(self, *_: Any) -> None:
         self.acknowledged = not self.task.acks_late
+        _job.get().is_in_tracer = True
 
     def on_success(self, outcome: tuple[bool, Any, float]) -> None:
-        _job.get().outcome = outcome
+        job = _job.get()
+        job.is_in_tracer, job.outcome = False, outcome
+        job.table.reach(job.ticket, CodeStage.RECORDED)
         if outcome[0] and isinstance(error := error_in(outcome[1]), Reject):
             self.reject(error.requeue)
 
@@ -91,6 +97,8 @@ class PoolRunner(TaskRunner):
         request.request_dict.update(_job.get().fields)
 
     def _watching(self, request: Request) -> AbstractContextManager[object]:
+        if _job.get().is_overdue:
+            raise SoftTimeLimitExceeded
         return nullcontext()
 
     @contextmanager
@@ -153,7 +161,7 @@ def run_in_pool(journal: str, hostname: str, packed: bytes, fields: dict[str, An
     (declared, table), handed = sides[journal], _decode(packed)
     job, ended = _Job(table, handed.ticket, fields), TaskEnded(handed.ticket.number)
     calls = declared.calls.get(handed.work.handler)
-    if calls is not None and table.enter(handed.ticket, _marks.get(os.getpid()) or _mark()):
+    if calls is not None and table.enter(handed.ticket, _marks.get(os.getpid()) or _first_task()):
         before = _job.set(job)
         try:
             ended = run_entered(table, handed, calls)
@@ -165,9 +173,18 @@ def run_in_pool(journal: str, hostname: str, packed: bytes, fields: dict[str, An
     return msgspec.msgpack.encode(ended), job.outcome
 
 
-def _mark() -> Lineage:
+def _first_task() -> Lineage:
+    if signal.getsignal(signal.SIGUSR1) is pool.soft_timeout_sighandler:
+        signal.signal(signal.SIGUSR1, _at_soft_limit)
     with _marking:
         return _marks.get(os.getpid()) or _marks.setdefault(os.getpid(), mark_this_process())
+
+
+def _at_soft_limit(*_: object) -> None:
+    """Outside of the tracer, the error would make a dead letter of a task that has not failed."""
+    if (job := _job.get(None)) is None or job.is_in_tracer:
+        raise SoftTimeLimitExceeded
+    job.is_overdue = True
 
 
 def _is_signalled() -> bool:

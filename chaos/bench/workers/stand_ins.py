@@ -97,7 +97,7 @@ async def run(count: int, threads: int) -> None:
         print(READY, flush=True)
 
 
-def _have_leases(agents: list[Agent[WorkerPools]]) -> bool:
+def _have_leases(agents: list[Agent[StandInPools]]) -> bool:
     return all(agent.lease for agent in agents)
 
 
