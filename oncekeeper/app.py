@@ -193,6 +193,9 @@ class App:
         It may be a function, which each worker calls after ``worker_start``. None: only ``io_threads`` limits them.
         ``processes``: how many tasks with ``isolate`` a node runs at once, instead of its ``isolated_workers``.
         """
+        self._process_rules: dict[
+            str, Any
+        ] = {}  # for adapters: the fields of ProcessRules (worker/frames.py)
         try:
             check_options(name, "default", 0, None)
         except InvalidTask as error:

@@ -75,6 +75,17 @@ class UseThreads(msgspec.Struct, frozen=True, array_like=True, tag="use threads"
     count: int
 
 
+class ProcessRules(msgspec.Struct, frozen=True):
+    """What an application that was written for another task system expects of its processes."""
+
+    start_together: bool = False
+    """All isolated ones start before the first task, and stay. The application may clean up when one starts."""
+    may_grow: bool = False
+    """Above the default bound of memory, a process is replaced after its tasks, and not killed."""
+    failing_at_limit: frozenset[str] = frozenset()
+    """The handlers whose tasks are dead letters, and not in doubt, if they are killed at their time limit."""
+
+
 class WorkerHello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
     pid: int
     handlers: tuple[HandlerInfo, ...]
@@ -84,6 +95,7 @@ class WorkerHello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
         0  # for isolated handlers; 0: as the node is set
     )
     source: str = ""  # in a remote worker: a digest of the application (worker/source_digest.py)
+    rules: ProcessRules = ProcessRules()
 
 
 class ReportFrame(msgspec.Struct, frozen=True, array_like=True, tag="reported"):

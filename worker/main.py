@@ -56,6 +56,7 @@ from oncekeeper.worker.frames import (
     Frames,
     Job,
     OutboxSeen,
+    ProcessRules,
     Progressed,
     ReportFrame,
     Spec,
@@ -347,7 +348,8 @@ def main(text: str) -> None:
     source = (
         source_digest(spec.app_dir, filter(None, modules)) if spec.is_remote and spec.kind == "io" else ""
     )
-    sock.sendall(encode(WorkerHello(os.getpid(), infos, "", threads, app.processes or 0, source)))
+    rules = ProcessRules(**app._process_rules)
+    sock.sendall(encode(WorkerHello(os.getpid(), infos, "", threads, app.processes or 0, source, rules)))
     if app.outbox is not None and spec.kind == "io" and spec.has_outbox:  # in the workers that every node has
         threading.Thread(target=app.outbox.serve, args=(app.client,), name="outbox", daemon=True).start()
     context = task_context()

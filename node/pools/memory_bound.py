@@ -26,7 +26,8 @@ class Size(Enum):
 class MemoryBound:
     """The memory bound of one process. ``loaded_bytes``: its size when it had loaded the application."""
 
-    def __init__(self, memory_bytes_max: int, loaded_bytes: int) -> None:
+    def __init__(self, memory_bytes_max: int, loaded_bytes: int, kills: bool = True) -> None:
+        self.kills = kills
         # Leave room for tasks in any case: the next process would be as large as this one.
         self._bytes = max(memory_bytes_max, loaded_bytes + memory_bytes_max // 2)
         self._over_since_s: float | None = None
@@ -37,6 +38,8 @@ class MemoryBound:
         if resident_bytes <= bound:
             self._over_since_s = None
             return Size.NEAR if resident_bytes > RETIRE_SHARE * self._bytes + declared_bytes else Size.FITS
+        if not self.kills:
+            return Size.OVER
         if self._over_since_s is None:
             self._over_since_s = now_s
         is_runaway = resident_bytes > 2 * bound + RUNAWAY_BYTES

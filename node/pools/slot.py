@@ -24,6 +24,7 @@ from oncekeeper.node.pools.events import Frozen
 from oncekeeper.node.pools.memory_bound import MemoryBound
 from oncekeeper.node.pools.process import WorkerProcess
 from oncekeeper.worker.causes import cause_of_text
+from oncekeeper.worker.frames import ProcessRules
 from oncekeeper.worker.messages import (
     APART,
     COMPUTING,
@@ -151,6 +152,7 @@ class Slot:
         self.timer: asyncio.TimerHandle | None = None
         """Kills a process that does not say hello in time, or starts the next one after a pause."""
         self.memory: MemoryBound | None = None  # of its process; None: it has none, or has not said hello
+        self.rules = ProcessRules()
         self.ailing = ""  # why its process must be replaced; "": it need not be
         self.retiring = False
         self.is_recalling = False  # whether no task may start in its process, until that has ended its Work
@@ -325,6 +327,9 @@ class Slot:
             return Culprit.NODE
         return Culprit.ANY_TASK if self.is_shared else Culprit.ITSELF
 
+    def _fails_at_limit(self, handed: Handed) -> bool:
+        return handed.work.handler in self.rules.failing_at_limit and not handed.stopped
+
     def _untold_parts(self, handed: Handed, why: str, is_by_node: bool) -> Iterator[Part]:
         states = bytes(handed.record.states)
         ends = [
@@ -344,6 +349,8 @@ class Slot:
                 error, culprit = _error(ended, handed, why), self._culprit(ended, is_by_node)
                 if at < last and states[at] == State.STARTED and culprit is Culprit.ITSELF:
                     culprit = Culprit.LATER_TASK
+                if ended is Ended.TIMED_OUT and self._fails_at_limit(handed) and at == last:
+                    ended = Ended.INVALID
                 # Without a cause, INVALID would say that the handler was never called.
                 cause = cause_of_text(error) if ended is Ended.INVALID else None
                 yield Part(at, position - at, ended, None, error, cause=cause, culprit=culprit)

@@ -83,6 +83,8 @@ class WorkerSupervisor:
     """The slot whose process does what the application wants once in each node (``CurrentWorker.is_first``)."""
     _shrinking: asyncio.TimerHandle | None = field(default=None, init=False)
     _lease_ns = 0
+    _warm: dict[str, int] = field(factory=WARM.copy, init=False)
+    _awaited: set[WorkerProcess] = field(factory=set, init=False)
 
     def __attrs_post_init__(self) -> None:
         self.slots = {"io": [], "cpu": [], ISOLATED: [], COMPUTING: [], APART: [], PULLED: []}
@@ -270,9 +272,9 @@ class WorkerSupervisor:
     def _shrink(self) -> None:
         """Ends one process of each kind that has nothing to do."""
         self._shrinking = None
-        if self._stopping or all(self._wanted[kind] <= count for kind, count in WARM.items()):
+        if self._stopping or all(self._wanted[kind] <= count for kind, count in self._warm.items()):
             return
-        for kind, count in WARM.items():
+        for kind, count in self._warm.items():
             idle = [slot for slot in self.slots[kind] if slot.ready and not slot.handed]
             if len(idle) > count and idle[0].process is not None:
                 self._wanted[kind] -= 1
@@ -352,6 +354,7 @@ class WorkerSupervisor:
         slot.timer = self._loop.call_later(limit_ms / 1000, process.kill, why)
 
     def _take_hello(self, slot: Slot, process: WorkerProcess, hello: WorkerHello) -> None:
+        self._awaited.discard(process)
         if hello.error:
             process.killed_why = hello.error
             return  # the process ends by itself, and _take_end() handles that as a failed start
@@ -383,18 +386,35 @@ class WorkerSupervisor:
         slot.threads, slot.threads_most, slot.share = hello.threads, min(part, self._settings.io_threads), 0
         slot.room = min(slot.room, slot.threads_most)
         if self._settings.memory_bytes_max:
-            slot.memory = MemoryBound(self._settings.memory_bytes_max, rss_bytes(process.pid))
+            bound = self._settings.memory_bytes_max
+            kills = not hello.rules.may_grow or bound != PoolSettings().memory_bytes_max
+            slot.memory = MemoryBound(bound, rss_bytes(process.pid), kills)
+        slot.rules = hello.rules
         self._on_event(WorkerStarted(process.pid, slot.kind))
         if any(info.kind == "cpu" for info in hello.handlers) and not self._stopping:
             self._wanted["cpu"] = self._settings.cpu_workers
             self._fill("cpu")
         if any(info.kind == ISOLATED for info in hello.handlers) and not self._wanted[ISOLATED]:
-            self.add(ISOLATED)
+            self._start_isolated(hello.rules.start_together)
         self.source = hello.source or self.source
         self._on_hello({info.name: info for info in hello.handlers}, is_changed)
         if not self._hello.done():
             self._hello.set_result(None)
             self._hello_came = True
+
+    def _start_isolated(self, together: bool) -> None:
+        self._warm = WARM | ({ISOLATED: self._on_demand[ISOLATED]} if together else {})
+        if together and not self._stopping:
+            self._wanted[ISOLATED] = self._warm[ISOLATED]
+            self._fill(ISOLATED)
+            self._awaited = {slot.process for slot in self.all if slot.process and not slot.greeted}
+        else:
+            self.add(ISOLATED)
+
+    @property
+    def is_starting_together(self) -> bool:
+        """Whether no task may start yet (``ProcessRules.start_together``)."""
+        return bool(self._awaited)
 
     def _allow_isolated(self, processes: int) -> None:
         """Follows ``App(processes=...)``, and adds slots for it."""
@@ -415,6 +435,9 @@ class WorkerSupervisor:
         self._on_demand[ISOLATED] = self.processes or self._settings.isolated_workers
 
     def _take_end(self, slot: Slot, process: WorkerProcess, status: int) -> None:
+        if process in self._awaited:
+            self._awaited.remove(process)
+            self._on_dead(slot, [])  # so that the others get their tasks
         slot.process = None
         slot.ready = False
         if slot.timer is not None:
@@ -452,7 +475,9 @@ class WorkerSupervisor:
     def _do_without(self, slot: Slot) -> None:
         """Wants no successor for a process that was started on demand, and killed for the lease. Many are killed
         together, and ``add`` starts one at a time."""
-        if not (slot.is_spare or slot.retiring) and self._wanted[slot.kind] > WARM.get(slot.kind, math.inf):
+        if not (slot.is_spare or slot.retiring) and self._wanted[slot.kind] > self._warm.get(
+            slot.kind, math.inf
+        ):
             self._wanted[slot.kind] -= 1
 
     def _is_by_node(self, process: WorkerProcess, status: int) -> bool:

@@ -70,6 +70,7 @@ class WorkerWatchdog:
         them grow."""
         self._weighing = None
         waits_s = []
+        is_busy = any(slot.handed for slot in self._slots())
         for slot in self._slots():
             if slot.process is None or slot.memory is None or not (slot.handed or slot.ready):
                 continue
@@ -82,12 +83,14 @@ class WorkerWatchdog:
             bound = f"memory_bytes_max={self._memory_bytes_max}"
             if size is Size.KILL:
                 slot.process.kill(f"{rss} bytes resident exceed {bound}", "memory")
+            elif is_busy and slot.rules.start_together and not slot.memory.kills:
+                continue  # its successor must not start beside a task
             elif size is not Size.FITS and not slot.retiring:
                 slot.ailing = slot.ailing or f"{rss} bytes resident come near {bound}"
                 self._retire(slot, size is Size.NEAR and bool(slot.handed))
                 if self._timer is None:
                     self._scan_in(SCAN_S_MIN)
-        if any(slot.handed for slot in self._slots()):
+        if is_busy:
             self._weighing = asyncio.get_running_loop().call_later(min(waits_s, default=SCAN_S), self._weigh)
 
     def _scan_all(self) -> None:

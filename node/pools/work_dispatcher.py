@@ -180,7 +180,7 @@ class WorkDispatcher:
     def _choose(self, lane: WaitingWork, work: Work, info: HandlerInfo) -> Slot | None:
         """Returns the worker with the least load, or None if none would start this work soon."""
         ready = [slot for slot in self._supervisor.slots[lane.kind] if slot.ready and not slot.is_recalling]
-        if not ready:
+        if not ready or (lane.kind == ISOLATED and self._supervisor.is_starting_together):
             return None
         is_async = lane is self.lanes["async"]
 

@@ -6,14 +6,14 @@ from typing import Any
 
 from celery import Celery
 
-from oncekeeper import App, ApplicationError, InvalidHandler
+from oncekeeper import App, ApplicationError, InvalidHandler, current_worker
 from oncekeeper.celery import beat, clients, endings, settings
 from oncekeeper.celery.doubt import on_doubt_of
 from oncekeeper.celery.message import CeleryCall, ttr_of
 from oncekeeper.celery.names import APP, fit
 from oncekeeper.celery.runner import TaskRunner
 from oncekeeper.celery.values import calling, rate_of, value_options
-from oncekeeper.celery.worker import CeleryWorker
+from oncekeeper.celery.worker import CeleryWorker, has_initializers
 
 _CRASHES_MAX = 3
 """How often a task that may run again is tried again after it has crashed its process."""
@@ -27,12 +27,15 @@ def app_of(celery: Celery) -> App:
     celery.set_default()
     celery.loader.init_worker()
     celery.finalize()
+    worker = CeleryWorker(celery)
+    if current_worker() is not None:
+        worker.initialize()  # its receivers may add tasks, and change settings
     url = celery.conf.broker_write_url
     if not isinstance(url, str) or not url.startswith(clients.SCHEME):
         raise ApplicationError(
             f"broker_url must begin with {clients.SCHEME}, or no task would reach the nodes"
         )
-    worker, warnings = CeleryWorker(celery), settings.check(celery)
+    warnings = settings.check(celery)
     app = (
         App(APP, threads=worker.concurrency) if worker.has_threads else App(APP, processes=worker.concurrency)
     )
@@ -48,6 +51,13 @@ def app_of(celery: Celery) -> App:
             for entry in beat.declare(celery, app)
         )
     endings.declare(app, worker, runners)
+    app._process_rules = {
+        "start_together": has_initializers(),
+        "may_grow": True,
+        "failing_at_limit": frozenset(
+            name for name, runner in runners.items() if getattr(runner.task, "on_doubt", None) is None
+        ),
+    }
 
     @app.worker_start
     def start() -> None:

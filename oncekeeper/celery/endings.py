@@ -16,7 +16,7 @@ from functools import lru_cache
 
 import msgspec
 from celery import states
-from celery.exceptions import NotRegistered, WorkerLostError
+from celery.exceptions import NotRegistered, TimeLimitExceeded, WorkerLostError
 
 from oncekeeper import App, ClusterUnreachable, Letter, Retry, Task, current_task
 from oncekeeper.celery import revokes
@@ -28,6 +28,7 @@ from oncekeeper.celery.sends import RETRIED
 from oncekeeper.celery.worker import CeleryWorker
 
 _NOT_STARTED = (states.PENDING, states.RECEIVED, states.RETRY, states.REJECTED)
+_AT_LIMIT = "killed at its time limit"
 _RAISED = re.compile(
     rf"(?!InDoubt|InvalidHandler|MemoryError|TimeIsUp|Retry: {RETRIED})\w+(: |$)"
     r"|.*the error was lost with (the node$|its worker: )"
@@ -89,6 +90,9 @@ def declare(app: App, worker: CeleryWorker, runners: Mapping[str, TaskRunner]) -
         arguments = arguments_of(letter)
         if (runner := runners.get(letter.handler)) is not None:
             name, error = runner.task.name, WorkerLostError(letter.reason)
+            if letter.reason.startswith(_AT_LIMIT):
+                of_call = arguments.celery.get("headers", {}).get("timelimit") or [None]
+                error = TimeLimitExceeded(of_call[0] or runner.task.time_limit)
         else:
             name = arguments.celery.get("headers", {}).get("task") or letter.handler.removeprefix(f"{APP}.")
             error = NotRegistered(name)

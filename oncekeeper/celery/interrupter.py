@@ -2,7 +2,7 @@
 
 One thread of the worker watches all tasks. It sends SIGUSR1 to the main thread, whose signal handler raises in the
 task's code. Celery kills the process at a hard limit. Here the task first gets ``Interrupted``, so that its end is
-known, and the process is killed only if that does not help. Then the task is in doubt.
+known, and the process is killed only if that does not help. Then endings.py records the failure.
 """
 
 from __future__ import annotations

@@ -309,6 +309,8 @@ class TaskRunner:
             # The tracer must not see it: Celery's Request reports a lost worker, so both would.
             lost = WorkerLostError(f"the task raised {error!r}")
             raise Interrupted(lost.with_traceback(error.__traceback__)) from None
+        if (running := current_task()).ttr_ms:  # a kill at the limit would make it a dead letter
+            running.extend(backends.OUTAGE_S)
 
     def _watching(self, request: Request) -> AbstractContextManager[object]:
         hard_s, soft_s = request.time_limits

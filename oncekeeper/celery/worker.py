@@ -1,13 +1,15 @@
 """Prepares a node's worker process for Celery's tasks, and sends the signals of Celery's worker.
 
 Celery imports the application once, and forks. Here each process imports it, so each sends the signals that prepare
-a process. Only a node's I/O worker sends ``worker_ready`` and the signals of the shutdown.
+a process. Applications also clean up at these signals. So if they have receivers, all processes start before the
+first task. Only a node's I/O worker sends ``worker_ready`` and the signals of the shutdown.
 """
 
 from __future__ import annotations
 
 import logging
 import os
+import weakref
 from typing import Any
 
 from celery import Celery, signals
@@ -29,6 +31,15 @@ class CeleryWorker:
 
     def __init__(self, app: Celery, hostname: str = hostname_of("oncekeeper")) -> None:
         self.app = app
+        self.controller = self.consumer = self
+        self.hostname = hostname
+        self.interrupter = Interrupter()
+        self._is_first = True
+        self._is_initialized = False
+        self._read_settings()
+
+    def _read_settings(self) -> None:
+        app = self.app
         pool = str(getattr(app.conf.worker_pool, "__module__", app.conf.worker_pool))
         self.has_threads = "thread" in pool
         self.pool_cls = get_implementation("threads" if self.has_threads else "prefork")
@@ -37,20 +48,26 @@ class CeleryWorker:
             # One for each core, as in Celery. But nodes may share a machine, and each task takes a connection to
             # the application's database.
             self.concurrency = min(os.cpu_count() or 1, _CONCURRENCY_MAX)
-        self.controller = self.consumer = self
-        self.hostname = hostname
         self.accept: set[str] | None = prepare_accept_content(app.conf.accept_content)
-        self.has_results = not isinstance(app.backend, DisabledBackend)
-        self.interrupter = Interrupter()
-        self._is_first = True
 
-    def start(self, warnings: list[str]) -> None:
+    @property
+    def has_results(self) -> bool:
+        return not isinstance(self.app.backend, DisabledBackend)
+
+    def initialize(self) -> None:
+        self._is_initialized = True
         app, here = self.app, current_worker()
         if here is not None:
             self.hostname, self._is_first = hostname_of(here.node), here.is_first
         trace.setup_worker_optimizations(app, self.hostname)
         signals.celeryd_init.send(sender=self.hostname, instance=self, conf=app.conf, options={})
+        self._read_settings()
         signals.worker_init.send(sender=self)
+
+    def start(self, warnings: list[str]) -> None:
+        app = self.app
+        if not self._is_initialized:
+            self.initialize()
         self._set_up_logging()
         signals.celeryd_after_setup.send(sender=self.hostname, instance=self, conf=app.conf)
         _set_task_join_will_block(True)
@@ -81,6 +98,19 @@ class CeleryWorker:
             signals.after_setup_logger.send(logger=logging.getLogger(), format=conf.worker_log_format, **told)
             logger = logging.getLogger("celery.task")
             signals.after_setup_task_logger.send(logger=logger, format=conf.worker_task_log_format, **told)
+
+
+def has_initializers() -> bool:
+    """Whether the application listens to a signal that Celery sends once, before all tasks."""
+    once = (signals.celeryd_init, signals.worker_init, signals.celeryd_after_setup)
+    receivers = (
+        each() if isinstance(each, weakref.ref) else each for one in once for _, each in one.receivers
+    )
+    return any(
+        not getattr(each, "__module__", "").startswith(("celery.", "oncekeeper."))
+        for each in receivers
+        if each
+    )
 
 
 def _number(given: Any) -> int | None:

@@ -104,3 +104,12 @@ def test_an_error_after_the_commit_of_checks_sql_is_not_retried_as_a_new_task(sh
             "SUCCESS",
             [("once",)],
         )
+
+
+@pytest.mark.parametrize("task", ["hang", "hang_late"])
+def test_a_task_that_hangs_in_c_fails_once_at_its_time_limit(shop: Shop, task: str):
+    result = shop.app.tasks[task].apply_async((task,), link_error=shop.errback.si(f"{task}-errback"))
+    eventually("its errback runs", lambda: shop.effects(f"{task}-errback"))
+    shop.command("wait", "--idle", "--timeout", "60")
+    assert (result.state, repr(result.result)) == ("FAILURE", "TimeLimitExceeded(1)")
+    assert (shop.effects(task), shop.effects(f"{task}-errback")) == (["hangs"], ["[]"])
