@@ -109,7 +109,7 @@ celery-tests: $(STAMP) get-celery-source get-redis ## Celery's own integration t
 smoke: $(STAMP) get-toxiproxy ## the short set of the fault suite on real nodes, and the tests of its checkers
 	$(BIN)/python -m pytest -q $(SIDE_BY_SIDE) -m "" tests/chaos/test_scenarios_smoke.py tests/chaos/test_checkers.py
 
-get-celery-source get-lowest: $(STAMP)
+get-celery-source get-lowest get-pretalx: $(STAMP)
 get-%:
 	@PYTHON=$(PYTHON) tools/$@ >/dev/null
 
@@ -130,7 +130,7 @@ chaos: $(STAMP) get-toxiproxy ## the whole fault suite on three real nodes, with
 # tests/nightly/parts.py lists the parts. What has passed is remembered for the commit, in build/nightly.
 nightly: ## hours of long tests and searches; goes on where it stopped (PARTS='tests/kafka fuzz', PARTS=--list)
 	@tools/check-machine $(PYTHON)
-	@$(MAKE) -s -j 4 $(STAMP) $(PROGRAMS) get-compose get-haproxy get-oldest-kafka get-lowest get-sqlite
+	@$(MAKE) -s -j 4 $(STAMP) $(PROGRAMS) get-compose get-haproxy get-oldest-kafka get-lowest get-sqlite get-pretalx
 	@$(BIN)/python -m tests.nightly $(PARTS)
 
 bench: $(STAMP) ## measures speed; run it when nothing else runs
@@ -172,6 +172,8 @@ lock: $(STAMP) ## brings requirements.lock in line with pyproject.toml; UPGRADE=
 	  --extra sql --extra test pyproject.toml --output-file requirements.lock
 	echo 'django>=6,<7' | $(BIN)/uv pip compile --quiet $(if $(UPGRADE),--upgrade) --no-deps --python-version 3.12 --generate-hashes \
 	  --custom-compile-command "make lock" - --output-file tools/django.lock
+	echo 'pretalx[redis]' | $(BIN)/uv pip compile --quiet $(if $(UPGRADE),--upgrade) --python-version 3.11 --generate-hashes \
+	  --no-annotate --custom-compile-command "make lock" - pyproject.toml --output-file tools/pretalx.lock
 
 NEWEST := build/newest
 test-newest: ## lint and unit tests with the newest versions that pyproject.toml allows

@@ -46,6 +46,8 @@ class Catalog:
         }
         self._takes = {each: {info.name: info.takes for info in infos} for each, infos in self._codes.items()}
         declared = [(info, codes[each].scope) for each, infos in self._codes.items() for info in infos]
+        # Celery's own worker has these handlers without their schedules, which must stay while hosted workers do.
+        declared.sort(key=lambda pair: bool(pair[0].schedule) and pair[0].name.startswith("celery.beat:"))
         declared.sort(key=lambda pair: not pair[1] or pair[0].queue in pair[1])
         self._lanes = {each: {(one.queue, one.lane) for one in infos} for each, infos in self._codes.items()}
         self.handlers = {info.name: info for info, _ in declared}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
 from celery import Celery
@@ -67,6 +68,20 @@ def app_of(celery: Celery) -> App:
 
     app.worker_stop(worker.stop)
     return app
+
+
+def declare_firings(celery: Celery, app: App) -> None:
+    """Lets Celery's own worker send what the schedules of hosted workers have fired, and declares no schedule.
+    Otherwise the firings after the last hosted worker would wait for ever."""
+    with suppress(
+        Exception
+    ):  # hosted workers do not start with such an application, so they have fired nothing
+        if beat.has_rows(celery):
+            from oncekeeper.celery import beat_rows  # not at the top: it needs Django
+
+            beat_rows.BeatRows(celery, app, is_scheduled=False)
+        else:
+            beat.declare_unscheduled(celery, app)
 
 
 def declare_tasks(

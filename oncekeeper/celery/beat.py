@@ -27,12 +27,12 @@ from celery.schedules import crontab
 from kombu import serialization
 from kombu.exceptions import KombuError
 
-from oncekeeper import App, ApplicationError, InvalidHandler, InvalidSchedule, current_task
+from oncekeeper import App, ApplicationError, Client, InvalidHandler, InvalidSchedule, current_task
 from oncekeeper.celery import beat_runs
 from oncekeeper.celery.beat_times import timing
 from oncekeeper.celery.clients import persistently
 from oncekeeper.celery.message import CeleryCall
-from oncekeeper.celery.names import OWN_QUEUE, fit
+from oncekeeper.celery.names import APP, OWN_QUEUE, fit
 from oncekeeper.celery.values import value_options
 
 _log = logging.getLogger("oncekeeper.celery")
@@ -79,6 +79,20 @@ def declare(celery: Celery, app: App) -> list[DirectEntry]:
     if wrong:
         raise ApplicationError("\n".join(wrong))
     return direct
+
+
+def declare_unscheduled(celery: Celery, app: App) -> None:
+    """Adds the same handlers without their schedules."""
+    for name, fields in _entries(celery).items():
+        _declare_entry(
+            celery, app, ScheduleEntry(**{**fields, "name": name, "app": celery}), is_scheduled=False
+        )
+
+
+def is_scheduled_in(client: Client, entry_name: object) -> bool:
+    """Whether hosted workers have declared a schedule for this entry."""
+    handlers = client.request("GET", "/v1/handlers")["handlers"]
+    return any(row["name"] == f"{APP}.{_name_of(entry_name)}" and row["schedule"] for row in handlers)
 
 
 def _entries(celery: Celery) -> dict[str, Any]:
@@ -135,17 +149,17 @@ def _direct_entry(celery: Celery, entry: ScheduleEntry) -> DirectEntry:
         "headers": {"celery_beat_task": True},
         "delivery": {"exchange": "", "routing_key": queue},  # Celery sends a retry there
     }
-    own = {"name": name_of(entry.name), "queue": fit(queue), "expires": expires}
+    own = {"name": _name_of(entry.name), "queue": fit(queue), "expires": expires}
     return DirectEntry(
         task, CeleryCall(celery=message), {**own, "schedule": when, "tz": zone, "overlap": overlap}
     )
 
 
-def name_of(entry_name: object) -> str:
+def _name_of(entry_name: object) -> str:
     return f"beat:{fit(str(entry_name))}"
 
 
-def _declare_entry(celery: Celery, app: App, entry: ScheduleEntry, is_fired: bool = True) -> None:
+def _declare_entry(celery: Celery, app: App, entry: ScheduleEntry, is_scheduled: bool = True) -> None:
     when, zone = timing(entry.schedule)
 
     def send_entry() -> None:
@@ -155,14 +169,14 @@ def _declare_entry(celery: Celery, app: App, entry: ScheduleEntry, is_fired: boo
             at_ms = current_task().scheduled_ms
             send(celery, entry, beat_runs.key_at(entry, at_ms) if at_ms else "")
 
-    fired: dict[str, Any] = {"schedule": when, "tz": zone} if is_fired else {}
-    app.task(name=name_of(entry.name), **fired, **OPTIONS)(send_entry)
+    fired: dict[str, Any] = {"schedule": when, "tz": zone} if is_scheduled else {}
+    app.task(name=_name_of(entry.name), **fired, **OPTIONS)(send_entry)
 
 
 def send(celery: Celery, entry: ScheduleEntry, key: str) -> None:
     """Sends the entry's task with beat's own code, which also evaluates lazy arguments and sets a header. Without
     the ``key`` of a run, only other attempts of this handler's task share it."""
-    with beat_runs.Run(key or current_task().id_text, persistently).sending():
+    with beat_runs.BeatRun(key or current_task().id_text, persistently).sending():
         Scheduler(celery, lazy=True).apply_async(entry, advance=False)
 
 

@@ -27,7 +27,7 @@ from django.db import close_old_connections
 from kombu.utils.json import dumps, loads
 
 from oncekeeper import App, ApplicationError, GiveUp, KeyConflict, every
-from oncekeeper.celery.beat import OPTIONS, send
+from oncekeeper.celery.beat import OPTIONS, is_scheduled_in, send
 from oncekeeper.celery.beat_runs import key_of_due
 from oncekeeper.host.libraries import require
 
@@ -43,14 +43,14 @@ _ROWS_A_QUERY: Final = 500
 class BeatRows:
     """Each worker process has one. What it remembers only saves queries."""
 
-    def __init__(self, celery: Celery, app: App) -> None:
+    def __init__(self, celery: Celery, app: App, is_scheduled: bool = True) -> None:
         """Adds the handlers ``beat:look`` and ``beat:send`` to ``app``. Does not use the database."""
         if not apps.is_installed("django_celery_beat"):
             raise ApplicationError("beat_scheduler names django-celery-beat: add it to INSTALLED_APPS")
         require("django-celery-beat")
         from django_celery_beat import models, schedulers  # not at the top: Django must be set up first
 
-        self._celery = celery
+        self._celery, self._app, self._is_scheduled = celery, app, is_scheduled
         self._rows, self._changes = models.PeriodicTask.objects, models.PeriodicTasks
         self._entry = schedulers.ModelEntry
         self._look_s = max(1, celery.conf.beat_max_loop_interval or LOOK_S)
@@ -63,7 +63,7 @@ class BeatRows:
         # The next poll does the work of one that has failed, or that has waited in a paused queue.
         self._look = app.task(
             name="beat:look",
-            schedule=every(self._look_s),
+            schedule=every(self._look_s) if is_scheduled else None,
             expires=self._look_s + 60,
             **{**OPTIONS, "retries": 0},
         )(self.fire_due)
@@ -97,6 +97,8 @@ class BeatRows:
 
     def fire_due(self, row: int | None = None) -> None:
         """Fires the rows that are due, or only the one with this primary key."""
+        if not (self._is_scheduled or is_scheduled_in(self._app.client, "look")):
+            return  # the hosted workers have gone, and beat finds in the rows what is due
         wrong: list[str] = []
         close_old_connections()
         try:

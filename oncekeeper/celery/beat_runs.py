@@ -30,10 +30,10 @@ from oncekeeper.celery.message import ReadyMessage
 from oncekeeper.celery.names import fit
 from oncekeeper.schedules import parse
 
-current: ContextVar[Run | None] = ContextVar("beat_run", default=None)
+current: ContextVar[BeatRun | None] = ContextVar("beat_run", default=None)
 
 
-class Run:
+class BeatRun:
     """Numbers its tasks, because a scheduler may send several for one entry, such as one for each tenant.
     ``persistently`` repeats a call until the cluster can be reached."""
 

@@ -24,9 +24,8 @@ from kombu.exceptions import EncodeError
 from kombu.utils import json
 
 from oncekeeper import Client, ClusterUnreachable, OncekeeperError, UnknownTask
-from oncekeeper.celery.feeds import Inbox
+from oncekeeper.celery.inbox import Inbox
 from oncekeeper.message.broadcasts import BYTES_MAX, COUNT_MAX, KEPT_S, Broadcast, Cursor, Heard, Topic
-from oncekeeper.message.decoding_errors import UNDECODABLE
 
 _log = logging.getLogger("oncekeeper.celery")
 
@@ -95,7 +94,7 @@ def publish(client: Client, messages: Sequence[Broadcast]) -> None:
     client.request("POST", "/v1/broker/publish", json={"messages": messages}, timeout_s=ANSWER_S)
 
 
-class Reader:
+class BroadcastReader:
     """Reads each broadcast once, from whichever node answers."""
 
     def __init__(self, client: Client, topics: Sequence[Topic], secret: str = "") -> None:
@@ -118,7 +117,14 @@ class Reader:
             try:
                 parcel = msgspec.msgpack.decode(message.data, type=Parcel)
                 json.loads(parcel.headers).keys()
-            except (*UNDECODABLE, ValueError, TypeError, AttributeError, ArithmeticError):
+            except (
+                msgspec.DecodeError,
+                RecursionError,
+                ValueError,
+                TypeError,
+                AttributeError,
+                ArithmeticError,
+            ):
                 _log.warning("a broadcast among the %s is dropped: it is no message of Celery", message.topic)
                 continue
             if parcel.tag not in self._seen:
@@ -136,12 +142,12 @@ class Reader:
         return heard.messages
 
 
-class Listener:
+class BroadcastListener:
     """Lets ``inbox`` call ``deliver`` for each broadcast from now on. It rests for ``pause_s`` between two
     requests. Raises Refused if the token may not listen."""
 
     def __init__(
-        self, reader: Reader, inbox: Inbox, deliver: Callable[[Topic, Parcel], None], pause_s: float
+        self, reader: BroadcastReader, inbox: Inbox, deliver: Callable[[Topic, Parcel], None], pause_s: float
     ) -> None:
         self._reader, self._inbox, self._deliver, self._pause_s = reader, inbox, deliver, pause_s
         self._is_cancelled = False

@@ -18,7 +18,7 @@ from kombu.transport import base
 from oncekeeper import KeyConflict
 from oncekeeper.celery import beat_runs, control, queues
 from oncekeeper.celery.bindings import Bindings, is_routed
-from oncekeeper.celery.broadcasts import Delivered, Listener, Parcel, Reader, publish_soon
+from oncekeeper.celery.broadcasts import BroadcastListener, BroadcastReader, Delivered, Parcel, publish_soon
 from oncekeeper.celery.clients import client_of
 from oncekeeper.celery.errors import NotSupported
 from oncekeeper.celery.message import ready
@@ -122,7 +122,7 @@ class CeleryChannel(base.StdChannel):
         else:
             self.basic_get(queue)
 
-    def _listen(self, exchange: str, pattern: str, callback: Callback) -> Listener:
+    def _listen(self, exchange: str, pattern: str, callback: Callback) -> BroadcastListener:
         def deliver(topic: Topic, parcel: Parcel) -> None:
             if parcel.exchange != exchange or not is_routed(kind, pattern, parcel.routing_key):
                 return
@@ -138,7 +138,9 @@ class CeleryChannel(base.StdChannel):
             topics, pause_s = ("heartbeats",), _GOSSIP_PAUSE_S
         else:
             topics, pause_s = ("heartbeats", "events"), _EVENTS_PAUSE_S
-        return Listener(Reader(client_of(self._url), topics), self.connection.inbox, deliver, pause_s)
+        return BroadcastListener(
+            BroadcastReader(client_of(self._url), topics), self.connection.inbox, deliver, pause_s
+        )
 
     def basic_get(self, queue: str, **_: Any) -> None:
         raise NotSupported(

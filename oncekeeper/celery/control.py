@@ -24,7 +24,7 @@ from kombu.utils import json
 
 from oncekeeper import Client, UnknownTask
 from oncekeeper.celery import answers, broadcasts, revokes
-from oncekeeper.celery.broadcasts import NO_RELAY, Delivered, Parcel, Reader
+from oncekeeper.celery.broadcasts import NO_RELAY, BroadcastReader, Delivered, Parcel
 from oncekeeper.celery.consumers import ANY_NODE, Consumer, consumers_of
 from oncekeeper.celery.errors import NotSupported
 from oncekeeper.celery.message import JSON
@@ -87,7 +87,7 @@ class ControlCall:
         self._command, self._arguments = self._request["method"], self._request["arguments"]
         self.asker: str | None = self._request.get("reply_to", {}).get("routing_key")
         """The routing key of the replies; None if none are wanted."""
-        self._reader: Reader | None = None
+        self._reader: BroadcastReader | None = None
         self._heard: deque[Parcel] = deque()
         self._hosted: dict[str, tuple[Consumer, Any]] = {}
         self._scheduled: answers.ScheduledTasks | None = None
@@ -150,7 +150,7 @@ class ControlCall:
         secret = secrets.token_hex(16)
         parcel = Parcel.of(self._message, exchange, routing_key, reply_to=address_of(secret))
         broadcasts.publish(self._client, [parcel.broadcast(topic_of(self._request))])
-        self._reader = Reader(self._client, ["replies"], secret)
+        self._reader = BroadcastReader(self._client, ["replies"], secret)
 
     def next_reply(self, timeout_s: float | None) -> Message:
         """Raises TimeoutError if there is none. Hosted workers come last, because one of Celery's own may have the

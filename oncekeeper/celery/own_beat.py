@@ -8,11 +8,10 @@ from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
 from oncekeeper import NoCluster
-from oncekeeper.celery.beat import name_of
-from oncekeeper.celery.beat_runs import Run, key_of_due
+from oncekeeper.celery.beat import is_scheduled_in
+from oncekeeper.celery.beat_runs import BeatRun, key_of_due
 from oncekeeper.celery.clients import SCHEME, UNREACHED, client_of
 from oncekeeper.celery.consumers import consumers_of
-from oncekeeper.celery.names import APP
 
 T = TypeVar("T")
 
@@ -45,7 +44,7 @@ class _KeyedScheduler:
     def __init__(self, scheduler: Any, url: str) -> None:
         self._scheduler, self._url = scheduler, url
         self._reserved: tuple[object, str] = None, ""
-        self._runs: dict[str, Run] = {}
+        self._runs: dict[str, BeatRun] = {}
 
     def reserve(self, entry: Any) -> Any:
         self._reserved = entry, key_of_due(entry)
@@ -53,24 +52,19 @@ class _KeyedScheduler:
 
     def apply_async(self, entry: Any, *args: Any, **kwargs: Any) -> Any:
         if entry.options.get("overlap", "allow") != "allow":
-            if _patiently(lambda: self._is_fired_by_cluster(entry)):
-                return None
+            if _patiently(lambda: is_scheduled_in(client_of(self._url), entry.name)):
+                return None  # hosted workers run it without a message, and so without a key
             _log.warning(
                 "overlap of %s has no effect under beat: give its task the option unique", entry.name
             )
         key = self._reserved[1] if self._reserved[0] is entry else key_of_due(entry)
         # If the key is that of the last call, the numbers go on. So this beat never takes its own task for a copy.
         run = self._runs.pop(entry.name, None)
-        run = self._runs[entry.name] = run if run is not None and run.key == key else Run(key, _patiently)
+        run = self._runs[entry.name] = run if run is not None and run.key == key else BeatRun(key, _patiently)
         if len(self._runs) > _RUNS_MAX:
             del self._runs[next(iter(self._runs))]
         with run.sending():
             return type(self._scheduler).apply_async(self._scheduler, entry, *args, **kwargs)
-
-    def _is_fired_by_cluster(self, entry: Any) -> bool:
-        """Hosted workers run such an entry without a message, and so without a key."""
-        handlers = client_of(self._url).request("GET", "/v1/handlers")["handlers"]
-        return any(row["name"] == f"{APP}.{name_of(entry.name)}" and row["schedule"] for row in handlers)
 
 
 def _patiently(act: Callable[[], T]) -> T:

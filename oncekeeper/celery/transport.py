@@ -21,7 +21,8 @@ from oncekeeper.celery import own_beat
 from oncekeeper.celery.channel import Callback, CeleryChannel
 from oncekeeper.celery.clients import SCHEME, UNREACHED
 from oncekeeper.celery.control import ControlCall
-from oncekeeper.celery.feeds import Feed, Inbox
+from oncekeeper.celery.feeds import Feed
+from oncekeeper.celery.inbox import Inbox
 from oncekeeper.host.libraries import require
 
 require("celery", by=f"the broker {SCHEME}")

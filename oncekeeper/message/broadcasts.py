@@ -9,6 +9,8 @@ from typing import Annotated, Final, Literal
 import msgspec
 from msgspec import Meta
 
+__all__ = ["BYTES_MAX", "COUNT_MAX", "KEPT_S", "Broadcast", "Cursor", "Heard", "Topic", "address_of"]
+
 Topic = Literal["probes", "revokes", "questions", "commands", "replies", "heartbeats", "events"]
 Cursor = dict[str, int]
 """For each run of a node, the number of the last broadcast from there that the reader has passed."""

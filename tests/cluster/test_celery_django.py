@@ -6,6 +6,7 @@ import json
 import os
 import shutil
 import sys
+import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -16,6 +17,7 @@ import psycopg
 import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually
+from tests.support.celery_programs import START_S, Programs
 from tests.support.docs import examples
 from tests.support.places import PLACES, both_places
 from tests.support.postgres import running_server
@@ -36,9 +38,10 @@ class Site:
         self.cluster = RealCluster(
             folder, nodes=nodes, app="mysite.celery:app", env=self._env, is_remote=is_remote
         )
+        self.variables = {**self._env, "ONCEKEEPER_CLUSTER": str(self.cluster.cluster.dir)}
 
     def python(self, *words: str, **env: str) -> str:
-        env = {**os.environ, **self._env, "ONCEKEEPER_CLUSTER": str(self.cluster.cluster.dir), **env}
+        env = {**os.environ, **self.variables, **env}
         ran = run_program([sys.executable, *words], env=env)
         return ran.stdout or ran.stderr
 
@@ -231,3 +234,19 @@ def test_chords_with_results_in_the_database_end_once_while_leaders_are_killed(
         site.kill_leaders("order", 3, 5)
         eventually("all orders have ended", lambda: len(site.notes("order")) == 400, 120)
         assert set(site.notes("order").values()) == {1}
+
+
+def test_a_row_runs_once_in_each_interval_under_two_beats_beside_a_hosted_node(tmp_path: Path) -> None:
+    def sends(name: str) -> int:
+        return programs.log(name).count("Sending due task from the settings")
+
+    with running(tmp_path, 1) as site, Programs(tmp_path, site.variables, app="mysite") as programs:
+        eventually("the node fires the row", lambda: site.notes("settings"))
+        began_s, before = time.time(), site.notes("settings").total()
+        for name in "ab":
+            programs.start(name, "beat", "-l", "INFO")
+        eventually("both beats send", lambda: min(map(sends, "ab")) >= 15, START_S)
+        eventually("their runs have effects", lambda: site.notes("settings").total() - before >= 15)
+        # The interval is a second. One may have begun before, and one task may have been on its way.
+        assert site.notes("settings").total() - before <= time.time() - began_s + 3
+        assert "Traceback" not in programs.log("a") + programs.log("b")

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from oncekeeper import Client, Refused
 from oncekeeper.celery import clients, control
-from oncekeeper.celery.broadcasts import Parcel, Reader, publish
+from oncekeeper.celery.broadcasts import BroadcastReader, Parcel, publish
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.connection.discovery import ROLES, Cluster, role_token
 from oncekeeper.message.broadcasts import BYTES_MAX, KEPT_S, Broadcast, Topic, address_of
@@ -100,7 +100,7 @@ def tagged(tag: object, topic: Topic = "events", to: str = "", size: int = 0) ->
     return Parcel(str(tag), "", "", "", "", "{}", bytes(size)).broadcast(topic, to)
 
 
-def tags_until(reader: Reader, last: str) -> list[str]:
+def tags_until(reader: BroadcastReader, last: str) -> list[str]:
     tags: list[str] = []
     while last not in tags:
         more = reader.read(WAIT_S)
@@ -110,7 +110,7 @@ def tags_until(reader: Reader, last: str) -> list[str]:
 
 
 def test_a_listener_gets_each_broadcast_once_and_in_order_when_its_node_goes(nodes: Nodes):
-    sender, reader = nodes.client("old", "b"), Reader(nodes.client("old", "a", "b"), ["events"])
+    sender, reader = nodes.client("old", "b"), BroadcastReader(nodes.client("old", "a", "b"), ["events"])
     for first in (0, 900):
         publish(sender, [tagged(n) for n in range(first, first + 900)])
     heard = tags_until(reader, "0")
@@ -121,7 +121,7 @@ def test_a_listener_gets_each_broadcast_once_and_in_order_when_its_node_goes(nod
 
 def test_a_new_listener_gets_no_earlier_command(nodes: Nodes):
     publish(client := nodes.client("a"), [tagged("shutdown", "commands")])
-    reader = Reader(client, ["commands"])
+    reader = BroadcastReader(client, ["commands"])
     reader.skip_earlier()
     publish(client, [tagged("later", "commands")])
     assert tags_until(reader, "later") == ["later"]
@@ -129,13 +129,15 @@ def test_a_new_listener_gets_no_earlier_command(nodes: Nodes):
 
 def test_only_the_asker_reads_a_reply(nodes: Nodes):
     publish(client := nodes.client("a"), [tagged("reply", "replies", address_of("mine"))])
-    heard = [len(Reader(client, ["replies"], each).read(0)) for each in ("", address_of("mine"), "mine")]
+    heard = [
+        len(BroadcastReader(client, ["replies"], each).read(0)) for each in ("", address_of("mine"), "mine")
+    ]
     assert heard == [0, 0, 1]
 
 
 def test_a_full_topic_drops_only_its_own_oldest_and_all_expire(nodes: Nodes, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(broadcast_relay, "TOPIC_BYTES_MAX", 25_000)
-    reader = Reader(client := nodes.client("a"), ["commands", "events"])
+    reader = BroadcastReader(client := nodes.client("a"), ["commands", "events"])
     publish(client, [tagged("command", "commands"), *(tagged(n, size=10_000) for n in range(5))])
     assert tags_until(reader, "4") == ["command", "3", "4"]
     monkeypatch.setattr(broadcast_relay, "KEPT_S", 0)
@@ -148,7 +150,7 @@ def test_a_full_topic_drops_only_its_own_oldest_and_all_expire(nodes: Nodes, mon
 
 
 def test_the_largest_broadcast_reaches_another_node(nodes: Nodes):
-    reader = Reader(nodes.client("b"), ["events"])
+    reader = BroadcastReader(nodes.client("b"), ["events"])
     publish(nodes.client("a"), [tagged("large", size=BYTES_MAX - 200)])
     assert tags_until(reader, "large") == ["large"]
     with pytest.raises(EncodeError, match="the most is 4194304"):

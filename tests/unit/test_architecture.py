@@ -149,6 +149,7 @@ Add none: what an adapter lacks becomes public."""
 def is_public(module: str, name: str) -> bool:
     """A public name may also be imported from the module that defines it."""
     homes = MODULES | {"oncekeeper.databases": None, "oncekeeper.host.libraries": None}  # for adapters
+    homes |= {"oncekeeper.message.broadcasts": None, "oncekeeper.schedules": ["parse"]}
     home = module if module in homes else "oncekeeper"
     if name not in (homes[home] or import_module(home).__all__):
         return not name and module in homes

@@ -23,7 +23,7 @@ from celery.worker.request import Request
 
 from oncekeeper import App, Client
 from oncekeeper.celery import clients, endings
-from oncekeeper.celery.application import declare_tasks
+from oncekeeper.celery.application import declare_firings, declare_tasks
 from oncekeeper.celery.names import APP, OWN_WORKER
 from oncekeeper.celery.runner import TaskRunner
 from oncekeeper.celery.worker import CeleryWorker
@@ -128,6 +128,7 @@ class DeclaredTasks:
         self.app = App(APP, cluster=self._url)
         self.runners = declare_tasks(self.app, self.worker, PoolRunner)
         endings.declare(self.app, self.worker, self.runners)
+        declare_firings(celery, self.app)
         self.calls = calls_of_app(self.app)
         # All run in the same pool, and so share its slots.
         self.infos = tuple(
