@@ -2,6 +2,8 @@
 
 Each companion holds a shared lock. A supervisor that a companion has started ends when nobody holds that lock
 (node/cluster/supervisor.py). So the nodes belong to no single worker, and any worker may be the last to stop.
+
+As a program, it keeps the nodes of a directory until it reads a byte or the end of its input. A purge needs that.
 """
 
 from __future__ import annotations
@@ -10,6 +12,7 @@ import asyncio
 import logging
 import os
 import subprocess
+import sys
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -71,3 +74,20 @@ class LocalNodes:
             ):
                 return
             await asyncio.sleep(POLL_S)
+
+
+async def _keep_until_input(directory: Path) -> None:
+    cluster = open_cluster(directory)
+    if not all(load_config(cluster.config_path(node)).coordinate_only for node in cluster.here):
+        return  # they would run the very tasks that shall be purged
+    nodes = LocalNodes(directory)
+    keeping = asyncio.create_task(nodes.keep())
+    asyncio.get_running_loop().add_reader(0, keeping.cancel)
+    with suppress(asyncio.CancelledError):
+        await keeping
+    asyncio.get_running_loop().remove_reader(0)
+    await nodes.leave()
+
+
+if __name__ == "__main__":
+    asyncio.run(_keep_until_input(Path(sys.argv[1])))

@@ -1,7 +1,10 @@
 """Runs the tasks of a Celery application on Oncekeeper's nodes. Only the broker and the worker are replaced.
 
     in every program     channel.py stores each message as a task (message.py, bindings.py, names.py, clients.py),
-                         and control.py answers remote control
+                         and queues.py counts and purges them
+    for other messages   broadcasts.py carries remote control and events; control.py asks and replies, and
+                         answers.py adds what only the cluster knows (consumers.py)
+    in beat              own_beat.py sends each run under the key of beat_runs.py
     in a node's workers  application.py declares a handler for each Celery task; worker.py sends a worker's signals
                          settings.py checks the settings, and beat.py and beat_rows.py send periodic tasks
     for each task        runner.py calls Celery's tracer; sends.py, chords.py, interrupter.py and doubt.py help it

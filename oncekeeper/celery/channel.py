@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any
 
@@ -21,6 +21,7 @@ from oncekeeper.celery.bindings import Bindings, is_routed
 from oncekeeper.celery.broadcasts import BroadcastListener, BroadcastReader, Delivered, Parcel, publish_soon
 from oncekeeper.celery.clients import client_of
 from oncekeeper.celery.errors import NotSupported
+from oncekeeper.celery.first_use import nodes_running
 from oncekeeper.celery.message import ready
 from oncekeeper.celery.sends import sends_here
 from oncekeeper.message.broadcasts import Topic
@@ -43,6 +44,7 @@ class CeleryChannel(base.StdChannel):
         self._bindings = Bindings()
         self._options = transport.client.transport_options
         self._cancels: dict[str, Callable[[], object]] = {}  # by the tags of consumers
+        self._until_closed = ExitStack()
         self._pid = os.getpid()
         self.client = queues.QueueLengths(self._url)
 
@@ -105,6 +107,7 @@ class CeleryChannel(base.StdChannel):
         self._bindings.bound = {each for each in self._bindings.bound if each[2] != queue}
 
     def queue_purge(self, queue: str, **_: Any) -> int:
+        self._until_closed.enter_context(nodes_running(client_of(self._url)))  # other queues may follow
         return queues.purge(client_of(self._url), queue)
 
     def basic_consume(self, queue: str, callback: Callback, consumer_tag: str, **_: Any) -> None:
@@ -162,6 +165,8 @@ class CeleryChannel(base.StdChannel):
         """The client stays open for the other channels of this process."""
         for tag in list(self._cancels):
             self.basic_cancel(tag)
+        if self._pid == os.getpid():
+            self._until_closed.close()
 
 
 def _is_of_replies(exchange: str) -> bool:

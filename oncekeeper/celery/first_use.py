@@ -5,11 +5,16 @@ from __future__ import annotations
 import logging
 import subprocess
 import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from celery import current_app
 
-from oncekeeper import Client, NoCluster
+from oncekeeper import Client, ClusterUnreachable, NoCluster
+
+_START_S = 60
 
 _log = logging.getLogger("oncekeeper.celery")
 
@@ -29,6 +34,29 @@ def connect(url: str, *, is_worker: bool = False) -> Client:
             raise
     _make_cluster(directory)
     return Client(url)
+
+
+@contextmanager
+def nodes_running(client: Client) -> Iterator[None]:
+    """On one machine the nodes stop with the last worker. This runs them for a while without one, if it can."""
+    if client.cluster.directory is None or _is_ready(client):
+        yield
+        return
+    command = [_python(), "-P", "-m", "oncekeeper.node.companion.local_nodes", str(client.cluster.directory)]
+    keeper, until_s = subprocess.Popen(command, stdin=subprocess.PIPE), time.monotonic() + _START_S
+    try:
+        while keeper.poll() is None and time.monotonic() < until_s and not _is_ready(client):
+            time.sleep(0.1)
+        yield
+    finally:
+        keeper.communicate(b".")
+
+
+def _is_ready(client: Client) -> bool:
+    try:
+        return bool(client.request("GET", "/v1/health?ready=1")["ok"])
+    except ClusterUnreachable:
+        return False
 
 
 def _make_cluster(directory: Path) -> None:

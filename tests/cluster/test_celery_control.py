@@ -16,7 +16,9 @@ import pytest
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.node.cluster.free_ports import free_ports
 from tests.support.browser import chromium
-from tests.support.celery_programs import START_S, Watched, watched
+from tests.support.celery_programs import START_S, Programs, Watched, watched
+from tests.support.programs import ROOT
+from tests.support.recorder import lines
 
 WAIT_S = 60
 A = "a@host"
@@ -106,6 +108,21 @@ def test_commands_reach_a_worker_while_nodes_die_and_freeze(tmp_path: Path, pool
 
 
 @pytest.mark.nightly
+def test_a_purge_on_one_machine_needs_no_running_worker(tmp_path: Path):
+    env = {"ONCE_TEST_HOME": str(tmp_path), "PYTHONPATH": str(ROOT)}
+    with Programs(tmp_path, env | {"CELERY_BROKER_URL": f"oncekeeper://{tmp_path}/data"}) as site:
+        site.run("call", "note", "--args", '["by the command"]')
+        assert "Purged 1 message" in site.run("purge", "-f", "-Q", "celery,other")
+        assert "is stopped" in site.run("status", expect=69)
+        site.run("call", "note", "--args", '["by the option"]')
+        worker = site.worker("a", "--purge")
+        site.run("call", "note", "--args", '["kept"]')
+        eventually("a task has run", lambda: lines(tmp_path / "notes"))
+        worker.terminate()
+        assert (worker.wait(WAIT_S), lines(tmp_path / "notes")) == (0, ["kept"])
+
+
+@pytest.mark.nightly
 def test_hosted_workers_and_celerys_own_each_reply_once(tmp_path: Path):
     with watched(tmp_path, is_hosted=True) as site:
         site.cluster.workers.start("hosted")
@@ -137,7 +154,12 @@ def test_flower_shows_workers_and_tasks_and_terminates_one(tmp_path: Path):
 
     with watched(tmp_path, 3) as site, chromium() as browse, browse([]) as page:
         worker = site.worker("a", **site.role("worker"))
-        options = "--address=127.0.0.1", f"--port={port}", "--inspect_timeout=5000", "--tasks_columns=all"
+        options = (
+            "--address=127.0.0.1",
+            f"--port={port}",
+            "--inspect_timeout=5000",
+            "--tasks_columns=name,args,result,state",
+        )
         site.start("flower", "flower", *options, FLOWER_UNAUTHENTICATED_API="true", **site.role("operate"))
         eventually("Flower has asked for events", lambda: "enabled by remote" in site.log("a"), START_S)
         eventually(

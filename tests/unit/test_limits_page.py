@@ -37,6 +37,7 @@ LIMITS: dict[str, int | str] = {
     "their size": "storing.posting:TOGETHER_BYTES",
     "what a handler submits": "submits.owned:BYTES_MAX",
     "a request with": "node.http.requests:BODY_BYTES_MAX",
+    "one message of Celery": "message.broadcasts:BYTES_MAX",
     "any other request": "node.http.requests:PLAIN_BYTES_MAX",
     "tasks in one request": "node.http.submit:TASKS_MAX",
     "ids that": "node.operations.submit:IDS_MAX",
