@@ -37,10 +37,6 @@ class TaskEnded(_Frame, frozen=True):
     pid: int = 0
 
 
-class WakeLoop(_Frame, frozen=True):
-    """The companion sends it back. So any thread can wake the worker's event loop."""
-
-
 class Enlisted(_Frame, frozen=True):
     """The worker has its first lease."""
 
@@ -61,5 +57,5 @@ class CannotServe(_Frame, frozen=True):
     why: str
 
 
-ToCompanion = Serve | Capacity | TaskEnded | WakeLoop | Stop
-FromCompanion = Enlisted | TaskHanded | LineToLog | CannotServe | WakeLoop
+ToCompanion = Serve | Capacity | TaskEnded | Stop
+FromCompanion = Enlisted | TaskHanded | LineToLog | CannotServe

@@ -40,6 +40,7 @@ from oncekeeper.worker.work_journal import Journal, read_boot_id
 
 CHANGE_S = 0.05
 """Celery adds and cancels its queues one by one. Changes within this time share a lease."""
+GATHER_S_MIN, GATHER_S_EACH, GATHER_S_MAX = 0.002, 0.000_3, 0.025
 QUIET_S = 15.0
 """Nodes that are starting refuse connections for a moment. That is told only if it lasts so long."""
 LOST = "the main process of Celery's worker has died"
@@ -183,8 +184,6 @@ class WorkerCompanion(asyncio.Protocol):
             match frame:
                 case f.TaskEnded():
                     self.desk.take(frame)
-                case f.WakeLoop():
-                    self.send(frame)
                 case f.Serve():
                     self._serve(frame)
                 case f.Capacity():
@@ -195,6 +194,19 @@ class WorkerCompanion(asyncio.Protocol):
                     self._end(is_lost=False)
                 case _:
                     assert_never(frame)
+        self._gather()
+
+    def _gather(self) -> None:
+        """Leaves the next ends in the socket while the pool has enough to do. Then they share a message, a
+        settlement and the next claim, each of which costs more than a quick task."""
+        wait_s = min(GATHER_S_MAX, GATHER_S_EACH * self.desk.surplus)
+        if wait_s >= GATHER_S_MIN and (transport := self._transport) is not None:
+            transport.pause_reading()
+            self._loop.call_later(wait_s, self._read_again)
+
+    def _read_again(self) -> None:
+        if self._transport is not None and not self._transport.is_closing():
+            self._transport.resume_reading()
 
     def send(self, frame: f.FromCompanion) -> None:
         if not self._out:

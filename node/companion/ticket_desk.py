@@ -69,6 +69,11 @@ class TicketDesk:
         self._handed: dict[int, HeldTask] = {}  # by ticket, the oldest first
         self._endings: set[asyncio.Task[None]] = set()
 
+    @property
+    def surplus(self) -> int:
+        """How many tasks wait in the worker for a slot."""
+        return len(self._handed) - self.capacity.slots
+
     def add(self, task: HeldTask) -> None:
         self._waiting.append(task)
         self._hand_over()

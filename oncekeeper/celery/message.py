@@ -158,7 +158,9 @@ def message_of(
         content_type, encoding, body = sent[0], sent[1], base64.b64decode(sent[2])
     else:
         content_type, encoding, body = JSON, "utf-8", _encode((arguments.args, arguments.kwargs, canvas))
-    rest = json.loads(_encode(rest))  # kombu's types, such as times in headers
+    text = _encode(rest)
+    # kombu's decoder knows its types, such as times in headers, but it is slow.
+    rest = json.loads(text) if b'"__type__"' in text else msgspec.json.decode(text)
     return Message(
         body,
         content_type=content_type,

@@ -7,7 +7,6 @@ import atexit
 import logging
 import os
 import selectors
-import threading
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -55,8 +54,8 @@ class TaskFeed:
         self._prefetch: int = worker.consumer.initial_prefetch_count
         self._capacity = f.Capacity(0, 0)
         self._journal = self._trouble = ""
-        self._thread, self._pid = threading.get_ident(), os.getpid()
-        self._is_delivering = self._is_waking = self._is_stopped = self._is_lost = False
+        self._pid = os.getpid()
+        self._is_waking = self._is_stopped = self._is_lost = False
         self._apply = worker.pool.apply_async
 
     # --- start and stop -----------------------------------------------------------------------------------------
@@ -113,6 +112,11 @@ class TaskFeed:
 
     # --- for the channel ----------------------------------------------------------------------------------------
 
+    def attach(self, transport: Any) -> None:
+        """Call it for each new connection of the consumer."""
+        transport.feed = self
+        self._call_soon, self._is_waking = transport.inbox.put, False
+
     def consume(self, queue: str, tag: str, callback: Callable[[Message], None]) -> None:
         self._consumers[fit(queue)] = tag, callback
         if fit(queue) not in self._queues:
@@ -163,7 +167,11 @@ class TaskFeed:
     def _wake(self) -> None:
         if not self._is_waking:
             self._is_waking = True
-            self._link.send(f.WakeLoop())
+            self._call_soon(self._woken)
+
+    def _woken(self) -> None:
+        self._is_waking = False
+        self._deliver_waiting()
 
     def _await_frames(self) -> None:
         with selectors.DefaultSelector() as selector:
@@ -183,8 +191,6 @@ class TaskFeed:
             match frame:
                 case f.TaskHanded():
                     self._waiting.append(frame)
-                case f.WakeLoop():
-                    self._is_waking = False
                 case f.LineToLog(level, text):
                     _log.log(level, "%s", text)
                 case f.Enlisted(journal):
@@ -201,21 +207,14 @@ class TaskFeed:
     # --- tasks --------------------------------------------------------------------------------------------------
 
     def _deliver_waiting(self) -> bool:
-        count, self._is_delivering = 0, True
-        try:
-            while self._waiting and self._consumers and len(self._delivered) < self._capacity.prefetch:
-                if is_set(state.should_stop) or is_set(state.should_terminate):
-                    break
-                if (
-                    count >= self._capacity.prefetch
-                ):  # the pool solo runs them here, and the loop needs its turn
-                    self._wake()
-                    break
-                if self._table.is_valid((handed := self._waiting.popleft()).ticket):
-                    count += 1
-                    self._deliver(handed)
-        finally:
-            self._is_delivering = False
+        count, most = 0, self._capacity.prefetch
+        # The pool solo runs each task within ``_deliver``, and the loop needs its turn.
+        while self._waiting and self._consumers and max(count, len(self._delivered)) < most:
+            if is_set(state.should_stop) or is_set(state.should_terminate):
+                break
+            if self._table.is_valid((handed := self._waiting.popleft()).ticket):
+                count += 1
+                self._deliver(handed)
         return count > 0
 
     def _deliver(self, handed: f.TaskHanded) -> None:
@@ -270,13 +269,7 @@ class TaskFeed:
         return self._apply(run_in_pool, given, **delivery.callbacks(options))
 
     def _ended(self, ended: f.TaskEnded) -> None:
-        if (delivery := self._delivered.pop(ended.ticket, None)) is None:
-            return
-        self._link.send(ended)
-        is_on_loop = threading.get_ident() == self._thread
-        if not self._waiting or (is_on_loop and self._is_delivering):
-            return
-        if is_on_loop and delivery.is_in_pool and self._worker.pool.uses_semaphore and self._worker.hub:
-            self._worker.hub.call_soon(self._deliver_waiting)
-        else:
-            self._wake()
+        if self._delivered.pop(ended.ticket, None) is not None:
+            self._link.send(ended)
+            if self._waiting:
+                self._wake()

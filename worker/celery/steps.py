@@ -72,7 +72,8 @@ class FeedStep(bootsteps.StartStopStep):
         return _is_ours(consumer.app)
 
     def start(self, consumer: Any) -> None:
-        feed = consumer.connection.transport.feed = consumer.controller.blueprint[LeaseStep.name].feed
+        feed = consumer.controller.blueprint[LeaseStep.name].feed
+        feed.attach(consumer.connection.transport)
         self._timer = consumer.timer.call_repeatedly(CAPACITY_S, feed.tell_capacity)
         if consumer.hub is not None:
             consumer.hub.add_reader(feed.fileno(), feed.deliver)
