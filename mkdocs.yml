@@ -103,6 +103,7 @@ nav:
       - internals/ledger.md
       - internals/crashes.md
       - internals/pauses.md
+      - internals/celery.md
       - internals/order.md
       - internals/invariants.md
       - internals/simulation.md

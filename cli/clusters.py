@@ -52,7 +52,7 @@ from oncekeeper.node.cluster.directory import ClusterDirectory, open_cluster, re
 from oncekeeper.node.cluster.incarnation import Incarnations
 from oncekeeper.node.cluster.locks import Locked, is_held, lock_holder
 from oncekeeper.node.cluster.restored import RestoreNote, note_of
-from oncekeeper.node.cluster.supervisor import start_node
+from oncekeeper.node.cluster.supervisor import FOR_WORKERS_LOCK, start_node
 
 cluster_app = Typer(no_args_is_help=True)
 cluster_app.command("init")(init)
@@ -165,6 +165,8 @@ def down(
         return DONE
     if not json:
         note(f"draining {', '.join(sorted(held_locks(cluster).keys() - {'supervisor'}))} …")
+    if is_held(cluster.dir / FOR_WORKERS_LOCK):
+        note("Celery's workers run this cluster, and start it again. It stops with the last of them")
     stopped, killed = bring_down(cluster, timeout)
     told = {"dir": str(cluster.dir), "stopped": stopped, "killed": killed}
     tell(told, json, f"stopped {', '.join(stopped) or 'the supervisor'}")

@@ -68,6 +68,8 @@ class LeaseTasks:
         return self._desk.capacity.slots
 
     def rooms(self) -> dict[str, int]:
+        if not self.lease_ns:
+            return {}  # nobody could testify for a lease whose name is not stored yet
         # Nodes that host the same application may have declared its handlers for threads.
         return dict.fromkeys((ISOLATED, APART, "io"), self._desk.capacity.slots)
 
@@ -126,6 +128,7 @@ class LeaseTasks:
     def kill_all(self, why: str) -> None:
         for task in list(reversed(self.tasks)):
             self._desk.kill(task, why)
+        self.lease_ns = 0
 
     def stop_task(self, task_id: TaskId) -> None:
         for task in [task for task in self.tasks if task_id in task.work.ids]:

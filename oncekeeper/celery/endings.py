@@ -28,6 +28,8 @@ from oncekeeper.celery.sends import RETRIED
 from oncekeeper.celery.worker import CeleryWorker
 
 _NOT_STARTED = (states.PENDING, states.RECEIVED, states.RETRY, states.REJECTED)
+_RETRIES = 20
+_OTHER_WORKER_S = 0.5
 _AT_LIMIT = "killed at its time limit"
 _RAISED = re.compile(
     rf"(?!InDoubt|InvalidHandler|MemoryError|TimeIsUp|Retry: {RETRIED})\w+(: |$)"
@@ -40,11 +42,23 @@ def declare(app: App, worker: CeleryWorker, runners: Mapping[str, TaskRunner]) -
     """``runners``: by the names of their handlers."""
 
     def own(name: str) -> Callable[[Callable[..., None]], Task[..., None]]:
-        declare = app.task(name=name, queue=OWN_QUEUE, on_doubt="rerun", retries=20, ttr="10m", kind="io")
+        declare = app.task(
+            name=name, queue=OWN_QUEUE, on_doubt="rerun", retries=_RETRIES, ttr="10m", kind="io"
+        )
         return lambda function: declare(closing_databases()(function))
 
     def arguments_of(letter: Letter) -> CeleryCall:
         return msgspec.convert(letter.arguments or app.handle(letter.id).info().arguments, CeleryCall)
+
+    def is_known_here(letter: Letter, tries: int) -> bool:
+        """Workers may have imported different tasks, and each gets these letters. So others get a try first."""
+        if (
+            letter.handler not in app.handlers
+            and letter.handler.startswith(f"{APP}.")
+            and current_task().attempt <= tries
+        ):
+            raise Retry(f"this worker does not know {letter.handler}", after=_OTHER_WORKER_S)
+        return letter.handler in runners
 
     @lru_cache(maxsize=4096)
     def celery_id_of(task_id: str) -> object:
@@ -70,14 +84,14 @@ def declare(app: App, worker: CeleryWorker, runners: Mapping[str, TaskRunner]) -
 
     @own(f"{OWN}on_ruled")
     def on_ruled(letter: Letter) -> None:
-        if letter.handler not in runners:
+        if not is_known_here(letter, _RETRIES + 1):  # or its canvas would stop unseen
             return
         if _was_ruled_executed(app, letter.id) and not app.client.has_returned(letter.id):
             runners[letter.handler].finish(arguments_of(letter), letter.id)
 
     @own(f"{OWN}on_cancelled")
     def on_cancelled(letter: Letter) -> None:
-        if letter.handler not in runners:
+        if not is_known_here(letter, _RETRIES // 4):
             return
         info = app.handle(letter.id).info()
         if info.state == "cancelled" and not info.closed:  # a closed dead letter stays a FAILURE

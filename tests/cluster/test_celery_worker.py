@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import sqlite3
+import sys
 from collections.abc import Iterator
 from contextlib import closing
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -13,6 +15,7 @@ from celery import chord
 from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
 from tests.support.late_bank import late_bank
 from tests.support.own_workers import OwnShop, own_shop
+from tests.support.programs import run_program
 
 nightly = pytest.mark.nightly
 
@@ -138,3 +141,15 @@ def test_queues_change_while_a_task_runs(shop: OwnShop):
     shop.set("go changing")
     assert (end_of(running), end_of(shop.echo.delay(2))) == (("SUCCESS", "gone"), ("SUCCESS", 2))
     assert shop.effects("changing") == ["waits"]
+
+
+@nightly
+def test_a_sender_makes_no_cluster_in_a_folder_that_is_not_its_applications(tmp_path: Path):
+    code = (
+        "import celery\napp = celery.Celery(broker='oncekeeper://')\n@app.task\ndef job(): pass\njob.delay()"
+    )
+    (tmp_path / "project").mkdir()
+    (script := tmp_path / "project" / "send.py").write_text(code)
+    assert "NoCluster" in run_program([sys.executable, script], expect=1, cwd=tmp_path).stderr
+    run_program([sys.executable, script], cwd=script.parent)
+    assert list(tmp_path.rglob("cluster.json")) == [script.parent / "oncekeeper-data" / "cluster.json"]
