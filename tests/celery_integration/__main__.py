@@ -20,6 +20,7 @@ import tempfile
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import ExitStack
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 from oncekeeper.node.cluster.directory import create
@@ -42,6 +43,7 @@ def prepare(side: str, source: str, undo: ExitStack) -> dict[str, str]:
         "TEST_BACKEND": f"redis://127.0.0.1:{port}",
         "TEST_BROKER": f"redis://127.0.0.1:{port}" if side == "redis" else "oncekeeper://",
         "ONCEKEEPER_CLUSTER": str(data),
+        "WORKER_LOGLEVEL": "INFO",  # some tests read the log
         "ONCE_TEST_SIDE": side,
         "ONCE_TEST_OUTCOMES": str(REPORTS / f"{side}.jsonl"),
         "PATH": os.pathsep.join((str(Path(sys.executable).parent), os.environ["PATH"])),
@@ -75,17 +77,15 @@ def missed(side: str) -> list[str]:
     """Returns the tests that have passed on Redis but not on this side, and that the manual does not excuse."""
     page = (ROOT / "docs/reference/celery.md").read_text()
     way = "hosted" if side == "hosted" else "`celery worker`"
-    excused = set(re.findall(r"`(test_[\w.]+)`", " ".join(re.findall(rf"(?m)^\| {way} \|.*", page))))
+    names = re.findall(r"`(test_\S+)`", " ".join(re.findall(rf"(?m)^\| {way} \|.*", page)))
+    excused = [f"*[/:]{name.replace('[', '[[]')}" for name in names]
     found = outcomes(side)
     wanted = [
         name for name, each in outcomes("redis").items() if each == "passed" and name.startswith(SIDES[side])
     ]
     assert wanted, "no test has passed on Redis"
-    return [
-        name
-        for name in wanted
-        if found.get(name) != "passed" and excused.isdisjoint(re.split(r"[/:\[]", name))
-    ]
+    others = (name for name in wanted if found.get(name) != "passed")
+    return [name for name in others if not any(fnmatchcase(name, each) for each in excused)]
 
 
 def main() -> int:
