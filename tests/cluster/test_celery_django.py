@@ -5,11 +5,12 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import subprocess
 import sys
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -129,35 +130,43 @@ print((charge.si(7) | add.si(1, 2)).delay().get(timeout=60))
 """
 
 
-def test_a_project_that_follows_the_page_survives_the_death_of_a_process(tmp_path: Path) -> None:
+@pytest.mark.parametrize("example", [0, 1], ids=["one machine", "own nodes"])
+def test_a_project_that_follows_the_page_survives_the_death_of_a_process(
+    tmp_path: Path, example: int
+) -> None:
     setting, task, _per_customer, _own_api = examples("start/from-celery.md", "python")
-    (commands,) = examples("start/from-celery.md", "console")
-    _install, up, schedules = commands_of(commands)
+    commands = commands_of(examples("start/from-celery.md", "console")[example])
     project = Path(shutil.copytree(PROJECT, tmp_path / "mysite"))
     before = (project / "settings.py").read_text().replace("oncekeeper://", "amqp://")
     (project / "settings.py").write_text(before + setting)
     (project / "models.py").write_text(MODELS)
     (project / "tasks.py").write_text((project / "tasks.py").read_text() + DIES_AFTER_ITS_EFFECT + task)
-    with running_server() as server:
-        env = {name: value for name, value in os.environ.items() if not name.startswith("ONCEKEEPER_")}
+    with running_server() as server, ExitStack() as undo:
+        env = {name: value for name, value in os.environ.items() if name != "ONCEKEEPER_CLUSTER"}
         env |= {"SITE_PORT": str(server.port), "DJANGO_SETTINGS_MODULE": "mysite.settings"}
+        env["PATH"] = f"{Path(sys.executable).parent}:{env['PATH']}"
+        how: dict[str, Any] = {"cwd": tmp_path, "env": env}
+        log = undo.enter_context((tmp_path / "log").open("w"))
 
-        def python(*words: str) -> str:
-            command = [sys.executable, *words]
-            ran = run_program(command, cwd=tmp_path, env=env)
-            return ran.stdout.strip()
-
-        python("-m", "mysite.steps", "migrate")
-        python("-m", *up.split())
-        try:
-            eventually(
-                "the schedule is listed", lambda: "celery.beat:look" in python("-m", *schedules.split())
-            )
-            assert python("-c", CHARGE) == "3"
+        def query(sql: str) -> list[Any]:
             with psycopg.connect(host="127.0.0.1", port=server.port, user="postgres") as connection:
-                assert connection.execute("SELECT order_id FROM mysite_receipt").fetchall() == [(7,)]
-        finally:
-            python("-m", "oncekeeper", "cluster", "down", "--timeout", "5")
+                return connection.execute(sql).fetchall()
+
+        run_program([sys.executable, "-m", "mysite.steps", "migrate"], **how)
+        undo.callback(run_program, ["oncekeeper", "cluster", "down", "--timeout", "5"], expect=None, **how)
+        for command in commands:
+            if "mysite worker" in command or "mysite beat" in command:
+                started = subprocess.Popen(["sh", "-c", f"exec {command}"], stdout=log, stderr=log, **how)
+                undo.callback(undo.enter_context(started).terminate)
+                eventually("the worker is ready", lambda: " ready." in (tmp_path / "log").read_text())
+            elif not command.startswith("pip "):
+                run_program(["sh", "-c", command], **how)
+        assert run_program([sys.executable, "-c", CHARGE], **how).stdout.strip() == "3"
+        assert query("SELECT order_id FROM mysite_receipt") == [(7,)]
+        if example == 0:
+            eventually(
+                "beat has sent a task", lambda: query("SELECT 1 FROM notes WHERE text LIKE 'settings%'")
+            )
 
 
 def test_a_wrong_row_is_one_dead_letter_and_stops_no_other(tmp_path: Path) -> None:

@@ -25,7 +25,7 @@ TESTED_BY: dict[str, dict[str, int]] = {
     "start/fastapi.md": {COMMANDS: 2, SHOP: 4},
     "start/flask.md": {"cluster/test_flask_page.py": 3},
     "start/from-celery.md": {
-        "cluster/test_celery_django.py": 3,
+        "cluster/test_celery_django.py": 4,
         "unit/oncekeeper/test_celery_values.py": 1,
         "unit/oncekeeper/test_coming_from_celery.py": 1,
     },

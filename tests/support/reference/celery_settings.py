@@ -1,17 +1,23 @@
 """The tables of what Celery's settings, task options and signals cannot do here."""
 
+from collections.abc import Container
+
 from oncekeeper.celery import settings
 from tests.support.reference.text import blocks, codes, line, table
 
 
+def rows(rules: dict[str, settings.SettingRule], without: Container[str] = ()) -> list[tuple[str, str]]:
+    return [(f"`{name}`", line(rule.text)) for name, rule in rules.items() if name not in without]
+
+
 def markdown() -> str:
-    refused, warned = (
-        [(f"`{name}`", line(rule.text)) for name, rule in rules.items()]
-        for rules in (settings.REFUSED | settings.REFUSED_OPTIONS, settings.WARNED | settings.WARNED_OPTIONS)
-    )
+    always = settings.REFUSED_BY_BROKER | settings.REFUSED_OPTIONS
+    refused, warned = rows(settings.REFUSED, without=always), rows(settings.WARNED | settings.WARNED_OPTIONS)
     signals = [(f"`{name}`", line(text)) for name, text in settings.UNSENT_SIGNALS.items()]
     harmless = [(codes(names.split()), line(reason)) for reason, names in settings.HARMLESS.items()]
     return blocks(
+        table(("no worker starts with some values of", "what to do"), rows(always)),
+        "The other tables are about hosted tasks.",
         table(("nodes do not start with some values of", "what to do"), refused),
         table(("nodes warn about some values of", "what happens instead"), warned),
         table(("signals that are never sent", "note"), signals),
