@@ -44,7 +44,7 @@ class _KeyedScheduler:
     def __init__(self, scheduler: Any, url: str) -> None:
         self._scheduler, self._url = scheduler, url
         self._reserved: tuple[object, str] = None, ""
-        self._runs: dict[str, BeatRun] = {}
+        self._runs: dict[str, tuple[object, BeatRun]] = {}
 
     def reserve(self, entry: Any) -> Any:
         self._reserved = entry, key_of_due(entry)
@@ -58,9 +58,11 @@ class _KeyedScheduler:
                 "overlap of %s has no effect under beat: give its task the option unique", entry.name
             )
         key = self._reserved[1] if self._reserved[0] is entry else key_of_due(entry)
-        # If the key is that of the last call, the numbers go on. So this beat never takes its own task for a copy.
-        run = self._runs.pop(entry.name, None)
-        run = self._runs[entry.name] = run if run is not None and run.key == key else BeatRun(key, _patiently)
+        # Calls for an entry that has not advanced are parts of one run, so their numbers go on.
+        last_run_at, run = self._runs.pop(entry.name, (None, None))
+        if run is None or (last_run_at, run.key) != (entry.last_run_at, key):
+            run = BeatRun(key, _patiently)
+        self._runs[entry.name] = entry.last_run_at, run
         if len(self._runs) > _RUNS_MAX:
             del self._runs[next(iter(self._runs))]
         with run.sending():

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from datetime import datetime
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -24,14 +26,18 @@ def wait_for_sends(site: Watched, pid: int, count: int = 3) -> None:
     )
 
 
-def intervals_run(site: Watched) -> list[int]:
-    """Waits until all has run. Returns for each effect the number of the interval for which it was sent."""
+def times_run(site: Watched) -> list[int]:
+    """Waits until all has run, and checks that each time that anybody has sent has one effect. Returns the
+    times."""
     eventually("no task is left", lambda: (site.cluster.status() or {}).get("idle"), START_S)
     infos = [
         site.client.handle(row["id"]).info() for row in site.client.tasks("executed", handler="celery.tick")
     ]
     keys = {info.arguments["id"]: info.key for info in infos}
-    return sorted(int(keys[each].split("/")[-2]) // (EVERY_S * 1000) for each in site.notes("ticks"))
+    times_ms = sorted(int(keys[each].split("/")[-2]) for each in site.notes("ticks"))
+    assert len(set(times_ms)) == len(times_ms)
+    assert set(times_ms) >= {int(each.split()[2]) for each in site.notes("sent")}
+    return times_ms
 
 
 def test_two_beats_and_one_that_was_killed_send_each_run_once(tmp_path: Path):
@@ -45,8 +51,7 @@ def test_two_beats_and_one_that_was_killed_send_each_run_once(tmp_path: Path):
         for beat in (again, quiet):
             wait_for_sends(site, beat.pid)
             kill(beat)
-        run = intervals_run(site)
-        assert run == list(range(run[0], run[-1] + 1))
+        run = times_run(site)
         assert len(run) < len(site.notes("sent"))
         assert site.notes("signals") == ["beat_init"] * 3
         assert site.client.request("GET", "/v1/schedules")["schedules"] == []
@@ -63,7 +68,7 @@ def test_beat_keeps_a_run_until_the_cluster_is_back(tmp_path: Path):
         wait_for_sends(site, beat.pid, due)
         kill(beat)
         site.worker("a")
-        assert len(set(intervals_run(site))) == len(site.notes("ticks")) >= due
+        assert len(times_run(site)) >= due
         assert "Message Error" not in site.log("beat")
 
 
@@ -83,7 +88,7 @@ def test_a_worker_runs_beat_with_the_applications_scheduler(tmp_path: Path, sche
 
 
 def test_no_run_is_lost_or_doubled_on_the_way_from_hosted_workers_to_celerys_own(tmp_path: Path):
-    def schedules() -> list[dict[str, int]]:
+    def schedules() -> list[dict[str, Any]]:
         return site.client.request("GET", "/v1/schedules")["schedules"]
 
     def wait_for_firings() -> None:
@@ -102,10 +107,11 @@ def test_no_run_is_lost_or_doubled_on_the_way_from_hosted_workers_to_celerys_own
         site.cluster.workers.stop("hosted")
         wait_for_firings()  # nobody sends these yet
         wait_for_sends(site, (beat := site.start("beat", "beat")).pid, 2)
+        last_fired_ms = int(datetime.fromisoformat(schedules()[0]["last"]).timestamp() * 1000)
         site.worker("a")
         eventually("the cluster's schedule is gone", lambda: not schedules())
         count = len(site.notes("ticks"))
         eventually("it goes on", lambda: len(site.notes("ticks")) >= count + 2)
         kill(beat)
-        run = intervals_run(site)
-        assert run == list(range(run[0], run[-1] + 1))
+        run = times_run(site)
+        assert set(run) >= set(range(run[0], last_fired_ms + 1, EVERY_S * 1000))

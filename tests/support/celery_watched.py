@@ -1,10 +1,10 @@
 """A Celery application for the tests of remote control, events and beat."""
 
 import os
-import time
 
 from celery import Celery, signals
 
+from oncekeeper.celery import beat_runs
 from tests.support.recorder import record, wait_for_file
 
 app = Celery(broker="oncekeeper://")
@@ -47,4 +47,4 @@ def on_embedded_beat(**_):
 
 @signals.after_task_publish.connect(sender="tick")
 def on_sent(headers, **_):
-    record("sent", os.getpid(), headers["id"], time.time())
+    record("sent", os.getpid(), headers["id"], beat_runs.current.get().key.rpartition("/")[2])

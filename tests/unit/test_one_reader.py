@@ -47,7 +47,7 @@ KINDS = {
     "text/moments.py": Kind(
         r"\.(fromisoformat|strptime)\(",
         "datetime.fromisoformat(typed)",
-        """oncekeeper/text/moments.py cli/logs.py cli/task_page.py oncekeeper/celery/control.py
+        """oncekeeper/text/moments.py cli/logs.py cli/task_page.py oncekeeper/celery/consumers.py
         oncekeeper/celery/message.py oncekeeper/django/backend_results.py""",
     ),
     "schedules.py": Kind(r"CronSim\(", "CronSim(line, now)", "oncekeeper/schedules.py"),

@@ -212,6 +212,14 @@ def test_two_beats_and_a_hosted_worker_store_each_run_once(app: Celery, new_beat
     assert counts == [1, 1, 2, 2, 3]
 
 
+def test_a_run_that_was_sent_late_counts_for_the_interval_in_which_it_was_sent(app: Celery, new_beat: Any):
+    app.conf.beat_schedule = {"a": {"task": "report", "schedule": 3600}}
+    send = new_beat()
+    send(1)
+    send(3599)
+    assert len(stored(app)) == 1
+
+
 def test_a_scheduler_may_send_an_entry_for_each_tenant(app: Celery, new_beat: Any):
     app.conf.beat_schedule = {"a": {"task": "report", "schedule": 3600}}
     for send in [new_beat(), new_beat()] * 3:
