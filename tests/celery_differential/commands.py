@@ -100,7 +100,7 @@ def changes_its_queues(on: Observer):
 def spreads(on: Observer, task="limited"):
     first = on.measured(on.send("time"))
     last = max(map(on.measured, [on.send("time", task=task, part=part) for part in "abcd"]))
-    assert last - first > 2.9
+    assert last - first > 1.9  # Celery may start the first two at once
 
 
 def gets_a_rate_limit(on: Observer):

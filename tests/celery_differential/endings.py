@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from celery import chord
+from celery import chord, group
 
 from tests.celery_differential.application import app
 from tests.celery_differential.observer import Observer
@@ -33,6 +33,16 @@ def joined(deed, **options):
         on.ended(chord(members, on.signature(task="echo", part="body")).delay().id)
 
     return case
+
+
+def fails_in_a_group(on: Observer):
+    errbacks = [on.signature(task="echo", part=f"errback {at}") for at in range(42)]
+    members = [
+        on.signature("raise", part=str(at), immutable=True).on_error(each) for at, each in enumerate(errbacks)
+    ]
+    chord([on.signature("return")], group(members)).delay()
+    for each in errbacks:
+        on.ended(each.id)
 
 
 def sends_a_child(on: Observer):
@@ -106,6 +116,7 @@ IN_ANY_POOL = CORE | {
     "reports progress": reports_progress,
     "broken chain": chained("raise"),
     "chord": joined("return"),
+    "broken group": fails_in_a_group,
     "broken chord": joined("raise"),
 }
 IN_A_PROCESS = {

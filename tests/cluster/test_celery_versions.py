@@ -11,7 +11,8 @@ from tests.support.programs import ROOT, run_program, tool
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1800)]
 
-SCENES = "prefork threads kills control beat warm"
+SCENES = "prefork solo kills control beat warm"
+"""Not threads: with that pool, an older Celery loses some of its events on any broker."""
 MAIN_PATHS = {
     "worker": [
         "-mnightly",
