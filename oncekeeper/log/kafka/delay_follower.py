@@ -212,7 +212,6 @@ class DelayFollower:
             raise LogUnusable(f"topic {self._names.delay}: does not exist yet")
         self._open_index(topic)
         self._assign(topic)
-        self._say("")
 
     def _open_index(self, topic: Topic) -> None:
         index, generation = self._index, f"{topic.id}/{topic.partitions}"
@@ -304,6 +303,7 @@ class DelayFollower:
         found, others = self._sort(records)
         if found:
             self._apply(found)
+            self._say("")  # only now: with a full disk, each new try gets as far as this write
         asked_ms, ends = self._asked
         if asked_ms > self._current_ms and self._reached(ends):
             self._current_ms = asked_ms
