@@ -21,6 +21,9 @@ from oncekeeper.node.cluster.config import ConfigError, load_config
 from oncekeeper.node.cluster.directory import ClusterDirectory, create, exists
 from oncekeeper.node.cluster.files import ClusterError
 
+SETTINGS = {"coordinate_only": True, "partitions": 1}
+"""With one partition, the calls of a task start in the order in which they were sent."""
+
 
 def open_log(cluster: ClusterDirectory) -> None:
     """Makes the task log, or checks the one that is there,
@@ -40,7 +43,7 @@ def make(directory: Path) -> None:
         if {each.name for each in directory.iterdir()} - {"lost+found"}:
             raise ClusterError("it is not empty and holds no cluster.json; name a new or empty directory")
         directory.chmod(0o700)
-        open_log(create(draft, nodes=1, app="", app_dir=directory, log_settings={"coordinate_only": True}))
+        open_log(create(draft, nodes=1, app="", app_dir=directory, log_settings=SETTINGS))
         draft.rename(whole)
     for each in sorted(whole.iterdir(), key=lambda each: each.name == "cluster.json"):
         each.rename(directory / each.name)

@@ -288,3 +288,14 @@ def test_a_chord_counts_a_member_that_ends_in_the_main_process(tmp_path: Path):
         shop.command("wait", "--idle", "--timeout", "60")
         assert (soft.result, result.state) == ("soft", "FAILURE")
         assert (shop.effects("member"), shop.effects("callback")) == (["hangs"], [])
+
+
+def test_the_cluster_of_one_machine_keeps_the_order_of_a_backlog_and_of_a_tasks_links(tmp_path: Path):
+    with own_shop(tmp_path) as shop:
+        steps = [shop.held.si(at, name="step") for at in range(40)]
+        for each in steps[:20]:
+            each.delay()
+        shop.echo.apply_async((1,), link=steps[20:])
+        shop.start("-c", "1").ready()
+        eventually("all have run", lambda: len(shop.effects("step")) == 40)
+        assert shop.effects("step") == [f"[{at}]" for at in range(40)]
