@@ -426,6 +426,8 @@ async def _main(
             held.enter_context(hold_lock(cluster.dir / FOR_WORKERS_LOCK, f"a supervisor of {cluster.dir}"))
             _stop_after_workers(supervisor)
         await supervisor.run()
+        if for_workers and not cluster.running():
+            os.truncate(cluster.dir / FOR_WORKERS_LOCK, 0)  # a pid in it says that nodes were left behind
     return 0
 
 

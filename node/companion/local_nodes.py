@@ -43,7 +43,9 @@ class LocalNodes:
         while not try_lock(self._lock, shared=True):
             await asyncio.sleep(POLL_S)
         cluster = open_cluster(self._directory)
-        is_ours = self._are_for_workers()
+        is_ours = self._are_for_workers() or (
+            self._were_left_behind() and not is_held(cluster.supervisor_lock)
+        )
         is_running = is_held(cluster.supervisor_lock) or bool(cluster.running())
         if cluster.has_other_machines or (is_running and not (is_ours or self._are_for_workers())):
             return
@@ -63,6 +65,11 @@ class LocalNodes:
 
     def _are_for_workers(self) -> bool:
         return is_held(self._directory / FOR_WORKERS_LOCK)
+
+    def _were_left_behind(self) -> bool:
+        """Whether a supervisor for workers was killed. The next one adopts its nodes."""
+        file = self._directory / FOR_WORKERS_LOCK
+        return file.exists() and file.stat().st_size > 0
 
     async def leave(self) -> None:
         """The last worker waits for the nodes, because a container ends with its first process."""

@@ -84,6 +84,7 @@ def only_the_running_task_is_in_doubt(shop: OwnShop, pids: list[int]) -> None:
         ("companion", "prefork"),
         ("companion", "solo"),
         ("companion reaper", "prefork"),
+        ("main companion reaper supervisor", "prefork"),
         ("main pool companion reaper nodes", "prefork"),
     ],
 )
@@ -96,6 +97,7 @@ def test_after_a_kill_only_the_running_task_is_in_doubt(shop: OwnShop, victims: 
         "companion": [worker.companion],
         "reaper": [worker.reaper],
         "nodes": nodes(shop),
+        "supervisor": nodes(shop)[:1],
     }
     kill_together([pid for each in victims.split() for pid in known[each]])
     assert worker.process.wait(WAIT_S) != 0

@@ -88,5 +88,6 @@ def own_shop(home: Path, node: Mapping[str, object] | None = None, **settings: A
                     os.killpg(worker.process.pid, signal.SIGKILL)
                 worker.process.wait()
             print(worker.log.read_text()[-6000:])
-        eventually("the cluster has stopped", lambda: not is_held(shop.data / "for-workers.lock"))
+        locks = shop.data / "for-workers.lock", shop.data / "nodes/n1/node.lock"
+        eventually("the cluster has stopped", lambda: not any(map(is_held, locks)))
         shop.app.close()
