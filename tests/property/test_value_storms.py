@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 
 from oncekeeper.chaos.simulation.mutants.plant import edit
 from oncekeeper.chaos.simulation.mutants.planted import BY_NAME
+from oncekeeper.dedup.ids import ids_of
 from oncekeeper.node.coordinator.scheduling.lanes import Lanes
 from oncekeeper.node.coordinator.waiting.value_holders import ValueHolders
+from oncekeeper.raft.ledger.commands import Cancel
 from tests.support.searches import tries
 from tests.support.value_storm import Storm
 
@@ -36,6 +40,33 @@ def run_storms(seeds):
 @pytest.mark.parametrize("seed", [*range(tries(12)), 1288])  # 1288: a stored debounce gets shorter
 def test_order_and_exclusion_hold_and_no_task_waits_for_a_sweep(seed):
     Storm(seed).run()
+
+
+def test_no_task_is_lost_if_a_node_stores_its_retry_while_its_replica_shows_it_as_cancelled():
+    stored = 0
+    for seed in range(6):
+        storm = Storm(seed)
+        storm.delayed = storm.dependent = 0
+        storm.calm_down()
+        while len(storm.tasks) < 12:
+            storm.put()
+        storm.propose((cancel := Cancel(ids_of(storm.tasks), "a person"),))
+        cancelled_at = len(storm.entries)
+        for task_id in cancel.ids:
+            storm.rejoined.add(task_id)
+            storm.revive(task_id)
+        for node in storm.nodes.values():
+            node.do_only("Read", "LoadLines")
+            stored += len(node.writing)
+            with patch.object(storm, "entries", storm.entries[:cancelled_at]):
+                node.apply_all()
+            node.do_only("Defer")
+            node.commit()
+            node.do_only("commit")
+        storm.calm_down()
+        storm.check_end()
+        assert {storm.state(each) for each in storm.tasks} == {"executed"}
+    assert stored
 
 
 @pytest.mark.nightly

@@ -112,6 +112,10 @@ class StormNode(FakeNode):
                 if is_possible:
                     yield kind, step
 
+    def do_only(self, *kinds):
+        while step := next((step for kind, step in self.steps() if kind in kinds), None):
+            step()
+
     # --- the ledger -------------------------------------------------------------------------------------------
 
     def answer_one(self):

@@ -281,7 +281,7 @@ class Delays:
         """The store has written the tasks. Returns the pieces that ``confirmed`` must get after a Confirm.
 
         A task may have ended before its row was written. Nobody else would delete that row before it is due, which
-        may be in a year.
+        may be in a year. But a task that only seems cancelled, because our replica lacks its retry, needs its row.
         """
         unsure: list[TaskSlice] = []
         written = self._deferring.pop(ticket)
@@ -293,10 +293,10 @@ class Delays:
                 (WaitRow(due_ms, piece.partition, piece.offset, piece.count, _way(piece.batch)),)
             )
             self._unconfirmed[piece] = None
-            if waits_for(due_ms) is not WaitsFor.TIME:
-                self.confirmed(piece)
-            else:
+            if waits_for(due_ms) is WaitsFor.TIME or any(self._ended_parts(piece)):
                 unsure.append(piece)
+            else:
+                self._pass(piece)
         self._written(written)
         return unsure
 
@@ -305,13 +305,20 @@ class Delays:
         Returns False for any other piece."""
         if piece not in self._unconfirmed:
             return False
+        self._pass(piece)
+        for part in self._ended_parts(piece):
+            self.ended(part)
+        return True
+
+    def _pass(self, piece: TaskSlice) -> None:
         del self._unconfirmed[piece]
         self.tasks -= piece.count
         self._partitions.settled(piece)
+
+    def _ended_parts(self, piece: TaskSlice) -> Iterator[TaskSlice]:
         for part, span in share_out((piece,), self._ledger.classify(piece.ids)):
             if span.outcome in (Outcome.EXECUTED, Outcome.CANCELLED, Outcome.MERGED):
-                self.ended(part)
-        return True
+                yield part
 
     def ended(self, piece: TaskSlice) -> None:
         """Deletes the rows at the places of tasks that have ended."""
