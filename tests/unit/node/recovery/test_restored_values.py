@@ -17,7 +17,19 @@ from oncekeeper.message.flows import with_flows
 from oncekeeper.message.value_keys import value_keys
 from oncekeeper.message.wire import decode_task, encode_task
 from oncekeeper.node.recovery.recovery import Recovery
-from oncekeeper.raft.ledger.commands import Admit, AllocateIds, Claim, Leave, Outcome, Result, Rule, Verdict
+from oncekeeper.node.views.task.state import BROUGHT_BACK
+from oncekeeper.raft.ledger.commands import (
+    Admit,
+    AllocateIds,
+    Cancel,
+    Claim,
+    Leave,
+    Outcome,
+    Result,
+    Revive,
+    Rule,
+    Verdict,
+)
 from oncekeeper.raft.ledger.versions import NEWEST
 from tests.support.ledger_driver import run_of
 from tests.unit.node.recovery.test_restored import COPIED_MS, RESTORED_MS, Restored, batch
@@ -59,6 +71,19 @@ def test_a_task_that_was_parked_in_the_lost_time_holds_back_its_value(
     restored.log.park([ParkedTask(kind, FIRST, encode_task(message(rule)), "it failed", COPIED_MS)])
     restored.recover()
     assert admit(restored, SECOND, rule) is answer
+
+
+@pytest.mark.parametrize(("reason", "if_dead"), [(BROUGHT_BACK, "wait"), ("it failed", "run")])
+def test_a_retry_that_was_on_its_way_to_the_end_of_its_line_passes_no_task(restored, reason, if_dead):
+    rule = replace(ORDERED, if_dead=if_dead)
+    restored.log.park([ParkedTask("dead", FIRST, encode_task(message(rule)), reason, COPIED_MS)])
+    restored.driver.do(Cancel(run_of(FIRST), "a person"))
+    restored.driver.do(Revive(run_of(FIRST)))
+    restored.recover()
+    assert (restored.driver.ledger.describe(FIRST).state, admit(restored, SECOND, rule)) == (
+        "suspect",
+        Outcome.SETTLED,
+    )
 
 
 def test_a_parked_task_that_a_person_frees_during_the_recovery_stays_free(
