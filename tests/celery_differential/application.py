@@ -70,6 +70,7 @@ app.conf.update(
     task_send_sent_event=True,
     task_track_started=True,
     worker_lost_wait=1,
+    worker_proc_alive_timeout=120,
     beat_schedule={"tick": {"task": "tick", "schedule": 1, "options": {"task_id": "tick"}}},
 )
 app.steps["worker"].add(WorkerStep)

@@ -23,8 +23,9 @@ from contextlib import ExitStack
 from fnmatch import fnmatchcase
 from pathlib import Path
 
+from oncekeeper.node.cluster import first_use
 from oncekeeper.node.cluster.directory import create
-from tests.support.places import ALONE, place_settings
+from tests.support.places import ALONE
 from tests.support.programs import ROOT, run_program, tool
 from tests.support.redis_server import redis_server
 
@@ -50,7 +51,11 @@ def prepare(side: str, source: str, undo: ExitStack) -> dict[str, str]:
         "PYTHONPATH": os.pathsep.join((source, str(ROOT))),
     }
     if side != "redis":
-        place = place_settings("application:app", is_remote=side != "hosted")
+        place = (
+            {"app": "application:app"}
+            if side == "hosted"
+            else {"app": "", "log_settings": first_use.SETTINGS}
+        )
         create(data, nodes=1, app_dir=Path(__file__).parent, settings=ALONE, **place)
         cluster = [sys.executable, "-m", "oncekeeper", "cluster"]
         run_program([*cluster, "up", "--detach"], env=env)

@@ -34,6 +34,8 @@ def shop(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
         settings = {"result_backend": f"redis://127.0.0.1:{port}", "worker_concurrency": 2}
         with running_shop(tmp_path_factory.mktemp("celery"), is_remote=request.param, **settings) as running:
             yield running
+        # A result unsubscribes when it is freed. An older Celery would then wait for this Redis for minutes.
+        running.app.backend.result_consumer.cancel_for = lambda _: None
 
 
 def task_of(shop: Shop, result: Any, state: str) -> TaskInfo:

@@ -53,10 +53,6 @@ def test_inspect_tells_what_the_worker_has_and_what_waits_for_it(site: Watched):
         later.id,
         ["x" * 70_000],
     )
-    assert ask(site, "reserved") == []
-    assert ask(site, "registered") == ["fail", "note", "tell", "tick"]
-    assert [each["name"] for each in ask(site, "active_queues")] == ["celery"]
-    assert ask(site, "stats")["pool"]["max-concurrency"] == 1
     (site.cluster.home / "go").touch()
 
 

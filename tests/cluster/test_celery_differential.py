@@ -15,7 +15,9 @@ from typing import Any
 
 import pytest
 
-from tests.support.places import ALONE, cluster_up
+from oncekeeper.node.cluster import first_use
+from oncekeeper.node.cluster.directory import create
+from tests.support.places import ALONE, up_and_down
 from tests.support.programs import ROOT, run_program
 from tests.support.redis_server import redis_server
 
@@ -39,7 +41,15 @@ INTENDED: dict[str, tuple[str, dict[str, Any]]] = {
 @pytest.fixture(scope="module")
 def sides(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, dict[str, str]]]:
     home = tmp_path_factory.mktemp("cluster")
-    with redis_server() as port, cluster_up(home, "", **ALONE):
+    create(
+        home / "oncekeeper-data",
+        nodes=1,
+        app="",
+        app_dir=home,
+        settings=ALONE,
+        log_settings=first_use.SETTINGS,
+    )
+    with redis_server() as port, up_and_down(home):
         redis = f"redis://127.0.0.1:{port}"
         yield {
             "redis": {"ONCE_TEST_BROKER": f"{redis}/0", "ONCE_TEST_BACKEND": f"{redis}/1"},

@@ -29,6 +29,7 @@ MAIN_PATHS = {
     "console": "contract/test_console.py contract/test_console_sign_in.py",
     "java": "contract/test_workers_java.py",
     "celery": "unit/oncekeeper/test_celery_beat.py unit/oncekeeper/test_celery_transport.py cluster/test_celery.py",
+    "celery worker": "cluster/test_celery_worker.py cluster/test_celery_differential.py",
     "django": "contract/test_django.py cluster/test_django_tasks.py",
     # Each of these has real nodes with tasks in every state, and a remote worker.
     "embedded log": "cluster/test_old_data.py",
