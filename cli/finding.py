@@ -8,7 +8,8 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-from oncekeeper.cli.api import Api
+from oncekeeper.cli.api import Api, connect
+from oncekeeper.cli.options import task_ids_in
 from oncekeeper.cli.output import BadUsage, CliError
 from oncekeeper.dedup.ids import parse_id
 
@@ -89,21 +90,54 @@ def task_named(api: Api, name: str) -> str:
     """Returns the id of the task with this key or Celery id. Raises CliError."""
     key, page = name.removeprefix("key:"), Page()
     is_uuid = _UUID.fullmatch(name) is not None
-    # Celery's retries have the same id. The newest one comes first.
-    for page in _pages(api, 1000, None, {"text": f"id:{name}"}) if is_uuid else ():
-        for row in page["tasks"]:
-            is_celerys = (row["handler"] or "").startswith("celery.") and row["queue"] != "celery.oncekeeper"
-            if is_celerys and (api.get(f"/v1/tasks/{row['id']}").get("body") or {}).get("id") == name:
-                return str(row["id"])
+    of_celery = (str(row["id"]) for row in _with_celery_id(api, name))
+    if is_uuid and (found := next(of_celery, None)):
+        return found
     for page in _pages(api, 1000, None, {"key": key}) if key else ():
         if len(page["tasks"]) > 1:
             each = ", ".join(f"{row['id']} (queue {row['queue']})" for row in page["tasks"])
             raise CliError(f"several queues have a task with the key {key!r}; give one of these ids: {each}")
         if page["tasks"]:
             return str(page["tasks"][0]["id"])
+    if key == name and (found := next(of_celery, None)):  # a sender may choose any text as Celery's id
+        return found
     reach = page.get("searched", {}).get("summary", "")
     what = "the key or Celery id" if is_uuid else "the key"
     raise CliError(
         f"found no task with {what} {key!r}, which is not a task id either. {reach} "
         f"To search the arguments, too: oncekeeper task list {shlex.quote(key)}"
     )
+
+
+def tasks_to_change(words: list[str], cluster: str | None) -> list[str]:
+    """As ``task_ids_in``, but a word may also be one of Celery's UUIDs. Raises CliError."""
+    ids = [_only_task_of(connect(cluster), word) if _UUID.fullmatch(word) else word for word in words]
+    try:
+        return task_ids_in(ids)
+    except BadUsage as error:
+        if not str(error).startswith("id="):
+            raise
+        raise BadUsage(f"{error}. `oncekeeper why NAME` shows the id for a key or a Celery id") from None
+
+
+def _only_task_of(api: Api, celery_id: str) -> str:
+    states = {str(row["id"]): row["state"] for row in _with_celery_id(api, celery_id)}
+    # The tries before one of Celery's retries are executed, and no command changes such a task.
+    ids = [each for each, state in states.items() if state != "executed"] or list(states)[:1]
+    if not ids:
+        raise CliError(f"found no task with this Celery id; try: oncekeeper why {celery_id}")
+    if len(ids) > 1:
+        raise CliError(
+            f"several tasks have the Celery id {celery_id}; give one of these ids: {', '.join(ids)}"
+        )
+    return ids[0]
+
+
+def _with_celery_id(api: Api, name: str) -> Iterator[Page]:
+    """Yields the newest task first. Celery's retries have the same id."""
+    escaped = re.sub(r'["\\]', r"\\\g<0>", name)
+    for page in _pages(api, 1000, None, {"text": f'id:"{escaped}"'}):
+        for row in page["tasks"]:
+            is_celerys = (row["handler"] or "").startswith("celery.") and row["queue"] != "celery.oncekeeper"
+            if is_celerys and (api.get(f"/v1/tasks/{row['id']}").get("body") or {}).get("id") == name:
+                yield row

@@ -9,7 +9,8 @@ from typer import Argument, Option, Typer
 
 from oncekeeper.cli import completion
 from oncekeeper.cli.api import Api, connect, user_name
-from oncekeeper.cli.options import ClusterOption, JsonOption, task_ids_in
+from oncekeeper.cli.finding import tasks_to_change
+from oncekeeper.cli.options import ClusterOption, JsonOption
 from oncekeeper.cli.output import (
     DONE,
     FAILED,
@@ -91,7 +92,7 @@ def resolve(
         raise BadUsage("name the tasks, or say --all")
     if not reason:
         raise BadUsage("reason is missing: --reason says how you know, for whoever asks why later")
-    wanted = task_ids_in(ids or [])
+    wanted = tasks_to_change(ids or [], cluster)
     if fence is not None and (ids == ["-"] or len(wanted) != 1):
         raise BadUsage("fence is of one claim: name one ID with --fence")
     api = connect(cluster)
@@ -131,7 +132,7 @@ def check(
     """Call the checks again, for tasks that wait for a person because their check could not tell."""
     if bool(ids) == all_of_them:
         raise BadUsage("name the tasks, or say --all")
-    wanted = task_ids_in(ids or [])
+    wanted = tasks_to_change(ids or [], cluster)
     api = connect(cluster)
     outcomes: list[dict[str, Any]] = []
     fences = _held_tasks(api) if all_of_them else _present_fences(api, wanted, outcomes)

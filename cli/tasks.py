@@ -13,8 +13,8 @@ from typer import Argument, Option, Typer
 from oncekeeper.cli import completion
 from oncekeeper.cli.api import Api, connect, quoted
 from oncekeeper.cli.changed_code import note_changed_code
-from oncekeeper.cli.finding import found_tasks, search_text, task_named
-from oncekeeper.cli.options import ClusterOption, JsonOption, task_ids_in
+from oncekeeper.cli.finding import found_tasks, search_text, task_named, tasks_to_change
+from oncekeeper.cli.options import ClusterOption, JsonOption
 from oncekeeper.cli.output import (
     DONE,
     FAILED,
@@ -237,7 +237,7 @@ def _change_each(
 ) -> int:
     """Sends the request for one task after the other. If some are refused, the others are still sent, and the
     command fails at the end."""
-    paths = {task_id: task_path(task_id) for task_id in task_ids_in(task_ids)}
+    paths = {task_id: task_path(task_id) for task_id in tasks_to_change(task_ids, cluster)}
     api = connect(cluster)
     if verb == "retry" and not json:
         note_changed_code(api)

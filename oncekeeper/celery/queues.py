@@ -7,7 +7,7 @@ from functools import cached_property
 from itertools import islice
 from typing import Any
 
-from oncekeeper import Client, OncekeeperError
+from oncekeeper import Client, OncekeeperError, Refused
 from oncekeeper.celery.clients import client_of
 from oncekeeper.celery.consumers import consumers_of
 from oncekeeper.celery.names import fit
@@ -60,6 +60,16 @@ def purge(client: Client, queue: str) -> int:
         row["id"] for state in states for row in client.tasks(state, queue=fit(queue), limit=str(_AT_ONCE))
     )
     count = 0
-    while some := list(islice(ids, _AT_ONCE)):
-        count += client.request("POST", "/v1/tasks/cancel", json={"ids": some, "by": "celery purge"})["done"]
+    try:
+        while some := list(islice(ids, _AT_ONCE)):
+            count += client.request("POST", "/v1/tasks/cancel", json={"ids": some, "by": "celery purge"})[
+                "done"
+            ]
+    except Refused as error:
+        if error.status != 403:
+            raise
+        # The node names the role for one request, and the role for the list is not enough.
+        raise Refused(
+            "a purge needs operate as its token's role: oncekeeper cluster env --role operate", 403
+        ) from None
     return count

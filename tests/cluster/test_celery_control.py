@@ -66,6 +66,11 @@ def test_a_queue_tells_its_length_and_is_purged(site: Watched):
         assert (channel.queue_purge("no worker"), channel.client.llen("no worker")) == (4, 0)
 
 
+@pytest.mark.nightly
+def test_a_purge_with_a_weak_token_names_the_role_that_is_enough(site: Watched):
+    assert "needs operate" in site.run("purge", "-f", expect=1, **site.role("submit"))
+
+
 def test_a_monitor_hears_the_worker_and_its_short_lived_processes(site: Watched):
     heard: list[Any] = []
     with site.app.connection() as connection:

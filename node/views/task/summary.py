@@ -6,12 +6,14 @@ use no words of the protocol: those are in the story (node/views/task/why.py).
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 
 from oncekeeper.dedup.ids import id_text
 from oncekeeper.node.coordinator.claimer import EXPIRED
 from oncekeeper.node.history.model import Attempt, Ending, EventKind
 from oncekeeper.node.telemetry.activity import NodeStep
+from oncekeeper.node.views.task.served_queues import CELERYS_QUEUE
 from oncekeeper.node.views.task.state import ShownState
 from oncekeeper.node.views.task.task_facts import Facts, closing, expired_unpulled, lacks_check
 from oncekeeper.node.views.task.why import because, by_whom, first_line, out_of_reach, waits_for
@@ -24,7 +26,12 @@ _LOST = {
     "replaced": "{} was restarted while it had the task.",
     "left": "{} stopped while it had the task, or the cluster was restored.",
 }
-_START = "It waits for `oncekeeper worker`; to see the workers: oncekeeper workers"
+_OF_CELERY = "celery."
+_INTERRUPTED = re.compile(
+    r"(Soft)?TimeLimitExceeded|WorkerLostError|SystemExit|killed at |the worker |the main process |its process "
+    r"|.*(the error was lost with|was lost too often)"
+)
+"""Matches the errors of Celery's tasks that have failed at an unknown line."""
 _DECIDES = {
     "check": "The handler's check will decide whether it runs again.",
     "rerun": 'It will run again, because the handler has on_doubt="rerun".',
@@ -138,7 +145,7 @@ def _in_doubt(facts: Facts) -> Iterator[str]:
     if not now.held_by:
         yield cause
         if lacks_check(facts):
-            yield f"{facts.lacks_worker}, so nobody can ask its check. {_START}"
+            yield f"{facts.lacks_worker}, so nobody can ask its check. {_start_worker(facts)}"
         elif facts.on_doubt == "hold" and is_worker(now.node):
             yield "If the worker cannot tell how it ended, a person has to decide."
         else:
@@ -163,6 +170,8 @@ def _dead(facts: Facts) -> Iterator[str]:
     remedy = "To run it again"
     if facts.lacks_handler:
         remedy = "If the handler is new, load it with `oncekeeper cluster restart`. Then"
+    if facts.handler.startswith(_OF_CELERY) and _INTERRUPTED.match(error):
+        remedy = f"It was interrupted and may have taken effect, so find that out first. {remedy}"
     name = id_text(facts.id)
     if facts.value is not None and facts.value.holds:
         yield f"{remedy}: `oncekeeper task retry {name}`. To go on without it: `oncekeeper task close {name}`."
@@ -201,7 +210,7 @@ def _waiting(facts: Facts) -> Iterator[str]:
     elif facts.queue_unserved:
         queue = f"No running node serves queue {facts.queue}. Start one whose setting `queues` names it."
     elif facts.lacks_worker and facts.state == ShownState.WAITING:
-        queue = f"{facts.lacks_worker}. {_START}"
+        queue = f"{facts.lacks_worker}. {_start_worker(facts)}"
     else:
         queue = ""
     if facts.state == ShownState.DELAYED:
@@ -234,6 +243,13 @@ def _waiting(facts: Facts) -> Iterator[str]:
     yield expired_unpulled(facts) or hindrance or usual
     since = _ago(facts, facts.submitted_ms)
     yield _failure(facts) or (since and f"It was submitted{since}.")
+
+
+def _start_worker(facts: Facts) -> str:
+    command = "oncekeeper worker"
+    if facts.handler.startswith(_OF_CELERY):
+        command = "celery worker" if facts.queue == CELERYS_QUEUE else f"celery worker -Q {facts.queue}"
+    return f"It waits for `{command}`; to see the workers: oncekeeper workers"
 
 
 def _last(facts: Facts, *endings: Ending) -> Attempt | None:
