@@ -4,7 +4,8 @@ another, so a run is sent as long as one of them lives.
 
     a crontab       the latest of its times
     an interval     the number of whole intervals since 1970. Each beat counts from its own start, but sends once
-    in each solar           the hour of the event
+                    in each
+    solar           the hour of the event
     anything else   the run before it, which only senders with the same state know
 """
 

@@ -19,6 +19,8 @@ from oncekeeper.celery.names import APP, OWN, OWN_QUEUE
 
 HANDLER = f"{OWN}revoke"
 REVOKE, TERMINATE, INTERRUPT = "revoke", "terminate", "interrupt"
+OVERDUE = "overdue"
+"""Revokes only the attempt after one that was killed at its hard time limit."""
 _BY_SIGNAL = {"TERM": TERMINATE, "KILL": TERMINATE, "QUIT": TERMINATE, "INT": TERMINATE, "USR1": INTERRUPT}
 
 
@@ -33,10 +35,14 @@ def revoke(
         kinds += [kind for name, kind in _BY_SIGNAL.items() if signals.signum(name) == number]
         if len(kinds) == 1:
             raise NotSupported(f"revoke with signal={signal!r}", f"use one of {', '.join(_BY_SIGNAL)}")
+    store(client, kinds, ids)
+    return ids
+
+
+def store(client: Client, kinds: list[str], ids: list[str]) -> None:
     bodies = [{"id": each, "kind": kind} for each in ids for kind in kinds]
     keys = [_key(body["kind"], body["id"]) for body in bodies]
     client.submit_many(f"{APP}.{HANDLER}", bodies, keys=keys, queue=OWN_QUEUE, submit_now=True)
-    return ids
 
 
 def exists(client: Client, kind: str, task_id: str, since: datetime | None) -> bool:

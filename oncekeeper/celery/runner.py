@@ -23,7 +23,15 @@ from billiard.einfo import ExceptionInfo
 from celery import signals, states
 from celery.app import trace
 from celery.app.task import Context
-from celery.exceptions import Ignore, Reject, Retry, Terminated, TimeLimitExceeded, WorkerLostError
+from celery.exceptions import (
+    Ignore,
+    Reject,
+    Retry,
+    SoftTimeLimitExceeded,
+    Terminated,
+    TimeLimitExceeded,
+    WorkerLostError,
+)
 from celery.utils.imports import symbol_by_name
 from celery.worker.request import Request
 from celery.worker.state import task_ready
@@ -35,6 +43,7 @@ from oncekeeper import (
     CurrentTask,
     Found,
     InDoubt,
+    OncekeeperError,
     Refused,
     Task,
     TimeIsUp,
@@ -48,6 +57,8 @@ from oncekeeper.celery.message import STEP, CeleryCall, message_of, ready
 from oncekeeper.celery.sends import Sends, sends_here
 from oncekeeper.celery.values import value_options
 from oncekeeper.celery.worker import CeleryWorker
+from oncekeeper.raised.error_rule import CutShort
+from oncekeeper.raised.reading import chain, one_line
 
 _log = logging.getLogger("oncekeeper.celery")
 
@@ -59,7 +70,7 @@ class _Attempt:
     request: Request
     sends: Sends
     stand_in: Callable[[], Any] | None = None
-    """Returns the result in place of the task's code, which has taken effect before."""
+    """Returns the result in place of the task's code, which has taken effect before. Or it raises."""
     ask: Callable[[], bool | Found | None] | None = None
     is_requeued: bool = False
     has_returned: bool = False
@@ -122,6 +133,8 @@ class TaskRunner:
                 sends.in_place = request.id
                 request.request_dict["retries"] = request.request_dict.get("retries", 0) + running.attempt - 1
             self._receive(request)
+            if self.ask is not None and sends.is_repeated and self._was_overdue(running, arguments):
+                return self._trace(_Attempt(request, sends, partial(self._exceed_limit, request)))
             # A copy, because the task's code may change its arguments.
             ask = None if self.ask is None else partial(self.ask, running, deepcopy(arguments))
             return self._trace(_Attempt(request, sends, ask=ask))
@@ -138,6 +151,14 @@ class TaskRunner:
     def cancel(self, arguments: CeleryCall, task_id: str) -> None:
         with sending(self._app, self.task.backend, arguments, task_id, True):
             self.request(arguments, task_id)._announce_revoked("cancelled", False, None, False)
+
+    def note_overdue(self, running: CurrentTask) -> None:
+        """Call it if a task with a check was killed at its hard time limit. If the check finds no effect, the next
+        attempt then records Celery's failure, and does not run the code."""
+        task = self.task
+        if not task.acks_late or getattr(task, "acks_on_timeout", task.acks_on_failure_or_timeout):
+            with suppress(OncekeeperError):  # then the code runs again, as after a crash
+                revokes.store(self._app.client, [revokes.OVERDUE], [f"{running.id_text}/{running.attempt}"])
 
     # --- around the tracer ------------------------------------------------------------------------------------
 
@@ -176,6 +197,15 @@ class TaskRunner:
 
     def _is_revoked(self, request: Request, kind: str, since: datetime | None) -> bool:
         return revokes.exists(self._app.client, kind, request.id, since)
+
+    def _was_overdue(self, running: CurrentTask, arguments: CeleryCall) -> bool:
+        before = f"{running.id_text}/{running.attempt - 1}"
+        return persistently(
+            partial(revokes.exists, self._app.client, revokes.OVERDUE, before, arguments.since)
+        )
+
+    def _exceed_limit(self, request: Request) -> None:
+        raise TimeLimitExceeded(request.time_limits[0] or self.task.time_limit)
 
     def _is_step(self, arguments: CeleryCall) -> bool:
         """Whether the task's delay was cut, and has not been shortened by a person."""
@@ -326,26 +356,44 @@ class TaskRunner:
         """Calls the task's code. If that raises and the check finds the effect, Celery sees a success.
 
         Celery's ``retry`` does not say that there was no effect, so the error that led to it counts."""
-        running, handler = current_task(), self.declared.handler
+        running, handler, pid = current_task(), self.declared.handler, os.getpid()
         try:
             with self.recording(running), self._watching(attempt.request):
                 return code()
         except Ignore:
             raise
-        except Exception as raised:
+        except BaseException as raised:
+            if os.getpid() != pid or not (isinstance(raised, Exception) or self._cuts_short(raised)):
+                raise
             error: BaseException | None = raised
             if isinstance(raised, Retry | Reject):
                 given = getattr(raised, "exc", None)
                 error = given if isinstance(given, BaseException) else raised.__context__
-            if error is None:
+            if error is not None and attempt.ask is not None and any(map(self._cuts_short, chain(error))):
+                error = CutShort(one_line(error))
+            if not isinstance(error, Exception):
                 raise
-            ask = None if attempt.ask is None else backends.closing_databases()(attempt.ask)
-            if answer := handler.errors.decide(running, error, ask):
+            if answer := self._decide(attempt, error):
                 attempt.sends.forget_retry()
                 return answer.result if isinstance(answer, Found) else None
             if isinstance(raised, Retry) and handler.on_doubt == "hold":
                 handler.errors.warn_of_retry(error)
             raise
+
+    def _cuts_short(self, error: BaseException) -> bool:
+        """Whether it is a time limit or an exit. A terminated task needs no check, because it never runs again."""
+        if isinstance(error, Interrupted):
+            return isinstance(error.args[0], TimeLimitExceeded)
+        return isinstance(error, SoftTimeLimitExceeded) or self._is_exit(error)
+
+    def _is_exit(self, error: BaseException) -> bool:
+        return isinstance(error, SystemExit | KeyboardInterrupt)
+
+    def _decide(self, attempt: _Attempt, error: Exception) -> bool | Found | None:
+        ask = None if attempt.ask is None else backends.closing_databases()(attempt.ask)
+        while True:
+            with suppress(SoftTimeLimitExceeded):  # it would fail the task before the check has answered
+                return self.declared.handler.errors.decide(current_task(), error, ask)
 
     def _kill(self, request: Request, task_id: str) -> None:
         if not request._already_revoked:

@@ -40,6 +40,10 @@ _DECIDED = (Retry, GiveUp, InDoubt, AlreadyExecuted, SecondTransaction, InvalidH
 _log = logging.getLogger("oncekeeper.worker")
 
 
+class CutShort(Exception):
+    """Stands for an error that may strike at any line. It counts as a request that got no answer."""
+
+
 class ErrorRule:
     """What the errors of one handler mean. Raises ValueError for a wrong option. Safe for threads."""
 
@@ -59,7 +63,7 @@ class ErrorRule:
         self._doubts_unanswered = isinstance(doubt_on, str)
         self._doubt_on = () if isinstance(doubt_on, str) else _exceptions("doubt_on", doubt_on)
         self.has_doubts = self._doubts_unanswered or bool(self._doubt_on)
-        self._absent_after_s = absent_after_ms / 1000
+        self.absent_after_ms = absent_after_ms
         self._has_warned = False
 
     # --- what an error says -------------------------------------------------------------------------------------
@@ -89,7 +93,7 @@ class ErrorRule:
         return any(is_a(each, *self._doubt_on) for each in chain(error))
 
     def _may_be_on_its_way(self, error: BaseException) -> bool:
-        return is_unanswered(error) or self.is_doubted(error)
+        return is_a(error, CutShort) or is_unanswered(error) or self.is_doubted(error)
 
     def warn_of_retry(self, error: BaseException) -> None:
         """Call it if a task that must not run twice is tried again, and no check was asked."""
@@ -132,7 +136,7 @@ class ErrorRule:
 
     def pauses_s(self, task: CurrentTask, error: BaseException) -> Iterator[float]:
         """Yields how long to wait before each call of the check. Each call gets the task's whole time limit."""
-        until_s = time.monotonic() + (self._absent_after_s if self._may_be_on_its_way(error) else 0)
+        until_s = time.monotonic() + (self.absent_after_ms / 1000 if self._may_be_on_its_way(error) else 0)
         pause_s = 0.0
         while True:
             left_s = max(0.0, until_s - time.monotonic())

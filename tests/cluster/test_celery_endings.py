@@ -10,7 +10,12 @@ from typing import Any
 import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually
-from tests.support.celery_tasks import Shop, running_shop
+from tests.support.celery_tasks import (
+    INTERRUPTIONS,
+    Shop,
+    a_check_decides_after_an_interruption,
+    running_shop,
+)
 from tests.support.late_bank import late_bank
 from tests.support.places import PLACES
 
@@ -113,3 +118,9 @@ def test_a_task_that_hangs_in_c_fails_once_at_its_time_limit(shop: Shop, task: s
     shop.command("wait", "--idle", "--timeout", "60")
     assert (result.state, repr(result.result)) == ("FAILURE", "TimeLimitExceeded(1)")
     assert (shop.effects(task), shop.effects(f"{task}-errback")) == (["hangs"], ["[]"])
+    assert "interrupted and may have taken effect" in shop.command("why", result.id)["summary"][-1]
+
+
+@pytest.mark.parametrize(("how", "limit", "error"), INTERRUPTIONS)
+def test_a_check_decides_about_an_interrupted_task(shop: Shop, how: str, limit: str, error: str):
+    a_check_decides_after_an_interruption(shop, how, limit, error)

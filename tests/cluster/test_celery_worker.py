@@ -13,6 +13,9 @@ import pytest
 from celery import chord
 
 from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
+from oncekeeper.cli.finding import tasks_to_change
+from oncekeeper.cli.output import CliError
+from tests.support.celery_tasks import INTERRUPTIONS, a_check_decides_after_an_interruption
 from tests.support.late_bank import late_bank
 from tests.support.own_workers import OwnShop, own_shop
 from tests.support.programs import run_program
@@ -92,6 +95,44 @@ def test_failures_are_dead_letters_with_celerys_errors(shop: OwnShop):
     eventually("all are dead letters", lambda: {each.id for each in results} <= shop.in_state("dead").keys())
     assert (shop.effects("fail"), shop.effects("hang")) == (["fails"], ["hangs"])
     assert end_of(shop.refuse.delay("requeue")) == ("SUCCESS", "redelivered")
+    advice = [shop.command("why", each.id)["summary"][-1] for each in results[:3]]
+    assert ["interrupted and may have taken effect" in each for each in advice] == [False, True, True]
+
+
+@nightly
+@pytest.mark.parametrize(("how", "limit", "error"), INTERRUPTIONS)
+def test_a_check_decides_about_an_interrupted_task(shop: OwnShop, how: str, limit: str, error: str):
+    a_check_decides_after_an_interruption(shop, how, limit, error)
+
+
+@nightly
+def test_the_log_names_the_task_whose_check_has_found_its_effect(shop: OwnShop):
+    assert end_of(result := shop.transfer.delay("logged", "raises", 0))[0] == "SUCCESS"
+    assert f"Task transfer[{result.id}]: its check found its effect" in shop.workers[0].log.read_text()
+
+
+@nightly
+def test_commands_take_celerys_ids(shop: OwnShop):
+    shop.echo.apply_async((1,), task_id='order "17"', queue="unserved")
+    told = shop.command("why", 'order "17"')
+    assert "`celery worker -Q unserved`" in told["summary"][1]
+    with pytest.raises(CliError, match="oncekeeper why"):
+        tasks_to_change(["order-17"], str(shop.data))
+    twice = shop.echo.apply_async((1,), queue="unserved")
+    shop.command("task", "cancel", told["id"], twice.id)
+    shop.fail.apply_async(kwargs={"name": "twice"}, task_id=twice.id)
+    failed = shop.fail.delay(name="by-id")
+    shop.set("trap after lost-by-id")
+    lost = shop.for_a_person.delay(name="lost-by-id")
+    eventually("they have failed", lambda: {failed.id, twice.id} <= shop.in_state("dead").keys())
+    with pytest.raises(CliError, match="several tasks"):
+        tasks_to_change([twice.id], str(shop.data))
+    shop.command("task", "retry", failed.id)
+    eventually("it is in doubt", lambda: lost.id in shop.in_state("suspect"))
+    shop.command("in-doubt", "resolve", lost.id, "--executed", "--reason", "it is in the file")
+    assert end_of(lost)[0] == "SUCCESS"
+    shop.command("wait", "--idle", "--timeout", "60")
+    assert (len(shop.effects("by-id")), len(shop.effects("lost-by-id"))) == (2, 1)
 
 
 @nightly
@@ -150,6 +191,6 @@ def test_a_sender_makes_no_cluster_in_a_folder_that_is_not_its_applications(tmp_
     )
     (tmp_path / "project").mkdir()
     (script := tmp_path / "project" / "send.py").write_text(code)
-    assert "NoCluster" in run_program([sys.executable, script], expect=1, cwd=tmp_path).stderr
+    assert "broker_url is" in run_program([sys.executable, script], expect=1, cwd=tmp_path).stderr
     run_program([sys.executable, script], cwd=script.parent)
     assert list(tmp_path.rglob("cluster.json")) == [script.parent / "oncekeeper-data" / "cluster.json"]

@@ -16,9 +16,11 @@ from celery import chord
 
 from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
 from oncekeeper.node.cluster.locks import lock_holder
-from tests.support.own_workers import OwnShop, own_shop
+from tests.support.own_workers import OwnShop, a_canvas_survives_kills, own_shop
 from tests.support.places import up_and_down
+from tests.support.postgres import running_postgres
 from tests.support.programs import children, run_program
+from tests.support.real_postgres import log_url
 
 pytestmark = pytest.mark.nightly
 
@@ -301,3 +303,8 @@ def test_the_cluster_of_one_machine_keeps_the_order_of_a_backlog_and_of_a_tasks_
         shop.start("-c", "1").ready()
         eventually("all have run", lambda: len(shop.effects("step")) == 40)
         assert shop.effects("step") == [f"[{at}]" for at in range(40)]
+
+
+def test_a_canvas_survives_kills_with_the_log_in_postgresql(tmp_path: Path):
+    with running_postgres() as port:
+        a_canvas_survives_kills(tmp_path, {"log": log_url(port)})

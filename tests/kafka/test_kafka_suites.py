@@ -11,6 +11,7 @@ from tests.support import flows_suite
 from tests.support.celery_tasks import running_shop, survives_kills_and_revokes
 from tests.support.dependents_suite import kill_a_handler_that_submits, kill_between_dependents
 from tests.support.graph_suite import APP, check_graphs
+from tests.support.own_workers import a_canvas_survives_kills
 from tests.support.real_kafka import KafkaCluster, working_on
 from tests.support.secret_tasks import no_file_shows_a_task
 from tests.support.shared_writer_suite import the_writer_and_its_node_are_killed
@@ -57,3 +58,8 @@ def test_tasks_survive_kills_on_kafka(kafka: Kafka, prefix: str, tmp_path: Path)
     log = {"log": f"kafka://{kafka.bootstrap()}/{prefix}", "partitions": 2, "kafka_replication": 1}
     with running_shop(tmp_path, log, result_backend=f"file://{tmp_path}") as shop:
         survives_kills_and_revokes(shop)
+
+
+def test_celerys_own_worker_survives_kills_on_kafka(kafka: Kafka, prefix: str, tmp_path: Path):
+    log = {"log": f"kafka://{kafka.bootstrap()}/{prefix}", "partitions": 2, "kafka_replication": 1}
+    a_canvas_survives_kills(tmp_path, log)

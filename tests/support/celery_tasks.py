@@ -173,6 +173,20 @@ def celery_of(home: Path) -> Celery:
     task(name="requeued", acks_late=True, reject_on_worker_lost=True)(step)
     task(name="for_a_person", on_doubt="hold")(step)
 
+    def has_arrived(name: str, how: str, after_s: float | None) -> bool | None:
+        if (home / f"unsure {name}").exists():
+            return None
+        return after_s is not None and time.time() >= (home / f"sent {name}").stat().st_mtime + after_s
+
+    @task(on_doubt=has_arrived, absent_after=4)
+    def transfer(name: str, how: str, after_s: float | None) -> None:
+        """Its check sees the effect only ``after_s`` later, or never."""
+        write(home, f"{name} sent")
+        (home / f"sent {name}").touch()
+        if how != "hangs":
+            raise SystemExit(1) if how == "exits" else TimeoutError("timed out")
+        wait_for(name)
+
     @task(on_doubt=lambda name: was_written(name=name))
     def delegate(name: str) -> None:
         """Its effect is that of a program which has left its session and its environment."""
@@ -369,6 +383,35 @@ def survives_kills_and_revokes(shop: Shop) -> None:
     counts = {name: len(shop.effects(name)) for name in ("first", "member", "last", "failing", "errback")}
     assert counts == {"first": 2, "member": 2, "last": 1, "failing": 2, "errback": 1}
     assert (shop.effects("ruled"), shop.effects("ruled-next")) == (["[]"], ["[None]"])
+
+
+INTERRUPTIONS = [
+    ("hangs", "time_limit", "TimeLimitExceeded"),
+    ("hangs", "soft_time_limit", "SoftTimeLimitExceeded"),
+    ("raises", "soft_time_limit", "TimeoutError"),  # the limit comes while its check is asked
+    ("exits", "", "WorkerLostError"),
+]
+
+
+def a_check_decides_after_an_interruption(shop: Shop, how: str, limit: str, error: str) -> None:
+    from oncekeeper.chaos.harness.waiting import eventually
+
+    def send(name: str, after_s: float | None) -> Any:
+        first = shop.transfer.s(name, how, after_s).set(**{limit: 2} if limit else {})
+        first.on_error(shop.errback.si(f"{name}-errback"))
+        return (first | shop.held.si(name=f"{name}-next")).delay().parent
+
+    names = [f"{how}-{limit}-{each}" for each in ("late", "absent", "unsure")]
+    shop.set(f"unsure {names[2]}")
+    late, absent, unsure = map(send, names, (3.5, None, 0))
+    eventually("two have ended", lambda: late.ready() and absent.ready())
+    eventually("one is in doubt", lambda: next(shop.client.tasks("suspect", handler="celery.transfer"), None))
+    assert (late.state, type(absent.result).__name__, unsure.state) == ("SUCCESS", error, "PENDING")
+    (shop.home / f"unsure {names[2]}").unlink()
+    eventually("its check has decided", lambda: shop.effects(f"{names[2]}-next"))
+    shop.command("wait", "--idle", "--timeout", "60")
+    counts = [[len(shop.effects(name + each)) for each in ("", "-next", "-errback")] for name in names]
+    assert counts == [[1, 1, 0], [1, 0, 1], [1, 1, 0]]
 
 
 if HOME in os.environ:

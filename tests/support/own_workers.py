@@ -12,6 +12,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from celery import chord
+
 from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
 from oncekeeper.node.cluster.directory import create
 from oncekeeper.node.cluster.first_use import open_log
@@ -66,7 +68,12 @@ class OwnShop(Shop):
 
 
 @contextmanager
-def own_shop(home: Path, node: Mapping[str, object] | None = None, **settings: Any) -> Iterator[OwnShop]:
+def own_shop(
+    home: Path,
+    node: Mapping[str, object] | None = None,
+    log: Mapping[str, object] | None = None,
+    **settings: Any,
+) -> Iterator[OwnShop]:
     """``node``: settings of the cluster's node. Without them, the first sender or worker makes the cluster."""
     (home / "effects").touch()
     (home / "results").mkdir()
@@ -78,7 +85,7 @@ def own_shop(home: Path, node: Mapping[str, object] | None = None, **settings: A
     (home / "settings.json").write_text(json.dumps(usual | settings))
     shop = OwnShop(home)
     if node is not None:
-        open_log(create(shop.data, nodes=1, app_dir=home, settings=node, **place_settings("", True)))
+        open_log(create(shop.data, nodes=1, app_dir=home, settings=node, **place_settings("", True, log)))
     try:
         yield shop
     finally:
@@ -91,3 +98,22 @@ def own_shop(home: Path, node: Mapping[str, object] | None = None, **settings: A
         locks = shop.data / "for-workers.lock", shop.data / "nodes/n1/node.lock"
         eventually("the cluster has stopped", lambda: not any(map(is_held, locks)))
         shop.app.close()
+
+
+def a_canvas_survives_kills(home: Path, log: Mapping[str, object]) -> None:
+    """What must hold on every log. First a process of the pool is killed, and then the whole worker."""
+    with own_shop(home, {}, log) as shop:
+        shop.set("trap after first")
+        members = [shop.checked.si(name="member"), shop.delegate.si("slow")]
+        result = (shop.checked.s(name="first") | chord(members, shop.held.si(name="last"))).delay()
+        worker = shop.start().ready()
+        eventually("the chord runs", lambda: shop.effects("slow-began"))
+        os.killpg(worker.process.pid, signal.SIGKILL)
+        worker = shop.start().ready()
+        eventually("its member runs again", lambda: len(shop.effects("slow-began")) == 2)
+        shop.set("go slow")
+        overdue = shop.transfer.apply_async(("overdue", "hangs", None), time_limit=2)
+        eventually("both have ended", lambda: result.ready() and overdue.ready())
+        shop.command("wait", "--idle", "--timeout", "60")
+        assert (worker.end(), result.state, overdue.state) == (0, "SUCCESS", "FAILURE")
+        assert [len(shop.effects(each)) for each in ("first", "member", "slow", "last", "overdue")] == [1] * 5

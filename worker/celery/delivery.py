@@ -7,6 +7,7 @@ Acknowledgements decide nothing. Mostly the task's own process says how it ended
     terminates it for a revoke                 executed, with a note   REVOKED
     cannot read the message                    a dead letter           nothing
     kills it at its hard time limit            a dead letter           TimeLimitExceeded
+    the same, with a check                     in doubt                nothing, until the check has answered
     loses its process, with ``on_doubt``       in doubt                nothing: the policy decides
     loses its process, and would requeue it    in doubt, and rerun     nothing
     loses its process, with ``acks_late``      a dead letter           WorkerLostError
@@ -31,7 +32,7 @@ from celery.worker.request import Request
 
 from oncekeeper import context
 from oncekeeper.celery.message import CeleryCall
-from oncekeeper.celery.runner import sending
+from oncekeeper.celery.runner import TaskRunner, sending
 from oncekeeper.celery.sends import sends_here
 from oncekeeper.celery.values import value_options
 from oncekeeper.raised.reading import one_line
@@ -75,6 +76,10 @@ class Delivery:
     @property
     def is_valid(self) -> bool:
         return self._table.is_valid(self.handed.ticket)
+
+    @property
+    def _runner(self) -> TaskRunner:
+        return self._declared.runners[self.handed.work.handler]
 
     def end(self, ended: Ended | None = None, why: str = "", culprit: Culprit = Culprit.ITSELF) -> None:
         """Without ``ended``, the journal tells how the task has ended."""
@@ -158,6 +163,9 @@ class Delivery:
         elif self.request._already_cancelled or is_set(state.should_terminate):
             self._hide("")
             self.end(Ended.CRASHED, "a cold shutdown has ended it", Culprit.NODE)
+        elif isinstance(error, TimeLimitExceeded) and self._is_for_check(stage):
+            self._hide(why)
+            self._end_overdue(why)
         elif self._is_for_policy(error, stage):
             self._hide(why)
             self.end(Ended.CRASHED, why)
@@ -167,6 +175,20 @@ class Delivery:
                     given["error_callback"](info)
             finally:
                 self.end(*self._verdict(error, stage, why))
+
+    def _is_for_check(self, stage: CodeStage) -> bool:
+        return (
+            self._runner.ask is not None and stage is CodeStage.RUNNING and not self.request._already_revoked
+        )
+
+    def _end_overdue(self, why: str) -> None:
+        """The task may have hung in a request that is still on its way. So its check waits for ``absent_after``."""
+        wait_ms = self._runner.declared.handler.errors.absent_after_ms
+        part = Part(0, 1, Ended.TIMED_OUT, None, why, cause=cause_of_text(why), again_ms=wait_ms)
+        try:
+            self._runner.note_overdue(task_of(self.handed.work))
+        finally:
+            self._on_end(TaskEnded(self.handed.ticket.number, part))
 
     def _is_for_policy(self, error: BaseException, stage: CodeStage) -> bool:
         """Whether the task may still succeed, so that Celery must not run its errbacks."""
@@ -181,9 +203,7 @@ class Delivery:
         task = self.request.task
         # A new message would lose the task's place among those of its value.
         keeps_place = getattr(task, "retry_on_worker_lost", False) and value_options(task).retries_in_place
-        is_celerys = (
-            task.name.startswith("celery.") and self._declared.runners[self.handed.work.handler].doubt_reruns
-        )
+        is_celerys = task.name.startswith("celery.") and self._runner.doubt_reruns
         return (
             stage is CodeStage.RETURNED
             or getattr(task, "on_doubt", None) is not None
@@ -203,7 +223,7 @@ class Delivery:
         if stage is CodeStage.EXITED:
             return Ended.INVALID, f"{WorkerLostError.__name__}: the task has exited"
         # Celery has recorded a failure, so a doubt must not run the task again.
-        reruns = self._declared.runners[self.handed.work.handler].doubt_reruns
+        reruns = self._runner.doubt_reruns
         return Ended.INVALID if reruns or isinstance(error, TimeLimitExceeded) else Ended.CRASHED, why
 
     def _hide(self, doubt: str) -> None:
@@ -235,8 +255,13 @@ class _DeliveredRequest(Request):
         return True  # it has gone back to the cluster
 
     def _announce_revoked(self, reason: str, *args: Any, **kwargs: Any) -> None:
-        with self._delivery.recording():
-            super()._announce_revoked(reason, *args, **kwargs)
+        try:
+            with self._delivery.recording():
+                super()._announce_revoked(reason, *args, **kwargs)
+        except Exception:
+            if not self._delivery.is_in_pool:  # Celery drops the request, so its claim would stay open
+                self._delivery.end()
+            raise
         if not self._delivery.is_in_pool:
             self._delivery.end(
                 Ended.DONE, f"not run: it {'has expired' if reason == 'expired' else 'was revoked'}"

@@ -6,11 +6,12 @@ keeps the time limits, and must get the tracer's outcome.
 
 from __future__ import annotations
 
+import logging
 import os
 import signal
 import threading
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
@@ -21,14 +22,14 @@ from celery import Celery, current_app
 from celery.exceptions import Reject, SoftTimeLimitExceeded, WorkerShutdown, WorkerTerminate
 from celery.worker.request import Request
 
-from oncekeeper import App, Client
+from oncekeeper import App, Client, OncekeeperError, current_task
 from oncekeeper.celery import clients, endings
 from oncekeeper.celery.application import declare_firings, declare_tasks
 from oncekeeper.celery.names import APP, OWN_WORKER
 from oncekeeper.celery.runner import TaskRunner
 from oncekeeper.celery.worker import CeleryWorker
 from oncekeeper.connection.discovery import find_cluster
-from oncekeeper.context import TaskHost
+from oncekeeper.context import CurrentTask, TaskHost, TaskProgress
 from oncekeeper.submits import inherited
 from oncekeeper.worker.attempt_runner import hosts
 from oncekeeper.worker.companion_frames import TaskEnded, TaskHanded
@@ -101,6 +102,10 @@ class PoolRunner(TaskRunner):
             raise SoftTimeLimitExceeded
         return nullcontext()
 
+    def _is_exit(self, error: BaseException) -> bool:
+        is_celerys = _is_signalled() or isinstance(error, WorkerShutdown | WorkerTerminate)
+        return super()._is_exit(error) and not is_celerys
+
     @contextmanager
     def _around_code(self) -> Iterator[None]:
         job, pid = _job.get(), os.getpid()
@@ -109,13 +114,22 @@ class PoolRunner(TaskRunner):
         except BaseException as error:
             if os.getpid() != pid:
                 end_child(error)
-            is_exit = isinstance(error, SystemExit | KeyboardInterrupt)
-            if is_exit and not _is_signalled() and not isinstance(error, WorkerShutdown | WorkerTerminate):
+            if self._is_exit(error):
                 job.table.reach(job.ticket, CodeStage.EXITED)
             raise
         if os.getpid() != pid:
             end_child()
         job.table.reach(job.ticket, CodeStage.RETURNED)
+
+
+class _PoolSteward:
+    """A host without a steward counts as a test, where a check is asked only once, and on the task's own thread."""
+
+    def extend(self, task: CurrentTask, until_ns: int) -> None:
+        """Celery keeps the time limits, and cannot move them."""
+
+    def progress(self, task: CurrentTask, progress: TaskProgress) -> None:
+        """Celery's tasks tell theirs to the result backend."""
 
 
 class DeclaredTasks:
@@ -137,6 +151,7 @@ class DeclaredTasks:
         modules = (type(task).__module__ for task in self.tasks.values())
         self.source = OWN_WORKER + source_digest(os.getcwd(), modules)
         self._host = TaskHost(KeptResults(self._client, self.app.handlers))
+        self._host.steward = _PoolSteward()
 
     def _client(self) -> Client:
         return self.app.client
@@ -149,6 +164,8 @@ class DeclaredTasks:
         clients.served[self._url] = self.app
         hosts.append(self._host)
         inherited.pass_on()
+        for name in ("oncekeeper.celery", "oncekeeper.worker"):
+            logging.getLogger(name).addFilter(_name_task)
 
     def uninstall(self) -> None:
         hosts.remove(self._host)
@@ -172,6 +189,15 @@ def run_in_pool(journal: str, hostname: str, packed: bytes, fields: dict[str, An
             if ended.part is not None or not _is_signalled():
                 table.leave(handed.ticket)
     return msgspec.msgpack.encode(ended), job.outcome
+
+
+def _name_task(record: logging.LogRecord) -> bool:
+    """A node's log names the task of each line. Celery's log does not."""
+    with suppress(OncekeeperError):  # no task runs here
+        task, fields = current_task(), job.fields if (job := _job.get(None)) else {}
+        name = f"{fields.get('task', task.handler)}[{fields.get('id', task.id_text)}]"
+        record.msg, record.args = "Task %s: %s", (name, record.getMessage())
+    return True
 
 
 def _first_task() -> Lineage:
