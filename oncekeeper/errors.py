@@ -64,6 +64,8 @@ class NoCluster(OncekeeperError):
 
     missing: Path | None = None
     """The data directory that was looked for, if the error is that it has no cluster yet."""
+    written = ""
+    """How the argument or variable has named that directory."""
 
 
 class ClusterUnreachable(OncekeeperError):

@@ -8,11 +8,11 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from oncekeeper import App, Client, ClusterUnreachable, SubmitFailed, UnknownSubmit, current_task
+from oncekeeper.celery.first_use import SCHEME as SCHEME
 from oncekeeper.celery.first_use import connect
 
 T = TypeVar("T")
 
-SCHEME = "oncekeeper://"
 UNREACHED = (ClusterUnreachable, SubmitFailed, UnknownSubmit)
 _AGAIN_S = 0.5
 _EXTEND_S = 60

@@ -14,18 +14,14 @@ from pathlib import Path
 from celery import current_app
 
 from oncekeeper import Client, ClusterUnreachable, NoCluster
-from oncekeeper.connection.cluster_names import (
-    CLUSTER_VARIABLE,
-    DIRECTORY_DEFAULT,
-    SCHEME,
-    cluster_in_environment,
-)
 
+SCHEME = "oncekeeper://"
+_USUAL_FOLDER = "oncekeeper-data"
 _START_S = 60
 _PATH = re.compile(r"(?!/+\d+/?$|.*\.sock$)(\.\.?|~)?/[^?]*")  # but not Redis's database, socket or options
 _FORMS = (
     f"Celery's broker_url is {SCHEME}/FULL/PATH or {SCHEME}./PATH for a folder, {SCHEME}HOST:PORT for running "
-    f"nodes, or {SCHEME} alone for {CLUSTER_VARIABLE} or else ./{DIRECTORY_DEFAULT}"
+    f"nodes, or {SCHEME} alone for ONCEKEEPER_CLUSTER or else ./{_USUAL_FOLDER}"
 )
 
 _log = logging.getLogger("oncekeeper.celery")
@@ -37,19 +33,21 @@ def connect(url: str, *, is_worker: bool = False) -> Client:
         return Client(url)
     except NoCluster as error:
         directory = error.missing
-        if reason := str(error) if directory is None else _why_not_to_make(directory, url, is_worker):
+        if (
+            reason := str(error)
+            if directory is None
+            else _why_not_to_make(directory, error.written, is_worker)
+        ):
             raise NoCluster(f"{reason}. {_FORMS}") from None
     assert directory is not None
     _make_cluster(directory)
     return Client(url)
 
 
-def _why_not_to_make(directory: Path, url: str, is_worker: bool) -> str:
+def _why_not_to_make(directory: Path, name: str, is_worker: bool) -> str:
     """A cluster that is made by mistake accepts tasks which no worker ever reads. Returns "" if it is no
     mistake."""
-    names = (each.strip().removeprefix(SCHEME) for each in (url, cluster_in_environment()))
-    name = next((each for each in names if each.strip("/")), DIRECTORY_DEFAULT)
-    if name != DIRECTORY_DEFAULT and not _PATH.fullmatch(name):
+    if name != _USUAL_FOLDER and not _PATH.fullmatch(name):
         shown = re.split(r"[?#;:@]", name)[0]  # a password may follow
         return f"{shown!r} is no folder with a cluster, and none is made for a name that may mean a server"
     if not (is_worker or name.startswith(("/", "~")) or _has_application(Path.cwd())):

@@ -57,8 +57,6 @@ from oncekeeper.celery.message import STEP, CeleryCall, message_of, ready
 from oncekeeper.celery.sends import Sends, sends_here
 from oncekeeper.celery.values import value_options
 from oncekeeper.celery.worker import CeleryWorker
-from oncekeeper.raised.error_rule import CutShort
-from oncekeeper.raised.reading import chain, one_line
 
 _log = logging.getLogger("oncekeeper.celery")
 
@@ -369,8 +367,8 @@ class TaskRunner:
             if isinstance(raised, Retry | Reject):
                 given = getattr(raised, "exc", None)
                 error = given if isinstance(given, BaseException) else raised.__context__
-            if error is not None and attempt.ask is not None and any(map(self._cuts_short, chain(error))):
-                error = CutShort(one_line(error))
+            if error is not None and attempt.ask is not None:
+                error = handler.errors.as_cut_short(error, self._cuts_short)
             if not isinstance(error, Exception):
                 raise
             if answer := self._decide(attempt, error):

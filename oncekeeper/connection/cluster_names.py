@@ -48,6 +48,14 @@ def place_of(given: str | os.PathLike[str] | None, environ: Mapping[str, str] | 
     return _read(name, CLUSTER_VARIABLE) if (name := cluster_in_environment(environ)) else None
 
 
+def as_written(given: str | os.PathLike[str] | None, environ: Mapping[str, str] | None = None) -> str:
+    """Returns the text from which ``place_of`` has made a directory, without the scheme."""
+    name = os.fspath(given or "").strip().removeprefix(SCHEME)
+    if not name.strip("/"):
+        name = cluster_in_environment(environ).removeprefix(SCHEME)
+    return name if name.strip("/") else DIRECTORY_DEFAULT
+
+
 def _read(name: str, source: str) -> Place | None:
     if os.path.lexists(name):
         return _directory(name)

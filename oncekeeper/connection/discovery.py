@@ -16,7 +16,7 @@ import msgspec
 from oncekeeper.connection.cluster_names import CLUSTER_VARIABLE as CLUSTER_VARIABLE
 from oncekeeper.connection.cluster_names import DIRECTORY_DEFAULT as DIRECTORY_DEFAULT
 from oncekeeper.connection.cluster_names import TOKEN_VARIABLE as TOKEN_VARIABLE
-from oncekeeper.connection.cluster_names import place_of
+from oncekeeper.connection.cluster_names import as_written, place_of
 from oncekeeper.connection.pem_files import authorities_in, pem_of
 from oncekeeper.errors import NoCluster
 from oncekeeper.log.plugins import LogAddress
@@ -155,7 +155,11 @@ def find_cluster(
             f"there is no cluster in {Path.cwd()}, but there is one in {above}: run the program in "
             f"{above.parent}, or set {CLUSTER_VARIABLE}={above}"
         )
-    return _by_directory(place or Path(DIRECTORY_DEFAULT).absolute())
+    try:
+        return _by_directory(place or Path(DIRECTORY_DEFAULT).absolute())
+    except NoCluster as error:
+        error.written = as_written(given, environ)
+        raise
 
 
 def directory_above() -> Path | None:

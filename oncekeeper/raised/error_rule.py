@@ -92,6 +92,12 @@ class ErrorRule:
             return is_unanswered(error)
         return any(is_a(each, *self._doubt_on) for each in chain(error))
 
+    def as_cut_short(
+        self, error: BaseException, cuts_short: Callable[[BaseException], bool]
+    ) -> BaseException:
+        """Returns a CutShort if ``cuts_short`` holds for the error or one that led to it, and else the error."""
+        return CutShort(one_line(error)) if any(map(cuts_short, chain(error))) else error
+
     def _may_be_on_its_way(self, error: BaseException) -> bool:
         return is_a(error, CutShort) or is_unanswered(error) or self.is_doubted(error)
 

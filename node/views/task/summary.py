@@ -13,7 +13,6 @@ from oncekeeper.dedup.ids import id_text
 from oncekeeper.node.coordinator.claimer import EXPIRED
 from oncekeeper.node.history.model import Attempt, Ending, EventKind
 from oncekeeper.node.telemetry.activity import NodeStep
-from oncekeeper.node.views.task.served_queues import CELERYS_QUEUE
 from oncekeeper.node.views.task.state import ShownState
 from oncekeeper.node.views.task.task_facts import Facts, closing, expired_unpulled, lacks_check
 from oncekeeper.node.views.task.why import because, by_whom, first_line, out_of_reach, waits_for
@@ -27,6 +26,7 @@ _LOST = {
     "left": "{} stopped while it had the task, or the cluster was restored.",
 }
 _OF_CELERY = "celery."
+_OF_ALL_WORKERS = "celery.oncekeeper"  # a queue
 _INTERRUPTED = re.compile(
     r"(Soft)?TimeLimitExceeded|WorkerLostError|SystemExit|killed at |the worker |the main process |its process "
     r"|.*(the error was lost with|was lost too often)"
@@ -248,7 +248,7 @@ def _waiting(facts: Facts) -> Iterator[str]:
 def _start_worker(facts: Facts) -> str:
     command = "oncekeeper worker"
     if facts.handler.startswith(_OF_CELERY):
-        command = "celery worker" if facts.queue == CELERYS_QUEUE else f"celery worker -Q {facts.queue}"
+        command = "celery worker" if facts.queue == _OF_ALL_WORKERS else f"celery worker -Q {facts.queue}"
     return f"It waits for `{command}`; to see the workers: oncekeeper workers"
 
 
