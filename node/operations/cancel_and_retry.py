@@ -82,6 +82,7 @@ _TOO_LATE = {
     "cancelled": "it is cancelled; nothing of it will run",
 }
 _NOT_DEAD = {
+    "cancelled": "it was cancelled while this retry was on its way; ask again if it shall run",
     "executed": "it is executed, for good",
     "suspect": "it is in doubt: decide that with `oncekeeper in-doubt resolve`",
     "running": "it is running, or about to",
@@ -315,11 +316,12 @@ async def _revive_all(node: LedgerAndLog, task_ids: Sequence[TaskId], by: str, t
                 if has_order(batch):
                     ordered.append(task_id)
 
+    seen = node.ledger.applied_index, node.ledger.now_ms
     await piecewise(node, task_ids, park)
     ids = ids_of([task_id for task_id in task_ids if task_id not in refused])
     if not len(ids):
         return refused
-    answer = await propose_one(node, Revive(ids, by), "the retry", timeout_ms)
+    answer = await propose_one(node, Revive(ids, by, *seen), "the retry", timeout_ms)
     outcomes = dict(outcomes_of(ids, answer))
     unknown = [task_id for task_id, outcome in outcomes.items() if outcome is Outcome.NEW]
     forgotten = ids_of([task_id for task_id in unknown if await _forgotten(node, task_id)])
@@ -331,8 +333,9 @@ async def _revive_all(node: LedgerAndLog, task_ids: Sequence[TaskId], by: str, t
     for task_id, outcome in outcomes.items():
         if outcome is not Outcome.SETTLED:
             refused[task_id] = _not_dead(node, task_id)
-            # If another retry was faster, it relies on our copy.
-            if task_id in copies and node.ledger.describe(task_id).why != "revived":
+            # Another retry may rely on our copy.
+            is_needed = outcome is Outcome.CANCELLED or node.ledger.describe(task_id).why == "revived"
+            if task_id in copies and not is_needed:
                 useless.append(copies[task_id])
     if useless:
         await node.with_log(lambda log: log.drop_parked(useless))

@@ -297,6 +297,10 @@ class Revive(msgspec.Struct, frozen=True, array_like=True, tag="V"):
 
     ids: Ids
     by: str = ""
+    seen_index: int = 0
+    """With ``seen_ms``: how far the proposer's replica was before it parked the messages. A task that was cancelled
+    later stays cancelled. 0: no such condition. Version 7."""
+    seen_ms: int = 0
 
 
 class Close(msgspec.Struct, frozen=True, array_like=True, tag="CL"):

@@ -36,6 +36,7 @@ from oncekeeper.raft.ledger.commands import (
 )
 from oncekeeper.raft.ledger.limits import Limit
 from oncekeeper.raft.ledger.state import (
+    SEEN_ENDS_SINCE,
     STOPPED_SINCE,
     HandlerClass,
     LedgerState,
@@ -119,7 +120,7 @@ def revive(state: LedgerState, command: Revive) -> Answered:
                 put(spans, number, outcome)
         elif isinstance(value, MergedTask):
             put(spans, count, Outcome.MERGED)
-        elif isinstance(value, Closed):
+        elif isinstance(value, Closed) or _was_cancelled_later(state, command, value):
             put(spans, count, Outcome.CANCELLED)
         elif isinstance(value, Dead | Cancelled):
             state.move(part, count, value, Waiting(value.fence, 1, now, "revived", now))
@@ -132,6 +133,13 @@ def revive(state: LedgerState, command: Revive) -> Answered:
             # Answer SETTLED if the same command was applied before. Any other waiting task is left as it is.
             put(spans, count, Outcome.SETTLED if value.how == "revived" else Outcome.NEW)
     return Answered(tuple(spans))
+
+
+def _was_cancelled_later(state: LedgerState, command: Revive, value: object) -> bool:
+    """Another retry may have used up the parked message in between. Then no node would read the revived task."""
+    if state.version < SEEN_ENDS_SINCE or not command.seen_index or not isinstance(value, Cancelled):
+        return False
+    return value.fence > command.seen_index or value.at_ms > command.seen_ms
 
 
 def close(state: LedgerState, command: Close) -> Answered:

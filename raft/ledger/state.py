@@ -54,6 +54,8 @@ TaskValue = task_states.TaskValue
 
 STOPPED_SINCE = 2
 """The first version of the ledger that remembers which running tasks were cancelled."""
+SEEN_ENDS_SINCE = 7
+"""From this version on, a retry that arrives late does not undo a later cancel."""
 FAILED_APART_SINCE = 7
 """The first version of the ledger in which failed tasks (dedup/failed.py) do not count for ``entries_max``, are
 forgotten a few at a time, and have their own part of a snapshot."""

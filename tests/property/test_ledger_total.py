@@ -116,7 +116,7 @@ commands: st.SearchStrategy[Command] = st.one_of(
     st.builds(words.Testify, texts, numbers, testimonies),
     st.builds(Rule, ids, st.sampled_from(Verdict), texts, texts, numbers),
     st.builds(Cancel, ids, texts),
-    st.builds(Revive, ids, texts),
+    st.builds(Revive, ids, texts, numbers, numbers),
     st.builds(Hold, ids, numbers),
     st.builds(Renew, ids),
     st.builds(ForgetLeads, ids),

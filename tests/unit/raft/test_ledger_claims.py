@@ -13,6 +13,7 @@ from oncekeeper.raft.ledger.commands import (
     Outcome,
     Rejected,
     Result,
+    Revive,
     Settle,
     Settlement,
     Span,
@@ -159,3 +160,21 @@ def test_a_claim_and_its_session_may_be_in_one_entry() -> None:
     driver = Driver()
     answers = driver.apply(AllocateIds(5), Join("n1", 1, 4000), Claim(1, run_of(1, 5))).answers
     assert answers[2] == Answered((Span(5, Outcome.GRANTED, 1, 1),))
+
+
+@pytest.mark.parametrize("has_started", [False, True])
+@pytest.mark.parametrize(("version", "outcome"), [(6, Outcome.SETTLED), (7, Outcome.CANCELLED)])
+def test_a_retry_that_arrives_late_does_not_undo_a_later_cancel(version, outcome, has_started):
+    driver, task = Driver(), run_of(1)
+    driver.raise_version(version)
+    driver.allocate()
+    session = driver.join()
+    driver.do(Cancel(task))
+    retry = Revive(task, "", driver.ledger.applied_index, driver.ledger.now_ms)
+    assert driver.outcomes(retry) == [(1, Outcome.SETTLED)]
+    if has_started:
+        driver.settle(session, driver.claim(session, task), task, Result.RETRY)
+    else:
+        driver.pass_ms(500)
+    driver.do(Cancel(task))
+    assert driver.outcomes(retry) == [(1, outcome)]
