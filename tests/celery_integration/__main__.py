@@ -18,7 +18,6 @@ import subprocess
 import sys
 import tempfile
 from collections import Counter
-from collections.abc import Sequence
 from contextlib import ExitStack
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -63,9 +62,9 @@ def prepare(side: str, source: str, undo: ExitStack) -> dict[str, str]:
     return env
 
 
-def run(side: str, tests: Sequence[str], parts: int) -> None:
+def run(side: str, parts: int) -> None:
     source = tool("get-celery-source")
-    command = [sys.executable, "-m", "pytest", "-v", "--tb=short", "--timeout=300", *tests]
+    command = [sys.executable, "-m", "pytest", "-v", "--tb=short", "--timeout=300", SIDES[side]]
     command += (f"-p{each}" for each in PLUGINS.split())
     with ExitStack() as undo:
         for part, env in enumerate([prepare(side, source, undo) for _ in range(parts)]):
@@ -96,17 +95,13 @@ def missed(side: str) -> list[str]:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--side", action="append", choices=SIDES)
-    parser.add_argument("--missed", action="store_true", help="only the tests that the last run has missed")
     parser.add_argument("--parts", type=int, default=5)
     given = parser.parse_args()
     REPORTS.mkdir(parents=True, exist_ok=True)
     print(f"This takes some minutes. The output of the tests goes to {REPORTS}", flush=True)
     for side in (sides := given.side or SIDES):
-        if not given.missed:
-            (REPORTS / f"{side}.jsonl").write_text("")
-            run(side, [SIDES[side]], given.parts)
-        elif tests := missed(side):
-            run(side, tests, min(given.parts, len(tests)))
+        (REPORTS / f"{side}.jsonl").write_text("")
+        run(side, given.parts)
         print(
             f"{side}: {dict(Counter(outcomes(side).values()))}", *missed(side), sep="\n  MISSED ", flush=True
         )
