@@ -70,6 +70,7 @@ Row = tuple[int, int, int, int, int]
 """place, count, partition, due_ms, way."""
 Ask = Callable[[str, Sequence[object]], list[tuple[Any, ...]]]
 
+_LISTED_MAX = 256  # places in one statement
 _NEIGHBOURS = 4 * BATCH_TASKS_MAX
 _INSERT = "INSERT INTO delayed VALUES (?, ?, ?, ?, ?, ?)"
 _OVERLAPPING = (
@@ -99,6 +100,20 @@ _DRAW = (
 def overlapping(ask: Ask, start: int, end: int) -> list[Row]:
     """Returns the rows with tasks at the places start to end - 1, in order."""
     return [(*row[:5],) for row in ask(_OVERLAPPING, (start, end)) if row[0] + row[1] > start]
+
+
+def beginning_at(ask: Ask, places: Sequence[int]) -> dict[int, Row]:
+    """Returns the rows that begin at these places. On a server, a query for each would cost a round trip."""
+    statement = "SELECT place, count, partition, due_ms, way FROM delayed WHERE "
+    return {row[0]: row for where, some in _listed(places) for row in ask(statement + where, some)}
+
+
+def _listed(places: Sequence[int]) -> Iterator[tuple[str, list[int]]]:
+    """Yields conditions with their values. A connection may keep each text prepared, so there are few lengths."""
+    for at in range(0, len(places), _LISTED_MAX):
+        some = [*places[at : at + _LISTED_MAX]]
+        some += some[-1:] * ((1 << (len(some) - 1).bit_length()) - len(some))
+        yield f"place IN ({', '.join('?' * len(some))})", some
 
 
 def standing(ask: Ask, number: int, place: LogPosition) -> list[WaitRow]:
@@ -200,10 +215,12 @@ def carve(
     """
     taken: list[Row] = []
     gone: list[tuple[int, int]] = []  # ranges of places that are covered by whole rows
-    for wanted in places:
-        start = wanted.partition << SHIFT | wanted.offset
-        end = start + wanted.count
-        for place, count, partition, due_ms, way in overlapping(_asking(database), start, end):
+    starts = [wanted.partition << SHIFT | wanted.offset for wanted in places]
+    known = beginning_at(_asking(database), starts) if len(starts) > 1 else {}
+    for start, wanted in zip(starts, places, strict=True):
+        end, row = start + wanted.count, known.get(start)
+        rows = [row] if row and row[1] >= wanted.count else overlapping(_asking(database), start, end)
+        for place, count, partition, due_ms, way in rows:
             if was_ms not in (None, due_ms):
                 continue
             low, high = max(place, start), min(place + count, end)
@@ -215,7 +232,10 @@ def carve(
             database.execute("DELETE FROM delayed WHERE place = ?", (place,))
             ends = ((place, low - place), (high, place + count - high))
             _put(database, [(at, n, partition, due_ms, way) for at, n in ends if n], now_ms)
-    database.executemany("DELETE FROM delayed WHERE place >= ? AND place < ?", gone)
+    for where, some in _listed([low for low, high in gone if high - low == 1]):
+        database.execute(f"DELETE FROM delayed WHERE {where}", some)
+    ranges = [(low, high) for low, high in gone if high - low > 1]
+    database.executemany("DELETE FROM delayed WHERE place >= ? AND place < ?", ranges)
     _count(database, taken, -1)
     return taken
 

@@ -300,3 +300,18 @@ def test_single_tasks_are_fetched_with_one_query_and_a_damaged_one_is_told(
     assert len(statements) == 1
     sql(tmp_path, "UPDATE batches SET message = substr(message, 2) WHERE place = 7")
     assert [row.offset for row, item in log.delays.fetch(rows) if isinstance(item, Undecodable)] == [7]
+
+
+def test_scattered_rows_are_fetched_and_dropped_without_a_statement_for_each(log):
+    base = log.append_to([(0, batch := tasks(1, 1000))])[0].base
+    offsets = range(0, 1000, 10)
+    log.delays.defer([Deferral(0, base + at, NOW_MS, RUN, batch.part(at, 1)) for at in offsets])
+    rows, statements = everything(log), []
+    log.delays.move([LogPosition(0, base)], FAR_MS)
+    with log._write() as database:
+        database.set_trace_callback(statements.append)
+    found = log.delays.fetch(rows)
+    assert [item.batch for _, item in found] == [batch.part(at, 1) for at in offsets[1:]]
+    assert log.delays.drop(LogPosition(0, row.offset) for row, _ in found) == 99
+    assert 0 < len(statements) < 20
+    assert everything(log) == [WaitRow(FAR_MS, 0, base)]

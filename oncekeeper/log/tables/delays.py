@@ -166,8 +166,26 @@ class TableDelays:
 
     def fetch(self, rows: Sequence[WaitRow], bytes_max: int = 0) -> FetchedRows:
         reader = _BatchReader(self._log)
-        each = (found for near in _near(rows) for found in self._fetch_near(near, reader))
-        return fetched_up_to(bytes_max, each)
+        some = (rows[at : at + SINGLES_SPAN] for at in range(0, len(rows), SINGLES_SPAN))
+        return fetched_up_to(bytes_max, (found for each in some for found in self._fetch_some(each, reader)))
+
+    def _fetch_some(self, rows: Sequence[WaitRow], reader: _BatchReader) -> Iterator[FetchedRows]:
+        """One query finds which of the rows without neighbours still stand as they were."""
+        groups = [(near[0].partition << SHIFT | near[0].offset, near) for near in _near(rows)]
+        apart = [place for place, near in groups if len(near) == 1]
+        known = rows_of.beginning_at(self._log._rows, apart) if len(apart) > 1 else {}
+        for place, near in groups:
+            row = near[0]
+            if len(near) == 1 and known.get(place) == (
+                place,
+                row.count,
+                row.partition,
+                row.due_ms,
+                WAYS.index(row.then),
+            ):
+                yield [(row, reader.tasks_of(row))]
+            else:
+                yield from self._fetch_near(near, reader)
 
     def _fetch_near(self, rows: Sequence[WaitRow], reader: _BatchReader) -> Iterator[FetchedRows]:
         """Yields what ``_fetch`` returns for each row. One query finds all small tasks that were submitted one by
