@@ -76,7 +76,7 @@ PLANTED = [
     ("an older incarnation of a worker enlists", ledger_leases, "live.incarnation >= command", "live.incarnation == command"),
     ("leases never lapse", ledger_absences, ", *state.leases.values()]", "]"),
     ("a snapshot forgets how many leases were given", ledger_snapshot, "= body.leases_given,", "= len(body.leases),"),
-    ("a closed letter is revived", ledger_registry, "elif isinstance(value, Closed):", "elif False:"),
+    ("a closed letter is revived", ledger_registry, "elif isinstance(value, Closed) or", "elif"),
     ("a task that may still come is closed", ledger_registry, " and command.forgotten", ""),
     ("a retry does not count", ledger_claims, "claim.attempt + 1, now + settlement", "claim.attempt, now + settlement"),
     ("a stale attempt is granted", ledger_claims, "elif command.attempt > 1:", "elif False:"),
