@@ -254,8 +254,9 @@ class App:
         ``retry_on``: retry only after these exceptions. ``give_up_on``: never retry after these exceptions.
         ``doubt_on``: after these exceptions the task is in doubt, unless its check can tell. "no_answer" means
         the timeouts and resets of requests. ``absent_after``: how long such a request may still take effect
-        (10 seconds). Until then the check is asked again if it finds no effect.
-        ``on_doubt``: what happens with a task whose process died, so that it may or may not have taken effect.
+        (10 seconds). Until then the check is asked again if it finds no effect. If you set it, it also holds after
+        a crash. ``on_doubt``: what happens with a task whose process died, so that it may or may not have taken
+        effect.
         "hold" (the default) keeps it until a person decides, so it never runs twice by itself. "rerun" runs it
         again: for effects that may happen twice. "skip" counts it as executed: for effects that may be lost.
         "check" asks the function decorated with ``.check``; a strategy such as ``checks.sql(engine)`` can be given

@@ -146,7 +146,7 @@ class Handler:
         retry_on: Exceptions = (),
         give_up_on: Exceptions = (),
         doubt_on: Exceptions | str = (),
-        absent_after: Duration = 10,
+        absent_after: Duration | None = None,
         on_doubt: str | CheckStrategy = "hold",
         queue: str = "default",
         schedule: str | Every | None = None,
@@ -191,7 +191,9 @@ class Handler:
             "retry_delay_max", retry_delay_max, self.retry_delay_ms, 30 * _DAY_MS
         )
         self.expires_ms = 0 if expires is None else _duration_ms("expires", expires, 1, 366 * _DAY_MS)
-        absent_after_ms = _duration_ms("absent_after", absent_after, 0, ABSENT_AFTER_MS_MAX)
+        wait = 10 if absent_after is None else absent_after
+        absent_after_ms = _duration_ms("absent_after", wait, 0, ABSENT_AFTER_MS_MAX)
+        self.absent_ms = 0 if absent_after is None else absent_after_ms  # after a crash there is no default
         self.errors = ErrorRule(name, retry_on, give_up_on, doubt_on, absent_after_ms)
         self.queue = queue
         self.schedule, self.tz, self.catch_up = _schedule(schedule, tz, catch_up)

@@ -62,6 +62,7 @@ class HandlerInfo(msgspec.Struct, frozen=True, array_like=True):
     takes: str = ""  # a digest of the names and types of its arguments; "": unknown
     per: str = ""  # the text of its ValueRule (dedup/value_rules.py)
     overlap: str = "allow"  # of its schedule
+    absent_ms: int = 0  # how long a task must be in doubt before its check's "no effect" counts
 
     def __post_init__(self) -> None:
         if self.per and parse_rule(self.per) is None:

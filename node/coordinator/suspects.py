@@ -265,7 +265,13 @@ class Suspects:
         return True
 
     def _checked(self, doubt: _Doubt, part: Part, now_ms: int) -> None:
+        info = self.handlers.get(doubt.piece.batch.handler)
+        absent_from_ms = doubt.since_ms + (info.absent_ms if info else 0)
         match part.ended:
+            case Ended.FALSE if doubt.look_ms < absent_from_ms:
+                # A request of the lost attempt may still have been on its way when the check began.
+                doubt.look_ms = absent_from_ms
+                self._suspects.append(doubt)
             case Ended.TRUE:
                 self._rule(doubt, Verdict.EXECUTED, "check", "the handler's check found its effect")
             case Ended.FALSE:

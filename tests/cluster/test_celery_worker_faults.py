@@ -308,3 +308,14 @@ def test_the_cluster_of_one_machine_keeps_the_order_of_a_backlog_and_of_a_tasks_
 def test_a_canvas_survives_kills_with_the_log_in_postgresql(tmp_path: Path):
     with running_postgres() as port:
         a_canvas_survives_kills(tmp_path, {"log": log_url(port)})
+
+
+def test_a_request_that_outlives_its_killed_worker_is_not_sent_again(shop: OwnShop):
+    first = shop.start("-c", "1").ready()
+    shop.transfer.delay("late", "hangs", 3.5)
+    eventually("it has sent", lambda: shop.effects("late"))
+    shop.start("-c", "1").ready()
+    shop.set("sent late")  # the request is on its way from now on
+    first.end(signal.SIGKILL)
+    eventually("it is decided", lambda: shop.in_state("executed") or len(shop.effects("late")) > 1)
+    assert shop.effects("late") == ["sent"]

@@ -169,3 +169,22 @@ def test_crash_points_find_a_handler_that_takes_a_timeout_for_no_effect(
     )
     assert report.lies == ((report.timeout,) if lie else ())
     assert lie in str(report)
+
+
+@pytest.mark.parametrize("node", [False, True])
+@pytest.mark.parametrize("at", ["start", "end"])
+def test_a_request_that_arrives_after_the_crash_of_its_task_is_not_repeated(oncekeeper_cluster, at, node):
+    app, booked_ms = App("shop"), []
+
+    @app.task(on_doubt="check", absent_after="20m")  # longer than a check that cannot tell is asked
+    def charge() -> None:
+        booked_ms.append(oncekeeper_cluster.now_ms + 19 * 60_000)
+
+    charge.check(lambda: any(each <= oncekeeper_cluster.now_ms for each in booked_ms))
+    oncekeeper_cluster.crash(charge, at=at, node=node)
+    handle = charge.submit()
+    oncekeeper_cluster.run_until_idle()
+    for name in [name for name, runs in oncekeeper_cluster.nodes.items() if not runs]:
+        oncekeeper_cluster.start(name)
+    oncekeeper_cluster.run_until_idle()
+    assert (handle.status(), len(booked_ms)) == ("executed", 1)
