@@ -23,11 +23,12 @@ from typing import Any, Final
 import msgspec
 from attrs import define, field
 
-from oncekeeper.raft.messages import INDEX_MAX, NO_OP, command, token_numbers
+from oncekeeper.raft.messages import ENTRY_BYTES_MAX, INDEX_MAX, NO_OP, TOKEN_END, command, token_numbers
 
 DEADLINE_STEP_S: Final = 0.02
 TAKE_BYTES_MAX: Final = 16 * 1024 * 1024
 PROBE_MS: Final = 10_000
+PAYLOAD_BYTES_MAX: Final = ENTRY_BYTES_MAX - TOKEN_END
 
 
 class Applied(msgspec.Struct, frozen=True):
@@ -97,6 +98,9 @@ class Proposals:
         future: asyncio.Future[Outcome] = self._loop.create_future()
         if self._closed:
             future.set_result(ProposalRefused("the replica is not running"))
+        elif len(payload) > PAYLOAD_BYTES_MAX:
+            limit = f"payload_bytes_max={PAYLOAD_BYTES_MAX}"
+            future.set_result(ProposalRefused(f"payload of {len(payload)} bytes is above {limit}"))
         elif len(self._pending) >= self._pending_max or self._pending_bytes > self._pending_bytes_max:
             future.set_result(ProposalRefused(f"{len(self._pending)} proposals are pending: slow down"))
         else:
@@ -179,8 +183,12 @@ class Proposals:
 
     def restored(self, index: int, term: int) -> None:
         self._applied_term = max(self._applied_term, term)
+        self.unanswered(f"a snapshot up to index {index} may hold it")
+
+    def unanswered(self, reason: str) -> None:
+        """Gives all sent proposals the outcome ``Unknown``."""
         for pending in [p for p in self._pending.values() if p.key is not None]:
-            self._resolve(pending, Unknown(f"a snapshot up to index {index} may hold it"))
+            self._resolve(pending, Unknown(reason))
 
     def new_link(self) -> None:
         """Must be called when a link was made anew, because proposals on the old one may be lost.

@@ -25,7 +25,6 @@ from oncekeeper.raft.consensus.base import Ports, StateMachine
 from oncekeeper.raft.consensus.engine import Engine
 from oncekeeper.raft.members import Member, Members
 from oncekeeper.raft.messages import (
-    ENTRY_BYTES_MAX,
     FOR_THE_MACHINE,
     INDEX_MAX,
     PAYLOAD,
@@ -55,7 +54,6 @@ SWITCH_S: Final = sys.getswitchinterval()
 BUSY_SWITCH_S: Final = 0.001
 MARK_S: Final = 1.0
 THREADS_MAX: Final = 16
-PAYLOAD_BYTES_MAX: Final = ENTRY_BYTES_MAX - TOKEN_END
 
 
 @define(eq=False, slots=False)
@@ -201,8 +199,6 @@ class Replica:
         The future never holds an exception. Cancelling it does not withdraw the proposal. ``kind`` is PAYLOAD, or
         VERSION if the payload raises the state machine's version (raft/messages.py).
         """
-        if len(payload) > PAYLOAD_BYTES_MAX:
-            return _refusal(f"payload of {len(payload)} bytes is above payload_bytes_max={PAYLOAD_BYTES_MAX}")
         if self._proposals is None:
             return _refusal("the replica is not running")
         return self._proposals.propose(kind, payload, timeout_ms)

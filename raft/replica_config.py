@@ -13,6 +13,9 @@ from oncekeeper.raft.consensus.base import Limits, Timings
 from oncekeeper.raft.members import Members
 from oncekeeper.raft.transport.transport import Address, LinkTimings
 
+PENDING_MAX = 100_000
+PENDING_BYTES_MAX = 64 * 1024 * 1024
+
 
 @dataclass(frozen=True)
 class ReplicaConfig:
@@ -34,8 +37,8 @@ class ReplicaConfig:
     limits: Limits = field(default_factory=Limits)
     server_ssl: SSLContext | None = None
     client_ssl: SSLContext | None = None
-    pending_max: int = 100_000
-    pending_bytes_max: int = 64 * 1024 * 1024
+    pending_max: int = PENDING_MAX
+    pending_bytes_max: int = PENDING_BYTES_MAX
 
     def __post_init__(self) -> None:
         if len(self.secret) < 16:

@@ -13,15 +13,8 @@ from typing import Any
 import pytest
 
 from oncekeeper.node.cluster.free_ports import free_ports
-from oncekeeper.raft.replica import (
-    PAYLOAD_BYTES_MAX,
-    Applied,
-    ProposalRefused,
-    Replica,
-    ReplicaConfig,
-    ReplicaStatus,
-    Unknown,
-)
+from oncekeeper.raft.proposals import PAYLOAD_BYTES_MAX
+from oncekeeper.raft.replica import Applied, ProposalRefused, Replica, ReplicaConfig, ReplicaStatus, Unknown
 from oncekeeper.raft.storage.store import StoreLost
 from oncekeeper.raft.transport.connection import LinkTimings
 from tests.support.raft_machine import TallyMachine, on_loopback

@@ -45,7 +45,7 @@ LINES: Sequence[Sequence[str]] = (
     ("node/coordinator/waiting",),
     ("node/coordinator/scheduling",),
     ("node/coordinator/base",),
-    ("node/links.py", "node/telemetry", "raft/replica.py"),
+    ("node/links.py", "node/telemetry", "raft/port.py", "raft/replica.py", "raft/stored"),
     (
         "chaos/recording",
         "node/chaos_hooks.py",
@@ -70,6 +70,7 @@ PURE = (
     "raft/members.py",
     "raft/messages.py",
     "raft/storage/format.py",
+    "raft/stored/rows.py",
     "node/coordinator/**/*.py",
     "node/history/model.py",
     "node/telemetry/activity.py",

@@ -141,8 +141,13 @@ class Connection:
         """What the server said if somebody has cancelled a COMMIT that waited for a synchronous replica. The COMMIT
         itself then reports success."""
         self.raw.add_notice_handler(self._noticed)
+        ((process, level),) = self.execute(
+            "SELECT pg_backend_pid(), current_setting('transaction_isolation')"
+        ).fetchall()
+        self.has_other_isolation: bool = level != "read committed"
+        """Whether a statement outside of our transactions gets another level than READ COMMITTED."""
         # Detect a pooler: the pid that it gives its clients differs from that of the server's process.
-        self._prepares = self._process() == self.raw.info.backend_pid and not self.is_pooled
+        self._prepares = process == self.raw.info.backend_pid and not self.is_pooled
         if self._prepares:
             for setting in _VANISHED:
                 self.execute("SELECT set_config(?, ?, false)", setting)

@@ -20,7 +20,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import psycopg
 
@@ -34,6 +34,7 @@ from oncekeeper.log.postgresql.loop_connection import LoopConnection
 _log = logging.getLogger("oncekeeper.log")
 
 CHECK_S = 0.5
+CALM_CHECK_S = 4.0
 POLL_S = 0.05
 UNTOLD_MAX = 3
 RETRY_S = 0.5
@@ -41,8 +42,14 @@ REMEMBER_S = 5.0
 GONE_S = 3.0
 """A connection is certainly gone this long after its client was killed."""
 FEW_TASKS = 64
-_ENDS = "SELECT partition, \"end\", (SELECT value FROM meta WHERE name = 'life') FROM partitions"
+_ENDS = "SELECT partition, \"end\", (SELECT value FROM meta WHERE name = 'life'){} FROM partitions"
 OnWake = Callable[[frozenset[int] | None], None]
+
+
+class _Watch(NamedTuple):
+    expression: str
+    on_value: Callable[[Any], None]
+    on_told: Callable[[str], None]
 
 
 def nodes_at(log: PostgresLog) -> list[str]:
@@ -77,7 +84,9 @@ class LogListener:
         self._untold = 0
         self._unreachable = self._lost = ""
         self._link: LoopConnection | None = None
-        self._is_told = False
+        self._watches: dict[str, _Watch] = {}
+        self.is_calm = False
+        """Whether to poll only rarely while notifications arrive. Then something else must notice a dead server."""
         self._on_wake: OnWake = lambda partitions: None
         self._tell: Callable[..., None] = lambda act, *values: None
         self._closed = threading.Event()
@@ -107,6 +116,19 @@ class LogListener:
 
         self._on_wake, self._tell = on_wake, tell
         threading.Thread(target=self._run, name="listen", daemon=True).start()
+
+    def watch(
+        self, topic: str, expression: str, on_value: Callable[[Any], None], on_told: Callable[[str], None]
+    ) -> None:
+        """Calls ``on_told`` with the text of each notification "TOPIC TEXT". Notifications may be lost, so it also
+        calls ``on_value`` with the value of an SQL expression at each poll."""
+        self._watches[topic] = _Watch(expression, on_value, on_told)
+
+    async def ask(self, statement: str, values: Sequence[Any] = ()) -> list[tuple[Any, ...]]:
+        """Runs a short statement. Raises LogUnusable; any error ends the connection."""
+        if self._link is None:
+            raise LogUnusable(self._unreachable or f"{self._log.address} is not connected yet")
+        return await self._link.rows(statement, values)
 
     def wake(self, partitions: Iterable[int]) -> None:
         """Does nothing, because each append notifies all nodes."""
@@ -177,30 +199,38 @@ class LogListener:
         self._leave(reason)
 
     def _notified(self, payload: str) -> None:
+        topic, _, text = payload.partition(" ")
+        if topic[:1].isalpha():
+            if watch := self._watches.get(topic):
+                watch.on_told(text)
+            return
         ends = grown_ends(payload)
         self._know(ends)
         self._untold = 0
-        self._is_told = True
         self._on_wake(frozenset(ends) or None)
 
     def _poll(self, link: LoopConnection) -> None:
-        """Asks for the ends, unless there was a notification a moment ago."""
-        link.check()
+        """Asks for the ends, and for what is watched."""
         if link is not self._link:
             return  # there is a new connection, which has its own timer
-        if not self._is_told:
-            seen = self._log.seen.copy()
-            link.ask(_ENDS, (), lambda rows: self._polled(seen, rows), lambda reason: None)
-        self._is_told = False
-        wait_s = POLL_S if self._is_deaf else CHECK_S
-        asyncio.get_running_loop().call_later(wait_s, self._poll, link)
+        seen, watches = self._log.seen.copy(), list(self._watches.values())
+
+        def answered(rows: Sequence[tuple[Any, ...]]) -> None:
+            self._polled(seen, rows)
+            for watch, value in zip(watches, rows[0][3:], strict=True):
+                watch.on_value(value)
+            check_s = CALM_CHECK_S if self.is_calm and not self._untold else CHECK_S
+            asyncio.get_running_loop().call_later(POLL_S if self._is_deaf else check_s, self._poll, link)
+
+        more = "".join(f", ({watch.expression})" for watch in watches)
+        link.ask(_ENDS.format(more), (), answered, lambda reason: None)
 
     def _polled(self, seen: Mapping[int, int], rows: Sequence[tuple[Any, ...]]) -> None:
         if rows[0][2] != self._log.lives.life:
             self._leave("a pooler has kept the connection while the server was restarted")
             return
         try:
-            grown = self._grown(seen, {partition: end for partition, end, _ in rows})
+            grown = self._grown(seen, {partition: end for partition, end, *_ in rows})
         except LogUnusable as error:
             self._broken(str(error))
             return

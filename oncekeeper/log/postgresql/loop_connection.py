@@ -7,7 +7,6 @@ more processor time than to read a single task.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -16,8 +15,10 @@ import psycopg
 from psycopg.pq import ExecStatus
 from psycopg.pq.abc import PGresult
 
+from oncekeeper.errors import LogUnusable
 from oncekeeper.log.postgresql.connection import ANSWER_S, Connection, raise_error
 
+CHECKS = 20
 OnAnswer = Callable[[list[tuple[Any, ...]]], None]
 OnFailed = Callable[[str], None]
 
@@ -34,34 +35,58 @@ class LoopConnection:
         self._server = connection.raw.pgconn
         self._on_notified = on_notified
         self._on_broken = on_broken
-        self._asked: deque[tuple[float, OnAnswer, OnFailed]] = deque()
+        self._asked: deque[tuple[OnAnswer, OnFailed]] = deque()
         self._result: PGresult | None = None
         self._loop = asyncio.get_running_loop()
         self._socket = self._server.socket
         self._server.enter_pipeline_mode()
         self._loop.add_reader(self._socket, self._readable)
+        self._silent_checks = 0
+        self._check()
 
     def ask(self, statement: str, values: Sequence[Any], answer: OnAnswer, failed: OnFailed) -> None:
         """Calls ``answer`` later with the rows, or ``failed`` with the reason."""
-        self._asked.append((time.monotonic(), answer, failed))
+        self._asked.append((answer, failed))
         try:
+            if self._connection.has_other_isolation:
+                self._connection.send("SET transaction_isolation = 'read committed'", ())
             self._connection.send(statement, values)
             self._server.pipeline_sync()
-            self._server.flush()
+            if self._server.flush():
+                self._loop.add_writer(self._socket, self._writable)
         except psycopg.Error as error:
             self._break(str(error))
 
-    def check(self) -> None:
-        """Call it now and then: it ends the connection if the server does not answer."""
-        if self._asked and time.monotonic() > self._asked[0][0] + ANSWER_S:
+    async def rows(self, statement: str, values: Sequence[Any] = ()) -> list[tuple[Any, ...]]:
+        """Raises LogUnusable. The statement may have been committed all the same."""
+        future: asyncio.Future[list[tuple[Any, ...]] | str] = self._loop.create_future()
+
+        def end(outcome: list[tuple[Any, ...]] | str) -> None:
+            if not future.done():
+                future.set_result(outcome)
+
+        self.ask(statement, values, end, end)
+        if isinstance(outcome := await future, str):
+            raise LogUnusable(" ".join(outcome.split()))
+        return outcome
+
+    def _check(self) -> None:
+        """Ends the connection if the server does not answer. It counts looks, and not seconds: if this process was
+        paused, the answer may wait unread."""
+        self._silent_checks = self._silent_checks + 1 if self._asked else 0
+        if self._silent_checks > CHECKS:
             self._break(f"no answer within {ANSWER_S:.0f} s")
+        else:
+            self._timer = self._loop.call_later(ANSWER_S / CHECKS, self._check)
 
     def release(self, reason: str) -> None:
         """Ends the use of the connection. The caller closes it."""
         if self._socket >= 0:
             self._loop.remove_reader(self._socket)
+            self._loop.remove_writer(self._socket)
+            self._timer.cancel()
             self._socket = -1
-            for _, _, failed in self._asked:
+            for _, failed in self._asked:
                 failed(reason)
 
     def _break(self, reason: str) -> None:
@@ -69,12 +94,19 @@ class LoopConnection:
             self.release(reason)
             self._on_broken(reason)
 
+    def _writable(self) -> None:
+        try:
+            if not self._server.flush():
+                self._loop.remove_writer(self._socket)
+        except psycopg.Error as error:
+            self._break(str(error))
+        else:
+            self._readable()  # libpq also reads while it writes
+
     def _readable(self) -> None:
         server = self._server
         try:
             server.consume_input()
-            while notification := server.notifies():
-                self._on_notified(notification.extra.decode(errors="replace"))
             while self._asked and self._socket >= 0 and not server.is_busy():
                 result = server.get_result()
                 if result is None:
@@ -82,8 +114,12 @@ class LoopConnection:
                 raise_error(result)
                 if result.status == ExecStatus.PIPELINE_SYNC:
                     assert self._result is not None
-                    _, answer, _ = self._asked.popleft()
+                    answer, _ = self._asked.popleft()
+                    self._silent_checks = 0
                     answer(self._connection.rows_of(self._result))
                 self._result = result
+            # After the results: libpq does not look for notifications behind a result that was not taken yet.
+            while self._socket >= 0 and (notification := server.notifies()):
+                self._on_notified(notification.extra.decode(errors="replace"))
         except psycopg.Error as error:
             self._break(str(error))

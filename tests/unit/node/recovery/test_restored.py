@@ -50,7 +50,7 @@ from oncekeeper.raft.ledger.commands import (
     Settlement,
     StartIds,
 )
-from oncekeeper.raft.replica import PAYLOAD_BYTES_MAX
+from oncekeeper.raft.proposals import PAYLOAD_BYTES_MAX
 from tests.support.ledger_driver import Driver
 
 COPIED_MS, RESTORED_MS = 1_700_000_000_000, 1_700_000_900_000

@@ -1,0 +1,40 @@
+"""What a node needs of the replica of its ledger. Raft fills this port (raft/replica.py), and so does a list of
+commands in a database (raft/stored/replica.py)."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from oncekeeper.raft.members import Members
+from oncekeeper.raft.messages import PAYLOAD
+from oncekeeper.raft.proposals import Outcome
+from oncekeeper.raft.replica_config import ReplicaStatus
+
+
+class ReplicaPort(Protocol):
+    async def start(self) -> None: ...
+
+    async def stop(self) -> None:
+        """Unsent proposals become ``ProposalRefused``, sent ones ``Unknown``."""
+
+    async def propose(self, payload: bytes, *, timeout_ms: int = 5000, kind: int = PAYLOAD) -> Outcome: ...
+
+    async def barrier(self, timeout_ms: int = 5000) -> bool:
+        """Waits until all that any node had acknowledged before this call is applied here. Returns False if that
+        takes too long."""
+
+    def want_news(self) -> None:
+        """Asks to learn of other nodes' entries at once, for the next second."""
+
+    @property
+    def saves(self) -> bool:
+        """Whether entries come steadily, and nobody waits for them (raft/consensus/economy.py)."""
+
+    @property
+    def members(self) -> tuple[int, Members]:
+        """The nodes of the cluster, and a number that grows when they change."""
+
+    @property
+    def is_leader(self) -> bool: ...
+
+    def status(self) -> ReplicaStatus: ...

@@ -1,0 +1,205 @@
+"""The stored list in PostgreSQL. Its tables are in oncekeeper/diskless/ledger_tables.py.
+
+A node sends only statements that commit by themselves, on one connection. So a paused node holds no lock, a pooler
+may stand in between, and a snapshot needs no further connection. It goes in parts, so appends wait only for one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, Final
+
+import psycopg
+
+from oncekeeper.dedup.byte_reader import ByteReader
+from oncekeeper.errors import LogUnusable
+from oncekeeper.log.postgresql.address import PostgresAddress
+from oncekeeper.log.postgresql.connection import Connection
+from oncekeeper.log.postgresql.loop_connection import LoopConnection
+from oncekeeper.raft.consensus.base import StateMachine
+from oncekeeper.raft.messages import INDEX_MAX, TOKEN_END
+from oncekeeper.raft.stored.rows import Act, Batch, ListUnusable, Row, SnapshotHead, Standing, decode, encode
+from oncekeeper.raft.stored.store import Load, Page, RowLost, RowTrimmed, StoreAway
+
+TOPIC: Final = "ledger"
+PART_BYTES: Final = 512 * 1024
+ROWS_KEPT_MS: Final = 120_000
+"""A node that was paused for less than this needs no snapshot."""
+TRIM_ROWS: Final = 5_000
+_TRIMMED: Final = -1
+
+_EXCHANGE = "SELECT * FROM {}.ledger_exchange(?::bigint, ?::bigint, ?::bigint, ?::bytea)"
+_HEAD = "SELECT body FROM {}.ledger_snapshots WHERE part = 0 ORDER BY number DESC LIMIT 1"
+_PART = "SELECT body FROM {}.ledger_snapshots WHERE (number, mark, part) = (?, ?, ?)"
+# Each part needs the snapshot's row and the part before, because the database may go back between two parts.
+_PUT_PART = (
+    "INSERT INTO {0}.ledger_snapshots SELECT number, mark, ?3, ?5 FROM {0}.ledger_rows"
+    " WHERE number = ?1 AND mark = ?2"
+    " AND (?4 = 0 OR EXISTS (SELECT FROM {0}.ledger_snapshots WHERE (number, mark, part) = (?1, ?2, ?4)))"
+    " ON CONFLICT DO NOTHING"
+)
+# The snapshot before the newest stays, because a container that starts may be reading it.
+_KEPT = "(SELECT number FROM {0}.ledger_snapshots WHERE part = 0 ORDER BY number DESC OFFSET 1 LIMIT 1)"
+_TRIM_SNAPSHOTS = (
+    "DELETE FROM {0}.ledger_snapshots WHERE (number, mark, part) IN (SELECT number, mark, part"
+    f" FROM {{0}}.ledger_snapshots WHERE number < {_KEPT} ORDER BY number, mark, part LIMIT 16) RETURNING 1"
+)
+_TRIM_ROWS = (
+    "WITH gone AS (DELETE FROM {0}.ledger_rows WHERE number <= (SELECT max(number) FROM ("
+    f"SELECT number, at_ms FROM {{0}}.ledger_rows WHERE number < {_KEPT} ORDER BY number LIMIT {TRIM_ROWS}"
+    ") oldest WHERE at_ms < ?) RETURNING 1) SELECT 1 FROM gone LIMIT 1"
+)
+
+Rows = list[tuple[Any, ...]]
+
+
+class PostgresRows:
+    """RowStore (raft/stored/store.py)."""
+
+    def __init__(self, address: PostgresAddress) -> None:
+        self._address = address
+        self._schema = f'"{address.schema}"'
+        self._connection: Connection | None = None
+        self._link: LoopConnection | None = None
+        self.last_number = f"(SELECT max(number) FROM {self._schema}.ledger_rows)"
+        """An expression for polling, where notifications do not arrive."""
+
+    async def connect(self) -> None:
+        if self._link is None:
+            self._connection = await asyncio.to_thread(self._connect)
+            self._link = LoopConnection(self._connection, lambda payload: None, lambda reason: self.close())
+
+    def _connect(self) -> Connection:
+        try:
+            connection = Connection(self._address)
+            connection.prepare_all()
+        except psycopg.Error as error:
+            raise StoreAway(f"{self._address}: {' '.join(str(error).split())}") from error
+        return connection
+
+    def close(self) -> None:
+        if self._link is not None and self._connection is not None:
+            self._link.release("the connection was closed")
+            self._connection.raw.close()
+        self._link = self._connection = None
+
+    async def _ask(self, statement: str, *values: object) -> Rows:
+        if self._link is None:
+            raise StoreAway(f"{self._address}: the connection has ended")
+        try:
+            return await self._link.rows(statement.format(self._schema), values)
+        except LogUnusable as error:
+            raise StoreAway(f"{self._address}: {error}") from error
+
+    async def exchange(self, known: Standing | None, mark: int, body: bytes | None) -> Page:
+        place = (None, None) if known is None else (known.number, known.mark)
+        return _page(await self._ask(_EXCHANGE, *place, mark, body), body or b"")
+
+    def announce(self, number: int) -> None:
+        # Not with the append: during its commit, it would keep all others waiting who notify.
+        if self._link is not None:
+            values = self._address.schema, f"{TOPIC} {number}"
+            self._link.ask("SELECT pg_notify(?, ?)", values, lambda rows: None, lambda reason: None)
+
+    async def read_snapshot(self, load: Load) -> tuple[SnapshotHead, Callable[[], None]] | None:
+        if not (found := await self._ask(_HEAD)):
+            return None
+        head = decode(found[0][0], SnapshotHead)
+        state = _reader(head, [await self._ask(_PART, *key) for key in _keys(head)])
+        return head, await asyncio.to_thread(load, state)
+
+    async def write_snapshot(self, standing: Standing, pieces: Iterable[bytes]) -> int:
+        parts, key, count, size = _parts(pieces), (standing.number, standing.mark), 0, 0
+        while part := await asyncio.to_thread(lambda: next(parts, b"")):
+            await self._ask(_PUT_PART, *key, count + 1, count, part)
+            count, size = count + 1, size + len(part)
+        await self._ask(_PUT_PART, *key, 0, count, encode(SnapshotHead(standing, size)))
+        while await self._ask(_TRIM_SNAPSHOTS) or await self._ask(_TRIM_ROWS, standing.at_ms - ROWS_KEPT_MS):
+            pass
+        return size
+
+
+def _page(found: Rows, own: bytes) -> Page:
+    if (last := found.pop()[0]) < 0:
+        raise RowTrimmed if last == _TRIMMED else RowLost
+    return Page(
+        [Row(number, mark, at_ms, origin, body or own) for number, mark, at_ms, origin, body in found], last
+    )
+
+
+def _parts(pieces: Iterable[bytes]) -> Iterator[bytes]:
+    gathered = bytearray()
+    for piece in pieces:
+        gathered += piece
+        while len(gathered) >= PART_BYTES:
+            yield bytes(gathered[:PART_BYTES])
+            del gathered[:PART_BYTES]
+    yield bytes(gathered)
+
+
+def _keys(head: SnapshotHead) -> list[tuple[int, int, int]]:
+    return [(head.standing.number, head.standing.mark, at + 1) for at in range(-(-head.size // PART_BYTES))]
+
+
+def _reader(head: SnapshotHead, found: Sequence[Rows]) -> ByteReader:
+    """Frees each part when it was read, so that a snapshot and its state are not in memory side by side."""
+    if not all(found):
+        raise StoreAway("a part of the ledger's snapshot was deleted while it was read")
+    parts = dict(enumerate(memoryview(rows[0][0]) for rows in found))
+
+    def read(at: int, size: int) -> bytes:
+        starts = range(at - at % PART_BYTES, at + size, PART_BYTES)
+        return b"".join(
+            parts[start // PART_BYTES][max(0, at - start) : at + size - start] for start in starts
+        )
+
+    def passed(at: int) -> None:
+        while parts and (first := next(iter(parts))) < at // PART_BYTES:
+            del parts[first]
+
+    return ByteReader(read, head.size, passed)
+
+
+# --- for commands, which run no replica. They raise psycopg.Error ------------------------------------------------
+
+
+def _ask(connection: Connection, statement: str, *values: object) -> Rows:
+    return connection.execute(statement.format(f'"{connection.schema}"'), values).fetchall()
+
+
+def append_act(connection: Connection, act: Act) -> None:
+    with connection.transaction():
+        _ask(connection, _EXCHANGE, None, None, secrets.randbelow(INDEX_MAX) + 1, encode(Batch(act=act)))
+
+
+def seal(connection: Connection) -> None:
+    """Stops all containers for good: no later command counts. Raises ListUnusable."""
+    append_act(connection, Act.SEAL)
+    if not read_standing(connection).is_sealed:
+        raise ListUnusable(
+            "the database was restored or moved: first let `oncekeeper run` recover the cluster"
+        )
+
+
+def load_ledger(connection: Connection, ledger: StateMachine) -> int:
+    """Brings an empty ledger to the end of the list. Returns the index of its last command."""
+    return read_standing(connection, ledger).index
+
+
+def read_standing(connection: Connection, machine: StateMachine | None = None) -> Standing:
+    standing = Standing()
+    if found := _ask(connection, _HEAD):
+        head = decode(found[0][0], SnapshotHead)
+        standing = head.standing
+        if machine is not None:
+            machine.load(_reader(head, [_ask(connection, _PART, *key) for key in _keys(head)]))()
+    while rows := _page(_ask(connection, _EXCHANGE, standing.number, standing.mark, 0, None), b"").rows:
+        for row in rows:
+            batch = decode(row.body, Batch)
+            for command in batch.commands if standing.take(row, batch) else ():
+                standing.index += 1
+                if machine is not None:
+                    machine.apply(standing.index, command[TOKEN_END:])
+    return standing

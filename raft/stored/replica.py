@@ -1,0 +1,349 @@
+"""A replica whose commands a database orders. It fills the same port as a Raft replica (raft/port.py).
+
+One coroutine does all. In each turn it appends the proposals that have gathered as one row, and applies the rows
+that are new, its own among them. So a busy node pays one round trip and one commit for many proposals.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import secrets
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from math import inf
+from typing import Any, Final
+
+from attrs import define, field
+
+from oncekeeper.raft.consensus.base import MachineFailed, StateMachine
+from oncekeeper.raft.members import Member, Members
+from oncekeeper.raft.messages import APPEND_BYTES, FOR_THE_MACHINE, INDEX_MAX, PAYLOAD, TOKEN_END
+from oncekeeper.raft.proposals import Outcome, ProposalRefused, Proposals
+from oncekeeper.raft.replica_config import PENDING_BYTES_MAX, PENDING_MAX, ReplicaStatus
+from oncekeeper.raft.stored.rows import LEAD_MS, Act, Batch, ListUnusable, Row, Standing, decode, encode
+from oncekeeper.raft.stored.snapshots import SnapshotWriter
+from oncekeeper.raft.stored.store import Page, RowLost, RowStore, RowTrimmed, StoreAway
+
+log = logging.getLogger(__name__)
+
+WRITE_S: Final = 1.5
+"""A replica writes a row at least so often: to keep the lead or to take it, and to be a witness."""
+AGAIN_S: Final = 0.25
+NEWS_S: Final = 0.02
+"""Unless the node waits for them, it reads the rows of others no more often than this."""
+IMPATIENT_S: Final = 1.0
+APPLY_S: Final = 0.01
+WITNESS_WAIT_S: Final = 10.0
+"""How long a replica on a new server waits for a witness that nothing was lost."""
+SEALED: Final = "this cluster was moved to Raft nodes, so `oncekeeper run` cannot use its database any more"
+
+
+class WentBack(Exception):
+    """The database may lack rows, so what this node has in memory must not be used."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "the database went back to an earlier state, or may have. The next container that starts recovers the "
+            "cluster"
+        )
+
+
+@define(eq=False, slots=False)
+class StoredReplica:
+    """The callbacks are those of raft/replica.py. ``nodes`` returns the nodes that the machine knows to be live.
+
+    The last two arguments are for simulations."""
+
+    node_id: str
+    machine: StateMachine
+    _store: RowStore
+    _nodes: Callable[[], Iterable[str]]
+    on_applied: Callable[[int, bytes, Any], None]
+    on_status: Callable[[ReplicaStatus], None]
+    on_fatal: Callable[[BaseException], None]
+    on_restored: Callable[[int], None]
+    on_members: Callable[[int, Members], None]
+    _snapshot_rows: int = 2_000
+    _clock: Callable[[], float] = time.monotonic
+    _draw: random.Random = field(factory=lambda: random.Random(secrets.randbits(128)))
+
+    saves = False
+    fatal: BaseException | None = field(default=None, init=False)
+    standing: Standing = field(factory=Standing, init=False)
+    members: tuple[int, Members] = field(default=(0, Members(())), init=False)
+    """The live nodes, of which none votes."""
+    _snapshots: SnapshotWriter = field(init=False)
+    _proposals: Proposals | None = field(default=None, init=False)
+    _running: asyncio.Task[None] | None = field(default=None, init=False)
+    _woken: asyncio.Event = field(factory=asyncio.Event, init=False)
+    _barriers: list[asyncio.Future[None]] = field(factory=list, init=False)
+    _news_timer: asyncio.TimerHandle | None = field(default=None, init=False)
+    _era: int | None = field(default=None, init=False)
+    _reported: tuple[object, ...] = field(default=(), init=False)
+    _act = Act.NONE
+    _may_lead = _has_news = _is_ready = _was_passed_over = _is_lost = False
+    _needs_snapshot = True
+    _wrote_ms = 0
+    _write_at_s = _read_s = _led_s = _impatient_until_s = -inf
+    _unvouched_s = inf
+    _trouble = "it has not answered yet"
+
+    def __attrs_post_init__(self) -> None:
+        self._snapshots = SnapshotWriter(self._store, self.machine, self._snapshot_rows)
+
+    async def start(self) -> None:
+        loop, origin = asyncio.get_running_loop(), self._draw.randrange(INDEX_MAX) + 1
+        self._proposals = Proposals(loop, self._woken.set, 0, PENDING_MAX, PENDING_BYTES_MAX, origin)
+        self._running = loop.create_task(self._run(self._proposals))
+
+    async def stop(self) -> None:
+        if self._running is not None:
+            self._running.cancel()
+            await asyncio.wait([self._running])
+
+    # --- what the node asks -------------------------------------------------------------------------------------
+
+    async def propose(self, payload: bytes, *, timeout_ms: int = 5000, kind: int = PAYLOAD) -> Outcome:
+        if self._proposals is None:
+            return ProposalRefused("the replica is not running")
+        if kind not in FOR_THE_MACHINE:
+            return ProposalRefused("containers join and leave by themselves")
+        return await self._proposals.propose(kind, payload, timeout_ms)
+
+    async def barrier(self, timeout_ms: int = 5000) -> bool:
+        """Waits for a read that begins after this call. It needs no commit."""
+        if self._is_stopped:
+            return False
+        if not self._barriers:
+            self._barriers.append(asyncio.get_running_loop().create_future())
+        self._woken.set()
+        done, _ = await asyncio.wait(self._barriers[-1:], timeout=timeout_ms / 1000)
+        return bool(done)
+
+    def want_news(self) -> None:
+        self._impatient_until_s = self._clock() + IMPATIENT_S
+
+    def told(self, number: int) -> None:
+        """Somebody says that the list has a row with this number."""
+        if number > self.standing.number and self._news_timer is None:
+            now_s = self._clock()
+            wait_s = 0 if now_s < self._impatient_until_s else max(0, self._read_s + NEWS_S - now_s)
+            self._news_timer = asyncio.get_running_loop().call_later(wait_s, self._read_news)
+
+    def _read_news(self) -> None:
+        self._news_timer, self._has_news = None, True
+        self._woken.set()
+
+    def offer_to_lead(self, may_lead: bool = True) -> None:
+        if may_lead != self._may_lead:
+            self._may_lead = may_lead
+            self._write_now()
+
+    def stay_in_era(self) -> None:
+        """From now on, stops the replica if a recovery begins. Call it before the node acts on its ledger."""
+        self._era = self.standing.era
+
+    @property
+    def restored_ms(self) -> int:
+        """When it was noticed that the database went back; 0 if the ledger needs no recovery."""
+        return 0 if self._act is Act.RECOVERED else self.standing.restored_ms
+
+    def end_recovery(self) -> None:
+        self._act = Act.RECOVERED
+        self._write_now()
+
+    def _write_now(self) -> None:
+        self._write_at_s = -inf
+        self._woken.set()
+
+    # --- turns --------------------------------------------------------------------------------------------------
+
+    async def _run(self, proposals: Proposals) -> None:
+        try:
+            while True:
+                await self._try_turn(proposals)
+                self._report()
+                if self._trouble or self._was_passed_over:
+                    await asyncio.sleep(AGAIN_S)
+                    self._write_now()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(max(0, self._write_at_s - self._clock()) + 0.001):
+                        await self._woken.wait()
+        except Exception as error:  # noqa: BLE001  # the state can no longer be trusted
+            self.fatal = error
+            self.on_fatal(error)
+        finally:
+            proposals.close("the replica was stopped")
+            self._snapshots.cancel()
+            self._store.close()
+
+    async def _try_turn(self, proposals: Proposals) -> None:
+        try:
+            await self._store.connect()
+            if self._is_lost:
+                await self._append(None, Batch(self.node_id, self.standing.era, act=Act.RECOVER))
+                raise WentBack
+            if self._needs_snapshot:
+                await self._restore()
+            await self._turn(proposals)
+        except StoreAway as error:
+            if str(error) != self._trouble:
+                log.error("the database cannot be reached: %s; trying again", error)
+            self._trouble = str(error)
+            proposals.unanswered(self._trouble)
+        except (RowTrimmed, RowLost) as error:
+            self._needs_snapshot, self._is_lost = True, isinstance(error, RowLost)
+            proposals.unanswered("the row that this node read last is gone")
+            self._write_now()
+        else:
+            if self._trouble and self._reported:
+                log.warning("the database can be reached again")
+            self._trouble = ""
+
+    async def _turn(self, proposals: Proposals) -> None:
+        self._woken.clear()
+        began_s, commands = self._clock(), proposals.take(0, APPEND_BYTES)
+        writes = bool(commands) or began_s >= self._write_at_s
+        if not (writes or self._barriers or self._has_news):
+            return
+        barriers, self._barriers, self._has_news, self._read_s = self._barriers, [], False, began_s
+        try:
+            page = await (self._write(commands) if writes else self._store.exchange(self.standing, 0, None))
+            await self._apply(page.rows, proposals)
+            while self.standing.number < page.last:
+                await self._apply((await self._store.exchange(self.standing, 0, None)).rows, proposals)
+        except BaseException:
+            self._barriers += barriers
+            raise
+        if writes:
+            self._led_s = began_s
+        for each in barriers:
+            each.set_result(None)
+        self._follow_nodes()
+        if self.is_leader:
+            self._snapshots.write_if_due(self.standing)
+
+    async def _write(self, commands: list[bytes]) -> Page:
+        self._write_at_s = self._clock() + WRITE_S
+        act = Act.RECOVER if self._clock() > self._unvouched_s + WITNESS_WAIT_S else self._act
+        batch = Batch(self.node_id, self.standing.era, self._wrote_ms, self._may_lead, act, tuple(commands))
+        page = await self._append(self.standing, batch)
+        if len(self.members[1].all) > 1:
+            self._store.announce(page.last)
+        return page
+
+    async def _append(self, known: Standing | None, batch: Batch) -> Page:
+        return await self._store.exchange(known, self._draw.randrange(INDEX_MAX) + 1, encode(batch))
+
+    async def _restore(self) -> None:
+        found = await self._store.read_snapshot(self.machine.load)
+        if found is not None and found[0].standing.number > self.standing.number:
+            head, become = found
+            self._check(head.standing)
+            become()
+            self.standing = head.standing
+            self._snapshots.covers(head)
+            if self._is_ready:
+                self.on_restored(self.standing.index)
+        elif self._reported:
+            await asyncio.sleep(AGAIN_S)
+        self._needs_snapshot = False
+
+    # --- applying -----------------------------------------------------------------------------------------------
+
+    async def _apply(self, rows: list[Row], proposals: Proposals) -> None:
+        standing, rest_s = self.standing, self._clock() + APPLY_S
+        for row in rows:
+            batch = decode(row.body, Batch)
+            counts = standing.take(row, batch)
+            self._check(standing)
+            if row.origin == standing.origin:
+                self._unvouched_s = inf
+            if batch.node == self.node_id:
+                self._met_own(row, counts)
+                if not counts:
+                    proposals.refused([command[1:TOKEN_END] for command in batch.commands])
+            for command in batch.commands if counts else ():
+                self._apply_command(command, proposals)
+            self._snapshots.applied(len(row.body))
+            if self._clock() > rest_s:
+                await asyncio.sleep(0)
+                rest_s = self._clock() + APPLY_S
+
+    def _apply_command(self, command: bytes, proposals: Proposals) -> None:
+        index = self.standing.index = self.standing.index + 1
+        payload = command[TOKEN_END:]
+        try:
+            result = self.machine.apply(index, payload)
+        except Exception as error:
+            raise MachineFailed(
+                f"the state machine failed on the entry at index {index}: {error!r}"
+            ) from error
+        proposals.applied(index, 0, command, result)
+        self.on_applied(index, payload, result)
+
+    def _check(self, standing: Standing) -> None:
+        if standing.is_sealed:
+            raise ListUnusable(SEALED)
+        if self._era not in (None, standing.era):
+            raise WentBack
+
+    def _met_own(self, row: Row, counts: bool) -> None:
+        self._was_passed_over = not counts
+        if counts:
+            self._wrote_ms = row.at_ms
+        if not self.standing.restored_ms:
+            self._act = Act.NONE
+        if row.origin == self.standing.origin:
+            self._is_ready = True
+        elif self._unvouched_s == inf:
+            self._unvouched_s = self._clock()
+            log.warning(
+                "the database was restored, moved or has failed over. Unless a running container confirms within "
+                "%.0f s that nothing was lost, the cluster is recovered",
+                WITNESS_WAIT_S,
+            )
+
+    def _follow_nodes(self) -> None:
+        names = tuple(sorted({self.node_id, *self._nodes()}))
+        if names != self.members[1].names:
+            self.members = self.standing.number, Members(tuple(Member(name, votes=False) for name in names))
+            self.on_members(*self.members)
+
+    # --- status -------------------------------------------------------------------------------------------------
+
+    @property
+    def _is_stopped(self) -> bool:
+        return self._running is None or self._running.done()
+
+    @property
+    def is_leader(self) -> bool:
+        """Like a deposed Raft leader, a node may believe this for a moment when another one leads."""
+        is_recent = self._clock() < self._led_s + LEAD_MS / 1000
+        return self.standing.leader == self.node_id and is_recent and not (self._trouble or self._is_stopped)
+
+    def _report(self) -> None:
+        seen = (self.is_leader, self.standing.term, self.standing.leader, self._is_ready, self._trouble)
+        if seen != self._reported:
+            self._reported = seen
+            self.on_status(self.status())
+
+    def status(self) -> ReplicaStatus:
+        standing = self.standing
+        return ReplicaStatus(
+            node_id=self.node_id,
+            role="stopped" if self._is_stopped else "leader" if self.is_leader else "follower",
+            term=standing.term,
+            leader=standing.leader or None,
+            applied_index=standing.index,
+            commit_index=standing.index,
+            last_index=standing.index,
+            snapshot_index=self._snapshots.index,
+            has_quorum=not (self._trouble or self._is_stopped),
+            ready=self._is_ready,
+            pending=len(self._proposals or ()),
+            fatal=None if self.fatal is None else str(self.fatal),
+        )

@@ -1,0 +1,64 @@
+"""Decides when the leader stores a snapshot. A container starts quickly only if few rows follow the newest one."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterable
+from copy import copy
+from typing import Final
+
+from attrs import define, field
+
+from oncekeeper.raft.consensus.base import StateMachine
+from oncekeeper.raft.stored.rows import SnapshotHead, Standing
+from oncekeeper.raft.stored.store import RowStore, StoreAway
+
+log = logging.getLogger(__name__)
+
+ROW_BYTES: Final = 1_000
+"""So many bytes of commands count as one more row."""
+SNAPSHOT_BYTES_A_ROW: Final = 4_000
+"""A large snapshot is written less often, so that it adds at most this much to the cost of each row."""
+AGAIN_S: Final = 10.0
+
+
+@define(eq=False, slots=False)
+class SnapshotWriter:
+    _store: RowStore
+    _machine: StateMachine
+    _rows_min: int
+
+    index = 0
+    """That of the last command in the newest snapshot which this replica has read or written."""
+    _size = 0
+    _rows = 0.0
+    _writing: asyncio.Task[None] | None = field(default=None, init=False)
+
+    def covers(self, head: SnapshotHead) -> None:
+        self.index, self._size, self._rows = head.standing.index, head.size, 0
+
+    def applied(self, row_bytes: int) -> None:
+        self._rows += 1 + row_bytes / ROW_BYTES
+
+    def write_if_due(self, standing: Standing) -> None:
+        """Raises the error of an earlier write, unless only the database was away."""
+        if self._writing is not None and self._writing.done():
+            self._writing.result()
+            self._writing = None
+        if self._writing is None and self._rows >= max(self._rows_min, self._size / SNAPSHOT_BYTES_A_ROW):
+            self._writing = asyncio.ensure_future(self._write(copy(standing), self._machine.freeze()))
+
+    async def _write(self, standing: Standing, pieces: Iterable[bytes]) -> None:
+        rows = self._rows
+        try:
+            self._size = await self._store.write_snapshot(standing, pieces)
+        except StoreAway as error:
+            log.warning("no snapshot of the ledger was stored: %s; trying again", error)
+            await asyncio.sleep(AGAIN_S)
+        else:
+            self.index, self._rows = standing.index, self._rows - rows
+
+    def cancel(self) -> None:
+        if self._writing is not None:
+            self._writing.cancel()

@@ -1,0 +1,52 @@
+"""What a stored replica needs of its database. PostgreSQL fills this port, and so does the simulation."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import NamedTuple, Protocol
+
+from oncekeeper.dedup.byte_reader import ByteReader
+from oncekeeper.raft.stored.rows import Row, SnapshotHead, Standing
+
+Load = Callable[[ByteReader], Callable[[], None]]
+
+
+class StoreAway(Exception):
+    """The database gave no answer. What was sent may be stored, now or later."""
+
+
+class RowTrimmed(Exception):
+    """The known row was deleted, because a snapshot covers it. Nothing was appended."""
+
+
+class RowLost(Exception):
+    """The known row is not in the list: the database went back to an earlier state. Nothing was appended."""
+
+
+class Page(NamedTuple):
+    rows: list[Row]
+    last: int
+    """The number of the list's last row, which may come only with a later page."""
+
+
+class RowStore(Protocol):
+    """Its coroutines raise StoreAway."""
+
+    async def connect(self) -> None:
+        """Connects, unless it is connected."""
+
+    async def exchange(self, known: Standing | None, mark: int, body: bytes | None) -> Page:
+        """Appends a row, if ``body`` is given, and returns those after ``known``. Raises RowTrimmed or RowLost.
+
+        Without ``known`` it appends in any case, and returns no rows."""
+
+    def announce(self, number: int) -> None:
+        """Tells the other replicas of a new row. The message may be lost."""
+
+    async def read_snapshot(self, load: Load) -> tuple[SnapshotHead, Callable[[], None]] | None:
+        """Calls ``load`` with the newest snapshot, in a thread. Returns None if there is none."""
+
+    async def write_snapshot(self, standing: Standing, pieces: Iterable[bytes]) -> int:
+        """Stores a snapshot, and deletes old snapshots and rows. Returns its size."""
+
+    def close(self) -> None: ...
