@@ -46,7 +46,7 @@ from oncekeeper.raft.ledger.commands import (
 )
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.state import LEASES_FROM
-from oncekeeper.raft.replica import Replica
+from oncekeeper.raft.port import ReplicaPort
 
 _log = logging.getLogger("oncekeeper.node")
 
@@ -55,7 +55,7 @@ _log = logging.getLogger("oncekeeper.node")
 class LedgerEvents:
     _parts: Parts
     _ledger: Ledger
-    _replica: Replica
+    _replica: ReplicaPort
     _proposer: Proposer
     _session: SessionKeeper
     _comparison: LedgerComparison

@@ -40,6 +40,7 @@ from oncekeeper.raft.ledger.commands import AllocateIds, Answer, Command, Extend
 from oncekeeper.raft.members import Members, MembersChange, encode_change
 from oncekeeper.raft.messages import MEMBERS
 from oncekeeper.raft.proposals import ProposalRefused, Unknown
+from oncekeeper.raft.replica import Replica
 from oncekeeper.worker.messages import HandlerInfo
 
 if TYPE_CHECKING:
@@ -142,7 +143,8 @@ class LocalNodeApi:
 
     @property
     def heard_members(self) -> tuple[int, Members]:
-        return self._node.replica.heard_members
+        replica = self._node.replica
+        return replica.heard_members if isinstance(replica, Replica) else replica.members
 
     @property
     def keeps_members(self) -> bool:

@@ -9,6 +9,7 @@ node/shutdown.py stops it.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 from typing import Any
 
@@ -22,14 +23,18 @@ from oncekeeper.node.ports import HttpPart
 from oncekeeper.node.recovery.copied import OldCopy
 from oncekeeper.node.recovery.recovery import Recovery
 from oncekeeper.node.wiring import Wiring
+from oncekeeper.raft.replica import Replica
 
 _log = logging.getLogger("oncekeeper.node")
 
-TICK_MS = 1_000  # how often to read the log in any case, because a wake-up may have been lost
+TICK_MS = 1_000
 LEADERLESS_MS = 3_000
 
 
 class Node(Wiring):
+    _reread_ticks = 1
+    """How often to read the log in any case, because a wake-up may have been lost."""
+
     def callback_failed(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """The event loop's exception handler.
 
@@ -58,7 +63,8 @@ class Node(Wiring):
         if self.parts.shipping is not None:
             self._spawn(self.parts.shipping.run())
         self._spawn(self._take_part())
-        self._spawn(self._news.run())
+        if isinstance(self.replica, Replica):
+            self._spawn(self._follow_members(self.replica))
         await self._stop.wait()
         _log.info("stopping")
         await self._shutdown.wind_down(http)
@@ -136,8 +142,8 @@ class Node(Wiring):
             log,
             self.proposer,
             alone,
-            self._is_log_remote,
-            log_keeps_reach=self.log.group is None,
+            self._may_log_be_ahead,
+            log_keeps_reach=self._may_log_be_ahead and self.log.group is None,
             finished=self.parts.finished,
         )
         await recovery.run(self.clock.wall_ms())
@@ -145,7 +151,16 @@ class Node(Wiring):
         self.is_restored = False
         self.guard.hurry()
 
+    @property
+    def _may_log_be_ahead(self) -> bool:
+        """Whether nodes with another ledger may have used the log, and may still do so."""
+        return self._is_log_remote
+
     async def _caught_up(self) -> None:
+        await self._until_replica_is_ready()
+        self._spawn(self.guard.run())
+
+    async def _until_replica_is_ready(self) -> None:
         # Until the replica is ready it is an observer: it learns from the others, and proposes nothing.
         tell_ms = self.clock.monotonic_ms() + LEADERLESS_MS
         while not (status := self.replica.status()).ready:
@@ -159,7 +174,6 @@ class Node(Wiring):
                     "whose disks are whole",
                     away or "none",
                 )
-        self._spawn(self.guard.run())
 
     async def _start_pools(self) -> None:
         if self.deployer is not None:
@@ -176,11 +190,14 @@ class Node(Wiring):
     # --- once a second --------------------------------------------------------------------------------------
 
     async def _tick(self) -> None:
-        while True:
+        for tick in itertools.count():
             wake_ms = self.clock.monotonic_ms() + TICK_MS
             await asyncio.sleep(TICK_MS / 1000)
             self.counts.loop_lags.add(max(0.0, self.clock.monotonic_ms() - wake_ms) / 1000)
-            self._woken(None)
+            if tick % self._reread_ticks:
+                self._performer.soon()
+            else:
+                self._woken(None)
             self._compare_ledgers()
             self._assignment.refresh()
             _ = self.parts.ring.writes  # reads the keys again if it is time, also while there are no tasks

@@ -27,7 +27,8 @@ from oncekeeper.node.pools.evidence import Evidence
 from oncekeeper.node.pools.pools import WorkerPools
 from oncekeeper.node.telemetry.node_counts import NodeCounts
 from oncekeeper.raft.ledger.ledger import Ledger
-from oncekeeper.raft.replica import Replica, ReplicaStatus
+from oncekeeper.raft.port import ReplicaPort
+from oncekeeper.raft.replica import ReplicaStatus
 from oncekeeper.worker.messages import Report
 
 T = TypeVar("T")
@@ -342,7 +343,7 @@ class Parts:
             Callable[[BaseException], None],
             Callable[[int], None],
         ],
-        Replica,
+        ReplicaPort,
     ]
     """(ledger, on_applied, on_status, on_fatal, on_restored) -> the replica, not started."""
     make_pools: Callable[[int, Callable[[list[Report]], None], Callable[[PoolEvent], None]], WorkerPools]

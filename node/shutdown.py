@@ -25,7 +25,7 @@ from oncekeeper.node.remote.runners import Runners
 from oncekeeper.node.session.generation import GenerationGuard
 from oncekeeper.node.session.session import SessionKeeper
 from oncekeeper.raft.ledger.ledger import Ledger
-from oncekeeper.raft.replica import Replica
+from oncekeeper.raft.port import ReplicaPort
 
 _log = logging.getLogger("oncekeeper.node")
 
@@ -40,7 +40,7 @@ class Shutdown:
 
     _parts: Parts
     _ledger: Ledger
-    _replica: Replica
+    _replica: ReplicaPort
     _coordinator: Coordinator
     _feed: Callable[[m.Event], None]
     _pools: WorkerPools
@@ -66,7 +66,8 @@ class Shutdown:
         self._runners.gateway.close()
         if self.exit_code == 0:  # else there is no time to lose
             await self._session.hand_on()
-            self._jobs.members.give_way()
+            if self._jobs.members is not None:
+                self._jobs.members.give_way()
         if self._parts.config.app or self._parts.config.coordinate_only:
             await self._stop_pools()
         # Only now: as long as our session is live, no other node can follow the tasks that we gave to remote

@@ -47,7 +47,7 @@ from oncekeeper.node.peers import PeerClient
 from oncekeeper.node.pools.events import PoolEvent, PoolSettings
 from oncekeeper.node.pools.evidence import Evidence, forget, incarnations, name_incarnation, read_testimony
 from oncekeeper.node.pools.pools import WorkerPools
-from oncekeeper.node.ports import LogNews, LogPart, Parts, ShippingPart, WakePart
+from oncekeeper.node.ports import HttpPart, LogNews, LogPart, Parts, ShippingPart, WakePart
 from oncekeeper.node.recovery.copied import forget_copied
 from oncekeeper.node.remote.relay_messages import RELAY_PATH
 from oncekeeper.node.telemetry.logs import set_up_logging
@@ -181,7 +181,6 @@ def real_parts(config: NodeConfig, secret: bytes, tls: NodeTls | None, umask: in
     if not incarnations.last and not (config.data_dir / UNBORN).exists():
         write_atomically(config.data_dir / UNBORN, FOUND_EMPTY)
     vote_alone_if_told(config)
-    settings = pool_settings(config, umask)
     keep = (lambda index, peers: None) if is_in_container(config) else in_file(config.cluster_dir)
     roster = Roster(config.node_id, config.peers, config.members_at, keep)
     roster.is_kept = lambda: os.access(config.cluster_dir / "cluster.json", os.W_OK)
@@ -211,6 +210,28 @@ def real_parts(config: NodeConfig, secret: bytes, tls: NodeTls | None, umask: in
             files=TimedFiles(str(config.data_dir / "raft" / "journal"), counts.syncs.add),
         )
 
+    log, wake = log_parts(config, roster.wake_ports)
+    return parts_with(
+        config,
+        umask,
+        roster=roster,
+        log=log,
+        wake=wake,
+        incarnations=incarnations,
+        restore_note=restore_note,
+        make_replica=make_replica,
+        bundles=bundle_store(config),
+        ask_peer=peers.ask,
+        close_peers=peers.close,
+        connect_peer=partial(peers.connect, RELAY_PATH),
+        counts=counts,
+    )
+
+
+def parts_with(config: NodeConfig, umask: int, **others: Any) -> Parts:
+    """Builds the parts that do not depend on where the ledger is: clock, workers and history."""
+    settings = pool_settings(config, umask)
+
     def make_pools(
         incarnation: int,
         on_reports: Callable[[list[Report]], None],
@@ -221,7 +242,6 @@ def real_parts(config: NodeConfig, secret: bytes, tls: NodeTls | None, umask: in
         return WorkerPools(config.app, app_dir, settings, work_dir, incarnation, on_reports, on_event)
 
     ring = ring_of(config.log_place)
-    log, wake = log_parts(config, roster.wake_ports)
     history = config.data_dir / "history.db"
     records = HistoryStore(
         history,
@@ -230,14 +250,11 @@ def real_parts(config: NodeConfig, secret: bytes, tls: NodeTls | None, umask: in
     )
     return Parts(
         config=config,
-        roster=roster,
         clock=SystemClock(),
-        log=log,
         records=records,
         shipping=history_shipping(config, history, records) if config.history else None,
         finished=partial(finished_tasks, config) if config.history else None,
-        wake=wake,
-        evidence=evidence,
+        evidence=WorkJournals(config),
         slots={
             "cpu": settings.cpu_workers or settings.io_workers * min(ROOM_MIN, settings.io_threads),
             "io": settings.io_workers
@@ -248,17 +265,10 @@ def real_parts(config: NodeConfig, secret: bytes, tls: NodeTls | None, umask: in
             **({COMPUTING: settings.cpu_workers + COMPUTING_AHEAD} if settings.cpu_workers else {}),
         },
         proposer_name=secrets.randbits(64),
-        incarnations=incarnations,
-        restore_note=restore_note,
-        make_replica=make_replica,
         make_pools=make_pools,
         recorder=recorder(config.record_history, config.node_id),
-        bundles=bundle_store(config),
-        ask_peer=peers.ask,
-        close_peers=peers.close,
-        connect_peer=partial(peers.connect, RELAY_PATH),
-        counts=counts,
         ring=ring,
+        **others,
     )
 
 
@@ -330,18 +340,27 @@ async def run_node(config: NodeConfig) -> int:
     node = Node(real_parts(config, secret, tls, umask))
     api = LocalNodeApi(node, history_database(config))
     http = http_server(api, config, secret, tls)
+    writing = asyncio.create_task(WriterStarter(config.cluster_dir, config.cluster_id).run())
+    code = await run_until_stopped(node, api, http)
+    writing.cancel()
+    await asyncio.wait((writing,))
+    return code
+
+
+async def run_until_stopped(
+    node: Node, api: LocalNodeApi, http: HttpPart, on_node: Callable[[Node], None] = lambda node: None
+) -> int:
+    """``on_node`` is called when the signals have their handlers."""
     loop = asyncio.get_running_loop()
     loop.set_exception_handler(node.callback_failed)
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, node.stop)
     watching = loop.create_task(api.watch.run(node.clock.lease_ms, node.clock.wall_ms))
-    writing = loop.create_task(WriterStarter(config.cluster_dir, config.cluster_id).run())
+    on_node(node)
     code = 1
     with contextlib.suppress(asyncio.CancelledError):
         code = await node.run(http)
     watching.cancel()
-    writing.cancel()
-    await asyncio.wait((writing,))
     for number in (signal.SIGTERM, signal.SIGINT):
         # All tasks are settled. Ignore a second signal: otherwise it would kill the process,
         # and lose the exit code.

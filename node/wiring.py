@@ -65,19 +65,24 @@ from oncekeeper.node.telemetry.task_output import TaskOutputs
 from oncekeeper.node.telemetry.value_logger import ValueLogger
 from oncekeeper.node.views.task.served_queues import unknown_queue
 from oncekeeper.node.views.task.wait import SettledWaiters
+from oncekeeper.raft.ledger.commands import Heartbeat
 from oncekeeper.raft.ledger.ledger import Ledger, NewerLedger
 from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.raft.members import Members
-from oncekeeper.raft.replica import ReplicaStatus
+from oncekeeper.raft.replica import Replica, ReplicaStatus
+from oncekeeper.raft.stored.replica import WentBack
+from oncekeeper.raft.stored.rows import ListUnusable
 from oncekeeper.worker.messages import HandlerInfo, Report
 
 _log = logging.getLogger("oncekeeper.node")
 
 BARRIER_MS = 2_000
-NEEDS_A_PERSON = (NewerLedger, LedgersDiffer, LedgerBehind)
+NEEDS_A_PERSON = (NewerLedger, LedgersDiffer, LedgerBehind, ListUnusable)
 
 
 class Wiring:
+    _guard_kind = GenerationGuard
+
     def __init__(self, parts: Parts) -> None:
         self.config = config = parts.config
         self.parts = parts
@@ -114,16 +119,20 @@ class Wiring:
         self.requests = Proposer(self.replica, name ^ 1, wall_ms, self.recorder)
         self.coordinator = Coordinator(
             cast(Ledger, UnseenTasks(self.ledger)) if config.claims_unseen else self.ledger,
-            CoordinatorSettings(
-                node=config.node_id,
-                testimony_wait_ms=config.testimony_wait_ms,
-                check_wait_ms=config.check_wait_ms,
-                grace_ms=config.grace_ms,
-                grace_ms_max=config.grace_ms_max,
-                began_alone=len(config.peers) == 1,
-                served=config.served_queues,
-                tells_errors=not config.encryption_keys,
-            ),
+            self._coordinator_settings(),
+        )
+
+    def _coordinator_settings(self) -> CoordinatorSettings:
+        config = self.config
+        return CoordinatorSettings(
+            node=config.node_id,
+            testimony_wait_ms=config.testimony_wait_ms,
+            check_wait_ms=config.check_wait_ms,
+            grace_ms=config.grace_ms,
+            grace_ms_max=config.grace_ms_max,
+            began_alone=len(config.peers) == 1,
+            served=config.served_queues,
+            tells_errors=not config.encryption_keys,
         )
 
     def _build_session(self, parts: Parts, config: NodeConfig) -> None:
@@ -142,7 +151,7 @@ class Wiring:
             self.proposer,
             self.clock,
             self._next_incarnation,
-            heartbeat=self._comparison.heartbeat,
+            heartbeat=self._heartbeat,
             on_joined=self._joined,
             on_lease=self._leased,
             on_fenced=self._fenced,
@@ -151,7 +160,7 @@ class Wiring:
         )
         self.settled = SettledWaiters(self.ledger, self.replica.want_news)
         self._is_log_remote = not plugin_of(config.log).is_of_one_machine
-        self.guard = GenerationGuard(
+        self.guard = self._guard_kind(
             self.log,
             self._is_log_remote,
             self.ledger,
@@ -283,12 +292,6 @@ class Wiring:
             handlers=lambda: self.runners.handlers,
             look_at_outbox=self.runners.sure_look_at_outbox,
         )
-        self._news = MemberNews(
-            parts.ask_peer,
-            parts.roster.http,
-            lambda: self.replica.status().has_quorum,
-            self._heard_of_members,
-        )
         parts.roster.on_removed = self._removed
         self._shutdown = Shutdown(
             parts,
@@ -338,7 +341,7 @@ class Wiring:
             _log.critical("the node stops and stays down: %s", cause)
             self._shutdown.exit_code = EXIT_BAD_CONFIG
         else:
-            is_ours = not isinstance(error, WorkerStartError)  # its text names the line in the application
+            is_ours = not isinstance(error, WorkerStartError | WentBack)  # their texts say all
             _log.critical("the node stops: %s", error, exc_info=error if is_ours else None)
             self._shutdown.exit_code = self._shutdown.exit_code or 1
         self._performer.end()
@@ -370,9 +373,13 @@ class Wiring:
         if status.role == "leader" and self.guard.is_admitted:
             self.jobs.begin_to_lead()
 
-    def _heard_of_members(self, index: int, members: Members) -> None:
-        self.parts.roster.follow(index, members)
-        self.replica.meet(index, members)
+    async def _follow_members(self, replica: Replica) -> None:
+        def heard(index: int, members: Members) -> None:
+            self.parts.roster.follow(index, members)
+            replica.meet(index, members)
+
+        peers = self.parts.roster.http
+        await MemberNews(self.parts.ask_peer, peers, lambda: replica.status().has_quorum, heard).run()
 
     def _removed(self) -> None:
         """Ends this node's work in order, and for good: the supervisor does not start it again."""
@@ -391,6 +398,9 @@ class Wiring:
         incarnation = self.parts.incarnations.next(at_least)
         self.parts.evidence.name(self._own_journals, incarnation)
         return incarnation
+
+    def _heartbeat(self, session: int) -> Heartbeat:
+        return self._comparison.heartbeat(session)
 
     def _joined(self, session: int, incarnation: int) -> None:
         _log.info("session %d opened, incarnation %d", session, incarnation)

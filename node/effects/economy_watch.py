@@ -16,7 +16,7 @@ from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.raft.ledger.commands import Effects, MergeEnded, ScheduleChanged, TasksMerged, ValuesFreed
 from oncekeeper.raft.ledger.ledger import Ledger
-from oncekeeper.raft.replica import Replica
+from oncekeeper.raft.port import ReplicaPort
 
 _USUAL = (ScheduleChanged, ValuesFreed, TasksMerged, MergeEnded)
 """Events of steady traffic. The node that has caused one is usually the only one that waits for it."""
@@ -24,7 +24,7 @@ _USUAL = (ScheduleChanged, ValuesFreed, TasksMerged, MergeEnded)
 
 @define(eq=False, slots=False)
 class EconomyWatch:
-    _replica: Replica
+    _replica: ReplicaPort
     _ledger: Ledger
     _coordinator: Coordinator
     _feed: Callable[[m.Event], None]

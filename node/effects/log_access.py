@@ -219,12 +219,17 @@ class RemoteLog(_TwoThreads):
 
     group: GroupPart | None = None
 
-    def __init__(self, plugin: LogPlugin, address: LogAddress, news: LogNews) -> None:
+    def __init__(
+        self, plugin: LogPlugin, address: LogAddress, news: LogNews, has_one_thread: bool = False
+    ) -> None:
+        """``has_one_thread`` saves a connection. Then reads and writes wait for each other."""
         self.partitions = address.partitions
         self._news = news
         self.delay_index: DelayIndexPart = NewsOfDelays(news, address.partitions)
         self._writer = _Handle("log", lambda: plugin.open(address, create=True))
-        self._reader = _Handle("read", lambda: plugin.open(address, create=True))
+        self._reader = (
+            self._writer if has_one_thread else _Handle("read", lambda: plugin.open(address, create=True))
+        )
 
     @property
     def trouble(self) -> str:

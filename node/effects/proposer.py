@@ -25,8 +25,8 @@ from oncekeeper.raft.ledger.commands import Command, Effects, Proposal
 from oncekeeper.raft.ledger.state import LedgerSettings
 from oncekeeper.raft.ledger.tokens import is_forgotten
 from oncekeeper.raft.messages import PAYLOAD
+from oncekeeper.raft.port import ReplicaPort
 from oncekeeper.raft.proposals import Applied, ProposalRefused, Unknown
-from oncekeeper.raft.replica import Replica
 
 ASK_MS = 10_000
 """How long the first attempt waits for its answer. Each further one waits twice as long, because an answer that
@@ -81,7 +81,7 @@ class Window:
 class Proposer:
     def __init__(
         self,
-        replica: Replica,
+        replica: ReplicaPort,
         name: int,
         wall_ms: Callable[[], int],
         recorder: Recorder | None = None,
@@ -102,12 +102,20 @@ class Proposer:
         status = self._replica.status()
         linked = {status.node_id, *(name for name, connected in status.links.items() if connected)}
         voters = self._replica.members[1].voters
-        return 2 * len(linked.intersection(voters)) > len(voters)
+        # Without voters, a database orders the commands.
+        return 2 * len(linked.intersection(voters)) > len(voters) if voters else status.has_quorum
 
     @property
     def advice(self) -> str:
         """The end of an error about a ledger that does not answer; "" if enough nodes are connected."""
-        return "" if self.reaches_majority else f". This node reaches no majority. {WAY_OUT}"
+        if self.reaches_majority:
+            return ""
+        has_voters = self._replica.members[1].voters
+        return (
+            f". This node reaches no majority. {WAY_OUT}"
+            if has_voters
+            else ". The database cannot be reached"
+        )
 
     def has_made(self, proposal: Proposal) -> bool:
         return proposal.proposer == self._name

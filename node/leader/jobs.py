@@ -30,6 +30,7 @@ from oncekeeper.raft.ledger.commands import (
     Command,
 )
 from oncekeeper.raft.ledger.ledger import Ledger
+from oncekeeper.raft.port import ReplicaPort
 from oncekeeper.raft.replica import Replica
 from oncekeeper.sql.outbox_look import OutboxLook
 from oncekeeper.worker.messages import HandlerInfo
@@ -43,7 +44,7 @@ class LeaderJobs:
         self,
         parts: Parts,
         ledger: Ledger,
-        replica: Replica,
+        replica: ReplicaPort,
         *,
         proposer: Proposer,
         requests: Proposer,
@@ -67,7 +68,7 @@ class LeaderJobs:
         def is_leader() -> bool:
             return replica.is_leader
 
-        self._time_keeper = TimeKeeper(config.node_id, ledger, proposer, clock, is_leader, barrier)
+        self.time = TimeKeeper(config.node_id, ledger, proposer, clock, is_leader, barrier)
         self._requeuer = TaskRequeuer(
             ledger, disk, is_leader=self.leads, barrier=barrier, wake=parts.wake.wake
         )
@@ -78,7 +79,7 @@ class LeaderJobs:
         self.merges = MergeLister(ledger, log, requests.propose, self.leads, look_at_outbox, spawn)
         self.versions = VersionRaiser(ledger, parts.roster, proposer, is_leader)
         self.silent = SilentNodes(ledger, proposer, clock, is_leader)
-        self.members = MemberKeeper(ledger, replica, config.node_id)
+        self.members = MemberKeeper(ledger, replica, config.node_id) if isinstance(replica, Replica) else None
         self.schedules = ScheduleFirer(
             ledger,
             node=config.node_id,
@@ -97,7 +98,7 @@ class LeaderJobs:
     def start(self) -> None:
         """Starts the jobs that run at intervals. Call it when the node is admitted."""
         for job in (
-            self._time_keeper,
+            self.time,
             self.silent,
             self._requeuer,
             self.delay_cleaner,
@@ -107,7 +108,8 @@ class LeaderJobs:
             self.members,
             self._keys,
         ):
-            self._spawn(job.run())
+            if job is not None:
+                self._spawn(job.run())
 
     def leads(self) -> bool:
         """Whether this node does the leader's jobs. Until it is admitted, parked tasks and schedules must wait:

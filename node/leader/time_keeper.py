@@ -34,11 +34,23 @@ class TimeKeeper:
 
     _windows: dict[int, float] = field(factory=dict, init=False)
     """When the ledger last had starts under each window."""
+    longest_ms = ADVANCE_MS
+    _is_due: asyncio.Event = field(factory=asyncio.Event, init=False)
+
+    def step_soon(self) -> None:
+        """Makes the next step now, so that it shares a commit with what the caller proposes."""
+        self._is_due.set()
+
+    async def _wait(self, wait_s: float) -> None:
+        self._is_due.clear()
+        timer = asyncio.get_running_loop().call_later(wait_s, self._is_due.set)
+        await self._is_due.wait()
+        timer.cancel()
 
     async def run(self) -> None:
         last: float | None = None
         while True:
-            await asyncio.sleep(self._step_ms() / 1000)
+            await self._wait(self._step_ms() / 1000)
             if not self._is_leader():
                 last = None
                 continue
@@ -60,4 +72,4 @@ class TimeKeeper:
         now_ms = self._clock.monotonic_ms()
         kept = {each: at_ms for each, at_ms in self._windows.items() if now_ms - at_ms < WINDOW_KEPT_MS}
         self._windows = kept | dict.fromkeys(self._ledger.values.starts.windows, now_ms)
-        return self._ledger.limits.step_ms(ADVANCE_MS, self._windows)
+        return self._ledger.limits.step_ms(self.longest_ms, self._windows)

@@ -51,6 +51,9 @@ class Fitness:
 
     lacks = ""
     """Why this node cannot work: "log" or "workers"; "" if it can."""
+    quiet_checks = 0
+    """After an answer of the log, so many checks do not ask it."""
+    _unasked_checks = 0
     _failed_checks = 0
     _silent_checks = 0
     _log_error = ""
@@ -103,7 +106,9 @@ class Fitness:
             self._silent_checks += 1
             return self._log_error or ("it does not answer" if self._silent_checks >= SILENT_CHECKS else "")
         self._silent_checks = 0
-        self._asked = asyncio.ensure_future(self._ask())
+        self._unasked_checks += 1
+        if self._asked is None or self._log_error or self._unasked_checks > self.quiet_checks:
+            self._asked, self._unasked_checks = asyncio.ensure_future(self._ask()), 0
         return self._log_error
 
     async def _ask(self) -> None:

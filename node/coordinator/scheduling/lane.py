@@ -9,7 +9,8 @@ The factor of two lets the claim grow while the workers keep up: it doubles with
 start (Jacobson, 1988). When something limits the workers (their number, a lock, a disk),
 the rate stops growing, and so does the claim.
 
-Handlers with ``on_doubt="rerun"`` get a longer horizon, because their suspects cost a rerun and no check.
+Handlers with ``on_doubt="rerun"`` get a longer horizon, because their suspects cost a rerun and no check. A node
+without a disk claims ahead only for them: when it dies, nothing shows which of its claimed tasks have not started.
 
 Long tasks (learned_classes.py) are claimed only for a slot that is free, and never for the last slots of a pool:
 these slots are kept for short tasks, so that they never wait behind long ones. While a task does not come back from
@@ -114,10 +115,10 @@ class Lane:
                 short += count * (1.0 if other == name else min(1.0, flow.run_us / horizon_us))
             else:
                 long += count
-        length = self.length(name)
+        length, claims_ahead = self.length(name), rerun or self._settings.keeps_journals
         if length != SHORT:
             places = self.slots - slots_for_short(self.slots)
-            if self._ahead and self._would_wait(name):
+            if self._ahead and (not claims_ahead or self._would_wait(name)):
                 places = min(places, self.slots - self._ahead)
             free = max(1, places - reserved) - long
             if (
@@ -129,6 +130,9 @@ class Lane:
                 free = 1  # it may be short: one task tries one of the last slots, but not the very last
             return min(self._settings.claim_max - total, free)
         flow = self.handler(name)
+        if not claims_ahead:
+            free = max(1, self.slots - self._ahead - long) - math.ceil(short)
+            return max(free, 0 if flow.outstanding else 1)
         horizon_ms = self._settings.rerun_horizon_ms if rerun else self._settings.horizon_ms
         target = int(GROWTH * flow.rate(now_ms) * horizon_ms)
         by_time = target - flow.outstanding

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from contextlib import closing
 
-from oncekeeper.log.plugins import LogAddress, LogPlugin, ring_of
+from oncekeeper.log.plugins import LogAddress, ring_of
 from oncekeeper.log.port import TaskLog
 from oncekeeper.log.postgresql.address import parse_url
 from oncekeeper.log.postgresql.listener import LogListener, nodes_at
@@ -50,4 +50,4 @@ class PostgresPlugin:
         )
 
 
-PLUGIN: LogPlugin = PostgresPlugin()
+PLUGIN = PostgresPlugin()

@@ -1,0 +1,1 @@
+"""A node in a container without a disk, which needs only PostgreSQL."""

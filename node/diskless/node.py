@@ -1,0 +1,121 @@
+"""A node whose ledger is in the database of its task log, and of which nothing outlives the process.
+
+It differs from a Raft node only in what follows from that (docs/internals/diskless.md). The simulation runs it,
+too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from msgspec.structs import replace
+
+from oncekeeper.node.cluster.locks import Locked
+from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
+from oncekeeper.node.node import Node
+from oncekeeper.node.ports import Parts
+from oncekeeper.node.session.generation import WAIT_S, GenerationGuard
+from oncekeeper.raft.ledger.commands import Heartbeat
+from oncekeeper.raft.stored.replica import StoredReplica
+
+_log = logging.getLogger("oncekeeper.node")
+
+ADVANCE_MS: Final = 1_020
+"""Just above the time between heartbeats, so that at rest the ledger's clock moves only in their rows."""
+
+
+class StoredNote:
+    """RestoreNotePart (node/ports.py). The stored list says whether a recovery is needed, and its leader does
+    it."""
+
+    is_exact = is_awaited = False
+    replica: StoredReplica
+
+    def at_ms(self) -> int:
+        return self.replica.restored_ms
+
+    def remove(self) -> None:
+        self.replica.end_recovery()
+
+    def is_of(self, node: str) -> bool:
+        return True
+
+    @contextmanager
+    def lock(self) -> Iterator[None]:
+        self.replica.offer_to_lead()
+        if not self.replica.is_leader:
+            raise Locked("another container recovers the cluster")
+        self.replica.stay_in_era()
+        yield
+
+
+class SameDatabase(GenerationGuard):
+    """Compares nothing, and keeps no horizon: the ledger cannot be behind a log in the same database."""
+
+    @property
+    def is_sure(self) -> bool:
+        return self.is_admitted
+
+    async def run(self) -> None:
+        pass
+
+    async def until_admitted(self) -> None:
+        self.is_admitted = not self._note.at_ms()
+        self._announce()
+
+    async def recovered_until(self) -> int:
+        return 0  # no work journal outlives a recovery
+
+    async def close(self, within_s: float) -> None:
+        pass
+
+
+class DisklessNode(Node):
+    replica: StoredReplica
+    _guard_kind = SameDatabase
+    _reread_ticks = 60  # the listener's poll finds new tasks with one query
+
+    def __init__(self, parts: Parts) -> None:
+        super().__init__(parts)
+        self.jobs.time.longest_ms = ADVANCE_MS
+        self.fitness.quiet_checks = 20  # a node that cannot reach the database loses its session anyway
+
+    def stop(self) -> None:
+        self.replica.offer_to_lead(False)
+        super().stop()
+
+    def _coordinator_settings(self) -> CoordinatorSettings:
+        # No journal will show that a claimed task has not started, and no restart that this node is dead.
+        settings = super()._coordinator_settings()
+        return replace(settings, keeps_journals=False, began_alone=False, testimony_wait_ms=0)
+
+    def _heartbeat(self, session: int) -> Heartbeat:
+        self.jobs.time.step_soon()
+        return super()._heartbeat(session)
+
+    async def _until_replica_is_ready(self) -> None:
+        while not self.replica.status().ready:
+            await asyncio.sleep(WAIT_S)
+
+    async def _be_admitted(self) -> None:
+        await super()._be_admitted()
+        self.replica.stay_in_era()
+        self.replica.offer_to_lead(not self._stop.is_set())
+
+    async def _recover(self) -> None:
+        """First waits for the tasks of containers that are paused or cut off, and so cannot hear of the recovery.
+        Otherwise a check could be asked, or a task run again, while it still runs."""
+        wait_s = (self.config.session_timeout_ms + self.config.grace_ms) / 1000
+        _log.warning("the database went back, or may have: the cluster is recovered within %g s", wait_s)
+        until_ms = self.clock.monotonic_ms() + wait_s * 1000
+        while self.replica.restored_ms and self.clock.monotonic_ms() < until_ms:
+            await asyncio.sleep(0.1)
+        await super()._recover()
+
+    @property
+    def _may_log_be_ahead(self) -> bool:
+        return False

@@ -1,0 +1,93 @@
+"""Builds a node without a disk from real parts. node/system.py builds those that it shares with a Raft node."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable
+from typing import Any, NoReturn
+
+from oncekeeper.log.postgresql.address import parse_url
+from oncekeeper.log.postgresql.listener import LogListener
+from oncekeeper.log.postgresql.plugin import PLUGIN
+from oncekeeper.node.api import PeerUnreachable
+from oncekeeper.node.cluster.config import NodeConfig
+from oncekeeper.node.cluster.incarnation import Incarnations
+from oncekeeper.node.cluster.roster import Roster
+from oncekeeper.node.diskless.node import DisklessNode, StoredNote
+from oncekeeper.node.effects.log_access import RemoteLog
+from oncekeeper.node.links import LinkBroken
+from oncekeeper.node.local_api import LocalNodeApi
+from oncekeeper.node.node import Node
+from oncekeeper.node.ports import Parts
+from oncekeeper.node.system import parts_with, raise_descriptor_limit, run_until_stopped
+from oncekeeper.raft.ledger.ledger import Ledger
+from oncekeeper.raft.stored.postgresql import TOPIC, PostgresRows
+from oncekeeper.raft.stored.replica import StoredReplica
+
+
+def container_parts(config: NodeConfig, listener: LogListener, umask: int) -> Parts:
+    roster, note = Roster(config.node_id, config.peers, 0, lambda index, peers: None), StoredNote()
+
+    def make_replica(ledger: Ledger, *callbacks: Any) -> StoredReplica:
+        rows = PostgresRows(parse_url(config.log))
+        on_applied, on_status, on_fatal, on_restored = callbacks
+        replica = note.replica = StoredReplica(
+            config.node_id,
+            ledger,
+            rows,
+            lambda: (each.node for each in ledger.sessions.values()),
+            on_applied,
+            on_status,
+            on_fatal,
+            on_restored,
+            roster.follow,
+        )
+        listener.watch(TOPIC, rows.last_number, replica.told, lambda text: replica.told(_number_in(text)))
+        return replica
+
+    return parts_with(
+        config,
+        umask,
+        roster=roster,
+        log=RemoteLog(PLUGIN, config.log_place, listener, has_one_thread=True),
+        wake=listener,
+        incarnations=Incarnations(config.data_dir),
+        restore_note=note,
+        make_replica=make_replica,
+        ask_peer=_ask_nobody,
+        close_peers=lambda: asyncio.sleep(0),
+        connect_peer=_no_link,
+    )
+
+
+def _number_in(text: str) -> int:
+    return int(text) if text.isdecimal() and len(text) < 20 else 0
+
+
+async def _no_link(node: str) -> NoReturn:
+    raise LinkBroken("containers have no links to each other")
+
+
+async def _ask_nobody(node: str, *request: object, **options: object) -> NoReturn:
+    raise PeerUnreachable(node)
+
+
+class _NoHttp:
+    async def start(self) -> None:
+        pass
+
+    async def stop(self) -> None:
+        pass
+
+
+async def run_container(
+    config: NodeConfig, secret: bytes, on_node: Callable[[Node], None] = lambda node: None
+) -> int:
+    """Runs one node until it is told to stop. Returns its exit code. ``on_node`` gets it before it starts."""
+    umask = os.umask(0o077)  # as in run_node
+    raise_descriptor_limit()
+    listener = PLUGIN.news(config.log_place)
+    listener.is_calm = True
+    node = DisklessNode(container_parts(config, listener, umask))
+    return await run_until_stopped(node, LocalNodeApi(node, None), _NoHttp(), on_node)
