@@ -10,10 +10,16 @@ rich, asyncio and most of the product inside their functions.
 
 from __future__ import annotations
 
+import os
 import sys
 
 
 def main() -> None:
+    if os.getpid() == 1:  # the first process of a container gets only the signals for which it has a handler
+        import signal
+
+        signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
+
     from oncekeeper.host.libraries import TooOld, require
 
     try:

@@ -45,8 +45,7 @@ from oncekeeper.cli.starting import (
     stop_timeout_s,
 )
 from oncekeeper.message.times import wall_ms
-from oncekeeper.node.__main__ import parse_flags
-from oncekeeper.node.cluster.config import SETTINGS, load_config, load_with_origins
+from oncekeeper.node.cluster.config import SETTINGS, load_config, load_with_origins, parse_flags
 from oncekeeper.node.cluster.config import show as shown
 from oncekeeper.node.cluster.directory import ClusterDirectory, open_cluster, refuse_taken_ports
 from oncekeeper.node.cluster.incarnation import Incarnations

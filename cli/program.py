@@ -27,6 +27,7 @@ GROUPS = {
             "dev:dev",
             "Run your app while you write it: reloads, shows results, and stops at breakpoints.",
         ),
+        "run": ("run:run", "Run tasks with nothing but PostgreSQL, in any number of containers."),
         "cluster": ("clusters:cluster_app", "Start and stop the nodes of this machine."),
         "worker": ("worker:worker", "Run tasks for a cluster, on a machine that may come and go."),
         "console": ("console:console", "Print a link that signs you in to the web console."),
@@ -56,6 +57,10 @@ GROUPS = {
     },
     "Operate a cluster": {
         "node": ("machines:node_app", "Join a cluster with this machine, or run one node in the foreground."),
+        "database": (
+            "database:database_app",
+            "Create the tables of `oncekeeper run`, or move to Raft nodes.",
+        ),
         "config": ("clusters:config_app", "A node's configuration."),
         "backup": ("backups:backup_app", "Backups of a running cluster."),
         "metrics": ("access:metrics", "Print the part of prometheus.yml that scrapes this cluster."),
@@ -72,7 +77,7 @@ OLD_NAMES = {"suspect": "in-doubt"}
 COMMANDS = {name: command for group in GROUPS.values() for name, command in group.items()}
 COMMANDS |= {old: COMMANDS[name] for old, name in OLD_NAMES.items()}
 START_NODES = frozenset(
-    {"bench", "chaos", "demo", "kafka", "node join", "cluster up", "cluster start", "worker"}
+    {"bench", "chaos", "demo", "kafka", "node join", "cluster up", "cluster start", "run", "worker"}
 )
 """Commands that need Linux."""
 NEED_ALL_LIBRARIES = START_NODES | {"cluster restart", "cluster upgrade", "dev"}

@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import errno
-import gc
 import os
 import signal
 import sys
@@ -21,24 +20,15 @@ from typing import Any
 from oncekeeper.connection.discovery import DEV_LOCK
 from oncekeeper.host.libraries import TooOld, require_for_nodes
 from oncekeeper.host.systems import IS_LINUX, NEEDS_LINUX
-from oncekeeper.node.cluster.config import ConfigError, NodeConfig, load_config
+from oncekeeper.node.cluster.config import ConfigError, NodeConfig, load_config, parse_flags
 from oncekeeper.node.cluster.directory import read_secret
 from oncekeeper.node.cluster.files import ClusterError
 from oncekeeper.node.cluster.free_ports import is_this_machine
 from oncekeeper.node.cluster.locks import Locked, hold_lock, is_held
 from oncekeeper.node.cluster.log_files import rotate_own
+from oncekeeper.node.cluster.quick_imports import quick_imports
 from oncekeeper.node.cluster.spawning import die_with
 from oncekeeper.node.cluster.supervisor import EXIT_BAD_CONFIG, EXIT_LOCKED, PULSE_S
-
-
-def parse_flags(pairs: list[str]) -> dict[str, str]:
-    flags: dict[str, str] = {}
-    for pair in pairs:
-        name, equals, value = pair.partition("=")
-        if not equals or not name:
-            raise ConfigError(f"--set {pair}: must be KEY=VALUE")
-        flags[name] = value
-    return flags
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -75,25 +65,8 @@ def wait_for_a_line() -> bool:
 
 
 def import_modules() -> None:
-    """Imports the node's modules, without the machine's root certificates.
-
-    aiohttp loads those when it is imported, which takes a quarter of a node's start. A node never uses them: it
-    trusts only the authority of its own cluster. The garbage collector is off during the import, and the modules
-    are frozen afterwards. Otherwise it would scan them again and again, also in each later full collection.
-    """
-    variable = "SSL_CERT_FILE"  # OpenSSL reads the certificates from there
-    configured = os.environ.get(variable)
-    os.environ[variable] = os.devnull
-    gc.disable()
-    try:
+    with quick_imports():
         import oncekeeper.node.system  # noqa: F401
-
-        gc.freeze()
-    finally:
-        gc.enable()
-        del os.environ[variable]
-        if configured is not None:
-            os.environ[variable] = configured
 
 
 def run(path: Path, pairs: list[str], is_dev: bool = False) -> int:

@@ -30,6 +30,11 @@ main()
 """
 
 
+def child_command(*arguments: str) -> list[str]:
+    """Returns the command `oncekeeper ARGUMENTS`, for a child that must not outlive this process."""
+    return [sys.executable, "-P", "-c", _COMMAND, str(os.getpid()), *arguments]
+
+
 def worker_environment(
     cluster: ClusterDirectory, nodes: Sequence[str] = (), token_queues: Collection[str] = ()
 ) -> dict[str, str]:
@@ -79,7 +84,7 @@ class WorkerProcesses:
         prefix: Sequence[str] = (),
     ) -> None:
         """``options`` go to ``oncekeeper worker``. ``prefix``: a command that replaces itself by the rest."""
-        command = [*prefix, sys.executable, "-P", "-c", _COMMAND, str(os.getpid()), "worker", app or self.app]
+        command = [*prefix, *child_command("worker", app or self.app)]
         environment = {"TMPDIR": str(self.folder), **worker_environment(self.cluster, nodes)}
         self.processes[name] = spawn(
             [*command, "--app-dir", str(self.app_dir), *options],

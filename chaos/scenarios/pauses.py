@@ -3,14 +3,13 @@ task may be killed or in doubt."""
 
 from __future__ import annotations
 
-import os
 import signal
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from itertools import combinations
-from pathlib import Path
 
 from oncekeeper.chaos.harness.nodes import TIMEOUTS, WAIT_S, Nodes
+from oncekeeper.chaos.harness.process_trees import freeze, signal_all
 from oncekeeper.chaos.harness.shim import no_compiler
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.recording import events as h
@@ -49,28 +48,14 @@ def long_tasks(stage: Stage, *kinds: Kind) -> Iterator[None]:
     stage.afterwards.append(count)
 
 
-def _family(pid: int) -> list[int]:
-    found = [pid]
-    with suppress(OSError):  # it has ended
-        for children in Path(f"/proc/{pid}/task").glob("*/children"):
-            found += [each for child in children.read_text().split() for each in _family(int(child))]
-    return found
-
-
 def asleep(nodes: Nodes) -> Fault:
     """Suspends all nodes, with their workers and reapers."""
     pids: list[int] = []
 
-    def send(number: signal.Signals) -> None:
-        for pid in pids:
-            with suppress(ProcessLookupError):
-                os.kill(pid, number)
-
     def strike() -> None:
-        pids.extend(each for node in nodes.names for each in _family(nodes.pid(node)))
-        send(signal.SIGSTOP)
+        pids.extend(each for node in nodes.names for each in freeze(nodes.pid(node)))
 
-    return Fault(h.ASLEEP, nodes.names, strike, lambda: send(signal.SIGCONT))
+    return Fault(h.ASLEEP, nodes.names, strike, lambda: signal_all(pids, signal.SIGCONT))
 
 
 def _away(nodes: Nodes, *names: str) -> Fault:

@@ -7,16 +7,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import secrets
-import shutil
 import signal
 import socket
 import sys
-import tempfile
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
@@ -24,12 +20,13 @@ import uvloop
 
 from oncekeeper.connection.discovery import find_cluster
 from oncekeeper.connection.proxies import unused_proxy
-from oncekeeper.errors import NoCluster
-from oncekeeper.host.systems import BOOT_CLOCK, try_lock
+from oncekeeper.errors import OncekeeperError
+from oncekeeper.host.systems import BOOT_CLOCK
 from oncekeeper.node.agent.agent import Agent, AgentSettings, NotWelcome
 from oncekeeper.node.agent.dialer import connects_to
 from oncekeeper.node.agent.failed_callbacks import end_at_once
 from oncekeeper.node.agent.first_process import leave_process_1
+from oncekeeper.node.agent.journal_folder import journal_folder
 from oncekeeper.node.agent.log_writer import LogWriter
 from oncekeeper.node.agent.options import WorkerOptions
 from oncekeeper.node.pools.events import PoolEvent, PoolSettings, WorkerStartError
@@ -37,24 +34,6 @@ from oncekeeper.node.pools.pools import WorkerPools
 from oncekeeper.node.telemetry.logs import set_up_logging
 from oncekeeper.worker.messages import Report
 from oncekeeper.worker.remote_messages import SECRET_BYTES
-
-FOLDER_PREFIX = "oncekeeper-worker-"
-IN_USE = "in-use"
-
-
-@contextmanager
-def journal_folder() -> Iterator[Path]:
-    """Makes a temporary folder for the work journals, and deletes those of workers that were killed."""
-    for lock_file in Path(tempfile.gettempdir()).glob(f"{FOLDER_PREFIX}*/{IN_USE}"):
-        with suppress(OSError), lock_file.open("rb") as other:
-            if lock_file.parent.lstat().st_uid == os.geteuid() and try_lock(other.fileno()):
-                shutil.rmtree(lock_file.parent, ignore_errors=True)
-    with tempfile.TemporaryDirectory(prefix=FOLDER_PREFIX, ignore_cleanup_errors=True) as name:
-        folder = Path(name)
-        with (folder / "new").open("wb") as lock:
-            try_lock(lock.fileno())
-            (folder / "new").rename(folder / IN_USE)  # only now may other workers find it
-            yield folder
 
 
 async def run(options: WorkerOptions, folder: Path) -> None:
@@ -107,7 +86,7 @@ def main(text: str) -> None:
     try:
         with journal_folder() as folder:
             uvloop.run(run(msgspec.json.decode(text, type=WorkerOptions), folder))
-    except (NoCluster, NotWelcome, WorkerStartError) as error:
+    except (OncekeeperError, NotWelcome, WorkerStartError) as error:
         sys.exit(f"error: {error}")
     except OSError as error:
         sys.exit(f"error: a worker needs a temporary folder for its work journals (TMPDIR): {error}")

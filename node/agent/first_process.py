@@ -1,4 +1,4 @@
-"""Does the duty of process 1 if a remote worker is the first process of its container."""
+"""Does the duty of process 1 if a remote worker or a node is the first process of its container."""
 
 from __future__ import annotations
 

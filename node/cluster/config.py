@@ -59,6 +59,8 @@ __all__ = [
     "load_config",
     "load_with_origins",
     "parse_config",
+    "parse_flags",
+    "read_environment",
     "refuse_shown_password",
     "show",
 ]
@@ -77,6 +79,16 @@ class Loaded:
     origins: Mapping[str, str]  # field -> the source that its value came from
 
 
+def parse_flags(pairs: list[str]) -> dict[str, str]:
+    flags: dict[str, str] = {}
+    for pair in pairs:
+        name, equals, value = pair.partition("=")
+        if not equals or not name:
+            raise ConfigError(f"--set {pair}: must be KEY=VALUE")
+        flags[name] = value
+    return flags
+
+
 def load_config(
     path: Path, flags: Mapping[str, object] | None = None, env: Mapping[str, str] | None = None
 ) -> NodeConfig:
@@ -89,7 +101,7 @@ def load_with_origins(
     """Reads and checks the configuration. Changes no file. Raises ConfigError."""
     path = path.absolute()
     toml = _read_toml(path)
-    from_env = _read_env(env)
+    from_env = read_environment(env)
     flags = dict(flags or {})
     _refuse_unknown(flags, "--set")
     refuse_shown_password(flags)
@@ -114,7 +126,7 @@ def load_with_origins(
 def check_environment(shared: Mapping[str, object], values: Mapping[str, object]) -> None:
     """Raises ConfigError if a cluster that is about to be made with these settings could not run with the
     environment variables of this process. ``shared`` goes into cluster.json, ``values`` into each node's file."""
-    from_env = _read_env(None)
+    from_env = read_environment(None)
     _refuse_contradiction(shared, {"environment": from_env})
     parse_config({**shared, **values, **from_env}, base=Path.cwd())
 
@@ -146,7 +158,7 @@ def check_format(found: object, path: Path) -> None:
         raise ConfigError(f"{path}: {why}", "format")
 
 
-def _read_env(env: Mapping[str, str] | None) -> dict[str, object]:
+def read_environment(env: Mapping[str, str] | None) -> dict[str, object]:
     known = {PREFIX + each.name.upper(): each.name for each in fields(NodeConfig) if each.name != "peers"}
     found: dict[str, object] = {}
     for name in variable_names(env):

@@ -1,0 +1,60 @@
+"""Runs a container: ``python -m oncekeeper.node.diskless [--health HOST:PORT] [--json] [SETTING=VALUE ...]``.
+
+``oncekeeper run`` replaces its own process by this one, so that the modules of the command line take no memory. The
+URL comes by ONCEKEEPER_CLUSTER, because every user of a machine can read the arguments of a process.
+"""
+
+from __future__ import annotations
+
+import argparse
+import signal
+import sys
+
+from oncekeeper.node.agent.first_process import leave_process_1
+
+STOPS = {signal.SIGTERM, signal.SIGINT}
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m oncekeeper.node.diskless")
+    parser.add_argument("settings", nargs="*", metavar="SETTING=VALUE")
+    parser.add_argument("--health", metavar="HOST:PORT")
+    parser.add_argument("--json", action="store_true")
+    asked = parser.parse_args()
+    leave_process_1()  # before the imports, so that the process that stays behind is small
+    for number in STOPS:
+        signal.signal(number, lambda *_: sys.exit(0))
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, STOPS)  # `oncekeeper run` has blocked them
+    return run(asked.settings, asked.health, asked.json)
+
+
+def run(settings: list[str], health: str | None, logs_json: bool) -> int:
+    from oncekeeper.node.cluster.quick_imports import quick_imports
+
+    with quick_imports():
+        import logging
+
+        import uvloop
+
+        from oncekeeper.connection.cluster_names import cluster_in_environment
+        from oncekeeper.errors import OncekeeperError
+        from oncekeeper.node.agent.journal_folder import journal_folder
+        from oncekeeper.node.agent.log_writer import LogWriter
+        from oncekeeper.node.cluster.config import Address, ConfigError, parse_flags
+        from oncekeeper.node.diskless.container import Container
+        from oncekeeper.node.telemetry.logs import set_up_logging
+
+    try:
+        with journal_folder() as folder:
+            container = Container(cluster_in_environment(), parse_flags(settings), folder)
+            name = container.config.node_id
+            set_up_logging(name, as_json=logs_json, handler=LogWriter(sys.stderr.fileno()))
+            return uvloop.run(container.run(Address.parse(health, "health") if health else None))
+    except (ConfigError, OncekeeperError) as error:
+        logging.shutdown()  # so that the error is the last line
+        print(f"error: {error}", file=sys.stderr)
+        return 2 if isinstance(error, ConfigError) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,66 @@
+"""Waits at a container's start for a database that is not up yet, or has no free connection."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import Final, TypeVar
+
+import psycopg
+
+from oncekeeper.errors import OncekeeperError
+
+T = TypeVar("T")
+
+PAUSE_S_MIN, PAUSE_S_MAX = 0.1, 2.0
+TELL_S: Final = 30.0
+# libpq gives no SQLSTATE for a refused connection. If a server says these in another language, the container waits,
+# and logs the reason.
+_WRONG_URL: Final = re.compile(
+    "authentication failed|no password supplied|pg_hba.conf|does not exist|no such (user|database)"
+    "|does not support SSL|certificate|invalid .* value"
+)
+
+_log = logging.getLogger("oncekeeper.node")
+
+
+async def when_database_answers(ask: Callable[[], T]) -> T:
+    """Calls ``ask`` until it returns, or raises an error that waiting would not end."""
+    pause_s, tell_s = PAUSE_S_MIN, 0.0
+    while True:
+        try:
+            return await _in_daemon_thread(ask)
+        except OncekeeperError as error:
+            if not _may_pass(error):
+                raise
+            if time.monotonic() >= tell_s:
+                _log.warning("waiting for the database: %s", " ".join(str(error).split()))
+                tell_s = time.monotonic() + TELL_S
+        await asyncio.sleep(pause_s)
+        pause_s = min(PAUSE_S_MAX, 2 * pause_s)
+
+
+def _may_pass(error: BaseException | None) -> bool:
+    while error is not None and not isinstance(error, psycopg.Error):
+        error = error.__cause__ or error.__context__
+    return isinstance(error, psycopg.OperationalError) and not _WRONG_URL.search(str(error))
+
+
+def _in_daemon_thread(ask: Callable[[], T]) -> asyncio.Future[T]:
+    """Unlike with ``asyncio.to_thread``, a process that stops does not wait for a silent database."""
+    answer: Future[T] = Future()
+
+    def run() -> None:
+        try:
+            answer.set_result(ask())
+        except Exception as error:  # noqa: BLE001 - the caller gets it
+            answer.set_exception(error)
+
+    answer.set_running_or_notify_cancel()
+    threading.Thread(target=run, daemon=True).start()
+    return asyncio.wrap_future(answer)

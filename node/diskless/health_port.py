@@ -1,0 +1,38 @@
+"""The optional port of a container, for probes. It answers as ``GET /v1/health`` of a node, and nothing else."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+
+from aiohttp import web
+
+from oncekeeper.node.cluster.addresses import Address, ConfigError
+from oncekeeper.node.http.requests import HEALTH
+from oncekeeper.node.http.server import STRANGERS
+from oncekeeper.raft.transport.listener import Listener
+
+
+@asynccontextmanager
+async def health_port(address: Address, takes_work: Callable[[], bool]) -> AsyncIterator[None]:
+    """Raises ConfigError if it cannot listen there."""
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        if request.path not in ("/", HEALTH) or request.method not in ("GET", "HEAD"):
+            response = web.json_response({"error": f"this port serves only GET {HEALTH}"}, status=404)
+        else:
+            is_ok = takes_work() or request.query.get("ready", "0") in ("0", "false")
+            document = {"ok": is_ok, "takes_work": takes_work()}
+            response = web.json_response(document, status=200 if is_ok else 503)
+        response.force_close()
+        return response
+
+    listener = Listener(web.Server(answer, access_log=None), lambda reason: None, STRANGERS, None)
+    try:
+        await listener.start(address.host, address.port)
+    except OSError as error:
+        raise ConfigError(f"health={address}: cannot listen there: {error.strerror}", "health") from None
+    try:
+        yield
+    finally:
+        listener.close()
