@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import shlex
+from collections.abc import Mapping
+from pathlib import Path
 from typing import Annotated
 
 import typer
 from typer import Option
 
-from oncekeeper.cli.options import JsonOption
-from oncekeeper.cli.output import DONE, tell
+from oncekeeper.cli.options import AppDirOption, AppOption, CoordinateOnlyOption, JsonOption
+from oncekeeper.cli.output import DONE, BadUsage, tell
 from oncekeeper.cli.run import database_url
+from oncekeeper.connection.cluster_names import CLUSTER_VARIABLE, DIRECTORY_DEFAULT
 
 database_app = typer.Typer(no_args_is_help=True)
 
@@ -27,8 +31,6 @@ def migrate(
     It is optional, because each container does the same when it starts.
     """
     url = database_url()
-    from pathlib import Path
-
     from oncekeeper.diskless.schema import open_cluster
 
     from oncekeeper.log.postgresql.address import parse_url
@@ -43,5 +45,65 @@ def migrate(
         {"cluster_id": identity.cluster_id, "partitions": identity.partitions},
         json,
         f"the tables in {parse_url(identity.log.url)} are up to date, with {identity.partitions} partitions",
+    )
+    return DONE
+
+
+@database_app.command("move")
+def move(
+    app: AppOption = None,
+    app_dir: AppDirOption = None,
+    coordinate_only: CoordinateOnlyOption = False,
+    nodes: Annotated[
+        int | None, Option(min=1, help="How many nodes this machine gets; by default 3.")
+    ] = None,
+    host: Annotated[
+        str | None,
+        Option(help="This machine's address. It gets one node, and `node add` adds other machines."),
+    ] = None,
+    dir: Annotated[Path, Option(help="The nodes' new data directory.")] = Path(DIRECTORY_DEFAULT),
+    json: JsonOption = False,
+) -> int:
+    """Move from containers to Raft nodes, with all tasks, keys, schedules, pauses and doubts.
+
+    Stop the containers first: they cannot use this database again. Tasks and history stay in it. If the command is
+    interrupted, repeat it.
+    """
+    url = database_url()
+    from oncekeeper.diskless.schema import open_cluster
+
+    from oncekeeper.cli import preparing
+    from oncekeeper.node.cluster.directory import ClusterDirectory, create
+    from oncekeeper.node.cluster.free_ports import is_this_machine
+    from oncekeeper.node.diskless.move import move_to_nodes
+
+    preparing.refuse_app_of_coordinator(app, coordinate_only)
+    if not app and not coordinate_only:
+        raise BadUsage("app is missing: say --app MODULE:APP, or --coordinate-only")
+    if host and nodes:
+        raise BadUsage("--host contradicts --nodes: a machine with an address gets one node")
+    if host and not is_this_machine(host):
+        raise BadUsage(f"host={host} must be an address of this machine")
+    named, app_dir = preparing.app_named(app or "", app_dir)
+    from_dir = preparing.as_named(app_dir)
+    identity = open_cluster(url, create=False)
+    own: dict[str, object] = {"coordinate_only": coordinate_only}
+    if identity.log.encryption_keys:
+        own["encryption_keys"] = preparing.check_keys(identity.log.encryption_keys)
+
+    def create_files(draft: Path, shared: Mapping[str, object]) -> ClusterDirectory:
+        preparing.check_application(named, from_dir)
+        count, hosts = (0, [host]) if host else (nodes or 3, [])
+        settings = {**shared, **own}
+        return create(draft, nodes=count, hosts=hosts, app=named, app_dir=from_dir, log_settings=settings)
+
+    cluster = move_to_nodes(identity, dir.absolute(), create_files)
+    tell(
+        {"dir": str(cluster.dir), "nodes": list(cluster.peers)},
+        json,
+        f"The cluster has moved to {', '.join(cluster.peers)}. Start it:\n\n"
+        f"export {CLUSTER_VARIABLE}={shlex.quote(str(cluster.dir))}\noncekeeper cluster up\n\n"
+        "Programs that have the database's URL can still submit. For states and results, they need what "
+        "`oncekeeper cluster env --role submit` prints.",
     )
     return DONE

@@ -77,7 +77,18 @@ OLD_NAMES = {"suspect": "in-doubt"}
 COMMANDS = {name: command for group in GROUPS.values() for name, command in group.items()}
 COMMANDS |= {old: COMMANDS[name] for old, name in OLD_NAMES.items()}
 START_NODES = frozenset(
-    {"bench", "chaos", "demo", "kafka", "node join", "cluster up", "cluster start", "run", "worker"}
+    {
+        "bench",
+        "chaos",
+        "demo",
+        "kafka",
+        "node join",
+        "cluster up",
+        "cluster start",
+        "database move",
+        "run",
+        "worker",
+    }
 )
 """Commands that need Linux."""
 NEED_ALL_LIBRARIES = START_NODES | {"cluster restart", "cluster upgrade", "dev"}

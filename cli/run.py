@@ -8,13 +8,13 @@ import sys
 from importlib.util import find_spec
 from typing import Annotated
 
+from oncekeeper.log.postgresql.provider_urls import is_database
 from typer import Argument, Option
 
 from oncekeeper.cli.options import AppDirOption, seconds, size
 from oncekeeper.cli.output import BadUsage, CliError
 from oncekeeper.connection.cluster_names import CLUSTER_VARIABLE, cluster_in_environment
 from oncekeeper.host.libraries import require
-from oncekeeper.log.postgresql.urls import is_postgres
 from oncekeeper.text.lists import items_in
 
 DRAIN_S_MAX = 3600
@@ -93,7 +93,7 @@ def run(
 
 def database_url() -> str:
     """Returns ONCEKEEPER_CLUSTER. Raises CliError unless it names a database, and the driver is installed."""
-    if not is_postgres(url := cluster_in_environment()):
+    if not is_database(url := cluster_in_environment()):
         raise BadUsage(
             f"{CLUSTER_VARIABLE} must be the URL of a PostgreSQL database, as in "
             f"postgresql://USER:PASSWORD@HOST/DATABASE, but it is {'something else' if url else 'not set'}. "

@@ -20,7 +20,9 @@ from oncekeeper.log.plugins import open_place
 from oncekeeper.node.cluster.config import ConfigError, load_config
 from oncekeeper.node.cluster.directory import ClusterDirectory, create, exists
 from oncekeeper.node.cluster.files import ClusterError
+from oncekeeper.raft.storage.files import OS_FILES
 
+DRAFT, WHOLE = ".draft", ".whole"
 SETTINGS = {"coordinate_only": True, "partitions": 1}
 """With one partition, the calls of a task start in the order in which they were sent."""
 
@@ -34,10 +36,10 @@ def open_log(cluster: ClusterDirectory) -> None:
 
 def make(directory: Path) -> None:
     directory.mkdir(parents=True, exist_ok=True)
-    wait_for_lock(opened := os.open(directory, os.O_RDONLY))
+    wait_for_lock(os.open(directory, os.O_RDONLY))
     if exists(directory):
         return
-    draft, whole = directory / ".draft", directory / ".whole"
+    draft, whole = directory / DRAFT, directory / WHOLE
     if not exists(whole):
         shutil.rmtree(draft, ignore_errors=True)
         if {each.name for each in directory.iterdir()} - {"lost+found"}:
@@ -45,9 +47,15 @@ def make(directory: Path) -> None:
         directory.chmod(0o700)
         open_log(create(draft, nodes=1, app="", app_dir=directory, log_settings=SETTINGS))
         draft.rename(whole)
+    move_up(directory)
+
+
+def move_up(directory: Path) -> None:
+    """Moves the files of a complete cluster out of the folder WHOLE. May be repeated after a crash."""
+    whole = directory / WHOLE
     for each in sorted(whole.iterdir(), key=lambda each: each.name == "cluster.json"):
         each.rename(directory / each.name)
-        os.fsync(opened)
+        OS_FILES.sync_directory(str(directory))
     whole.rmdir()
 
 
