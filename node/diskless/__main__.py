@@ -32,7 +32,9 @@ def run(settings: list[str], health: str | None, logs_json: bool) -> int:
     from oncekeeper.node.cluster.quick_imports import quick_imports
 
     with quick_imports():
+        import asyncio
         import logging
+        from contextlib import nullcontext
 
         import uvloop
 
@@ -42,14 +44,22 @@ def run(settings: list[str], health: str | None, logs_json: bool) -> int:
         from oncekeeper.node.agent.log_writer import LogWriter
         from oncekeeper.node.cluster.config import Address, ConfigError, parse_flags
         from oncekeeper.node.diskless.container import Container
+        from oncekeeper.node.diskless.health_port import health_port
         from oncekeeper.node.telemetry.logs import set_up_logging
+
+    async def serve(container: Container) -> int:
+        for number in STOPS:
+            asyncio.get_running_loop().add_signal_handler(number, container.stop)
+        port = health_port(Address.parse(health, "health"), container.takes_work) if health else nullcontext()
+        async with port:
+            return await container.run()
 
     try:
         with journal_folder() as folder:
             container = Container(cluster_in_environment(), parse_flags(settings), folder)
             name = container.config.node_id
             set_up_logging(name, as_json=logs_json, handler=LogWriter(sys.stderr.fileno()))
-            return uvloop.run(container.run(Address.parse(health, "health") if health else None))
+            return uvloop.run(serve(container))
     except (ConfigError, OncekeeperError) as error:
         logging.shutdown()  # so that the error is the last line
         print(f"error: {error}", file=sys.stderr)

@@ -1,22 +1,24 @@
-"""The life of a container: opens its port for probes, waits for the database, and runs its node."""
+"""The life of a container: waits for the database, and runs its node."""
 
 from __future__ import annotations
 
 import asyncio
-import signal
-from collections.abc import Mapping
-from contextlib import nullcontext
+import logging
+import os
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 
 from oncekeeper.diskless.schema import open_cluster
-from oncekeeper.node.diskless.system import run_container
 
-from oncekeeper.node.cluster.addresses import Address
+from oncekeeper.log.postgresql.address import parse_url
 from oncekeeper.node.diskless.config import check_partitions, given_settings, in_cluster, own_config
 from oncekeeper.node.diskless.database_wait import when_database_answers
-from oncekeeper.node.diskless.health_port import health_port
+from oncekeeper.node.diskless.idle_note import keep_idle_note
+from oncekeeper.node.diskless.system import run_container
 from oncekeeper.node.node import Node
+
+_log = logging.getLogger("oncekeeper.node")
 
 
 class Container:
@@ -27,24 +29,38 @@ class Container:
         self._settings = given_settings(flags)
         self.config = own_config(self._settings, folder)
         self.node: Node | None = None
+        self._is_stopped = False
+        self._duties: list[asyncio.Task[object]] = []
 
-    async def run(self, health: Address | None = None) -> int:
+    async def run(self, on_built: Callable[[], None] = lambda: None) -> int:
         """Returns the exit code. Raises ConfigError or OncekeeperError."""
-        async with health_port(health, self._takes_work) if health else nullcontext():
-            ask = partial(open_cluster, self._url, create=True, partitions=self.config.partitions)
-            opening = asyncio.create_task(when_database_answers(ask))
-            for number in (signal.SIGTERM, signal.SIGINT):
-                asyncio.get_running_loop().add_signal_handler(number, opening.cancel)
-            await asyncio.wait((opening,))
-            if opening.cancelled():
+
+        def built(node: Node) -> None:
+            self.node = node
+            self._duties.append(asyncio.create_task(keep_idle_note(node)))
+            on_built()
+
+        ask = partial(open_cluster, self._url, create=True, partitions=self.config.partitions)
+        self._duties.append(opening := asyncio.create_task(when_database_answers(ask)))
+        try:
+            if not self._is_stopped:
+                await asyncio.wait((opening,))
+            if self._is_stopped:
                 return 0
             identity = opening.result()
             if "partitions" in self._settings:
                 check_partitions(self.config.partitions, identity)
-            return await run_container(in_cluster(self.config, identity), identity.secret, self._built)
+            _log.info("node %s, pid %d, on %s", self.config.node_id, os.getpid(), parse_url(identity.log.url))
+            return await run_container(in_cluster(self.config, identity), identity.secret, built)
+        finally:
+            self.stop()
 
-    def _built(self, node: Node) -> None:
-        self.node = node
+    def stop(self) -> None:
+        self._is_stopped = True
+        for duty in self._duties:
+            duty.cancel()
+        if self.node is not None:
+            self.node.stop()
 
-    def _takes_work(self) -> bool:
+    def takes_work(self) -> bool:
         return self.node is not None and self.node.takes_work

@@ -12,6 +12,7 @@ import asyncio
 import hashlib
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping
+from itertools import zip_longest
 from typing import TYPE_CHECKING
 
 from attrs import define, field
@@ -32,6 +33,8 @@ _log = logging.getLogger("oncekeeper.node")
 EVEN = 2
 """From this version of the ledger on, every node owns its full share of partitions. All nodes must change to this
 at the same moment. Otherwise a partition could have no owner until the last node is upgraded."""
+ALL_QUEUES = 7
+"""From this version on, nodes use ``of_all_queues``."""
 
 
 def _all_of(served: Iterable[Collection[str]]) -> frozenset[str]:
@@ -81,7 +84,8 @@ class Assignment:
         if not takes_part:
             self._feed(m.Assigned({}))
             return
-        owner_of = owners(self._log.partitions, nodes, even=self._ledger.version >= EVEN)
+        chosen = of_all_queues(self._log.partitions, nodes) if self._ledger.version >= ALL_QUEUES else nodes
+        owner_of = owners(self._log.partitions, chosen, even=self._ledger.version >= EVEN)
         owned = frozenset(number for number, node in owner_of.items() if node == self._config.node_id)
         served: dict[int, frozenset[str]] = {}
         if self._config.served_queues:
@@ -125,6 +129,16 @@ def owners(partitions: int, nodes: Iterable[str], *, even: bool = True) -> dict[
         loads[node] += 1
         chosen[partition] = node
     return chosen
+
+
+def of_all_queues(partitions: int, nodes: Mapping[str, frozenset[str]]) -> list[str]:
+    """Returns the nodes that may own partitions. If there are too many, each set of queues gives one in turn.
+    Otherwise the only node for a queue could be left without a partition, and its tasks would wait."""
+    alike: dict[frozenset[str], list[str]] = {}
+    for node in sorted(nodes):
+        alike.setdefault(nodes[node], []).append(node)
+    in_turn = [node for row in zip_longest(*alike.values()) for node in row if node]
+    return in_turn[:partitions] if len(alike) > 1 else in_turn
 
 
 def owned_by(node: str, partitions: int, nodes: Iterable[str]) -> frozenset[int]:
