@@ -6,6 +6,7 @@ import msgspec
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
 
+from oncekeeper.log.postgresql.provider_urls import secrets_of
 from oncekeeper.log.postgresql.urls import DEFAULTS, is_clear, split_schema
 
 
@@ -14,8 +15,8 @@ class PostgresAddress(msgspec.Struct, frozen=True):
     schema: str  # the PostgreSQL schema that has the log's tables
     name: str  # for messages
 
-    def __str__(self) -> str:
-        return self.name
+    def __repr__(self) -> str:
+        return self.name  # the parameters may have a password
 
 
 def parse_url(url: str) -> PostgresAddress:
@@ -38,4 +39,6 @@ def parse_url(url: str) -> PostgresAddress:
             "or PGPASSFILE, for nodes and clients"
         )
     place = f"{given.get('host', 'localhost')}/{given.get('dbname', given.get('user', ''))}"
-    return PostgresAddress({**DEFAULTS, **given}, schema, f"PostgreSQL {place}, schema {schema}")
+    return PostgresAddress(
+        {**DEFAULTS, **given, **secrets_of(url)}, schema, f"PostgreSQL {place}, schema {schema}"
+    )

@@ -12,6 +12,8 @@ from oncekeeper.log.postgresql.lives import begin_life
 from oncekeeper.log.postgresql.urls import has_schema, has_table, hiding_schema, missing_right
 
 FORMAT = 1
+DISKLESS = "diskless"
+"""``meta`` has this row if the schema also has the cluster's ledger (oncekeeper/diskless/schema.py)."""
 VERSION_MIN = 120_000
 _CREATING = 0x6F6E6365  # "once": the advisory lock under which tables are created
 
@@ -59,14 +61,17 @@ def prepare(
     connection: Connection, address: PostgresAddress, create: bool, partitions: int, cluster_id: str
 ) -> None:
     """Creates all tables in one transaction, or checks those that exist. Raises LogUnusable and psycopg.Error."""
-    _check_server(connection, address)
+    check_server(connection, address)
     try:
         if not has_table(connection.raw, connection.schema, "meta"):
             if not create:
                 raise LogMissing(f"{address}: there is no task log here; `oncekeeper cluster up` makes one")
             if hiding := hiding_schema(connection.raw, connection.schema):
                 raise LogUnusable(f"{address}: {hiding}")
-            _create(connection, partitions, cluster_id)
+            with connection.transaction():
+                lock_schema(connection)
+                if not has_table(connection.raw, connection.schema, "meta"):  # or another process was first
+                    create_tables(connection, partitions, cluster_id)
         meta: dict[str, str] = dict(connection.execute("SELECT name, value FROM meta").fetchall())
         for table in TABLES:  # check that we may read each table
             connection.execute(f"SELECT FROM {table} LIMIT 0")
@@ -77,6 +82,11 @@ def prepare(
         raise LogUnusable(
             f"{address}: format {meta.get('format')} is not the format {FORMAT} that this version reads: use the "
             "version of Oncekeeper that wrote it"
+        )
+    if DISKLESS in meta and cluster_id not in ("", meta["cluster_id"]):
+        raise LogUnusable(
+            f"{address}: belongs to another cluster, whose containers have no disks (`oncekeeper run`): give each "
+            "cluster a schema of its own, by ?schema=NAME at the end of the URL"
         )
     if cluster_id and meta["cluster_id"] not in ("", cluster_id):
         raise LogUnusable(
@@ -89,7 +99,7 @@ def prepare(
         )
 
 
-def _check_server(connection: Connection, address: PostgresAddress) -> None:
+def check_server(connection: Connection, address: PostgresAddress) -> None:
     if connection.raw.info.server_version < VERSION_MIN:
         raise LogUnusable(f"{address}: must be PostgreSQL {VERSION_MIN // 10_000} or newer")
     ((synchronous,),) = connection.execute("SELECT current_setting('synchronous_commit')").fetchall()
@@ -101,19 +111,20 @@ def _check_server(connection: Connection, address: PostgresAddress) -> None:
         )
 
 
-def _create(connection: Connection, partitions: int, cluster_id: str) -> None:
+def lock_schema(connection: Connection) -> None:
+    """Lets only one process at a time create tables, until its transaction ends."""
+    connection.execute("SELECT pg_advisory_xact_lock(?, hashtext(?))", (_CREATING, connection.schema))
+
+
+def create_tables(connection: Connection, partitions: int, cluster_id: str) -> None:
     schema = f'"{connection.schema}"'
-    with connection.transaction():
-        connection.execute("SELECT pg_advisory_xact_lock(?, hashtext(?))", (_CREATING, connection.schema))
-        if has_table(connection.raw, connection.schema, "meta"):
-            return  # another process has created them in the meantime
-        # Not IF NOT EXISTS: that needs the right to create schemas even if there is nothing to create.
-        if not has_schema(connection.raw, connection.schema):
-            connection.raw.execute(f"CREATE SCHEMA {schema}".encode())
-        connection.raw.execute(_SCHEMA.format(schema=schema).encode())
-        meta = {"format": str(FORMAT), "cluster_id": cluster_id, "partitions": str(partitions), "life": ""}
-        connection.executemany("INSERT INTO meta VALUES (?, ?)", list(meta.items()))
-        begin_life(connection)
-        connection.executemany(
-            "INSERT INTO partitions VALUES (?, 0, 0)", [(number,) for number in range(partitions)]
-        )
+    # Not IF NOT EXISTS: that needs the right to create schemas even if there is nothing to create.
+    if not has_schema(connection.raw, connection.schema):
+        connection.raw.execute(f"CREATE SCHEMA {schema}".encode())
+    connection.raw.execute(_SCHEMA.format(schema=schema).encode())
+    meta = {"format": str(FORMAT), "cluster_id": cluster_id, "partitions": str(partitions), "life": ""}
+    connection.executemany("INSERT INTO meta VALUES (?, ?)", list(meta.items()))
+    begin_life(connection)
+    connection.executemany(
+        "INSERT INTO partitions VALUES (?, 0, 0)", [(number,) for number in range(partitions)]
+    )

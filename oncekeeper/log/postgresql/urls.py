@@ -14,6 +14,8 @@ if TYPE_CHECKING:
     import psycopg
 
 SCHEMA_DEFAULT = "oncekeeper"
+OWN_SCHEMA = "oncekeeper_schema"
+"""Another name of the parameter ``schema``, for a URL in which that one is meant for the application."""
 DEFAULTS: dict[str, object] = {
     "application_name": "oncekeeper",
     "connect_timeout": 5,
@@ -58,7 +60,7 @@ def split_schema(url: str) -> tuple[str, str]:
     schema, others = SCHEMA_DEFAULT, []
     for option in filter(None, query.split("&")):
         name, _, value = option.partition("=")
-        if name == "schema":
+        if name in ("schema", OWN_SCHEMA):
             schema = unquote(value)
         else:
             others.append(option)

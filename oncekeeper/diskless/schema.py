@@ -1,0 +1,177 @@
+"""Creates or opens a cluster that is all in one schema of PostgreSQL.
+
+The log's table ``meta`` has what ``cluster.json`` and ``secret`` have for nodes with disks. Its row ``diskless``
+has the format of the other tables, and tells such a cluster from the log of Raft nodes.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Mapping
+from contextlib import closing
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import psycopg
+
+from oncekeeper.diskless import ledger_tables
+from oncekeeper.errors import LogUnusable
+from oncekeeper.log.plugins import LogAddress
+from oncekeeper.log.port import LogMissing
+from oncekeeper.log.postgresql.address import PostgresAddress, parse_url
+from oncekeeper.log.postgresql.connection import Connection
+from oncekeeper.log.postgresql.provider_urls import public_url
+from oncekeeper.log.postgresql.schema import DISKLESS, check_server, create_tables, lock_schema
+from oncekeeper.log.postgresql.urls import OWN_SCHEMA, has_schema, has_table, hiding_schema, missing_right
+from oncekeeper.text.variables import variable
+
+KEYS_VARIABLE = "ONCEKEEPER_ENCRYPTION_KEYS"
+MIGRATIONS = (ledger_tables.SCHEMA,)
+"""Item N leads from format N to format N + 1. A released item never changes."""
+_HISTORY_TABLES = [
+    "about",
+    "lives",
+    "causes",
+    "attempts",
+    "events",
+    "sums",
+]  # the first container creates them
+
+
+@dataclass(frozen=True)
+class Identity:
+    cluster_id: str
+    bloom_seed: int
+    partitions: int
+    secret: bytes = field(repr=False)
+    log: LogAddress
+    """Its URL has no password (oncekeeper/log/postgresql/provider_urls.py)."""
+
+
+def open_cluster(url: str, *, create: bool, partitions: int = 12, encryption_keys: str = "") -> Identity:
+    """Returns the cluster at a URL. With ``create``, first creates or migrates its tables; ``partitions`` is only
+    for a new cluster. ``encryption_keys``: where the keys are, if ONCEKEEPER_ENCRYPTION_KEYS does not say it.
+
+    Raises LogMissing if there is no cluster, and else LogUnusable."""
+    try:
+        url = public_url(url)
+        address = parse_url(url)
+    except ValueError as error:
+        raise LogUnusable(str(error)) from None
+    try:
+        connection = Connection(address)
+        with closing(connection.raw):
+            meta = _prepared(connection, address, create, partitions)
+    except psycopg.Error as error:
+        raise LogUnusable(f"{address}: {' '.join(str(error).split())}") from error
+    log = LogAddress(
+        url=url,
+        directory=Path.cwd(),
+        cluster_id=meta["cluster_id"],
+        partitions=int(meta["partitions"]),
+        encryption_keys=encryption_keys or variable(KEYS_VARIABLE, refusal=LogUnusable),
+    )
+    return Identity(
+        log.cluster_id, int(meta["bloom_seed"]), log.partitions, bytes.fromhex(meta["secret"]), log
+    )
+
+
+def _prepared(
+    connection: Connection, address: PostgresAddress, create: bool, partitions: int
+) -> dict[str, str]:
+    check_server(connection, address)
+    try:
+        meta = _meta(connection)
+        if _format(meta, address) == len(MIGRATIONS):
+            return meta
+        if not create:
+            what = "its tables are of an older release" if meta else "there is no cluster here yet"
+            raise LogMissing(f"{address}: {what}. Start a container: oncekeeper run MODULE:APP")
+        with connection.transaction():
+            lock_schema(connection)
+            _migrate(connection, address, partitions)
+            return _meta(connection)
+    except psycopg.errors.InsufficientPrivilege as error:
+        raise LogUnusable(f"{address}: {error.diag.message_primary}. {_way_out(connection)}") from None
+    except (psycopg.errors.DuplicateTable, psycopg.errors.UndefinedColumn) as error:
+        raise _taken(address, str(error.diag.message_primary)) from None
+
+
+def _meta(connection: Connection) -> dict[str, str]:
+    if not has_table(connection.raw, connection.schema, "meta"):
+        return {}
+    return dict(connection.execute("SELECT name, value FROM meta").fetchall())
+
+
+def _format(meta: Mapping[str, str], address: PostgresAddress) -> int:
+    """Returns 0 if there are no tables. Raises LogUnusable if we must not use them."""
+    if "cluster_id" not in meta:
+        return 0
+    if DISKLESS not in meta:
+        raise LogUnusable(
+            f"{address}: is the task log of nodes with disks. Name that cluster by its data directory, or by the "
+            "addresses that `oncekeeper cluster env` prints. For a new cluster, add schema=NAME to the URL"
+        )
+    if not meta[DISKLESS].isdecimal() or int(meta[DISKLESS]) > len(MIGRATIONS):
+        raise LogUnusable(
+            f"{address}: has format {meta[DISKLESS]}, and this version reads up to {len(MIGRATIONS)}: use the "
+            "version of Oncekeeper that wrote it"
+        )
+    return int(meta[DISKLESS])
+
+
+def _migrate(connection: Connection, address: PostgresAddress, partitions: int) -> None:
+    found = _format(_meta(connection), address)  # another process may have been first
+    if not found:
+        _check_place(connection, address)
+        create_tables(connection, partitions, secrets.token_hex(16))
+        rows = {DISKLESS: "0", "bloom_seed": str(secrets.randbits(32)), "secret": secrets.token_hex(32)}
+        connection.executemany("INSERT INTO meta VALUES (?, ?)", list(rows.items()))
+    for statements in MIGRATIONS[found:]:
+        connection.raw.execute(statements.format(schema=f'"{connection.schema}"').encode())
+    connection.execute("UPDATE meta SET value = ? WHERE name = ?", (str(len(MIGRATIONS)), DISKLESS))
+    if not found and (names := _names_in_use(connection)):
+        raise _taken(address, f"ours would take or hide {', '.join(names)}")
+
+
+def _check_place(connection: Connection, address: PostgresAddress) -> None:
+    raw, schema = connection.raw, connection.schema
+    if (encoding := raw.info.parameter_status("server_encoding")) != "UTF8":
+        raise LogUnusable(f"{address}: the database has the encoding {encoding}: use one with UTF8")
+    # A new schema with the user's name would also get the application's new tables. One that exists may be the
+    # only one that the user has.
+    if not has_schema(raw, schema) and (hiding := hiding_schema(raw, schema)):
+        raise LogUnusable(f"{address}: {hiding}")
+
+
+def _names_in_use(connection: Connection) -> list[str]:
+    """Returns the application's tables whose names our new tables need, in our schema or on the search path."""
+    found = connection.execute(
+        "WITH named AS (SELECT nspname, relname, c.xmin FROM pg_class c JOIN pg_namespace n"
+        "  ON n.oid = relnamespace WHERE relkind IN ('r', 'p', 'v', 'm', 'f'))"
+        " SELECT nspname || '.' || relname FROM named WHERE nspname = ?1 AND relname = ANY(?2::name[])"
+        " OR nspname <> ?1 AND ARRAY[nspname, ?1] <@ current_schemas(false) AND (relname = ANY(?2::name[])"
+        "  OR relname IN (SELECT relname FROM named WHERE xmin = (SELECT xmin FROM meta LIMIT 1))) ORDER BY 1",
+        (connection.schema, _HISTORY_TABLES),
+    )
+    return [name for (name,) in found.fetchall()]
+
+
+def _taken(address: PostgresAddress, reason: str) -> LogUnusable:
+    return LogUnusable(
+        f"{address}: other tables are in the way ({reason}). Give Oncekeeper a schema of its own, by "
+        f"{OWN_SCHEMA}=NAME in the URL"
+    )
+
+
+def _way_out(connection: Connection) -> str:
+    right = missing_right(connection.raw, connection.schema, "meta")
+    if has_table(connection.raw, connection.schema, "meta"):
+        return right
+    usable = connection.execute(
+        "SELECT nspname::text FROM pg_namespace WHERE has_schema_privilege(oid, 'CREATE')"
+        " AND nspname !~ '^pg_' ORDER BY nspname = 'public', nspname LIMIT 1"
+    ).fetchone()
+    if usable is None:
+        return right
+    return f"Use a schema that you have, by the parameter {OWN_SCHEMA}={usable[0]} in the URL. Or: {right}"
