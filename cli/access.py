@@ -10,7 +10,7 @@ from urllib.parse import urlencode
 import msgspec
 from typer import Argument, Option, Typer
 
-from oncekeeper.cli.api import connect, quoted
+from oncekeeper.cli.api import cluster_of_nodes, connect, quoted
 from oncekeeper.cli.options import ClusterOption, JsonOption
 from oncekeeper.cli.output import BadUsage, note, print_json, print_table, tell
 from oncekeeper.connection.discovery import (
@@ -19,7 +19,6 @@ from oncekeeper.connection.discovery import (
     ROLES,
     TOKEN_VARIABLE,
     WORKER,
-    find_cluster,
     inline_ca,
     role_text,
     role_token,
@@ -101,7 +100,7 @@ def token(
     """Print a token for ONCEKEEPER_TOKEN, with the rights of one role. It is valid until the secret changes."""
     if role not in ROLES:
         raise BadUsage(f"role={role} must be one of {', '.join(ROLES)}")
-    made = role_token(find_cluster(cluster).token, role, _queues(role, queues))
+    made = role_token(cluster_of_nodes(cluster).token, role, _queues(role, queues))
     tell({"role": role, "token": made}, json, made)
 
 
@@ -117,7 +116,7 @@ def environment(
     roles = ("submit", "pull", WORKER, "view", "operate", "deploy")
     if role not in roles:
         raise BadUsage(f"role={role} must be one of {', '.join(roles)}")
-    found = find_cluster(cluster)
+    found = cluster_of_nodes(cluster)
     made = role_token(found.token, role, _queues(role, queues))
     variables = {CLUSTER_VARIABLE: ",".join(found.urls), TOKEN_VARIABLE: made}
     if found.ca:
@@ -135,7 +134,7 @@ def metrics(
     json: JsonOption = False,
 ) -> None:
     """Print the part of prometheus.yml that scrapes this cluster, with a token that may read metrics only."""
-    found = find_cluster(cluster)
+    found = cluster_of_nodes(cluster)
     access: dict[str, object] = {"authorization": {"credentials": role_token(found.token, "metrics")}}
     if found.ca:
         access["tls_config"] = {"ca_file": found.ca}

@@ -12,9 +12,10 @@ from urllib.parse import quote, urlencode
 
 from oncekeeper.cli import digits
 from oncekeeper.cli.output import FAILED, UNREACHABLE, BadUsage, CliError, note
+from oncekeeper.cli.without_disks import NeedsNodes
 from oncekeeper.connection.api_client import ApiClient, NoReply
-from oncekeeper.connection.cluster_names import DIRECTORY_DEFAULT, cluster_in_environment, place_of
-from oncekeeper.connection.discovery import directory_above, find_cluster, tls_context
+from oncekeeper.connection.cluster_names import DIRECTORY_DEFAULT, Database, cluster_in_environment, place_of
+from oncekeeper.connection.discovery import Cluster, directory_above, find_cluster, tls_context
 from oncekeeper.errors import ClusterUnreachable, NoCluster, Refused
 from oncekeeper.node.cluster.addresses import Address
 
@@ -28,9 +29,18 @@ def directory_of(cluster: str | None) -> Path:
         place = place_of(cluster or None)
     except NoCluster as error:
         raise BadUsage(str(error)) from None
+    if isinstance(place, Database):
+        raise NeedsNodes
     if isinstance(place, tuple):
         raise BadUsage(f"cluster={','.join(place)} names addresses; this command needs a data directory")
     return place or Path(DIRECTORY_DEFAULT).absolute()
+
+
+def cluster_of_nodes(cluster: str | None) -> Cluster:
+    """Finds the cluster for a command that has no meaning for containers without disks."""
+    if (found := find_cluster(cluster)).database:
+        raise NeedsNodes
+    return found
 
 
 def named_or_above(cluster: str | None) -> str | None:
@@ -61,14 +71,25 @@ class Unanswered(CliError):
 
 class Api:
     def __init__(
-        self, targets: Sequence[Address | str], token: str, name: str, tls: ssl.SSLContext | None = None
+        self,
+        targets: Sequence[Address | str],
+        token: str,
+        name: str,
+        tls: ssl.SSLContext | None = None,
+        database: str = "",
     ) -> None:
-        """``tls``: the context that checks the nodes' certificates. None if they use HTTP without TLS."""
+        """``tls``: the context that checks the nodes' certificates. None if they use HTTP without TLS.
+        ``database``: the URL through which containers are asked, in place of the others."""
+        self.database = database
         self.name = name
         self.directory: Path | None = None  # the cluster's data directory, if it is on this machine
         self.way = ([str(target) for target in targets], token, tls)
         """What the console needs to reach the same nodes: their addresses, the token, and the TLS context."""
         self._nodes = ApiClient(*self.way, name)
+        if database:
+            from oncekeeper.diskless.client import DatabaseClient
+
+            self._nodes = DatabaseClient(database)
         self._nodes.float_hook = digits.read_number
 
     def get(self, path: str, **query: object) -> Any:
@@ -122,6 +143,8 @@ class Api:
 
     def ask_each(self, path: str) -> Iterator[tuple[str, Any]]:
         """Asks every node. Yields each node's address and answer, or None if the node gives no good answer."""
+        if self.database:
+            self._nodes.addresses = [row["node"] for row in self.get("/v1/nodes")["nodes"] if row["up"]]
         for node in self._nodes.addresses:
             try:
                 reply = self._nodes.ask_one(node, "GET", path, timeout_s=TIMEOUT_S, connect_s=TIMEOUT_S)
@@ -151,10 +174,10 @@ def connect(cluster: str | Path | None) -> Api:
     """Finds the cluster and its token, by name, environment or default. It sends nothing yet."""
     try:
         found = find_cluster(cluster or named_or_above(None))
-        tls = tls_context(found.ca) if found.urls[0].startswith("https://") else None
+        tls = tls_context(found.ca) if found.urls and found.urls[0].startswith("https://") else None
     except NoCluster as error:
         raise CliError(str(error), UNREACHABLE) from None
-    api = Api(found.addresses, found.token, str(found), tls)
+    api = Api(found.addresses, found.token, str(found), tls, found.database)
     api.directory = found.directory
     return api
 

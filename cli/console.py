@@ -17,7 +17,7 @@ from typer import Option
 from oncekeeper.cli.api import Api, connect, connect_directory, user_name
 from oncekeeper.cli.options import ClusterOption, JsonOption
 from oncekeeper.cli.output import DONE, BadUsage, CliError, note, print_json
-from oncekeeper.connection.discovery import find_cluster
+from oncekeeper.connection.discovery import find_cluster, opened
 from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.plugins import ring_of
@@ -65,6 +65,8 @@ def console(
         die_with(supervisor, signal.SIGTERM)
     api = connect(cluster)
     directory = api.directory
+    if api.database:
+        api.way = [], opened(find_cluster(api.database)).token, None
     known = _settings(settings, directory)
     listen, url = listen or known.listen, url or known.url
     if url and urlsplit(url).scheme not in ("http", "https"):
@@ -117,7 +119,7 @@ def _settings(named: Path | None, directory: Path | None) -> Settings:
 def _run(api: Api, listen: str, url: str, settings: Settings, ready: Any) -> None:
     from oncekeeper.console.access import Signer
     from oncekeeper.console.listening import PORTS, serve
-    from oncekeeper.console.node_client import NodeClient
+    from oncekeeper.console.node_client import ContainerClient, NodeClient
     from oncekeeper.console.server import ConsoleServer
     from oncekeeper.console.sign_in import SignInProvider
 
@@ -137,7 +139,9 @@ def _run(api: Api, listen: str, url: str, settings: Settings, ready: Any) -> Non
     addresses, token, tls = api.way
     file, ring = _memory(api.directory)
     provider = SignInProvider(settings.sign_in, token) if settings.sign_in is not None else None
-    nodes = NodeClient(addresses, token, tls)
+    nodes = ContainerClient(api.database) if api.database else NodeClient(addresses, token, tls)
+    if api.database:
+        note("This console keeps no file. When it ends, it forgets notes, saved searches and snoozes.")
     made = ConsoleServer(nodes, Signer(token), api.name, url, file, provider, settings.webhook, ring)
     shown = f"[{host}]" if ":" in host else host
     try:

@@ -32,7 +32,6 @@ def migrate(
     """
     url = database_url()
     from oncekeeper.diskless.schema import open_cluster
-
     from oncekeeper.log.postgresql.address import parse_url
     from oncekeeper.node.diskless.config import check_partitions, given_settings, own_config
 
@@ -70,9 +69,8 @@ def move(
     interrupted, repeat it.
     """
     url = database_url()
-    from oncekeeper.diskless.schema import open_cluster
-
     from oncekeeper.cli import preparing
+    from oncekeeper.diskless.schema import open_cluster
     from oncekeeper.node.cluster.directory import ClusterDirectory, create
     from oncekeeper.node.cluster.free_ports import is_this_machine
     from oncekeeper.node.diskless.move import move_to_nodes

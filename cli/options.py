@@ -72,7 +72,7 @@ ClusterOption = Annotated[
     Option(
         "--cluster",
         "-c",
-        help="A data directory of this machine, or node addresses (http://HOST:PORT,…). "
+        help="A data directory of this machine, node addresses (http://HOST:PORT,…), or postgres://…. "
         "By default ONCEKEEPER_CLUSTER or ./oncekeeper-data.",
     ),
 ]

@@ -17,6 +17,7 @@ from typer import Option
 from typer.core import TyperGroup
 
 from oncekeeper.cli.output import BAD_USAGE, DONE, FAILED, INTERRUPTED, CliError, note, print_json
+from oncekeeper.cli.without_disks import NeedsNodes, refusal_of
 from oncekeeper.host.libraries import require_for_nodes
 from oncekeeper.host.systems import IS_LINUX, IS_POSIX, NEEDS_LINUX
 
@@ -219,6 +220,8 @@ def run(arguments: list[str]) -> int:
         _refuse_other_systems(arguments)
         code = build(_asked(arguments))(arguments or ["--help"], standalone_mode=False)
         sys.stdout.flush()
+    except NeedsNodes:
+        return _fail(as_json, refusal_of(arguments), BAD_USAGE)
     except CliError as error:
         return _fail(as_json, str(error), error.code, error.details)
     except USAGE_ERROR as error:

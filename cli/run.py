@@ -8,13 +8,13 @@ import sys
 from importlib.util import find_spec
 from typing import Annotated
 
-from oncekeeper.log.postgresql.provider_urls import is_database
 from typer import Argument, Option
 
 from oncekeeper.cli.options import AppDirOption, seconds, size
 from oncekeeper.cli.output import BadUsage, CliError
 from oncekeeper.connection.cluster_names import CLUSTER_VARIABLE, cluster_in_environment
 from oncekeeper.host.libraries import require
+from oncekeeper.log.postgresql.provider_urls import is_database
 from oncekeeper.text.lists import items_in
 
 DRAIN_S_MAX = 3600

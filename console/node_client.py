@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import ssl
 from collections.abc import Sequence
+from string import punctuation
+from urllib.parse import quote
 
 import msgspec
 
 from oncekeeper.connection.api_client import was_not_carried_out
+from oncekeeper.diskless.asker import LATE_S
+from oncekeeper.diskless.questions import Request
+from oncekeeper.errors import ClusterUnreachable
 from oncekeeper.message.decoding_errors import UNDECODABLE
 from oncekeeper.node.http_session import HttpSession, RequestFailed
 
@@ -52,11 +58,37 @@ class NodeClient:
                 said = error_of(answer) or said
             self._addresses.remove(address)
             self._addresses.append(address)
-        body = msgspec.json.encode({"error": said or "no node answers", "field": None, "unknown": is_unknown})
-        return Answer(504 if is_unknown else 503, body)
+        return _unanswered(said or "no node answers", is_unknown)
 
     async def close(self) -> None:
         await self._session.close()
+
+
+class ContainerClient(NodeClient):
+    """Asks containers without disks, through the database at this URL."""
+
+    def __init__(self, url: str) -> None:
+        from oncekeeper.diskless.client import DatabaseClient  # it needs psycopg
+
+        self._asker = DatabaseClient(url).asker
+
+    async def ask(self, method: str, path: str, body: bytes | None = None, token: str = "") -> Answer:
+        question = self._asker.ask(Request(method, quote(path, safe=punctuation), body, token=token), ASK_S)
+        try:
+            status, content = await asyncio.wait_for(asyncio.wrap_future(question.reply), ASK_S + LATE_S)
+        except ClusterUnreachable as error:
+            return _unanswered(str(error), error.maybe and method != "GET")
+        except TimeoutError:
+            return _unanswered("the database does not answer", method != "GET")
+        return Answer(status, content, question.maybe and method != "GET")
+
+    async def close(self) -> None:
+        self._asker.close()
+
+
+def _unanswered(why: str, is_unknown: bool) -> Answer:
+    body = msgspec.json.encode({"error": why, "field": None, "unknown": is_unknown})
+    return Answer(504 if is_unknown else 503, body)
 
 
 def _fields_of(answer: Answer) -> dict[str, object]:

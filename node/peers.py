@@ -48,7 +48,7 @@ class PeerClient:
         if method == "GET" and timeout_ms <= FAN_OUT_MS and (probe := self._probes.get(node)):
             await asyncio.wait([probe], timeout=SILENT_WAIT_MS / 1000)
             if not probe.done():
-                raise PeerUnreachable(f"node {node} at {self._addresses.get(node)}: it has stopped answering")
+                raise PeerUnreachable(f"{self._named(node)}: it has stopped answering")
         try:
             return await self._ask(node, method, path, body, timeout_ms)
         except _NoAnswerInTime:
@@ -73,21 +73,27 @@ class PeerClient:
         finally:
             del self._probes[node]
 
-    async def _ask(self, node: str, method: str, path: str, body: Any, timeout_ms: int) -> PeerAnswer:
+    def _named(self, node: str) -> str:
+        return f"node {node} at {self._addresses.get(node)}"
+
+    async def _exchange(
+        self, node: str, method: str, path: str, body: bytes | None, timeout_s: float
+    ) -> tuple[int, bytes]:
         address = self._addresses.get(node)
         if address is None:
             raise PeerUnreachable(f"node {node} is not in this cluster")
         tls = None if self._tls is None else self._tls[node]
+        return await self._session.ask(address, tls, method, path, body, timeout_s=timeout_s)
+
+    async def _ask(self, node: str, method: str, path: str, body: Any, timeout_ms: int) -> PeerAnswer:
         data = None if body is None else msgspec.json.encode(body)
         try:
-            status, raw = await self._session.ask(
-                address, tls, method, path, data, timeout_s=timeout_ms / 1000
-            )
+            status, raw = await self._exchange(node, method, path, data, timeout_ms / 1000)
             return PeerAnswer(status, msgspec.json.decode(raw))
         except (RequestFailed, *UNDECODABLE) as error:
             why = str(error) or f"no answer within {timeout_ms} ms"
             kind = _NoAnswerInTime if isinstance(error.__cause__, TimeoutError) else PeerUnreachable
-            raise kind(f"node {node} at {address}: {why}") from error
+            raise kind(f"{self._named(node)}: {why}") from error
 
     async def close(self) -> None:
         probes = list(self._probes.values())

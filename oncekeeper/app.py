@@ -167,7 +167,8 @@ class Decorator(Protocol):
 class App:
     """A named set of handlers, with the client that submits their tasks.
 
-    ``cluster`` is a data directory, or addresses of nodes. Without it, the first submit uses the variable
+    ``cluster`` is a data directory, addresses of nodes, or a ``postgres://`` URL. Without it,
+    the first submit uses the variable
     ONCEKEEPER_CLUSTER, or else ./oncekeeper-data. ``include``: modules with tasks of this application, such as
     ["shop.mail", "shop.tasks.*"]. Nodes import them, so the App's own module does not have to.
 

@@ -106,8 +106,9 @@ class Client(TaskQueries):
     """Submits tasks by the names of their handlers, and asks about tasks. It is safe for threads and in a forked
     child, and opens the log and connections only when it needs them.
 
-    ``cluster`` is a data directory, or the addresses of nodes with commas between them. Without it, the client uses
-    the variable ONCEKEEPER_CLUSTER, or else ./oncekeeper-data. ``timeout_s`` limits each request to a node.
+    ``cluster`` is a data directory, the addresses of nodes with commas between them, or the ``postgres://`` URL of
+    a cluster without disks. Without it, the client uses the variable ONCEKEEPER_CLUSTER, or else ./oncekeeper-data.
+    ``timeout_s`` limits each request to a node.
     """
 
     guards: ClassVar[list[Callable[[], None]]] = []
@@ -126,13 +127,14 @@ class Client(TaskQueries):
             guard()
         self.cluster = cluster if isinstance(cluster, Cluster) else find_cluster(cluster)
         self._plugin: LogPlugin | None = None
-        if self.cluster.log is not None:
+        if log := self.cluster.database if self.cluster.log is None else self.cluster.log.url:
             try:
                 with fork_safety.none_meanwhile():
-                    self._plugin = plugin_of(self.cluster.log.url)
+                    self._plugin = plugin_of(log)
             except LogUnusable as error:
                 raise NoCluster(f"{self.cluster}: {error}") from error
         self._timeout_s = timeout_s
+        self._outwaits_nodes = bool(self.cluster.database)
         self._watch = ClusterWatch(self.cluster)
         self._start()
         fork_safety.watch(self)
@@ -143,7 +145,7 @@ class Client(TaskQueries):
         self._routes = ClientRoutes(self._plugin, self._watch)
         self._owned_writes = OwnedWrites(self)
         self._asking: ThreadPoolExecutor | None = None
-        self._ids = IdSource(self._allocate)
+        self._ids = IdSource(self._allocate, waits_again=not self.cluster.database)
         self._known = KnownHandlers()
         self._firsts = FirstIds(self.request)
         self._by = cut(f"{socket.gethostname()}:{os.getpid()} {program()}", SUBMITTED_BY_CHARS_MAX)
@@ -513,6 +515,11 @@ class Client(TaskQueries):
 
     @property
     def cluster_id(self) -> str:
+        if self.cluster.database and not self.cluster.cluster_id:
+            fork_safety.check()
+            with self._routes.lock:
+                cluster = self.cluster = self._watch.present()
+                return cluster.cluster_id
         return self.cluster.cluster_id
 
     @property

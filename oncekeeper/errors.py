@@ -74,6 +74,10 @@ class ClusterUnreachable(OncekeeperError):
     maybe = False
 
 
+class NoContainer(ClusterUnreachable):
+    """The database of a cluster without disks answers, but none of its containers does."""
+
+
 class KeyConflict(OncekeeperError):
     """A task with the same idempotency key, but other arguments, was submitted before.
 

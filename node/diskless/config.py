@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Final
 
 from oncekeeper.diskless.schema import Identity
-
 from oncekeeper.node.cluster.config import ConfigError, NodeConfig, parse_config, read_environment
 from oncekeeper.text.variables import PREFIX
 

@@ -10,7 +10,6 @@ from functools import partial
 from pathlib import Path
 
 from oncekeeper.diskless.schema import open_cluster
-
 from oncekeeper.log.postgresql.address import parse_url
 from oncekeeper.node.diskless.config import check_partitions, given_settings, in_cluster, own_config
 from oncekeeper.node.diskless.database_wait import when_database_answers

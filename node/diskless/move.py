@@ -23,12 +23,12 @@ from pathlib import Path
 from typing import Final
 
 import psycopg
-from oncekeeper.diskless.schema import MOVED, Identity
-from oncekeeper.log.postgresql.provider_urls import secrets_of
 
+from oncekeeper.diskless.schema import MOVED, Identity
 from oncekeeper.host.systems import wait_for_lock
 from oncekeeper.log.postgresql.address import parse_url
 from oncekeeper.log.postgresql.connection import Connection
+from oncekeeper.log.postgresql.provider_urls import secrets_of
 from oncekeeper.node.cluster.directory import UNBORN, ClusterDirectory, change_shared, exists, open_cluster
 from oncekeeper.node.cluster.files import ClusterError, write_atomically
 from oncekeeper.node.cluster.first_use import DRAFT, WHOLE, move_up

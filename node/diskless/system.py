@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 from collections.abc import Callable
 from typing import Any, NoReturn
 
+from oncekeeper.connection.discovery import http_token, variables_for_workers
+from oncekeeper.log.plugins import ring_of
 from oncekeeper.log.postgresql.address import parse_url
 from oncekeeper.log.postgresql.listener import LogListener
 from oncekeeper.log.postgresql.plugin import PLUGIN
-from oncekeeper.node.api import PeerUnreachable
 from oncekeeper.node.cluster.config import NodeConfig
 from oncekeeper.node.cluster.incarnation import Incarnations
 from oncekeeper.node.cluster.roster import Roster
+from oncekeeper.node.diskless.answerer import Answerer
 from oncekeeper.node.diskless.node import DisklessNode, StoredNote
+from oncekeeper.node.diskless.peers import ContainerPeers
 from oncekeeper.node.effects.log_access import RemoteLog
+from oncekeeper.node.http.server import HttpServer
 from oncekeeper.node.links import LinkBroken
 from oncekeeper.node.local_api import LocalNodeApi
 from oncekeeper.node.node import Node
@@ -46,6 +49,7 @@ def container_parts(config: NodeConfig, listener: LogListener, umask: int) -> Pa
         listener.watch(TOPIC, rows.last_number, replica.told, lambda text: replica.told(_number_in(text)))
         return replica
 
+    peers = ContainerPeers(listener, parse_url(config.log).schema, config.node_id, ring_of(config.log_place))
     return parts_with(
         config,
         umask,
@@ -55,8 +59,8 @@ def container_parts(config: NodeConfig, listener: LogListener, umask: int) -> Pa
         incarnations=Incarnations(config.data_dir),
         restore_note=note,
         make_replica=make_replica,
-        ask_peer=_ask_nobody,
-        close_peers=lambda: asyncio.sleep(0),
+        ask_peer=peers.ask,
+        close_peers=peers.close,
         connect_peer=_no_link,
     )
 
@@ -69,25 +73,17 @@ async def _no_link(node: str) -> NoReturn:
     raise LinkBroken("containers have no links to each other")
 
 
-async def _ask_nobody(node: str, *request: object, **options: object) -> NoReturn:
-    raise PeerUnreachable(node)
-
-
-class _NoHttp:
-    async def start(self) -> None:
-        pass
-
-    async def stop(self) -> None:
-        pass
-
-
 async def run_container(
     config: NodeConfig, secret: bytes, on_node: Callable[[Node], None] = lambda node: None
 ) -> int:
     """Runs one node until it is told to stop. Returns its exit code. ``on_node`` gets it before it starts."""
     umask = os.umask(0o077)  # as in run_node
     raise_descriptor_limit()
+    os.environ.update(variables_for_workers(config.log, config.cluster_id))
     listener = PLUGIN.news(config.log_place)
     listener.is_calm = True
     node = DisklessNode(container_parts(config, listener, umask))
-    return await run_until_stopped(node, LocalNodeApi(node, None), _NoHttp(), on_node)
+    api = LocalNodeApi(node, None)
+    server = HttpServer(api, config.http, http_token(secret))
+    answerer = Answerer(api, server, listener, parse_url(config.log).schema)
+    return await run_until_stopped(node, api, answerer, on_node)

@@ -13,15 +13,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import hmac
+import socket
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from contextlib import closing, suppress
 from functools import partial
 
 from aiohttp import web
 
 from oncekeeper.connection.discovery import ROLES, WORKER, role_and_queues, role_token
+from oncekeeper.diskless.questions import Request
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, NodeApi, Unavailable
 from oncekeeper.node.cluster.addresses import Address, is_loopback
@@ -76,12 +80,15 @@ class HttpServer:
         self._runner: web.AppRunner | None = None
         self._listener: Listener | None = None
 
-    async def start(self) -> int:
+    async def start(self, listens: bool = True) -> int:
         """Starts to listen, and returns the port. Port 0 of the address means any free one.
-        Raises OSError if the port is taken."""
+        Raises OSError if the port is taken. Without ``listens``, only ``answer`` reaches the server."""
         app = self._app()
-        runner = web.AppRunner(app, access_log=None, shutdown_timeout=STOP_S)
+        runner = web.AppRunner(app, access_log=None, shutdown_timeout=STOP_S if listens else 0.05)
         await runner.setup()
+        if not listens:
+            self._runner = runner
+            return 0
         assert runner.server is not None
         context = self._tls.http_server if self._tls else None
 
@@ -96,6 +103,28 @@ class HttpServer:
             raise
         self._runner, self._listener = runner, listener
         return port
+
+    async def answer(self, request: Request) -> tuple[int, bytes]:
+        """Returns status and content of the answer to a request that came through the database. It goes through
+        the same parser, limits and rights as any other. Raises OSError."""
+        if self._runner is None or self._runner.server is None:
+            raise ConnectionError("this node stops")
+        loop, body, answer = asyncio.get_running_loop(), request.body or b"", bytearray()
+        head = (
+            f"{request.method} {request.path} HTTP/1.0\r\nHost: localhost\r\nContent-Type: {request.kind}\r\n"
+            f"Authorization: Bearer {request.token or self._token}\r\nContent-Length: {len(body)}\r\n\r\n"
+        )
+        ours, theirs = socket.socketpair()
+        with closing(ours):
+            ours.setblocking(False)
+            await loop.connect_accepted_socket(self._runner.server, theirs)
+            with suppress(ConnectionError):  # it may refuse a request without reading all of it
+                await loop.sock_sendall(ours, head.encode() + body)
+            while more := await loop.sock_recv(ours, 1 << 16):
+                answer += more
+        if not answer:
+            raise ConnectionError("the request has ended without an answer")
+        return int(answer[9:12]), bytes(answer.partition(b"\r\n\r\n")[2])
 
     async def stop(self) -> None:
         if self._listener is not None:
@@ -118,8 +147,8 @@ class HttpServer:
             app.router.add_route(route.method, route.path, serve, name=route.name)
             if route.path == HEALTH:
                 app.router.add_route("HEAD", route.path, serve)  # some load balancers use HEAD
-        for path, name, socket in SOCKETS:
-            app.router.add_route("GET", path, partial(socket, self._node), name=name)
+        for path, name, talk in SOCKETS:
+            app.router.add_route("GET", path, partial(talk, self._node), name=name)
         return app
 
     def _serve(self, route: Route) -> Callable[[web.Request], Awaitable[web.Response]]:

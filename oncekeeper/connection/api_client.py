@@ -84,6 +84,17 @@ def was_not_carried_out(status: int, answer: Mapping[str, Any]) -> bool:
     return status == 503 and is_of_node(answer) and not answer.get("unknown")
 
 
+def refusal_of(status: int, answer: dict[str, Any], was_sent_before: bool) -> Refused:
+    """Returns the error for an answer with a status from 400 to 499."""
+    text = str(answer.get("error") or answer)
+    if was_sent_before:
+        # Such as "nothing to retry", because our own first request has retried it. Or a proxy refuses the second
+        # try because it has too many requests.
+        text += "; but this request was sent before and got no answer, so it may have been carried out"
+        answer["unknown"] = True
+    return (UnknownTask if status == 404 else Refused)(text, status, answer.get("field"), answer)
+
+
 class ApiClient:
     """Asks the nodes of a cluster. Safe for threads; a forked child must make its own."""
 
@@ -179,15 +190,7 @@ class ApiClient:
                 failures.append(f"{node}: its release is too old")
                 continue
             self._first = number
-            refused = UnknownTask if reply.status == 404 else Refused
-            if maybe and method != "GET":
-                # Such as "nothing to retry", because our own first request has retried it. Or a proxy refuses the
-                # second try because it has too many requests.
-                text += (
-                    "; but this request was sent before and got no answer, so it may have been carried out"
-                )
-                answer["unknown"] = True
-            raise refused(text, reply.status, answer.get("field"), answer)
+            raise refusal_of(reply.status, answer, maybe and method != "GET")
         text = f"no node of {self._name} can serve this ({'; '.join(failures)})"
         if refusals == count and os.path.isabs(self._name):
             text = f"the cluster in {self._name} is stopped. To start it: oncekeeper cluster up"

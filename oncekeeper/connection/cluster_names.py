@@ -1,4 +1,5 @@
-"""Reads the name of a cluster: its data directory, the addresses of its nodes, or a URL with ``oncekeeper://``.
+"""Reads the name of a cluster: its data directory, the addresses of its nodes, the URL of its database, or a URL
+with ``oncekeeper://``.
 
 ``Client(...)``, ``--cluster``, ``--dir``, ONCEKEEPER_CLUSTER and Celery's ``broker_url`` all come here, so a name
 means the same cluster everywhere. An error shows only the scheme, host and port of an address, because people put
@@ -10,10 +11,12 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
 from oncekeeper.errors import NoCluster
+from oncekeeper.log.postgresql.provider_urls import is_database, public_url
 from oncekeeper.text.lists import items_in
 from oncekeeper.text.variables import variable
 
@@ -29,8 +32,16 @@ _HARMLESS = re.compile(rf"(?i:https?://)?{_HOST}?(?::\d*)?")
 _AS_FOR_REDIS = re.compile(r"[\w-][\w.-]*/\d+")
 _NO_LOGIN = f"takes no user and no password: put the token into {TOKEN_VARIABLE}"
 
-Place = Path | tuple[str, ...]
-"""An absolute data directory, or the URLs of nodes: http://host:port or https://host[:port]."""
+
+@dataclass(frozen=True)
+class Database:
+    """The place of a cluster whose containers have no disks."""
+
+    url: str  # without its password
+
+
+Place = Path | Database | tuple[str, ...]
+"""An absolute data directory, a database, or the URLs of nodes: http://host:port or https://host[:port]."""
 
 
 def cluster_in_environment(environ: Mapping[str, str] | None = None) -> str:
@@ -60,6 +71,11 @@ def _read(name: str, source: str) -> Place | None:
     if os.path.lexists(name):
         return _directory(name)
     name = name.strip()
+    if is_database(name):
+        try:
+            return Database(public_url(name))
+        except ValueError as error:
+            raise NoCluster(f"{source}: {error}") from None
     if name.startswith(('"', "'")):
         raise NoCluster(
             f"{source} begins with a quotation mark. Write it without quotes: `docker --env-file` and "
@@ -73,9 +89,9 @@ def _read(name: str, source: str) -> Place | None:
         return _of_broker_url(name.removeprefix(SCHEME))
     if url := _URL.match(name):
         raise NoCluster(
-            f"{source} is a URL that begins with {url[0]}, but must be the cluster's data directory, or the "
-            "addresses of its nodes. `oncekeeper cluster env --role submit` prints them. A program that has only "
-            "your database needs neither: it submits with submit_in"
+            f"{source} is a URL that begins with {url[0]}, but must be the cluster's data directory, the "
+            "addresses of its nodes (`oncekeeper cluster env --role submit` prints them), or postgres://…. A "
+            "program that has only your own database needs none of these: it submits with submit_in"
         )
     if _HOST_AND_PORT.match(name):
         raise NoCluster(f"{source}: each address must begin with https://, or http:// without TLS")

@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from contextlib import suppress
 
-from oncekeeper.connection.discovery import Cluster, find_cluster
-from oncekeeper.errors import NoCluster
+from oncekeeper.connection.discovery import Cluster, find_cluster, opened
+from oncekeeper.errors import LogUnusable, NoCluster, SubmitFailed
 
 POLL_S = 1.0
 
@@ -18,7 +18,15 @@ class ClusterWatch:
         self._poll_at = 0.0
 
     def present(self) -> Cluster:
-        """Returns the cluster as ``cluster.json`` describes it. Looks at the file once a second at most."""
+        """Returns the cluster as ``cluster.json`` describes it. Looks at the file once a second at most.
+
+        The first call creates or opens a cluster that is all in a database, and may raise SubmitFailed."""
+        if self.cluster.database:
+            try:
+                self.cluster = opened(self.cluster, create=True)
+            except LogUnusable as error:
+                raise SubmitFailed(f"nothing was stored: {error}") from error
+            return self.cluster
         if time.monotonic() < self._poll_at:
             return self.cluster
         self._poll_at = time.monotonic() + POLL_S

@@ -1,4 +1,4 @@
-"""Finds a cluster: by its data directory on this machine, or by the addresses of its nodes."""
+"""Finds a cluster: by its data directory on this machine, by the addresses of its nodes, or by its database."""
 
 from __future__ import annotations
 
@@ -16,10 +16,12 @@ import msgspec
 from oncekeeper.connection.cluster_names import CLUSTER_VARIABLE as CLUSTER_VARIABLE
 from oncekeeper.connection.cluster_names import DIRECTORY_DEFAULT as DIRECTORY_DEFAULT
 from oncekeeper.connection.cluster_names import TOKEN_VARIABLE as TOKEN_VARIABLE
-from oncekeeper.connection.cluster_names import as_written, place_of
+from oncekeeper.connection.cluster_names import Database, as_written, place_of
 from oncekeeper.connection.pem_files import authorities_in, pem_of
-from oncekeeper.errors import NoCluster
-from oncekeeper.log.plugins import LogAddress
+from oncekeeper.errors import LogUnusable, NoCluster
+from oncekeeper.host import fork_safety
+from oncekeeper.log.plugins import LogAddress, plugin_of
+from oncekeeper.log.postgresql.provider_urls import private_url
 from oncekeeper.text.text_files import BadText, read_json, read_text
 from oncekeeper.text.variables import variable
 
@@ -35,6 +37,8 @@ DEV_MARK = "made-by-dev"  # in a data directory that `oncekeeper dev` has made, 
 DEV_LOCK = "dev.lock"  # `dev` holds it, also in the directory of a cluster that keeps its data
 DEV_TERMINAL = "dev.terminal"  # has the path of the terminal in which `dev` runs
 SECRET_BYTES = 32
+_HOME_VARIABLE = "_ONCEKEEPER_HOME"
+"""A container tells its workers the cluster's id and URL. They must know the id also while the database is away."""
 
 
 class NodeAddress(msgspec.Struct, frozen=True):
@@ -89,6 +93,9 @@ class Cluster(msgspec.Struct, frozen=True, kw_only=True):
     """Whether `oncekeeper dev` has made it. Each start of `dev` makes a new cluster in the same directory."""
     own: OwnCluster | None = None
     """Set in a process of one of the cluster's remote workers. Then the client uses the log through a node."""
+    database: str = ""
+    """The URL, without its password, if the cluster is all in PostgreSQL. Then it has no ``urls``, and gets
+    ``token``, ``cluster_id`` and ``log`` from ``opened``."""
 
     @property
     def addresses(self) -> list[str]:
@@ -96,7 +103,7 @@ class Cluster(msgspec.Struct, frozen=True, kw_only=True):
         return [url.partition("://")[2] for url in self.urls]
 
     def __str__(self) -> str:
-        return str(self.directory) if self.directory else ",".join(self.urls)
+        return str(self.directory) if self.directory else self.database or ",".join(self.urls)
 
 
 def http_token(secret: bytes) -> str:
@@ -144,6 +151,8 @@ def find_cluster(
 
     Raises NoCluster, with the reason, if there is none."""
     place = place_of(given, environ)
+    if isinstance(place, Database):
+        return _by_database(place.url, environ)
     if isinstance(place, tuple):
         found = _by_addresses(place, environ)
         if (own := own_clusters.get(found.token)) is not None:
@@ -160,6 +169,37 @@ def find_cluster(
     except NoCluster as error:
         error.written = as_written(given, environ)
         raise
+
+
+def _by_database(url: str, environ: Mapping[str, str] | None) -> Cluster:
+    """Does not connect: a program must be able to start while its database is away."""
+    try:
+        with fork_safety.none_meanwhile():
+            plugin_of(url).check(LogAddress(url=url, directory=Path()))
+            import oncekeeper.diskless.schema  # noqa: F401 - ``opened`` runs under a lock that a fork needs
+    except (LogUnusable, ValueError) as error:
+        raise NoCluster(str(error).replace("log must be", "the database's URL must be")) from None
+    cluster_id, _, home = variable(_HOME_VARIABLE, environ).partition(" ")
+    return Cluster(
+        directory=None, urls=(), token="", database=url, cluster_id=cluster_id if home == url else ""
+    )
+
+
+def opened(cluster: Cluster, *, create: bool = False) -> Cluster:
+    """Returns the cluster with what only its database knows. Raises LogUnusable."""
+    if not cluster.database or cluster.log is not None:
+        return cluster
+    from oncekeeper.diskless.schema import open_cluster
+
+    found = open_cluster(cluster.database, create=create)
+    return msgspec.structs.replace(
+        cluster, token=http_token(found.secret), cluster_id=found.cluster_id, log=found.log
+    )
+
+
+def variables_for_workers(url: str, cluster_id: str) -> dict[str, str]:
+    """Returns what a container adds to the environment of its workers. ``url`` has no password."""
+    return {CLUSTER_VARIABLE: private_url(url), _HOME_VARIABLE: f"{cluster_id} {url}"}
 
 
 def directory_above() -> Path | None:

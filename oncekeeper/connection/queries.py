@@ -14,6 +14,7 @@ from oncekeeper.errors import (
     ClusterUnreachable,
     InDoubt,
     InvalidTask,
+    NoContainer,
     ResultLost,
     ResultTimeout,
     TaskCancelled,
@@ -47,6 +48,8 @@ class TaskQueries:
     """A base class of ``Client``. The client implements ``request``."""
 
     _timeout_s: float
+    _outwaits_nodes = False
+    """Whether a wait for a result goes on while no node runs. Containers may all be replaced, or gone for hours."""
     _asking: ThreadPoolExecutor | None
     if TYPE_CHECKING:
         cluster: Cluster
@@ -170,7 +173,7 @@ class TaskQueries:
         now = time.monotonic()
         deadline = float("inf") if timeout_s is None else now + timeout_s
         silent_until, state = now + _UNREACHABLE_S, "unknown"
-        quiet_until = now + _QUIET_S
+        warn_at = quiet_until = now + _QUIET_S
         recorded_until = min(deadline, now + _UNREACHABLE_S)
         while True:
             asked = time.monotonic()
@@ -182,12 +185,19 @@ class TaskQueries:
                     params={"wait_ms": int(wait_s * 1000)},
                     timeout_s=wait_s + self._timeout_s,
                 )
-            except ClusterUnreachable:
+            except ClusterUnreachable as error:
+                if isinstance(error, NoContainer):
+                    silent_until = float("inf")
                 if time.monotonic() >= min(deadline, silent_until):
                     raise
+                if silent_until == float("inf") and time.monotonic() >= warn_at:
+                    _log.warning("still waiting for task %s: %s", text, error)
+                    warn_at = float("inf")
                 yield  # the cluster may be electing a leader, or a node is restarting
                 continue
-            silent_until = time.monotonic() + _UNREACHABLE_S
+            warn_at = silent_until = time.monotonic() + _UNREACHABLE_S
+            if self._outwaits_nodes:
+                silent_until = float("inf")
             state = str(answer["state"])
             if state == "executed" and (not answer.get("unreachable") or asked >= recorded_until):
                 if answer.get("known", True):

@@ -14,9 +14,10 @@ from pathlib import Path
 
 import psycopg
 
-from oncekeeper.diskless import ledger_tables
+from oncekeeper.diskless import ledger_tables, questions
+from oncekeeper.diskless.questions import MOVED as MOVED
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.plugins import LogAddress
+from oncekeeper.log.plugins import LogAddress, ring_of
 from oncekeeper.log.port import LogMissing
 from oncekeeper.log.postgresql.address import PostgresAddress, parse_url
 from oncekeeper.log.postgresql.connection import Connection
@@ -26,7 +27,8 @@ from oncekeeper.log.postgresql.urls import OWN_SCHEMA, has_schema, has_table, hi
 from oncekeeper.text.variables import variable
 
 KEYS_VARIABLE = "ONCEKEEPER_ENCRYPTION_KEYS"
-MIGRATIONS = (ledger_tables.SCHEMA,)
+_ENCRYPTS = "encrypts"
+MIGRATIONS = (ledger_tables.SCHEMA + questions.SCHEMA,)
 """Item N leads from format N to format N + 1. A released item never changes."""
 _HISTORY_TABLES = [
     "about",
@@ -61,9 +63,21 @@ def open_cluster(url: str, *, create: bool, partitions: int = 12, encryption_key
     try:
         connection = Connection(address)
         with closing(connection.raw):
-            meta = _prepared(connection, address, create, partitions)
+            return identity_at(connection, url, create, partitions, encryption_keys)
     except psycopg.Error as error:
-        raise LogUnusable(f"{address}: {' '.join(str(error).split())}") from error
+        raise unusable(address, error) from error
+
+
+def unusable(address: PostgresAddress, error: psycopg.Error) -> LogUnusable:
+    return LogUnusable(f"{address}: {' '.join(str(error).split())}")
+
+
+def identity_at(
+    connection: Connection, url: str, create: bool, partitions: int = 12, encryption_keys: str = ""
+) -> Identity:
+    """Does ``open_cluster`` for a URL without a password. Also raises psycopg.Error."""
+    address = parse_url(url)
+    meta = _prepared(connection, address, create, partitions)
     log = LogAddress(
         url=url,
         directory=Path.cwd(),
@@ -71,6 +85,17 @@ def open_cluster(url: str, *, create: bool, partitions: int = 12, encryption_key
         partitions=int(meta["partitions"]),
         encryption_keys=encryption_keys or variable(KEYS_VARIABLE, refusal=LogUnusable),
     )
+    # The database says only that there are keys. If it named their source, its users could make us run a command.
+    if _ENCRYPTS in meta and not log.encryption_keys:
+        raise LogUnusable(
+            f"{address}: this cluster encrypts its tasks: set {KEYS_VARIABLE} as for its containers"
+        )
+    if create and (encrypts := bool(ring_of(log).writes)) != (_ENCRYPTS in meta):
+        add, delete = (
+            "INSERT INTO meta VALUES (?, '') ON CONFLICT DO NOTHING",
+            "DELETE FROM meta WHERE name = ?",
+        )
+        connection.execute(add if encrypts else delete, (_ENCRYPTS,))
     return Identity(
         log.cluster_id, int(meta["bloom_seed"]), log.partitions, bytes.fromhex(meta["secret"]), log
     )

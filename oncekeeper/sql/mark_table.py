@@ -10,7 +10,7 @@ from enum import Enum
 from typing import Any, NamedTuple
 
 from oncekeeper.connection.cluster_names import cluster_in_environment
-from oncekeeper.connection.discovery import find_cluster
+from oncekeeper.connection.discovery import find_cluster, opened
 from oncekeeper.context import CurrentTask, attempt_of
 from oncekeeper.errors import AlreadyExecuted, CommitUnknown, SecondTransaction
 from oncekeeper.sql.database import Execute
@@ -29,7 +29,10 @@ class StandingMark(NamedTuple):
 def cluster_of_marks() -> str:
     """Returns the id of the cluster whose worker this is. Nodes set the variable for their workers. Without it, as
     in tests, marks have "" for the cluster."""
-    return find_cluster().cluster_id if cluster_in_environment() else ""
+    if not cluster_in_environment():
+        return ""
+    cluster = find_cluster()
+    return cluster.cluster_id or opened(cluster).cluster_id
 
 
 class MarkTable(NamedTuple):

@@ -1,8 +1,8 @@
 """The ways by which one client reaches its cluster: the task log, and HTTP connections to the nodes.
 
-A client that knows the cluster's data directory writes to the log itself, also when all nodes are down. In a remote
-worker it uses the log through a node, so that handlers have the same guarantees there. A client that has only
-addresses has no log, and sends its tasks to a node (posting.py).
+A client that knows the cluster's data directory or database writes to the log itself, also when all nodes are down.
+In a remote worker it uses the log through a node, so that handlers have the same guarantees there. A client that
+has only addresses has no log, and sends its tasks to a node (posting.py).
 """
 
 from __future__ import annotations
@@ -77,6 +77,11 @@ class ClientRoutes:
             # Not at the top: it takes 0.03 s to import, and a program that only submits may not need it.
             import oncekeeper.connection.api_client  # noqa: F401
 
+            if database := self._watch.cluster.database:
+                from oncekeeper.diskless.client import DatabaseClient
+
+                http = self._http = self._http or DatabaseClient(database)
+                return http
         return self._connect()
 
     def _connect(self) -> ApiClient:

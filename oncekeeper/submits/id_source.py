@@ -31,7 +31,12 @@ class IdSource:
         fetch: Callable[[int], tuple[int, int]],
         monotonic: Callable[[], float] = time.monotonic,
         random_bytes: Callable[[int], bytes] = os.urandom,
+        *,
+        waits_again: bool = True,
     ) -> None:
+        """``waits_again``: whether a submit waits for a range although the last request for one has failed."""
+        self._waits_again = waits_again
+        self._is_unserved = False
         self._fetch = fetch
         self._monotonic = monotonic
         self._random_bytes = random_bytes
@@ -59,6 +64,9 @@ class IdSource:
 
     def _take_and_ask(self, count: int) -> Ids:
         while self._left < count:
+            if self._is_unserved:
+                self._ask_ahead(grows=False)
+                return self._random(count)
             if self._ahead is not None:
                 self._ahead.join()
                 self._ahead = None
@@ -68,22 +76,26 @@ class IdSource:
                 self._grow(count - self._left)
                 self._ask()
         ids = self._pop(count)
+        if self._left < self._size // 2 and self._size > RANGE_IDS_MIN:
+            self._ask_ahead(grows=True)  # before this range is used up
+        return ids
+
+    def _ask_ahead(self, *, grows: bool) -> None:
         is_asking = self._ahead is not None and self._ahead.is_alive()
         is_paused = self._monotonic() < self._pause_until
-        if not is_asking and not is_paused and self._left < self._size // 2 and self._size > RANGE_IDS_MIN:
-            # Ask for the next range before this one is used up.
-            self._grow(0)
+        if not is_asking and not is_paused:
+            if grows:
+                self._grow(0)
             ahead = threading.Thread(target=self._ask, name="oncekeeper-ids", daemon=True)
             # An interpreter that is shutting down starts no threads. The next submit then asks for ids itself.
             with suppress(RuntimeError):
                 ahead.start()
                 self._ahead = ahead
-        return ids
 
     @property
     def has_one(self) -> bool:
         """Whether ``take(1)`` would return without waiting for a node."""
-        return not self._is_taking and (bool(self._runs) or self._is_paused)
+        return not self._is_taking and (bool(self._runs) or self._is_paused or self._is_unserved)
 
     @property
     def _is_paused(self) -> bool:
@@ -99,9 +111,11 @@ class IdSource:
     def _ask(self) -> None:
         try:
             self._runs.append(self._fetch(self._size))
+            self._is_unserved = False
         except OncekeeperError:
             # Submitting goes on with random ids. After a pause the nodes are asked again.
             self._pause_until = self._monotonic() + _PAUSE_S
+            self._is_unserved = not self._waits_again
 
     def _pop(self, count: int) -> Ids:
         taken: list[tuple[int, int]] = []
