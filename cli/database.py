@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Mapping
+from contextlib import closing
 from pathlib import Path
 from typing import Annotated
 
@@ -11,7 +12,7 @@ import typer
 from typer import Option
 
 from oncekeeper.cli.options import AppDirOption, AppOption, CoordinateOnlyOption, JsonOption
-from oncekeeper.cli.output import DONE, BadUsage, tell
+from oncekeeper.cli.output import DONE, BadUsage, CliError, tell
 from oncekeeper.cli.run import database_url
 from oncekeeper.connection.cluster_names import CLUSTER_VARIABLE, DIRECTORY_DEFAULT
 
@@ -105,3 +106,46 @@ def move(
         "`oncekeeper cluster env --role submit` prints.",
     )
     return DONE
+
+
+@database_app.command("recover")
+def recover(json: JsonOption = False) -> int:
+    """Say that the database went back to an earlier time. Waiting tasks may have run, so they are put in doubt.
+
+    Containers notice most restores by themselves. Run it before they start if a snapshot of the disk was put back.
+    """
+    _say("RECOVER")
+    tell({"recovers": True}, json, "the next container that starts recovers the cluster; running ones stop")
+    return DONE
+
+
+@database_app.command("accept")
+def accept(json: JsonOption = False) -> int:
+    """Say that this copy of the database is complete: no container has run since it was made.
+
+    Run it after a planned move or upgrade, before containers start. Otherwise they put waiting tasks in doubt.
+    """
+    if _say("ACCEPT"):
+        raise CliError("it is too late: a recovery has begun, and a container will finish it")
+    tell({"recovers": False}, json, "containers will go on with this database as it is")
+    return DONE
+
+
+def _say(act: str) -> bool:
+    """Appends a person's word to the ledger's list. Returns whether the cluster waits for a recovery."""
+    url = database_url()
+    import psycopg
+
+    from oncekeeper.diskless.schema import open_cluster
+    from oncekeeper.log.postgresql.address import parse_url
+    from oncekeeper.log.postgresql.connection import Connection
+    from oncekeeper.raft.stored.postgresql import append_act, read_standing
+    from oncekeeper.raft.stored.rows import Act, ListUnusable
+
+    address = parse_url(open_cluster(url, create=False).log.url)
+    try:
+        with closing(Connection(address)) as connection:
+            append_act(connection, Act[act])
+            return read_standing(connection).restored_ms > 0
+    except (psycopg.Error, ListUnusable) as error:
+        raise CliError(f"{address}: {error}") from error

@@ -9,7 +9,6 @@ node/shutdown.py stops it.
 from __future__ import annotations
 
 import asyncio
-import itertools
 import logging
 from typing import Any
 
@@ -27,14 +26,11 @@ from oncekeeper.raft.replica import Replica
 
 _log = logging.getLogger("oncekeeper.node")
 
-TICK_MS = 1_000
+TICK_MS = 1_000  # how often to read the log in any case, because a wake-up may have been lost
 LEADERLESS_MS = 3_000
 
 
 class Node(Wiring):
-    _reread_ticks = 1
-    """How often to read the log in any case, because a wake-up may have been lost."""
-
     def callback_failed(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """The event loop's exception handler.
 
@@ -190,14 +186,11 @@ class Node(Wiring):
     # --- once a second --------------------------------------------------------------------------------------
 
     async def _tick(self) -> None:
-        for tick in itertools.count():
+        while True:
             wake_ms = self.clock.monotonic_ms() + TICK_MS
             await asyncio.sleep(TICK_MS / 1000)
             self.counts.loop_lags.add(max(0.0, self.clock.monotonic_ms() - wake_ms) / 1000)
-            if tick % self._reread_ticks:
-                self._performer.soon()
-            else:
-                self._woken(None)
+            self._woken(None)
             self._compare_ledgers()
             self._assignment.refresh()
             _ = self.parts.ring.writes  # reads the keys again if it is time, also while there are no tasks

@@ -61,6 +61,9 @@ def simulate(
     members: Annotated[
         bool, typer.Option("--members", help="Nodes are added, replaced and removed during each run.")
     ] = False,
+    diskless: Annotated[
+        bool, typer.Option("--diskless", help="Containers without disks, whose commands a database orders.")
+    ] = False,
     workers: Annotated[int, typer.Option("--workers", help="Remote workers in each run; 0: by seed.")] = 0,
     quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Failures and the summary only.")] = False,
     json: JsonOption = False,
@@ -78,8 +81,12 @@ def simulate(
     _check("workers", workers, 0, WORKERS_MAX)
     if nodes not in (0, 2, 3, 5):
         raise CliError(f"nodes={nodes} must be 2, 3 or 5 (0: by seed)", BAD_USAGE)
+    if diskless and (members or workers):
+        raise CliError("--diskless has neither --members nor --workers", BAD_USAGE)
     if fault:
-        _known("fault", "kind of fault", fault, SimulatedCluster(0, RunOptions()).faults.kinds)
+        _known(
+            "fault", "kind of fault", fault, SimulatedCluster(0, RunOptions(diskless=diskless)).faults.kinds
+        )
     options = RunOptions(
         nodes=nodes,
         only_faults=_numbers(only_faults),
@@ -89,6 +96,7 @@ def simulate(
         limits=limits,
         values=values,
         workers=workers,
+        diskless=diskless,
     )
     jobs = jobs or usable_cores()
     chosen = range(first, first + count)

@@ -86,7 +86,7 @@ def replay_command(outcome: RunOutcome, options: RunOptions, plant: str) -> str:
         words.append(f"--nodes {options.nodes}")
     if plant:
         words.append(f"--plant {plant}")
-    for flag in ("long_lives", "members", "limits", "values"):
+    for flag in ("long_lives", "members", "limits", "values", "diskless"):
         if getattr(options, flag):
             words.append(f"--{flag.replace('_', '-')}")
     if options.workers:

@@ -18,6 +18,7 @@ from oncekeeper.chaos.invariants.task_life import TERMINAL
 from oncekeeper.chaos.simulation.expected_limits import ExpectedLimits
 from oncekeeper.chaos.simulation.expected_values import ExpectedValues
 from oncekeeper.chaos.simulation.judge import Judge
+from oncekeeper.chaos.simulation.machines.database import SimulatedDatabase
 from oncekeeper.chaos.simulation.machines.links import Links
 from oncekeeper.chaos.simulation.machines.loop import Actor, ProcessLoop, Scheduler, SimulatedClock
 from oncekeeper.chaos.simulation.machines.network import Network
@@ -111,7 +112,12 @@ class RunOptions:
     workers: int = 0
     """The number of remote workers. Without this option, three of 17 seeds have one to three."""
 
+    diskless: bool = False
+    """The nodes are containers without disks, and a database orders their commands."""
+
     def remote_workers(self, seed: int) -> int:
+        if self.diskless:
+            return 0
         has_some = self.fault.startswith(REMOTE) or (seed % 17 in (7, 11, 15) and not self.long_lives)
         return self.workers or (1 + seed // 2 % 3 if has_some else 0)
 
@@ -129,7 +135,9 @@ class RunOptions:
         Runs with ``long_lives`` upgrade only if ``upgrade`` is set. While the nodes restart in turn, a task may
         stay in the log for longer than the ledger remembers ended tasks, which in these runs is 1.5 s instead of 35
         days."""
-        return self.upgrade or (seed % 6 == 4 and not (self.members or self.long_lives or self.limits))
+        return self.upgrade or (
+            seed % 6 == 4 and not (self.members or self.long_lives or self.limits or self.diskless)
+        )
 
 
 class NodeIncarnation(Protocol):
@@ -169,6 +177,7 @@ class World:
         self.handlers: tuple[HandlerInfo, ...] = HANDLERS
         """The application, in the version that nodes load when they start."""
         self.log = MemoryLog(PARTITIONS, lambda: EPOCH_MS + int(self.scheduler.now * 1000))
+        self.database = SimulatedDatabase(self.scheduler, lambda: EPOCH_MS + int(self.scheduler.now * 1000))
         self.burst_ids: set[TaskId] = set()
         """The tasks of chaos/simulation/users/burster.py. Each is a row of its own in the log."""
         self.restored_ms = 0
@@ -282,14 +291,19 @@ class World:
             and ((life := lives.get(submitted.id)) is None or life.state not in TERMINAL)
         ]
 
+    def process_of(self, node: str) -> NodeIncarnation | None:
+        """Returns the running process with this node id. That of a container begins with its machine's name."""
+        process = self.processes.get(node.partition("-")[0])
+        return process if process and process.node and process.node.config.node_id == node else None
+
     def lease_left_ms(self, node: str, session: int) -> int:
         """Returns how long the node may still work in this session, by its own clock; 0 if it has stopped its
         work."""
-        process = self.processes.get(node)
+        process = self.process_of(node)
         if process is None or not process.alive or process.node is None:
             return 0
         keeper = process.node.session
-        return keeper.lease.left_ms(self.clocks[node].lease_ms()) if keeper.session == session else 0
+        return keeper.lease.left_ms(self.clocks[process.name].lease_ms()) if keeper.session == session else 0
 
     def promised_grace_ms(self, work: Work) -> int:
         if self.upgrades and not work.grace_ms:

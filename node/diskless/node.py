@@ -77,7 +77,6 @@ class SameDatabase(GenerationGuard):
 class DisklessNode(Node):
     replica: StoredReplica
     _guard_kind = SameDatabase
-    _reread_ticks = 60  # the listener's poll finds new tasks with one query
 
     def __init__(self, parts: Parts) -> None:
         super().__init__(parts)

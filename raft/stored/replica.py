@@ -176,9 +176,11 @@ class StoredReplica:
             self.fatal = error
             self.on_fatal(error)
         finally:
-            proposals.close("the replica was stopped")
+            self._running = None
+            proposals.close(f"the replica failed: {self.fatal}" if self.fatal else "the replica was stopped")
             self._snapshots.cancel()
             self._store.close()
+            self.on_status(self.status())
 
     async def _try_turn(self, proposals: Proposals) -> None:
         try:

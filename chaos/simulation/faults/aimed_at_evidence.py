@@ -188,6 +188,7 @@ class AimedAtEvidence(Strikes):
         now_ms = min(clock.wall_ms() for clock in world.clocks.values())
         first = world.judge.last_id + 1
         world.restored_ms, world.lost_ids = now_ms, range(first, first + 5000)
+        world.database.restart(world.scheduler.now, is_another_server=True)
         for task_id, submitted in world.judge.history.submitted.items():
             # Two restores may overlap, and the first has let some tasks take effect already.
             waits = submitted.acknowledged and task_id not in world.judge.lives and not world.effects[task_id]

@@ -70,6 +70,9 @@ class RandomFaults(AimedFaults, AimedAtClocks, Pauses, Slowness):
             **self.aimed_at_workers(),
             **self.pauses(),
         }
+        if world.options.diskless:
+            self._kinds["the database restarts"] = (12, world.database.restart)
+            self._kinds["the database fails over"] = (8, lambda until: world.database.restart(until, True))
 
     @property
     def kinds(self) -> list[str]:

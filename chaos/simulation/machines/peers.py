@@ -27,12 +27,14 @@ async def ask(
     timeout_ms: int,
 ) -> PeerAnswer:
     """Raises PeerUnreachable. A request or an answer on a link that is cut is lost."""
-    scheduler = world.scheduler
+    scheduler, node, name = world.scheduler, name, name.partition("-")[0]
+    if name == process.name:
+        raise PeerUnreachable(f"{node} is a former container of this machine")
     there, back = world.network.path(process.name, name), world.network.path(name, process.name)
     answer: asyncio.Future[PeerAnswer] = process.loop.create_future()
 
     def arrive() -> None:
-        peer = world.processes.get(name)
+        peer = world.processes.get(name) if node == name else world.process_of(node)
         if not there.cut and peer is not None and peer.alive:
             # A held process handles the request when it continues.
             peer.loop.start_after(0, respond, peer)

@@ -133,15 +133,21 @@ class Process:
     def start(self) -> None:
         self.loop.start_after(0.001, self._run)
 
+    def build_node(self) -> Node:
+        return Node(build_parts(self))
+
+    def may_stop_for(self, error: BaseException) -> bool:
+        return isinstance(error, JournalFailed | OSError)
+
     async def _run(self) -> None:
         try:
-            node = self.node = Node(build_parts(self))
+            node = self.node = self.build_node()
             watch_schedules(self, node.jobs.schedules)
             code = await node.run(NoHttp())
         except Exception as error:  # noqa: BLE001  # the process ends with a traceback, and is started again
             code = 1
             self.world.judge.note(self.name, "EXIT", None, f"{type(error).__name__}: {error}")
-            if not isinstance(error, JournalFailed | OSError):
+            if not self.may_stop_for(error):
                 text = f"{self.name} does not start: {type(error).__name__}: {error}"
                 self.world.judge.violated(13, text)
         self.world.judge.note(self.name, "EXIT", None, f"code {code}")
@@ -154,14 +160,14 @@ class Process:
         judge = self.world.judge
         judge.note(self.name, "FATAL", None, f"{type(error).__name__}: {error}")
         self.world.happened("replica failed", self)
-        if not isinstance(error, JournalFailed | OSError):
+        if not self.may_stop_for(error):
             judge.violated(11, f"the replica of {self.name} stopped: {type(error).__name__}: {error}")
 
     def node_failed(self, error: BaseException) -> None:
         """Called when a node has stopped because of an error. After a disk failure it must end soon. Any other
         cause is a violation."""
         self.world.scheduler.after(GONE_S, self.world.driver, self._must_be_gone)
-        if not isinstance(error, JournalFailed | OSError | WorkerStartError | OldCopy):
+        if not self.may_stop_for(error) and not isinstance(error, WorkerStartError | OldCopy):
             self.world.judge.violated(13, f"{self.name} stops: {error_text(error)}")
 
     def _must_be_gone(self) -> None:
@@ -316,6 +322,34 @@ def watch_schedules(process: Process, driver: ScheduleFirer) -> None:
     driver._propose, driver._append = proposing, appending
 
 
+def watched_callbacks(
+    process: Process,
+    ledger: Ledger,
+    on_applied: Callable[[int, bytes, Any], None],
+    on_status: Callable[[ReplicaStatus], None],
+    on_fatal: Callable[[BaseException], None],
+    on_restored: Callable[[int], None],
+) -> dict[str, Any]:
+    """Returns the callbacks of a replica, which tell the judge first."""
+    world = process.world
+
+    def applied(index: int, payload: bytes, result: Any) -> None:
+        world.judge.applied(process.name, index, payload, result, ledger, process.incarnation)
+        on_applied(index, payload, result)
+
+    def fatal(error: BaseException) -> None:
+        process.replica_failed(error)
+        on_fatal(error)
+
+    def restored(index: int) -> None:
+        world.judge.note(process.name, "RESTORED", None, f"index {index}")
+        world.judge.reached.add("restored")
+        world.judge.restored(process.name, process.incarnation, index)
+        on_restored(index)
+
+    return {"on_applied": applied, "on_status": on_status, "on_fatal": fatal, "on_restored": restored}
+
+
 def build_parts(process: Process) -> Parts:
     """Builds the simulated parts, as node/system.py builds the real ones."""
     world, machine = process.world, process.machine
@@ -383,35 +417,12 @@ def build_parts(process: Process) -> Parts:
         transport = process.transport = SimulatedTransport(world.network, process.loop, options)
         return transport
 
-    def make_replica(
-        ledger: Ledger,
-        on_applied: Callable[[int, bytes, Any], None],
-        on_status: Callable[[ReplicaStatus], None],
-        on_fatal: Callable[[BaseException], None],
-        on_restored: Callable[[int], None],
-    ) -> Any:
-        def applied(index: int, payload: bytes, result: Any) -> None:
-            world.judge.applied(process.name, index, payload, result, ledger, process.incarnation)
-            on_applied(index, payload, result)
-
-        def fatal(error: BaseException) -> None:
-            process.replica_failed(error)
-            on_fatal(error)
-
-        def restored(index: int) -> None:
-            world.judge.note(process.name, "RESTORED", None, f"index {index}")
-            world.judge.reached.add("restored")
-            world.judge.restored(process.name, process.incarnation, index)
-            on_restored(index)
-
+    def make_replica(ledger: Ledger, *callbacks: Any) -> Any:
         return WatchedReplica(
             process,
             raft,
             ledger,
-            on_applied=applied,
-            on_status=on_status,
-            on_fatal=fatal,
-            on_restored=restored,
+            **watched_callbacks(process, ledger, *callbacks),
             on_members=follow,
             files=machine.files,
             make_transport=make_transport,

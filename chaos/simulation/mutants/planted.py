@@ -23,6 +23,7 @@ from oncekeeper.chaos.simulation.machines import workers
 from oncekeeper.chaos.simulation.mutants.plant import Plant, edit, replaced, rule, several
 from oncekeeper.chaos.simulation.mutants.planted_in_pauses import PLANTS_IN_PAUSES
 from oncekeeper.chaos.simulation.mutants.planted_in_values import PLANTS_IN_VALUES
+from oncekeeper.chaos.simulation.mutants.planted_without_disks import PLANTS_WITHOUT_DISKS
 from oncekeeper.chaos.simulation.world import LATE_SNAPSHOT, LONG_PAUSE
 from oncekeeper.dedup.key_generation import KeyGeneration
 from oncekeeper.dedup.pasts import Past
@@ -679,6 +680,7 @@ PLANTS = (
         {"fault": QUICK_RESTORE},
     ),
     *PLANTS_IN_PAUSES,
+    *PLANTS_WITHOUT_DISKS,
     *PLANTS_IN_VALUES,
 )
 BY_NAME = {plant.name: plant for plant in PLANTS}

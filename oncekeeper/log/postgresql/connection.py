@@ -152,6 +152,9 @@ class Connection:
             for setting in _VANISHED:
                 self.execute("SELECT set_config(?, ?, false)", setting)
 
+    def close(self) -> None:
+        self.raw.close()
+
     def _process(self) -> int:
         return int(self.execute("SELECT pg_backend_pid()").fetchall()[0][0])
 

@@ -249,6 +249,11 @@ class LogListener:
         partition, offset, *_ = wanted
         if self._link is None or self._ends.get(partition, 0) > offset + FEW_TASKS:
             return False
+        if offset >= self._ends.get(
+            partition, 0
+        ):  # if there is more, a notification or the next poll says so
+            answer([])
+            return True
 
         def answered(rows: Sequence[tuple[Any, ...]]) -> None:
             try:

@@ -11,7 +11,6 @@ import pytest
 from oncekeeper.dedup.ids import ids_of
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.node.api import OutcomeUnknown
-from oncekeeper.node.leader import time_keeper
 from oncekeeper.node.leader.time_keeper import ADVANCE_MS, TimeKeeper
 from oncekeeper.raft.ledger.commands import Admit, Claim
 from oncekeeper.raft.ledger.value_table import VALUES_SINCE
@@ -30,7 +29,7 @@ class Leader:
         self.driver.raise_version(VALUES_SINCE)
         self.driver.allocate()
         self.tasks, self.now_ms, self.starts_ms, self.steps_ms = list(tasks), 0, [], []
-        monkeypatch.setattr(time_keeper, "asyncio", SimpleNamespace(sleep=self.sleep))
+        monkeypatch.setattr(TimeKeeper, "_wait", self.sleep)
         with pytest.raises(asyncio.CancelledError):
             asyncio.run(TimeKeeper("n1", self.driver.ledger, self, self, lambda: True, None).run())
 

@@ -1,0 +1,50 @@
+"""The process of a node without a disk. It has a new name at each start, and finds nothing of the one before."""
+
+from __future__ import annotations
+
+import dataclasses
+import random
+from typing import Any
+
+from oncekeeper.chaos.simulation.machines.database import SimulatedRows
+from oncekeeper.chaos.simulation.machines.process import Process, build_parts, watched_callbacks
+from oncekeeper.node.cluster.roster import Roster
+from oncekeeper.node.diskless.node import DisklessNode, StoredNote
+from oncekeeper.node.node import Node
+from oncekeeper.raft.ledger.ledger import Ledger
+from oncekeeper.raft.stored.replica import StoredReplica, WentBack
+
+
+class Container(Process):
+    def build_node(self) -> Node:
+        world, node_id = self.world, f"{self.name}-{self.incarnation}"
+        self.machine.incarnations.clear()
+        parts, peers, note = build_parts(self), {node_id: world.address(self.name)}, StoredNote()
+        roster = Roster(node_id, peers, 0, lambda index, peers: None)
+
+        def make_replica(ledger: Ledger, *callbacks: Any) -> StoredReplica:
+            others = [each for each in world.names if each != self.name]
+            rows = SimulatedRows(world.database, world.network, self.loop, self.name, others)
+            note.replica = StoredReplica(
+                node_id,
+                ledger,
+                rows,
+                lambda: (each.node for each in ledger.sessions.values()),
+                **watched_callbacks(self, ledger, *callbacks),
+                on_members=roster.follow,
+                snapshot_rows=world.compact_entries,
+                clock=self.machine.clock.time,
+                draw=random.Random(world.random.getrandbits(64)),
+            )
+            rows.on_told = note.replica.told
+            return note.replica
+
+        config = dataclasses.replace(parts.config, node_id=node_id, peers=peers)
+        return DisklessNode(
+            dataclasses.replace(
+                parts, config=config, roster=roster, restore_note=note, make_replica=make_replica
+            )
+        )
+
+    def may_stop_for(self, error: BaseException) -> bool:
+        return isinstance(error, WentBack) and self.world.database.origin > 1

@@ -1,0 +1,28 @@
+"""Planted bugs in nodes without disks (docs/internals/diskless.md)."""
+
+from __future__ import annotations
+
+from oncekeeper.chaos.simulation.mutants.plant import Plant, edit
+from oncekeeper.raft.stored.rows import Standing
+from oncekeeper.raft.stored.snapshots import SnapshotWriter
+
+PLANTS_WITHOUT_DISKS = (
+    Plant(
+        "a-restore-is-not-noticed",
+        "a new container takes a restored database for the old one",
+        edit(Standing, "_vouches", "batch.act is Act.ACCEPT", "True"),
+        {"diskless": True, "fault": "cluster restored"},
+    ),
+    Plant(
+        "a-dead-container-leads",
+        "no container takes the lead from one that is silent",
+        edit(Standing, "_choose_leader", "or is_silent", ""),
+        {"diskless": True, "fault": "kill the leader"},
+    ),
+    Plant(
+        "a-snapshot-of-a-later-row",
+        "a snapshot names a row that was applied while it was written",
+        edit(SnapshotWriter, "write_if_due", "copy(standing)", "standing"),
+        {"diskless": True, "fault": "power loss of all"},
+    ),
+)
