@@ -6,6 +6,7 @@ import os
 import sys
 from typing import Annotated
 
+from oncekeeper.log.postgresql.provider_urls import is_database
 from typer import Argument, Option
 
 from oncekeeper.cli.options import AppDirOption, seconds, size
@@ -50,8 +51,15 @@ def worker(
     """Run tasks for a cluster, without being one of its nodes.
 
     It finds the nodes by ONCEKEEPER_CLUSTER, ONCEKEEPER_TOKEN and ONCEKEEPER_CA, which `oncekeeper cluster env
-    --role worker` prints. SIGTERM lets running tasks finish; a second Ctrl-C kills them.
+    --role worker` prints. SIGTERM lets running tasks finish; a second Ctrl-C kills them. If ONCEKEEPER_CLUSTER
+    is the URL of a database, it does `oncekeeper run` with these options.
     """
+    if is_database(cluster_in_environment()):
+        from oncekeeper.cli.run import run
+
+        sizes = threads, cpu_workers, isolated_workers, async_tasks, memory_bytes
+        return run(target, queues, *sizes, drain, program=program, app_dir=app_dir, json=json)
+
     from importlib.metadata import version
 
     import msgspec

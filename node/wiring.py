@@ -474,7 +474,11 @@ class Wiring:
 
     def _check_handlers(self, handlers: Mapping[str, HandlerInfo]) -> str:
         """Returns why this node cannot run an application with these handlers; "" if it can."""
-        if self.config.served_queues and (wrong := unknown_queue(self.config.served_queues, handlers)):
+        if (
+            self.config.app
+            and self.config.served_queues
+            and (wrong := unknown_queue(self.config.served_queues, handlers))
+        ):
             return wrong
         queues = next((info.queues for info in handlers.values()), ())
         if wrong := too_many_reserved(sum(queue.reserved for queue in queues), self.parts.slots):

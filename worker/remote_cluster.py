@@ -2,12 +2,24 @@
 
 from __future__ import annotations
 
+import os
 import time
+from collections.abc import Callable
+from typing import TypeVar
 
 from oncekeeper.connection.api_client import ApiClient
-from oncekeeper.connection.discovery import OwnCluster, find_cluster, own_clusters, tls_context
+from oncekeeper.connection.discovery import (
+    OwnCluster,
+    find_cluster,
+    opened,
+    own_clusters,
+    tls_context,
+    variables_for_workers,
+)
 from oncekeeper.errors import LogUnusable, Refused
 from oncekeeper.storing.remote_log import WorkersLog
+
+T = TypeVar("T")
 
 REACH_S = 60.0
 AGAIN_S = 0.2
@@ -21,19 +33,26 @@ def learn_cluster(name: str | None = None) -> None:
     marks of ``checks.sql`` have it, so a check elsewhere would not find them.
     """
     cluster = find_cluster(name)
+    if cluster.database:
+        cluster_id = cluster.cluster_id or _patiently(lambda: opened(cluster)).cluster_id
+        os.environ.update(variables_for_workers(cluster.database, cluster_id))
+        return
     tls = tls_context(cluster.ca) if any(url.startswith("https") for url in cluster.urls) else None
     nodes = ApiClient(cluster.addresses, cluster.token, tls, str(cluster))
-    until = time.monotonic() + REACH_S
     try:
-        while True:
-            try:
-                told = WorkersLog(lambda: nodes).describe()
-                break
-            except LogUnusable as error:
-                is_wrong_token = isinstance(error.__cause__, Refused) and error.__cause__.status in (401, 403)
-                if is_wrong_token or time.monotonic() > until:
-                    raise
-            time.sleep(AGAIN_S)
+        told = _patiently(WorkersLog(lambda: nodes).describe)
     finally:
         nodes.close()
     own_clusters[cluster.token] = OwnCluster(told.cluster_id, told.has_marks)
+
+
+def _patiently(ask: Callable[[], T]) -> T:
+    until = time.monotonic() + REACH_S
+    while True:
+        try:
+            return ask()
+        except LogUnusable as error:
+            is_wrong_token = isinstance(error.__cause__, Refused) and error.__cause__.status in (401, 403)
+            if is_wrong_token or time.monotonic() > until:
+                raise
+        time.sleep(AGAIN_S)

@@ -19,21 +19,24 @@ SHARED_MEMORY = Path("/dev/shm")
 
 
 def temporary_root() -> Path:
-    """Raises OncekeeperError."""
+    """Raises OSError."""
     try:
         return Path(tempfile.gettempdir())
-    except OSError as error:
+    except OSError:
         if os.access(SHARED_MEMORY, os.W_OK):
             return SHARED_MEMORY
-        raise OncekeeperError(
-            f"a worker needs a temporary folder for its work journals (TMPDIR): {error}"
-        ) from None
+        raise
 
 
 @contextmanager
 def journal_folder() -> Iterator[Path]:
     """Makes the folder, and deletes those of workers that were killed. Raises OncekeeperError."""
-    root = temporary_root()
+    try:
+        root = temporary_root()
+    except OSError as error:
+        raise OncekeeperError(
+            f"a worker needs a temporary folder for its work journals (TMPDIR): {error}"
+        ) from None
     for lock_file in root.glob(f"{FOLDER_PREFIX}*/{IN_USE}"):
         with suppress(OSError), lock_file.open("rb") as other:
             if lock_file.parent.lstat().st_uid == os.geteuid() and try_lock(other.fileno()):

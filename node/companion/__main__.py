@@ -63,7 +63,7 @@ def main(fd: int, url: str, name: str) -> None:
     guard(folder, pipe)
     has_failed = os.waitpid(companion, 0)[1]
     os.close(lock)
-    if not remove_if_told(folder) and has_failed:
+    if not remove_if_told(folder) and has_failed and not cluster.database:  # its node has died, too
         from oncekeeper.node.companion.left_journals import testify_soon
 
         testify_soon(cluster, folder)

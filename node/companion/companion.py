@@ -1,7 +1,7 @@
 """Serves one of Celery's workers: keeps its lease, and passes its tasks on.
 
 A lease is for fixed queues and handlers. If the worker changes them, a new agent takes a new lease, and the former
-one ends with its last task.
+one ends with its last task. If the cluster has nothing but PostgreSQL, each lease also has a node of its own.
 """
 
 from __future__ import annotations
@@ -15,8 +15,9 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from importlib.metadata import version
+from itertools import takewhile
 from pathlib import Path
-from typing import Any, assert_never, cast
+from typing import TYPE_CHECKING, Any, assert_never, cast
 
 import msgspec
 import uvloop
@@ -26,9 +27,10 @@ from oncekeeper.host.systems import boot_ns
 from oncekeeper.node.agent.agent import Agent, AgentSettings
 from oncekeeper.node.agent.dialer import connects_to
 from oncekeeper.node.agent.failed_callbacks import end_at_once
+from oncekeeper.node.cluster.quick_imports import quick_imports
 from oncekeeper.node.companion.folders import INCARNATION, LEASE, journal_in
 from oncekeeper.node.companion.lease_tasks import STOPPED, LeaseTasks
-from oncekeeper.node.companion.left_journals import KeptLease, testify_for_all
+from oncekeeper.node.companion.left_journals import Connects, KeptLease, testify_for_all
 from oncekeeper.node.companion.local_nodes import LocalNodes
 from oncekeeper.node.companion.ticket_desk import POLL_S, TicketDesk
 from oncekeeper.node.pools.evidence import write_manifest
@@ -37,6 +39,9 @@ from oncekeeper.worker.frames import Frames, Stop, encode
 from oncekeeper.worker.messages import Culprit, Report
 from oncekeeper.worker.remote_messages import SECRET_BYTES
 from oncekeeper.worker.work_journal import Journal, read_boot_id
+
+if TYPE_CHECKING:
+    from oncekeeper.node.companion.private_node import PrivateNode
 
 CHANGE_S = 0.05
 """Celery adds and cancels its queues one by one. Changes within this time share a lease."""
@@ -64,8 +69,16 @@ class ServedLease:
             queues=serve.queues,
             drain_s=math.inf,
         )
+        self.node: PrivateNode | None = None
+        if companion.cluster.database:
+            with quick_imports():
+                from oncekeeper.node.companion import private_node
+
+            self.node = private_node.PrivateNode(companion.cluster.database, serve.queues, companion.folder)
+        self.connects: Connects = [self.node.connect] if self.node else connects_to(companion.cluster)
+        self.is_replaced = asyncio.Event()
         self.agent: Agent[LeaseTasks] = Agent(
-            settings, connects_to(companion.cluster), self._make_pools, lambda: boot_ns() // 1_000_000
+            settings, self.connects, self._make_pools, lambda: boot_ns() // 1_000_000
         )
 
     def _make_pools(self, on_reports: Callable[[list[Report]], None], _: object) -> LeaseTasks:
@@ -83,9 +96,22 @@ class ServedLease:
         if (lease := self.agent.lease) not in (0, self._kept):
             KeptLease(self._companion.name, self._secret, self.agent.incarnation, lease).write(self._file)
             self._kept = lease
-            self._companion.enlisted()
+            self._companion.enlisted(self)
 
     async def run(self) -> None:
+        if self.node is None:
+            await self._run_agent()
+        else:
+            await asyncio.gather(self.node.run(), self._use(self.node))
+
+    async def _use(self, node: PrivateNode) -> None:
+        try:
+            await self._run_agent()
+            await self.is_replaced.wait()  # a worker without queues still needs a node, for remote control
+        finally:
+            node.stop()
+
+    async def _run_agent(self) -> None:
         await self.agent.run()
         if self.agent.has_told_all:
             self._file.unlink(missing_ok=True)
@@ -125,7 +151,7 @@ class WorkerCompanion(asyncio.Protocol):
 
     async def _testify(self) -> None:
         await self._is_enlisted.wait()
-        await testify_for_all(self.cluster)
+        await testify_for_all(self.cluster, lambda: self._present.connects if self._present else ())
 
     def _spawn(self, duty: Any) -> asyncio.Task[None]:
         def ended(task: asyncio.Task[None]) -> None:
@@ -138,7 +164,9 @@ class WorkerCompanion(asyncio.Protocol):
 
     # --- leases -------------------------------------------------------------------------------------------------
 
-    def enlisted(self) -> None:
+    def enlisted(self, lease: ServedLease) -> None:
+        for former in takewhile(lambda each: each is not lease, self._leases):
+            former.is_replaced.set()
         if not self._is_enlisted.is_set():
             self._is_enlisted.set()
             self._is_quiet, self._withheld = False, None
@@ -149,6 +177,8 @@ class WorkerCompanion(asyncio.Protocol):
             self._changing.cancel()
         if self._present is not None:
             self._present.agent.stop()
+            if self._present.node is not None:
+                self._spawn(self._present.node.hand_on())
         if serve.queues and not self._stop.is_set():
             self._changing = self._loop.call_later(CHANGE_S if self._present else 0, self._begin, serve)
 
@@ -162,6 +192,7 @@ class WorkerCompanion(asyncio.Protocol):
         self._stop.set()
         self._serve(f.Serve((), ()))
         for lease in self._leases:
+            lease.is_replaced.set()
             lease.agent.pools.return_waiting(LOST if is_lost else STOPPED)
             for task in list(lease.agent.pools.tasks):
                 if not self.desk.runs_in_worker(task):
@@ -239,13 +270,15 @@ class _ToWorker(logging.Handler):
     def __init__(self, companion: WorkerCompanion) -> None:
         super().__init__()
         self._companion = companion
+        self._loop = asyncio.get_running_loop()
 
     def emit(self, record: logging.LogRecord) -> None:
         if record.exc_info:  # the process may end before the frame is sent
             with suppress(OSError):
                 print(self.format(record), file=sys.stderr)
-        else:
-            self._companion.log(f.LineToLog(record.levelno, self.format(record)))
+        elif not self._loop.is_closed():  # the threads of a private node log, too
+            line = f.LineToLog(record.levelno, self.format(record))
+            self._loop.call_soon_threadsafe(self._companion.log, line)
 
 
 def accompany(

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from oncekeeper.connection.discovery import Cluster
 from oncekeeper.host.systems import wait_for_lock
+from oncekeeper.node.agent.journal_folder import temporary_root
 
 IN_USE = "in-use"
 INCARNATION = 1
@@ -52,5 +53,6 @@ def remove_if_told(folder: Path) -> bool:
 def _place(cluster: Cluster) -> tuple[Path, str]:
     if cluster.directory is not None:
         return cluster.directory / "workers", "celery-"
-    digest = hashlib.blake2b(cluster.token.encode(), digest_size=6, person=b"journal-folder").hexdigest()
-    return Path(tempfile.gettempdir()), f"oncekeeper-celery-{digest}-"
+    name = cluster.database or cluster.token
+    digest = hashlib.blake2b(name.encode(), digest_size=6, person=b"journal-folder").hexdigest()
+    return temporary_root(), f"oncekeeper-celery-{digest}-"

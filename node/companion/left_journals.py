@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing, suppress
 from importlib.metadata import version
 from pathlib import Path
@@ -37,6 +37,8 @@ LOOK_S = 2.0
 TRY_S = 30.0
 _LAST_CONNECTION = 2**47
 
+Connects = Sequence[Callable[[], Awaitable[Link]]]
+
 _log = logging.getLogger("oncekeeper.companion")
 _from_gateway = msgspec.msgpack.Decoder(list[r.ToWorker])
 
@@ -56,11 +58,11 @@ class KeptLease(msgspec.Struct, frozen=True):
         draft.rename(file)
 
 
-async def testify_for_all(cluster: Cluster) -> None:
+async def testify_for_all(cluster: Cluster, connects: Callable[[], Connects]) -> None:
     """Never returns."""
     while True:
         for folder in all_folders(cluster):
-            await _testify(cluster, folder)
+            await _testify(cluster, folder, connects())
         await asyncio.sleep(LOOK_S)
 
 
@@ -69,14 +71,14 @@ def testify_soon(cluster: Cluster, folder: Path) -> None:
 
     async def until_done() -> None:
         while folder.exists():
-            await _testify(cluster, folder)
+            await _testify(cluster, folder, connects_to(cluster))
             await asyncio.sleep(LOOK_S / 10)
 
     with suppress(TimeoutError):
         asyncio.run(asyncio.wait_for(until_done(), TRY_S))
 
 
-async def _testify(cluster: Cluster, folder: Path) -> None:
+async def _testify(cluster: Cluster, folder: Path, connects: Connects) -> None:
     """Does nothing while a process of the folder's worker lives."""
     with suppress(OSError):  # another companion has just removed it
         if folder.lstat().st_uid != os.geteuid():
@@ -89,7 +91,7 @@ async def _testify(cluster: Cluster, folder: Path) -> None:
             for file in folder.glob(f"*{LEASE}"):
                 # In TMPDIR, such a journal may be a copy in a machine's image, and its worker may be alive.
                 is_dead = evidence.complete or cluster.directory is not None
-                if not is_dead or await _end_lease(cluster, file, evidence):
+                if not is_dead or await _end_lease(connects, file, evidence):
                     file.unlink()
             remove_if_told(folder)
 
@@ -107,7 +109,7 @@ def _evidence_in(folder: Path) -> Evidence | None:
     return read_testimony(folder, INCARNATION)
 
 
-async def _end_lease(cluster: Cluster, file: Path, evidence: Evidence) -> bool:
+async def _end_lease(connects: Connects, file: Path, evidence: Evidence) -> bool:
     """Returns False if it must be tried again."""
     try:
         kept = msgspec.json.decode(file.read_bytes(), type=KeptLease)
@@ -116,7 +118,7 @@ async def _end_lease(cluster: Cluster, file: Path, evidence: Evidence) -> bool:
     # A statement says that all tasks which it does not name have never started. One about no lease says nothing.
     outcomes = tuple(r.Outcomes(each.fence, each.ids, each.fact) for each in evidence.facts)
     statement = r.Statement(kept.lease, outcomes) if evidence.complete else r.Statement(0, ())
-    for connect in connects_to(cluster) if kept.format == 1 else ():
+    for connect in connects if kept.format == 1 else ():
         with suppress(LinkBroken, NotWelcome, TimeoutError):
             await asyncio.wait_for(_say_goodbye(connect, kept, statement), ANSWER_S)
             lacks = f"; all that it had claimed are in doubt, because {evidence.why}" if evidence.why else ""

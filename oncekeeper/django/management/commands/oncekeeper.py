@@ -1,4 +1,5 @@
-"""Runs a command of ``oncekeeper`` for this project: `dev`, `cluster up`, `worker`, `status` and all others."""
+"""Runs a command of ``oncekeeper`` for this project: `dev`, `run`, `cluster up`, `worker`, `status` and all
+others."""
 
 from __future__ import annotations
 
@@ -15,8 +16,8 @@ from oncekeeper.django.conf import NOT_IN_PRODUCTION
 from oncekeeper.django.isolation import is_testing
 
 APP = "oncekeeper.django:app"
-WITH_APP = (["dev"], ["cluster", "up"], ["cluster", "init"])
-WITH_FOLDER = (*WITH_APP, ["node", "join"], ["worker"])
+WITH_APP = (["dev"], ["cluster", "up"], ["cluster", "init"], ["database", "move"])
+WITH_FOLDER = (*WITH_APP, ["node", "join"], ["worker"], ["run"])
 
 
 class Command(BaseCommand):
@@ -58,7 +59,7 @@ class Command(BaseCommand):
             self.check_migrations()  # as runserver does
             # Without --keep, the tasks that the node has taken from the outbox would be deleted with its cluster.
             return run([*words, "--keep", APP])
-        if words[0] == "worker":
+        if words[0] in ("worker", "run"):
             return run([*words, APP])
         is_named = (
             "--coordinate-only" in words or _value(words, "--app") is not None or not _begins(words, WITH_APP)

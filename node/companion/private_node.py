@@ -1,0 +1,94 @@
+"""The node of one lease, in a cluster that has nothing but PostgreSQL.
+
+Containers have no links to each other, so a worker cannot get tasks from the nodes of others. Its companion runs a
+node that has no application and serves just the lease's queues. The two talk in memory.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import tempfile
+from collections.abc import Collection
+from dataclasses import replace
+from pathlib import Path
+
+from oncekeeper.errors import OncekeeperError
+from oncekeeper.node.agent.failed_callbacks import end_at_once
+from oncekeeper.node.diskless.container import Container
+from oncekeeper.node.links import Link, LinkBroken
+from oncekeeper.node.views.task.served_queues import CELERYS_QUEUE
+
+POLL_S = 0.02
+
+
+class PrivateNode:
+    def __init__(self, url: str, queues: Collection[str], folder: Path) -> None:
+        self._url, self._queues, self._folder = url, ",".join((*queues, CELERYS_QUEUE)), folder
+        self._container: Container | None = None
+        self._is_stopped = False
+        self._serving: set[asyncio.Task[None]] = set()
+
+    async def run(self) -> None:
+        """Raises ConfigError or OncekeeperError."""
+        with tempfile.TemporaryDirectory(dir=self._folder, ignore_cleanup_errors=True) as name:
+            container = self._container = Container(
+                self._url, {"app": "", "queues": self._queues}, Path(name)
+            )
+            container.config = replace(container.config, coordinate_only=True)
+            if not self._is_stopped and await container.run(_leave_stopping_to_the_worker):
+                raise OncekeeperError("its node has stopped")
+
+    async def connect(self) -> Link:
+        """Waits until the node has joined."""
+        while not (self._container and (node := self._container.node) and node.session.session):
+            if self._is_stopped:
+                raise LinkBroken("its node has stopped")
+            await asyncio.sleep(POLL_S)
+        there, back = asyncio.Queue[bytes | None](), asyncio.Queue[bytes | None]()
+        serving = node.runners.gateway.serve_worker(_MemoryLink(back, there), frozenset(), lambda: True)
+        self._serving.add(task := asyncio.create_task(serving))
+        task.add_done_callback(self._serving.discard)
+        return _MemoryLink(there, back)
+
+    async def hand_on(self) -> None:
+        """Gives the node's partitions to the others. It still settles its tasks, and answers questions."""
+        if self._container and (node := self._container.node):
+            await node.session.hand_on()
+
+    def stop(self) -> None:
+        self._is_stopped = True
+        if self._container is not None:
+            self._container.stop()
+
+
+def _leave_stopping_to_the_worker() -> None:
+    """A platform may send these signals to all processes. The worker needs its node until its last task has
+    ended."""
+    loop = asyncio.get_running_loop()
+    loop.set_exception_handler(end_at_once)
+    for number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(number, lambda: None)
+
+
+class _MemoryLink:
+    """One end of a Link. None in a queue ends it."""
+
+    def __init__(self, out: asyncio.Queue[bytes | None], incoming: asyncio.Queue[bytes | None]) -> None:
+        self._out, self._incoming = out, incoming
+
+    async def send(self, packet: bytes) -> None:
+        self._out.put_nowait(bytes(packet))
+
+    async def receive(self) -> bytes:
+        if (packet := await self._incoming.get()) is None:
+            self.abort()
+            raise LinkBroken("its node has closed the connection")
+        return packet
+
+    async def close(self) -> None:
+        self.abort()
+
+    def abort(self) -> None:
+        self._out.put_nowait(None)
+        self._incoming.put_nowait(None)
