@@ -6,7 +6,7 @@ import os
 import signal
 import sys
 from importlib.util import find_spec
-from typing import Annotated
+from typing import Annotated, NoReturn
 
 from typer import Argument, Option
 
@@ -52,7 +52,7 @@ def run(
     ] = "",
     app_dir: AppDirOption = None,
     json: Annotated[bool, Option("--json", help="Log lines of JSON, as a node does.")] = False,
-) -> int:
+) -> NoReturn:
     """Run tasks with nothing but PostgreSQL, in any number of containers.
 
     ONCEKEEPER_CLUSTER is the URL of the database. A container needs no disk, no name and no link to the others.

@@ -6,7 +6,6 @@ import os
 import sys
 from typing import Annotated
 
-from oncekeeper.log.postgresql.provider_urls import is_database
 from typer import Argument, Option
 
 from oncekeeper.cli.options import AppDirOption, seconds, size
@@ -14,6 +13,7 @@ from oncekeeper.cli.output import BadUsage
 from oncekeeper.cli.without_disks import NeedsNodes
 from oncekeeper.connection.cluster_names import cluster_in_environment
 from oncekeeper.errors import NoCluster
+from oncekeeper.log.postgresql.provider_urls import is_database
 from oncekeeper.text.lists import items_in
 
 
@@ -58,7 +58,7 @@ def worker(
         from oncekeeper.cli.run import run
 
         sizes = threads, cpu_workers, isolated_workers, async_tasks, memory_bytes
-        return run(target, queues, *sizes, drain, program=program, app_dir=app_dir, json=json)
+        run(target, queues, *sizes, drain, program=program, app_dir=app_dir, json=json)
 
     from importlib.metadata import version
 

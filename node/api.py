@@ -119,6 +119,15 @@ class PartitionStatus(msgspec.Struct, frozen=True):
     in_hand_untimed: int = 0  # those of them whose rows have no due time
 
 
+class ReachedWorker(msgspec.Struct, frozen=True):
+    """What a node knows of a remote worker beside its lease."""
+
+    gateway: str
+    slots: int
+    is_draining: bool
+    async_slots: int = 0  # those of ``slots`` that only coroutines can use
+
+
 class LocalStatus(msgspec.Struct, frozen=True, kw_only=True):
     """One node at one moment, as it knows itself without asking the others."""
 
@@ -151,15 +160,7 @@ class LocalStatus(msgspec.Struct, frozen=True, kw_only=True):
     stalls: tuple[Stall, ...] = ()  # tasks that will not move without a person, as of its last look
     outbox: int | None = 0  # rows in the outbox at least; None: not known. A busy node does not look.
     last_index: int = 0  # of its Raft journal; at most 1 if the node has never had a ledger
-
-
-class ReachedWorker(msgspec.Struct, frozen=True):
-    """What a node knows of a remote worker beside its lease."""
-
-    gateway: str
-    slots: int
-    is_draining: bool
-    async_slots: int = 0  # those of ``slots`` that only coroutines can use
+    private_workers: dict[int, ReachedWorker] = {}  # by lease: the remote workers that no other node reaches
 
 
 class FlowStatus(msgspec.Struct, frozen=True):

@@ -221,6 +221,7 @@ class LocalNodeApi:
             schedule_keys=tuple(sorted(schedule_keys(node.ledger))),
             clock_ms=node.clock.wall_ms(),
             stalls=self.watch.stalls,
+            private_workers=node.runners.private_workers(),
             lacks=node.fitness.lacks or ("log" if node.guard.lacks_log else ""),
         )
 

@@ -352,8 +352,9 @@ class Parts:
     """Records what this node proposes and what the ledger answers, for the checkers of chaos/."""
     ask_peer: Callable[..., Awaitable[Any]]
     close_peers: Callable[[], Awaitable[None]]
-    connect_peer: Callable[[str], Awaitable[Link]]
-    """Connects to the gateway of another node (node/remote/routes.py). Raises LinkBroken."""
+    connect_peer: Callable[[str], Awaitable[Link]] | None
+    """Connects to the gateway of another node (node/remote/routes.py). Raises LinkBroken. None if nodes have no
+    links: then a remote worker gets tasks only from the node to which it is connected."""
     counts: NodeCounts = field(default_factory=NodeCounts)
     shipping: ShippingPart | None = None
     finished: Callable[[Ids], Awaitable[list[Finished]]] | None = None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from typing import Any, NoReturn
+from typing import Any
 
 from oncekeeper.connection.discovery import http_token, variables_for_workers
 from oncekeeper.log.plugins import ring_of
@@ -19,7 +19,6 @@ from oncekeeper.node.diskless.node import DisklessNode, StoredNote
 from oncekeeper.node.diskless.peers import ContainerPeers
 from oncekeeper.node.effects.log_access import RemoteLog
 from oncekeeper.node.http.server import HttpServer
-from oncekeeper.node.links import LinkBroken
 from oncekeeper.node.local_api import LocalNodeApi
 from oncekeeper.node.node import Node
 from oncekeeper.node.ports import Parts
@@ -61,16 +60,12 @@ def container_parts(config: NodeConfig, listener: LogListener, umask: int) -> Pa
         make_replica=make_replica,
         ask_peer=peers.ask,
         close_peers=peers.close,
-        connect_peer=_no_link,
+        connect_peer=None,
     )
 
 
 def _number_in(text: str) -> int:
     return int(text) if text.isdecimal() and len(text) < 20 else 0
-
-
-async def _no_link(node: str) -> NoReturn:
-    raise LinkBroken("containers have no links to each other")
 
 
 async def run_container(

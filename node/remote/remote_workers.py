@@ -62,7 +62,7 @@ class RemoteWorkers:
         gateway: Gateway,
         catalog: Catalog,
         peers: Collection[str],
-        connect: Callable[[str], Awaitable[Link]],
+        connect: Callable[[str], Awaitable[Link]] | None,
         feed: Callable[..., None],
         take_load: Callable[[], m.NodeLoad],
         on_line: Callable[[PrintedLine], None],
@@ -75,6 +75,7 @@ class RemoteWorkers:
         self._take_load = take_load
         self._on_line = on_line
         self._stats = stats
+        self.reaches_all = connect is not None
         self.routes = Routes(
             config.node_id, peers, gateway, connect, clock_ms, self._changed, self._heard, lambda: self._load
         )
@@ -194,11 +195,15 @@ class RemoteWorkers:
             )
 
     def able(self, handler: str, queue: str) -> list[m.RemoteWorker]:
-        """Returns the workers that may get such tasks now: those with the newest code, if there are any."""
+        """Returns the workers that may get such tasks now: those with the newest code, if there are any.
+
+        A node without links may own a task in doubt of any queue, and can ask only its own worker for the check."""
         able = [
             worker
             for worker in self.workers.values()
-            if worker.rooms and handler in worker.takes and (not worker.queues or queue in worker.queues)
+            if worker.rooms
+            and handler in worker.takes
+            and (not worker.queues or queue in worker.queues or not self.reaches_all)
         ]
         newest = self._catalog.handlers.get(handler)
         return [worker for worker in able if newest and worker.takes[handler] == newest.takes] or able

@@ -41,7 +41,7 @@ class Routes:
     _node: str
     _peers: Collection[str]
     _gateway: Gateway
-    _connect: Callable[[str], Awaitable[Link]]
+    _connect: Callable[[str], Awaitable[Link]] | None
     _clock_ms: Callable[[], int]
     _on_changed: Callable[[int, bool], None]
     _on_message: Callable[[int, msgspec.Raw], None]
@@ -69,18 +69,18 @@ class Routes:
         self._gateway.listen(self._node, lambda message: self._take(self._node, message))
         async with asyncio.TaskGroup() as group:
             tasks: dict[str, asyncio.Task[None]] = {}
-            while True:
+            while self._connect is not None:
                 for peer in sorted(tasks.keys() - set(self._peers)):
                     tasks.pop(peer).cancel()
                 for peer in sorted(set(self._peers) - tasks.keys()):
-                    tasks[peer] = group.create_task(self._stay_connected(peer))
+                    tasks[peer] = group.create_task(self._stay_connected(peer, self._connect))
                 await asyncio.sleep(MEMBERS_POLL_S)
 
-    async def _stay_connected(self, peer: str) -> None:
+    async def _stay_connected(self, peer: str, connect: Callable[[str], Awaitable[Link]]) -> None:
         while True:
             try:
                 async with asyncio.timeout(CONNECT_S):
-                    link = await self._connect(peer)
+                    link = await connect(peer)
                 await self._serve(peer, link)
             except (LinkBroken, TimeoutError) as error:
                 _log.debug("the remote workers of node %s cannot be reached: %s", peer, error)

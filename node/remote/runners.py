@@ -197,6 +197,14 @@ class Runners:
     # --- what people see ----------------------------------------------------------------------------------------
 
     def reached(self) -> dict[int, ReachedWorker]:
+        """Without links, a live lease shows that some other node reaches its worker."""
+        elsewhere = () if self.remote.reaches_all else self._ledger.leases
+        return dict.fromkeys(elsewhere, ReachedWorker("", 0, False)) | self._reached_here()
+
+    def private_workers(self) -> dict[int, ReachedWorker]:
+        return {} if self.remote.reaches_all else self._reached_here()
+
+    def _reached_here(self) -> dict[int, ReachedWorker]:
         found = {}
         for number, worker in self.remote.workers.items():
             if (route := self.remote.routes.known.get(number)) is not None:
@@ -206,12 +214,18 @@ class Runners:
                 )
         return found
 
+    def _has_lease(self, handler: str, queue: str) -> bool:
+        return any(
+            queue in lease.queues and handler in (self._catalog.takes(lease.code) or ())
+            for lease in self._ledger.leases.values()
+        )
+
     def lacks_worker(self, queue: str, handler: str) -> str:
         """Returns why no worker can get such a task, or its check, now; "" if one can, or if that is not the job
         of remote workers."""
         if not (self._config.takes_tasks and self._has_remote) or handler in self._pools.handlers:
             return ""
-        if self.remote.able(handler, queue):
+        if self.remote.able(handler, queue) if self.remote.reaches_all else self._has_lease(handler, queue):
             return ""
         if not self._ledger.codes:
             return "No remote worker has ever connected"

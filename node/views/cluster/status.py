@@ -208,7 +208,7 @@ async def cluster_status(node: NodeApi) -> StatusAnswer:
         stuck=by_cause(stall for report in reports for stall in report.stalls),
         paused=whole.paused, dependent=whole.dependent, estimated=is_estimated, faults=faults_of(silent),
         merged=counts.merged + counts.spared,
-        remote_workers=summary_of(worker_rows(node)) if has_remote_workers(node) else None,
+        remote_workers=summary_of(worker_rows(node, reports)) if has_remote_workers(node) else None,
         absent=absent_holders(node.ledger),
         held_schedules=[
             HeldSchedule(name, id_text(each.task), each.in_a_row, node.ledger.now_ms - each.held_since_ms)

@@ -1,16 +1,16 @@
 """Lists the remote workers. The ledger has their leases and claims, and every node reaches every worker, so no
-other node is asked. A worker leaves the list when its lease is closed."""
+other node is asked, except among containers without links. A worker leaves the list when its lease is closed."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta
 
-from oncekeeper.node.api import NodeApi, fresh
+from oncekeeper.node.api import LocalStatus, NodeApi, ask_all, fresh
 
 WorkerState = Literal["working", "draining", "out of reach"]
 
@@ -57,8 +57,10 @@ def has_remote_workers(node: NodeApi) -> bool:
     return bool(node.ledger.codes) or node.identity.coordinate_only
 
 
-def worker_rows(node: NodeApi) -> list[WorkerRow]:
-    ledger, reached, rows = node.ledger, node.reached_workers(), []
+def worker_rows(node: NodeApi, reports: Iterable[LocalStatus] = ()) -> list[WorkerRow]:
+    ledger, reached, rows = node.ledger, dict(node.reached_workers()), []
+    for report in reports:
+        reached |= report.private_workers
     for lease in sorted(ledger.all_leases(), key=lambda each: -each.session):
         way = reached.get(number := lease.session)
         state: WorkerState = "out of reach" if way is None else "draining" if way.is_draining else "working"
@@ -87,5 +89,8 @@ def summary_of(rows: Sequence[WorkerRow]) -> WorkersSummary:
 
 async def list_workers(node: NodeApi) -> WorkersAnswer:
     is_fresh = await fresh(node)
-    rows = worker_rows(node)
+    reports: dict[str, LocalStatus] = {}
+    if not all(each.gateway for each in node.reached_workers().values()):
+        reports, _ = await ask_all(node, "/v1/status?local=1", LocalStatus)
+    rows = worker_rows(node, reports.values())
     return WorkersAnswer(rows, summary_of(rows), stale=not is_fresh)
