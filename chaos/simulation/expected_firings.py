@@ -84,8 +84,7 @@ class ExpectedFirings:
         self.owed: dict[Firing, c.Timetable] = {}
         """Firings that were decided, but whose tasks are not in the log yet."""
         self._asked: dict[Firing, list[tuple[int, int]]] = {}
-        """For each proposal of a firing: the leader's wall clock, and the schedule's ``begin_ms``, at that
-        moment."""
+        """For each proposal of a firing: the leader's wall clock, and the schedule's ``begin_ms``."""
         self._by: set[str] = set()
         self._texts: dict[str, Firing] = {}
         self._tasks: dict[Firing, c.Timetable] = {}
@@ -104,6 +103,8 @@ class ExpectedFirings:
     # --- what a leader is about to do ---------------------------------------------------------------------------
 
     def proposing(self, node: str, commands: Iterable[c.Command], wall_ms: int) -> None:
+        """``wall_ms``: when the leader looked for due schedules. Any time may pass before it proposes, as it may
+        before the ledger decides. A time that comes meanwhile is judged with the next firing."""
         for command in commands:
             if isinstance(command, c.Fire):
                 known = self.known.get(command.name)

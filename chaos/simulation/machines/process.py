@@ -308,10 +308,16 @@ class WatchedReplica(Replica):
 
 def watch_schedules(process: Process, driver: ScheduleFirer) -> None:
     """Tells the judge, and waiting faults, what the schedule driver decides and does."""
-    world, propose, append = process.world, driver._propose, driver._append
+    world, due, propose, append = process.world, driver._due, driver._propose, driver._append
+    looked_ms = 0
+
+    async def looking() -> list[c.Fire]:
+        nonlocal looked_ms
+        looked_ms = process.machine.clock.wall_ms()
+        return await due()
 
     async def proposing(commands: tuple[c.Command, ...]) -> tuple[c.Answer, ...]:
-        world.judge.timetables.proposing(process.name, commands, process.machine.clock.wall_ms())
+        world.judge.timetables.proposing(process.name, commands, looked_ms)
         world.happened(f"schedule: {type(commands[0]).__name__}", process)
         return await propose(commands)
 
@@ -320,6 +326,7 @@ def watch_schedules(process: Process, driver: ScheduleFirer) -> None:
         return await append(batches)
 
     driver._propose, driver._append = proposing, appending
+    driver._due = looking  # type: ignore[method-assign]
 
 
 def watched_callbacks(
