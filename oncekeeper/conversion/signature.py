@@ -15,7 +15,7 @@ import sys
 import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from inspect import Parameter
-from itertools import chain
+from itertools import chain, repeat
 from typing import Any
 
 import msgspec
@@ -198,13 +198,21 @@ class Signature:
 
         ``at`` is the number of the first item; errors name the number of the wrong one.
         """
-        named = [
-            item if type(item) is dict else self._item(item, number) for number, item in enumerate(items, at)
-        ]
+        named = self._named(list(items), at)
         bodies = self._quickly(named)
         if bodies is not None and max(map(len, bodies), default=0) <= BODY_BYTES_MAX:
             return bodies
         return [self.encode(values, f"task {number}") for number, values in enumerate(named, at)]
+
+    def _named(self, items: list[Any], at: int) -> list[dict[str, Any]]:
+        names = self._caller.positional
+        are_alike = set(map(type, items)) == {tuple} and len(set(map(len, items))) == 1
+        if are_alike and self._caller.wrappers is None and len(items[0]) <= len(names):
+            self._item(items[0], at)  # if one fits the parameters, all do
+            return [*map(dict, map(zip, repeat(names), items))]
+        return [
+            item if type(item) is dict else self._item(item, number) for number, item in enumerate(items, at)
+        ]
 
     def _quickly(self, named: list[dict[str, Any]]) -> list[bytes] | None:
         """Returns the bodies if all arguments arrive as they are. None: each task must be checked separately."""

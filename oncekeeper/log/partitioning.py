@@ -124,7 +124,8 @@ def _by_key(batch: TaskBatch, partitions: int) -> Iterator[tuple[int, TaskBatch]
 def _by_value(batch: TaskBatch, partitions: int) -> Iterator[tuple[int, TaskBatch]]:
     if (rule := parse_rule(batch.per)) is None:
         raise ValueError(f"per={batch.per!r} of {batch.handler} is no valid rule")
-    chosen = [partition_of_value(key, partitions) for key in value_keys(rule, batch.handler, batch.bodies)]
+    keys = value_keys(rule, batch.handler, batch.bodies)
+    chosen = [*map({key: partition_of_value(key, partitions) for key in set(keys)}.__getitem__, keys)]
     if batch.ids.keys and len(chosen) > 1:
         yield from _picked(batch, chosen, PER_TASKS_MAX)
         return

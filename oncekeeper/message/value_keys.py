@@ -11,10 +11,11 @@ are compared as in Python (value_forms.py).
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
 from hashlib import blake2b
+from itertools import chain
 from typing import Any, cast
 
 import msgspec
@@ -36,16 +37,16 @@ _decode_object = msgspec.json.Decoder(dict[str, Any]).decode
 def values_of(rule: ValueRule, body: bytes) -> tuple[object, ...]:
     """Returns what the body has for each name in ``rule.per``."""
     try:
-        read = _reader(rule.per, rule.defaults)
-        return tuple(map(_untagged, read(calls.by_name(rule.call, body)))) if rule.call else read(body)
+        (values,) = _reader(rule.per, rule.defaults)([calls.by_name(rule.call, body) if rule.call else body])
+        return tuple(map(_untagged, values)) if rule.call else values
     except UNDECODABLE:  # a number that is too large for a float, for example
         return (body.decode(errors="replace"),)
 
 
 def _values_of_all(rule: ValueRule, bodies: Sequence[bytes]) -> list[tuple[object, ...]]:
-    if len(bodies) > 1 and not rule.call:
+    if not rule.call:
         with suppress(*UNDECODABLE):
-            return [*map(_reader(rule.per, rule.defaults), bodies)]
+            return [*_reader(rule.per, rule.defaults)(bodies)]
     return [values_of(rule, body) for body in bodies]
 
 
@@ -53,21 +54,23 @@ def value_keys(rule: ValueRule, handler: str, bodies: Sequence[bytes]) -> list[b
     """Returns 16 bytes for each task. They are equal for tasks that have the same value, and the same handler or
     order. The first byte depends only on the handler or order."""
     first, begun = _group(f"order {rule.ordered}" if rule.ordered else f"handler {handler}")
-    keys = []
-    known: dict[object, bytes] = {}  # only of single numbers and texts, because True equals 1 in a dict
-    for body, values in zip(bodies, _values_of_all(rule, bodies), strict=True):
-        if rule.call and rule.merges and (own := calls.own_id(body)):
-            values = (*values, own.hex())
-        is_simple = len(values) == 1 and type(values[0]) in (int, str)
-        if not is_simple or (key := known.get(values)) is None:
-            digest = begun.copy()
-            for text in map(_text, values):
-                digest.update(b"%d:%b" % (len(text), text))
-            key = first + digest.digest()
-            if is_simple:
-                known[values] = key
-        keys.append(key)
-    return keys
+
+    def key_of(values: tuple[object, ...]) -> bytes:
+        digest = begun.copy()
+        for text in map(_text, values):
+            digest.update(b"%d:%b" % (len(text), text))
+        return first + digest.digest()
+
+    found = _values_of_all(rule, bodies)
+    if rule.call and rule.merges:
+        owns = map(calls.own_id, bodies)
+        found = [(*values, own.hex()) if own else values for values, own in zip(found, owns, strict=True)]
+    # Only numbers and texts can be compared here, because True equals 1.
+    if len(found) < 2 or not {int, str}.issuperset(map(type, chain.from_iterable(found))):
+        return [*map(key_of, found)]
+    if found[0] == found[-1] and found.count(found[0]) == len(found):
+        return [key_of(found[0])] * len(found)
+    return [*map({values: key_of(values) for values in set(found)}.__getitem__, found)]
 
 
 def partition_of_value(key: bytes, partitions: int) -> int:
@@ -116,12 +119,14 @@ def _untagged(value: object) -> object:
 
 
 @lru_cache(maxsize=4096)
-def _reader(per: str, defaults_text: str) -> Callable[[bytes], tuple[object, ...]]:
-    """Returns a function that decodes only the named fields of a body."""
+def _reader(per: str, defaults_text: str) -> Callable[[Sequence[bytes]], Iterable[tuple[object, ...]]]:
+    """Returns a function that decodes only the named fields of each body."""
     defaults = _decode_object(defaults_text or "{}")
     if per == ALL_ARGUMENTS:
         forms = defaults.pop(FORMS, "")
-        return lambda body: (_without_defaults(cast(Any, usual(_decode_object(body), forms)), defaults),)
+        return lambda bodies: [
+            (_without_defaults(cast(Any, usual(_decode_object(body), forms)), defaults),) for body in bodies
+        ]
     names = per.split(",")
     paths = [name.split(".") for name in names]
     tops = {top: f"f{at}" for at, top in enumerate(dict.fromkeys(path[0] for path in paths))}
@@ -131,7 +136,7 @@ def _reader(per: str, defaults_text: str) -> Callable[[bytes], tuple[object, ...
     named = msgspec.defstruct("Named", fields, rename={field: top for top, field in tops.items()}, gc=False)
     decode = msgspec.json.Decoder(named).decode
     if len(tops) == len(paths) and "." not in per:
-        return lambda body: msgspec.structs.astuple(decode(body))
+        return lambda bodies: map(msgspec.structs.astuple, map(decode, bodies))
     ways = [
         (tops[top], [step.split("|") for step in steps], defaults.get(name))
         for name, (top, *steps) in zip(names, paths, strict=True)
@@ -141,7 +146,7 @@ def _reader(per: str, defaults_text: str) -> Callable[[bytes], tuple[object, ...
         found = decode(body)
         return tuple([_inside(getattr(found, field), steps, default) for field, steps, default in ways])
 
-    return read
+    return partial(map, read)
 
 
 def _without_defaults(arguments: dict[str, object], digests: dict[str, object]) -> dict[str, object]:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
-from itertools import groupby
 from typing import TypeVar
 
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of
@@ -30,10 +30,12 @@ class ValueOrder:
     def __init__(self, per: str, handler: str, bodies: Sequence[bytes]) -> None:
         if (rule := parse_rule(per)) is None:
             raise InvalidTask("per", f"must be the rule of a handler, not {per!r}")
-        keys = list(map(sort_key, value_keys(rule, handler, bodies)))
+        by_value: defaultdict[bytes, list[int]] = defaultdict(list)
+        for at, key in enumerate(value_keys(rule, handler, bodies)):
+            by_value[key].append(at)
         self._positions: list[int] = []
-        by_value = sorted(range(len(keys)), key=keys.__getitem__)
-        values, done = [[*same] for _, same in groupby(by_value, keys.__getitem__)], 0
+        self._is_sorted = len(by_value) == 1
+        values, done = [by_value[key] for key in sorted(by_value, key=sort_key)], 0
         while len(values) >= ROUND_VALUES_MIN:
             self._positions += [each[done] for each in values]
             done += 1
@@ -46,6 +48,8 @@ class ValueOrder:
 
     def as_given(self, ids: Ids) -> Ids:
         """Returns the ids of the sorted tasks in the caller's order."""
+        if self._is_sorted:
+            return ids
         given: list[TaskId] = [0] * len(self._positions)
         for at, task_id in zip(self._positions, ids, strict=True):
             given[at] = task_id
