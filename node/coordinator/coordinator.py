@@ -198,7 +198,7 @@ class Coordinator:
         times += self._claimer.looks_ms()
         if state.session:
             times.append(state.suspects.next_look_ms())
-        times.append(state.delays.next_look_ms(state.now_ms, state.wall_ms))
+        times += state.delays.next_look_ms(state.now_ms, state.wall_ms), state.delays.next_write_ms()
         times.append(state.dependents.next_look_ms())
         times.append(state.permit_watch.next_look_ms())
         if state.lines.is_used:

@@ -8,11 +8,13 @@ from collections.abc import Callable
 
 from attrs import define, field
 
+from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.partitioning import PER_TASKS_MAX, ROW_BYTES_MAX
 from oncekeeper.log.port import READ_ITEMS_MAX, Fetched, Item, bytes_of
 from oncekeeper.message.envelope import BATCH_TASKS_MAX
+from oncekeeper.message.value_keys import values_of
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.settings import ValueSettings
 from oncekeeper.node.effects.bulk_turns import BulkTurns
@@ -27,21 +29,35 @@ READ_BYTES_MAX = 8 << 20
 PER_READ_MAX = ValueSettings().read_max
 REST_MS = 1
 SMALL_READ_TASKS = 64
+RUN_TASKS = 16
+"""So many neighbours with one value cost about as much as one task that needs a line of its own."""
 
 
 def _has_rule(item: Item) -> bool:
     return type(item) is Fetched and bool(item.batch.per)
 
 
-def _for_one_turn(items: list[Item]) -> list[Item]:
-    """Leaves the rest for the next read once enough tasks have a rule for their value.
+def _steps(item: Item) -> int:
+    """Estimates the work for the lines of values, in tasks that enter a line one by one. A submit sorts its tasks
+    by value, so a row that ends with its first value usually has no other."""
+    if type(item) is not Fetched or not item.batch.per:
+        return 0
+    batch, count = item.batch, item.end - item.base
+    if count < RUN_TASKS or batch.due_ms or batch.after or (rule := parse_rule(batch.per)) is None:
+        return count
+    is_run = not rule.merges and values_of(rule, batch.bodies[0]) == values_of(rule, batch.bodies[-1])
+    return count // RUN_TASKS if is_run else count
 
-    Each of them may need a line. The coordinator asks for fewer only after it has met such tasks."""
-    with_rule = 0
+
+def _for_one_turn(items: list[Item]) -> tuple[list[Item], int]:
+    """Returns the first items and their steps. Leaves the rest for the next read once the steps are enough.
+
+    The coordinator asks for fewer tasks only after it has met such ones."""
+    steps = 0
     for count, item in enumerate(items, 1):
-        if _has_rule(item) and (with_rule := with_rule + item.end - item.base) >= PER_READ_MAX:
-            return items[:count]
-    return items
+        if (steps := steps + _steps(item)) >= PER_READ_MAX:
+            return items[:count], steps
+    return items, steps
 
 
 def _is_load(item: Item) -> bool:
@@ -108,12 +124,12 @@ class LogReader:
         self._guard.has_read(
             max((each.batch.submitted_ms for each in items if type(each) is Fetched), default=0)
         )
-        count = len(items)
-        if count > 1 and items[-1].end - effect.offset > PER_READ_MAX:
-            items = _for_one_turn(items)
+        count, steps = len(items), 0
+        if items and items[-1].end - effect.offset >= PER_TASKS_MAX:
+            items, steps = _for_one_turn(items)
         next_offset = items[-1].end if items else effect.offset
         tasks, size = next_offset - effect.offset, sum(map(bytes_of, items))
-        is_large = size >= ROW_BYTES_MAX or (tasks >= PER_TASKS_MAX and any(map(_has_rule, items)))
+        is_large = size >= ROW_BYTES_MAX or steps >= PER_TASKS_MAX
         if is_large and not self._rests:
             self._rests = True
             asyncio.get_running_loop().call_later(REST_MS / 1000, self._has_rested)

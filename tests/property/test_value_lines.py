@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from collections import deque
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import msgspec
 import pytest
@@ -16,7 +17,8 @@ from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.settings import ValueSettings
-from oncekeeper.node.coordinator.waiting.delays import answer_of_store
+from oncekeeper.node.coordinator.waiting.delays import TAILS_MS, answer_of_store
+from oncekeeper.node.coordinator.waiting.value_line import ValueLine
 from oncekeeper.raft.ledger.commands import (
     Admit,
     AllocateIds,
@@ -204,6 +206,26 @@ def test_a_flood_stays_in_the_store_and_hides_no_other_value(monkeypatch):
     world.work(110)
     assert list(world.nodes["n1"].coordinator.in_hand()) == []
     assert world.log.committed() == world.log.ends()
+
+
+def test_the_tail_of_a_flood_enters_its_line_by_rows_and_shares_writes(monkeypatch):
+    never_fails(monkeypatch)
+    world = ValueWorld(1, {"app.book": ORDERED}, nodes=1, values=ValueSettings(line_tasks=4))
+    node, ids = world.nodes["n1"], world.put("app.book", [7] * 10)
+    node.answer_all()
+    with (
+        patch.object(ValueLine, "put", autospec=True, side_effect=ValueLine.put) as put,
+        patch.object(world.log.delays, "defer", wraps=world.log.delays.defer) as defer,
+    ):
+        for _ in range(3):
+            ids += world.put("app.book", [7] * 70)
+            node.answer_all()
+        world.pass_time(TAILS_MS)
+        node.answer_all()
+    assert (put.call_count, [len(call.args[0]) for call in defer.call_args_list]) == (0, [3])
+    ids += world.put("app.book", [7] * 70) + world.put("app.book", [7])
+    world.check_end()
+    assert world.starts_of(7) == ids
 
 
 def test_many_values_wait_in_the_store_and_not_in_the_ledger(monkeypatch):

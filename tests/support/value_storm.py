@@ -560,6 +560,7 @@ class Storm(World):
         with (
             patch.object(delays, "RETRY_HAND_ON_MS", self.far_retry_ms),
             patch.object(delays, "HAND_ON_MS", self.in_memory_ms),
+            patch.object(delays, "TAIL_TASKS", 3),
             patch.object(dependents, "HERE_MS", self.in_memory_ms),
             patch.object(TaskSlice, "checks_moves", True),
         ):

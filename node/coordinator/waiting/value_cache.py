@@ -22,7 +22,7 @@ from oncekeeper.node.coordinator.base.messages import LedgerReads
 from oncekeeper.node.coordinator.base.settings import ValueSettings
 from oncekeeper.node.coordinator.base.slices import stream_name
 from oncekeeper.node.coordinator.base.store_requests import ALL
-from oncekeeper.node.coordinator.waiting.value_line import InLine, ValueLine
+from oncekeeper.node.coordinator.waiting.value_line import InLine, ValueLine, slices_of
 from oncekeeper.node.coordinator.waiting.value_lines import OwnedLines, Turns, ValueLines
 from oncekeeper.node.coordinator.waiting.value_shelf import ValueShelf
 
@@ -106,7 +106,7 @@ class ValueCache:
 
     def _cut(self, line: ValueLine, kept: int) -> None:
         if line.count > kept and self._lines.may_store:
-            self._lines.store(line, self._lines.take(line, [*islice(line.present(), kept, None)]))
+            self._lines.store(line, slices_of(self._lines.take(line, [*islice(line.present(), kept, None)])))
 
     def evict(self, line: ValueLine, needs_sweep: bool) -> None:
         if self._lines.may_store:

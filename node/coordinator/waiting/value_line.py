@@ -9,7 +9,7 @@ task, the later ones wait for it. They cannot overtake it (docs/internals/order.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from itertools import islice
+from itertools import filterfalse, islice
 from operator import itemgetter
 from typing import Final
 
@@ -104,6 +104,13 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
         self.count += entry is not None
         return None
 
+    def extends_stored_tail(self, piece: TaskSlice) -> bool:
+        """Lists the tasks as absent if they are the last of the line, and come behind tasks in the store."""
+        if is_behind := UNKNOWN < self.known_to < self.end <= piece.offset:
+            self.tasks.update(dict.fromkeys(piece.offsets))
+            self.end = piece.end
+        return is_behind
+
     def next_tasks(self, head: InLine, count: int) -> list[tuple[int, InLine]]:
         """Returns up to ``count`` tasks from the head on, as long as one proposal can ask for them."""
         found = []
@@ -122,7 +129,7 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
 
     def release(self, offsets: Iterable[int]) -> None:
         """The store may have these tasks. Unless they are present, nothing behind them goes on before a load."""
-        gone = [offset for offset in offsets if self.tasks.get(offset) is None]
+        gone = [*filterfalse(self.tasks.get, offsets)]
         for offset in gone:
             self.tasks.pop(offset, None)
         first = min(gone, default=ALL)

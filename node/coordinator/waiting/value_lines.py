@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from copy import copy
 from itertools import chain
 from operator import attrgetter
 
@@ -73,7 +74,7 @@ class ValueLines:
 
     is_used = False  # whether this node has met a task with a rule
     tasks = 0  # that are present in the lines
-    entered = 0  # ever
+    entered = 0  # one by one, ever
     now_ms = wall_ms = 0
     owned: dict[int, OwnedLines] = field(factory=dict, init=False)
     ready: dict[Turns, deque[ValueLine]] = field(factory=dict, init=False)
@@ -110,13 +111,18 @@ class ValueLines:
         """Puts the tasks into their lines. Returns those that have a permit already."""
         if not self._partitions.is_ours(piece):
             return []
-        self.entered += piece.count
         piece.enter(SliceState.IN_LINE)
-        owned, permits = self.owned[piece.partition], map(self._ledger.values.permits.get, piece.ids)
+        owned, permits = self.owned[piece.partition], [*map(self._ledger.values.permits.get, piece.ids)]
         # A task with an order whose wait in the store is over joins its line there, and is loaded in its turn.
         has_waited = piece.row is not None and piece.row.reason is not WaitsFor.VALUE
         joins_in_store = has_waited and rule.keeps_order and self.may_store
         keys = value_keys(rule, piece.batch.handler, piece.bodies)
+        if 1 < piece.count == keys.count(keys[0]) and not (piece.row or rule.merges or any(permits)):
+            line = self.open(owned, when_admitted(keys[0]))
+            if self.may_store and line.extends_stored_tail(piece):  # a flood needs no step for each task
+                self.store(line, [copy(piece)])  # ``list_absent`` must see that the piece has entered
+                return []
+        self.entered += piece.count
         holders, last_key, for_store = [], b"", dict[ValueLine, list[tuple[int, InLine]]]()
         for offset, key, permit in zip(piece.offsets, keys, permits, strict=True):
             if permit is not None:
@@ -131,7 +137,7 @@ class ValueLines:
             else:
                 for_store.setdefault(line, []).append((offset, spare))
         for line, tasks in for_store.items():
-            self.store(line, tasks)
+            self.store(line, slices_of(tasks))
         return holders
 
     def list_absent(self, pieces: Iterable[TaskSlice]) -> None:
@@ -177,8 +183,8 @@ class ValueLines:
     def may_store(self) -> bool:
         return self._ledger.version >= VALUES_SINCE
 
-    def store(self, line: ValueLine, tasks: Iterable[tuple[int, InLine]]) -> None:
-        for piece in slices_of(tasks):
+    def store(self, line: ValueLine, pieces: Iterable[TaskSlice]) -> None:
+        for piece in pieces:
             may_have_run = is_keyed(piece) and self._partitions.may_have_run(piece)
             if not self._store.until_admitted(piece, line.number + may_have_run):
                 self.release(line, piece.offsets)

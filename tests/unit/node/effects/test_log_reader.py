@@ -34,12 +34,21 @@ async def test_a_flood_of_one_value_does_not_make_the_others_wait(
     pacer.count.assert_called_once_with(load)
 
 
-@pytest.mark.parametrize(("per", "wanted"), [("", (2_048, True)), ("account concurrency=2", (512, False))])
-async def test_a_read_ends_early_only_if_its_tasks_may_need_lines(per: str, wanted: tuple[int, bool]) -> None:
+@pytest.mark.parametrize(
+    ("per", "accounts", "wanted"),
+    [
+        ("", 2_048, (2_048, True)),
+        ("account concurrency=2", 2_048, (512, False)),
+        ("account concurrency=2", 1, (2_048, True)),
+        ("account unique=waiting", 1, (512, False)),
+    ],
+)
+async def test_a_read_ends_early_only_if_its_tasks_enter_lines_one_by_one(
+    per: str, accounts: int, wanted: tuple[int, bool]
+) -> None:
     log, fed = MemoryLog(1), asyncio.Queue()
-    log.append(
-        [TaskBatch(handler="pay", ids=Ids(((1, 2_048),)), bodies=(b'{"account":7}',) * 2_048, per=per)]
-    )
+    bodies = tuple(b'{"account":%d}' % (number % accounts) for number in range(2_048))
+    log.append([TaskBatch(handler="pay", ids=Ids(((1, 2_048),)), bodies=bodies, per=per)])
     reads = SimpleNamespace(read=lambda wanted, answer, _: answer(log.read(*wanted)))
     reader = LogReader(
         reads,
