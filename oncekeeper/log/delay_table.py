@@ -70,7 +70,8 @@ Row = tuple[int, int, int, int, int]
 """place, count, partition, due_ms, way."""
 Ask = Callable[[str, Sequence[object]], list[tuple[Any, ...]]]
 
-_LISTED_MAX = 256  # places in one statement
+LISTED_MAX = 256  # places in one statement
+_FEW = 8  # so many neighbouring places are listed; more get a statement of their own
 _NEIGHBOURS = 4 * BATCH_TASKS_MAX
 _INSERT = "INSERT INTO delayed VALUES (?, ?, ?, ?, ?, ?)"
 _OVERLAPPING = (
@@ -105,13 +106,22 @@ def overlapping(ask: Ask, start: int, end: int) -> list[Row]:
 def beginning_at(ask: Ask, places: Sequence[int]) -> dict[int, Row]:
     """Returns the rows that begin at these places. On a server, a query for each would cost a round trip."""
     statement = "SELECT place, count, partition, due_ms, way FROM delayed WHERE "
-    return {row[0]: row for where, some in _listed(places) for row in ask(statement + where, some)}
+    return {row[0]: row for where, some in listed(places) for row in ask(statement + where, some)}
 
 
-def _listed(places: Sequence[int]) -> Iterator[tuple[str, list[int]]]:
+def _covering(known: Mapping[int, Row], start: int, end: int) -> list[Row]:
+    """Returns what ``overlapping`` would, if known rows cover these places from the first on; else nothing."""
+    rows = []
+    while start < end and (row := known.get(start)):
+        rows.append(row)
+        start += row[1]
+    return rows if start >= end else []
+
+
+def listed(places: Sequence[int]) -> Iterator[tuple[str, list[int]]]:
     """Yields conditions with their values. A connection may keep each text prepared, so there are few lengths."""
-    for at in range(0, len(places), _LISTED_MAX):
-        some = [*places[at : at + _LISTED_MAX]]
+    for at in range(0, len(places), LISTED_MAX):
+        some = [*places[at : at + LISTED_MAX]]
         some += some[-1:] * ((1 << (len(some) - 1).bit_length()) - len(some))
         yield f"place IN ({', '.join('?' * len(some))})", some
 
@@ -152,6 +162,8 @@ def _due(
     """Returns (due_ms, place, count, way) of the next rows of a partition after the cursor (due_ms, place)."""
     cursor = (partition, *after, until_ms, limit)
     found = ask(_NEAR, cursor)
+    if waits_for(after[0]) is WaitsFor.VALUE:
+        return found  # such rows are never far
     if len(found) == limit:
         until_ms = found[-1][0]
     far: list[tuple[Any, ...]] = []
@@ -216,10 +228,13 @@ def carve(
     taken: list[Row] = []
     gone: list[tuple[int, int]] = []  # ranges of places that are covered by whole rows
     starts = [wanted.partition << SHIFT | wanted.offset for wanted in places]
-    known = beginning_at(_asking(database), starts) if len(starts) > 1 else {}
+    firsts = [
+        start + at for start, each in zip(starts, places, strict=True) for at in range(min(each.count, _FEW))
+    ]
+    known = beginning_at(_asking(database), firsts) if len(starts) > 1 else {}
     for start, wanted in zip(starts, places, strict=True):
-        end, row = start + wanted.count, known.get(start)
-        rows = [row] if row and row[1] >= wanted.count else overlapping(_asking(database), start, end)
+        end = start + wanted.count
+        rows = _covering(known, start, end) or overlapping(_asking(database), start, end)
         for place, count, partition, due_ms, way in rows:
             if was_ms not in (None, due_ms):
                 continue
@@ -232,9 +247,9 @@ def carve(
             database.execute("DELETE FROM delayed WHERE place = ?", (place,))
             ends = ((place, low - place), (high, place + count - high))
             _put(database, [(at, n, partition, due_ms, way) for at, n in ends if n], now_ms)
-    for where, some in _listed([low for low, high in gone if high - low == 1]):
+    for where, some in listed([at for low, high in gone if high - low <= _FEW for at in range(low, high)]):
         database.execute(f"DELETE FROM delayed WHERE {where}", some)
-    ranges = [(low, high) for low, high in gone if high - low > 1]
+    ranges = [(low, high) for low, high in gone if high - low > _FEW]
     database.executemany("DELETE FROM delayed WHERE place >= ? AND place < ?", ranges)
     _count(database, taken, -1)
     return taken

@@ -28,7 +28,9 @@ from oncekeeper.log.delay_table import OFFSETS, SHIFT, Ask, Database
 _BELOW = 1 << 62
 """A reservation's place is so far below that of its task."""
 _NEAR = "FROM delayed INDEXED BY delayed_by_due WHERE span IS NULL AND partition ="
-_ANY = f"SELECT (SELECT min(due_ms) {_NEAR} ?1 AND due_ms >= ?3), (SELECT min(due_ms) {_NEAR} ?2)"
+# Not min(): without statistics, PostgreSQL reads all rows for it. And sweeps leave deleted rows at the low end.
+_LAST = "AND due_ms >= ?3 ORDER BY due_ms DESC LIMIT 1"
+_ANY = f"SELECT (SELECT due_ms {_NEAR} ?1 {_LAST}), (SELECT due_ms {_NEAR} ?2 {_LAST})"
 _OF_LINE = (
     "SELECT r.place, d.due_ms, d.place, d.count, d.way FROM delayed r INDEXED BY delayed_by_due JOIN delayed d"
     f" ON d.place = (SELECT max(place) FROM delayed WHERE place <= r.place + {_BELOW})"
@@ -76,7 +78,8 @@ def _having(ask: Ask, number: int, wanted: Sequence[int]) -> frozenset[int]:
         return frozenset()
     statement = (
         f"WITH wanted (line) AS (VALUES {', '.join(['(?)'] * len(wanted))})"
-        f" SELECT line FROM wanted WHERE (SELECT min(due_ms) {_NEAR} ? AND due_ms >= line) <= line + 1"
+        f" SELECT line FROM wanted WHERE (SELECT due_ms {_NEAR} ?"
+        " AND due_ms BETWEEN line AND line + 1 ORDER BY due_ms LIMIT 1) IS NOT NULL"
     )
     return frozenset(line for (line,) in ask(statement, (*wanted, number)))
 

@@ -40,7 +40,8 @@ class ValueShelf:
         self._bits[_bit(number)] = self._fresh[_bit(number)] = 1
 
     def is_noted(self, number: int) -> bool:
-        return bool(self._bits[_bit(number)])
+        is_swept = self.cursor is not None and number < self.cursor
+        return bool((self._fresh if is_swept else self._bits)[_bit(number)])
 
     def sweep_by(self, round_ms: int) -> None:
         """A line must be opened again at this time, or soon after the present sweep, however many lines there

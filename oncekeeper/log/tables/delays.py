@@ -7,8 +7,9 @@ rows is in oncekeeper/log/delay_table.py.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, Protocol
 
 from oncekeeper.dedup.ids import TaskId
@@ -23,6 +24,7 @@ from oncekeeper.log.delay_port import (
     LogPosition,
     Reservation,
     WaitRow,
+    WaitsFor,
     counted,
     enqueued,
     fetch_page,
@@ -30,20 +32,15 @@ from oncekeeper.log.delay_port import (
     gathered,
     reserved_lines,
 )
-from oncekeeper.log.delay_table import SHIFT, Database, Row
+from oncekeeper.log.delay_table import LISTED_MAX, OFFSETS, SHIFT, Database, Row
 from oncekeeper.log.port import Appended, Fetched, Located, Undecodable
 from oncekeeper.message.envelope import TaskBatch
 
-SINGLE_BYTES_MAX = 8 << 10
-"""Single tasks up to this size are fetched together. Larger ones are fetched one by one, until the page is full."""
-SINGLES_SPAN = 512
-"""How many places one query for single tasks may cover."""
-SINGLES_GAP = 8
-"""How many places a row may be from the one before it in that query, which also reads the tasks between them."""
-_SINGLES = (
-    "SELECT d.place, d.due_ms, d.way, b.crc, b.message FROM delayed d JOIN batches b ON b.place = d.place"
-    " WHERE d.place BETWEEN ?1 AND ?2 AND b.place BETWEEN ?1 AND ?2"
-    f" AND d.count = 1 AND b.count = 1 AND length(b.message) <= {SINGLE_BYTES_MAX}"
+SMALL_BYTES_MAX = 32 << 10
+"""Batches up to this size are fetched together. Larger ones are fetched one by one, until the page is full."""
+_SMALL = (
+    f"SELECT place, count, crc, message FROM batches WHERE length(message) <= {SMALL_BYTES_MAX} AND place IN"
+    " (SELECT (SELECT max(b.place) FROM batches b WHERE b.place <= d.place) FROM delayed d WHERE {}) ORDER BY place"
 )
 
 
@@ -73,13 +70,28 @@ class _BatchReader:
     def __init__(self, log: LogTables) -> None:
         self._log = log
         self._last: Fetched | None = None
+        self._small: list[tuple[Any, ...]] = []
+
+    def expect(self, places: Sequence[int]) -> None:
+        """Reads the small batches of the rows that begin at these places, with one query."""
+        ((where, values),) = rows_of.listed(places)
+        self._small = self._log._rows(_SMALL.format(where), values)
+
+    def _batch_of(self, row: WaitRow) -> Fetched | Undecodable:
+        place = row.partition << SHIFT | row.offset
+        if at := bisect_left(self._small, (place + 1,)):
+            base, count, crc, message = self._small[at - 1]
+            if place + row.count <= base + count:
+                with suppress(InvalidTask):  # ``batch_at`` says what is wrong
+                    return Fetched(row.partition, base & OFFSETS, self._log._decoded(crc, message, count)[0])
+        return self._log.batch_at(row.partition, row.offset, row.count)
 
     def tasks_of(self, row: WaitRow) -> Fetched | Undecodable:
         whole = self._last
         if not (
             whole and whole.partition == row.partition and whole.base <= row.offset and row.end <= whole.end
         ):
-            found = self._log.batch_at(row.partition, row.offset, row.count)
+            found = self._batch_of(row)
             if isinstance(found, Undecodable):
                 return found
             whole = self._last = found
@@ -160,50 +172,27 @@ class TableDelays:
     def due(
         self, partitions: Iterable[int], until_ms: int, after: WaitRow | None, limit: int
     ) -> list[WaitRow]:
-        with self._log._snapshot():
+        is_one_query = after is not None and after.reason is WaitsFor.VALUE  # for each partition
+        with nullcontext() if is_one_query else self._log._snapshot():
             numbers = {partition: partition for partition in partitions}
             return rows_of.due(self._log._rows, numbers, until_ms, after, limit)
 
     def fetch(self, rows: Sequence[WaitRow], bytes_max: int = 0) -> FetchedRows:
         reader = _BatchReader(self._log)
-        some = (rows[at : at + SINGLES_SPAN] for at in range(0, len(rows), SINGLES_SPAN))
+        some = (rows[at : at + LISTED_MAX] for at in range(0, len(rows), LISTED_MAX))
         return fetched_up_to(bytes_max, (found for each in some for found in self._fetch_some(each, reader)))
 
     def _fetch_some(self, rows: Sequence[WaitRow], reader: _BatchReader) -> Iterator[FetchedRows]:
-        """One query finds which of the rows without neighbours still stand as they were."""
-        groups = [(near[0].partition << SHIFT | near[0].offset, near) for near in _near(rows)]
-        apart = [place for place, near in groups if len(near) == 1]
-        known = rows_of.beginning_at(self._log._rows, apart) if len(apart) > 1 else {}
-        for place, near in groups:
-            row = near[0]
-            if len(near) == 1 and known.get(place) == (
-                place,
-                row.count,
-                row.partition,
-                row.due_ms,
-                WAYS.index(row.then),
-            ):
+        """Needs two queries for all rows that still stand as they were. On a server, each is a round trip."""
+        places, known = [row.partition << SHIFT | row.offset for row in rows], {}
+        if len(rows) > 1:
+            known = rows_of.beginning_at(self._log._rows, places)
+            reader.expect(places)
+        for place, row in zip(places, rows, strict=True):
+            if known.get(place) == (place, row.count, row.partition, row.due_ms, WAYS.index(row.then)):
                 yield [(row, reader.tasks_of(row))]
             else:
-                yield from self._fetch_near(near, reader)
-
-    def _fetch_near(self, rows: Sequence[WaitRow], reader: _BatchReader) -> Iterator[FetchedRows]:
-        """Yields what ``_fetch`` returns for each row. One query finds all small tasks that were submitted one by
-        one."""
-        start = rows[0].partition << SHIFT
-        span = start + rows[0].offset, start + rows[-1].offset
-        singles = {each[0]: each for each in self._log._rows(_SINGLES, span)} if len(rows) > 1 else {}
-        for row in rows:
-            single = singles.get(start + row.offset)
-            if single is None or single[1] != row.due_ms or WAYS[single[2]] != row.then:
                 yield self._fetch(row, reader)
-                continue
-            try:
-                batch, _ = self._log._decoded(single[3], single[4], 1)
-            except InvalidTask:
-                yield self._fetch(row, reader)
-            else:
-                yield [(row, Fetched(row.partition, row.offset, batch))]
 
     def _fetch(self, row: WaitRow, reader: _BatchReader) -> FetchedRows:
         return [
@@ -236,24 +225,6 @@ class TableDelays:
 
     def untimed_count(self, partition: int, low_ms: int, high_ms: int) -> int:
         return rows_of.untimed_count(self._log._rows, partition, low_ms, high_ms)
-
-
-def _near(rows: Sequence[WaitRow]) -> Iterator[list[WaitRow]]:
-    """Yields the rows in their order, in groups. Rows share a group if each has one task, and stands shortly behind
-    the one before."""
-    near: list[WaitRow] = []
-    for row in rows:
-        if near and not (
-            row.count == near[-1].count == 1
-            and row.partition == near[-1].partition
-            and 0 < row.offset - near[-1].offset <= SINGLES_GAP
-            and row.offset - near[0].offset < SINGLES_SPAN
-        ):
-            yield near
-            near = []
-        near.append(row)
-    if near:
-        yield near
 
 
 def _row(task: Deferral) -> Row:
