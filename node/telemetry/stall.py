@@ -109,8 +109,8 @@ WAY_OUT = "Start the nodes that are down; if most are lost for good, run `onceke
 OF_VALUES: Final = frozenset({"dead_first", "doubt_first", "long_first"})
 """For these causes, a stall counts the tasks that hold back others, and not those behind them."""
 OF_OUTBOX: Final = frozenset({"outbox", "stray", "refused"})
-"""The causes in the outbox, whose rows all nodes see alike. For other causes, each node sees the tasks of its own
-partitions."""
+"""The causes in the outbox, whose rows all nodes see alike, as they do OF_VALUES. For other causes, each node sees
+the tasks of its own partitions."""
 
 
 def by_cause(stalls: Iterable[Stall]) -> list[Stall]:
@@ -123,7 +123,7 @@ def by_cause(stalls: Iterable[Stall]) -> list[Stall]:
 
 def _united(stalls: list[Stall]) -> Stall:
     oldest = max(stalls, key=lambda stall: (bool(stall.detail), stall.for_ms))
-    count = max if oldest.cause in OF_OUTBOX else sum
+    count = max if oldest.cause in OF_OUTBOX | OF_VALUES else sum
     return msgspec.structs.replace(
         oldest,
         tasks=count([stall.tasks for stall in stalls]),

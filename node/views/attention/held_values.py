@@ -5,13 +5,13 @@
     long_first     any other task that has had its permit for very long, if tasks wait behind it
 
 The ledger has a permit for each of them, so the tasks behind them are not read, however many they are. Each node
-reports the permits of its own partitions.
+reports all permits, so that none goes unseen while its partition has no owner.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from functools import partial
 from itertools import islice
 
@@ -47,17 +47,15 @@ class HeldValues:
     _examples: dict[TaskId, tuple[str, str]] = field(factory=dict, init=False)
     """The queue and the value of the tasks that were named at the last scan."""
 
-    async def scan(self, partitions: Collection[int]) -> list[Stall]:
+    async def scan(self) -> list[Stall]:
         """Raises LogUnusable."""
-        ledger, own = self._node.ledger, frozenset(partitions)
+        ledger = self._node.ledger
         found: dict[str, list[Permit]] = {"dead_first": [], "doubt_first": [], "long_first": []}
         permits = list(ledger.values.permits.values())
         for at in range(0, len(permits), PERMITS_AT_ONCE):
             old_ms, counts = ledger.now_ms - LONG_STALLS * self._stall_ms, ledger.counts()
             for permit in permits[at : at + PERMITS_AT_ONCE]:
-                if permit.partition in own and (
-                    cause := _cause(ledger, permit, old_ms, counts.dead + counts.held)
-                ):
+                if cause := _cause(ledger, permit, old_ms, counts.dead + counts.held):
                     found[cause].append(permit)
             await asyncio.sleep(0)
         found["long_first"] = await self._awaited(found["long_first"])

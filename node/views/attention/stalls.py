@@ -133,7 +133,7 @@ class StallWatch:
         try:
             firsts = await self._node.with_log(lambda log: self._first_tasks(log, views, wall_ms))
             await self._blocked.scan(self._node, [view.partition for view in views], self._coordinator.flows)
-            held = await self._held.scan([view.partition for view in views])
+            held = await self._held.scan()
         except LogUnusable as error:  # then all else waits for the log, too
             groups.append(_Group("log", None, Stall("log", 0, detail=str(error))))
         else:

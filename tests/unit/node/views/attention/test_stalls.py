@@ -17,6 +17,7 @@ from oncekeeper.log.children import child_of, lists_of
 from oncekeeper.log.port import TaskResult
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.flows import with_flows
+from oncekeeper.node.coordinator.base.messages import Assigned
 from oncekeeper.node.coordinator.base.partitions import Partitions
 from oncekeeper.node.coordinator.scheduling.limit_gate import LimitGate
 from oncekeeper.node.coordinator.waiting import value_cache
@@ -32,6 +33,7 @@ from oncekeeper.raft.ledger.limits import Limit
 from oncekeeper.raft.ledger.value_table import VALUES_SINCE
 from oncekeeper.sql.outbox_look import OutboxLook, OutboxRows
 from oncekeeper.submits.owned_records import mark_of
+from oncekeeper.worker.messages import Ended
 from tests.support.coordinated import RescheduleCaller, World, handler, settle_all
 from tests.support.counted_lines import lines_of
 
@@ -111,6 +113,20 @@ def test_a_line_behind_a_running_task_of_its_value_is_not_stuck_but_one_with_a_f
     monkeypatch.setattr(value_cache.ValueCache, "_go_on", lambda *_: None)  # no line gets its turn
     one.world.submit("pay", 3)
     assert one.after(STALL_MS + 1000) == [("step", 3)]
+
+
+def test_each_node_shows_a_blocked_value_also_without_its_partition_and_it_counts_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    one = Watched(per="n ordered=n", version=VALUES_SINCE)
+    monkeypatch.setattr(one.node, "_run", lambda *_: Ended.INVALID)
+    one.world.submit("pay", 2)
+    one.after(500)
+    one.node.work_one()
+    assert one.after(500) == [("dead_first", 1)]
+    one.node.feed(Assigned({}))
+    asyncio.run(one.watch.scan(one.world.now_ms, one.world.wall_ms))
+    assert [(each.cause, each.tasks) for each in by_cause(one.watch.stalls * 3)] == [("dead_first", 1)]
 
 
 def test_a_task_that_a_bug_loses_from_its_line_is_shown_and_never_overtaken() -> None:

@@ -80,7 +80,7 @@ def cluster() -> Iterator[InMemoryCluster]:
 
 def held(cluster: InMemoryCluster, shows_values: bool = True) -> list[tuple[str, int, str]]:
     watch = HeldValues(WorldAsNode(cluster._world), STALL_MS, lambda: shows_values)
-    return [(stall.cause, stall.tasks, stall.detail) for stall in asyncio.run(watch.scan([0, 1]))]
+    return [(stall.cause, stall.tasks, stall.detail) for stall in asyncio.run(watch.scan())]
 
 
 def test_a_burst_has_one_result_and_few_rows_in_the_history(
