@@ -7,12 +7,15 @@ So each command imports what it runs inside its function.
 
 from __future__ import annotations
 
+from dataclasses import replace
+from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from oncekeeper.cli.options import JsonOption
+from oncekeeper.chaos.harness.set_ups import SetUp
+from oncekeeper.cli.options import JsonOption, seconds
 from oncekeeper.cli.output import BAD_USAGE, DONE, FAILED, CliError, note, print_json, print_table
 
 if TYPE_CHECKING:
@@ -53,6 +56,7 @@ def list_scenarios(json: JsonOption = False) -> int:
                         "strikes": each.strikes,
                         "holds": each.holds,
                         "smoke": each.smoke,
+                        "on": sorted(each.set_ups),
                         "cannot": each.needs() or None,
                     }
                     for each in scenarios
@@ -60,8 +64,18 @@ def list_scenarios(json: JsonOption = False) -> int:
             }
         )
         return DONE
-    rows = [(each.number, each.name, each.strikes, each.holds, each.smoke or None) for each in scenarios]
-    print_table(("#", "scenario", "strikes", "must hold", "smoke"), rows)
+    rows = [
+        (
+            each.number,
+            each.name,
+            each.strikes,
+            each.holds,
+            each.smoke or None,
+            " ".join(sorted(each.set_ups & {SetUp.RAFT, SetUp.POSTGRESQL})),
+        )
+        for each in scenarios
+    ]
+    print_table(("#", "scenario", "strikes", "must hold", "smoke", "on"), rows)
     note("\noncekeeper chaos run NAME, or `all`, or `smoke`: what the column says")
     return DONE
 
@@ -73,6 +87,16 @@ def run(
     app_dir: AppDirOption = None,
     load: LoadOption = None,
     seed: SeedOption = 0,
+    on: Annotated[
+        SetUp,
+        typer.Option(
+            help="Raft nodes, or containers without disks: on PostgreSQL, behind PgBouncer, or limited to one "
+            "schema and 20 connections."
+        ),
+    ] = SetUp.RAFT,
+    duration: Annotated[
+        float, typer.Option(parser=seconds, help="How long containers-churn repeats its faults.")
+    ] = 60.0,
     report: Annotated[
         Path | None,
         typer.Option("--report", help="A new directory for history.jsonl and trace.json of each run."),
@@ -90,10 +114,12 @@ def run(
         raise CliError(
             f"scenario={scenario} is none of `oncekeeper chaos list`; the nearest is {near[0]}", BAD_USAGE
         )
-    plan = _plan(app, app_dir, load, seed)
+    if not (wanted := chosen(scenario, on)):
+        other = SetUp.POSTGRESQL if on is SetUp.RAFT else SetUp.RAFT
+        raise CliError(f"scenario={scenario} cannot be played on {on}: say --on {other}", BAD_USAGE)
+    plan = replace(_plan(app, app_dir, load, seed, on), duration_s=duration)
     if report is not None and report.exists():
         raise CliError(f"report={report} exists already: name a new directory", BAD_USAGE)
-    wanted = chosen(scenario)
     directory = report or Path(f"chaos-{scenario}")
     if report is None and directory.exists():
         raise CliError(
@@ -119,7 +145,6 @@ def measure(
 ) -> int:
     """Play two scenarios many times. `oncekeeper bench --only failover` measures how soon claims resume."""
     import tempfile
-    from dataclasses import replace
 
     from oncekeeper.chaos.scenarios.catalog import CATALOG
     from oncekeeper.chaos.strike_and_heal import signals_interrupt
@@ -195,24 +220,29 @@ def print_runs(runs: list[Run]) -> None:
 # --- what the options say -----------------------------------------------------------------------------------------
 
 
-def _plan(app: str | None, app_dir: Path | None, load: Path | None, seed: int) -> ScenarioPlan:
+def _plan(
+    app: str | None, app_dir: Path | None, load: Path | None, seed: int, on: SetUp = SetUp.RAFT
+) -> ScenarioPlan:
     """Makes the plan of a run. Raises all errors in the options now, before anything is started."""
     from oncekeeper.chaos.harness.nodes import Target
     from oncekeeper.chaos.harness.toxiproxy import NoToxiproxy, find_server
     from oncekeeper.chaos.scenarios.run import ScenarioPlan
 
     try:
-        find_server()
+        if on is SetUp.RAFT:
+            find_server()
+        elif find_spec("psycopg") is None:
+            raise CliError(f"--on {on} needs Oncekeeper with its extra 'postgres'", BAD_USAGE)
     except NoToxiproxy as error:
         raise CliError(str(error), BAD_USAGE) from error
     if app is None:
         if load is not None:
             raise CliError("load goes with --app: our own application brings its tasks along", BAD_USAGE)
-        return ScenarioPlan(seed=seed)
+        return ScenarioPlan(seed=seed, set_up=on)
     from oncekeeper.chaos.scenarios.targets import BadTarget, kinds_of
 
     from_dir = (app_dir or Path.cwd()).absolute()
     try:
-        return ScenarioPlan(Target(app, from_dir), kinds_of(app, from_dir, load), seed)
+        return ScenarioPlan(Target(app, from_dir), kinds_of(app, from_dir, load), seed, on)
     except BadTarget as error:
         raise CliError(str(error), BAD_USAGE) from error

@@ -93,7 +93,7 @@ class NodeProcesses:
         return self.processes[node].pid
 
     def is_running(self, node: str) -> bool:
-        return node in self.processes and self.processes[node].poll() is None
+        return (process := self.processes.get(node)) is not None and process.poll() is None
 
     def running(self) -> tuple[str, ...]:
         return tuple(node for node in self.names if self.is_running(node))

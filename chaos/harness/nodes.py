@@ -6,9 +6,10 @@ import json
 import signal
 import sqlite3
 import threading
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import closing
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +25,7 @@ from oncekeeper.chaos.workload.traps import HOME
 from oncekeeper.chaos.workload.wrapped import APP, APP_DIR
 from oncekeeper.host.systems import rss_bytes
 from oncekeeper.log.embedded.file import log_path
+from oncekeeper.node.cluster.config import NodeConfig, load_config
 from oncekeeper.node.cluster.directory import ClusterDirectory, create
 
 # Short times, so that the sessions of dead nodes lapse soon.
@@ -63,33 +65,37 @@ class Target:
     environment: Mapping[str, str] = field(default_factory=dict)
 
 
+def settings_with(changes: Mapping[str, object]) -> dict[str, object]:
+    """A setting that is None has its default."""
+    return {name: value for name, value in {**SETTINGS, **changes}.items() if value is not None}
+
+
 class Nodes(NodeProcesses):
     wait_s = WAIT_S
+    _poll_s = POLL_S
 
     def __init__(
         self, folder: Path, server: Toxiproxy, target: Target, settings: Mapping[str, object] | None = None
     ) -> None:
-        """A setting that is None has its default."""
+        app, environment = self._prepare(folder, target)
+        cluster = create(
+            folder / "data",
+            nodes=3,
+            app=app,
+            app_dir=target.app_dir,
+            settings=settings_with(settings or {}),
+            http_tls=False,  # without TLS, because we ask many times a second; the Raft links do use TLS
+        )
+        super().__init__(cluster, environment)
+        self.links = NetworkFaults(self.cluster, server)
+
+    def _prepare(self, folder: Path, target: Target) -> tuple[str, dict[str, str]]:
+        """Makes what records the run. Returns the application of the nodes, and their environment."""
         self.folder = folder
         self.home = folder / "home"
         for each in ("traps", "caught", "released"):
             (self.home / each).mkdir(parents=True)
         self.is_own = target.app == OWN_APP
-        cluster = create(
-            folder / "data",
-            nodes=3,
-            app=OWN_APP if self.is_own else "oncekeeper.chaos.workload.wrapped:app",
-            app_dir=target.app_dir,
-            settings={
-                name: value for name, value in {**SETTINGS, **(settings or {})}.items() if value is not None
-            },
-            http_tls=False,  # without TLS, because we ask many times a second; the Raft links do use TLS
-        )
-        environment = {HOME: str(self.home), **target.environment}
-        if not self.is_own:
-            environment |= {APP: target.app, APP_DIR: str(target.app_dir)}
-        super().__init__(cluster, environment)
-        self.links = NetworkFaults(self.cluster, server)
         self.sink = Sink(self.home / "effects")
         self.history = h.History()
         self.history.sink_is_exact = self.is_own
@@ -97,6 +103,12 @@ class Nodes(NodeProcesses):
         self._watching = threading.Event()
         self._watchers: list[threading.Thread] = []
         self._positions: dict[int, int] = {}
+        self.ever_started: list[str] = []
+        environment = {HOME: str(self.home), **target.environment}
+        if self.is_own:
+            return OWN_APP, environment
+        wrapped = {APP: target.app, APP_DIR: str(target.app_dir)}
+        return "oncekeeper.chaos.workload.wrapped:app", environment | wrapped
 
     # --- start and stop -------------------------------------------------------------------------------------
 
@@ -115,12 +127,15 @@ class Nodes(NodeProcesses):
     ) -> None:
         for node in nodes or self.names:
             self.start_node(node, {"record_history": self.witness_path(node), **(settings or {})}, env)
-        if not self._watchers:
-            watch = [(self._watch_node, (node,)) for node in self.names] + [(self._watch_log, ())]
-            for target, arguments in watch:
-                thread = threading.Thread(target=target, args=arguments, daemon=True)
-                thread.start()
-                self._watchers.append(thread)
+            if not self.ever_started:
+                self._watch(self._watch_log)
+            if node not in self.ever_started:
+                self.ever_started.append(node)
+                self._watch(partial(self._watch_node, node))
+
+    def _watch(self, watch: Callable[[], None]) -> None:
+        self._watchers.append(threading.Thread(target=watch, daemon=True))
+        self._watchers[-1].start()
 
     def start_dead(self, *nodes: str) -> None:
         """Starts those of the nodes that do not run."""
@@ -138,6 +153,12 @@ class Nodes(NodeProcesses):
         return self.cluster.node_dir(node) / "raft"
 
     # --- asking -----------------------------------------------------------------------------------------------
+
+    def config(self) -> NodeConfig:
+        return load_config(self.cluster.config_path(self.names[0]))
+
+    def positions(self) -> list[tuple[int, int]]:
+        return read_positions(self.cluster)
 
     def post(self, path: str, body: object, seconds: float = 5.0) -> tuple[int, dict[str, Any]]:
         """Sends a POST request to one node after the other until one answers. Returns the status and the document.
@@ -189,7 +210,7 @@ class Nodes(NodeProcesses):
 
     def _watch_node(self, node: str) -> None:
         led = 0
-        while not self._watching.wait(POLL_S):
+        while not self._watching.wait(self._poll_s):
             if not self.is_running(node):
                 answer = None
             else:
@@ -209,13 +230,13 @@ class Nodes(NodeProcesses):
             self.history.memory.append(h.Memory(now_ns(), node, held))
 
     def _watch_log(self) -> None:
-        while not self._watching.wait(POLL_S):
+        while not self._watching.wait(self._poll_s):
             self.record_positions()
 
     def record_positions(self) -> None:
         at_ns = now_ns()
         known = self._positions
-        for partition, committed in read_positions(self.cluster):
+        for partition, committed in self.positions():
             if known.get(partition) != committed:
                 known[partition] = committed
                 self.history.positions.append(h.Position(partition, committed, at_ns))

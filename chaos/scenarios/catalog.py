@@ -4,7 +4,17 @@ from __future__ import annotations
 
 from types import ModuleType
 
-from oncekeeper.chaos.scenarios import contention, crashes, disks, handlers, network, pauses, strangers
+from oncekeeper.chaos.harness.set_ups import SetUp
+from oncekeeper.chaos.scenarios import (
+    contention,
+    crashes,
+    disks,
+    handlers,
+    network,
+    pauses,
+    platforms,
+    strangers,
+)
 from oncekeeper.chaos.scenarios.run import Scenario
 
 
@@ -15,7 +25,7 @@ def scenarios_in(*modules: ModuleType) -> list[Scenario]:
 CATALOG: dict[str, Scenario] = {
     each.name: each
     for each in sorted(
-        (*scenarios_in(network, crashes, disks, handlers, contention, pauses), *strangers.CROWDS),
+        (*scenarios_in(network, crashes, disks, handlers, contention, pauses, platforms), *strangers.CROWDS),
         key=lambda one: one.number,
     )
 }
@@ -27,10 +37,8 @@ MERGED = {
 """Maps names of scenarios in release 107214b7 to the scenarios that now contain their faults."""
 
 
-def chosen(name: str) -> list[Scenario]:
-    """Returns the scenario or the set of scenarios with this name. Raises KeyError if there is none."""
-    if name == "all":
-        return list(CATALOG.values())
-    if name == "smoke":
-        return [each for each in CATALOG.values() if each.smoke]
-    return [CATALOG[MERGED.get(name, name)]]
+def chosen(name: str, set_up: SetUp = SetUp.RAFT) -> list[Scenario]:
+    """Returns the scenario or the set of scenarios with this name, as far as they are for the set-up. Raises
+    KeyError if there is none."""
+    named = CATALOG.values() if name in SETS else [CATALOG[MERGED.get(name, name)]]
+    return [each for each in named if set_up in each.set_ups and (each.smoke or name != "smoke")]

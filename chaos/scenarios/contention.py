@@ -11,6 +11,7 @@ import time
 from contextlib import suppress
 
 from oncekeeper.chaos.harness.nodes import WAIT_S
+from oncekeeper.chaos.harness.set_ups import ANYWHERE
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.recording.events import History
@@ -43,6 +44,7 @@ ASK_S = 0.002
     "no double effect; what others hold, what is in doubt, early or late is refused",
     # Without a grace, the next owner finds the tasks of a silent node in doubt when it claims them first.
     settings={"claims_unseen": True, "io_threads": 32, "grace_ms": 0, "grace_ms_max": 0},
+    set_ups=ANYWHERE,
 )
 def owners_change(stage: Stage) -> None:
     nodes = stage.nodes

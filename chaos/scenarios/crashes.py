@@ -4,6 +4,7 @@ claim and the commit of its position."""
 from __future__ import annotations
 
 from oncekeeper.chaos.harness.nodes import WAIT_S
+from oncekeeper.chaos.harness.set_ups import ANYWHERE
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.recording.events import History
@@ -15,14 +16,14 @@ from oncekeeper.node.cluster.config import CRASH_STEPS
 LAPSE_S = 4.0  # twice the session's timeout
 
 
-@scenario(9, "SIGKILL of the leader", "claims resume within 2 s", smoke=True)
+@scenario(9, "SIGKILL of the leader", "claims resume within 2 s", smoke=True, set_ups=ANYWHERE)
 def leader_killed(stage: Stage) -> None:
     nodes = stage.nodes
     with stage.during(nodes.killed(nodes.leader()), resume_bound_ms=2_000):
         stage.flow()
 
 
-@scenario(10, "SIGKILL of a follower, which rejoins", "clients see no error")
+@scenario(10, "SIGKILL of a follower, which rejoins", "clients see no error", set_ups=ANYWHERE)
 def follower_killed(stage: Stage) -> None:
     nodes = stage.nodes
     with stage.no_submit_fails(), stage.during(nodes.killed(stage.random.choice(nodes.followers()))):
@@ -32,7 +33,7 @@ def follower_killed(stage: Stage) -> None:
     nodes.wait_up()
 
 
-@scenario(11, "SIGKILL of two nodes of three", "nothing acknowledged is lost")
+@scenario(11, "SIGKILL of two nodes of three", "nothing acknowledged is lost", set_ups=ANYWHERE)
 def majority_killed(stage: Stage) -> None:
     nodes = stage.nodes
     lost = stage.random.sample(nodes.names, 2)
@@ -41,7 +42,9 @@ def majority_killed(stage: Stage) -> None:
     nodes.wait_up()
 
 
-@scenario(12, "SIGKILL of every node at once, twice", "nothing acknowledged is lost", smoke=True)
+@scenario(
+    12, "SIGKILL of every node at once, twice", "nothing acknowledged is lost", smoke=True, set_ups=ANYWHERE
+)
 def all_killed(stage: Stage) -> None:
     nodes = stage.nodes
     for _ in range(2):
@@ -51,12 +54,18 @@ def all_killed(stage: Stage) -> None:
         stage.flow()
 
 
-@scenario(14, "SIGSTOP of a follower for longer than its lease", "the zombie is rejected", smoke=True)
+@scenario(
+    14,
+    "SIGSTOP of a follower for longer than its lease",
+    "the zombie is rejected",
+    smoke=True,
+    set_ups=ANYWHERE,
+)
 def follower_paused(stage: Stage) -> None:
     _paused(stage, stage.random.choice(stage.nodes.followers()))
 
 
-@scenario(15, "SIGSTOP of the leader", "no double claim")
+@scenario(15, "SIGSTOP of the leader", "no double claim", set_ups=ANYWHERE)
 def leader_paused(stage: Stage) -> None:
     _paused(stage, stage.nodes.leader())
 
@@ -75,6 +84,7 @@ def _paused(stage: Stage, node: str) -> None:
     "a node dies before and after each claim, settlement and commit of a position",
     "what never started runs again, and what was settled does not",
     smoke=True,
+    set_ups=ANYWHERE,
 )
 def killed_at_steps(stage: Stage) -> None:
     """Starts a node again and again. Each time it kills itself at another step of handling a task."""
@@ -102,6 +112,7 @@ AROUND = (
     "nodes die before and after the effects of tasks that run",
     "suspects; testimony, check or policy settles them",
     smoke=True,
+    set_ups=ANYWHERE,
 )
 def killed_around_effect(stage: Stage) -> None:
     nodes = stage.nodes

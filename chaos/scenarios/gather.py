@@ -17,10 +17,9 @@ from oncekeeper.chaos.recording.replay import Incomplete, entries_of, replay
 from oncekeeper.chaos.workload.sink import CLOSED, EFFECT
 from oncekeeper.dedup.executed import RETENTION_MS
 from oncekeeper.dedup.ids import parse_id
-from oncekeeper.log.embedded.log import open_log
+from oncekeeper.log.plugins import open_place
 from oncekeeper.log.port import Fetched, TaskLog
 from oncekeeper.node.chaos_hooks import token_of
-from oncekeeper.node.cluster.config import load_config
 from oncekeeper.node.cluster.directory import ClusterDirectory
 from oncekeeper.raft.ledger.codec import CodecError, decode_proposal
 from oncekeeper.raft.ledger.commands import Answer, Answered, Command, Outcome
@@ -31,6 +30,9 @@ LOOKS = 3
 READ_TASKS = 10_000
 # The total delay of a handler's default retries: five retries, after 1, 2, 4, 8 and 16 seconds.
 RETRIES_MS = 31_000
+APPLIED = "replay of what was applied"
+
+Entries = list[tuple[int, bytes | None]]
 
 
 class Said(msgspec.Struct):
@@ -56,7 +58,7 @@ def gather(nodes: Nodes, status: dict[str, Any]) -> None:
     tasks = status["tasks"]
     history.counted = h.Counted(tasks["executed"], tasks["dead"], tasks["cancelled"], tasks["suspect"])
     _sink(nodes)
-    said = [line for node in nodes.names for line in read_said(nodes.witness_path(node))]
+    said = [line for node in nodes.ever_started for line in read_said(nodes.witness_path(node))]
     payloads = _payloads(history, said)
     history.operations = list(operations_of(said, payloads))
     history.leases = [
@@ -65,9 +67,13 @@ def gather(nodes: Nodes, status: dict[str, Any]) -> None:
         if each.kind == "lease"
     ]
     _digests(nodes)
-    tell_decisions(history, nodes.cluster, payloads)
-    tell_log(history, open_log(nodes.cluster.dir, cluster_id=nodes.cluster.cluster_id))
-    settings = load_config(nodes.cluster.config_path(nodes.names[0]))
+    settings = nodes.config()
+    if settings.log == "embedded":
+        tell_decisions(history, nodes.cluster, payloads)
+    else:
+        newest = max(each.index for each in history.digests)
+        _tell_replay(history, APPLIED, _entries_in(payloads), Ledger(settings.bloom_seed), newest, payloads)
+    tell_log(history, open_place(settings.log_place))
     history.kept = h.Kept(RETENTION_MS, settings.log_keep_ms, 0, RETRIES_MS)
     nodes.record_positions()
 
@@ -164,10 +170,19 @@ def tell_decisions(
         if not payloads:
             raise
         # A snapshot has shortened the journal. The nodes' own records have all entries since the first.
-        entries = sorted((index, each.payload) for index, each in payloads.items())
-        who = "replay of what was applied"
+        entries, who = _entries_in(payloads), APPLIED
+    _tell_replay(history, who, entries, ledger, newest[node], payloads)
+
+
+def _entries_in(payloads: Mapping[int, Said]) -> Entries:
+    return sorted((index, each.payload) for index, each in payloads.items())
+
+
+def _tell_replay(
+    history: h.History, who: str, entries: Entries, ledger: Ledger, upto: int, payloads: Mapping[int, Said]
+) -> None:
     digests_at = {each.index for each in history.digests}
-    found = replay(entries, ledger, upto=newest[node], digests_at=digests_at)
+    found = replay(entries, ledger, upto=upto, digests_at=digests_at)
     found.ledger.check_invariants()
     history.digests += [h.Digest(who, index, digest) for index, digest in found.digests.items()]
     times = {index: each.t_ns for index, each in payloads.items()}

@@ -10,6 +10,7 @@ from contextlib import closing
 from google_crc32c import value as crc32c
 
 from oncekeeper.chaos.harness.nodes import WAIT_S
+from oncekeeper.chaos.harness.set_ups import ANYWHERE
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.recording.events import History
 from oncekeeper.chaos.scenarios.run import scenario
@@ -22,7 +23,9 @@ SENDERS = 8
 POISON = (b"\xff\xfe not json", b'{"hello": "world"}', b"")
 
 
-@scenario(31, "the same keys, submitted by many at once and again", "one execution", smoke=True)
+@scenario(
+    31, "the same keys, submitted by many at once and again", "one execution", smoke=True, set_ups=ANYWHERE
+)
 def same_key(stage: Stage) -> None:
     keys = [f"order-{number}" for number in range(20)]
     kind = stage.kind("write")
@@ -98,7 +101,9 @@ def _befall(stage: Stage, handlers: tuple[str, ...], deed: str) -> list[TaskId]:
     return traps
 
 
-@scenario(33, "handlers hang beyond their time to run", "deadline, the slot is freed", smoke=True)
+@scenario(
+    33, "handlers hang beyond their time to run", "deadline, the slot is freed", smoke=True, set_ups=ANYWHERE
+)
 def handler_hangs(stage: Stage) -> None:
     stage.were_suspects(_befall(stage, ("hasty", "hasty_reckon"), "hang"))
 
@@ -108,6 +113,7 @@ def handler_hangs(stage: Stage) -> None:
     "handlers crash their process, and exhaust its memory",
     "the node lives, the task is suspect",
     smoke=True,
+    set_ups=ANYWHERE,
 )
 def handler_crashes(stage: Stage) -> None:
     stage.were_suspects(_befall(stage, ("write", "reckon", "drift"), "crash"))
@@ -118,6 +124,7 @@ def handler_crashes(stage: Stage) -> None:
     "a handler takes all the memory it can get",
     "the node lives, the task is suspect",
     settings={"memory_bytes_max": 256 << 20},
+    set_ups=ANYWHERE,
 )
 def handler_eats_memory(stage: Stage) -> None:
     _befall(stage, ("reckon",), "eat_memory")
@@ -128,6 +135,7 @@ def handler_eats_memory(stage: Stage) -> None:
     "a handler never lets go of the interpreter's lock",
     "Raft still ticks; deadline, the slot is freed",
     smoke=True,
+    set_ups=ANYWHERE,
 )
 def interpreter_held(stage: Stage) -> None:
     stage.were_suspects(_befall(stage, ("hasty", "hasty_reckon"), "hold_interpreter"))

@@ -10,6 +10,7 @@ from itertools import combinations
 
 from oncekeeper.chaos.harness.nodes import TIMEOUTS, WAIT_S, Nodes
 from oncekeeper.chaos.harness.process_trees import freeze, signal_all
+from oncekeeper.chaos.harness.set_ups import ANYWHERE
 from oncekeeper.chaos.harness.shim import no_compiler
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.recording import events as h
@@ -63,7 +64,7 @@ def _away(nodes: Nodes, *names: str) -> Fault:
     return nodes.links.cut(f"{', '.join(names)} off the network", pairs)
 
 
-def _each_for(stage: Stage, fault: Fault, *lengths_s: float) -> None:
+def each_for(stage: Stage, fault: Fault, *lengths_s: float) -> None:
     for seconds in lengths_s:
         with stage.during(fault):
             stage.hold(seconds)
@@ -73,29 +74,35 @@ def _each_for(stage: Stage, fault: Fault, *lengths_s: float) -> None:
 
 @scenario(
     14, "a node, and then the machine, stand still for longer than a session", HOLDS,
-    settings={"grace_ms": None, "grace_ms_max": None, "io_threads": 32},
+    settings={"grace_ms": None, "grace_ms_max": None, "io_threads": 32}, set_ups=ANYWHERE,
 )  # fmt: skip
 def short_pauses(stage: Stage) -> None:
     with long_tasks(stage, HELD, CHECKED):
-        _each_for(stage, stage.nodes.paused(stage.nodes.leader()), 3.5)
-        _each_for(stage, asleep(stage.nodes), 2.5)
+        each_for(stage, stage.nodes.paused(stage.nodes.leader()), 3.5)
+        each_for(stage, asleep(stage.nodes), 2.5)
 
 
-@scenario(14, "one node, two, or the whole machine stand still for up to 30 s", HOLDS, settings=DEFAULTS)
+@scenario(
+    14,
+    "one node, two, or the whole machine stand still for up to 30 s",
+    HOLDS,
+    settings=DEFAULTS,
+    set_ups=ANYWHERE,
+)
 def nodes_stand_still(stage: Stage) -> None:
     nodes = stage.nodes
     with long_tasks(stage, HELD, CHECKED):
-        _each_for(stage, nodes.paused(nodes.leader()), 5, 30)
-        _each_for(stage, nodes.paused(*nodes.followers()), 2, 5, 30)
-        _each_for(stage, asleep(nodes), 5, 30)
+        each_for(stage, nodes.paused(nodes.leader()), 5, 30)
+        each_for(stage, nodes.paused(*nodes.followers()), 2, 5, 30)
+        each_for(stage, asleep(nodes), 5, 30)
 
 
 @scenario(3, "one node, or all, are off the network for up to 30 s", HOLDS, settings=DEFAULTS)
 def network_away(stage: Stage) -> None:
     nodes = stage.nodes
     with long_tasks(stage, HELD, CHECKED):
-        _each_for(stage, _away(nodes, nodes.leader()), 10, 30)
-        _each_for(stage, _away(nodes, *nodes.names), 3, 10, 30)
+        each_for(stage, _away(nodes, nodes.leader()), 10, 30)
+        each_for(stage, _away(nodes, *nodes.names), 3, 10, 30)
 
 
 @scenario(23, "all disks are slow, or stall for up to 30 s", HOLDS, settings=DEFAULTS, needs=no_compiler)
@@ -103,7 +110,7 @@ def disks_stall(stage: Stage) -> None:
     shims = shimmed(stage, *stage.nodes.names)
     with long_tasks(stage, HELD, CHECKED):
         for sync_ms, seconds in ((50, 5), (200, 10), (4_000, 1), (30_000, 1)):
-            _each_for(stage, slow_syncs(f"syncs of {sync_ms} ms", shims, sync_ms), seconds)
+            each_for(stage, slow_syncs(f"syncs of {sync_ms} ms", shims, sync_ms), seconds)
 
 
 @scenario(3, "a node with hold tasks is off the network for longer than grace_ms", HOLDS, settings=DEFAULTS)

@@ -1,7 +1,7 @@
 """Plays one scenario: starts the nodes, submits tasks, strikes, heals, waits until all is done, and judges.
 
 1. It starts three nodes with short sessions (2 s), and a proxy in each Raft link. There is no supervisor, so only
-   the scenario restarts a dead node.
+   the scenario restarts a dead node. Or it starts PostgreSQL, and three containers without disks.
 2. A client submits about 100 tasks a second to four handlers. Three have a sound check, and one has
    ``on_doubt="rerun"``.
 3. The scenario injects its faults, and heals them.
@@ -16,13 +16,14 @@ import random
 import shutil
 import tempfile
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import closing
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from oncekeeper.chaos.harness.nodes import Nodes, Target
+from oncekeeper.chaos.harness.set_ups import ANYWHERE, ON_RAFT, SetUp
 from oncekeeper.chaos.harness.toxiproxy import Toxiproxy, ToxiproxyFailed, find_server
 from oncekeeper.chaos.harness.waiting import NotInTime
 from oncekeeper.chaos.invariants.check import InvariantResult, judge
@@ -47,6 +48,9 @@ class Scenario:
     smoke: bool = False
     needs: Callable[[], str] = lambda: ""
     """Returns why the scenario cannot be played on this machine; empty if it can."""
+    set_ups: frozenset[SetUp] = ON_RAFT
+    kinds: tuple[Kind, ...] = OWN
+    """The load, unless the application is a user's."""
 
 
 def scenario(
@@ -73,7 +77,14 @@ def in_a_row(name: str, scenarios: Sequence[Scenario]) -> Scenario:
             stage.notes.append(f"{each.name} took {time.monotonic() - began:.1f} s")
 
     names = ", ".join(each.name for each in scenarios)
-    return Scenario(0, name, names, "what must hold for each of them", play_all)
+    return Scenario(
+        0,
+        name,
+        names,
+        "what must hold for each of them",
+        play_all,
+        set_ups=ANYWHERE.intersection(*(each.set_ups for each in scenarios)),
+    )
 
 
 @dataclass(frozen=True)
@@ -81,6 +92,8 @@ class ScenarioPlan:
     target: Target = field(default_factory=Target)
     kinds: tuple[Kind, ...] = OWN
     seed: int = 0
+    set_up: SetUp = SetUp.RAFT
+    duration_s: float = 60.0
 
 
 @dataclass
@@ -139,10 +152,7 @@ def play(scenario: Scenario, plan: ScenarioPlan, logs: Path) -> Run:
     prefix = f"oncekeeper-chaos-{scenario.name}-"
     with tempfile.TemporaryDirectory(prefix=prefix, ignore_cleanup_errors=True) as name:
         folder = Path(name)
-        with (
-            closing(Toxiproxy(find_server(), folder / "toxiproxy.log")) as server,
-            closing(Nodes(folder, server, plan.target, scenario.settings)) as nodes,
-        ):
+        with _nodes_for(scenario, plan, folder) as nodes:
             run.history = nodes.history
             _play_on(nodes, run, plan)
         if not run.is_right:
@@ -151,10 +161,26 @@ def play(scenario: Scenario, plan: ScenarioPlan, logs: Path) -> Run:
     return run
 
 
+@contextmanager
+def _nodes_for(scenario: Scenario, plan: ScenarioPlan, folder: Path) -> Iterator[Nodes]:
+    if plan.set_up is SetUp.RAFT:
+        with (
+            closing(Toxiproxy(find_server(), folder / "toxiproxy.log")) as server,
+            closing(Nodes(folder, server, plan.target, scenario.settings)) as nodes,
+        ):
+            yield nodes
+    else:
+        from oncekeeper.chaos.harness.containers import containers_on  # it needs psycopg
+
+        with containers_on(plan.set_up, folder, plan.target, scenario.settings) as containers:
+            yield containers
+
+
 def _play_on(nodes: Nodes, run: Run, plan: ScenarioPlan) -> None:
     scenario = run.scenario
-    load = Load(nodes.client, nodes.history, plan.kinds)
-    stage = Stage(nodes, load, plan.kinds, random.Random(plan.seed))
+    kinds = scenario.kinds if plan.kinds == OWN else plan.kinds
+    load = Load(nodes.client, nodes.history, kinds)
+    stage = Stage(nodes, load, kinds, random.Random(plan.seed), plan.duration_s)
     run.bounds, run.notes, run.wrong = stage.bounds, stage.notes, stage.wrong
     try:
         nodes.start()
@@ -184,3 +210,5 @@ def _copy_logs(folder: Path, logs: Path) -> None:
     logs.mkdir(parents=True, exist_ok=True)
     for log in folder.glob("data/nodes/*/node.log"):
         shutil.copyfile(log, logs / f"{log.parent.name}.log")
+    for log in folder.glob("containers/*.log"):
+        shutil.copy(log, logs)

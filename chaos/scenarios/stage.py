@@ -48,6 +48,8 @@ class Stage:
     load: Load
     kinds: tuple[Kind, ...]
     random: random.Random
+    duration_s: float = 0.0
+    """For scenarios that repeat their faults."""
     wrong: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     bounds: list[Bound] = field(default_factory=list)

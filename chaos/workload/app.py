@@ -60,6 +60,18 @@ async def drift(n: int = 0) -> None:
     take_effect()
 
 
+@app.task(on_doubt="check", ttr=60, retries=3, retry_delay=0.05)
+def slow(ms: int = 0) -> None:
+    begin()
+    time.sleep(ms / 1000)
+    take_effect()
+
+
+@slow.check
+def was_slow(ms: int = 0) -> bool:
+    return has_acted()
+
+
 class StaleFence(Exception):
     """The sink refused the fence, because the worker had lost its claim."""
 

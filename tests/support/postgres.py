@@ -6,19 +6,15 @@ ONCEKEEPER_TESTS_AS_GUEST=1, ``running_postgres`` is behind a pooler, and its us
 
 from __future__ import annotations
 
-import atexit
 import os
-import pwd
 import re
-import shutil
 import signal
 import socket
 import socketserver
-import subprocess
 import tempfile
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -28,89 +24,18 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy import event
 
+from oncekeeper.chaos.harness import postgres_server
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.log.postgresql.urls import split_schema
-from oncekeeper.node.cluster.free_ports import free_ports
 from tests.support.programs import tool
 
-FAST = "-c fsync=off -c full_page_writes=off -c max_prepared_transactions=4 -c shared_buffers=16MB"
 AS_GUEST = os.environ.get("ONCEKEEPER_TESTS_AS_GUEST") == "1"
 not_as_guest = pytest.mark.skipif(AS_GUEST, reason="the test needs a superuser, or a session of its own")
-_EMPTY: dict[Path, Path] = {}  # by the server's programs: a folder with what their initdb has made
 
 
-class PostgresServer:
-    """A server on 127.0.0.1 with the user and database ``postgres``. ``of``: it is a replica of that server."""
-
+class PostgresServer(postgres_server.PostgresServer):
     def __init__(self, of: PostgresServer | None = None) -> None:
-        self._programs = Path(tool("get-postgres"))
-        # The server refuses to run as root, and pytest's own directories are closed to other users.
-        self._home = Path(tempfile.mkdtemp(prefix="oncekeeper-pg-"))
-        self._account: dict[str, Any] = {}
-        if os.geteuid() == 0:
-            nobody = pwd.getpwnam("nobody")
-            os.chown(self._home, nobody.pw_uid, nobody.pw_gid)
-            self._account = {"user": nobody.pw_uid, "group": nobody.pw_gid, "extra_groups": []}
-        (self.port,) = free_ports(1)
-        if of is None:
-            self._make_data()
-        else:
-            source = ("-h", "127.0.0.1", "-p", str(of.port), "-U", "postgres")
-            self._call("pg_basebackup", *source, "-R", "-X", "stream", "-c", "fast", "--no-sync")
-
-    def _make_data(self) -> None:
-        """Only the first server of a process calls initdb. The others get a copy, which is much quicker."""
-        if (empty := _EMPTY.get(self._programs)) is not None:
-            subprocess.run(["cp", "-a", empty / "data", self._home], check=True)
-            return
-        self._call("initdb", "-U", "postgres", "-A", "trust", "-E", "UTF8", "--locale=C", "--no-sync")
-        empty = Path(tempfile.mkdtemp(prefix="oncekeeper-pg-"))
-        atexit.register(shutil.rmtree, empty, ignore_errors=True)
-        subprocess.run(["cp", "-a", self._home / "data", empty], check=True)
-        _EMPTY[self._programs] = empty
-
-    def start(self) -> None:
-        options = f"{FAST} -c listen_addresses=127.0.0.1 -p {self.port} -k {self._home}"
-        self._call("pg_ctl", "start", "-w", "-l", str(self._home / "server.log"), "-o", options)
-
-    def kill(self) -> None:
-        """Ends the server without a checkpoint, as a crash does."""
-        self._call("pg_ctl", "stop", "-m", "immediate")
-
-    def promote(self) -> None:
-        self._call("pg_ctl", "promote", "-w")
-
-    def copy(self) -> None:
-        """Keeps a copy of all data, as a backup does."""
-        self.kill()
-        subprocess.run(["cp", "-a", self._home / "data", self._home / "copy"], check=True)
-        self.start()
-
-    def put_back(self) -> None:
-        self.kill()
-        shutil.rmtree(self._home / "data")
-        (self._home / "copy").rename(self._home / "data")
-        self.start()
-
-    def remove(self) -> None:
-        """Kills the server if it runs, and deletes its data."""
-        with suppress(RuntimeError):
-            self.kill()
-        shutil.rmtree(self._home, ignore_errors=True)
-
-    def _call(self, program: str, *arguments: str) -> None:
-        log = self._home / "call.log"
-        with open(log, "wb") as output:  # not a pipe: the server would hold it open
-            ended = subprocess.run(
-                [self._programs / program, "-D", self._home / "data", *arguments],
-                stdout=output,
-                stderr=output,
-                cwd=self._home,
-                check=False,
-                **self._account,
-            )
-        if ended.returncode:
-            raise RuntimeError(f"{program} {arguments}: {log.read_text()}")
+        super().__init__(Path(tool("get-postgres")), of)
 
 
 @contextmanager
@@ -165,36 +90,10 @@ def add_guest(port: int, user: str) -> None:
         )
 
 
-@contextmanager
 def pooled(
     server_port: int, folder: Path, user: str = "postgres", mode: str = "transaction"
-) -> Iterator[int]:
-    """The port of a PgBouncer in front of a server, which gives each transaction another connection. It logs in as
-    ``user``, whatever its clients say."""
-    (port,) = free_ports(1)
-    settings = folder / "pgbouncer.ini"
-    settings.write_text(
-        f"[databases]\n* = host=127.0.0.1 port={server_port} user={user}\n"
-        f"[pgbouncer]\nlisten_addr=127.0.0.1\nlisten_port={port}\nunix_socket_dir=\nauth_type=any\n"
-        f"pool_mode={mode}\n"
-    )
-    log = folder / "pgbouncer.log"
-    # Like the server, it refuses to run as root. So it reads its settings from an open file.
-    with settings.open() as source, log.open("wb") as output:
-        account = {"user": "nobody"} if os.geteuid() == 0 else {}
-        process = subprocess.Popen(
-            [tool("get-pgbouncer"), f"/dev/fd/{source.fileno()}"],
-            pass_fds=[source.fileno()],
-            stdout=output,
-            stderr=output,
-            **account,
-        )
-    try:
-        eventually("PgBouncer listens", lambda: b"process up" in log.read_bytes())
-        yield port
-    finally:
-        process.kill()
-        process.wait(10)
+) -> AbstractContextManager[int]:
+    return postgres_server.pooled(Path(tool("get-pgbouncer")), server_port, folder, user, mode)
 
 
 class CommitProxy(socketserver.ThreadingTCPServer):

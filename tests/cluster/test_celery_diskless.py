@@ -1,0 +1,104 @@
+"""Celery's own worker and beat need nothing but the database's URL, and workers may serve different queues."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from celery import chord
+
+from oncekeeper import Client
+from oncekeeper.celery import clients
+from oncekeeper.chaos.harness.process_trees import family, freeze, signal_all
+from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
+from tests.support.celery_tasks import HOME
+from tests.support.own_workers import OwnShop, OwnWorker, own_shop
+from tests.support.postgres import running_postgres
+from tests.support.programs import ROOT
+
+pytestmark = [pytest.mark.nightly, pytest.mark.slow]
+
+BEAT = {"tick": {"task": "held", "schedule": 1, "kwargs": {"name": "tick"}}}
+
+
+@pytest.fixture
+def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[OwnShop]:
+    with running_postgres() as port:
+        monkeypatch.setenv("ONCEKEEPER_CLUSTER", f"postgres://postgres:hush-hush@127.0.0.1:{port}/postgres")
+        monkeypatch.setenv(HOME, str(tmp_path))
+        for name, value in (("GRACE_MS", "500"), ("GRACE_MS_MAX", "500"), ("WORKER_LEASE_MS", "8000")):
+            monkeypatch.setenv(f"ONCEKEEPER_{name}", value)
+        with (
+            closing(Client()) as client,
+            own_shop(tmp_path, broker_url="oncekeeper://", beat_schedule=BEAT) as shop,
+        ):
+            monkeypatch.setitem(clients._clients, "oncekeeper://", client)
+            shop.client = client
+            yield shop
+            assert not any("hush-hush" in worker.log.read_text() for worker in shop.workers)
+
+
+def start(shop: OwnShop, queues: str) -> OwnWorker:
+    (disk := shop.home / f"disk{len(shop.workers)}").mkdir()
+    return shop.start("-Q", queues, TMPDIR=str(disk)).ready()
+
+
+def test_each_of_two_workers_runs_the_tasks_of_its_own_queue(shop: OwnShop) -> None:
+    sent = {
+        queue: [shop.held.apply_async(kwargs={"name": f"{queue}{n}"}, queue=queue) for n in range(20)]
+        for queue in ("celery", "mail", "late")
+    }
+    workers = {queue: start(shop, queue) for queue in ("celery", "mail")}
+    joined = chord([shop.echo.s(1).set(queue="mail"), shop.echo.s(2)], shop.held.s(name="joined")).delay()
+    eventually("all have run", lambda: all(each.ready() for each in (joined, *sent["celery"], *sent["mail"])))
+    rows = shop.client.request("GET", "/v1/workers")["workers"]
+    assert [(row["state"], row["slots"] > 0) for row in rows] == [("working", True)] * 2
+    assert len(shop.app.control.ping(timeout=WAIT_S, limit=2)) == 2
+    assert shop.client.request("GET", "/v1/status")["unserved_queues"] == ["late"]
+
+    shop.app.control.add_consumer("late", destination=["w2@test"])
+    eventually("the added queue is served", lambda: all(each.ready() for each in sent["late"]))
+    assert [worker.end() for worker in workers.values()] == [0, 0]
+    for queue, results in sent.items():
+        log = workers.get(queue, workers["mail"]).log.read_text()
+        assert all(f"[{each.id}] succeeded" in log for each in results)
+        assert [len(shop.effects(f"{queue}{n}")) for n in range(20)] == [1] * 20
+    assert shop.effects("joined") == ["[[1, 2]]"]
+
+
+def test_a_task_outlasts_a_sigterm_to_all_processes_and_beat_sends(shop: OwnShop) -> None:
+    worker = shop.start("--pool", "threads").ready()
+    command = [sys.executable, "-m", "celery", "-A", "tests.support.celery_tasks", "beat"]
+    with subprocess.Popen([*command, "-s", shop.home / "beat"], cwd=ROOT) as beat:
+        try:
+            eventually("beat has sent two runs", lambda: len(shop.effects("tick")) >= 2)
+        finally:
+            beat.kill()
+    shop.delegate.delay("slow")
+    eventually("it runs", lambda: shop.effects("slow-began"))
+    signal_all([worker.process.pid, *family(worker.reaper)], signal.SIGTERM)
+    successor = start(shop, "celery")
+    shop.set("go slow")
+    assert worker.process.wait(WAIT_S) == 0
+    eventually("all is done", lambda: shop.client.request("GET", "/v1/status")["idle"])
+    assert successor.end() == 0
+    assert [len(shop.effects(each)) for each in ("slow-began", "slow")] == [1, 1]
+
+
+def test_a_worker_of_another_queue_asks_the_check_of_a_lost_task(shop: OwnShop) -> None:
+    lost, other = start(shop, "mail"), start(shop, "celery")
+    result = shop.delegate.apply_async(("slow",), queue="mail")
+    eventually("it runs", lambda: shop.effects("slow-began"))
+    (task,) = shop.in_state("running").values()
+    signal_all(freeze(lost.process.pid), signal.SIGKILL)
+    eventually("its check has decided", lambda: shop.client.handle(task).status() == "waiting")
+    shop.set("go slow")
+    successor = start(shop, "mail")
+    eventually("it has run", result.ready)
+    assert (other.end(), successor.end()) == (0, 0)
+    assert [len(shop.effects(each)) for each in ("slow-began", "slow")] == [2, 1]
