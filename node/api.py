@@ -160,7 +160,7 @@ class LocalStatus(msgspec.Struct, frozen=True, kw_only=True):
     stalls: tuple[Stall, ...] = ()  # tasks that will not move without a person, as of its last look
     outbox: int | None = 0  # rows in the outbox at least; None: not known. A busy node does not look.
     last_index: int = 0  # of its Raft journal; at most 1 if the node has never had a ledger
-    private_workers: dict[int, ReachedWorker] = {}  # by lease: the remote workers that no other node reaches
+    private_workers: dict[str, ReachedWorker] = {}  # by lease: the remote workers that no other node reaches
 
 
 class FlowStatus(msgspec.Struct, frozen=True):

@@ -70,7 +70,12 @@ class ContainerProcesses:
 
     def node_of(self, name: str) -> str:
         """Returns the name that the container has in the cluster; "" before it has logged anything."""
-        return found[1] if (found := re.search(r'"node": "([\w-]+)"', self.log_text(name))) else ""
+        if name not in self._logged_before:
+            return ""
+        with (self.folder / f"{name}.log").open("rb") as log:
+            log.seek(self._logged_before[name])
+            names = (re.search(rb'"node": "([\w-]+)"', line) for line in log)
+            return next((found[1].decode() for found in names if found), "")
 
     def wait_up(self, *names: str, line: str = " opened, incarnation ") -> None:
         """Waits until these containers (by default all) have logged the line, by default that of their first

@@ -201,8 +201,9 @@ class Runners:
         elsewhere = () if self.remote.reaches_all else self._ledger.leases
         return dict.fromkeys(elsewhere, ReachedWorker("", 0, False)) | self._reached_here()
 
-    def private_workers(self) -> dict[int, ReachedWorker]:
-        return {} if self.remote.reaches_all else self._reached_here()
+    def private_workers(self) -> dict[str, ReachedWorker]:
+        found = {} if self.remote.reaches_all else self._reached_here()
+        return {str(lease): each for lease, each in found.items()}
 
     def _reached_here(self) -> dict[int, ReachedWorker]:
         found = {}

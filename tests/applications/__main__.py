@@ -33,7 +33,9 @@ def main() -> int:
     parser.add_argument(
         "--having", default="", help="only applications in whose source this pattern is found"
     )
-    parser.add_argument("--log", choices=("postgresql", "embedded", "kafka"), default="postgresql")
+    parser.add_argument(
+        "--log", choices=("postgresql", "embedded", "kafka", "diskless"), default="postgresql"
+    )
     parser.add_argument("--plant", default="", help="put this bug of plants.py into the workers")
     parser.add_argument("--tree", type=Path, help="another checkout with a .venv, whose Oncekeeper is tested")
     parser.add_argument(
@@ -53,14 +55,17 @@ def main() -> int:
 
 
 def worlds_of(given: argparse.Namespace) -> list[World]:
-    return [replace(WORLDS[name], log=given.log, plant=given.plant) for name in given.world or WORLDS]
+    possible = [name for name, world in WORLDS.items() if not (world.is_remote and given.log == "diskless")]
+    if not set(given.world or ()) <= set(possible):
+        sys.exit("remote workers cannot connect to containers without disks")
+    return [replace(WORLDS[name], log=given.log, plant=given.plant) for name in given.world or possible]
 
 
 @contextmanager
 def new_log(kind: str) -> Iterator[str]:
     """Yields the URL of an empty task log; "" for one in the applications' database."""
     if kind != "kafka":
-        yield "" if kind == "postgresql" else kind
+        yield kind if kind == "embedded" else ""
         return
     from tests.support.kafka_broker import NEVER_KILLED, started
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import json
 import math
+import re
 import signal
 import time
 from collections.abc import Callable
@@ -16,6 +17,7 @@ from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.harness.worker_processes import WorkerProcesses
 from oncekeeper.connection.api_client import ApiClient, NoReply
 from oncekeeper.connection.discovery import http_token
+from oncekeeper.console.node_client import NodeClient
 from oncekeeper.errors import Refused
 from oncekeeper.log.plugins import LogAddress, plugin_of
 from oncekeeper.node.cluster.directory import create, read_secret
@@ -45,7 +47,7 @@ import time
 from importlib import import_module
 from importlib.util import find_spec
 
-if "oncekeeper.node" in sys.orig_argv:
+if {{"oncekeeper.node", "oncekeeper.node.diskless"}} & set(sys.orig_argv):
     from oncekeeper.raft.ledger import ledger, state
 
     short = state.LedgerSettings(keyed_retention_ms={FORGETS_S}_000, closed_retention_ms={FORGETS_S}_000)
@@ -104,11 +106,19 @@ class Cluster(NodeProcesses):
         )
         place = LogAddress(url=log_url, directory=made.dir, cluster_id=made.cluster_id, partitions=PARTITIONS)
         plugin_of(log_url).open(place, create=True).close()
+        super().__init__(made)
+        self.name, self.token = str(made.dir), http_token(read_secret(made.dir))
+        self._api = ApiClient([], self.token)
+        self._prepare(folder, world)
+
+    def _prepare(self, folder: Path, world: World) -> None:
+        self._folder = folder
         if world.forgets:
             (folder / "sitecustomize.py").write_text(FORGETFUL)
-        self.is_indexed = not log_url.startswith("kafka:")
-        super().__init__(made, {"PYTHONPATH": str(folder), "PGUSER": NODES_USER})
-        self._api = ApiClient([], http_token(read_secret(made.dir)))
+        self.is_indexed = world.log != "kafka"
+        self.environment |= {"PYTHONPATH": str(folder), "PGUSER": NODES_USER}
+        self.holders = {node: node for node in self.names}
+        """What the witness calls each node."""
         self._kill_at: dict[str, float] = {}
         self.old_code = set(self.names[1:] if world.has_values else ())
         """The nodes that start with the application as it is before the deploy."""
@@ -118,6 +128,12 @@ class Cluster(NodeProcesses):
     def close(self) -> None:
         super().close()
         self._api.close()
+
+    def address_of(self, node: str) -> str:
+        return str(self.cluster.peers[node].http)
+
+    def console_client(self) -> NodeClient:
+        return NodeClient(list(map(self.address_of, self.names)), self.token, None)
 
     def strike(self, node: str, fault: str) -> None:
         """Lets ``tend`` end a node: it is killed at once, or after it was frozen; or it stops by itself."""
@@ -147,17 +163,15 @@ class Cluster(NodeProcesses):
 
     def renewed_too_slowly(self) -> bool:
         """Whether the machine was too slow for the short memory: an id must be renewed in the second half of it."""
-        path = self.cluster.dir.parent / "sitecustomize.py.passes"
+        path = self._folder / "sitecustomize.py.passes"
         lines = path.read_text().splitlines() if path.exists() else []
         ends = dict(map(str.split, lines))  # by the begin of each pass; "inf" while it goes on
         return any(min(float(end), time.time()) - float(began) > FORGETS_S / 5 for began, end in ends.items())
 
     def has_lapses(self) -> bool:
         """Whether one process of a node has opened two sessions, so that it must have lost the first."""
-        logs = {node: self.log_text(node) for node in self.names}
-        incarnations = [
-            incarnation for node, log in logs.items() for incarnation in log.split(f"node {node}, pid ")
-        ]
+        logs = map(self.log_text, self.names)
+        incarnations = [each for log in logs for each in re.split(r"node [\w-]+, pid ", log)]
         return any(incarnation.count(" opened, incarnation ") > 1 for incarnation in incarnations)
 
     def is_whole(self) -> bool:
@@ -249,7 +263,8 @@ class Cluster(NodeProcesses):
         """Asks this node, or the first one that answers. Raises NoAnswer, or Refused."""
         content = None if body is None else json.dumps(body).encode()
         for name in [node] if node else [name for name in self.names if name not in self._kill_at]:
-            address = str(self.cluster.peers[name].http)
+            if not (address := self.address_of(name)):
+                continue
             try:
                 reply = self._api.ask_one(address, method, path, content, timeout_s=20, connect_s=2)
             except NoReply:

@@ -145,7 +145,7 @@ def _run_pulled(
             else "failed"
         )
     else:
-        pulled.set((task["task"], node, pid))
+        pulled.set((task["task"], cluster.holders[node], pid))
         _working.add((job, n))
         try:
             getattr(module, job)(**task["arguments"])

@@ -32,7 +32,7 @@ class World:
     forgets: bool = False
     is_remote: bool = False  # the nodes have no application, and remote workers run the handlers
     has_values: bool = False  # each application has rules for values, and a deploy changes some of them
-    log: str = "postgresql"  # or embedded, kafka
+    log: str = "postgresql"  # or embedded, kafka; diskless: the nodes are containers
     plant: str = ""  # a bug of plants.py
 
 

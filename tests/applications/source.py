@@ -27,7 +27,7 @@ engine = create_engine({url!r}, pool_size=5, max_overflow=0, pool_timeout=120)
 async_engine = create_async_engine({url!r}, pool_size=3, max_overflow=0, pool_timeout=120)
 sessions, async_sessions = sessionmaker(engine), async_sessionmaker(async_engine)
 marks, async_marks = checks.sql(engine), checks.sql(async_engine)
-cluster = None if WORKER_VARIABLE in os.environ else outside.folder / "data"
+cluster = None if WORKER_VARIABLE in os.environ else {cluster}
 app = App("drawn", cluster=cluster, outbox={outbox}, ttr="5m", retry_delay="50ms")
 """
 
@@ -67,7 +67,11 @@ PERS = {
 
 
 def module_text(apps: Iterable[Application], world: World, url: str) -> str:
-    head = HEAD.format(url=url, outbox="engine" if world.has_outbox else None)
+    head = HEAD.format(
+        url=url,
+        cluster=repr(url) if world.log == "diskless" else 'outside.folder / "data"',
+        outbox="engine" if world.has_outbox else None,
+    )
     if world.plant:
         head += f"from tests.applications.plants import plant\nplant({world.plant!r})\n"
     return "\n\n".join([head, extras.SOURCE, *map(text_of, apps)])

@@ -97,6 +97,14 @@ def play(
         return _Stage(apps, folder, url + database, log_url, searches, stack).play()
 
 
+def _kind_of_cluster(world: World) -> type[Cluster]:
+    if world.log == "diskless":
+        from tests.applications.containers import ContainerCluster  # another tree may lack its parts
+
+        return ContainerCluster
+    return RemoteCluster if world.is_remote else Cluster
+
+
 def _imported(path: Path) -> ModuleType:
     spec = importlib.util.spec_from_file_location(MODULE, path)
     assert spec is not None
@@ -142,9 +150,7 @@ class _Stage:
         self.rest = b""
         self.database = stack.enter_context(psycopg.connect(url, autocommit=True))
         self.database.execute(TABLES)
-        self.cluster = (RemoteCluster if self.world.is_remote else Cluster)(
-            folder, MODULE, log_url or url, self.world
-        )
+        self.cluster = _kind_of_cluster(self.world)(folder, MODULE, log_url or url, self.world)
         self.facts.lost_workers = self.cluster.lost_workers
         stack.callback(self.cluster.close)
         self.module = _imported(path)

@@ -21,12 +21,9 @@ from aiohttp.test_utils import TestClient, TestServer
 
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.cli.program import run
-from oncekeeper.connection.discovery import http_token
 from oncekeeper.console.access import Person, Signer
-from oncekeeper.console.node_client import NodeClient
 from oncekeeper.console.server import READS, ConsoleServer
 from oncekeeper.errors import Refused
-from oncekeeper.node.cluster.directory import read_secret
 from tests.applications.cluster import Cluster, NoAnswer, whole
 
 T = TypeVar("T")
@@ -60,7 +57,7 @@ def command_line(cluster: Cluster) -> Window:
     def once(path: str, query: Mapping[str, object]) -> dict[str, Any]:
         flags = [f"--{name.replace('_', '-')}={value}" for name, value in query.items()]
         with redirect_stdout(io.StringIO()) as printed, redirect_stderr(io.StringIO()) as notes:
-            run([*COMMANDS[path].split(), *flags, "--json", f"--cluster={cluster.cluster.dir}"])
+            run([*COMMANDS[path].split(), *flags, "--json", f"--cluster={cluster.name}"])
         answer: dict[str, Any] = json.loads(printed.getvalue() or notes.getvalue())
         if "error" in answer:
             raise Refused(str(answer["error"]), 400)
@@ -71,8 +68,7 @@ def command_line(cluster: Cluster) -> Window:
 
 @contextmanager
 def console(cluster: Cluster) -> Iterator[Window]:
-    token = http_token(read_secret(cluster.cluster.dir))
-    addresses = [str(peer.http) for peer in cluster.cluster.peers.values()]
+    token = cluster.token
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever, daemon=True)
 
@@ -80,7 +76,7 @@ def console(cluster: Cluster) -> Iterator[Window]:
         return asyncio.run_coroutine_threadsafe(work, loop).result(120)
 
     async def sign_in() -> TestClient[Any, Any]:
-        app = ConsoleServer(NodeClient(addresses, token, None), Signer(token), "drawn").app()
+        app = ConsoleServer(cluster.console_client(), Signer(token), "drawn").app()
         browser = TestClient(TestServer(app), cookie_jar=CookieJar(unsafe=True))
         await browser.start_server()
         link = Signer(token).link(Person("ana", True))

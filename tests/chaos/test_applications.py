@@ -3,6 +3,7 @@ all counts and lists are true."""
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -19,19 +20,21 @@ pytestmark = pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.timeout(ROUND_S_MAX + 120)
 @pytest.mark.parametrize(
-    ("world", "seeds", "searches"),
+    ("world", "seeds", "log"),
     [
-        ("kills", range(80, 140), SIMPLEST),
-        ("no-outbox", range(40), SIMPLEST),
-        ("remote", range(40), SIMPLEST),
-        ("remote-kills", range(80, 140), SIMPLEST),
+        ("kills", range(80, 140), "postgresql"),
+        ("no-outbox", range(40), "postgresql"),
+        ("remote", range(40), "postgresql"),
+        ("remote-kills", range(80, 140), "postgresql"),
+        ("kills", range(80, 140), "diskless"),
+        ("no-outbox", range(40), "diskless"),
     ],
 )
 def test_drawn_applications_have_the_effects_that_the_model_expects(
-    world: str, seeds: range, searches: int, tmp_path: Path
+    world: str, seeds: range, log: str, tmp_path: Path
 ) -> None:
     with running_postgres() as port:
-        outcome = play(seeds, WORLDS[world], tmp_path / "cluster", port, searches)
+        outcome = play(seeds, replace(WORLDS[world], log=log), tmp_path / "cluster", port, SIMPLEST)
 
     assert not outcome.failures, "\n".join(map(str, outcome.failures))
     assert not outcome.wrongly_shown, "\n".join(outcome.wrongly_shown)

@@ -56,4 +56,16 @@ def all_parts(files: list[str], first_seed: int) -> dict[str, str]:
         parts[f"applications/{number}"] = (
             f"python -m tests.applications --seed {seed} --minutes 15 --searches 300"
         )
+    parts["applications/diskless"] = (
+        f"python -m tests.applications --log diskless --seed {first_seed} --minutes 15 --searches 300"
+    )
+    for on, what in (
+        ("postgresql", "all"),
+        ("pgbouncer", "containers-churn"),
+        ("limited", "containers-churn"),
+    ):
+        parts[f"faults/{on}"] = (
+            'ONCEKEEPER_POSTGRES="$(tools/get-postgres)" ONCEKEEPER_PGBOUNCER="$(tools/get-pgbouncer)" '
+            f'oncekeeper chaos run {what} --on {on} --duration 10m --report "$NIGHTLY/{on}-$(date +%Y%m%d-%H%M%S)"'
+        )
     return parts

@@ -60,7 +60,7 @@ def has_remote_workers(node: NodeApi) -> bool:
 def worker_rows(node: NodeApi, reports: Iterable[LocalStatus] = ()) -> list[WorkerRow]:
     ledger, reached, rows = node.ledger, dict(node.reached_workers()), []
     for report in reports:
-        reached |= report.private_workers
+        reached |= {int(lease): each for lease, each in report.private_workers.items()}
     for lease in sorted(ledger.all_leases(), key=lambda each: -each.session):
         way = reached.get(number := lease.session)
         state: WorkerState = "out of reach" if way is None else "draining" if way.is_draining else "working"

@@ -1,0 +1,99 @@
+"""`oncekeeper database move` takes all that containers knew to Raft nodes, once."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from oncekeeper import Client, ClusterUnreachable
+from oncekeeper.chaos.harness.node_processes import NodeProcesses
+from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
+from oncekeeper.node.cluster.directory import exists, open_cluster
+from tests.support.diskless_shop import PASSWORD, DisklessShop, diskless_shop
+from tests.support.places import SHORT_GRACES
+from tests.support.postgres import running_postgres
+from tests.support.programs import run_program
+
+pytestmark = [pytest.mark.nightly, pytest.mark.slow]
+
+MOVE = "database", "move", "--app", "tasks"
+CRASH_AFTER = """
+import os, sys
+from oncekeeper.cli import main
+from oncekeeper.node.cluster import first_use
+from oncekeeper.node.diskless import move
+
+name = sys.argv.pop(1)
+if name == "first rename":
+    first_use.OS_FILES = type("Crashing", (), {"sync_directory": lambda _: os._exit(9)})
+else:
+    step = getattr(move, name)
+    setattr(move, name, lambda *given: (step(*given), os._exit(9)))
+main()
+"""
+
+
+@pytest.fixture
+def shop(tmp_path: Path) -> Iterator[DisklessShop]:
+    with running_postgres() as port, diskless_shop(tmp_path, port) as shop:
+        yield shop
+
+
+def test_nothing_is_lost_although_the_command_crashes_at_each_step(shop: DisklessShop) -> None:
+    data = shop.app_dir / "oncekeeper-data"
+    shop.start("a", settings=SHORT_GRACES)
+    shop.wait_up()
+    shop.command("queue", "pause", "mail")
+    shop.command("schedule", "put", "yearly", "shop.note", "--cron", "0 0 29 2 *", "--body", '{"text": "x"}')
+    done, held = shop.submit("note", "done", key="k"), shop.submit("doubt", "held")
+    paused, later = shop.submit("mail", "paused"), shop.submit("note", "later", delay="1h")
+    killed = shop.submit("wait", "killed")
+    shop.wait_for("done", "held", "killed-began")
+    assert "containers still run" in shop.command(*MOVE, expect=1)["error"]
+    shop.kill("a")
+    shop.submit("note", "before")
+
+    for step in ("change_shared", "seal", "_give_ledger", "_draft", "first rename"):
+        command = [sys.executable, "-c", CRASH_AFTER, step, *MOVE]
+        run_program(command, 9, cwd=shop.app_dir, env={**os.environ, "ONCEKEEPER_CLUSTER": shop.url})
+        assert not exists(data)
+    assert shop.command(*MOVE) == shop.command(*MOVE) == {"dir": str(data), "nodes": ["n1", "n2", "n3"]}
+    assert f"moved already, to {data}" in shop.command(*MOVE, "--dir", "second", expect=1)["error"]
+    assert "moved to Raft nodes" in shop.command("run", "tasks", expect=2)["error"]
+    assert PASSWORD not in (data / "cluster.json").read_text()
+
+    with NodeProcesses(open_cluster(data)) as nodes, closing(Client(shop.url)) as new_program:
+        for node in nodes.names:
+            nodes.start_node(node)
+        nodes.wait_up()
+        shop.submit("note", "old-program")
+        new_program.submit("shop.note", {"text": "new-program"}, queue="default")
+        with pytest.raises(ClusterUnreachable, match="moved to Raft nodes"):
+            done.status()
+        client = nodes.client
+        client.submit("shop.note", {"text": "done"}, key="k")
+        client.submit("shop.note", {"text": "after"})
+        shop.wait_for("before", "old-program", "new-program", "after")
+        eventually("the killed task is in doubt", lambda: client.handle(killed.id).status() == "suspect")
+        states = [client.handle(each.id).status() for each in (done, held, paused, later)]
+        assert states == ["executed", "suspect", "waiting", "delayed"]
+        assert client.handle(done.id).result(WAIT_S) == "done"
+        assert [each["name"] for each in client.request("GET", "/v1/schedules")["schedules"]] == ["yearly"]
+        assert "paused" not in shop.effects()
+        shop.command("queue", "resume", "mail", ONCEKEEPER_CLUSTER=str(data))
+        client.cancel(later.id)
+        nodes.wait_idle()
+    assert " ".join(shop.effects()) == "after before done held killed-began new-program old-program paused"
+
+
+def test_a_cluster_that_never_had_a_container_moves_with_its_tasks(shop: DisklessShop) -> None:
+    shop.submit("note", "early")
+    with NodeProcesses(open_cluster(Path(shop.command(*MOVE, "--nodes", "1")["dir"]))) as nodes:
+        nodes.start_node("n1")
+        nodes.wait_idle()
+    assert shop.effects() == ["early"]

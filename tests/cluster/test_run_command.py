@@ -1,0 +1,179 @@
+"""`oncekeeper run` behaves as a platform expects it of a container."""
+
+from __future__ import annotations
+
+import http.client
+import os
+import shlex
+import signal
+import sys
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import psycopg
+import pytest
+
+from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
+from oncekeeper.node.cluster.free_ports import free_ports
+from tests.support.diskless_shop import DisklessShop, diskless_shop
+from tests.support.postgres import PostgresServer, running_server
+from tests.support.procedures import listing, procedure
+from tests.support.programs import ROOT, children
+
+nightly = pytest.mark.nightly
+PATH = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+
+
+@pytest.fixture
+def server() -> Iterator[PostgresServer]:
+    with running_server() as server:
+        yield server
+
+
+@pytest.fixture
+def shop(server: PostgresServer, tmp_path: Path) -> Iterator[DisklessShop]:
+    with diskless_shop(tmp_path, server.port) as shop:
+        yield shop
+
+
+def probe(port: int, path: str) -> int:
+    with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=WAIT_S)) as connection:
+        connection.request("GET", path)
+        return connection.getresponse().status
+
+
+def test_it_waits_for_the_database_and_lets_its_task_end_when_it_is_replaced(
+    shop: DisklessShop, server: PostgresServer
+) -> None:
+    server.stop()
+    (port,) = free_ports(1)
+    shop.start("old", "--health", f"127.0.0.1:{port}", "--drain", "5m")
+    shop.wait_up(line="waiting for the database")
+    assert [probe(port, path) for path in ("/v1/health", "/v1/health?ready=1", "/v1/status")] == [
+        200,
+        503,
+        404,
+    ]
+    server.start()
+    eventually("it is ready", lambda: probe(port, "/v1/health?ready=1") == 200)
+    slow = shop.submit("wait", "slow")
+    shop.wait_for("slow-began")
+
+    shop.start("new")
+    shop.signal("old", signal.SIGTERM)
+    shop.wait_up("old", line="stopping")
+    shop.submit("note", "next")
+    shop.wait_for("next")
+    (shop.app_dir / "slow").touch()
+    assert shop.ended("old") == 0
+    assert (slow.status(), shop.effects()) == ("executed", ["next", "slow", "slow-began"])
+
+
+@nightly
+def test_only_a_task_that_outlasts_the_drain_is_in_doubt(shop: DisklessShop) -> None:
+    shop.start("old", "--threads", "1", "--drain", "0.5")
+    endless = shop.submit("wait", "endless")
+    shop.wait_for("endless-began")
+    behind = [shop.submit("note", f"n{n}") for n in range(5)]
+    assert shop.stop("old", seconds=WAIT_S) == [0]
+    shop.start("new")
+    assert [each.result(WAIT_S) for each in behind] == ["n0", "n1", "n2", "n3", "n4"]
+    assert (endless.status(), len(shop.effects())) == ("suspect", 6)
+
+
+@nightly
+def test_it_waits_for_a_free_connection_and_may_be_stopped_meanwhile(
+    shop: DisklessShop, server: PostgresServer
+) -> None:
+    shop.url = server.url.replace("postgres@", "guest@")
+    with psycopg.connect(server.url, autocommit=True) as admin:
+        admin.execute(
+            "CREATE ROLE guest LOGIN CONNECTION LIMIT 0; CREATE SCHEMA oncekeeper AUTHORIZATION guest"
+        )
+        for name in "ab":
+            shop.start(name)
+        shop.wait_up(line="too many connections")
+        assert shop.stop("a", seconds=WAIT_S) == [0]
+        admin.execute("ALTER ROLE guest CONNECTION LIMIT 1")  # enough to create the tables, but not to run
+        eventually("it lacks another", lambda: "too many" in shop.log_text("b").partition(", pid ")[2])
+        admin.execute("ALTER ROLE guest CONNECTION LIMIT 20")
+    shop.wait_up()
+    assert shop.submit("note", "one").result(WAIT_S) == "one"
+
+
+@nightly
+def test_what_cannot_work_is_refused_at_the_start(shop: DisklessShop) -> None:
+    assert [
+        shop.command("database", "migrate", *more)["partitions"] for more in (["--partitions=3"], [])
+    ] == [3, 3]
+    for words, env, code, text in (
+        ("tasks", {"ONCEKEEPER_CLUSTER": "./data"}, 2, "must be the URL of a PostgreSQL database"),
+        ("tasks", {"ONCEKEEPER_CLUSTER": f"{shop.url}_typo"}, 1, '"postgres_typo" does not exist'),
+        ("tasks", {"ONCEKEEPER_NODE_ID": "n1"}, 2, "only for nodes with disks"),
+        ("tasks", {"ONCEKEEPER_PARTITIONS": "4"}, 2, "was created with 3"),
+        ("tasks --health 127.0.0.1:0", {}, 2, "port from 1 to 65535"),
+        ("tasks --queues typo", {}, 1, "names no queue 'typo'"),
+        ("typo", {}, 1, "typo"),
+    ):
+        assert text in shop.command("run", *words.split(), expect=code, **env)["error"]
+
+
+@nightly
+def test_a_container_without_a_partition_is_reported_and_no_queue_is_left_out(shop: DisklessShop) -> None:
+    for name, queue in (("a", "default"), ("b", "default"), ("c", "mail")):
+        shop.start(name, "--queues", queue, settings={"partitions": 2})
+    shop.wait_up()
+    idle = max(map(shop.node_of, "ab"))
+    eventually(
+        "it is reported",
+        lambda: f"{idle}: it gets no tasks" in str(shop.client.request("GET", "/v1/attention")),
+    )
+    for handler in ("mail", "note"):
+        shop.submit(handler, handler).result(WAIT_S)
+    assert shop.effects() == ["mail", "note"]
+
+
+@nightly
+@pytest.mark.skipif(os.geteuid() != 0, reason="it needs namespaces")
+def test_it_runs_as_process_1_with_a_read_only_root(shop: DisklessShop) -> None:
+    home = shlex.quote(str(shop.app_dir))
+    script = (
+        f"mount --bind {home} {home} && mount -t tmpfs -o size=64m none /dev/shm && "
+        "for each in /tmp /var/tmp; do mount --rbind $each $each && mount -o remount,bind,ro $each; done && "
+        f"mount -o remount,bind,ro / && cd / && unset TMPDIR && exec oncekeeper run tasks --app-dir {home}"
+    )
+    shop.start_command("a", ["unshare", "--pid", "--mount-proc", "--kill-child", "sh", "-c", script], PATH)
+    shop.wait_up()
+    shop.submit("wait", "slow")
+    shop.wait_for("slow-began")
+    (first,) = children(shop.processes["a"].pid)
+    assert list(Path(f"/proc/{first}/root/dev/shm").glob("oncekeeper-*/work"))
+    os.kill(first, signal.SIGTERM)
+    shop.wait_up(line="stopping")
+    (shop.app_dir / "slow").touch()
+    assert (shop.ended("a"), shop.effects()) == (0, ["slow", "slow-began"])
+
+
+@nightly
+def test_the_manual_and_the_procfile_work_word_for_word(shop: DisklessShop) -> None:
+    def shell(name: str, *lines: str) -> None:
+        script = "\n".join([f"cd {shlex.quote(str(shop.app_dir))}", *lines])
+        shop.start_command(
+            name, ["sh", "-ec", script], {**PATH, "DATABASE_URL": shop.url, "ONCEKEEPER_CLUSTER": ""}
+        )
+
+    page = "operate/production.md"
+    (shop.app_dir / "shop").mkdir()
+    (shop.app_dir / "shop/tasks.py").write_text(listing(page, "Prepare the application"))
+    export, run = procedure(page, "Start the containers")
+    lines = (ROOT / "deploy/heroku/Procfile").read_text().splitlines()
+    shell("page", export, f"exec {run}")
+    shell("dyno", dict(line.split(": ", 1) for line in lines)["worker"])
+    shop.wait_up()
+    shell("person", export, *procedure(page, "Start the containers", 1))
+    assert (shop.ended("person"), '"pong"' in shop.log_text("person")) == (0, True)
+    assert shop.stop("page", "dyno", seconds=WAIT_S) == [0, 0]
+    move = procedure("reference/diskless.md", "Move to Raft nodes")
+    shell("move", export, "trap 'oncekeeper cluster down' EXIT", *move, "oncekeeper submit shop.ping --wait")
+    assert (shop.ended("move"), '"pong"' in shop.log_text("move")) == (0, True)
