@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Compares Oncekeeper with Celery, Dramatiq, taskiq, PGQueuer and DBOS on this machine.
+"""Compares Oncekeeper with Celery, Dramatiq, taskiq, PGQueuer, Procrastinate and DBOS on this machine.
 docs/reference/performance.md has what it found.
 
     .venv/bin/python examples/compare/compare.py --only live           # live traffic, some minutes
@@ -41,6 +41,7 @@ LIBRARIES = (
     "taskiq==0.13.0",
     "taskiq-redis==1.2.4",
     "pgqueuer==1.6.0",
+    "procrastinate==3.10.0",
     "dbos==3.9.0",
     "asyncpg==0.32.0",
     "hiredis==3.5.0",
@@ -87,10 +88,11 @@ def parse() -> argparse.Namespace:
     add(
         "--system",
         action="append",
-        choices=[*live.SYSTEMS, "dbos"],
+        choices=live.SYSTEMS,
         help="this system alone; may be repeated",
     )
     add("--seconds", type=float, default=3.0, help="how long the programs submit in a case of live traffic")
+    add("--away", type=int, default=0, metavar="MS", help="in live traffic, PostgreSQL answers so much later")
     add("--dir", type=Path, default=Path("build/compare"), help="for the environment, and the systems' data")
     add("--peers", type=Path, help="a virtual environment that has the other systems already")
     add("--redis", help="the server's program; by default redis-server or valkey-server")

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
 
-from running import CELERY_ON_OURS, CELERYS_WORKER, OURS, Setup, prepared
+from running import CELERY_ON_OURS, CELERYS_WORKER, CONTAINER, OURS, Setup, prepared
 from servers import NONE, POSTGRES, REDIS, SYNCING_REDIS, running_server
 
 from oncekeeper.chaos.bench.live.cases import CASES, REST
@@ -42,6 +42,9 @@ SYSTEMS = {
     CELERY_ON_OURS: Setup(CELERY_ON_OURS, server=NONE),
     f"{OURS}-postgres": Setup(OURS, server=POSTGRES),
     "pgqueuer": Setup("pgqueuer", ("python with_pgqueuer.py",), server=POSTGRES),
+    CONTAINER: Setup(CONTAINER, ("oncekeeper run with_container:app",), server=POSTGRES),
+    "procrastinate": Setup("procrastinate", ("python with_procrastinate.py",), server=POSTGRES),
+    "dbos": Setup("dbos", ("python with_dbos.py worker",), server=POSTGRES),
     f"{OURS}-kafka": Setup(OURS, server=NONE),  # the bench starts the broker
     "dramatiq": DRAMATIQ,
     "taskiq": TASKIQ,
@@ -84,10 +87,10 @@ def measure(name: str, place: Path, options: argparse.Namespace) -> dict[str, Fi
     if not cases:
         return {}
     if setup.system == OURS:
-        with running_server(setup.server, place) as server:
+        with running_server(setup.server, place, away_ms=options.away) as server:
             log = server.url or ("embedded" if name == OURS else "kafka")
             return _bench(log, cases, place, options.seconds)
-    with prepared(setup, place, options.peers, options.redis) as run:
+    with prepared(setup, place, options.peers, options.redis, options.away) as run:
         run.start()
         traffic = run.live_traffic()
         found = {REST: traffic.at_rest()}  # also waits until all workers have started

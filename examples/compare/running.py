@@ -27,6 +27,8 @@ CELERY_ON_OURS = "oncekeeper-celery"
 """Celery's tasks, unchanged, on Oncekeeper's nodes."""
 CELERYS_WORKER = "oncekeeper-celery-worker"
 """Celery's own worker, with Oncekeeper as its broker. It starts a cluster of one node."""
+CONTAINER = "oncekeeper-container"
+"""One `oncekeeper run`, with nothing but PostgreSQL."""
 STALL_S = 20.0
 """How long the comparison waits for a task that does not start."""
 
@@ -47,6 +49,8 @@ class Setup:
 
     @property
     def module(self) -> str:
+        if self.system == CONTAINER:
+            return "with_container"
         return "with_celery" if self.system in (CELERY_ON_OURS, CELERYS_WORKER) else f"with_{self.system}"
 
 
@@ -56,7 +60,7 @@ class Run:
     def __init__(self, setup: Setup, home: Path, peers: Path, server: Server) -> None:
         self.setup = setup
         self.is_ours = setup.system in (OURS, CELERY_ON_OURS)
-        self._peers = peers = Path(sys.prefix) if setup.system == CELERYS_WORKER else peers
+        self._peers = peers = Path(sys.prefix) if setup.system in (CELERYS_WORKER, CONTAINER) else peers
         self._python = sys.executable if self.is_ours else peers / "bin" / "python"
         self._server = server
         self._home = Path(tempfile.mkdtemp(prefix=f"{setup.system}-", dir=home))
@@ -69,7 +73,7 @@ class Run:
             **setup.variables,
             "COMPARE_DIR": str(self._home),
             "COMPARE_SERVER": server.url,
-            "ONCEKEEPER_CLUSTER": str(self.cluster),
+            "ONCEKEEPER_CLUSTER": server.url if setup.system == CONTAINER else str(self.cluster),
             "PYTHONPATH": str(HERE),
         }
         if setup.system in (CELERY_ON_OURS, CELERYS_WORKER):
@@ -186,9 +190,9 @@ class Run:
 
 
 @contextmanager
-def prepared(setup: Setup, place: Path, peers: Path, redis: str | None) -> Iterator[Run]:
+def prepared(setup: Setup, place: Path, peers: Path, redis: str | None, away_ms: int = 0) -> Iterator[Run]:
     """Starts the system's server, and in the end stops it and the workers. ``redis`` is that server's program."""
-    with running_server(setup.server, place, redis) as server:
+    with running_server(setup.server, place, redis, away_ms) as server:
         run = Run(setup, place, peers, server)
         try:
             yield run

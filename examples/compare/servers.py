@@ -10,10 +10,12 @@ import socket
 import subprocess
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
+from urllib.parse import urlsplit
 
+from oncekeeper.chaos.harness.toxiproxy import Toxiproxy, find_server
 from oncekeeper.node.cluster.free_ports import free_ports
 
 NONE, REDIS, SYNCING_REDIS, POSTGRES = "none", "Redis", "Redis that syncs each write", "PostgreSQL"
@@ -26,10 +28,16 @@ class Server(NamedTuple):
 
 
 @contextmanager
-def running_server(kind: str, place: Path, redis: str | None = None) -> Iterator[Server]:
+def running_server(kind: str, place: Path, redis: str | None = None, away_ms: int = 0) -> Iterator[Server]:
     """Runs a server with its data in ``place``. ``redis`` is that server's program."""
     if kind == NONE:
         yield Server("", 0)
+    elif kind == POSTGRES and away_ms:
+        with _postgres(place) as server, closing(Toxiproxy(find_server(), place / "toxiproxy.log")) as proxy:
+            near, far = f"127.0.0.1:{urlsplit(server.url).port}", f"127.0.0.1:{free_ports(1)[0]}"
+            proxy.call("POST", "/proxies", {"name": "far", "listen": far, "upstream": near})
+            proxy.call("POST", "/proxies/far/toxics", {"type": "latency", "attributes": {"latency": away_ms}})
+            yield server._replace(url=server.url.replace(near, far))
     else:
         with _postgres(place) if kind == POSTGRES else _redis(place, redis, kind == SYNCING_REDIS) as server:
             yield server

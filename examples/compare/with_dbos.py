@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import sys
 import threading
+from collections.abc import Callable
+from functools import partial
 
 import tasks
 from dbos import DBOS, DBOSClient
@@ -16,6 +18,16 @@ step = DBOS.step()(tasks.step)
 def order(number: int) -> None:
     for place in range(tasks.STEPS):
         step(number, place)
+
+
+live = DBOS.workflow(name="live")(tasks.live)
+
+
+def connect(way: str) -> Callable[..., object]:
+    tasks.wait_for_tables()
+    return partial(
+        DBOSClient(system_database_url=URL).enqueue, {"queue_name": "orders", "workflow_name": "live"}
+    )
 
 
 def submit(_: str, rows: list[tuple[float, ...]]) -> None:
