@@ -7,6 +7,8 @@ import os
 import signal
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -97,6 +99,7 @@ def test_two_writers_that_store_one_task_in_different_partitions_at_once_leave_o
         return put(*arguments)
 
     monkeypatch.setattr(first, "_put", put_late)
+    monkeypatch.setattr(first, "_append_at_once", lambda _: [])  # that way cannot be stopped in its middle
     first.append_new([task])
     meanwhile.join()
     assert sum(watcher.ends().values()) == 1
@@ -160,6 +163,31 @@ def test_an_append_that_did_not_wait_for_the_synchronous_replica_is_unknown(url:
     other.close()
 
 
+@pytest.mark.parametrize("task", [keyed("a"), run(7, 1)], ids=["key", "number"])
+def test_a_single_submit_takes_one_round_trip(url, task, monkeypatch):
+    log, packets = opened(url, 12), []
+    read = log.open()._read
+    monkeypatch.setattr(log.open(), "_read", lambda sent: packets.append(sent) or read(sent))
+    ((place,), known) = log.append_new([task])
+    assert (len(packets), known) == (1, set())
+    assert ids_in(log.read(place.partition, place.base, *ALL)) == list(task.ids)
+    log.close()
+
+
+def test_programs_that_submit_the_same_keys_at_once_store_each_once(url):
+    def submit(partition):
+        with closing(opened(url, 4)) as log:
+            log._turns.rows = lambda batches, _: [(partition, batches[0])]
+            for number in range(50):
+                together.wait(30)
+                stored.extend(log.append_new([keyed(f"key-{number}")])[0])
+
+    together, stored = threading.Barrier(4), []
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(submit, range(4)))
+    assert len(stored) == 50
+
+
 def test_a_write_or_read_by_a_connection_that_was_ended_meanwhile_takes_a_new_one(url: str) -> None:
     log = opened(url)
     log.append([run(1, 1)])
@@ -171,15 +199,18 @@ def test_a_write_or_read_by_a_connection_that_was_ended_meanwhile_takes_a_new_on
     log.close()
 
 
-def test_a_server_that_does_not_answer_is_given_up_and_nothing_is_stored(url: str) -> None:
+def test_a_server_that_does_not_answer_is_given_up_and_only_a_sent_commit_is_unknown(url: str) -> None:
     log, other = opened(url), opened(url)
     log.open().raw.answer_s = 0.3
     with other.open().raw.transaction():
         other.open().execute("SELECT FROM partitions FOR UPDATE")
         with pytest.raises(Unsent, match="no answer within"):
-            log.append([run(1, 1)])
+            log.append([run(1, 1), keyed("a")])
+        log.open().raw.answer_s = 0.3
+        with pytest.raises(UnknownAppend, match="no answer within"):
+            log.append([run(3, 1)])
     log.append([run(2, 1)])
-    assert content(log) == [2]
+    assert set(content(log)) - {3} == {2}
     log.close()
     other.close()
 

@@ -55,7 +55,7 @@ _VALUE = re.compile(r"\?(\d*)")
 _HINT = re.compile(r" INDEXED BY \w+")  # PostgreSQL finds the index by itself
 _ROWS = re.compile(r"(INSERT INTO \S+ VALUES )(\([?, ]+\))")
 _FREQUENT = re.compile(
-    "SELECT set_config|SELECT p.partition|WITH standing|SELECT pg_notify|UPDATE partitions SET"
+    "SELECT set_config|SELECT p.partition|WITH standing|WITH grown|SELECT pg_notify|UPDATE partitions SET"
     "|INSERT INTO batches VALUES [^)]+[)]$"
 )
 """Each append or commit needs these statements, so the server prepares them, if there is no pooler. They find rows
@@ -134,6 +134,7 @@ class Connection:
         )
         # The user's own default could be another level, in which concurrent appends fail.
         self.raw.isolation_level = psycopg.IsolationLevel.READ_COMMITTED
+        self._writer, self._reader = Transformer(self.raw), Transformer(self.raw)
         self._unread: list[SentStatement] = []
         self._prepares = self._prepares_all = False
         self._prepared: dict[tuple[bytes, tuple[int, ...]], bytes] = {}
@@ -154,6 +155,15 @@ class Connection:
 
     def close(self) -> None:
         self.raw.close()
+
+    def has_ended(self) -> bool:
+        """Whether the server has closed this idle connection. It does not wait."""
+        try:
+            self.raw.pgconn.consume_input()  # the reason may come first
+            self.raw.pgconn.consume_input()
+        except psycopg.OperationalError:
+            return True
+        return False
 
     def _process(self) -> int:
         return int(self.execute("SELECT pg_backend_pid()").fetchall()[0][0])
@@ -235,7 +245,7 @@ class Connection:
         """Puts a statement into the present packet. Returns how many results there will be: the last one is its
         answer."""
         text, is_frequent = _translated(statement, self.schema)
-        writer = Transformer(self.raw)
+        writer = self._writer
         sent = writer.dump_sequence(values, [PyFormat.AUTO] * len(values))
         types, formats = writer.types or (), writer.formats
         server = self.raw.pgconn
@@ -254,7 +264,7 @@ class Connection:
         return 1 + is_new
 
     def rows_of(self, result: PGresult) -> list[TupleRow]:
-        reader = Transformer(self.raw)
+        reader = self._reader
         reader.set_pgresult(result)
         return reader.load_rows(0, result.ntuples, tuple)
 

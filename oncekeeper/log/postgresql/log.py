@@ -4,7 +4,8 @@
   their order, and a reader cannot pass a task that is not committed yet. Appends to different partitions run side
   by side.
 - All other writers wait for each other: they lock a row of ``meta``.
-- A transaction is sent in two packets: one to lock, and one to write and commit.
+- A transaction is sent in two packets: one to lock, and one to write and commit. A single submit needs only one
+  (oncekeeper/log/postgresql/quick_append.py).
 - After an append, NOTIFY tells all nodes which partitions have grown, and up to where
   (oncekeeper/log/postgresql/listener.py). The NOTIFY has a transaction of its own, because a transaction with a
   NOTIFY keeps all other such transactions waiting while it commits.
@@ -28,6 +29,7 @@ from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.delay_table import OFFSETS, SHIFT, Database, Row
 from oncekeeper.log.port import READ_ITEMS_MAX, Appended, Item, ParkedTask, TaskResult, UnknownAppend, Unsent
+from oncekeeper.log.postgresql import quick_append
 from oncekeeper.log.postgresql.address import PostgresAddress
 from oncekeeper.log.postgresql.connection import NOT_PREPARED, Connection
 from oncekeeper.log.postgresql.lives import STANDS, Lives, Seen, follow_life
@@ -118,7 +120,8 @@ class PostgresLog(TableLog):
     # --- writing --------------------------------------------------------------------------------------------------
 
     @contextmanager
-    def _write(self, alone: bool = True) -> Iterator[Database]:
+    def _write(self, alone: bool = True, grows: int | None = None) -> Iterator[Connection]:
+        """``grows``: a partition whose new end only the server will know."""
         try:
             connection = self.open()
         except LogUnusable as error:
@@ -132,7 +135,9 @@ class PostgresLog(TableLog):
                 yield connection
                 is_committing = True  # before the call, because it may send the COMMIT and then fail
                 commit = connection.execute("COMMIT")
-                if self._grown:
+                if grows is not None:
+                    connection.execute(_TELL_END, (connection.schema, grows))
+                elif self._grown:
                     connection.execute("SELECT pg_notify(?, ?)", (connection.schema, grown_text(self._grown)))
             if not commit.is_commit:
                 raise Unsent(f"{self.address}: the transaction was rolled back")
@@ -186,6 +191,23 @@ class PostgresLog(TableLog):
             if not isinstance(error.__cause__, psycopg.errors.UniqueViolation):
                 raise
             return super()._append(batches, only_new)  # another process took the place of a list of children
+
+    def _append_at_once(self, pieces: Sequence[Piece]) -> list[Appended]:
+        if not quick_append.is_quick(pieces):
+            return []
+        if self._connection is not None and self._connection.has_ended():
+            self.close()  # once the commit is sent, nobody could tell that it has not arrived
+        partition, appended = pieces[0][0], []
+        with self._write(alone=False, grows=partition) as connection:
+            sent = quick_append.send(
+                connection, pieces, self._to_lock(pieces), self.lives.life, self._clock_ms()
+            )
+        for (base,) in sent.fetchall():
+            for _, batch, _, _ in pieces:
+                appended.append(Appended(partition, base, len(batch.bodies)))
+                base += len(batch.bodies)
+            self.seen.see({partition: base})
+        return appended
 
     def commit(self, positions: Mapping[int, int]) -> None:
         """Moves committed positions forwards. Clients that append to these partitions must wait meanwhile, so this
@@ -314,6 +336,7 @@ class PostgresLog(TableLog):
         return ParkedTask(kind, number, message, reason.decode("utf-8", "surrogatepass"), at_ms)
 
 
+_TELL_END = "SELECT pg_notify(?, partition || ':' || \"end\") FROM partitions WHERE partition = ?"
 _COMMIT = (
     "WITH standing AS ("
     "  SELECT p.partition, p.\"end\" FROM partitions p JOIN meta m ON m.name = 'life'"

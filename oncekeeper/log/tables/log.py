@@ -137,6 +137,10 @@ class TableLog:
         """Returns the condition that ``message`` has this text, and the value for it."""
         return "CAST(message AS TEXT) GLOB ?", f"*{text.decode()}*"  # in SQLite, twice as fast as instr()
 
+    def _append_at_once(self, pieces: Sequence[Piece]) -> list[Appended]:
+        """Stores the rows, if the database has a shorter way for them and all are new. Otherwise returns []."""
+        return []
+
     def present(self, rows: Sequence[Row]) -> Sequence[Row]:
         """Returns those rows of delayed tasks whose places are still valid."""
         return rows
@@ -170,6 +174,8 @@ class TableLog:
         if not pieces:
             return [], set()
         lists = lists_of(batches)
+        if not lists and not has_repeats(batches) and (appended := self._append_at_once(pieces)):
+            return appended, set()
         with self._write(alone=False) as database:
             standing = self._standing(database, self._to_lock(pieces))
             self._put_lists(database, lists)
