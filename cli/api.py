@@ -182,6 +182,13 @@ def connect(cluster: str | Path | None) -> Api:
     return api
 
 
+def connect_nodes(cluster: str | None) -> Api:
+    """Does ``connect`` for a command that has no meaning for containers without disks."""
+    if (api := connect(cluster)).database:
+        raise NeedsNodes
+    return api
+
+
 def connect_directory(directory: Path) -> Api:
     return connect(directory)
 

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from msgspec.structs import asdict, replace
 from typer import Argument, Option
 
-from oncekeeper.cli.api import Api, Unanswered, connect, directory_of, user_name
+from oncekeeper.cli.api import Api, Unanswered, connect_nodes, directory_of, user_name
 from oncekeeper.cli.options import ClusterOption, DirOption, JsonOption, seconds
 from oncekeeper.cli.output import BadUsage, CliError, note, print_json, print_table, tell
 from oncekeeper.connection.pem_files import read_pem
@@ -62,7 +62,7 @@ def deploy(
     code."""
     if bool(wheels) + back + installed + shows != 1:
         raise BadUsage("name a wheel, or --back, --installed or --list")
-    api = connect(cluster)
+    api = connect_nodes(cluster)
     if shows:
         _show(api, json)
         return

@@ -9,7 +9,7 @@ from typing import Annotated, Final
 
 from typer import Argument, Context, Option, Typer
 
-from oncekeeper.cli.api import connect, directory_of
+from oncekeeper.cli.api import connect, connect_nodes, directory_of
 from oncekeeper.cli.options import (
     AppDirOption,
     AppOption,
@@ -301,7 +301,7 @@ def vote(
     """Turn an observer into a voter, or back. The node keeps working."""
     from oncekeeper.cli.members import CHANGE_S_MAX, wait_for
 
-    api = connect(cluster)
+    api = connect_nodes(cluster)
     api.post("/v1/members/vote", {"node": node, "votes": not observe}, more_s=CHANGE_S_MAX)
     does = "observes" if observe else "votes"
     members = wait_for(
@@ -320,7 +320,7 @@ def remove(
     """Remove a node for good. It first finishes its running tasks."""
     from oncekeeper.cli.members import CHANGE_S_MAX, wait_for
 
-    api = connect(cluster)
+    api = connect_nodes(cluster)
     api.post("/v1/members/remove", {"node": node}, more_s=CHANGE_S_MAX)
     members = wait_for(api, timeout, f"{node} has not left", lambda rows: node not in rows)
     text = f"{node} was removed; its name is never used again, and its directory may be deleted"

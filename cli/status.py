@@ -28,7 +28,7 @@ from oncekeeper.cli.output import (
     silence_text,
 )
 from oncekeeper.message.times import duration_text
-from oncekeeper.node.telemetry.stall import WAY_OUT, Stall, told
+from oncekeeper.node.telemetry.stall import NO_LEDGER, SILENT_CONTAINER, WAY_OUT, Stall, told
 from oncekeeper.text.cutting import listed
 from oncekeeper.text.words import counted, counted_in, span_text, state_name
 
@@ -44,8 +44,20 @@ def nodes(cluster: ClusterOption = None, json: JsonOption = False) -> None:
     answer = connect(cluster).get("/v1/nodes")
     if json:
         print_json(answer)
+    elif any(row.get("diskless") for row in answer["nodes"]):
+        _print_containers(answer["nodes"])
     else:
         print_nodes(answer["nodes"])
+
+
+def _print_containers(rows: Sequence[dict[str, Any]]) -> None:
+    fields = ("node", "version", "started", "takes_work", "running")
+    cells = [
+        (*map(row.get, fields), "; ".join(row["notes"]) if row["up"] else "does not answer") for row in rows
+    ]
+    print_table(("container", "release", "started", "takes work", "running#", ""), cells)
+    if not all(row["up"] for row in rows):
+        note(SILENT_CONTAINER)
 
 
 def print_nodes(rows: Sequence[dict[str, Any]]) -> None:
@@ -218,7 +230,9 @@ def _remarks(answer: dict[str, Any]) -> Iterator[str]:
         yield f"no tasks for {idle}: there are fewer partitions than nodes"
     if away:
         yield silence_text(answer)
-    if not answer["fresh"]:
+    if not answer["fresh"] and answer.get("diskless"):
+        yield f"no task starts, and the numbers are what one container knew last. {NO_LEDGER}"
+    elif not answer["fresh"]:
         yield f"no quorum: no task starts, and the numbers are what one node knew last. {WAY_OUT}"
 
 

@@ -17,7 +17,8 @@ _INSTEAD = {
     "keys": "Make keys with `oncekeeper keys new FILE`, and name their place in ONCEKEEPER_ENCRYPTION_KEYS, for "
     "containers and programs",
     "logs": "Your platform has the output of the containers. For one task: oncekeeper task logs ID",
-    "metrics": "Let Prometheus scrape each container: see `oncekeeper run --help`",
+    "metrics": "Prometheus cannot reach containers. Watch `oncekeeper attention --json`, or give the console a "
+    "webhook",
     "token": _URL,
 }
 

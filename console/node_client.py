@@ -75,12 +75,12 @@ class ContainerClient(NodeClient):
     async def ask(self, method: str, path: str, body: bytes | None = None, token: str = "") -> Answer:
         question = self._asker.ask(Request(method, quote(path, safe=punctuation), body, token=token), ASK_S)
         try:
-            status, content = await asyncio.wait_for(asyncio.wrap_future(question.reply), ASK_S + LATE_S)
+            reply = await asyncio.wait_for(asyncio.wrap_future(question.reply), ASK_S + LATE_S)
         except ClusterUnreachable as error:
             return _unanswered(str(error), error.maybe and method != "GET")
         except TimeoutError:
             return _unanswered("the database does not answer", method != "GET")
-        return Answer(status, content, question.maybe and method != "GET")
+        return Answer(*reply, question.maybe and method != "GET")
 
     async def close(self) -> None:
         self._asker.close()

@@ -65,6 +65,7 @@ class Picture(msgspec.Struct, frozen=True, kw_only=True):
     unreachable: tuple[str, ...] = ()
     faults: dict[str, str] = {}  # those of ``unreachable`` that answered with an error
     voters: tuple[str, ...] = ()
+    diskless: bool = False
     queues: tuple[dict[str, Any], ...] = ()
     queues_more: bool = False  # they may have more tasks than were counted
     needs: tuple[Need, ...] = ()
@@ -160,6 +161,7 @@ class Watcher:
             remote_workers=raw.get("remote_workers"),
             partitions=tuple(raw["partitions"]),
             unreachable=status.unreachable,
+            diskless=status.diskless,
             voters=status.voters or (*(node.node for node in status.nodes), *status.unreachable),
             queues=tuple(raw_queues["queues"]),
             needs=found,

@@ -97,6 +97,7 @@ class NodeIdentity(msgspec.Struct, frozen=True):
     host: str = ""  # the name of its machine
     log_keep_ms: int = 86_400_000
     coordinate_only: bool = False
+    diskless: bool = False  # a container whose ledger is in PostgreSQL; it has no addresses
 
 
 class PartitionStatus(msgspec.Struct, frozen=True):

@@ -96,6 +96,7 @@ class LocalNodeApi:
     @property
     def identity(self) -> NodeIdentity:
         node, config = self._node, self._node.config
+        diskless = self.history is not None and self.history.is_shared
         return NodeIdentity(
             node=config.node_id,
             cluster_id=config.cluster_id,
@@ -108,13 +109,14 @@ class LocalNodeApi:
             data_dir=str(config.data_dir),
             log=config.log,
             partitions=node.log.partitions,
-            raft=str(config.raft),
-            http=str(config.http),
+            raft="" if diskless else str(config.raft),
+            http="" if diskless else str(config.http),
             session_timeout_ms=config.session_timeout_ms,
             fence_margin_ms=config.fence_margin_ms,
             host=socket.gethostname(),
             log_keep_ms=config.log_keep_ms,
             coordinate_only=config.coordinate_only,
+            diskless=diskless,
         )
 
     @property

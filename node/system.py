@@ -211,6 +211,12 @@ def real_parts(config: NodeConfig, secret: bytes, tls: NodeTls | None, umask: in
         )
 
     log, wake = log_parts(config, roster.wake_ports)
+    history = config.data_dir / "history.db"
+    records = HistoryStore(
+        history,
+        HistoryLimits(keep_ms=config.history_keep_ms, rows_max=config.history_queue_max),
+        ring=ring_of(config.log_place),
+    )
     return parts_with(
         config,
         umask,
@@ -225,11 +231,14 @@ def real_parts(config: NodeConfig, secret: bytes, tls: NodeTls | None, umask: in
         close_peers=peers.close,
         connect_peer=partial(peers.connect, RELAY_PATH),
         counts=counts,
+        records=records,
+        shipping=history_shipping(config, history, records) if config.history else None,
+        finished=partial(finished_tasks, config) if config.history else None,
     )
 
 
 def parts_with(config: NodeConfig, umask: int, **others: Any) -> Parts:
-    """Builds the parts that do not depend on where the ledger is: clock, workers and history."""
+    """Builds the parts that do not depend on where the ledger is: clock and workers."""
     settings = pool_settings(config, umask)
 
     def make_pools(
@@ -242,18 +251,9 @@ def parts_with(config: NodeConfig, umask: int, **others: Any) -> Parts:
         return WorkerPools(config.app, app_dir, settings, work_dir, incarnation, on_reports, on_event)
 
     ring = ring_of(config.log_place)
-    history = config.data_dir / "history.db"
-    records = HistoryStore(
-        history,
-        HistoryLimits(keep_ms=config.history_keep_ms, rows_max=config.history_queue_max),
-        ring=ring,
-    )
     return Parts(
         config=config,
         clock=SystemClock(),
-        records=records,
-        shipping=history_shipping(config, history, records) if config.history else None,
-        finished=partial(finished_tasks, config) if config.history else None,
         evidence=WorkJournals(config),
         slots={
             "cpu": settings.cpu_workers or settings.io_workers * min(ROOM_MIN, settings.io_threads),

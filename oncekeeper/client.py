@@ -146,7 +146,7 @@ class Client(TaskQueries):
         self._owned_writes = OwnedWrites(self)
         self._asking: ThreadPoolExecutor | None = None
         self._ids = IdSource(self._allocate, waits_again=not self.cluster.database)
-        self._known = KnownHandlers()
+        self._known = KnownHandlers(is_diskless=bool(self.cluster.database))
         self._firsts = FirstIds(self.request)
         self._by = cut(f"{socket.gethostname()}:{os.getpid()} {program()}", SUBMITTED_BY_CHARS_MAX)
 

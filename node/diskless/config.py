@@ -20,6 +20,7 @@ DEFAULTS: Final[Mapping[str, object]] = {
     "drain_ms_max": 9_500,
     # A container without a quota sees all cores of its host, but has not the memory for a process on each.
     "cpu_workers": 1,
+    "history_days": 7,  # the database may be small
 }
 _REFUSED: Final = {
     "node_id cluster_dir data_dir": "a container gets a new name and a temporary folder at each start",
@@ -28,6 +29,7 @@ _REFUSED: Final = {
     "log history kafka_replication kafka_acks kafka_properties kafka_protocol": (
         "tasks and their history are in the database that ONCEKEEPER_CLUSTER names"
     ),
+    "history_keep_ms": "ONCEKEEPER_HISTORY_DAYS says how long the database keeps the history",
     "deploy_keys": "new code comes with a new container",
     "coordinate_only": "remote workers cannot connect to a container",
 }

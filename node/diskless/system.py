@@ -18,6 +18,9 @@ from oncekeeper.node.diskless.answerer import Answerer
 from oncekeeper.node.diskless.node import DisklessNode, StoredNote
 from oncekeeper.node.diskless.peers import ContainerPeers
 from oncekeeper.node.effects.log_access import RemoteLog
+from oncekeeper.node.history.shared import SharedHistory
+from oncekeeper.node.history.shared_copy import SharedCopy
+from oncekeeper.node.history.shipped_store import ShippedStore, ShippingThread
 from oncekeeper.node.http.server import HttpServer
 from oncekeeper.node.local_api import LocalNodeApi
 from oncekeeper.node.node import Node
@@ -28,7 +31,7 @@ from oncekeeper.raft.stored.postgresql import TOPIC, PostgresRows
 from oncekeeper.raft.stored.replica import StoredReplica
 
 
-def container_parts(config: NodeConfig, listener: LogListener, umask: int) -> Parts:
+def container_parts(config: NodeConfig, listener: LogListener, history: SharedHistory, umask: int) -> Parts:
     roster, note = Roster(config.node_id, config.peers, 0, lambda index, peers: None), StoredNote()
 
     def make_replica(ledger: Ledger, *callbacks: Any) -> StoredReplica:
@@ -48,7 +51,9 @@ def container_parts(config: NodeConfig, listener: LogListener, umask: int) -> Pa
         listener.watch(TOPIC, rows.last_number, replica.told, lambda text: replica.told(_number_in(text)))
         return replica
 
-    peers = ContainerPeers(listener, parse_url(config.log).schema, config.node_id, ring_of(config.log_place))
+    ring = ring_of(config.log_place)
+    records = ShippedStore(config.data_dir / "history.db", config.history_queue_max, ring)
+    peers = ContainerPeers(listener, parse_url(config.log).schema, config.node_id, ring)
     return parts_with(
         config,
         umask,
@@ -58,6 +63,8 @@ def container_parts(config: NodeConfig, listener: LogListener, umask: int) -> Pa
         incarnations=Incarnations(config.data_dir),
         restore_note=note,
         make_replica=make_replica,
+        records=records,
+        shipping=ShippingThread(records, history, SharedCopy(config.node_id, ring), config.history_days),
         ask_peer=peers.ask,
         close_peers=peers.close,
         connect_peer=None,
@@ -77,8 +84,9 @@ async def run_container(
     os.environ.update(variables_for_workers(config.log, config.cluster_id))
     listener = PLUGIN.news(config.log_place)
     listener.is_calm = True
-    node = DisklessNode(container_parts(config, listener, umask))
-    api = LocalNodeApi(node, None)
+    history = SharedHistory(config.log, config.cluster_id, ring_of(config.log_place))
+    node = DisklessNode(container_parts(config, listener, history, umask))
+    api = LocalNodeApi(node, history)
     server = HttpServer(api, config.http, http_token(secret))
     answerer = Answerer(api, server, listener, parse_url(config.log).schema)
     return await run_until_stopped(node, api, answerer, on_node)

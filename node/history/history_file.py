@@ -402,7 +402,7 @@ class HistoryFile:
             "SELECT task, fence, attempt, at_ms, lines FROM outputs WHERE task = ? ORDER BY row", (task,)
         )
         return [
-            TaskOutput(name, fence, attempt, at_ms, _lines(lines, at_ms, self._texts))
+            TaskOutput(name, fence, attempt, at_ms, output_lines(lines, at_ms, self._texts))
             for name, fence, attempt, at_ms, lines in rows
         ]
 
@@ -583,7 +583,7 @@ def _attempt(row: tuple[Any, ...], texts: SealedTexts, waits: bool = False) -> A
     return Attempt(*head, *ended_so, error, trace, traceparent, why)
 
 
-def _lines(packed: bytes, at_ms: int, texts: SealedTexts) -> tuple[OutputLine, ...]:
+def output_lines(packed: bytes, at_ms: int, texts: SealedTexts) -> tuple[OutputLine, ...]:
     """Decrypts and decodes the lines. If that is not possible, returns one line that says why."""
     try:
         return _decode_lines(texts.ring.open(packed))

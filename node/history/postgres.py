@@ -26,6 +26,7 @@ from psycopg.conninfo import conninfo_to_dict
 from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
 from oncekeeper.errors import InvalidTask
+from oncekeeper.log.postgresql.provider_urls import secrets_of
 from oncekeeper.log.postgresql.urls import (
     DEFAULTS,
     end_silent_writers,
@@ -113,7 +114,7 @@ _READ_ATTEMPT = (
     "(SELECT title FROM causes WHERE causes.id = cause)",
     "(SELECT place FROM causes WHERE causes.id = cause)",
 )
-_LISTED = ["NULL::text" if each == "results" else each for each in _READ_ATTEMPT]
+LISTED = ["NULL::text" if each == "results" else each for each in _READ_ATTEMPT]
 """No list shows results, and they may be large."""
 EVENT = {
     "at": TIME, "first": "int8", "count": "int4", "keys": "bytea[]", "entry": "int8", "number": "int4",
@@ -151,7 +152,7 @@ def open_history(url: str, cluster_id: str, limit_ms: int = WRITE_MS) -> History
         raise HistoryAway(f"history: {error}") from None
     try:
         parameters: dict[str, Any] = {**DEFAULTS, "connect_timeout": CONNECT_S, **conninfo_to_dict(address)}
-        parameters["client_encoding"] = "UTF8"
+        parameters |= {**secrets_of(url), "client_encoding": "UTF8"}
         db = HistoryConnection.connect(**parameters, autocommit=True, prepare_threshold=None)
         db.schema, db.limit_ms = schema, limit_ms
         # With the user's own default, SERIALIZABLE, we could make transactions of the application fail.
@@ -201,7 +202,8 @@ def _create(db: HistoryConnection, cluster_id: str) -> None:
     lock(db)
     if has_table(db, db.schema, "about"):
         return  # another node was first
-    if hiding := hiding_schema(db, db.schema):
+    # The schema of a cluster without disks was checked when it was created.
+    if (hiding := hiding_schema(db, db.schema)) and not has_table(db, db.schema, "ledger_rows"):
         raise HistoryAway(f"history: {hiding}")
     schema = f'"{db.schema}"'
     if not has_schema(db, db.schema):
@@ -216,7 +218,9 @@ def lock(db: HistoryConnection) -> None:
 
 
 def storable(text: str) -> str:
-    """Returns the text as PostgreSQL has it, without zero characters."""
+    """Returns the text as PostgreSQL has it, without zero characters and lone surrogates."""
+    if not text.isascii():
+        text = text.encode(errors="replace").decode()
     return text.replace("\0", "\ufffd") if "\0" in text else text
 
 
@@ -235,6 +239,9 @@ def encrypted_heads(db: HistoryConnection) -> Iterator[bytes]:
 class HistoryDatabase:
     """Reads the history. ``attempts``, ``events`` and ``search`` may be called from any thread, block, and raise
     HistoryAway. From an event loop, call them by ``ask``."""
+
+    is_shared = False
+    """Whether it is a ``SharedHistory`` (node/history/shared.py)."""
 
     def __init__(self, url: str, cluster_id: str, ring: KeyRing = NO_KEYS) -> None:
         self._texts = SealedTexts(ring)
@@ -281,13 +288,13 @@ class HistoryDatabase:
     def attempts(self, task_id: TaskId) -> list[Attempt]:
         """Returns all attempts of the task, the oldest first. Each has only this id."""
         rows = self._of("attempts", _READ_ATTEMPT, "ended_at, id", task_id)
-        return [one for row in rows if (one := _attempt(row, self._texts).of(task_id)) is not None]
+        return [one for row in rows if (one := attempt_in(row, self._texts).of(task_id)) is not None]
 
     def events(self, task_id: TaskId) -> list[RecordedEvent]:
         """Returns the ledger's decisions about the task, in the order of the ledger. Each has only this id."""
         found: dict[tuple[int, int], RecordedEvent] = {}
         for row in self._of("events", EVENT, "entry, number, at", task_id):
-            event = _event(row, self._texts).of(task_id)
+            event = event_in(row, self._texts).of(task_id)
             if event is not None:
                 found.setdefault((event.index, event.number), event)  # every node has recorded it
         return list(found.values())
@@ -338,11 +345,11 @@ class HistoryDatabase:
 
     def _select(self, where: Sequence[str], values: Sequence[Any], rows: int) -> list[tuple[int, Attempt]]:
         found = self._rows(
-            f"SELECT {', '.join(_LISTED)}, id FROM attempts WHERE {' AND '.join(where) or 'true'}"
+            f"SELECT {', '.join(LISTED)}, id FROM attempts WHERE {' AND '.join(where) or 'true'}"
             f" ORDER BY ended_at DESC, id DESC LIMIT {rows}",
             values,
         )
-        return [(row[-1], _attempt(row[:-1], self._texts)) for row in found]
+        return [(row[-1], attempt_in(row[:-1], self._texts)) for row in found]
 
     def _read_all(
         self, where: list[str], values: list[Any], wanted: TaskFilter
@@ -423,7 +430,7 @@ def _ids(first: int | None, count: int, keys: Sequence[bytes] | None) -> Ids:
     return Ids(((first, count),)) if first is not None else Ids((), tuple(keys or ()))
 
 
-def _attempt(row: tuple[Any, ...], texts: SealedTexts) -> Attempt:
+def attempt_in(row: tuple[Any, ...], texts: SealedTexts) -> Attempt:
     """Raises KeyMissing if the results need the key."""
     ended, first, count, keys, queue, handler, node, fence, number = row[:9]
     claimed, started, ending, results, error, trace, traceparent, cause, title, place = row[9:]
@@ -443,7 +450,7 @@ def _results(text: str) -> tuple[bytes, ...]:
     return tuple(bytes(each) for each in msgspec.json.decode(text, type=list[msgspec.Raw]))
 
 
-def _event(row: tuple[Any, ...], texts: SealedTexts) -> RecordedEvent:
+def event_in(row: tuple[Any, ...], texts: SealedTexts) -> RecordedEvent:
     at, first, count, keys, index, number, kind, *rest, reason = row
     ids, kind = _ids(first, count, keys), EventKind[kind.upper()]
     return RecordedEvent(index, number, kind, ids, _ms(at), *(*rest, texts.show(reason)))

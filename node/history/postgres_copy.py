@@ -1,5 +1,5 @@
 """Copies rows of a node's history file into the tables of PostgreSQL (node/history/postgres.py), and makes and
-drops their partitions. Only the shipper does this (node/history/shipper.py)."""
+drops their partitions."""
 
 from __future__ import annotations
 
@@ -47,28 +47,41 @@ def copy(
 
     All weeks of their times must have partitions.
     """
-    texts = SealedTexts(ring)
     with db.ours(), db.cursor() as cursor:
         # If the server crashes, the rows and the copied position are lost together, and are copied again.
         cursor.execute("SET LOCAL synchronous_commit = off")
-        # Insert the causes in sorted order. Otherwise two nodes could deadlock.
-        causes = sorted(
-            {(a.cause.id, storable(a.cause.title), storable(a.cause.place)) for a in attempts if a.cause}
-        )
-        cursor.executemany(
-            "INSERT INTO causes VALUES (%s, %s, %s) ON CONFLICT DO NOTHING",
-            [(cause, texts.seal(title), place) for cause, title, place in causes],
-        )
-        rows = (row for each in attempts for row in _attempt_rows(each, texts))
-        _copy_rows(cursor, "attempts", ATTEMPT, rows)
+        write_rows(cursor, attempts, events, SealedTexts(ring))
+        note_copied(cursor, life, node, after, last)
+
+
+def write_rows(
+    cursor: psycopg.Cursor[Any],
+    attempts: Sequence[Attempt],
+    events: Sequence[RecordedEvent],
+    texts: SealedTexts,
+) -> None:
+    # Insert the causes in sorted order. Otherwise two nodes could deadlock.
+    causes = sorted(
+        {(a.cause.id, storable(a.cause.title), storable(a.cause.place)) for a in attempts if a.cause}
+    )
+    cursor.executemany(
+        "INSERT INTO causes VALUES (%s, %s, %s) ON CONFLICT DO NOTHING",
+        [(cause, texts.seal(title), place) for cause, title, place in causes],
+    )
+    rows = (row for each in attempts for row in _attempt_rows(each, texts))
+    _copy_rows(cursor, "attempts", ATTEMPT, rows)
+    if events:
         _copy_rows(cursor, "events", EVENT, (row for each in events for row in _event_rows(each, texts)))
-        cursor.execute(
-            "INSERT INTO lives VALUES (%s, %s, %s, now()) ON CONFLICT (life)"
-            " DO UPDATE SET copied = excluded.copied, at = excluded.at WHERE lives.copied = %s",
-            (life, node, last, after),
-        )
-        if cursor.rowcount != 1:
-            raise errors.SerializationFailure("another process has copied these rows")
+
+
+def note_copied(cursor: psycopg.Cursor[Any], life: int, node: str, after: int, last: int) -> None:
+    cursor.execute(
+        "INSERT INTO lives VALUES (%s, %s, %s, now()) ON CONFLICT (life)"
+        " DO UPDATE SET copied = excluded.copied, at = excluded.at WHERE lives.copied = %s",
+        (life, node, last, after),
+    )
+    if cursor.rowcount != 1:
+        raise errors.SerializationFailure("another process has copied these rows")
 
 
 def _copy_rows(

@@ -57,6 +57,7 @@ class HistoryLimits(msgspec.Struct, frozen=True):
     rows_max: int = 20_000  # unwritten rows above which there is no room
     results_bytes_max: int = 64 << 20  # the same for the results in them
     rows_flush: int = 2_000  # unwritten rows that are written without waiting for FLUSH_MS
+    prune_ms: int = PRUNE_MS
 
 
 class HistoryStore:
@@ -251,11 +252,21 @@ class HistoryStore:
                 self._results_bytes -= written_bytes
                 del self._events[: len(events)]
                 del self._outputs[: len(outputs)]
+                self._stored(attempts, events, outputs, written_bytes)
                 self._written.notify_all()
             if trouble is not None and trouble != self.trouble:
                 _log.error("%s; %d rows wait in memory and are tried again", trouble, self.unwritten)
             self.trouble = trouble
         return trouble is None
+
+    def _stored(
+        self,
+        attempts: Sequence[tuple[int, Attempt]],
+        events: Sequence[tuple[int, RecordedEvent]],
+        outputs: Sequence[TaskOutput],
+        results_bytes: int,
+    ) -> None:
+        """Called under the lock, when the file has got these rows (node/history/shipped_store.py)."""
 
     def _replace_file(self) -> None:
         self._file.close()
@@ -275,7 +286,7 @@ class HistoryStore:
 
     def _prune(self) -> None:
         now = self._clock_ms()
-        if now - self._pruned_ms < PRUNE_MS:
+        if now - self._pruned_ms < self._limits.prune_ms:
             return
         self._pruned_ms = now
         row_max = ROW_MAX if self.copied is None else self.copied

@@ -36,7 +36,7 @@ from oncekeeper.raft.ledger.commands import Allocated, AllocateIds, Outcome, Rej
 from oncekeeper.submits.options import check_queue
 from oncekeeper.submits.parent import as_child
 from oncekeeper.submits.value_order import ValueOrder
-from oncekeeper.text.hints import IS_NEW, NO_TASK, OWN_NAMES, not_registered
+from oncekeeper.text.hints import IS_NEW, NEW_CONTAINERS, NO_TASK, OWN_NAMES, RESTART, not_registered
 
 BLOCK_IDS = 4096
 AFTER_LOOKED_UP = 20
@@ -207,7 +207,8 @@ def _check_handlers(node: NodeApi, messages: Sequence[Message], bulk: bool, is_n
         raise Unavailable("this node's workers have not told yet which handlers the application has")
     for at, message in enumerate(messages):
         if message.handler not in known:
-            raise wrong_field(at, bulk, "handler", not_registered(message.handler, known))
+            remedy = NEW_CONTAINERS if node.identity.diskless else RESTART
+            raise wrong_field(at, bulk, "handler", not_registered(message.handler, known, remedy))
 
 
 async def _check_bodies(node: NodeApi, messages: Sequence[Message], bulk: bool) -> None:

@@ -106,6 +106,9 @@ CAUSES: Final = {
 """The most harmful first."""
 WAY_OUT = "Start the nodes that are down; if most are lost for good, run `oncekeeper cluster recover`"
 """What a person can do if no task moves, because there is no majority."""
+NO_LEDGER = "Containers are starting, or cannot use the ledger in the database. Their output says which"
+"""The same for containers without disks."""
+SILENT_CONTAINER = "A container that was killed or paused leaves the cluster by itself, within seconds"
 OF_VALUES: Final = frozenset({"dead_first", "doubt_first", "long_first"})
 """For these causes, a stall counts the tasks that hold back others, and not those behind them."""
 OF_OUTBOX: Final = frozenset({"outbox", "stray", "refused"})

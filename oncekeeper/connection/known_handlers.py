@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any
 
 from oncekeeper.errors import ClusterUnreachable, InvalidTask, OncekeeperError
-from oncekeeper.text.hints import NEW_WORKER, not_registered
+from oncekeeper.text.hints import NEW_CONTAINERS, NEW_WORKER, RESTART, not_registered
 
 KNOWN_S = 60.0  # after so long the nodes are asked again, because applications change
 UNKNOWN_S = 5.0  # and after so long if they did not answer, or lacked the handler
@@ -19,7 +19,8 @@ _Ask = Callable[[], Mapping[str, Any]]
 
 
 class KnownHandlers:
-    def __init__(self) -> None:
+    def __init__(self, is_diskless: bool = False) -> None:
+        self._remedy = NEW_CONTAINERS if is_diskless else RESTART
         self.queues: dict[str, str] = {}
         self._rules: dict[str, str] = {}
         self._learnt_s = self._asked_s = float("-inf")
@@ -44,7 +45,7 @@ class KnownHandlers:
             if not self.queues:
                 raise ClusterUnreachable("the workers have not told yet which handlers the application has")
         if handler not in self.queues:
-            raise InvalidTask("handler", not_registered(handler, self.queues))
+            raise InvalidTask("handler", not_registered(handler, self.queues, self._remedy))
         return self.queues[handler]
 
     def rule_of(self, handler: str, ask: _Ask) -> str:

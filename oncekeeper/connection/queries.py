@@ -174,7 +174,7 @@ class TaskQueries:
         deadline = float("inf") if timeout_s is None else now + timeout_s
         silent_until, state = now + _UNREACHABLE_S, "unknown"
         warn_at = quiet_until = now + _QUIET_S
-        recorded_until = min(deadline, now + _UNREACHABLE_S)
+        recorded_until = deadline
         while True:
             asked = time.monotonic()
             wait_s = max(0.0, min(hold_s, deadline - asked))
@@ -186,7 +186,7 @@ class TaskQueries:
                     timeout_s=wait_s + self._timeout_s,
                 )
             except ClusterUnreachable as error:
-                if isinstance(error, NoContainer):
+                if isinstance(error, NoContainer) or (self._outwaits_nodes and error.maybe):
                     silent_until = float("inf")
                 if time.monotonic() >= min(deadline, silent_until):
                     raise
@@ -199,6 +199,8 @@ class TaskQueries:
             if self._outwaits_nodes:
                 silent_until = float("inf")
             state = str(answer["state"])
+            if state == "executed":
+                recorded_until = min(recorded_until, time.monotonic() + _UNREACHABLE_S)
             if state == "executed" and (not answer.get("unreachable") or asked >= recorded_until):
                 if answer.get("known", True):
                     return answer.get("result")

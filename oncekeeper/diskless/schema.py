@@ -14,7 +14,7 @@ from pathlib import Path
 
 import psycopg
 
-from oncekeeper.diskless import ledger_tables, questions
+from oncekeeper.diskless import history_tables, ledger_tables, questions
 from oncekeeper.diskless.questions import MOVED as MOVED
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.plugins import LogAddress, ring_of
@@ -28,16 +28,9 @@ from oncekeeper.text.variables import variable
 
 KEYS_VARIABLE = "ONCEKEEPER_ENCRYPTION_KEYS"
 _ENCRYPTS = "encrypts"
-MIGRATIONS = (ledger_tables.SCHEMA + questions.SCHEMA,)
+MIGRATIONS = (ledger_tables.SCHEMA + questions.SCHEMA + history_tables.SCHEMA,)
 """Item N leads from format N to format N + 1. A released item never changes."""
-_HISTORY_TABLES = [
-    "about",
-    "lives",
-    "causes",
-    "attempts",
-    "events",
-    "sums",
-]  # the first container creates them
+_HISTORY_TABLES = ["about", "lives", "causes", "attempts", "events"]  # the first container creates them
 
 
 @dataclass(frozen=True)

@@ -122,7 +122,7 @@ function Live() {
     : seen?.error
       ? ["off", "no status"]
       : seen && !seen.fresh
-        ? ["off", "no quorum"]
+        ? ["off", seen.diskless ? "no ledger" : "no quorum"]
         : behind > 5
           ? ["late", `${behind} s behind`]
           : ["on", "live"];
@@ -139,7 +139,7 @@ function Strip() {
   if (!seen) return null;
   if (seen.error) return <Trouble text={`Cannot get the cluster's status: ${seen.error}. What you see may be out of date.`} />;
   const isToldBelow = shared.place.value.path[0] === "";
-  if (!seen.fresh && !isToldBelow) return <Trouble text="There is no quorum, so the console is read-only until it is back." />;
+  if (!seen.fresh && !isToldBelow) return <Trouble text={`${shared.whyStale()}, so the console is read-only until it is back.`} />;
   return null;
 }
 

@@ -27,24 +27,27 @@ export function Nodes() {
   const all = seen.nodes.length + seen.unreachable.length;
   const voting = seen.nodes.filter((node) => seen.voters.includes(node.node)).length;
   const spare = voting - (Math.floor(seen.voters.length / 2) + 1);
+  const outlook =
+    spare < 0
+      ? "There is no quorum, so no task starts."
+      : spare === 0
+        ? `If ${all === 1 ? "it" : "another node"} fails, all work stops.`
+        : `Work continues if ${counted(spare, "node")} fail${spare === 1 ? "s" : ""}.`;
+  const next = seen.diskless ? "If it is gone, it leaves this list within seconds." : "If it crashed, its supervisor restarts it.";
   return (
     <>
       <h1>
         {seen.nodes.length} of {counted(all, "node")} up
       </h1>
       <p class="soft">
-        {spare < 0
-          ? "There is no quorum, so no task starts."
-          : spare === 0
-            ? `If ${all === 1 ? "it" : "another node"} fails, all work stops.`
-            : `Work continues if ${counted(spare, "node")} fail${spare === 1 ? "s" : ""}.`}
+        {seen.diskless ? "These are containers without disks. Tasks run while one of them is up, and wait in PostgreSQL otherwise." : outlook}
         {all > seen.voters.length && ` This counts the voting nodes: ${seen.voters.join(", ")}. The others may all fail.`}
       </p>
       <Trouble text={asked.error} />
       {seen.unreachable.map((name) => {
         if (seen.faults?.[name]) return <Trouble key={name} text={`${name} answers with an error: ${seen.faults[name]}`} />;
         const why = identity(name)?.error;
-        return <Trouble key={name} text={`${name} is unreachable${why ? ` (${why})` : ""}. If it crashed, its supervisor restarts it.`} />;
+        return <Trouble key={name} text={`${name} is unreachable${why ? ` (${why})` : ""}. ${next}`} />;
       })}
       <div class="machines">
         {seen.nodes.map((node) => (

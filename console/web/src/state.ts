@@ -17,8 +17,12 @@ export const now = signal(Date.now());
 /** Why nothing can be changed now, for all buttons that would. */
 export const cannotAct = computed(() => {
   if (!me.value?.may_act) return "You have read-only access.";
-  return picture.value?.fresh === false ? "There is no quorum, so nothing can be changed until it is back." : "";
+  return picture.value?.fresh === false ? `${whyStale()}, so nothing can be changed until it is back.` : "";
 });
+
+export function whyStale(): string {
+  return picture.value?.diskless ? "The ledger in the database cannot be used" : "There is no quorum";
+}
 
 const POINTS_MAX = 120;
 

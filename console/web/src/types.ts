@@ -143,6 +143,7 @@ export interface Picture extends Gathered {
   remote_workers: WorkersSummary | null; // null: the cluster has never had any
   partitions: Partition[];
   voters: string[];
+  diskless: boolean;
   queues: Queue[];
   needs: Need[];
   aside: Need[];

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 import msgspec
 
 from oncekeeper.node.telemetry.notes import NoteTopic, blocked_partitions, topic_of
-from oncekeeper.node.telemetry.stall import OF_OUTBOX, WAY_OUT, Stall, told
+from oncekeeper.node.telemetry.stall import NO_LEDGER, OF_OUTBOX, SILENT_CONTAINER, WAY_OUT, Stall, told
 from oncekeeper.text.words import counted
 
 NAMES_MAX = 4
@@ -64,6 +64,7 @@ class Status(msgspec.Struct, frozen=True):
     faults: dict[str, str] = {}
     held_schedules: tuple[HeldSchedule, ...] = ()
     absent: tuple[AbsentHolder, ...] = ()
+    diskless: bool = False
 
 
 class SuspectSummary(msgspec.Struct, frozen=True):
@@ -161,7 +162,9 @@ def needs(
     status: Status, suspects: Sequence[SuspectSummary], causes: Sequence[KnownCause], queues: Sequence[Queue]
 ) -> Iterator[Need]:
     """Yields what needs a person, the most harmful first."""
-    if not status.fresh:
+    if not status.fresh and status.diskless:
+        yield Need("quorum", "No task starts, and nothing can be changed", f"{NO_LEDGER}.")
+    elif not status.fresh:
         who, names = "the nodes", ""
         if 0 < len(status.voters) < len(status.nodes) + len(status.unreachable):  # the others observe
             who, names = "the nodes that vote", f": {', '.join(status.voters)}"
@@ -209,6 +212,8 @@ def needs(
     for name in status.unreachable:
         if fault := status.faults.get(name):
             yield Need("node", f"{name} answers with an error", f"It runs, but {fault}.")
+        elif status.diskless:
+            yield Need("node", f"{name} does not answer", f"{SILENT_CONTAINER}.")
         else:
             yield Need(
                 "node", f"{name} does not answer", "Check that its machine and its supervisor are running."

@@ -117,6 +117,8 @@ class StatusAnswer(msgspec.Struct, kw_only=True):
     merged: int = 0
     """Tasks that never run, because another one stands for them (`unique`, `debounce`). `tasks` leaves them out.
     If that task fails, they count as cancelled instead."""
+    diskless: bool = False
+    """Whether the nodes are containers whose ledger is in PostgreSQL. Then none votes."""
     estimated: bool = False
     """Whether there were too many tasks to count the waiting, delayed and running ones exactly."""
     faults: Faults = {}
@@ -200,7 +202,7 @@ async def cluster_status(node: NodeApi) -> StatusAnswer:
         },
         held=counts.held, idle=quiet, fresh=is_fresh, applied_index=need_index,
         nodes=[node_row(report) for report in sorted(reports, key=lambda each: each.node)],
-        voters=sorted(node.members[1].voters),
+        voters=[] if node.identity.diskless else sorted(node.members[1].voters), diskless=node.identity.diskless,
         partitions=partitions, unreachable=sorted(silent),
         paused_queues=sorted(name for name, one in node.ledger.queues.items() if one.paused),
         unserved_queues=unserved_queues(node, waiting_queues.union(*(report.unserved for report in reports))),

@@ -13,6 +13,7 @@ from msgspec import Meta
 
 from oncekeeper.node.api import Faults, MissingAnswer, NodeApi, ask_all, faults_of
 from oncekeeper.node.history.sums import PERIODS, LocalSums, Period, PeriodName, Sum
+from oncekeeper.node.views.task.shared_history import DATABASE, read_shared, shared_history
 from oncekeeper.node.views.task.texts import when
 
 
@@ -56,6 +57,9 @@ class ChartsAnswer(msgspec.Struct, kw_only=True):
 
 
 async def own_sums(node: NodeApi, period: PeriodName, now_ms: int, queue: str, handler: str) -> LocalSums:
+    if (history := shared_history(node)) is not None:
+        await history.shipped()  # PostgreSQL answers for all containers, so that nothing counts twice
+        return LocalSums([], [], [], [], 0)
     return await asyncio.to_thread(node.records.sums, PERIODS[period], now_ms, queue, handler)
 
 
@@ -67,6 +71,10 @@ async def charts(
     own, (answers, silent) = await asyncio.gather(
         own_sums(node, period, now_ms, queue, handler), ask_all(node, f"/v1/charts?{query}", LocalSums)
     )
+    if found := await read_shared(
+        node, lambda one: [one.sums(PERIODS[period], now_ms, queue, handler)], silent
+    ):
+        return united({DATABASE: found[0]}, {}, PERIODS[period], now_ms, limit)
     for name, missing in silent.items():
         if missing.lacks_route:
             silent[name] = missing._replace(why=f"{missing.why}. Its release has no charts")

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterable, Sequence
-from typing import Annotated
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Annotated, Any, Protocol
 
 import msgspec
 from msgspec import Meta
 
 from oncekeeper.message.times import wall_ms
-from oncekeeper.node.api import Faults, NodeApi, ask_all, faults_of
-from oncekeeper.node.history.model import GAVE_UP, CauseHour, TaskFilter
+from oncekeeper.node.api import Faults, MissingAnswer, NodeApi, ask_all, faults_of
+from oncekeeper.node.history.model import GAVE_UP, CauseHour, HistoryAway, Page, SearchTooLong, TaskFilter
+from oncekeeper.node.views.task.shared_history import DATABASE, shared_history
 from oncekeeper.node.views.task.state import is_dead_since
 from oncekeeper.node.views.task.texts import when
 
@@ -64,6 +65,11 @@ async def failures(node: NodeApi, hours: int, limit: int) -> ErrorsAnswer:
     since_ms = first_hour_ms(hours)
     own = await own_failures(node, since_ms)
     answers, silent = await ask_all(node, f"/v1/errors?local=1&hours={hours}", LocalCauses)
+    if (history := shared_history(node)) is not None:
+        try:
+            own = await _failures_in(node, history, history.ask, since_ms)
+        except (HistoryAway, SearchTooLong) as error:
+            silent[DATABASE] = MissingAnswer(str(error))
     rows = _united([own, *answers.values()], since_ms, hours)
     if sum(row.dead for row in rows) >= node.ledger.counts().dead:
         for row in rows:
@@ -76,7 +82,22 @@ def first_hour_ms(hours: int) -> int:
 
 
 async def own_failures(node: NodeApi, since_ms: int) -> LocalCauses:
-    hours = await asyncio.to_thread(node.records.cause_hours, since_ms)
+    if (history := shared_history(node)) is not None:
+        await history.shipped()  # PostgreSQL answers for all containers, so that nothing counts twice
+        return LocalCauses(())
+    return await _failures_in(node, node.records, asyncio.to_thread, since_ms)
+
+
+class _History(Protocol):
+    def cause_hours(self, since_ms: int) -> list[CauseHour]: ...
+
+    def search(self, wanted: TaskFilter, limit: int) -> Page: ...
+
+
+async def _failures_in(
+    node: NodeApi, history: _History, in_thread: Callable[..., Awaitable[Any]], since_ms: int
+) -> LocalCauses:
+    hours: list[CauseHour] = await in_thread(history.cause_hours, since_ms)
     gave_up: Counter[str] = Counter()
     for hour in hours:
         if hour.gave_up:
@@ -86,19 +107,19 @@ async def own_failures(node: NodeApi, since_ms: int) -> LocalCauses:
     # A cause with very many tasks comes last, so that all others are still counted exactly.
     for cause in sorted(gave_up, key=lambda one: gave_up[one]):
         wanted = TaskFilter(GAVE_UP, cause=cause)
-        ended = (await asyncio.to_thread(node.records.search, wanted, left)).attempts if left else ()
+        ended = (await in_thread(history.search, wanted, left)).attempts if left else ()
         left -= len(ended)
         still = [each for each in ended if is_dead_since(node.ledger, next(iter(each.ids)), each.fence)]
         first_ms = min((each.ended_ms for each in still), default=0)
         dead[cause] = DeadOfCause(len(still), first_ms, not left, tuple({each.handler for each in still}))
     newest = sorted(hours, key=lambda hour: (not hour.gave_up, -hour.last_ms))
     causes = list(dict.fromkeys(hour.cause.id for hour in newest))[:EXAMPLES_MAX]
-    return LocalCauses(tuple(hours), dead, await asyncio.to_thread(_examples, node, causes))
+    return LocalCauses(tuple(hours), dead, await in_thread(_examples, history, causes))
 
 
-def _examples(node: NodeApi, causes: Sequence[str]) -> dict[str, str]:
+def _examples(history: _History, causes: Sequence[str]) -> dict[str, str]:
     """Blocks on the disk."""
-    found = ((cause, node.records.search(TaskFilter((), cause=cause), 1).attempts) for cause in causes)
+    found = ((cause, history.search(TaskFilter((), cause=cause), 1).attempts) for cause in causes)
     return {cause: attempts[0].error for cause, attempts in found if attempts}
 
 

@@ -32,8 +32,8 @@ from oncekeeper.node.history.model import (
 from oncekeeper.node.views.search.search_decided import executed_by_evidence
 from oncekeeper.node.views.search.wanted_tasks import Found, TaskRow, WantedTasks, task_row
 from oncekeeper.node.views.task.current_states import current_statuses
-from oncekeeper.node.views.task.histories import DATABASE
 from oncekeeper.node.views.task.inquiry import Inquiry
+from oncekeeper.node.views.task.shared_history import DATABASE
 from oncekeeper.node.views.task.state import (
     Circumstances,
     TaskStatus,

@@ -10,6 +10,7 @@ import msgspec
 from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.node.api import MissingAnswer, NodeApi, ask_all
 from oncekeeper.node.history.model import Attempt
+from oncekeeper.node.views.task.shared_history import read_shared
 from oncekeeper.raft.ledger.ledger import TaskState
 from oncekeeper.text.words import is_worker, named
 
@@ -52,6 +53,10 @@ async def attempts_and_silent(
         silent |= missing
         for attempt in (each for answer in (own, *answers.values()) for each in answer.attempts):
             found[next(iter(attempt.ids))].append(attempt)
+    for attempt in await read_shared(node, lambda history: history.attempts_of(ids), silent) if ids else ():
+        known = found[next(iter(attempt.ids))]
+        if not any((each.fence, each.ending) == (attempt.fence, attempt.ending) for each in known):
+            known.append(attempt)
     return {task_id: sorted(some, key=lambda each: each.fence) for task_id, some in found.items()}, silent
 
 

@@ -8,7 +8,7 @@ Nodes of earlier releases cannot be asked for their decisions, and count as havi
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Annotated, Literal, TypeVar
 from urllib.parse import urlencode
 
@@ -19,6 +19,7 @@ from oncekeeper.dedup.ids import NO_IDS, Ids, TaskId, id_text
 from oncekeeper.node.api import MissingAnswer, NodeApi, ask_all
 from oncekeeper.node.history.model import EventKind, RecordedEvent
 from oncekeeper.node.views.task.attempts import ASKED_MAX
+from oncekeeper.node.views.task.shared_history import read_shared
 
 T = TypeVar("T")
 
@@ -64,8 +65,14 @@ class EventsAnswer(msgspec.Struct):
 
 
 async def own_decisions(node: NodeApi, wanted: WantedDecisions) -> DecisionsAnswer:
-    kind, first = EventKind[wanted.kind.upper()], (wanted.index, wanted.number)
-    events = await asyncio.to_thread(node.records.decisions, kind, wanted.what, first, LOOKED_AT_MAX)
+    return await asyncio.to_thread(_page, node.records.decisions, wanted)
+
+
+def _page(
+    read: Callable[[EventKind, str, tuple[int, int], int], list[RecordedEvent]], wanted: WantedDecisions
+) -> DecisionsAnswer:
+    first = wanted.index, wanted.number
+    events = read(EventKind[wanted.kind.upper()], wanted.what, first, LOOKED_AT_MAX)
     found: list[Decision] = []
     room = LOOKED_AT_MAX
     for looked, event in enumerate(events, 1):
@@ -87,6 +94,7 @@ async def decisions_and_silent(
     """Returns a page of the decisions that any node has, and for each node that gave no good answer the reason."""
     path = f"/v1/decisions?{urlencode(msgspec.structs.asdict(wanted))}"
     pages, silent = await _ask(node, own_decisions(node, wanted), path, DecisionsAnswer)
+    pages += await read_shared(node, lambda history: [_page(history.decisions, wanted)], silent)
     # The page ends where the shortest one does. That node may have more decisions there, which the others lack.
     end = min((page.next for page in pages if page.next), key=_order, default=None)
     found = earliest(each for page in pages for each in page.decisions)[::-1]
@@ -124,6 +132,8 @@ async def events_and_silent(
         silent |= missing
         for event in (each for answer in answers for each in answer.events):
             found[next(iter(event.ids))].append(event)
+    for event in await read_shared(node, lambda history: history.events_of(ids), silent) if ids else ():
+        found[next(iter(event.ids))].append(event)
     return {task_id: earliest(some) for task_id, some in found.items()}, silent
 
 

@@ -14,9 +14,8 @@ from oncekeeper.node.history.model import Attempt, Ending, HistoryAway, Recorded
 from oncekeeper.node.telemetry.activity import STUCK, NodeStep, TaskActivity
 from oncekeeper.node.views.task.decisions import earliest
 from oncekeeper.node.views.task.merged_tasks import recorded_lead
+from oncekeeper.node.views.task.shared_history import DATABASE, shared_history
 
-DATABASE = "PostgreSQL"
-"""How answers name the history database among the nodes that did not answer."""
 _OLD_STEPS = {
     NodeStep.READY: "has read it, and claims it when a worker is free",
     NodeStep.HELD: "has read it, and waits until the node that claimed it has settled it",
@@ -104,7 +103,9 @@ async def history_of_end(node: NodeApi, task_id: TaskId) -> tuple[TaskHistory, d
         return mine, {}
     histories, silent = await peer_histories(node, task_id)
     known = joined_histories([mine, *histories])
-    if known.attempts or has_lead(known):
+    # The last attempt may have been in a container that is gone.
+    has_last = shared_history(node) is None or any(each.ending is Ending.DONE for each in known.attempts)
+    if has_last and (known.attempts or has_lead(known)):
         return known, silent
     old, away = await database_history(node, task_id)
     return joined_histories([known, old]), silent | away

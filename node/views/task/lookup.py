@@ -82,6 +82,7 @@ async def _own_facts(node: NodeApi, task_id: TaskId) -> Facts:
         activities=tuple(each.activity for each in live if each.now),
         unreachable=tuple(sorted(silent | away)),
         faults=faults_of(silent),
+        is_diskless=node.identity.diskless,
         is_pulled=info is not None and info.kind == "pulled",
         expires_ms=info.expires_ms if info is not None else 0,
         runs_apart=node.ledger.pasts(ids_of([task_id]))[0][1].runs_apart,

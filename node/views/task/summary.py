@@ -169,7 +169,8 @@ def _dead(facts: Facts) -> Iterator[str]:
     yield f"The error: {first_line(error)}."
     remedy = "To run it again"
     if facts.lacks_handler:
-        remedy = "If the handler is new, load it with `oncekeeper cluster restart`. Then"
+        how = "new containers" if facts.is_diskless else "`oncekeeper cluster restart`"
+        remedy = f"If the handler is new, load it with {how}. Then"
     if facts.handler.startswith(_OF_CELERY) and _INTERRUPTED.match(error):
         remedy = f"It was interrupted and may have taken effect, so find that out first. {remedy}"
     name = id_text(facts.id)
@@ -232,7 +233,8 @@ def _waiting(facts: Facts) -> Iterator[str]:
         yield from (facts.value.waits, queue)
         return
     if any(each.step == NodeStep.ELSEWHERE for each in facts.activities):
-        usual = "It waits for a node that has its handler. If the handler is new: oncekeeper cluster restart"
+        how = "replace the containers." if facts.is_diskless else "oncekeeper cluster restart"
+        usual = f"It waits for a node that has its handler. If the handler is new: {how}"
     elif facts.limits:  # a limit is free for a moment whenever a task ends
         usual = f"It waits for its turn under the limit of {with_and([each.scope for each in facts.limits])}."
     elif facts.is_pulled:

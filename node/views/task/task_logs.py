@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Iterable
 from typing import Annotated
 
 import msgspec
@@ -11,8 +12,9 @@ from msgspec import Meta
 
 from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.node.api import Faults, NodeApi, ask_all, faults_of
-from oncekeeper.node.history.model import EventKind, OutputLine
+from oncekeeper.node.history.model import EventKind, OutputLine, TaskOutput
 from oncekeeper.node.views.task.inquiry import Inquiry
+from oncekeeper.node.views.task.shared_history import read_shared
 from oncekeeper.node.views.task.texts import when
 
 
@@ -44,6 +46,9 @@ async def task_logs(node: NodeApi, task_id: TaskId, local: bool) -> LogsAnswer:
         return LogsAnswer(ours)
     answers, silent = await ask_all(node, f"/v1/tasks/{id_text(task_id)}/logs?local=1", LogsAnswer)
     ours += [attempt for answer in answers.values() for attempt in answer.attempts]
+    kept = await read_shared(node, lambda history: history.outputs(id_text(task_id)), silent)
+    told = {each.fence for each in ours}
+    ours += _by_attempt((name, output) for name, output in kept if output.fence not in told)
     if ours and node.ledger.codes:
         ours = await _by_holder(node, task_id, ours)
     return LogsAnswer(sorted(ours, key=lambda each: each.fence), tuple(sorted(silent)), faults_of(silent))
@@ -71,9 +76,13 @@ async def _own_logs(node: NodeApi, task: str) -> list[AttemptLogs]:
     outputs = await asyncio.to_thread(node.records.outputs, task)
     kept = {output.fence for output in outputs}
     outputs += [output for output in recent if output.fence not in kept]  # the rest is in the history
+    return _by_attempt((node.identity.node, output) for output in outputs)
+
+
+def _by_attempt(outputs: Iterable[tuple[str, TaskOutput]]) -> list[AttemptLogs]:
     found: dict[int, AttemptLogs] = {}
-    for output in outputs:
-        empty = AttemptLogs(output.attempt, output.fence, node.identity.node, [])
+    for name, output in outputs:
+        empty = AttemptLogs(output.attempt, output.fence, name, [])
         found.setdefault(output.fence, empty).lines += map(_log_line, output.lines)
     return list(found.values())
 

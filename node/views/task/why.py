@@ -34,6 +34,10 @@ _SUSPECTED = {
     "left": "it stopped before it had settled the task, or the cluster was restored",
     "doubt": "its worker process ended in the middle of the task, or the handler said that it is in doubt",
 }
+_SUSPECTED_OF_CONTAINER = _SUSPECTED | {
+    "lapsed": "its session lapsed (the container was killed, paused, or cut off from the database)",
+    "replaced": "it had lost its session, and opened a new one",
+}
 _SUSPECTED_OF_WORKER = _SUSPECTED | {
     "lapsed": "its lease lapsed (the worker was lost, or cut off from the nodes)",
     "replaced": "it had lost its lease, and took a new one",
@@ -161,7 +165,7 @@ def _history(facts: Facts) -> Iterable[str]:
         elif (
             event.kind is not EventKind.TESTIFIED or not facts.recovery[0] < event.fence <= facts.recovery[1]
         ):
-            yield from _event(event, told)
+            yield from _event(event, told, facts.is_diskless)
     for attempt in attempts:
         yield from _attempt(attempt)
 
@@ -204,7 +208,7 @@ def _attempt(a: Attempt) -> Iterable[str]:
             yield f"{started}{joint} ended{took}, but {lapsed} had lapsed: what it said is evidence."
 
 
-def _event(event: RecordedEvent, told: dict[int, str]) -> Iterable[str]:
+def _event(event: RecordedEvent, told: dict[int, str], is_diskless: bool) -> Iterable[str]:
     at = _at(event.at_ms)
     match event.kind:
         case EventKind.SUSPECTED:
@@ -212,7 +216,8 @@ def _event(event: RecordedEvent, told: dict[int, str]) -> Iterable[str]:
             if event.fence not in told:
                 told[event.fence] = ""
                 yield f"{begun(holder)} claimed it with fence {event.fence}, and left no record of that attempt."
-            causes = _SUSPECTED_OF_WORKER if is_worker(event.node) else _SUSPECTED
+            usual = _SUSPECTED_OF_CONTAINER if is_diskless else _SUSPECTED
+            causes = _SUSPECTED_OF_WORKER if is_worker(event.node) else usual
             why = (event.what == "doubt" and told[event.fence]) or causes.get(event.what, event.what)
             yield f"The claim of {holder} (fence {event.fence}) was lost{at}: {why}. That put it in doubt."
         case EventKind.TESTIFIED:
@@ -389,7 +394,8 @@ def _suspect(facts: Facts) -> Iterable[str]:
         command = f"oncekeeper in-doubt resolve {id_text(facts.id)}"
         yield f"It is in doubt, and a person has to decide{why}: it waits for `{command}`."
         return
-    said = "has reported that it may have run" if now.testified else "has not reported yet"
+    silent = "has left no report" if facts.is_diskless else "has not reported yet"
+    said = "has reported that it may have run" if now.testified else silent
     asked = f"{named(now.node)} {said}"
     next_step = {
         "check": "the handler's check decides next",

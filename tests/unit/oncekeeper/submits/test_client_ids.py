@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
 import threading
+from queue import SimpleQueue
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import KEY_BYTES, Ids
 from oncekeeper.errors import ClusterUnreachable
 from oncekeeper.submits.id_source import RANGE_IDS_MAX, RANGE_IDS_MIN, IdSource
@@ -138,3 +141,18 @@ def test_ids_do_not_run_out_at_the_interpreters_end(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(threading.Thread, "start", refuse)
     ids = source(Ledger())
     assert [i for _ in range(2000) for i in ids.take(1)] == list(range(1, 2001))
+
+
+def test_after_a_failure_a_source_that_never_waits_again_asks_in_the_background() -> None:
+    answers: SimpleQueue[tuple[int, int] | None] = SimpleQueue()
+
+    def fetch(count: int) -> tuple[int, int]:
+        if (answer := answers.get()) is None:
+            raise ClusterUnreachable("no container runs")
+        return answer
+
+    source = IdSource(fetch, itertools.count(step=10).__next__, waits_again=False)
+    answers.put(None)
+    assert [len(source.take(1).keys) for _ in range(3)] == [1, 1, 1]
+    answers.put((100, 64))
+    eventually("ids are numbers again", lambda: source.take(1).runs == ((100, 1),))
