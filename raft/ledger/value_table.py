@@ -284,7 +284,7 @@ class ValueTable:
         value.running += 1
         if not permit.was_claimed:
             self._count_as_claimed(permit)
-        if permit.rule.unique != "unfinished":
+        if permit.is_open and permit.rule.unique != "unfinished":
             self.close(permit)  # this run may miss what a later submit is about
 
 

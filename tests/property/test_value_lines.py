@@ -242,6 +242,20 @@ def test_many_values_wait_in_the_store_and_not_in_the_ledger(monkeypatch):
     assert len(world.effects) == 1_500
 
 
+def test_a_sweep_loads_few_lines_again_after_their_last_task(monkeypatch):
+    never_fails(monkeypatch)
+    settings = ValueSettings(ready_max=4, admitted_max=4, sweep_rows=8)
+    world = ValueWorld(1, {"app.book": ORDERED}, nodes=1, values=settings)
+    world.propose((PutQueue("default", True),))
+    world.put("app.book", list(range(400)))
+    world.work(3)
+    world.propose((PutQueue("default", False),))
+    with patch.object(world.log.delays, "lines", wraps=world.log.delays.lines) as lines:
+        world.check_end()
+    assert len(world.effects) == 400
+    assert sum(len(call.args[1]) for call in lines.call_args_list) < 1.5 * 400
+
+
 @pytest.mark.parametrize("remedy", [Revive, Close])
 def test_a_dead_letter_holds_back_its_account_for_longer_than_the_ledger_remembers_others(
     monkeypatch, remedy

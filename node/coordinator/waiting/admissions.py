@@ -119,9 +119,7 @@ class Admissions:
                 break
         lines.ending = {}
         for admitting in found.values():
-            admitting.tasks.sort(
-                key=itemgetter(0)
-            )  # neighbours in the log are then claimed and run as one slice
+            admitting.tasks.sort(key=itemgetter(0))  # neighbours are then claimed and run as one slice
             admitting.pieces += slices_of(admitting.tasks)
         return list(found.values())
 

@@ -151,9 +151,7 @@ class ValueCache:
                 yield waiting.popleft(), True
         for line in filter(attrgetter("count"), filterfalse(attrgetter("has_turn"), lines.all())):
             if line.number in lines.owned[line.partition].wanted:
-                if (
-                    self._bodies.free <= 0
-                ):  # nothing is loaded now, and these lines may be what takes the room
+                if self._bodies.free <= 0:  # nothing is loaded now, and these lines may take the room
                     yield line, True
             elif line.active_ms < lines.now_ms - idle_ms:
                 if (head := line.head()) is not None and lines.free(line, head):

@@ -57,12 +57,6 @@ class OwnedLines(msgspec.Struct, eq=False):
     sought: dict[TaskId, bool] = {}
     """The holders of permits for which a load must look. True: also if the task waits for a time."""
 
-    def stored(self, numbers: Iterable[int]) -> Iterator[int]:
-        """Yields those of the lines that may have left the memory."""
-        for number in numbers if self.shelves else ():
-            if (shelf := self.shelves.get(shelf_of(number))) is not None and shelf.is_noted(number):
-                yield number
-
 
 @define(eq=False, slots=False)
 class ValueLines:
@@ -206,10 +200,12 @@ class ValueLines:
         used = [owned for owned in self.owned.values() if owned.lines or owned.shelves]
         numbers = [*map(when_admitted, keys)] if used else []
         for owned in used:
-            for line in filter(None, map(owned.lines.get, numbers)):
-                if not line.has_turn:
-                    yield owned, line.number
-            yield from ((owned, number) for number in owned.stored(numbers) if number not in owned.lines)
+            for number in numbers if owned.shelves else filter(owned.lines.__contains__, numbers):
+                if line := owned.lines.get(number):
+                    if not line.has_turn:
+                        yield owned, number
+                elif (shelf := owned.shelves.get(shelf_of(number))) and shelf.is_noted(number):
+                    yield owned, number
 
     def waits_for(self, keys: Iterable[bytes]) -> bool:
         return any(self._blocked(keys))

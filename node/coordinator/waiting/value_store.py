@@ -10,13 +10,7 @@ from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from operator import attrgetter
 
-from oncekeeper.log.delay_port import (
-    LogPosition,
-    WaitReads,
-    WaitRow,
-    WaitsFor,
-    fetch_page,
-)
+from oncekeeper.log.delay_port import LogPosition, WaitReads, WaitRow, WaitsFor, fetch_page
 from oncekeeper.node.coordinator.base.store_requests import ALL, LinesLoaded, LineWanted, LoadLines
 from oncekeeper.node.coordinator.waiting.due_queue import part_of
 
@@ -92,19 +86,11 @@ def _listed(
 
 def _of_line(store: WaitReads, partition: int, wanted: LineWanted) -> tuple[list[WaitRow], int]:
     number, offset, limit = wanted.number, wanted.offset, wanted.tasks_max + 1
-    rows = _rows(store, partition, (number, offset), number + 1, limit)
-    # The rows of tasks that may have run have the odd number, and the query above begins with the first of them.
-    even = [row for row in rows if row.due_ms == number]
-    odd = (
-        _rows(store, partition, (number + 1, offset), number + 1, limit)
-        if len(rows) == limit
-        else rows[len(even) :]
-    )
+    # The rows of tasks that may have run have the odd number.
+    even, odd = (_rows(store, partition, (each, offset), each, limit) for each in (number, number + 1))
     end = min([some[-1].end for some in (even, odd) if len(some) == limit], default=ALL)
-    rows = [row for row in (*even, *odd) if offset <= row.offset < end]
-    if offset and not any(
-        row.offset == offset for row in rows
-    ):  # the first task may be in the middle of a row
+    rows = [row for row in (*even, *odd) if row.offset < end]
+    if offset and offset not in map(_offset_of, rows):  # the first task may be in the middle of a row
         for row in store.standing(LogPosition(partition, offset, limit))[:1]:
             if row.offset == offset and row.line == number:
                 rows.append(row)

@@ -43,7 +43,7 @@ def piece(queue: str, count: int, handler: str = "app.work", partition: int = 0)
 
 
 def lane(slots: int = 4) -> Lane:
-    return Lane(slots, CoordinatorSettings("n", 100, 400, 10_000), LearnedClasses())
+    return Lane(slots, CoordinatorSettings("n", 100, 400, claim_max=10_000), LearnedClasses())
 
 
 def test_a_slow_handler_is_claimed_for_the_free_slots_and_a_small_prefetch_only() -> None:
