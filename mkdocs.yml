@@ -93,6 +93,7 @@ nav:
       - reference/kafka-differences.md
       - reference/celery.md
       - reference/cluster.md
+      - reference/diskless.md
       - reference/task-logs.md
       - reference/storage.md
       - reference/recovery.md

@@ -49,7 +49,9 @@ def test_nothing_is_lost_although_the_command_crashes_at_each_step(shop: Diskles
     shop.start("a", settings=SHORT_GRACES)
     shop.wait_up()
     shop.command("queue", "pause", "mail")
-    shop.command("schedule", "put", "yearly", "shop.note", "--cron", "0 0 29 2 *", "--body", '{"text": "x"}')
+    shop.command(
+        "schedule", "put", "yearly", "--handler=shop.note", "--cron", "0 0 29 2 *", "--body", '{"text": "x"}'
+    )
     done, held = shop.submit("note", "done", key="k"), shop.submit("doubt", "held")
     paused, later = shop.submit("mail", "paused"), shop.submit("note", "later", delay="1h")
     killed = shop.submit("wait", "killed")

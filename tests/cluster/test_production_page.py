@@ -38,7 +38,7 @@ def test_the_set_up_runs_tasks_survives_a_restore_and_sends_alerts(tmp_path: Pat
         page = by_hand("operate/production.md").replace("/srv/shop", str(home)).replace("/var/", f"{home}/")
         page = re.sub(r"https://\w+\.example\.com", "http://127.0.0.1:9000", page)
         app, folders, create, alerts, _, unit, trial, script, cron, restore = (
-            text for _, text in BLOCK.findall(page)
+            text for _, text in BLOCK.findall(page.partition("## On one machine")[2])
         )
         (home / ".venv").symlink_to(sys.prefix)
         (home / "shop").mkdir()

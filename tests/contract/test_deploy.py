@@ -9,6 +9,7 @@ What has run of these files, here or elsewhere, and what has not:
 - The nodes' manifests ran on the API server, controllers and scheduler of Kubernetes 1.34: placement, a rolling
   update, and the refusal of a second eviction. The workers' manifests did not. Tests run the pods' commands and
   probes as processes.
+- diskless.yaml is only validated. A test runs the line of the Procfile, but not on Heroku.
 """
 
 from __future__ import annotations
@@ -59,7 +60,7 @@ def test_kubernetes_knows_every_field(version: str) -> None:
         "metadata": {"name": "web"},
         "spec": yaml.safe_load(examples()[1]),
     }
-    for each in (*manifests(), pod):
+    for each in (*manifests(), pod, yaml.safe_load((KUBERNETES / "diskless.yaml").read_text())):
         kubernetes_validate.validate(each, version, strict=True)
     misspelled = stateful_set()
     misspelled["spec"]["template"]["spec"]["terminationGracePeriod"] = 60
