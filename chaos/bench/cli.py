@@ -88,7 +88,7 @@ def bench(
     from oncekeeper.chaos.bench.live.cases import CASES
     from oncekeeper.chaos.bench.measure import BenchPlan
     from oncekeeper.chaos.bench.measure import quick as less
-    from oncekeeper.chaos.bench.run import GROUPS, LIVE, REPLACED, STARVED, run_bench
+    from oncekeeper.chaos.bench.run import ALONE, CONTAINER, GROUPS, LIVE, REPLACED, run_bench
     from oncekeeper.chaos.local_kafka.trial import check_log
     from oncekeeper.node.cluster.directory import check_nodes
 
@@ -112,8 +112,10 @@ def bench(
         raise CliError(f"case={unknown[0]} is none of {', '.join(CASES)}", BAD_USAGE)
     if case:
         only.append(LIVE)
-    if STARVED in only and len(set(only)) > 1:
-        raise CliError(f"only={STARVED} needs a cluster of its own: name no other group", BAD_USAGE)
+    if (alone := ALONE.intersection(only)) and len(set(only)) > 1:
+        raise CliError(f"only={min(alone)} needs a cluster of its own: name no other group", BAD_USAGE)
+    if CONTAINER in only and not log.startswith("postgres"):
+        raise CliError(f"only={CONTAINER} needs --log postgresql://USER@HOST/DATABASE", BAD_USAGE)
     if dir is not None and dir.exists() and not dir.is_dir():
         raise CliError(f"dir={dir} is not a directory", BAD_USAGE)
     home = (dir or Path(tempfile.gettempdir())).absolute()
@@ -130,7 +132,7 @@ def bench(
         plan, workers=plan.workers if workers is None else workers, stand_ins=stand_ins
     )
     report = (lambda text: None) if json else lambda text: note(f"… {text}")
-    result = run_bench(plan, frozenset(only or set(GROUPS) - {STARVED}), report, keep=dir is not None)
+    result = run_bench(plan, frozenset(only or set(GROUPS) - ALONE), report, keep=dir is not None)
     if json:
         print_json(result.document())
         return DONE

@@ -16,6 +16,7 @@ from oncekeeper import Client
 from oncekeeper.chaos.bench import app as bench_app
 from oncekeeper.chaos.bench.aged import aged
 from oncekeeper.chaos.bench.charts import charts
+from oncekeeper.chaos.bench.container import container
 from oncekeeper.chaos.bench.failover import failover
 from oncekeeper.chaos.bench.latency import at_rest, latency
 from oncekeeper.chaos.bench.live.group import APP as LIVE_APP
@@ -52,7 +53,9 @@ WORKERS = "workers"  # after ON_NODES, because a cluster remembers that it has h
 VALUES = "values"  # the last one with nodes, because it leaves tasks in the log
 AGED = "aged"  # it has a cluster of its own
 STARVED = "starved"  # it takes minutes, and needs an empty log, so it runs only alone
-GROUPS = (LIVE, *ON_NODES, WORKERS, SEARCH, VALUES, STARVED, AGED, MEMORY)
+CONTAINER = "container"  # it needs PostgreSQL, and a schema without nodes, so it runs only alone
+ALONE = frozenset({STARVED, CONTAINER})
+GROUPS = (LIVE, *ON_NODES, WORKERS, SEARCH, VALUES, STARVED, CONTAINER, AGED, MEMORY)
 REPLACED = {
     "submit": "tasks",
     "duplicates": "tasks",
@@ -103,7 +106,9 @@ def run_bench(
 
 
 def _rows(plan: BenchPlan, groups: frozenset[str], report: Callable[[str], None]) -> Iterator[BenchRow]:
-    if groups - {AGED, MEMORY}:
+    if CONTAINER in groups:
+        yield from _named(CONTAINER, container(plan))
+    elif groups - {AGED, MEMORY}:
         yield from _rows_of_nodes(plan, groups, report)
     if AGED in groups:
         report(AGED)
