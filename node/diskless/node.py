@@ -93,7 +93,8 @@ class DisklessNode(Node):
         return replace(settings, keeps_journals=False, began_alone=False, testimony_wait_ms=0)
 
     def _heartbeat(self, session: int) -> Heartbeat:
-        self.jobs.time.step_soon()
+        if session:  # without one, the caller only asks which version this node speaks
+            self.jobs.time.step_soon()
         return super()._heartbeat(session)
 
     async def _until_replica_is_ready(self) -> None:

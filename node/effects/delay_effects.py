@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
 from typing import Any, cast
 
 from attrs import define, field
@@ -17,7 +18,9 @@ from oncekeeper.dedup.ids import TaskId
 from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.delay_port import FetchedRows, WaitRow, WaitStore, fetched_up_to
+from oncekeeper.log.delay_table import DueRanges
 from oncekeeper.log.port import Appended
+from oncekeeper.log.tables.delays import TableDelays
 from oncekeeper.node.chaos_hooks import CrashPoint
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.store_requests import ALL
@@ -26,6 +29,7 @@ from oncekeeper.node.coordinator.waiting.delays import RELOAD_MS, answer_of_stor
 from oncekeeper.node.coordinator.waiting.resumed import is_scan
 from oncekeeper.node.coordinator.waiting.value_store import load_lines
 from oncekeeper.node.effects.bulk_turns import BulkTurns
+from oncekeeper.node.effects.log_access import RemoteLog
 from oncekeeper.node.effects.retrying_log import DISK_RETRY_MS, RetryingLog
 from oncekeeper.node.ports import Clock, LogPart, LogReads
 
@@ -88,6 +92,10 @@ def load_open_lines(store: WaitStore, load: m.LoadLines, tell: Callable[[KeyMiss
     return replace(loaded, locked=tuple(rows.locked.values()))
 
 
+def _ranges(log: LogReads) -> DueRanges | None:
+    return log.delays.ranges() if isinstance(log.delays, TableDelays) else None
+
+
 @define(eq=False, slots=False)
 class DelayEffects:
     _log: LogPart
@@ -100,6 +108,7 @@ class DelayEffects:
     _spawn: Callable[[Coroutine[Any, Any, None]], None]
     _turns: BulkTurns
 
+    _due_loads: list[m.LoadDue] = field(factory=list, init=False)
     _writes = 0
     _locked_ms = 0.0  # when a row was left out last
     _asked_epoch = 0
@@ -136,7 +145,28 @@ class DelayEffects:
         self.load(effect)
 
     def load(self, effect: m.LoadDue | m.LoadLines) -> None:
-        self._turns.add(lambda: self.read(effect))
+        if isinstance(effect, m.LoadDue) and isinstance(self._log, RemoteLog):
+            if not self._due_loads:
+                asyncio.get_running_loop().call_soon(self._load_together)
+            self._due_loads.append(effect)
+        else:
+            self._turns.add(lambda: self.read(effect))
+
+    def _load_together(self) -> None:
+        """All partitions are loaded anew at intervals. One query shows for which of them that finds nothing."""
+        loads, self._due_loads = self._due_loads, []
+
+        def go_on(ranges: DueRanges | None) -> None:
+            for each in loads:
+                if ranges is None or ranges.may_have(each.partition, each.until_ms, each.after):
+                    self._turns.add(partial(self.read, each))
+                else:
+                    self._turns.add(partial(self._seen, each, m.DueLoaded(each, ())))
+
+        if len(loads) == 1:
+            go_on(None)
+        else:
+            self._log.ask(_ranges, go_on, lambda error: go_on(None))
 
     def read(self, effect: m.StoreRead) -> None:
         self._log.ask(

@@ -92,6 +92,13 @@ _UNTIMED = (
     " WHERE partition = ?1 AND span IS NULL AND due_ms BETWEEN ?2 AND ?3"
 )
 _NEXT_SPAN = "SELECT min(span) FROM delayed INDEXED BY delayed_by_span WHERE partition = ? AND span >= ?"
+_RANGES = "SELECT partition, {} FROM partitions p".format(
+    ", ".join(
+        f"(SELECT {end}({column}) FROM delayed WHERE partition = p.partition AND span IS {span})"
+        for column, span in (("due_ms", "NULL"), ("span", "NOT NULL"))
+        for end in ("min", "max")
+    )
+)
 _DRAW = (
     "UPDATE delayed SET span = NULL WHERE place IN (SELECT place FROM delayed INDEXED BY delayed_by_span"
     " WHERE partition = ? AND span <= ? ORDER BY span, place LIMIT ?)"
@@ -175,6 +182,22 @@ def _due(
         far += ask(_FAR, (*cursor[:3], until_ms, limit - len(far), span))
         span += 1
     return sorted((*found, *far))[:limit] if far else found
+
+
+class DueRanges:
+    """Between which times the rows of each partition are due. One query tells it for all partitions, so a node
+    with nothing due need not ask a server about each."""
+
+    def __init__(self, ask: Ask) -> None:
+        self._times: dict[int, list[int]] = {}
+        for partition, first_ms, last_ms, first_span, last_span in ask(_RANGES, ()):
+            far = [] if first_span is None else [first_span << SPAN_SHIFT, (last_span + 1) << SPAN_SHIFT]
+            self._times[partition] = far + ([] if first_ms is None else [first_ms, last_ms])
+
+    def may_have(self, partition: int, until_ms: int, after: WaitRow | None) -> bool:
+        """Whether ``due`` could have found a row."""
+        times = self._times.get(partition)
+        return bool(times and min(times) <= until_ms and (after is None or after.due_ms <= max(times)))
 
 
 def insert(database: Database, rows: Sequence[Row], now_ms: int) -> None:
@@ -268,6 +291,12 @@ def to_draw(ask: Ask, partitions: Iterable[int], now_ms: int) -> list[int]:
         for ((span,),) in (ask(_NEXT_SPAN, (partition, -1)),)
         if span is not None and span <= _near_until(now_ms)
     ]
+
+
+def all_to_draw(ask: Ask, now_ms: int) -> list[int]:
+    """Like ``to_draw`` with one query, for a log that has the table ``partitions``."""
+    until = _near_until(now_ms)
+    return [partition for partition, _, _, span, _ in ask(_RANGES, ()) if span is not None and span <= until]
 
 
 def counts(ask: Ask) -> dict[int, int]:

@@ -157,8 +157,8 @@ class TableDelays:
 
     def draw_near(self, partitions: Iterable[int], now_ms: int) -> int:
         """Upkeep: moves rows that are due in the next days into the index by due time. Returns how many."""
-        drawn = 0
-        for partition in rows_of.to_draw(self._log._rows, partitions, now_ms):
+        drawn, wanted = 0, set(partitions)
+        for partition in sorted(wanted.intersection(rows_of.all_to_draw(self._log._rows, now_ms))):
             for _ in range(rows_of.DRAW_STEPS):
                 with self._log._write() as database:
                     step = rows_of.draw_near(database, partition, now_ms)
@@ -169,9 +169,17 @@ class TableDelays:
 
     # --- reading --------------------------------------------------------------------------------------------
 
+    def ranges(self) -> rows_of.DueRanges:
+        return rows_of.DueRanges(self._log._rows)
+
     def due(
         self, partitions: Iterable[int], until_ms: int, after: WaitRow | None, limit: int
     ) -> list[WaitRow]:
+        if len(partitions := list(partitions)) > 1:
+            ranges = self.ranges()
+            partitions = [each for each in partitions if ranges.may_have(each, until_ms, after)]
+        if not partitions:
+            return []
         is_one_query = after is not None and after.reason is WaitsFor.VALUE  # for each partition
         with nullcontext() if is_one_query else self._log._snapshot():
             numbers = {partition: partition for partition in partitions}

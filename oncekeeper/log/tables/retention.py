@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from math import inf
 from typing import Any
 
 from oncekeeper.encryption.keyring import readable_part
@@ -36,16 +37,27 @@ class Retention:
         self._write = write
         self._rows = rows
         self._next: dict[int, int] = {}  # where the next sweep of a partition begins
+        self._young: dict[int, tuple[int, float]] = {}
+        """For partitions without an old batch: the position, and when the oldest batch below it was stored."""
 
     def sweep(self, partition: int, committed: int, before_ms: int) -> int:
         """Deletes old batches of a partition. Returns how many tasks were deleted."""
+        position, oldest_ms = self._young.get(partition, (0, inf))
+        if position == committed and before_ms < oldest_ms:
+            return 0
         low = partition << SHIFT
         end = low + committed
         at = self._next.pop(partition, low)
         deleted = spared = 0
         while True:
             # First look without the lock. Often there is nothing to delete, and other processes want to write.
-            rows = _old(self._rows(_PAGE, (at, end)), end, before_ms)
+            page = self._rows(_PAGE, (at, end))
+            rows = _old(page, end, before_ms)
+            if at == low and len(rows) < ROWS:
+                self._young[partition] = (
+                    committed,
+                    min((row[3] for row in page if row[2] != LIFE_MARK), default=inf),
+                )
             if any(not delayed for *_, delayed in rows):
                 deleted += self._delete(at, end, before_ms)
             spared += sum(delayed for *_, delayed in rows)
