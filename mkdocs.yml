@@ -106,6 +106,7 @@ nav:
       - internals/pauses.md
       - internals/celery.md
       - internals/order.md
+      - internals/diskless.md
       - internals/invariants.md
       - internals/simulation.md
       - internals/fault-suite.md
