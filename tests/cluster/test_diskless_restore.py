@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from oncekeeper.chaos.harness.waiting import eventually
-from oncekeeper.dedup.ids import id_text
 from tests.support.diskless_shop import diskless_shop
 from tests.support.postgres import PostgresServer, running_server
 
@@ -46,9 +44,9 @@ def test_after_a_restore_nothing_runs_twice_and_no_id_is_given_out_again(tmp_pat
             shop.start(name, settings=QUICK)
         shop.wait_up()
         assert sum("this cluster was recovered" in shop.log_text(name) for name in "bc") == 1
-        eventually(
-            "the task is in doubt", lambda: id_text(waited.id) in str(shop.command("in-doubt", "list"))
-        )
+        # The container that ran it may have moved the restored log's position past it, before it stopped.
+        is_known = noticed_by == "a running container" and waited.status() == "executed"
+        assert is_known or waited.id in str(shop.command("in-doubt", "list"))
         shop.submit("note", "old-range")
         for text in ("new-1", "new-2"):
             shop.command("submit", "shop.note", f'{{"text": "{text}"}}')

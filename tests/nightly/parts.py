@@ -15,6 +15,7 @@ SIMULATIONS = {
     "workers": "--workers 3 --seeds 1000",
     "many-workers": "--workers 1000 --seeds 6",
     "values": "--values --seeds 300",
+    "diskless": "--diskless --seeds 300",
     "half-stored-lines": "--fault 'a line is half stored' --seeds 100",
     "limits": "--limits --seeds 300",
     "long-pauses": "--limits --long-lives --fault 'a queue stays paused' --seeds 50",
