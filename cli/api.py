@@ -14,7 +14,12 @@ from oncekeeper.cli import digits
 from oncekeeper.cli.output import FAILED, UNREACHABLE, BadUsage, CliError, note
 from oncekeeper.cli.without_disks import NeedsNodes
 from oncekeeper.connection.api_client import ApiClient, NoReply
-from oncekeeper.connection.cluster_names import DIRECTORY_DEFAULT, Database, cluster_in_environment, place_of
+from oncekeeper.connection.cluster_names import (
+    DIRECTORY_DEFAULT,
+    DatabasePlace,
+    cluster_in_environment,
+    place_of,
+)
 from oncekeeper.connection.discovery import Cluster, directory_above, find_cluster, tls_context
 from oncekeeper.errors import ClusterUnreachable, NoCluster, Refused
 from oncekeeper.node.cluster.addresses import Address
@@ -29,7 +34,7 @@ def directory_of(cluster: str | None) -> Path:
         place = place_of(cluster or None)
     except NoCluster as error:
         raise BadUsage(str(error)) from None
-    if isinstance(place, Database):
+    if isinstance(place, DatabasePlace):
         raise NeedsNodes
     if isinstance(place, tuple):
         raise BadUsage(f"cluster={','.join(place)} names addresses; this command needs a data directory")

@@ -10,7 +10,6 @@ from typer import Argument, Option
 
 from oncekeeper.cli.options import AppDirOption, seconds, size
 from oncekeeper.cli.output import BadUsage
-from oncekeeper.cli.without_disks import NeedsNodes
 from oncekeeper.connection.cluster_names import cluster_in_environment
 from oncekeeper.errors import NoCluster
 from oncekeeper.log.postgresql.provider_urls import is_database
@@ -104,8 +103,7 @@ def _by_addresses() -> dict[str, str]:
             f"{d.CLUSTER_VARIABLE} is not set. A worker needs it, {d.TOKEN_VARIABLE} and {d.CA_VARIABLE}; "
             "`oncekeeper cluster env --role worker` prints them on a node's machine"
         )
-    if (cluster := d.find_cluster()).database:
-        raise NeedsNodes
+    cluster = d.find_cluster()
     token = cluster.token if cluster.directory is None else d.role_token(cluster.token, d.WORKER)
     # Handlers run in the application's directory, where a relative path would mean another file.
     ca = cluster.ca if cluster.ca.startswith(d.CA_INLINE) or not cluster.ca else os.path.abspath(cluster.ca)

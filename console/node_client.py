@@ -12,7 +12,7 @@ import msgspec
 
 from oncekeeper.connection.api_client import was_not_carried_out
 from oncekeeper.diskless.asker import LATE_S
-from oncekeeper.diskless.questions import Request
+from oncekeeper.diskless.questions import ApiRequest
 from oncekeeper.errors import ClusterUnreachable
 from oncekeeper.message.decoding_errors import UNDECODABLE
 from oncekeeper.node.http_session import HttpSession, RequestFailed
@@ -73,7 +73,9 @@ class ContainerClient(NodeClient):
         self._asker = DatabaseClient(url).asker
 
     async def ask(self, method: str, path: str, body: bytes | None = None, token: str = "") -> Answer:
-        question = self._asker.ask(Request(method, quote(path, safe=punctuation), body, token=token), ASK_S)
+        question = self._asker.ask(
+            ApiRequest(method, quote(path, safe=punctuation), body, token=token), ASK_S
+        )
         try:
             reply = await asyncio.wait_for(asyncio.wrap_future(question.reply), ASK_S + LATE_S)
         except ClusterUnreachable as error:

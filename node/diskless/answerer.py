@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from oncekeeper.diskless.questions import ASKED, RENEW_S, Request, statements
+from oncekeeper.diskless.questions import ASKED, RENEW_S, ApiRequest, statements
 from oncekeeper.errors import LogUnusable, OncekeeperError
 from oncekeeper.log.postgresql.listener import LogListener
 from oncekeeper.node.api import NodeApi
@@ -93,7 +93,7 @@ class Answerer:
     async def _reply_to(self, text: bytes) -> tuple[int, bytes]:
         ring = self._node.ring
         try:
-            request = msgspec.msgpack.decode(ring.open(text), type=Request)
+            request = msgspec.msgpack.decode(ring.open(text), type=ApiRequest)
         except (OncekeeperError, msgspec.DecodeError) as error:
             return _refusal(f"it cannot read the request: {error}", is_unknown=False)
         try:

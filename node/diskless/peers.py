@@ -9,7 +9,7 @@ from concurrent.futures import CancelledError
 from typing import Any
 
 from oncekeeper.diskless.asker import Asker
-from oncekeeper.diskless.questions import ANSWERED, Request
+from oncekeeper.diskless.questions import ANSWERED, ApiRequest
 from oncekeeper.encryption.keyring import KeyRing
 from oncekeeper.errors import ClusterUnreachable, LogUnusable
 from oncekeeper.log.postgresql.listener import LogListener
@@ -72,7 +72,7 @@ class ContainerPeers(PeerClient):
             # Our timer begins first, so a silent container is known by the TimeoutError.
             async with asyncio.timeout(timeout_s):
                 return await asyncio.wrap_future(
-                    self._asker.ask(Request(method, path, body), timeout_s, node).reply
+                    self._asker.ask(ApiRequest(method, path, body), timeout_s, node).reply
                 )
         except (ClusterUnreachable, TimeoutError) as error:
             raise RequestFailed(error) from error

@@ -25,7 +25,7 @@ from functools import partial
 from aiohttp import web
 
 from oncekeeper.connection.discovery import ROLES, WORKER, role_and_queues, role_token
-from oncekeeper.diskless.questions import Request
+from oncekeeper.diskless.questions import ApiRequest
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, NodeApi, Unavailable
 from oncekeeper.node.cluster.addresses import Address, is_loopback
@@ -104,7 +104,7 @@ class HttpServer:
         self._runner, self._listener = runner, listener
         return port
 
-    async def answer(self, request: Request) -> tuple[int, bytes]:
+    async def answer(self, request: ApiRequest) -> tuple[int, bytes]:
         """Returns status and content of the answer to a request that came through the database. It goes through
         the same parser, limits and rights as any other. Raises OSError."""
         if self._runner is None or self._runner.server is None:

@@ -64,6 +64,11 @@ class BroadcastRelay:
     def publish(self, messages: Iterable[Broadcast]) -> None:
         self._check_open()
         self.add(self._origin, (BroadcastCopy(next(self._numbers), 0, each) for each in messages))
+        for gone in (
+            self._copiers.keys() - self._node.peers.keys()
+        ):  # containers have a new name at each start
+            self._copiers.pop(gone).cancel()
+            self._copied.pop(gone, None)
         for peer in self._node.peers:
             if peer not in self._copiers or self._copiers[peer].done():
                 self._copiers[peer] = asyncio.create_task(self._copy_to(peer))

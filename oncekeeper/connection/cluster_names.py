@@ -34,13 +34,13 @@ _NO_LOGIN = f"takes no user and no password: put the token into {TOKEN_VARIABLE}
 
 
 @dataclass(frozen=True)
-class Database:
+class DatabasePlace:
     """The place of a cluster whose containers have no disks."""
 
     url: str  # without its password
 
 
-Place = Path | Database | tuple[str, ...]
+Place = Path | DatabasePlace | tuple[str, ...]
 """An absolute data directory, a database, or the URLs of nodes: http://host:port or https://host[:port]."""
 
 
@@ -73,7 +73,7 @@ def _read(name: str, source: str) -> Place | None:
     name = name.strip()
     if is_database(name):
         try:
-            return Database(public_url(name))
+            return DatabasePlace(public_url(name))
         except ValueError as error:
             raise NoCluster(f"{source}: {error}") from None
     if name.startswith(('"', "'")):

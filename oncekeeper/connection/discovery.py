@@ -16,7 +16,7 @@ import msgspec
 from oncekeeper.connection.cluster_names import CLUSTER_VARIABLE as CLUSTER_VARIABLE
 from oncekeeper.connection.cluster_names import DIRECTORY_DEFAULT as DIRECTORY_DEFAULT
 from oncekeeper.connection.cluster_names import TOKEN_VARIABLE as TOKEN_VARIABLE
-from oncekeeper.connection.cluster_names import Database, as_written, place_of
+from oncekeeper.connection.cluster_names import DatabasePlace, as_written, place_of
 from oncekeeper.connection.pem_files import authorities_in, pem_of
 from oncekeeper.errors import LogUnusable, NoCluster
 from oncekeeper.host import fork_safety
@@ -151,7 +151,7 @@ def find_cluster(
 
     Raises NoCluster, with the reason, if there is none."""
     place = place_of(given, environ)
-    if isinstance(place, Database):
+    if isinstance(place, DatabasePlace):
         return _by_database(place.url, environ)
     if isinstance(place, tuple):
         found = _by_addresses(place, environ)

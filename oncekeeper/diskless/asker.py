@@ -19,7 +19,7 @@ from typing import Any, Protocol
 import msgspec
 
 from oncekeeper.connection.api_client import Reply, was_not_carried_out
-from oncekeeper.diskless.questions import Request, statements
+from oncekeeper.diskless.questions import ApiRequest, statements
 from oncekeeper.encryption.keyring import KeyRing
 from oncekeeper.errors import ClusterUnreachable, NoContainer, OncekeeperError
 from oncekeeper.log.port import LogMissing
@@ -61,8 +61,8 @@ class AskingLine(Protocol):
 
 
 @dataclass
-class Question:
-    request: Request
+class OpenQuestion:
+    request: ApiRequest
     container: str
     until_s: float
     reply: Future[Reply] = field(default_factory=Future)
@@ -80,14 +80,14 @@ class Asker:
         self._line = line
         self._name = name
         self._sql = statements(line.schema)
-        self._new: deque[Question] = deque()
-        self._asked: dict[int, Question] = {}
+        self._new: deque[OpenQuestion] = deque()
+        self._asked: dict[int, OpenQuestion] = {}
         self._serving = threading.Lock()
         self._stays_until_s = 0.0
 
-    def ask(self, request: Request, timeout_s: float, container: str = "") -> Question:
+    def ask(self, request: ApiRequest, timeout_s: float, container: str = "") -> OpenQuestion:
         """Returns at once. Without ``container``, one after the other is asked until one can serve the request."""
-        question = Question(request, container, time.monotonic() + timeout_s)
+        question = OpenQuestion(request, container, time.monotonic() + timeout_s)
         question.reply.set_running_or_notify_cancel()
         if not re.fullmatch(r"[!-~]+", request.method + request.path + request.token):
             self._fail(question, "path and token must be ASCII without spaces", ClusterUnreachable)
@@ -143,7 +143,7 @@ class Asker:
                 left_s = min(each.until_s for each in asked) - now_s
                 self._line.sleep(min(max(least_s, age_s / 2), most_s, left_s))
 
-    def _post(self, question: Question) -> None:
+    def _post(self, question: OpenQuestion) -> None:
         line, question.asked_s = self._line, time.monotonic()
         if (left_s := question.until_s - question.asked_s) <= 0:
             self._fail(question, "no answer in time")
@@ -169,7 +169,7 @@ class Asker:
             reply = None if status is None else Reply(status, self._line.ring.open(answer))
             self._ended(asked.pop(number), taker, reply)
 
-    def _ended(self, question: Question, taker: str | None, reply: Reply | None) -> None:
+    def _ended(self, question: OpenQuestion, taker: str | None, reply: Reply | None) -> None:
         """``taker`` is empty if the database has lost the question."""
         if taker is None:
             nobody = "no container answers: all are paused or overloaded, or were killed a moment ago"
@@ -184,7 +184,7 @@ class Asker:
             question.failures[taker] = f"{taker}: {reply.refusal().get('error')}"
             self._new.append(question)
 
-    def _fail(self, question: Question, why: str, kind: type[ClusterUnreachable] = NoContainer) -> None:
+    def _fail(self, question: OpenQuestion, why: str, kind: type[ClusterUnreachable] = NoContainer) -> None:
         if question.failures:
             why, kind = (
                 f"no container can serve this ({'; '.join(question.failures.values())})",

@@ -13,8 +13,8 @@ from typing import Any
 import psycopg
 
 from oncekeeper.connection.api_client import ApiClient, NoReply, Reply, refusal_of
-from oncekeeper.diskless.asker import LATE_S, Asker, Question
-from oncekeeper.diskless.questions import Request
+from oncekeeper.diskless.asker import LATE_S, Asker, OpenQuestion
+from oncekeeper.diskless.questions import ApiRequest
 from oncekeeper.diskless.schema import identity_at, unusable
 from oncekeeper.encryption.keyring import NO_KEYS
 from oncekeeper.errors import ClusterUnreachable, Refused
@@ -117,7 +117,7 @@ class DatabaseClient(ApiClient):
         on_lost: Callable[[str], None] = lambda node: None,
         large_path: str = "",
     ) -> dict[str, Any]:
-        question = self.asker.ask(Request(method, path, body, kind), timeout_s)
+        question = self.asker.ask(ApiRequest(method, path, body, kind), timeout_s)
         reply = self._reply_to(question, timeout_s)
         try:
             answer = reply.document(self.float_hook)
@@ -140,12 +140,12 @@ class DatabaseClient(ApiClient):
     ) -> Reply:
         try:
             return self._reply_to(
-                self.asker.ask(Request(method, path, body, kind), timeout_s, node), timeout_s
+                self.asker.ask(ApiRequest(method, path, body, kind), timeout_s, node), timeout_s
             )
         except ClusterUnreachable as error:
             raise NoReply(error, error.maybe) from error
 
-    def _reply_to(self, question: Question, timeout_s: float) -> Reply:
+    def _reply_to(self, question: OpenQuestion, timeout_s: float) -> Reply:
         try:
             return question.reply.result(timeout_s + LATE_S)
         except TimeoutError:

@@ -45,7 +45,7 @@ CREATE INDEX questions_untaken ON {schema}.questions (until) WHERE taker IS NULL
 """
 
 
-class Request(msgspec.Struct, frozen=True):
+class ApiRequest(msgspec.Struct, frozen=True):
     """Stored as MessagePack. Like the answer, it is encrypted if the cluster has keys."""
 
     method: str

@@ -8,7 +8,7 @@ import os
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 from subprocess import run as run_program
 from typing import Any
@@ -22,6 +22,7 @@ from oncekeeper.chaos.harness.container_processes import ContainerProcesses
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.cli.program import run
 from oncekeeper.console.node_client import ContainerClient
+from oncekeeper.diskless.client import DatabaseClient
 from tests.support.postgres import PostgresServer, pooled, running_server
 
 PASSWORD = "hu@sh/1?%"
@@ -284,3 +285,21 @@ def test_with_keys_the_database_sees_nothing_of_a_task(
         assert len(list(client.tasks("dead", error="private"))) == 1
     for (table,) in rows(server, f"SELECT tablename FROM pg_tables WHERE schemaname = '{user}'"):
         assert "private" not in repr(rows(server, f"TABLE {user}.{table}")), table
+
+
+@pytest.mark.nightly
+def test_a_broadcast_reaches_the_listeners_of_every_container(
+    boxes: ContainerProcesses, client: Client
+) -> None:
+    start(boxes, "a", "b")
+    message = {"topic": "events", "data": "QUJD" * 500_000, "to": ""}
+    body = json.dumps({"topics": ["events"], "after": {}, "wait_ms": 10_000}).encode()
+    with closing(DatabaseClient(client.cluster.database)) as nodes:
+        for name in "ab":  # a status brings its ledger up to date, so that it knows the other container
+            nodes.ask_one(boxes.node_of(name), "GET", "/v1/status", timeout_s=30, connect_s=1)
+        client.request("POST", "/v1/broker/publish", json={"messages": [message]})
+        for name in "ab":
+            reply = nodes.ask_one(
+                boxes.node_of(name), "POST", "/v1/broker/listen", body, timeout_s=30, connect_s=1
+            )
+            assert reply.document()["messages"] == [message]

@@ -46,11 +46,18 @@ def test_an_address_that_is_none_is_named(text: str) -> None:
         "postgresql://shop:hunter2@db/shop",
         "postgresql+psycopg://db/shop?password=hunter2",
         '"postgres://shop:hunter2@db/shop"',
-        "jdbc:postgresql://db/shop?password=hunter2",
-        "redis://:hunter2@cache:6379/0",
     ],
 )
-def test_the_url_of_a_database_is_refused_with_the_remedy_and_without_its_password(url: str) -> None:
+def test_the_url_of_postgresql_names_a_cluster_that_does_not_show_its_password(url: str) -> None:
+    found = find_cluster(None, {"ONCEKEEPER_CLUSTER": url})
+    assert found.database.endswith("db/shop")
+    assert "hunter2" not in f"{found} {found!r}"
+
+
+@pytest.mark.parametrize(
+    "url", ["jdbc:postgresql://db/shop?password=hunter2", "redis://:hunter2@cache:6379/0"]
+)
+def test_another_url_is_refused_with_the_remedy_and_without_its_password(url: str) -> None:
     with pytest.raises(NoCluster, match=r"ONCEKEEPER_CLUSTER is a URL .*cluster env.*submit_in") as caught:
         find_cluster(None, {"ONCEKEEPER_CLUSTER": url})
     assert "hunter2" not in str(caught.value)
