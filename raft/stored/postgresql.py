@@ -20,8 +20,17 @@ from oncekeeper.log.postgresql.connection import Connection
 from oncekeeper.log.postgresql.loop_connection import LoopConnection
 from oncekeeper.raft.consensus.base import StateMachine
 from oncekeeper.raft.messages import INDEX_MAX, TOKEN_END
-from oncekeeper.raft.stored.rows import Act, Batch, ListUnusable, Row, SnapshotHead, Standing, decode, encode
-from oncekeeper.raft.stored.store import Load, Page, RowLost, RowTrimmed, StoreAway
+from oncekeeper.raft.stored.rows import (
+    Act,
+    ListState,
+    ListUnusable,
+    Row,
+    RowBody,
+    SnapshotHead,
+    decode,
+    encode,
+)
+from oncekeeper.raft.stored.store import Load, NewRows, RowLost, RowTrimmed, StoreAway
 
 TOPIC: Final = "ledger"
 PART_BYTES: Final = 512 * 1024
@@ -93,7 +102,7 @@ class PostgresRows:
         except LogUnusable as error:
             raise StoreAway(f"{self._address}: {error}") from error
 
-    async def exchange(self, known: Standing | None, mark: int, body: bytes | None) -> Page:
+    async def exchange(self, known: ListState | None, mark: int, body: bytes | None) -> NewRows:
         place = (None, None) if known is None else (known.number, known.mark)
         return _page(await self._ask(_EXCHANGE, *place, mark, body), body or b"")
 
@@ -110,7 +119,7 @@ class PostgresRows:
         state = _reader(head, [await self._ask(_PART, *key) for key in _keys(head)])
         return head, await asyncio.to_thread(load, state)
 
-    async def write_snapshot(self, standing: Standing, pieces: Iterable[bytes]) -> int:
+    async def write_snapshot(self, standing: ListState, pieces: Iterable[bytes]) -> int:
         parts, key, count, size = _parts(pieces), (standing.number, standing.mark), 0, 0
         while part := await asyncio.to_thread(lambda: next(parts, b"")):
             await self._ask(_PUT_PART, *key, count + 1, count, part)
@@ -121,10 +130,10 @@ class PostgresRows:
         return size
 
 
-def _page(found: Rows, own: bytes) -> Page:
+def _page(found: Rows, own: bytes) -> NewRows:
     if (last := found.pop()[0]) < 0:
         raise RowTrimmed if last == _TRIMMED else RowLost
-    return Page(
+    return NewRows(
         [Row(number, mark, at_ms, origin, body or own) for number, mark, at_ms, origin, body in found], last
     )
 
@@ -171,7 +180,7 @@ def _ask(connection: Connection, statement: str, *values: object) -> Rows:
 
 def append_act(connection: Connection, act: Act) -> None:
     with connection.transaction():
-        _ask(connection, _EXCHANGE, None, None, secrets.randbelow(INDEX_MAX) + 1, encode(Batch(act=act)))
+        _ask(connection, _EXCHANGE, None, None, secrets.randbelow(INDEX_MAX) + 1, encode(RowBody(act=act)))
 
 
 def seal(connection: Connection) -> None:
@@ -188,8 +197,8 @@ def load_ledger(connection: Connection, ledger: StateMachine) -> int:
     return read_standing(connection, ledger).index
 
 
-def read_standing(connection: Connection, machine: StateMachine | None = None) -> Standing:
-    standing = Standing()
+def read_standing(connection: Connection, machine: StateMachine | None = None) -> ListState:
+    standing = ListState()
     if found := _ask(connection, _HEAD):
         head = decode(found[0][0], SnapshotHead)
         standing = head.standing
@@ -197,8 +206,8 @@ def read_standing(connection: Connection, machine: StateMachine | None = None) -
             machine.load(_reader(head, [_ask(connection, _PART, *key) for key in _keys(head)]))()
     while rows := _page(_ask(connection, _EXCHANGE, standing.number, standing.mark, 0, None), b"").rows:
         for row in rows:
-            batch = decode(row.body, Batch)
-            for command in batch.commands if standing.take(row, batch) else ():
+            body = decode(row.body, RowBody)
+            for command in body.commands if standing.take(row, body) else ():
                 standing.index += 1
                 if machine is not None:
                     machine.apply(standing.index, command[TOKEN_END:])

@@ -23,9 +23,9 @@ from oncekeeper.raft.members import Member, Members
 from oncekeeper.raft.messages import APPEND_BYTES, FOR_THE_MACHINE, INDEX_MAX, PAYLOAD, TOKEN_END
 from oncekeeper.raft.proposals import Outcome, ProposalRefused, Proposals
 from oncekeeper.raft.replica_config import PENDING_BYTES_MAX, PENDING_MAX, ReplicaStatus
-from oncekeeper.raft.stored.rows import LEAD_MS, Act, Batch, ListUnusable, Row, Standing, decode, encode
+from oncekeeper.raft.stored.rows import LEAD_MS, Act, ListState, ListUnusable, Row, RowBody, decode, encode
 from oncekeeper.raft.stored.snapshots import SnapshotWriter
-from oncekeeper.raft.stored.store import Page, RowLost, RowStore, RowTrimmed, StoreAway
+from oncekeeper.raft.stored.store import NewRows, RowLost, RowStore, RowTrimmed, StoreAway
 
 log = logging.getLogger(__name__)
 
@@ -72,7 +72,7 @@ class StoredReplica:
 
     saves = False
     fatal: BaseException | None = field(default=None, init=False)
-    standing: Standing = field(factory=Standing, init=False)
+    standing: ListState = field(factory=ListState, init=False)
     members: tuple[int, Members] = field(default=(0, Members(())), init=False)
     """The live nodes, of which none votes."""
     _snapshots: SnapshotWriter = field(init=False)
@@ -186,7 +186,7 @@ class StoredReplica:
         try:
             await self._store.connect()
             if self._is_lost:
-                await self._append(None, Batch(self.node_id, self.standing.era, act=Act.RECOVER))
+                await self._append(None, RowBody(self.node_id, self.standing.era, act=Act.RECOVER))
                 raise WentBack
             if self._needs_snapshot:
                 await self._restore()
@@ -228,17 +228,17 @@ class StoredReplica:
         if self.is_leader:
             self._snapshots.write_if_due(self.standing)
 
-    async def _write(self, commands: list[bytes]) -> Page:
+    async def _write(self, commands: list[bytes]) -> NewRows:
         self._write_at_s = self._clock() + WRITE_S
         act = Act.RECOVER if self._clock() > self._unvouched_s + WITNESS_WAIT_S else self._act
-        batch = Batch(self.node_id, self.standing.era, self._wrote_ms, self._may_lead, act, tuple(commands))
-        page = await self._append(self.standing, batch)
+        body = RowBody(self.node_id, self.standing.era, self._wrote_ms, self._may_lead, act, tuple(commands))
+        page = await self._append(self.standing, body)
         if len(self.members[1].all) > 1:
             self._store.announce(page.last)
         return page
 
-    async def _append(self, known: Standing | None, batch: Batch) -> Page:
-        return await self._store.exchange(known, self._draw.randrange(INDEX_MAX) + 1, encode(batch))
+    async def _append(self, known: ListState | None, body: RowBody) -> NewRows:
+        return await self._store.exchange(known, self._draw.randrange(INDEX_MAX) + 1, encode(body))
 
     async def _restore(self) -> None:
         found = await self._store.read_snapshot(self.machine.load)
@@ -259,16 +259,16 @@ class StoredReplica:
     async def _apply(self, rows: list[Row], proposals: Proposals) -> None:
         standing, rest_s = self.standing, self._clock() + APPLY_S
         for row in rows:
-            batch = decode(row.body, Batch)
-            counts = standing.take(row, batch)
+            body = decode(row.body, RowBody)
+            counts = standing.take(row, body)
             self._check(standing)
             if row.origin == standing.origin:
                 self._unvouched_s = inf
-            if batch.node == self.node_id:
+            if body.node == self.node_id:
                 self._met_own(row, counts)
                 if not counts:
-                    proposals.refused([command[1:TOKEN_END] for command in batch.commands])
-            for command in batch.commands if counts else ():
+                    proposals.refused([command[1:TOKEN_END] for command in body.commands])
+            for command in body.commands if counts else ():
                 self._apply_command(command, proposals)
             self._snapshots.applied(len(row.body))
             if self._clock() > rest_s:
@@ -287,7 +287,7 @@ class StoredReplica:
         proposals.applied(index, 0, command, result)
         self.on_applied(index, payload, result)
 
-    def _check(self, standing: Standing) -> None:
+    def _check(self, standing: ListState) -> None:
         if standing.is_sealed:
             raise ListUnusable(SEALED)
         if self._era not in (None, standing.era):

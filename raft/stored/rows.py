@@ -37,7 +37,7 @@ class Act(IntEnum):
     SEAL = 4
 
 
-class Batch(msgspec.Struct, frozen=True, array_like=True):
+class RowBody(msgspec.Struct, frozen=True, array_like=True):
     """The body of a row."""
 
     node: str = ""
@@ -57,7 +57,7 @@ class Row(NamedTuple):
     body: bytes
 
 
-class Standing(msgspec.Struct, array_like=True):
+class ListState(msgspec.Struct, array_like=True):
     """What follows from the rows up to one number. It is stored with each snapshot."""
 
     number: int = 0
@@ -75,50 +75,50 @@ class Standing(msgspec.Struct, array_like=True):
     led_ms: int = 0
     is_sealed: bool = False
 
-    def take(self, row: Row, batch: Batch) -> bool:
+    def take(self, row: Row, body: RowBody) -> bool:
         """Moves on to the next row. Returns whether its commands count. The caller adds them to ``index``."""
         self.number, self.mark = row.number, row.mark
-        if self.is_sealed or batch.era < self.era:
+        if self.is_sealed or body.era < self.era:
             return False
-        if batch.act is Act.RECOVER:
+        if body.act is Act.RECOVER:
             self._begin_era(row)
             self.restored_ms, self.leader = max(self.restored_ms, row.at_ms), ""
-        elif self.origin not in ("", row.origin) and not self._vouches(batch):
+        elif self.origin not in ("", row.origin) and not self._vouches(body):
             return False
         self.origin, self.at_ms = row.origin, row.at_ms
-        self._choose_leader(row, batch)
-        if self.restored_ms and (not self.leader or batch.node != self.leader):
+        self._choose_leader(row, body)
+        if self.restored_ms and (not self.leader or body.node != self.leader):
             return False
-        if batch.act is Act.RECOVERED:
+        if body.act is Act.RECOVERED:
             self.restored_ms = 0
-        self.is_sealed = batch.act is Act.SEAL
+        self.is_sealed = body.act is Act.SEAL
         return True
 
-    def _vouches(self, batch: Batch) -> bool:
+    def _vouches(self, body: RowBody) -> bool:
         """Whether the writer shows that the new server lacks nothing. A node can append only if the last row that
         it has read is there. That proves little if it had not been reading."""
-        return batch.act is Act.ACCEPT or (batch.wrote_ms > 0 and self.at_ms - batch.wrote_ms <= WITNESS_MS)
+        return body.act is Act.ACCEPT or (body.wrote_ms > 0 and self.at_ms - body.wrote_ms <= WITNESS_MS)
 
     def _begin_era(self, row: Row) -> None:
         self.era = max(self.era + 1, row.at_ms)  # a time, so that it is also above the eras of lost rows
 
-    def _choose_leader(self, row: Row, batch: Batch) -> None:
+    def _choose_leader(self, row: Row, body: RowBody) -> None:
         is_silent = abs(row.at_ms - self.led_ms) > (RECOVERY_LEAD_MS if self.restored_ms else LEAD_MS)
-        if batch.node == self.leader:
-            self.leader, self.led_ms = batch.node if batch.may_lead else "", row.at_ms
-        elif batch.may_lead and (not self.leader or is_silent):
-            self.leader, self.led_ms = batch.node, row.at_ms
+        if body.node == self.leader:
+            self.leader, self.led_ms = body.node if body.may_lead else "", row.at_ms
+        elif body.may_lead and (not self.leader or is_silent):
+            self.leader, self.led_ms = body.node, row.at_ms
             self.term += 1
             if self.restored_ms:
                 self._begin_era(row)  # the former leader may only be paused, in the middle of its recovery
 
 
 class SnapshotHead(msgspec.Struct, frozen=True, array_like=True):
-    standing: Standing
+    standing: ListState
     size: int
 
 
-def encode(value: Batch | SnapshotHead) -> bytes:
+def encode(value: RowBody | SnapshotHead) -> bytes:
     return bytes((FORMAT,)) + msgspec.msgpack.encode(value)
 
 

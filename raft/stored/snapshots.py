@@ -11,7 +11,7 @@ from typing import Final
 from attrs import define, field
 
 from oncekeeper.raft.consensus.base import StateMachine
-from oncekeeper.raft.stored.rows import SnapshotHead, Standing
+from oncekeeper.raft.stored.rows import ListState, SnapshotHead
 from oncekeeper.raft.stored.store import RowStore, StoreAway
 
 log = logging.getLogger(__name__)
@@ -41,7 +41,7 @@ class SnapshotWriter:
     def applied(self, row_bytes: int) -> None:
         self._rows += 1 + row_bytes / ROW_BYTES
 
-    def write_if_due(self, standing: Standing) -> None:
+    def write_if_due(self, standing: ListState) -> None:
         """Raises the error of an earlier write, unless only the database was away."""
         if self._writing is not None and self._writing.done():
             self._writing.result()
@@ -49,7 +49,7 @@ class SnapshotWriter:
         if self._writing is None and self._rows >= max(self._rows_min, self._size / SNAPSHOT_BYTES_A_ROW):
             self._writing = asyncio.ensure_future(self._write(copy(standing), self._machine.freeze()))
 
-    async def _write(self, standing: Standing, pieces: Iterable[bytes]) -> None:
+    async def _write(self, standing: ListState, pieces: Iterable[bytes]) -> None:
         rows = self._rows
         try:
             self._size = await self._store.write_snapshot(standing, pieces)

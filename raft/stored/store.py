@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from typing import NamedTuple, Protocol
 
 from oncekeeper.dedup.byte_reader import ByteReader
-from oncekeeper.raft.stored.rows import Row, SnapshotHead, Standing
+from oncekeeper.raft.stored.rows import ListState, Row, SnapshotHead
 
 Load = Callable[[ByteReader], Callable[[], None]]
 
@@ -23,7 +23,7 @@ class RowLost(Exception):
     """The known row is not in the list: the database went back to an earlier state. Nothing was appended."""
 
 
-class Page(NamedTuple):
+class NewRows(NamedTuple):
     rows: list[Row]
     last: int
     """The number of the list's last row, which may come only with a later page."""
@@ -35,7 +35,7 @@ class RowStore(Protocol):
     async def connect(self) -> None:
         """Connects, unless it is connected."""
 
-    async def exchange(self, known: Standing | None, mark: int, body: bytes | None) -> Page:
+    async def exchange(self, known: ListState | None, mark: int, body: bytes | None) -> NewRows:
         """Appends a row, if ``body`` is given, and returns those after ``known``. Raises RowTrimmed or RowLost.
 
         Without ``known`` it appends in any case, and returns no rows."""
@@ -46,7 +46,7 @@ class RowStore(Protocol):
     async def read_snapshot(self, load: Load) -> tuple[SnapshotHead, Callable[[], None]] | None:
         """Calls ``load`` with the newest snapshot, in a thread. Returns None if there is none."""
 
-    async def write_snapshot(self, standing: Standing, pieces: Iterable[bytes]) -> int:
+    async def write_snapshot(self, standing: ListState, pieces: Iterable[bytes]) -> int:
         """Stores a snapshot, and deletes old snapshots and rows. Returns its size."""
 
     def close(self) -> None: ...

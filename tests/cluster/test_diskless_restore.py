@@ -49,7 +49,7 @@ def test_after_a_restore_nothing_runs_twice_and_no_id_is_given_out_again(tmp_pat
         assert is_known or waited.id in str(shop.command("in-doubt", "list"))
         shop.submit("note", "old-range")
         for text in ("new-1", "new-2"):
-            shop.command("submit", "shop.note", f'{{"text": "{text}"}}')
+            shop.command("submit", "shop.note", "--body", f'{{"text": "{text}"}}')
         shop.wait_for("old-range", "new-1", "new-2")
         assert shop.stop("b", "c") == [0, 0]
         assert shop.effects() == ["lost", "new-1", "new-2", "old-range", "waited"]

@@ -6,7 +6,7 @@ import dataclasses
 import random
 from typing import Any
 
-from oncekeeper.chaos.simulation.machines.database import SimulatedRows
+from oncekeeper.chaos.simulation.machines.database import DatabaseLink
 from oncekeeper.chaos.simulation.machines.process import Process, build_parts, watched_callbacks
 from oncekeeper.node.cluster.roster import Roster
 from oncekeeper.node.diskless.node import DisklessNode, StoredNote
@@ -15,7 +15,7 @@ from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.stored.replica import StoredReplica, WentBack
 
 
-class Container(Process):
+class SimulatedContainer(Process):
     def build_node(self) -> Node:
         world, node_id = self.world, f"{self.name}-{self.incarnation}"
         self.machine.incarnations.clear()
@@ -24,7 +24,7 @@ class Container(Process):
 
         def make_replica(ledger: Ledger, *callbacks: Any) -> StoredReplica:
             others = [each for each in world.names if each != self.name]
-            rows = SimulatedRows(world.database, world.network, self.loop, self.name, others)
+            rows = DatabaseLink(world.database, world.network, self.loop, self.name, others)
             note.replica = StoredReplica(
                 node_id,
                 ledger,

@@ -13,8 +13,8 @@ from typing import Any, TypeVar
 from oncekeeper.chaos.simulation.machines.loop import ProcessLoop, Scheduler
 from oncekeeper.chaos.simulation.machines.network import Network, Path
 from oncekeeper.dedup.byte_reader import ByteReader
-from oncekeeper.raft.stored.rows import Row, SnapshotHead, Standing, decode, encode
-from oncekeeper.raft.stored.store import Load, Page, RowLost, RowTrimmed, StoreAway
+from oncekeeper.raft.stored.rows import ListState, Row, SnapshotHead, decode, encode
+from oncekeeper.raft.stored.store import Load, NewRows, RowLost, RowTrimmed, StoreAway
 
 T = TypeVar("T")
 
@@ -29,7 +29,7 @@ class SimulatedDatabase:
         self._wall_ms = wall_ms
         self._rows = [Row(0, 0, 0, "", b"")]
         self.snapshot: tuple[bytes, bytes] | None = None
-        self.connections: list[SimulatedRows] = []
+        self.connections: list[DatabaseLink] = []
         self.origin = self.starts = 1
         self.down_until = 0.0
 
@@ -38,7 +38,7 @@ class SimulatedDatabase:
         self.origin += is_another_server
         self.down_until = max(self.down_until, at)
 
-    def exchange(self, known: tuple[int, int] | None, mark: int, body: bytes | None) -> Page:
+    def exchange(self, known: tuple[int, int] | None, mark: int, body: bytes | None) -> NewRows:
         rows, first = self._rows, self._rows[0].number
         if known is not None and known[0] < first:
             raise RowTrimmed
@@ -46,7 +46,7 @@ class SimulatedDatabase:
             raise RowLost
         if body is not None:
             rows.append(Row(rows[-1].number + 1, mark, self._wall_ms(), str(self.origin), body))
-        return Page([] if known is None else rows[known[0] - first + 1 :][:PAGE_ROWS], rows[-1].number)
+        return NewRows([] if known is None else rows[known[0] - first + 1 :][:PAGE_ROWS], rows[-1].number)
 
     def put_snapshot(self, head: SnapshotHead, state: bytes) -> None:
         if (covered := head.standing.number - self._rows[0].number) > 0:
@@ -54,7 +54,7 @@ class SimulatedDatabase:
             del self._rows[:covered]
 
 
-class SimulatedRows:
+class DatabaseLink:
     """RowStore (raft/stored/store.py)."""
 
     def __init__(
@@ -102,7 +102,7 @@ class SimulatedRows:
     async def connect(self) -> None:
         pass
 
-    async def exchange(self, known: Standing | None, mark: int, body: bytes | None) -> Page:
+    async def exchange(self, known: ListState | None, mark: int, body: bytes | None) -> NewRows:
         place = None if known is None else (known.number, known.mark)
         return await self._ask(lambda: self._database.exchange(place, mark, body))
 
@@ -118,7 +118,7 @@ class SimulatedRows:
             None, load, ByteReader.of(found[1])
         )
 
-    async def write_snapshot(self, standing: Standing, pieces: Iterable[bytes]) -> int:
+    async def write_snapshot(self, standing: ListState, pieces: Iterable[bytes]) -> int:
         state = await self._loop.run_in_executor(None, b"".join, pieces)
         await self._ask(lambda: self._database.put_snapshot(SnapshotHead(standing, len(state)), state))
         return len(state)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from oncekeeper.chaos.simulation.machines.container import Container
+from oncekeeper.chaos.simulation.machines.container import SimulatedContainer
 from oncekeeper.chaos.simulation.machines.disk import Loss
 from oncekeeper.chaos.simulation.machines.machine import Machine
 from oncekeeper.chaos.simulation.machines.process import Process
@@ -26,7 +26,7 @@ class SimulatedNodes:
         if (old is not None and old.alive) or name not in self._world.names:
             return
         self._incarnations += 1
-        kind = Container if self._world.options.diskless else Process
+        kind = SimulatedContainer if self._world.options.diskless else Process
         process = self.processes[name] = kind(self.machines[name], self._incarnations, self._process_ended)
         self._world.judge.note(name, "BOOT", None, f"incarnation {self._incarnations}")
         process.start()

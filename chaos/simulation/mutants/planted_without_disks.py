@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 from oncekeeper.chaos.simulation.mutants.plant import Plant, edit
-from oncekeeper.raft.stored.rows import Standing
+from oncekeeper.raft.stored.rows import ListState
 from oncekeeper.raft.stored.snapshots import SnapshotWriter
 
 PLANTS_WITHOUT_DISKS = (
     Plant(
         "a-restore-is-not-noticed",
         "a new container takes a restored database for the old one",
-        edit(Standing, "_vouches", "batch.act is Act.ACCEPT", "True"),
+        edit(ListState, "_vouches", "batch.act is Act.ACCEPT", "True"),
         {"diskless": True, "fault": "cluster restored"},
     ),
     Plant(
         "a-dead-container-leads",
         "no container takes the lead from one that is silent",
-        edit(Standing, "_choose_leader", "or is_silent", ""),
+        edit(ListState, "_choose_leader", "or is_silent", ""),
         {"diskless": True, "fault": "kill the leader"},
     ),
     Plant(

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from oncekeeper.raft.stored.rows import LEAD_MS, RECOVERY_LEAD_MS, WITNESS_MS, Act, Batch, Row, Standing
+from oncekeeper.raft.stored.rows import LEAD_MS, RECOVERY_LEAD_MS, WITNESS_MS, Act, ListState, Row, RowBody
 
 
 def write(standing, node, at_ms, origin="first", **fields):
-    batch = Batch(**{"node": node, "era": standing.era, "may_lead": True} | fields)
-    return standing.take(Row(standing.number + 1, 1, at_ms, origin, b""), batch)
+    body = RowBody(**{"node": node, "era": standing.era, "may_lead": True} | fields)
+    return standing.take(Row(standing.number + 1, 1, at_ms, origin, b""), body)
 
 
 def test_the_lead_passes_on_when_the_leader_is_silent_or_gives_it_up():
-    standing, leaders = Standing(), []
+    standing, leaders = ListState(), []
     for node, at_ms, may_lead in (
         ("starting", 0, False),
         ("a", 0, True),
@@ -27,7 +27,7 @@ def test_the_lead_passes_on_when_the_leader_is_silent_or_gives_it_up():
 
 
 def test_a_node_that_was_paused_is_no_witness_for_a_new_server():
-    standing = Standing()
+    standing = ListState()
     write(standing, "paused", 1)
     write(standing, "awake", WITNESS_MS + 2)
     assert not write(standing, "paused", 60_000, "second", wrote_ms=1)
@@ -36,7 +36,7 @@ def test_a_node_that_was_paused_is_no_witness_for_a_new_server():
 
 
 def test_only_one_node_recovers_and_it_cannot_go_on_after_another_took_over():
-    standing = Standing()
+    standing = ListState()
     write(standing, "", 100, act=Act.RECOVER, may_lead=False)
     assert not write(standing, "old", 100, era=0)
     assert write(standing, "a", 100)
