@@ -287,7 +287,7 @@ def test_due_tasks_whose_key_is_missing_wait_and_let_the_others_run(tmp_path: Pa
         assert len(log.delays.fetch(rows)) == 3, "nothing is lost"
 
 
-def test_single_tasks_are_fetched_with_one_query_and_a_damaged_one_is_told(
+def test_single_tasks_are_fetched_with_two_queries_and_a_damaged_one_is_told(
     tmp_path: Path, log: EmbeddedLog
 ) -> None:
     batches = [tasks(number, 1) for number in range(1, 21)]
@@ -297,7 +297,7 @@ def test_single_tasks_are_fetched_with_one_query_and_a_damaged_one_is_told(
     statements: list[str] = []
     log._database.set_trace_callback(statements.append)
     assert [item for _, item in log.delays.fetch(rows)] == [Fetched(0, *each) for each in enumerate(batches)]
-    assert len(statements) == 1
+    assert len(statements) == 2
     sql(tmp_path, "UPDATE batches SET message = substr(message, 2) WHERE place = 7")
     assert [row.offset for row, item in log.delays.fetch(rows) if isinstance(item, Undecodable)] == [7]
 
