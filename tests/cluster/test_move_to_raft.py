@@ -88,7 +88,7 @@ def test_nothing_is_lost_although_the_command_crashes_at_each_step(shop: Diskles
         assert [each["name"] for each in client.request("GET", "/v1/schedules")["schedules"]] == ["yearly"]
         assert "paused" not in shop.effects()
         shop.command("queue", "resume", "mail", ONCEKEEPER_CLUSTER=str(data))
-        client.cancel(later.id)
+        client.handle(later.id).cancel()
         nodes.wait_idle()
     assert " ".join(shop.effects()) == "after before done held killed-began new-program old-program paused"
 
