@@ -249,3 +249,18 @@ def test_a_cluster_that_keeps_no_data_takes_no_tasks_unless_debug_is_on(tmp_path
         assert len(project.query("SELECT * FROM oncekeeper_outbox")) == 1
         project.set(DEBUG=True)
         eventually("it has run", lambda: effects(project) == ["a"])
+
+
+@NIGHTLY
+@pytest.mark.parametrize("command", ["run", "worker"])
+def test_a_project_needs_nothing_but_its_own_database(command: str, port: int, tmp_path: Path) -> None:
+    project = DjangoProject.of_site(tmp_path, new_postgres(port, "shop"))
+    project.environment["ONCEKEEPER_CLUSTER"] = f"postgres://postgres@127.0.0.1:{port}/shop"
+    project.manage("migrate")
+    project.script("from shop.tasks import *; charge.submit('at the end')")
+    with dev(project, "manage.py", "oncekeeper", command):
+        eventually("it has taken effect", lambda: len(effects(project)) >= 3)
+        assert project.script(ASKS_AT_ONCE).endswith("b cancelled")
+        project.manage("oncekeeper", "wait", "--idle")
+    assert effects(project) == [*of_charge("at the end"), "b"]
+    assert not (tmp_path / "oncekeeper-data").exists()

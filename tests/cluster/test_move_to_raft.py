@@ -6,8 +6,10 @@ import os
 import sys
 from collections.abc import Iterator
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
+import psycopg
 import pytest
 
 from oncekeeper import Client, ClusterUnreachable
@@ -99,3 +101,28 @@ def test_a_cluster_that_never_had_a_container_moves_with_its_tasks(shop: Diskles
         nodes.start_node("n1")
         nodes.wait_idle()
     assert shop.effects() == ["early"]
+
+
+def test_nodes_need_the_password_beside_the_url_and_a_new_node_gets_the_ledger(shop: DisklessShop) -> None:
+    with psycopg.connect(shop.url, autocommit=True) as admin:
+        admin.execute(f"ALTER ROLE postgres PASSWORD '{PASSWORD}'")
+        Path(admin.execute("SHOW hba_file").fetchone()[0]).write_text("host all all 127.0.0.1/32 md5\n")
+        admin.execute("SELECT pg_reload_conf()")
+    wrong = shop.url.replace(PASSWORD, "wrong")
+    assert (
+        "authentication failed" in shop.command("run", "tasks", expect=1, ONCEKEEPER_CLUSTER=wrong)["error"]
+    )
+    done = shop.submit("note", "done")
+    assert "PGPASSWORD" in shop.command(*MOVE, expect=1)["error"]
+    shop.start("a")  # the refused move has changed nothing
+    assert (done.result(WAIT_S), shop.stop("a")) == ("done", [0])
+
+    data = shop.command(*MOVE, "--nodes", "1", PGPASSWORD=PASSWORD)["dir"]
+    command = partial(shop.command, PGPASSWORD=PASSWORD, ONCEKEEPER_CLUSTER=data)
+    try:
+        command("cluster", "up", "--detach")
+        command("node", "replace", "n1")
+        assert command("status")["tasks"]["executed"] == 1
+    finally:
+        command("cluster", "down")
+    assert shop.effects() == ["done"]
