@@ -38,6 +38,7 @@ from oncekeeper.raft.storage.store import mark_initialised, open_store
 from oncekeeper.raft.stored.postgresql import load_ledger, read_standing, seal
 from oncekeeper.raft.stored.replica import WRITE_S
 from oncekeeper.raft.stored.rows import ListUnusable
+from oncekeeper.text.text_files import read_text
 
 MOVE_ID: Final = "move-id"
 """A file with a text that only this directory has."""
@@ -72,10 +73,10 @@ def _move(connection: Connection, identity: Identity, directory: Path, create: C
         _refuse_running(connection, identity)
         _draft(connection, identity, directory, create)
         connection.execute(
-            "INSERT INTO meta VALUES (?, ?) ON CONFLICT DO NOTHING", (MOVED, id_file.read_text("utf-8"))
+            "INSERT INTO meta VALUES (?, ?) ON CONFLICT DO NOTHING", (MOVED, read_text(id_file))
         )
     has_files = id_file.exists() and (exists(directory) or exists(directory / WHOLE))
-    if (target := _moved_to(connection)) != (has_files and id_file.read_text("utf-8")):
+    if (target := _moved_to(connection)) != (has_files and read_text(id_file)):
         raise ClusterError(f"this cluster was moved already, to {target.partition(' ')[2]}")
     if (directory / WHOLE).exists():
         move_up(directory)
@@ -134,7 +135,7 @@ def _draft(connection: Connection, identity: Identity, directory: Path, create: 
     ledger = Ledger(identity.bloom_seed)
     if index := load_ledger(connection, ledger):
         for node in cluster.here:
-            _give_ledger(cluster, node, ledger, index)
+            _give_ledger(cluster, node, ledger, max(index, 2))  # entry 1 means an empty ledger to Raft
     cluster.dir.rename(directory / WHOLE)
     write_atomically(directory / MOVE_ID, f"{secrets.token_hex(16)} {directory} on {socket.gethostname()}")
     os.sync()

@@ -106,7 +106,7 @@ def test_a_worker_of_another_queue_asks_the_check_of_a_lost_task(shop: OwnShop) 
 
 def test_ordered_tasks_keep_their_order_in_the_partitions_of_another_worker(shop: OwnShop) -> None:
     workers, accounts = [start(shop, "celery"), start(shop, "mail")], [f"account{n}" for n in range(8)]
-    sent = [shop.post.apply_async((entry, each), queue="mail") for entry in "abcde" for each in accounts]
+    sent = [shop.post.apply_async((entry, each)) for entry in "abcde" for each in accounts]
     eventually("all have run", lambda: all(each.ready() for each in sent))
     assert [worker.end() for worker in workers] == [0, 0]
     assert [shop.effects(each) for each in accounts] == [["a0", "b0", "c0", "d0", "e0"]] * 8

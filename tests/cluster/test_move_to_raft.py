@@ -121,7 +121,8 @@ def test_nodes_need_the_password_beside_the_url_and_a_new_node_gets_the_ledger(s
     command = partial(shop.command, PGPASSWORD=PASSWORD, ONCEKEEPER_CLUSTER=data)
     try:
         command("cluster", "up", "--detach")
-        command("node", "replace", "n1")
+        command("node", "add")
+        command("node", "remove", "n1")
         assert command("status")["tasks"]["executed"] == 1
     finally:
         command("cluster", "down")

@@ -34,7 +34,7 @@ KINDS = {
         rf"""environ(\.get\(|\.items\(|\[(?!.*\] = ))(?!['"]?({_OTHERS_VARIABLES})\b)|getenv\(|envvar="""
         rf"""| in os\.environ(?<!{_TESTED_FOR[0]}" in os\.environ)(?<!{_TESTED_FOR[1]}" in os\.environ)""",
         "os.environ.get('ONCEKEEPER_CLUSTER')",
-        "oncekeeper/text/variables.py node/__main__.py",  # the second only hides SSL_CERT_FILE for a moment
+        "oncekeeper/text/variables.py node/cluster/quick_imports.py",  # the second only hides SSL_CERT_FILE
     ),
     "text/lists.py": Kind(
         r'\.split\(","\)',

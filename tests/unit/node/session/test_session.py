@@ -14,7 +14,7 @@ from oncekeeper.node.cluster.config import NodeConfig
 from oncekeeper.node.effects.proposer import Proposer
 from oncekeeper.node.pools.evidence import Evidence
 from oncekeeper.node.ports import Clock
-from oncekeeper.node.session.assignment import owned_by, owners
+from oncekeeper.node.session.assignment import of_all_queues, owned_by, owners
 from oncekeeper.node.session.session import Lease, SessionKeeper
 from oncekeeper.node.session.testimony import testimonies, writers
 from oncekeeper.raft.ledger.codec import decode_proposal
@@ -232,3 +232,9 @@ def test_only_the_incarnation_that_joined_under_a_number_tells_of_its_claims() -
     runs = [suspect(Ids(((at, 1),)), 5, incarnation) for at, incarnation in enumerate((3, 10, 12, 13), 1)]
     # Incarnation 10 joined anew as 12. Incarnation 13 has left no journals: the directory is an older copy.
     assert writers(runs, {10: (10, 12), 15: (15,)}) == {10: 10, 12: 10}
+
+
+def test_the_only_node_of_a_queue_may_own_a_partition_among_too_many_nodes() -> None:
+    nodes = dict.fromkeys("abc", frozenset({"default"}))
+    assert of_all_queues(2, nodes) == ["a", "b", "c"]
+    assert of_all_queues(2, nodes | {"z": frozenset({"mail"})}) == ["a", "z"]
