@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 
-from servers import REDIS, Server, running_server
+from servers import POSTGRES, REDIS, Server, running_server
 from tasks import RECORD
 
 from oncekeeper.chaos.bench.live.traffic import LiveTraffic
@@ -82,7 +82,8 @@ class Run:
     def start(self) -> None:
         if self.is_ours:
             up = ["cluster", "up", "--app", f"{self.setup.module}:app", "--app-dir", str(HERE), "--detach"]
-            self.oncekeeper(*up, "--dir", str(self.cluster))
+            log = ["--log", self._server.url] if self.setup.server == POSTGRES else []
+            self.oncekeeper(*up, *log, "--dir", str(self.cluster))
             return
         for command in self.setup.workers:
             program, *arguments = command.split()

@@ -26,6 +26,7 @@ DIES = bool(os.environ.get("COMPARE_DIES"))
 (Celery), ten minutes (taskiq) and a minute (Dramatiq)."""
 REDELIVER_S = 10
 STEPS = 4
+CHAIN_STEPS = 50
 
 _files: dict[int, int] = {}
 
@@ -71,6 +72,16 @@ def step(number: int, place: int) -> None:
     time.sleep(0.01)
     effect(number * STEPS + place, os.getpid())
     time.sleep(0.01)
+
+
+def link(number: int) -> int:
+    """One of the CHAIN_STEPS of a chain. Its result is stored."""
+    effect(number, 0)
+    return number
+
+
+def links_of(chain: float) -> range:
+    return range(int(chain) * CHAIN_STEPS, int(chain + 1) * CHAIN_STEPS)
 
 
 def was_step(number: int, place: int) -> bool:

@@ -12,12 +12,19 @@ from dbos import DBOS, DBOSClient
 
 URL = tasks.SERVER
 step = DBOS.step()(tasks.step)
+link = DBOS.step()(tasks.link)
 
 
 @DBOS.workflow()
 def order(number: int) -> None:
     for place in range(tasks.STEPS):
         step(number, place)
+
+
+@DBOS.workflow()
+def chain(number: int) -> None:
+    for each in tasks.links_of(number):
+        link(each)
 
 
 live = DBOS.workflow(name="live")(tasks.live)
@@ -30,11 +37,11 @@ def connect(way: str) -> Callable[..., object]:
     )
 
 
-def submit(_: str, rows: list[tuple[float, ...]]) -> None:
+def submit(name: str, rows: list[tuple[float, ...]]) -> None:
     tasks.wait_for_tables()
     client = DBOSClient(system_database_url=URL)
     for number, _ in rows:
-        client.enqueue({"queue_name": "orders", "workflow_name": "order"}, int(number))
+        client.enqueue({"queue_name": "orders", "workflow_name": name}, int(number))
 
 
 if __name__ == "__main__":

@@ -12,6 +12,7 @@ blocking = app.task(tasks.blocking)
 slow = app.task(queue="slow", time_limit="5m")(tasks.slow)
 urgent = app.task(queue="urgent")(tasks.urgent)
 charge = app.task(on_doubt="check")(tasks.charge)
+link = app.task(keep_result=True)(tasks.link)
 declared = {"noop": noop, "blocking": blocking, "slow": slow, "urgent": urgent, "charge": charge}
 
 
@@ -37,6 +38,14 @@ def submit(name: str, rows: list[tuple[float, ...]]) -> None:
                 first = step.submit(int(number), 0)
                 both = step.options(after=first).submit_many([(int(number), 1), (int(number), 2)])
                 step.options(after=both).submit(int(number), 3)
+        return
+    if name == "chain":
+        for number, _ in rows:
+            with app.together():
+                head, *rest = tasks.links_of(number)
+                last = link.submit(head)
+                for each in rest:
+                    last = link.options(after=last).submit(each)
         return
     task = declared[name]
     if len(rows) == 1:

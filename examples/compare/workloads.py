@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import math
+import statistics
 import sys
 import time
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
-from running import CELERY_ON_OURS, CELERYS_WORKER, STALL_S, Run, Setup
+from running import CELERY_ON_OURS, CELERYS_WORKER, OURS, STALL_S, Run, Setup
 from servers import POSTGRES
-from tasks import REDELIVER_S, STEPS
+from tasks import CHAIN_STEPS, REDELIVER_S, STEPS
 
 from oncekeeper import Client
 
@@ -74,6 +75,10 @@ PEERS = {
     "links": (
         Setup("celery", (f"{CELERY} -P gevent -c 50",), LINKS),
         Setup("celery", (f"{CELERY} -P gevent -c 50",), {**LINKS, "COMPARE_LATE": "1"}, "acks_late"),
+        Setup("dbos", ("python with_dbos.py worker",), server=POSTGRES),
+    ),
+    "steps": (
+        Setup(OURS, note="on PostgreSQL", server=POSTGRES),
         Setup("dbos", ("python with_dbos.py worker",), server=POSTGRES),
     ),
     # The same Celery tasks everywhere, in processes, with results in Redis.
@@ -150,6 +155,20 @@ def links(run: Run, count: int = 1_000) -> dict[str, float]:
     }
 
 
+def steps(run: Run, count: int = 5) -> dict[str, float]:
+    """The time from one step of a chain to the next, in µs. One chain begins each second, and the first one does
+    not count."""
+    run.start()
+    run.submit("chain", count, 1)
+    run.until(CHAIN_STEPS * count)
+    effects = sorted(run.effects())
+    if [number for number, _, _ in effects] != list(range(CHAIN_STEPS * count)):
+        raise SystemExit(f"{run.setup.name}: {CHAIN_STEPS * count} steps had {len(effects)} effects")
+    times = [started / 1000 for _, _, started in effects]
+    gaps = [times[at] - times[at - 1] for at in range(CHAIN_STEPS, len(times)) if at % CHAIN_STEPS]
+    return {"p50_us": statistics.median(gaps), "mean_us": statistics.mean(gaps)}
+
+
 def canvas(run: Run, count: int = 1_000, kills: int = 15) -> dict[str, float]:
     """Orders that are a chain with a chord in it. Each fifth kill hits a node or the whole worker program, and the
     others the process that has just had an effect. In the end a person rules on the tasks in doubt."""
@@ -218,5 +237,6 @@ WORKLOADS: dict[str, tuple[str, Measure]] = {
     "hang": ("urgent tasks behind 2,000 tasks that hang", lambda run: waits(run, 2_000, 100, 5)),
     "killed": ("3,000 tasks, a worker is killed three times", killed),
     "links": ("1,000 orders of 4 tasks, a worker is killed three times", links),
+    "steps": ("a step of a chain, whose result is stored", steps),
     "canvas": ("1,000 chains with a chord, 15 kills", canvas),
 }
