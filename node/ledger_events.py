@@ -87,7 +87,7 @@ class LedgerEvents:
                 self._parts.counts.decided(events)
             for event in result.events:
                 self._noticed(event, result.proposal)
-        if self._coordinator.has_dependents and len(ended := ended_by(result)):
+        if self._coordinator.has_dependents and self._coordinator.awaits_any(ended := ended_by(result)):
             asyncio.get_running_loop().call_soon(self._performer.feed, m.TasksEnded(ended))
         self._settled.applied()
         self._economy.applied(result)

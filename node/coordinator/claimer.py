@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from oncekeeper.dedup.claims import merged
 from oncekeeper.log.delay_port import WaitsFor
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.pasts import by_past
@@ -21,7 +22,18 @@ from oncekeeper.node.coordinator.intake import Intake
 from oncekeeper.node.coordinator.state import CoordinatorState
 from oncekeeper.node.coordinator.waiting.admissions import Admitting
 from oncekeeper.node.coordinator.working import STUCK_MS
-from oncekeeper.raft.ledger.commands import Answered, Cancel, Claim, Command, Outcome, PutClass, Settle, Span
+from oncekeeper.raft.ledger.claims import AFTER_SINCE
+from oncekeeper.raft.ledger.commands import (
+    Answered,
+    Cancel,
+    Claim,
+    Command,
+    Outcome,
+    PutClass,
+    Result,
+    Settle,
+    Span,
+)
 from oncekeeper.raft.ledger.limits import Scopes
 
 CLAIMS_MAX = 1_000  # in one proposal; there is one for each remote worker
@@ -106,7 +118,7 @@ class Claimer:
     def _awaits_claim(self) -> bool:
         """Whether the settlements should go with the next claim, which will probably come soon."""
         is_soon = self.saves and self._state.now_ms < self._next_claim_ms
-        return is_soon and self._may_claim and self._closings.are_done
+        return is_soon and self._may_claim and self._closings.are_done and not self._dependents
 
     def _propose(self) -> bool:
         """Proposes all that has gathered, in one proposal. Returns False if there was nothing to propose now."""
@@ -129,6 +141,7 @@ class Claimer:
                 else []
             )
             claims += self._claims_at_once(admits)
+            claims += self._claims_of_next()
             ticket.admits = admits
             commands += [each.command(self._state.wall_ms) for each in admits if each.goes_first]
             for claiming in claims:
@@ -143,6 +156,7 @@ class Claimer:
                         claiming.lease,
                         claiming.needs_place,
                         claiming.grace_ms,
+                        claiming.after,
                     )
                 )
                 ticket.claims.append(claiming)
@@ -210,6 +224,20 @@ class Claimer:
                 self._add_to(claims, piece)
         for claiming in claims.values():
             claiming.is_at_once = True
+        return list(claims.values())
+
+    def _claims_of_next(self) -> list[Claiming]:
+        """Claims dependents in the proposal that settles the task before them, if workers are free for them and no
+        other task waits for these. So a step of a chain needs one entry of the ledger."""
+        if not self._dependents.tasks or self._ledger.version < AFTER_SINCE:
+            return []
+        claims: _Claims = {}
+        done = [each.piece.ids for each in self._closings if each.result is Result.DONE]
+        for piece in self._dependents.take_next(done, self._intake.may_go_next):
+            self._intake.ready_as_next(piece)
+            self._add_to(claims, piece)
+        for claiming in claims.values():
+            claiming.after = merged([piece.batch.after for piece in claiming.pieces])
         return list(claims.values())
 
     def _add_to(self, claims: _Claims, piece: TaskSlice) -> None:

@@ -35,7 +35,7 @@ from typing import assert_never
 
 import msgspec
 
-from oncekeeper.dedup.ids import TaskId
+from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.log.delay_port import LogPosition
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.messages import LedgerReads, PartitionView
@@ -244,6 +244,14 @@ class Coordinator:
     def has_dependents(self) -> bool:
         """Whether tasks wait here for others, so that the node must send ``TasksEnded`` events."""
         return bool(self._state.dependents)
+
+    @property
+    def awaits_other_nodes(self) -> bool:
+        """Whether dependents wait here for tasks that another node may run."""
+        return self._state.dependents.awaits_other_nodes
+
+    def awaits_any(self, ids: Ids) -> bool:
+        return self._state.dependents.awaits_any(ids)
 
     @property
     def flows(self) -> Flows:

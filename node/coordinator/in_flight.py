@@ -10,6 +10,7 @@ from collections.abc import Iterator
 
 import msgspec
 
+from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.runmap import RunMap
 from oncekeeper.node.coordinator.base.settlements import Closing
 from oncekeeper.node.coordinator.base.slices import TaskSlice
@@ -71,6 +72,8 @@ class Claiming(msgspec.Struct):
     grace_ms: int = 0
     is_at_once: bool = False
     """Whether the same proposal asks for the permits of the tasks."""
+    after: Ids | None = None
+    """The tasks before these, if the same proposal settles them."""
     pieces: list[TaskSlice] = msgspec.field(default_factory=list)
 
     @property

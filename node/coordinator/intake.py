@@ -35,6 +35,13 @@ _NOT_FINAL = (Outcome.DEAD, Outcome.CANCELLED, Outcome.MERGED)
 """The position may pass such a task, but somebody may have retried it since our replica has seen that."""
 
 
+def _make_ready(piece: TaskSlice) -> None:
+    """Prepares a claim for this node's own workers, of tasks that have not waited in a lane."""
+    piece.enter(SliceState.SORTING)
+    piece.enter(SliceState.READY)
+    piece.seat, piece.is_apart = None, False
+
+
 class Intake:
     def __init__(self, state: CoordinatorState) -> None:
         self._state = state
@@ -288,17 +295,25 @@ class Intake:
         if self._other_apps.unfit or any(map(self.may_have_run, pieces)):
             return []
         joined = join_admitted(pieces, self.may_join)
-        if not all(map(self._is_plain, joined)):
+        if any(piece.batch.after or not self._is_plain(piece) for piece in joined):
             return []
         for piece in joined:
-            piece.enter(SliceState.SORTING)
-            piece.enter(SliceState.READY)
-            piece.seat, piece.is_apart = None, False
+            _make_ready(piece)
         return joined
+
+    def may_go_next(self, piece: TaskSlice) -> bool:
+        """Whether a dependent waits for nothing but the tasks before it, not even for a worker."""
+        if self._other_apps.unfit or self._lanes.rule_of(piece) is not None or not self._is_plain(piece):
+            return False
+        return self._lanes.takes_now([piece], self._gate, self._state.now_ms)
+
+    def ready_as_next(self, piece: TaskSlice) -> None:
+        piece.ready_ms = self._state.wall_ms
+        _make_ready(piece)
 
     def _is_plain(self, piece: TaskSlice) -> bool:
         batch = piece.batch
-        if batch.due_ms or batch.after or batch.queue in self._state.paused or self._is_for_others(piece):
+        if batch.due_ms or batch.queue in self._state.paused or self._is_for_others(piece):
             return False
         return self.may_join(piece) and not any(past.runs_apart for _, past in by_past(self._ledger, piece))
 

@@ -55,6 +55,8 @@ class Reading:
             # The wait counts from when the task was stored, not submitted: a retry of a dead task stores it anew.
             piece.ready_ms = stored_ms if stored_ms > batch.due_ms else batch.due_ms
             piece.weight = weight_of(batch)
+            if pieces and batch.after == pieces[-1].batch.ids:
+                piece.is_chained = True
             pieces.append(piece)
         read = pieces if stream is None else ()
         if self._partitions.queues and (doubled := [*filter(may_have_copies, pieces)]):

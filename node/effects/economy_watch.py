@@ -1,8 +1,8 @@
 """Connects the coordinator with the cluster's economy (raft/consensus/economy.py).
 
 A node ends the economy of the whole cluster for a second if a caller of ``result()``, a dependent or a limit waits
-for the end of a task. It does the same before it proposes a person's change, when the ledger decides something
-that all nodes must follow, and when another node frees a value for which tasks wait here.
+for the end of a task that may run elsewhere. It does the same before it proposes a person's change, when the ledger
+decides something that all nodes must follow, and when another node frees a value for which tasks wait here.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class EconomyWatch:
         """Ends the economy if tasks wait for the end of others, or if the ledger has decided something that all
         nodes must follow, such as a pause. Tells the coordinator when the economy has begun or ended."""
         has_decided = result.events and any(not isinstance(event, _USUAL) for event in result.events)
-        if has_decided or self._coordinator.has_dependents or self._ledger.limits.charged:
+        if has_decided or self._coordinator.awaits_other_nodes or self._ledger.limits.charged:
             self._replica.want_news()
         if self._saves != self._replica.saves:
             self._saves = not self._saves

@@ -73,6 +73,8 @@ class Turns:
     One stay covers only a small part of the last second's tasks, so that a burst of long tasks still reaches all
     nodes.
 
+    A single task that waits only for the row before it gets the same partition. So one node runs a whole chain.
+
     ``moves_keys``: whether tasks with keys may stay, too. That needs a log with an index of keys.
     """
 
@@ -87,6 +89,9 @@ class Turns:
         rows: list[tuple[int, TaskBatch]] = []
         for batch in batches:
             is_single = len(batch.bodies) == 1 == len(batch.ids) and (self._moves_keys or not batch.ids.keys)
+            if is_single and not batch.per and rows and batch.after == rows[-1][1].ids:
+                rows.append((rows[-1][0], batch))
+                continue
             if is_single and not batch.per and (partition := self._stay(batch, now_ms // 1000)) is not None:
                 rows.append((partition, batch))
                 continue

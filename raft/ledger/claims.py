@@ -52,6 +52,8 @@ from oncekeeper.raft.ledger.state import LedgerCorrupt, LedgerState, TaskValue, 
 from oncekeeper.raft.ledger.suspects import Word, standing, take_word
 from oncekeeper.raft.ledger.value_table import VALUES_SINCE
 
+AFTER_SINCE = 7
+"""From this version on, a claim can depend on the settlements before it in its entry (``Claim.after``)."""
 _WORDS = {
     Result.DONE: Word(Fact.FINISHED),
     Result.RELEASED: Word(Fact.NEVER_STARTED),
@@ -65,6 +67,10 @@ def claim(state: LedgerState, command: Claim) -> Answered:
     check_number("attempt", command.attempt, 0, 2**31)
     if state.version >= GRACES_SINCE:
         check_number("grace_ms", command.grace_ms, 0, state.settings.retry_delay_ms_max)
+    if command.after is not None and state.version >= AFTER_SINCE:
+        state.check_ids("after", command.after)
+        if not all(is_executed for _, is_executed in state.executed.spans(command.after)):
+            reject("after: all of these tasks must be executed")
     spans: list[Span] = []
     holder = _holder(state, command)
     if command.session not in state.sessions or (holder != command.session and holder not in state.leases):

@@ -196,6 +196,7 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     lease: int = 0  # the remote worker that shall hold the claim; 0: the session holds it. Version 6
     needs_place: bool = False  # whether the tasks have a rule for their values (``Admit``). Version 6
     grace_ms: int = 0  # how long the tasks may run after their holder's lease has ended. Version 7
+    after: Ids | None = None  # the claim is rejected unless all of these are executed. Version 7
 
 
 class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):

@@ -76,7 +76,8 @@ keys are remembered (raft/ledger/key_keeping.py).
 Claims outlast a pause of their holder (raft/ledger/absences.py), a firing names the time that it follows
 (raft/ledger/schedules.py), the places of an ordered or "unfinished" value take turns (``IN_TURNS_SINCE``), no
 task is merged into one that was stopped, or that has submitted it, and a place can get a new rule
-(raft/ledger/values.py). A late retry does not undo a later cancel (``SEEN_ENDS_SINCE``)."""
+(raft/ledger/values.py). A late retry does not undo a later cancel (``SEEN_ENDS_SINCE``). A claim can name tasks
+that must be executed (``AFTER_SINCE``)."""
 
 NEW_COMMANDS: Final[Mapping[type, int]] = {
     StartIds: 2,

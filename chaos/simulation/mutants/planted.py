@@ -38,6 +38,7 @@ from oncekeeper.node.coordinator.backlog import Backlog
 from oncekeeper.node.coordinator.base import partitions
 from oncekeeper.node.coordinator.base.flow_walk import FlowWalk
 from oncekeeper.node.coordinator.base.slices import JoinedSlice
+from oncekeeper.node.coordinator.claimer import Claimer
 from oncekeeper.node.coordinator.dispatcher import Dispatcher
 from oncekeeper.node.coordinator.intake import Intake
 from oncekeeper.node.coordinator.suspects import Suspects
@@ -272,6 +273,15 @@ PLANTS = (
         "links-ignored",
         "a task does not wait for the tasks before it",
         edit(Intake, "line_up", "if not piece.batch.after:", "if True:"),
+        {"dependents": True},
+    ),
+    Plant(
+        "next-after-any-end",
+        "the next task of a chain is claimed with any settlement of the one before, and the ledger grants it",
+        several(
+            edit(Claimer, "_claims_of_next", " if each.result is Result.DONE", ""),
+            rule(claims, "claim", "Claim", "command.after is not None", "False"),
+        ),
         {"dependents": True},
     ),
     Plant(

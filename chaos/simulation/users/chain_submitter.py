@@ -14,6 +14,7 @@ from oncekeeper.dedup.ids import Ids, id_text, united
 from oncekeeper.message.envelope import IF_FAILS, TaskBatch
 from oncekeeper.message.flows import with_flows
 
+CHAIN_TASKS = 4
 LOOK_S = 0.2
 PATIENCE_S = 0.3
 """This client cancels the dependents of failed tasks this long after the last fault is healed. Until then other
@@ -27,13 +28,26 @@ class ChainSubmitter(SimulatedUser):
         self.random = Random(f"chains {seed}")
         self._flow_random = Random(f"flows {seed}")
         self._key_random = Random(f"keys of chains {seed}")
+        self._chain_random = Random(f"whole chains {seed}")
         self._submitted: list[Ids] = []
 
     async def work(self) -> None:
         world, draw = self.clients.world, self.random
         while world.scheduler.now < world.healed_s - 0.5:
-            await self._submit()
+            await (self._submit_chain() if self._chain_random.random() < 0.25 else self._submit())
             await asyncio.sleep(0.6 * draw.random())
+
+    async def _submit_chain(self) -> None:
+        """Submits a chain in one write, so that one node gets all its tasks."""
+        draw, batches = self._chain_random, list[TaskBatch]()
+        ids = await self.clients.allocate(CHAIN_TASKS) or random_ids(draw, CHAIN_TASKS)
+        for at in range(CHAIN_TASKS):
+            name, after = draw.choice(self.clients.names), batches[-1].ids if batches else Ids()
+            batches.append(
+                TaskBatch(queue="default", handler=name, ids=ids.part(at, 1), bodies=(b"{}",), after=after)
+            )
+            self.clients.world.judge.expected_dependents.submitted(batches[-1])
+        await self.clients.append(*batches)
 
     async def _submit(self) -> None:
         """Submits tasks that wait for some of the most recently submitted tasks."""

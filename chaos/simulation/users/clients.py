@@ -278,23 +278,25 @@ class Clients:
             if batches := [batch for batch, outcome in told if isinstance(outcome, Unsent | UnknownAppend)]:
                 await asyncio.sleep(0.02)  # and write the same ids again
 
-    async def append(self, batch: TaskBatch) -> None:
-        world, judge, batch = self.world, self.world.judge, self.with_priority(batch)
-        if self.writer is not None and len(batch) == 1 and self.writer.random.random() < 0.7:
-            await self.share(self.writer, [batch])
+    async def append(self, *together: TaskBatch) -> None:
+        world, judge, batches = self.world, self.world.judge, [*map(self.with_priority, together)]
+        if self.writer is not None and sum(map(len, batches)) == 1 and self.writer.random.random() < 0.7:
+            await self.share(self.writer, batches)
             return
-        self._announce(batch)
+        for batch in batches:
+            self._announce(batch)
         for _ in range(4):
             await asyncio.sleep(0.002)
             draw = self.random.random()
             stored = draw >= world.log_fails / 2
             if stored:
-                appended = world.append([batch])
+                appended = world.append(batches)
                 world.wake(frozenset(place.partition for place in appended))
             if draw >= world.log_fails:
-                judge.history.submit(batch.ids, POLICY[batch.handler], acknowledged=True, t_ns=judge.t_ns)
-                for task_id in batch.ids:
-                    judge.note("client", "SUBMITTED", task_id)
+                for batch in batches:
+                    judge.history.submit(batch.ids, POLICY[batch.handler], acknowledged=True, t_ns=judge.t_ns)
+                    for task_id in batch.ids:
+                        judge.note("client", "SUBMITTED", task_id)
                 return
             await asyncio.sleep(0.1)  # the write failed, or its outcome is unknown: write the same ids again
         judge.reached.add("unknown submit")

@@ -129,6 +129,8 @@ class TaskSlice(msgspec.Struct, eq=False):
     seat: Seat | None = None
     """None: this node's own workers run it. It is set before each claim."""
     _ids: Ids | None = None
+    is_chained: bool = False
+    """Whether it waits only for the row before it in its partition."""
 
     def enter(self, state: SliceState) -> None:
         if self.checks_moves and state not in MOVES[self.state]:

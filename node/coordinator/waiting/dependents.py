@@ -17,6 +17,10 @@ In the store the row of such a task has no due time, but a number made from the 
 oncekeeper/log/delay_port.py). The position of the partition passes it, so a dependent that waits for a person for a
 week holds up nothing.
 
+The tasks of a chain are neighbours in one partition (oncekeeper/log/partitioning.py). Their node claims each one in
+the proposal that settles the one before (``take_next``). The ledger rejects that claim if the settlement has
+failed.
+
 A dependent of a whole flow waits in the same way, for the task that a walk of the flow has found (flows.py).
 
 The ledger does not store dependents, because a million of them would fill the memory and snapshots of all nodes,
@@ -26,7 +30,7 @@ either, because a crash in between would lose that task.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from oncekeeper.dedup.ids import NO_IDS, Ids, TaskId, id_text, ids_of
@@ -146,6 +150,7 @@ class Dependents:
         """The pieces from memory that have to be looked at again."""
         self._cancels: dict[tuple[str, bool], list[TaskSlice]] = {}
         self._epochs: dict[int, int] = {}
+        self._chained = 0  # pieces in memory
         self.tasks = 0
         """How many tasks wait in memory."""
 
@@ -188,6 +193,7 @@ class Dependents:
         self._here[self._number] = (now_ms + HERE_MS, before.key, piece)
         self._by_key.setdefault(before.key, set()).add(self._number)
         self.tasks += piece.count
+        self._chained += piece.is_chained
 
     def cancel(self, piece: TaskSlice, failed: TaskId) -> None:
         """Cancels a dependent, because a task before it failed."""
@@ -221,6 +227,7 @@ class Dependents:
         if not numbers:
             del self._by_key[key]
         self.tasks -= piece.count
+        self._chained -= piece.is_chained
         return piece
 
     def stored(self, row: WaitRow, piece: TaskSlice) -> None:
@@ -244,6 +251,17 @@ class Dependents:
     def __bool__(self) -> bool:
         return bool(self._here or self._rows)
 
+    @property
+    def awaits_other_nodes(self) -> bool:
+        return len(self._here) > self._chained or bool(self._rows)
+
+    def awaits_any(self, ids: Ids) -> bool:
+        """Whether ``ended`` may have something to do. It is exact only for a single task."""
+        if len(ids) != 1:
+            return len(ids) > 0
+        key = key_of(next(iter(ids)))
+        return key in self._by_key or key in self._rows
+
     def ended(self, ids: Ids | None) -> None:
         """These tasks have ended, or may have; None: any of them."""
         if ids is None:
@@ -261,6 +279,18 @@ class Dependents:
                     self._free(key)
         for task_id in ids.keys:
             self._free(key_of(task_id))
+
+    def take_next(self, done: Iterable[Ids], may_go: Callable[[TaskSlice], bool]) -> Iterator[TaskSlice]:
+        """Takes out the pieces that wait for one of these groups of tasks, and for no other task."""
+        for ids in done:
+            last = ids.keys[-1] if ids.keys else sum(ids.runs[-1]) - 1
+            numbers = self._by_key.get(key_of(last), ())
+            if len(numbers) != 1:
+                continue  # among several, the lanes decide which is first
+            (number,) = numbers
+            piece = self._here[number][2]
+            if piece.batch.after == ids and flow_of(piece.batch) is None and may_go(piece):
+                yield self._take(number)
 
     def _free(self, key: int) -> None:
         for number in sorted(self._by_key.get(key, ())):

@@ -9,7 +9,21 @@ import pytest
 from oncekeeper.dedup.ids import Ids, ids_of, united
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.waiting import dependents
-from oncekeeper.raft.ledger.commands import Cancel, Claim, Join, Leave, Outcome, Revive, Rule, Verdict
+from oncekeeper.raft.ledger.claims import AFTER_SINCE
+from oncekeeper.raft.ledger.commands import (
+    Cancel,
+    Claim,
+    Join,
+    Leave,
+    Outcome,
+    PutQueue,
+    Result,
+    Revive,
+    Rule,
+    Settle,
+    Settlement,
+    Verdict,
+)
 from oncekeeper.worker.messages import Mode
 from tests.support.coordinated import FakeNode, World, handler, run_schedule, settle_all
 from tests.support.searches import tries
@@ -61,6 +75,8 @@ def work(world: World, ms: int = 5_000) -> None:
 def test_each_dependent_starts_once_and_only_after_the_tasks_before_it(seed: int) -> None:
     world = WorldOfDependents(seed, HANDLERS)
     begin(world)
+    while seed % 3 and world.ledger.version < AFTER_SINCE:
+        world.raise_version()
     if seed % 2:
         world.start("n2")
     draw = random.Random(seed)
@@ -199,3 +215,40 @@ def test_a_dependent_is_not_cancelled_if_the_failed_task_was_retried_while_the_n
     world.propose((Revive(paid, "eve"),))
     node.feed(m.SessionBegan(node.session))
     assert not any(isinstance(command, Cancel) for asked in node.asked for command in asked.commands)
+
+
+def chain_of_two() -> tuple[World, FakeNode, Ids, Ids]:
+    """Returns when the first task runs."""
+    world = WorldOfDependents(1, HANDLERS)
+    node = begin(world)
+    while world.ledger.version < AFTER_SINCE:
+        world.raise_version()
+    paid = submit(world, "pay", 1)
+    sent = submit(world, "send", 1, paid)
+    world.read()
+    node.answer_all()
+    return world, node, paid, sent
+
+
+def test_a_dependent_is_claimed_in_the_entry_that_settles_the_task_before_it() -> None:
+    _, node, _, sent = chain_of_two()
+    node.work_one()
+    node.answer_one()
+    assert [work.ids for work, _ in node.works] == [sent]
+
+
+def test_that_claim_fails_with_the_settlement() -> None:
+    world, node, paid, sent = chain_of_two()
+    fence = node.works[0][0].fence
+    node.work_one()
+    world.propose((Settle(node.session, (Settlement(fence, paid, Result.DEAD),)),))
+    work(world)
+    assert [span.outcome for span in world.ledger.classify(sent)] == [Outcome.NEW]
+
+
+@pytest.mark.parametrize("is_paused", [False, True])
+def test_a_cancel_or_a_pause_stops_the_next_task_of_a_chain(is_paused: bool) -> None:
+    world, _, paid, sent = chain_of_two()
+    world.propose((PutQueue("default", True) if is_paused else Cancel(sent, "eve"),))
+    work(world)
+    assert world.effects == dict.fromkeys(paid, 1)

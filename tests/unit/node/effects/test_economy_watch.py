@@ -8,6 +8,8 @@ from typing import Any, cast
 import pytest
 from msgspec.structs import replace
 
+from oncekeeper.dedup.ids import Ids
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.effects.economy_watch import EconomyWatch
 from oncekeeper.node.views.task.wait import SettledWaiters
@@ -64,6 +66,15 @@ async def test_a_dependent_ends_it() -> None:
     it.claim(after=it.claim())
     it.claim()
     assert not it.saves
+
+
+async def test_a_chain_in_one_partition_leaves_it_on() -> None:
+    it = Busy()
+    first, second = (Ids((), (bytes([number]) * 16,)) for number in (1, 2))
+    task = TaskBatch(handler="pay", ids=first, bodies=(b"{}",))
+    it.world.log.append([task, replace(task, ids=second, after=first)])
+    it.claim()
+    assert (it.node.coordinator.has_dependents, it.saves) == (True, True)
 
 
 async def test_a_running_task_that_counts_for_a_limit_ends_it() -> None:

@@ -58,3 +58,11 @@ def test_very_many_handlers_take_no_more_memory():
     turns = Turns(12, 0, True)
     turns.rows([of(f"h{n}") for n in range(3 * STREAMS_MAX)], 0)
     assert len(turns._streams) <= STREAMS_MAX
+
+
+def test_a_chain_stays_in_one_partition_and_the_tasks_of_a_fan_out_are_spread():
+    def after(number, before):
+        return TaskBatch(handler="a", ids=run(number, 1).ids, bodies=(b"{}",), after=run(before, 1).ids)
+
+    batches = [of("a"), after(2, 1), after(3, 2), after(4, 2), after(5, 2)]
+    assert [partition for partition, _ in Turns(12, 0, True).rows(batches, 0)] == [0, 0, 0, 1, 2]
