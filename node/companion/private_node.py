@@ -15,7 +15,7 @@ from pathlib import Path
 
 from oncekeeper.errors import OncekeeperError
 from oncekeeper.node.agent.failed_callbacks import end_at_once
-from oncekeeper.node.diskless.container import Container
+from oncekeeper.node.diskless.container_runner import ContainerRunner
 from oncekeeper.node.links import Link, LinkBroken
 from oncekeeper.node.views.task.served_queues import CELERYS_QUEUE
 
@@ -25,14 +25,14 @@ POLL_S = 0.02
 class PrivateNode:
     def __init__(self, url: str, queues: Collection[str], folder: Path) -> None:
         self._url, self._queues, self._folder = url, ",".join((*queues, CELERYS_QUEUE)), folder
-        self._container: Container | None = None
+        self._container: ContainerRunner | None = None
         self._is_stopped = False
         self._serving: set[asyncio.Task[None]] = set()
 
     async def run(self) -> None:
         """Raises ConfigError or OncekeeperError."""
         with tempfile.TemporaryDirectory(dir=self._folder, ignore_cleanup_errors=True) as name:
-            container = self._container = Container(
+            container = self._container = ContainerRunner(
                 self._url, {"app": "", "queues": self._queues}, Path(name)
             )
             container.config = replace(container.config, coordinate_only=True)

@@ -43,11 +43,11 @@ def run(settings: list[str], health: str | None, logs_json: bool) -> int:
         from oncekeeper.node.agent.journal_folder import journal_folder
         from oncekeeper.node.agent.log_writer import LogWriter
         from oncekeeper.node.cluster.config import Address, ConfigError, parse_flags
-        from oncekeeper.node.diskless.container import Container
+        from oncekeeper.node.diskless.container_runner import ContainerRunner
         from oncekeeper.node.diskless.health_port import health_port
         from oncekeeper.node.telemetry.logs import set_up_logging
 
-    async def serve(container: Container) -> int:
+    async def serve(container: ContainerRunner) -> int:
         for number in STOPS:
             asyncio.get_running_loop().add_signal_handler(number, container.stop)
         port = health_port(Address.parse(health, "health"), container.takes_work) if health else nullcontext()
@@ -56,7 +56,7 @@ def run(settings: list[str], health: str | None, logs_json: bool) -> int:
 
     try:
         with journal_folder() as folder:
-            container = Container(cluster_in_environment(), parse_flags(settings), folder)
+            container = ContainerRunner(cluster_in_environment(), parse_flags(settings), folder)
             name = container.config.node_id
             set_up_logging(name, as_json=logs_json, handler=LogWriter(sys.stderr.fileno()))
             return uvloop.run(serve(container))

@@ -20,7 +20,7 @@ from oncekeeper.node.node import Node
 _log = logging.getLogger("oncekeeper.node")
 
 
-class Container:
+class ContainerRunner:
     """``folder`` is temporary. Raises ConfigError."""
 
     def __init__(self, url: str, flags: Mapping[str, object], folder: Path) -> None:
