@@ -34,6 +34,8 @@ import oncekeeper.node.session.ledger_comparison
 import oncekeeper.node.wiring
 import oncekeeper.raft.consensus.pysyncobj
 import oncekeeper.raft.storage.snapshot_store
+import oncekeeper.raft.stored.replica
+import oncekeeper.raft.stored.rows
 from oncekeeper.chaos.simulation.expected_firings import BACKLOG_MAX
 from oncekeeper.chaos.simulation.machines.loop import Killed, current
 from oncekeeper.chaos.simulation.machines.workers import (
@@ -133,6 +135,8 @@ def patched(seed: int, options: RunOptions) -> Iterator[None]:
         (oncekeeper.node.operations.reschedule, "TELL_S", 3.4),
         (oncekeeper.node.operations.reschedule, "ASK_PEER_MS", 700),
         (oncekeeper.node.coordinator.scheduling.limit_gate, "START_WITHIN_MS_MAX", 1_500),
+        (oncekeeper.raft.stored.replica, "WITNESS_WAIT_S", 3.0),
+        (oncekeeper.raft.stored.rows, "RECOVERY_LEAD_MS", 4_000),
         (oncekeeper.node.leader.version_raiser, "LOOK_MS", 200),
         (oncekeeper.node.leader.merge_lister, "PASS_S", 0.05),
         (oncekeeper.node.leader.schedule_firer, "BACKLOG_MAX", BACKLOG_MAX),

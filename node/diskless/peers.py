@@ -50,6 +50,8 @@ class _ListenerLine:
         self._woken.wait(wait_s)
         self._woken.clear()
 
+    rest = sleep
+
     def wake(self) -> None:
         self._woken.set()
 

@@ -55,6 +55,10 @@ class AskingLine(Protocol):
         """Returns early if there was a notification or a ``wake`` since the last sleep."""
         ...
 
+    def rest(self, wait_s: float) -> None:
+        """Like ``sleep``, while no question is open."""
+        ...
+
     def wake(self) -> None: ...
 
     def close(self) -> None: ...
@@ -130,7 +134,7 @@ class Asker:
     def _serve(self) -> None:
         while self._new or self._asked or time.monotonic() < self._stays_until_s:
             if not (self._new or self._asked):
-                self._line.sleep(self._stays_until_s - time.monotonic())
+                self._line.rest(self._stays_until_s - time.monotonic())
                 continue
             least_s, most_s = _NOTIFIED_POLL_S if self._line.open() else _POLL_S
             if self._asked:

@@ -36,23 +36,25 @@ class OwnLine:
         self.ring = NO_KEYS
         self._connection: Connection | None = None
         self._listens: bool | None = None
+        self._is_listening = False
         self._woken, self._waker = socket.socketpair()
         for end in (self._woken, self._waker):
             end.setblocking(False)
             weakref.finalize(self, end.close).atexit = False  # the program's own exit handlers may still ask
 
     def open(self) -> bool:
-        if self._connection is None:
-            try:
+        try:
+            if (connection := self._connection) is None:
                 connection = self._connection = Connection(self.address)
                 self.ring = ring_of(identity_at(connection, self._url, create=False).log)
+                connection.raw.add_notify_handler(lambda _: self.wake())
                 if self._listens is None:
                     self._listens = connection.keeps_session()
-                if self._listens:
-                    connection.raw.add_notify_handler(lambda _: self.wake())
-                    connection.execute(f"LISTEN {self.channel}")
-            except psycopg.Error as error:
-                raise unusable(self.address, error) from error
+            if self._listens and not self._is_listening:
+                connection.execute(f"LISTEN {self.channel}")
+                self._is_listening = True
+        except psycopg.Error as error:
+            raise unusable(self.address, error) from error
         return bool(self._listens)
 
     def rows(self, statement: str, values: Sequence[Any]) -> list[tuple[Any, ...]]:
@@ -87,6 +89,17 @@ class OwnLine:
             except psycopg.Error:
                 self.close()  # the server has ended the connection, and ``open`` makes another
 
+    def rest(self, wait_s: float) -> None:
+        """Stops listening: the server wakes each connection that listens, on whichever channel, for every
+        submit."""
+        if self._connection is not None and self._is_listening:
+            self._is_listening = False
+            try:
+                self._connection.execute("UNLISTEN *")
+            except psycopg.Error:
+                self.close()
+        self.sleep(wait_s)
+
     def wake(self) -> None:
         with suppress(BlockingIOError):  # it is full of earlier wakes
             self._waker.send(b".")
@@ -94,7 +107,7 @@ class OwnLine:
     def close(self) -> None:
         if self._connection is not None:
             self._connection.raw.close()
-            self._connection = None
+            self._connection, self._is_listening = None, False
 
 
 class DatabaseClient(ApiClient):
