@@ -26,6 +26,7 @@ from oncekeeper.log.postgresql.address import parse_url
 from oncekeeper.log.postgresql.listener import LogListener
 from oncekeeper.log.postgresql.log import PostgresLog
 from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.times import wall_ms
 from tests.support.log_suite import NOW_MS, ids_in, keyed, run
 from tests.support.postgres import CommitProxy, PostgresServer, end_connection, pooled, running_server, spoils
 from tests.support.real_postgres import log_url
@@ -298,6 +299,17 @@ def test_a_database_without_an_encoding_can_have_the_log(server: PostgresServer)
 
 
 # --- new lives ------------------------------------------------------------------------------------------------
+
+
+def test_a_restart_does_not_shorten_the_time_for_which_ended_tasks_are_kept(server, url):
+    with closing(opened(url)) as log:
+        log.append([keyed("a")])
+        log.commit(log.ends())
+        server.kill()
+        server.start()
+        assert log.retain(3_600_000, wall_ms()) == 0
+        assert log.known([keyed("a")])
+        assert log.retain(3_600_000, wall_ms() + 3_600_000) == 1
 
 
 def test_after_a_restart_a_reader_gets_all_that_is_not_committed_again(

@@ -10,7 +10,7 @@ PLANTS_WITHOUT_DISKS = (
     Plant(
         "a-restore-is-not-noticed",
         "a new container takes a restored database for the old one",
-        edit(ListState, "_vouches", "batch.act is Act.ACCEPT", "True"),
+        edit(ListState, "_vouches", "body.act is Act.ACCEPT", "True"),
         {"diskless": True, "fault": "cluster restored"},
     ),
     Plant(

@@ -84,11 +84,13 @@ def _old(rows: list[tuple[Any, ...]], end: int, before_ms: int) -> list[_Row]:
     """Returns the rows up to the last one that is old enough, and completely below the position.
 
     A row before it is at least as old, even if its time is later: a clock was ahead when it was stored.
+    The mark of a new life has no time, so it says nothing of the rows before it.
     """
-    for at, (place, count, _, stored_ms, _) in reversed(list(enumerate(rows, 1))):
-        if place + count <= end and stored_ms <= before_ms:
-            return rows[:at]
-    return []
+    old = 0
+    for at, (place, count, first_id, stored_ms, _) in enumerate(rows):
+        if place + count <= end and (at == old if first_id == LIFE_MARK else stored_ms <= before_ms):
+            old = at + 1
+    return rows[:old]
 
 
 def _forget_keys(database: Database, place: int) -> None:
