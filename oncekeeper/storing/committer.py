@@ -12,8 +12,8 @@ A signal handler or TimeIsUp may interrupt a caller at the start of any function
 function. So callers use only plain locks, and call nothing before they release one. ``threading.Condition`` would
 stay locked.
 
-A program has company when its threads share a commit, or when it had to wait for another program's commit (with
-PostgreSQL or Kafka: from 50 commits a second on). It waits two seconds for the writer's answer. If the writer had
+A program has company when its threads share a commit, or when another program commits at the same time (with
+Kafka: from 50 commits a second on). It waits two seconds for the writer's answer. If the writer had
 stored the task, SQLite and PostgreSQL recognise one with a key or a due time, and ``was_new`` is None for a key.
 Any other task is then in the log twice, and runs once.
 """
@@ -48,7 +48,7 @@ GROUP_BYTES_MAX: Final = 64 << 10
 _BATCH_BYTES: Final = 400  # about what a batch needs beside its tasks
 _TASK_BYTES: Final = 64  # the same for a task beside its body
 BUSY_COMMITS: Final = 50
-"""With a log on another machine, a program cannot tell whether it has company. It asks the shared writer if it has
+"""With Kafka, a program cannot tell whether it has company. It asks the shared writer if it has
 made this many commits in one second."""
 IDLE_S: Final = 2.0
 _FORK_CHECK_S: Final = 1.0  # a thread in the queue looks this often whether it is in a forked child
@@ -190,8 +190,8 @@ class Committer:
         return outcomes
 
     def _has_company(self) -> bool:
-        if self._log.is_file:
-            return self._log.has_met_others
+        if (has_met_others := self._log.has_met_others) is not None:
+            return has_met_others
         if (second := int(time.monotonic())) != self._second:
             self._second, self._commits = second, 0
         self._commits += 1

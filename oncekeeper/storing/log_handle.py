@@ -44,9 +44,9 @@ class LogHandle:
         return self.is_file and self._log is not None
 
     @property
-    def has_met_others(self) -> bool:
-        """Whether the last append has waited for another program's append. Only the embedded log knows that."""
-        return getattr(self._log, "has_met_others", False)
+    def has_met_others(self) -> bool | None:
+        """Whether other programs have just appended at the same time; None if the log cannot tell."""
+        return getattr(self._log, "has_met_others", None)
 
     def use(self, act: Callable[[TaskLog], T]) -> T:
         """Calls ``act`` with the log. Raises LogUnusable or SubmitFailed if the log cannot be opened."""

@@ -482,6 +482,31 @@ def test_an_append_tells_every_node_which_partitions_have_grown(url: str) -> Non
     log.close()
 
 
+def test_a_flood_of_notifications_makes_a_node_poll_until_it_is_over(url, monkeypatch):
+    monkeypatch.setattr(listener, "CHECK_S", 600)
+    monkeypatch.setattr(listener, "BUSY_NEWS", 1)
+    node = listening(url)
+
+    def listens():
+        asking = node.listener.ask("SELECT pg_listening_channels()")
+        return bool(asyncio.run_coroutine_threadsafe(asking, node.loop).result(30))
+
+    def floods():
+        log.append([run(1, 50)])
+        log._rows(
+            "SELECT pg_notify(?, '0:-' || n) IS NULL FROM generate_series(1, 50) n", (log.address.schema,)
+        )
+        return not listens()
+
+    with closing(opened(url)) as log, node:
+        eventually("it polls", floods)
+        for _ in ("polling", "listening"):
+            log.append([run(51, 1)])
+            eventually("it knows of the task", lambda: node.listener._ends == log.ends())
+            eventually("it listens", listens)
+        assert node.listener.trouble == ""
+
+
 def test_the_log_knows_where_nodes_listen_to_it(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     log = opened(url)
     with listening(url), monkeypatch.context() as patch:

@@ -55,8 +55,9 @@ _VALUE = re.compile(r"\?(\d*)")
 _HINT = re.compile(r" INDEXED BY \w+")  # PostgreSQL finds the index by itself
 _ROWS = re.compile(r"(INSERT INTO \S+ VALUES )(\([?, ]+\))")
 _FREQUENT = re.compile(
-    "SELECT set_config|SELECT p.partition|WITH standing|WITH grown|SELECT pg_notify|UPDATE partitions SET"
-    "|INSERT INTO batches VALUES [^)]+[)]$"
+    "BEGIN|COMMIT|SELECT set_config|SELECT p.partition|WITH standing|WITH grown|SELECT pg_notify"
+    "|UPDATE partitions SET"
+    "|INSERT INTO batches VALUES [^)]+[)]$|INSERT INTO aside"
 )
 """Each append or commit needs these statements, so the server prepares them, if there is no pooler. They find rows
 by their keys: a plan that was made for a small table also suits a large one."""

@@ -5,6 +5,9 @@ ends. Twice a second the listener also asks for the ends. If they have grown aga
 then a connection pooler swallows the notifications, and from then on it asks twenty times a second. Behind a pooler
 that works by transactions it does not listen at all, because the user's application would get the notifications.
 
+Each notification wakes a process of the server for each node, and then the node. So while they come much more often
+than a poll would, the listener stops listening, and polls.
+
 The node reads new tasks by the same connection, if they are few. A thread connects, because that may take long.
 
 Because the listener knows the ends, it can also tell how many tasks are missing when PostgreSQL comes back without
@@ -18,6 +21,7 @@ import contextlib
 import logging
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -37,6 +41,11 @@ CHECK_S = 0.5
 CALM_CHECK_S = 4.0
 POLL_S = 0.05
 UNTOLD_MAX = 3
+BUSY_POLL_S = 0.02
+BUSY_NEWS = 8
+"""With so many notifications for each BUSY_POLL_S, polling begins. It ends at half as many tasks."""
+BUSY_POLLS = 5
+"""Both are measured over the time of so many polls."""
 RETRY_S = 0.5
 REMEMBER_S = 5.0
 GONE_S = 3.0
@@ -85,6 +94,11 @@ class LogListener:
         self._unreachable = self._lost = ""
         self._link: LoopConnection | None = None
         self._watches: dict[str, _Watch] = {}
+        self._timer: asyncio.TimerHandle | None = None  # None while a poll is on its way
+        self._told_s = deque[float](maxlen=BUSY_NEWS * BUSY_POLLS)
+        self._busy_ends = deque[int](
+            maxlen=BUSY_POLLS + 1
+        )  # their sums at the last polls; empty while it listens
         self.is_calm = False
         """Whether to poll only rarely while notifications arrive. Then something else must notice a dead server."""
         self._on_wake: OnWake = lambda partitions: None
@@ -185,6 +199,7 @@ class LogListener:
             self._is_back.set()
             return
         self._link = LoopConnection(connection, self._notified, self._broken)
+        self._busy_ends.clear()
         self._poll(self._link)
         self._on_wake(None)
 
@@ -208,6 +223,31 @@ class LogListener:
         self._know(ends)
         self._untold = 0
         self._on_wake(frozenset(ends) or None)
+        told = self._told_s
+        told.append(time.monotonic())
+        if len(told) == told.maxlen and told[-1] - told[0] < BUSY_POLLS * BUSY_POLL_S:
+            self._stop_listening()
+
+    def _stop_listening(self) -> None:
+        self._told_s.clear()
+        if (link := self._link) is not None and not self._busy_ends:
+            self._busy_ends.append(sum(self._ends.values()))
+            link.ask("UNLISTEN *", (), lambda rows: None, lambda reason: None)
+            if self._timer is not None:
+                self._timer.cancel()
+                self._poll(link)
+
+    def _next_poll_s(self, link: LoopConnection, has_missed: bool) -> float:
+        if ends := self._busy_ends:
+            self._untold = 0
+            ends.append(sum(self._ends.values()))
+            if len(ends) == ends.maxlen and ends[-1] - ends[0] < BUSY_NEWS * BUSY_POLLS // 2:
+                ends.clear()  # the next poll finds what comes before the server listens
+                link.ask(f'LISTEN "{self._log.address.schema}"', (), lambda rows: None, lambda reason: None)
+            return BUSY_POLL_S
+        if self._is_deaf:
+            return POLL_S
+        return CALM_CHECK_S if self.is_calm and not has_missed else CHECK_S
 
     def _poll(self, link: LoopConnection) -> None:
         """Asks for the ends, and for what is watched."""
@@ -216,12 +256,15 @@ class LogListener:
         seen, watches = self._log.seen.copy(), list(self._watches.values())
 
         def answered(rows: Sequence[tuple[Any, ...]]) -> None:
+            untold = self._untold
             self._polled(seen, rows)
             for watch, value in zip(watches, rows[0][3:], strict=True):
                 watch.on_value(value)
-            check_s = CALM_CHECK_S if self.is_calm and not self._untold else CHECK_S
-            asyncio.get_running_loop().call_later(POLL_S if self._is_deaf else check_s, self._poll, link)
+            if link is self._link:
+                wait_s = self._next_poll_s(link, has_missed=self._untold > untold)
+                self._timer = asyncio.get_running_loop().call_later(wait_s, self._poll, link)
 
+        self._timer = None
         more = "".join(f", ({watch.expression})" for watch in watches)
         link.ask(_ENDS.format(more), (), answered, lambda reason: None)
 

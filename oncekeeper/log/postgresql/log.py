@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import logging
 import random
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -31,6 +32,7 @@ from oncekeeper.log.delay_table import OFFSETS, SHIFT, Database, Row
 from oncekeeper.log.port import READ_ITEMS_MAX, Appended, Item, ParkedTask, TaskResult, UnknownAppend, Unsent
 from oncekeeper.log.postgresql import quick_append
 from oncekeeper.log.postgresql.address import PostgresAddress
+from oncekeeper.log.postgresql.company import Company
 from oncekeeper.log.postgresql.connection import NOT_PREPARED, Connection
 from oncekeeper.log.postgresql.lives import STANDS, Lives, Seen, follow_life
 from oncekeeper.log.postgresql.schema import prepare
@@ -74,6 +76,11 @@ class PostgresLog(TableLog):
         self.cluster_id = cluster_id
         self._connection: Connection | None = None
         self._grown: dict[int, int] = {}
+        self._company = Company(partitions)
+
+    @property
+    def has_met_others(self) -> bool:
+        return self._company.is_there
 
     def close(self) -> None:
         if self._connection is not None:
@@ -122,6 +129,8 @@ class PostgresLog(TableLog):
     @contextmanager
     def _write(self, alone: bool = True, grows: int | None = None) -> Iterator[Connection]:
         """``grows``: a partition whose new end only the server will know."""
+        if self._connection is not None and self._connection.has_ended():
+            self.close()  # the first packet may have the commit, and nobody could tell that it has not arrived
         try:
             connection = self.open()
         except LogUnusable as error:
@@ -195,9 +204,7 @@ class PostgresLog(TableLog):
     def _append_at_once(self, pieces: Sequence[Piece]) -> list[Appended]:
         if not quick_append.is_quick(pieces):
             return []
-        if self._connection is not None and self._connection.has_ended():
-            self.close()  # once the commit is sent, nobody could tell that it has not arrived
-        partition, appended = pieces[0][0], []
+        partition, appended, began_s = pieces[0][0], [], time.monotonic()
         with self._write(alone=False, grows=partition) as connection:
             sent = quick_append.send(
                 connection, pieces, self._to_lock(pieces), self.lives.life, self._clock_ms()
@@ -207,6 +214,7 @@ class PostgresLog(TableLog):
                 appended.append(Appended(partition, base, len(batch.bodies)))
                 base += len(batch.bodies)
             self.seen.see({partition: base})
+            self._company.appended(partition, appended[0].base, base, began_s, time.monotonic())
         return appended
 
     def commit(self, positions: Mapping[int, int]) -> None:
@@ -228,7 +236,7 @@ class PostgresLog(TableLog):
     def keep_results(self, results: Sequence[TaskResult]) -> None:
         try:
             super().keep_results(results)
-        except Unsent:  # perhaps a new life, or another process took the same place
+        except (Unsent, UnknownAppend):  # the connection has ended, or another process took the same place
             super().keep_results(results)
 
     def _below_results(self) -> int:

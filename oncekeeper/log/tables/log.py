@@ -523,8 +523,6 @@ class TableLog:
             rows = [row for row, each in zip(rows, results, strict=True) if type(each) is not FirstResult]
         values = list(chain.from_iterable(rows))
         with self._write(alone=False) as database:
-            # On PostgreSQL, this call checks that the server was not restarted.
-            self._standing(database, (self._turns.turn,))
             first = self._below_results()
             values[::6] = range(first, first - len(rows), -1)
             # ``executemany`` would wait for the interpreter's lock after each row, while we hold the log's.
@@ -551,7 +549,6 @@ class TableLog:
 
     def keep_lists(self, lists: Sequence[TaskResult]) -> None:
         with self._write(alone=False) as database:
-            self._standing(database, (self._turns.turn,))  # as in ``keep_results``
             self._put_lists(database, lists)
 
     def _put_lists(self, database: Database, lists: Sequence[TaskResult]) -> None:
