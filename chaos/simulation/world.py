@@ -178,6 +178,7 @@ class World:
         """The application, in the version that nodes load when they start."""
         self.log = MemoryLog(PARTITIONS, lambda: EPOCH_MS + int(self.scheduler.now * 1000))
         self.database = SimulatedDatabase(self.scheduler, lambda: EPOCH_MS + int(self.scheduler.now * 1000))
+        """Its clock is far behind those of the machines."""
         self.burst_ids: set[TaskId] = set()
         """The tasks of chaos/simulation/users/burster.py. Each is a row of its own in the log."""
         self.restored_ms = 0

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
@@ -35,8 +35,14 @@ class StoredNote:
     is_exact = is_awaited = False
     replica: StoredReplica
 
+    def __init__(self, wall_ms: Callable[[], int]) -> None:
+        self._wall_ms = wall_ms
+        self._seen_ms: dict[int, int] = {}
+
     def at_ms(self) -> int:
-        return self.replica.restored_ms
+        """Tasks have the times of their programs' clocks, and the database's may be behind. So ours counts, too."""
+        noticed_ms = self.replica.restored_ms
+        return noticed_ms and max(noticed_ms, self._seen_ms.setdefault(noticed_ms, self._wall_ms()))
 
     def remove(self) -> None:
         self.replica.end_recovery()

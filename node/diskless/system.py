@@ -11,6 +11,7 @@ from oncekeeper.log.plugins import ring_of
 from oncekeeper.log.postgresql.address import parse_url
 from oncekeeper.log.postgresql.listener import LogListener
 from oncekeeper.log.postgresql.plugin import PLUGIN
+from oncekeeper.message.times import wall_ms
 from oncekeeper.node.cluster.config import NodeConfig
 from oncekeeper.node.cluster.incarnation import Incarnations
 from oncekeeper.node.cluster.roster import Roster
@@ -32,7 +33,7 @@ from oncekeeper.raft.stored.replica import StoredReplica
 
 
 def container_parts(config: NodeConfig, listener: LogListener, history: SharedHistory, umask: int) -> Parts:
-    roster, note = Roster(config.node_id, config.peers, 0, lambda index, peers: None), StoredNote()
+    roster, note = Roster(config.node_id, config.peers, 0, lambda index, peers: None), StoredNote(wall_ms)
 
     def make_replica(ledger: Ledger, *callbacks: Any) -> StoredReplica:
         rows = PostgresRows(parse_url(config.log))

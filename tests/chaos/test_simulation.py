@@ -132,6 +132,11 @@ def test_a_planted_bug_is_found_and_without_it_nothing_is_wrong(name: str):
 
 
 RUNS = {
+    "the database of containers is restored": (
+        RunOptions(diskless=True, fault="cluster restored"),
+        2,
+        {"ran in the lost time"},
+    ),
     "containers have no disks": (RunOptions(diskless=True), 4, set()),
     "the ledger forgets ended tasks": (RunOptions(long_lives=True), 3, set()),
     "a queue stays paused for longer than the ledger remembers": (

@@ -19,7 +19,8 @@ class SimulatedContainer(Process):
     def build_node(self) -> Node:
         world, node_id = self.world, f"{self.name}-{self.incarnation}"
         self.machine.incarnations.clear()
-        parts, peers, note = build_parts(self), {node_id: world.address(self.name)}, StoredNote()
+        parts, peers = build_parts(self), {node_id: world.address(self.name)}
+        note = StoredNote(self.machine.clock.wall_ms)
         roster = Roster(node_id, peers, 0, lambda index, peers: None)
 
         def make_replica(ledger: Ledger, *callbacks: Any) -> StoredReplica:
