@@ -30,6 +30,8 @@ _HOST = r"(?:[\w.-]+|\[[\da-fA-F:]+\])"
 _HOST_AND_PORT = re.compile(rf"{_HOST}:\d+(?=[/?#,;\s]|$)")
 _HARMLESS = re.compile(rf"(?i:https?://)?{_HOST}?(?::\d*)?")
 _AS_FOR_REDIS = re.compile(r"[\w-][\w.-]*/\d+")
+_SURELY_PATH = re.compile(r"(?:~|\.{0,2})/(?!/)|[A-Za-z]:[/\\]")
+_OF_CONNECTION = re.compile(r"(?i)^[^:]*:[^@]*@|:/|^postgres(?:ql)?:|(?:password|pwd|host|dbname)\s*=")
 _NO_LOGIN = f"takes no user and no password: put the token into {TOKEN_VARIABLE}"
 
 
@@ -101,6 +103,12 @@ def _read(name: str, source: str) -> Place | None:
 
 
 def _directory(name: str) -> Path:
+    """Many errors show a directory's name. So this refuses a name that may contain a password."""
+    if _OF_CONNECTION.search(name) and not (_SURELY_PATH.match(name) or os.path.lexists(name)):
+        raise NoCluster(
+            "the cluster's name is not shown, because it looks like a mistyped URL or a connection string. Write "
+            "postgres://USER:PASSWORD@HOST:PORT/DATABASE, with nothing before it. Begin a directory with ./"
+        )
     return Path(name).expanduser().absolute()
 
 

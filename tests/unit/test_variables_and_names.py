@@ -176,3 +176,35 @@ def test_the_memory_of_a_worker_is_a_size(cluster, monkeypatch, tmp_path, capsys
     assert (run([*worker, "2GiB"]), run([*worker, "512"])) == (0, 2)
     assert [json.loads(command[-1])["memory_bytes"] for command in commands] == [2 << 30]
     assert "512 is in bytes" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "postgres:/shop:{}@db/shop",
+        "postgres//shop:{}@db/shop",
+        "postgres:shop:{}",
+        "shop:{}@db:5432/shop",
+        "//shop:{}@db/shop",
+        "host=db password = {}",
+        "Server=db;Pwd={}",
+        "db/shop?password={}",
+        "jdbc:postgresql://db/shop?password={}",
+        "jdbc:oracle:thin:shop/{}@db",
+        "mysql://shop:{}@db/shop",
+        "DATABASE_URL=postgres://shop:{}@db/shop",
+        "psql 'postgres://shop:{}@db/shop'",
+        "oncekeeper://postgres://shop:{}@db/shop",
+    ],
+)
+def test_a_mistyped_url_is_refused_without_its_password(name, monkeypatch, capsys):
+    with pytest.raises(NoCluster, match="postgres://") as refusal:
+        place_of(name.format(SECRET))
+    monkeypatch.setenv("ONCEKEEPER_CLUSTER", name.format(SECRET))
+    assert all(run(command) for command in (["status"], ["logs"], ["database", "migrate"]))
+    assert SECRET not in f"{refusal.value}{capsys.readouterr()}"
+
+
+@pytest.mark.parametrize("name", ["./a:b@c", "/srv/10:30/ann@shop", "ann@shop", "postgres/data"])
+def test_a_directory_may_have_the_signs_of_a_url(name):
+    assert place_of(name) == Path(name).absolute()
