@@ -213,7 +213,10 @@ def _change_by_cause(
 def _dead_of(api: Api, cause: str) -> list[str]:
     ids: dict[str, None] = {}
     for page in api.pages("/v1/tasks", state="dead", cause=cause, limit=MANY):
-        if page["unreachable"]:
+        if page["unreachable"] == ["PostgreSQL"] and not api.database:
+            if page["next"] is None:
+                note(f"{silence_text(page)}, so tasks that failed on former nodes are left out")
+        elif page["unreachable"]:
             raise CliError(f"{silence_text(page)}, so some of these tasks may be missing; none was changed")
         ids |= dict.fromkeys(row["id"] for row in page["tasks"])
     return list(ids)
@@ -321,7 +324,7 @@ def list_tasks(
     if answer["unreachable"]:
         note(f"{silence_text(answer)}: tasks may be missing")
     if answer.get("stale"):
-        note("no quorum: this is what one node knew last")
+        note("the ledger cannot be asked: this is what one node knew last")
     if answer.get("searched"):
         note(answer["searched"]["summary"])
     if answer.get("next"):

@@ -152,6 +152,7 @@ class TaskFilter(msgspec.Struct, frozen=True):
     until_ms: int = 0  # ended before
     error: str = ""  # a part of the error's text, letter case ignored
     cause: str = ""  # its id
+    except_nodes: tuple[str, ...] = ()  # only for PostgreSQL, which has the attempts of all nodes
 
     def matches(self, attempt: Attempt) -> bool:
         return (

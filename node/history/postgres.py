@@ -36,9 +36,11 @@ from oncekeeper.log.postgresql.urls import (
     missing_right,
     split_schema,
 )
-from oncekeeper.node.history.history_file import RUN_MAX, SEALED_COLUMNS
+from oncekeeper.node.history.history_file import HOUR_MS, RUN_MAX, SEALED_COLUMNS
 from oncekeeper.node.history.model import (
+    GAVE_UP,
     Attempt,
+    CauseHour,
     Ending,
     EventKind,
     Finished,
@@ -66,6 +68,7 @@ SILENT_S = 30.0
 """The server ends a transaction whose client is silent for this long. Such a transaction would hold up other
 nodes, and VACUUM in the whole database."""
 ERRORS_PAGE = 1000
+_ENDED_MS = "(extract(epoch FROM ended_at) * 1000)::bigint"
 _READERS_MAX = 4
 _TOO_LONG = f"the search took longer than {READ_MS // 1000} s: name a handler, or a shorter time"
 
@@ -343,6 +346,19 @@ class HistoryDatabase:
         )
         return page_of(((f"{each.ended_ms}.{row}", each) for row, each in found), limit, after)
 
+    def cause_hours(self, since_ms: int, except_nodes: Sequence[str] = ()) -> list[CauseHour]:
+        rows = self._rows(
+            f"SELECT title, place, hours.* FROM (SELECT cause, handler, {_ENDED_MS} / {HOUR_MS} * {HOUR_MS},"
+            f" sum(count), sum(count * (ending = ANY(%s))::integer), min({_ENDED_MS}), max({_ENDED_MS})"
+            " FROM attempts WHERE cause IS NOT NULL AND ended_at >= to_timestamp(%s)"
+            " AND node <> ALL(%s) GROUP BY 1, 2, 3) hours LEFT JOIN causes ON id = cause",
+            ([ending.name.lower() for ending in GAVE_UP], since_ms / 1000, list(except_nodes)),
+        )
+        return [
+            CauseHour(Cause(cause, self._texts.show(title or cause), place or ""), *rest)
+            for title, place, cause, *rest in rows
+        ]
+
     def _select(self, where: Sequence[str], values: Sequence[Any], rows: int) -> list[tuple[int, Attempt]]:
         found = self._rows(
             f"SELECT {', '.join(LISTED)}, id FROM attempts WHERE {' AND '.join(where) or 'true'}"
@@ -410,6 +426,7 @@ def _where(wanted: TaskFilter) -> tuple[list[str], list[Any]]:
         ("queue = %s", storable(wanted.queue)),
         ("handler = %s", storable(wanted.handler)),
         ("cause = %s", storable(wanted.cause)),
+        ("node <> ALL(%s)", list(wanted.except_nodes)),
         ("ended_at >= %s", wanted.since_ms and _when(wanted.since_ms)),
         ("ended_at < %s", wanted.until_ms and _when(wanted.until_ms)),
         ("strpos(lower(error), lower(%s)) > 0", storable(wanted.error)),

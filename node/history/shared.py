@@ -17,8 +17,8 @@ import msgspec
 
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.encryption.keyring import KeyRing
-from oncekeeper.node.history.history_file import HOUR_MS, RUN_MAX, output_lines
-from oncekeeper.node.history.model import GAVE_UP, Attempt, CauseHour, EventKind, RecordedEvent, TaskOutput
+from oncekeeper.node.history.history_file import RUN_MAX, output_lines
+from oncekeeper.node.history.model import Attempt, EventKind, RecordedEvent, TaskOutput
 from oncekeeper.node.history.postgres import (
     EVENT,
     LISTED,
@@ -32,10 +32,8 @@ from oncekeeper.node.history.postgres import (
     storable,
 )
 from oncekeeper.node.history.sums import LocalSums, Period, Sum
-from oncekeeper.worker.causes import Cause
 
 IDLE_S = 4.0
-_ENDED_MS = "(extract(epoch FROM ended_at) * 1000)::bigint"
 
 
 class SharedHistory(HistoryDatabase):
@@ -112,19 +110,6 @@ class SharedHistory(HistoryDatabase):
         return [
             (node, TaskOutput(task, fence, attempt, at_ms, output_lines(lines, at_ms, self._texts)))
             for node, fence, attempt, at_ms, lines in rows
-        ]
-
-    def cause_hours(self, since_ms: int) -> list[CauseHour]:
-        rows = self._rows(
-            f"SELECT title, place, hours.* FROM (SELECT cause, handler, {_ENDED_MS} / {HOUR_MS} * {HOUR_MS},"
-            f" sum(count), sum(count * (ending = ANY(%s))::integer), min({_ENDED_MS}), max({_ENDED_MS})"
-            " FROM attempts WHERE cause IS NOT NULL AND ended_at >= to_timestamp(%s) GROUP BY 1, 2, 3) hours"
-            " LEFT JOIN causes ON id = cause",
-            ([ending.name.lower() for ending in GAVE_UP], since_ms / 1000),
-        )
-        return [
-            CauseHour(Cause(cause, self._texts.show(title or cause), place or ""), *rest)
-            for title, place, cause, *rest in rows
         ]
 
     def sums(self, period: Period, now_ms: int, queue: str, handler: str) -> LocalSums:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import Annotated, Any, Protocol
+from typing import TYPE_CHECKING, Annotated, Any, Protocol
 
 import msgspec
 from msgspec import Meta
@@ -16,6 +16,9 @@ from oncekeeper.node.history.model import GAVE_UP, CauseHour, HistoryAway, Page,
 from oncekeeper.node.views.task.shared_history import DATABASE, shared_history
 from oncekeeper.node.views.task.state import is_dead_since
 from oncekeeper.node.views.task.texts import when
+
+if TYPE_CHECKING:
+    from oncekeeper.node.history.postgres import HistoryDatabase
 
 HOUR_MS = 3_600_000
 EXAMPLES_MAX = 100  # causes for which a node looks up an error
@@ -71,6 +74,14 @@ async def failures(node: NodeApi, hours: int, limit: int) -> ErrorsAnswer:
         except (HistoryAway, SearchTooLong) as error:
             silent[DATABASE] = MissingAnswer(str(error))
     rows = _united([own, *answers.values()], since_ms, hours)
+    is_explained = sum(row.dead for row in rows) >= node.ledger.counts().dead
+    if not is_explained and history is None and node.history is not None:
+        former = _FormerNodes(node.history, (node.identity.node, *answers))
+        try:
+            old = await _failures_in(node, former, node.history.ask, since_ms)
+            rows = _united([own, *answers.values(), old], since_ms, hours)
+        except (HistoryAway, SearchTooLong) as error:
+            silent[DATABASE] = MissingAnswer(str(error))
     if sum(row.dead for row in rows) >= node.ledger.counts().dead:
         for row in rows:
             row.dead_more = False
@@ -92,6 +103,19 @@ class _History(Protocol):
     def cause_hours(self, since_ms: int) -> list[CauseHour]: ...
 
     def search(self, wanted: TaskFilter, limit: int) -> Page: ...
+
+
+class _FormerNodes(msgspec.Struct):
+    """The history of nodes and containers that are gone, which may have left dead letters."""
+
+    database: HistoryDatabase
+    present: tuple[str, ...]
+
+    def cause_hours(self, since_ms: int) -> list[CauseHour]:
+        return self.database.cause_hours(since_ms, self.present)
+
+    def search(self, wanted: TaskFilter, limit: int) -> Page:
+        return self.database.search(msgspec.structs.replace(wanted, except_nodes=self.present), limit)
 
 
 async def _failures_in(

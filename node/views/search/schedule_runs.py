@@ -23,7 +23,7 @@ from oncekeeper.log.locating import message_of
 from oncekeeper.log.port import TaskLog
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, Faults, NodeApi, faults_of, fresh
-from oncekeeper.node.views.search.search_history import of_files
+from oncekeeper.node.views.search.search_history import of_files_first
 from oncekeeper.node.views.search.wanted_tasks import WantedTasks
 from oncekeeper.node.views.task.attempts import last_failure
 from oncekeeper.node.views.task.current_states import current_statuses
@@ -119,7 +119,8 @@ def _past_times(known: Schedule, overlap: Overlap, timing: Timing | None) -> set
 async def _recent(inquiry: Inquiry, handler: str) -> list[TaskId]:
     """Returns the handler's tasks that ran last."""
     path = f"/v1/tasks?{urlencode({'local': 1, 'handler': handler, 'limit': LOOKED_AT})}"
-    rows, _ = await of_files(inquiry, lambda *_: path, WantedTasks(handler=handler, limit=LOOKED_AT), "")
+    wanted = WantedTasks(handler=handler, limit=LOOKED_AT)
+    rows, _ = await of_files_first(inquiry, lambda _, uncopied: path + "&uncopied=1" * uncopied, wanted)
     return [read_id(row.id, "id") for row in rows]
 
 

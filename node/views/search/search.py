@@ -26,7 +26,7 @@ from oncekeeper.node.api import ApiError, NodeApi, faults_of
 from oncekeeper.node.history.model import Cursor, NoCursor
 from oncekeeper.node.views.search.search_arguments import add_arguments
 from oncekeeper.node.views.search.search_decided import of_cancelled
-from oncekeeper.node.views.search.search_history import PagePath, of_files, of_history
+from oncekeeper.node.views.search.search_history import PagePath, of_files_first, of_history
 from oncekeeper.node.views.search.search_text import TextSearch
 from oncekeeper.node.views.search.search_waiting import of_store_and_log
 from oncekeeper.node.views.search.suspects import find_suspects
@@ -55,8 +55,8 @@ async def search(node: NodeApi, wanted: WantedTasks, path: PagePath) -> TasksAns
     if not is_history:
         await inquiry.catch_up()  # a search of the histories does this when it has their pages
     if wanted.cause and wanted.state == "dead":
-        # Not from PostgreSQL, so that these tasks can be retried while it is away.
-        rows, following = await of_files(inquiry, path, wanted, wanted.after)
+        # People must be able to retry these tasks while the history's database is away.
+        rows, following = await of_files_first(inquiry, path, wanted)
     elif is_history:
         rows, following = await of_history(inquiry, path, wanted)
     elif wanted.state == "suspect":

@@ -33,7 +33,7 @@ from oncekeeper.node.views.search.search_decided import executed_by_evidence
 from oncekeeper.node.views.search.wanted_tasks import Found, TaskRow, WantedTasks, task_row
 from oncekeeper.node.views.task.current_states import current_statuses
 from oncekeeper.node.views.task.inquiry import Inquiry
-from oncekeeper.node.views.task.shared_history import DATABASE
+from oncekeeper.node.views.task.shared_history import DATABASE, shared_history
 from oncekeeper.node.views.task.state import (
     Circumstances,
     TaskStatus,
@@ -80,10 +80,10 @@ async def of_history(inquiry: Inquiry, path: PagePath, wanted: WantedTasks) -> F
     database = inquiry.node.history
     source, _, after = wanted.after.rpartition("~")
     if database is None or (wanted.after and not source):
-        return await of_files(inquiry, path, wanted, wanted.after)
+        return await _of_files(inquiry, path, wanted, wanted.after)
     rows: list[TaskRow] = []
     if source != "all":
-        rows, following = await of_files(inquiry, path, wanted, after, uncopied=True)
+        rows, following = await _of_files(inquiry, path, wanted, after, uncopied=True)
         if following is not None:
             return rows, f"new~{following}"
         after = ""
@@ -95,9 +95,17 @@ async def of_history(inquiry: Inquiry, path: PagePath, wanted: WantedTasks) -> F
         if wanted.after:
             raise ApiError(503, f"{error}; the first page comes from the nodes' files") from None
         inquiry.silent[DATABASE] = MissingAnswer(str(error))
-        return await of_files(inquiry, path, wanted, "")
+        return await _of_files(inquiry, path, wanted, "")
     known = {row.id for row in rows}  # these may have been copied meanwhile
     return rows + [row for row in old if row.id not in known], following
+
+
+async def of_files_first(inquiry: Inquiry, path: PagePath, wanted: WantedTasks) -> Found:
+    """Like ``of_history``, but asks PostgreSQL only for what no node's file has. So nodes with disks can give all
+    pages while it is away."""
+    if shared_history(inquiry.node) is not None:
+        return await of_history(inquiry, path, wanted)
+    return await _of_files(inquiry, path, wanted, wanted.after, rest_in=inquiry.node.history)
 
 
 async def _of_database(
@@ -108,7 +116,7 @@ async def _of_database(
         page = await database.ask(database.search, _filter(wanted), limit, place or None)
     except SearchTooLong as error:
         raise ApiError(503, str(error)) from None
-    await inquiry.catch_up()  # as in ``of_files``
+    await inquiry.catch_up()  # as in ``_of_files``
     pages, cursors = {DATABASE: page}, {DATABASE: place, EVIDENCE: of_evidence}
     if _wants_all_executed(wanted):
         pages[EVIDENCE] = await executed_by_evidence(inquiry, wanted, of_evidence)
@@ -121,11 +129,17 @@ def _wants_all_executed(wanted: WantedTasks) -> bool:
     return wanted.state == "executed" and not (wanted.cause or wanted.error)
 
 
-async def of_files(
-    inquiry: Inquiry, path: PagePath, wanted: WantedTasks, after: str, *, uncopied: bool = False
+async def _of_files(
+    inquiry: Inquiry,
+    path: PagePath,
+    wanted: WantedTasks,
+    after: str,
+    *,
+    uncopied: bool = False,
+    rest_in: HistoryDatabase | None = None,
 ) -> Found:
     """Merges a page of every node by time. ``next`` has a cursor for each node, so that no task is left
-    out."""
+    out. ``rest_in`` answers for the nodes that are gone."""
     node, cursors = inquiry.node, _cursors(after)
     me = node.identity.node
     wanted = msgspec.structs.replace(wanted, uncopied=uncopied)
@@ -133,6 +147,12 @@ async def of_files(
     answers, silent = await ask_all(node, lambda name: path(cursors.get(name, ""), uncopied), Page)
     pages |= answers
     inquiry.silent |= silent
+    if rest_in is not None:
+        rest = msgspec.structs.replace(_filter(wanted), except_nodes=tuple(pages))
+        try:
+            pages[DATABASE] = await rest_in.ask(rest_in.search, rest, wanted.limit, cursors.get(DATABASE))
+        except (HistoryAway, SearchTooLong) as error:
+            inquiry.silent[DATABASE] = MissingAnswer(str(error))
     # Other nodes may have recorded ends that our ledger lacks yet. The cursors would pass these tasks unseen.
     await inquiry.catch_up()
     if _wants_all_executed(wanted) and not uncopied:
