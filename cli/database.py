@@ -74,7 +74,7 @@ def move(
     from oncekeeper.diskless.schema import open_cluster
     from oncekeeper.node.cluster.directory import ClusterDirectory, create
     from oncekeeper.node.cluster.free_ports import is_this_machine
-    from oncekeeper.node.diskless.move import move_to_nodes
+    from oncekeeper.node.diskless.move import connections_for, move_to_nodes
 
     preparing.refuse_app_of_coordinator(app, coordinate_only)
     if not app and not coordinate_only:
@@ -102,6 +102,8 @@ def move(
         json,
         f"The cluster has moved to {', '.join(cluster.peers)}. Start it:\n\n"
         f"export {CLUSTER_VARIABLE}={shlex.quote(str(cluster.dir))}\noncekeeper cluster up\n\n"
+        f"Allow {connections_for(len(cluster.peers))} connections for the nodes, besides those of your handlers "
+        "and programs.\n"
         "Programs that have the database's URL can still submit. For states and results, they need what "
         "`oncekeeper cluster env --role submit` prints.",
     )

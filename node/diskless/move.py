@@ -43,6 +43,15 @@ from oncekeeper.text.text_files import read_text
 MOVE_ID: Final = "move-id"
 """A file with a text that only this directory has."""
 
+NODE_CONNECTIONS: Final = 7
+"""Three for the log, two for the history, and one each for two workers. The shared writer needs one more."""
+_CONNECTIONS_MAX: Final = """
+SELECT least(
+    current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int,
+    CASE WHEN NOT rolsuper THEN least(nullif(rolconnlimit, -1), nullif(datconnlimit, -1)) END
+) FROM pg_roles, pg_database WHERE rolname = session_user AND datname = current_database()
+"""
+
 Create = Callable[[Path, Mapping[str, object]], ClusterDirectory]
 """Makes the files of a cluster in a directory, with these shared settings."""
 
@@ -118,6 +127,20 @@ def _refuse_running(connection: Connection, identity: Identity) -> None:
             )
 
 
+def connections_for(nodes: int) -> int:
+    return nodes * NODE_CONNECTIONS + 1
+
+
+def _refuse_few_connections(connection: Connection, nodes: int) -> None:
+    ((limit,),) = connection.execute(_CONNECTIONS_MAX).fetchall()
+    if limit < connections_for(nodes) and connection.keeps_session():
+        raise ClusterError(
+            f"the database allows {limit} connections, but the nodes need {connections_for(nodes)}, and your "
+            "handlers and programs need more. Raise the limit, use PgBouncer in transaction mode, or ask for "
+            "fewer --nodes"
+        )
+
+
 def _draft(connection: Connection, identity: Identity, directory: Path, create: Create) -> None:
     for name in (DRAFT, WHOLE):
         shutil.rmtree(directory / name, ignore_errors=True)
@@ -130,6 +153,7 @@ def _draft(connection: Connection, identity: Identity, directory: Path, create: 
         "history": url,
     }
     cluster = create(directory / DRAFT, shared)
+    _refuse_few_connections(connection, len(cluster.peers))
     change_shared(cluster.dir, {"bloom_seed": identity.bloom_seed})
     seal(connection)
     ledger = Ledger(identity.bloom_seed)

@@ -127,3 +127,33 @@ def test_nodes_need_the_password_beside_the_url_and_a_new_node_gets_the_ledger(s
     finally:
         command("cluster", "down")
     assert shop.effects() == ["done"]
+
+
+def test_nodes_find_the_dead_letters_of_containers_beside_their_own(shop: DisklessShop) -> None:
+    shop.start("a")
+    old = shop.client.submit("shop.note", {"wrong": 1}, queue="default")
+    shop.wait_up(line="dead letter")
+    shop.stop("a")
+    data = shop.command(*MOVE, "--nodes", "1")["dir"]
+    with NodeProcesses(open_cluster(Path(data))) as nodes:
+        nodes.start_node("n1")
+        new = shop.client.submit("shop.note", {"wrong": 1}, queue="default")
+        nodes.wait_idle()
+        get = partial(nodes.client.request, "GET")
+        eventually("both count", lambda: [row["dead"] for row in get("/v1/errors")["errors"]] == [2])
+        path = f"/v1/tasks?state=dead&limit=1&cause={get('/v1/errors')['errors'][0]['cause']}"
+        first = get(path)
+        rows = first["tasks"] + get(f"{path}&after={first['next']}")["tasks"]
+        assert [row["id"] for row in rows] == [new.id, old.id]
+
+
+def test_a_move_is_refused_before_the_seal_if_connections_are_too_few(shop: DisklessShop) -> None:
+    with psycopg.connect(shop.url, autocommit=True) as admin:
+        admin.execute("CREATE ROLE few LOGIN CONNECTION LIMIT 20; GRANT CREATE ON DATABASE postgres TO few")
+    shop.url = shop.url.replace("//postgres:", "//few:")
+    shop.command("database", "migrate")
+    assert "allows 20 connections, but the nodes need 22" in shop.command(*MOVE, expect=1)["error"]
+    shop.start("a")
+    shop.wait_up()
+    assert shop.stop("a") == [0]
+    assert shop.command(*MOVE, "--nodes", "1")["nodes"] == ["n1"]
