@@ -44,6 +44,7 @@ from oncekeeper.node.coordinator.base.settlements import make_work, retry_delay_
 from oncekeeper.node.coordinator.base.slices import Mailbox, SliceState, TaskSlice, gather_ids, is_keyed
 from oncekeeper.node.coordinator.other_apps import OtherApps
 from oncekeeper.raft.ledger.commands import Rule, Verdict
+from oncekeeper.raised.undecidable import is_undecidable
 from oncekeeper.worker.messages import Culprit, Ended, HandlerInfo, Mode, Part, Report
 
 
@@ -207,7 +208,11 @@ class Suspects:
             case "hold":
                 self._park(doubt, "the handler asks for a person where a task may have run")
             case _:
-                if wait_ms := self._other_apps.wait_ms(handler, now_ms):
+                # A container always expects newer code, so its wait needs an end.
+                may_wait = (
+                    self._settings.keeps_journals or now_ms < doubt.since_ms + self._settings.check_wait_ms
+                )
+                if may_wait and (wait_ms := self._other_apps.wait_ms(handler, now_ms)):
                     doubt.look_ms = now_ms + wait_ms
                 else:
                     self._park(doubt, f"handler={handler!r} is not registered any more")
@@ -284,6 +289,9 @@ class Suspects:
                 # Run it again in a process of its own.
                 doubt.is_apart, doubt.look_ms = True, now_ms
                 self._suspects.append(doubt)
+            case _ if is_undecidable(part.error):
+                self._suspects.append(doubt)
+                self._park(doubt, f"the check could not tell: {part.error}")
             case _:
                 self._unsure_check(doubt, part.error or "it answered None", now_ms)
 

@@ -32,6 +32,7 @@ from oncekeeper.errors import OncekeeperError
 from oncekeeper.handlers import Handler
 from oncekeeper.message.envelope import time_text
 from oncekeeper.message.times import wall_ms
+from oncekeeper.raised.undecidable import Undecidable
 from oncekeeper.sql.database import Execute
 from oncekeeper.sql.mark_table import MarkTable
 
@@ -109,11 +110,11 @@ class Witness:
                 raise OncekeeperError(f"an UPDATE of {marks.name} has no effect")
 
     def vouch(self, execute: Execute, marks: MarkTable, task: CurrentTask) -> None:
-        """Raises OncekeeperError if the table may have lost the mark of this attempt. Call it after the search for
+        """Raises Undecidable if the table may have lost the mark of this attempt. Call it after the search for
         the mark, because the table may also be emptied in between."""
         reach = self.renew(execute, marks)
         if task.claimed_ms is not None and task.claimed_ms < reach.since_ms and task.fence < reach.fence:
-            raise OncekeeperError(
+            raise Undecidable(
                 f"the table {marks.name} has no mark of this task, but it may have lost one. It is complete only "
                 f"since {time_text(reach.since_ms)}, because it was made, emptied or restored, or old marks "
                 "were deleted"

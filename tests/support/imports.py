@@ -68,6 +68,7 @@ LINES: Sequence[Sequence[str]] = (
 PURE = (
     "dedup/*.py",
     "raft/ledger/*.py",
+    "oncekeeper/raised/undecidable.py",
     "raft/members.py",
     "raft/messages.py",
     "raft/storage/format.py",
