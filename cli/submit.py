@@ -26,7 +26,7 @@ from oncekeeper.cli.options import (
     either_flag,
     seconds,
 )
-from oncekeeper.cli.output import DONE, BadUsage, note, print_json
+from oncekeeper.cli.output import DONE, UNKNOWN, UNREACHABLE, BadUsage, CliError, note, print_json
 from oncekeeper.cli.results import wait_for_results
 from oncekeeper.cli.sending import BATCH_TASKS, Sending, batches, wants_id
 from oncekeeper.cli.task_files import body_in
@@ -39,6 +39,10 @@ from oncekeeper.text.words import counted
 
 BODY_CHARS_SHOWN = 200
 COUNT_MAX = 100_000_000
+NEEDS_CONTAINER = (
+    "Without a container, name the handler's queue (such as --queue default), and leave out --file, --count, "
+    "--after and --id"
+)
 
 Then = StrEnum("Then", "RUN ENQUEUE")
 IfFails = StrEnum("IfFails", "WAIT CANCEL RUN")
@@ -123,7 +127,16 @@ def submit(
             total, send = tasks.total, partial(tasks.send)
         api = connect(cluster)
         sending = Sending(api, total, new, not json and total > BATCH_TASKS, str(file or ""))
-        send(sending, first_id=first_id)
+        try:
+            send(sending, first_id=first_id)
+        except CliError as error:
+            if not api.database or error.code != UNREACHABLE or sending.ids:
+                raise
+            if not queue or file or after or count != 1 or first_id is not None:
+                raise CliError(f"nothing was stored: {error}. {NEEDS_CONTAINER}", UNREACHABLE) from error
+            _store_unchecked(sending, _same_task(common, body, key, count))
+            if not json:
+                note(f"the task is stored, but its handler and arguments were not checked: {error}")
     ids, duplicates, past = sending.ids, sending.duplicates, sending.past
     submitted = {"ids": ids, "duplicates": duplicates} | ({"past": past} if past else {})
     if not json:
@@ -219,3 +232,25 @@ def _send_same(sending: Sending, task: dict[str, Any], first_id: int | None) -> 
             record.add_run(first_id, sending.total)
         runs = sending.allocate(sending.total * wants_id(task), record)
         sending.store(zip(repeat(b""), batches(repeat(("", task), sending.total))), runs, record)
+
+
+def _store_unchecked(sending: Sending, task: dict[str, Any]) -> None:
+    """Writes one task straight into the database, as a program does."""
+    from oncekeeper.client import Client
+    from oncekeeper.errors import ClusterUnreachable, LogUnusable, SubmitFailed, UnknownSubmit
+
+    options: dict[str, Any] = {
+        name: task[name] for name in ("key", "queue", "priority", "due", "if_fails") if name in task
+    }
+    if "then" in task:
+        options["when_due"] = task["then"].value
+    if "ttr_ms" in task:
+        options["time_limit"] = f"{task['ttr_ms']}ms"
+    with closing(Client(sending.api.database)) as client:
+        try:
+            handle = client.submit(task["handler"], bytes(task["body"]), **options)
+        except UnknownSubmit as error:
+            raise CliError(str(error), UNKNOWN) from error
+        except (ClusterUnreachable, LogUnusable, SubmitFailed) as error:
+            raise CliError(f"nothing was stored: {error}", UNREACHABLE) from error
+    sending.ids, sending.duplicates = [handle.id], int(handle.was_new is False)

@@ -32,7 +32,7 @@ IDLE_S = 10.0
 REQUEST_BYTES_MAX = 65 << 20
 _POLL_S, _NOTIFIED_POLL_S = (0.005, 0.1), (0.05, 1.0)  # from a new question to an old one
 _MOVED = "this cluster was moved to Raft nodes: use the variables that `oncekeeper cluster env` prints"
-NO_CONTAINER = "no container runs. Submitted tasks wait for one: oncekeeper run MODULE:APP"
+NO_CONTAINER = "no container runs. Start one with `oncekeeper run MODULE:APP`"
 
 
 class AskingLine(Protocol):
