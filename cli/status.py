@@ -97,7 +97,7 @@ def workers(cluster: ClusterOption = None, json: JsonOption = False) -> None:
     for text in _of_workers(answer["summary"]):
         note(text)
     if answer["stale"]:
-        note("no quorum: this is what one node knew last")
+        note("the ledger cannot be asked: this is what one node knew last")
 
 
 def _worker_cells(row: dict[str, Any]) -> tuple[object, ...]:
@@ -278,7 +278,8 @@ def wait(
     parts = [f"{counts[state]:,} {state}" for state in UNFINISHED if counts[state]]
     if (rows := last.get("outbox", 0)) != 0:
         parts.append("the outbox cannot be read" if rows is None else f"{rows:,} in the outbox")
-    unfinished = ", ".join(parts) if last.get("fresh", True) else "there is no quorum: oncekeeper attention"
+    stale = "the ledger cannot be asked" if last.get("diskless") else "there is no quorum"
+    unfinished = ", ".join(parts) if last.get("fresh", True) else f"{stale}: oncekeeper attention"
     why = f"not idle after {timeout or 0:g} s: {unfinished or 'a decision or a partition is on its way'}"
     if json:
         document: dict[str, Any] = {"idle": idle_now, "waited_ms": waited_ms, "tasks": counts}

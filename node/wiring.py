@@ -253,7 +253,7 @@ class Wiring:
                 self.notes,
                 self._expects,
                 lambda: self.runners.handlers,
-                self.runners.may_come,
+                self._may_come,
             ).have,
             spawn=self._spawn,
             on_failed=self._fatal,
@@ -462,6 +462,13 @@ class Wiring:
             self._feed(m.MoreToRead(partitions))
 
     # --- the application ------------------------------------------------------------------------------------
+
+    def _may_come(self, handler: str) -> bool:
+        return self.runners.may_come(handler)
+
+    def recovery_note(self) -> str:
+        """Says for how long a recovery keeps all tasks from starting; "" if it does not, or nobody knows."""
+        return ""
 
     def _expects(self, handler: str) -> bool:
         return self.deployer is not None and self.deployer.expects(handler)

@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from math import inf
 from typing import Final
 
 from msgspec.structs import replace
@@ -19,6 +20,7 @@ from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.node import Node
 from oncekeeper.node.ports import Parts
 from oncekeeper.node.session.generation import WAIT_S, GenerationGuard
+from oncekeeper.node.telemetry.notes import WENT_BACK
 from oncekeeper.raft.ledger.commands import Heartbeat
 from oncekeeper.raft.stored.replica import StoredReplica
 
@@ -83,6 +85,7 @@ class SameDatabase(GenerationGuard):
 class DisklessNode(Node):
     replica: StoredReplica
     _guard_kind = SameDatabase
+    _recovers_at_ms = inf
 
     def __init__(self, parts: Parts) -> None:
         super().__init__(parts)
@@ -97,6 +100,30 @@ class DisklessNode(Node):
         # No journal will show that a claimed task has not started, and no restart that this node is dead.
         settings = super()._coordinator_settings()
         return replace(settings, keeps_journals=False, began_alone=False, testimony_wait_ms=0)
+
+    def _may_come(self, handler: str) -> bool:
+        """Programs and containers are deployed together, and a program may be ready first."""
+        return handler not in self.runners.handlers or super()._may_come(handler)
+
+    def recovery_note(self) -> str:
+        then = "the cluster is recovered, which puts the tasks that are due in doubt"
+        if (witness_s := self.replica.witness_wait_s) is not None:
+            return (
+                f"{WENT_BACK}Unless a running container confirms within {witness_s:.0f} s that nothing was lost, "
+                f"no task starts for {self._recovery_wait_ms / 1000:.0f} s more. Then {then}"
+            )
+        if not self.replica.restored_ms:
+            return ""
+        left_s = min(self._recovery_wait_ms, self._recovers_at_ms - self.clock.monotonic_ms()) / 1000
+        if left_s < 1:
+            return f"{WENT_BACK}Right now {then}"
+        return (
+            f"{WENT_BACK}No task starts for {left_s:.0f} s, because earlier ones may still run. Then {then}"
+        )
+
+    @property
+    def _recovery_wait_ms(self) -> int:
+        return self.config.session_timeout_ms + self.config.grace_ms
 
     def _heartbeat(self, session: int) -> Heartbeat:
         if session:  # without one, the caller only asks which version this node speaks
@@ -115,10 +142,10 @@ class DisklessNode(Node):
     async def _recover(self) -> None:
         """First waits for the tasks of containers that are paused or cut off, and so cannot hear of the recovery.
         Otherwise a check could be asked, or a task run again, while it still runs."""
-        wait_s = (self.config.session_timeout_ms + self.config.grace_ms) / 1000
+        wait_s = self._recovery_wait_ms / 1000
         _log.warning("the database went back, or may have: the cluster is recovered within %g s", wait_s)
-        until_ms = self.clock.monotonic_ms() + wait_s * 1000
-        while self.replica.restored_ms and self.clock.monotonic_ms() < until_ms:
+        self._recovers_at_ms = self.clock.monotonic_ms() + self._recovery_wait_ms
+        while self.replica.restored_ms and self.clock.monotonic_ms() < self._recovers_at_ms:
             await asyncio.sleep(0.1)
         await super()._recover()
 

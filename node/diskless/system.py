@@ -84,7 +84,7 @@ async def run_container(
     raise_descriptor_limit()
     os.environ.update(variables_for_workers(config.log, config.cluster_id))
     listener = PLUGIN.news(config.log_place)
-    listener.is_calm = True
+    listener.is_calm = listener.expects_pooler = True
     history = SharedHistory(config.log, config.cluster_id, ring_of(config.log_place))
     node = DisklessNode(container_parts(config, listener, history, umask))
     api = LocalNodeApi(node, history)

@@ -33,7 +33,7 @@ class OtherNodes:
     """Whether code that is about to be deployed here has the handler."""
     _own: Callable[[], Mapping[str, HandlerInfo]]
     _may_come: Callable[[str], bool] = lambda handler: False
-    """Whether the next remote worker may have the handler. If its tasks wait for long,
+    """Whether the next remote worker or container may have the handler. If its tasks wait for long,
     node/views/attention/stalls.py tells people."""
 
     async def have(self, handlers: frozenset[str]) -> dict[str, bool | None]:

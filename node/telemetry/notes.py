@@ -10,16 +10,24 @@ import re
 from collections.abc import Iterable
 from enum import Enum
 
+WENT_BACK = "The database went back, or may have. "
+
 
 class NoteTopic(Enum):
     LOST_TASKS = re.compile(r"oncekeeper queue skip (\d+)")
     LOG = re.compile(r"^((the task log|delayed tasks) cannot be \w+|Kafka|the consumer group): ")
     HANDLER = re.compile(r"^tasks of .* wait: ")  # only other nodes have it
     KEY = re.compile("^tasks wait: ")  # it is needed to decrypt them
+    RECOVERY = re.compile(f"^{re.escape(WENT_BACK)}")
 
 
 def topic_of(note: str) -> NoteTopic | None:
     return next((topic for topic in NoteTopic if topic.value.search(note)), None)
+
+
+def recovery_in(notes: Iterable[str]) -> str:
+    """Returns the sentences about a recovery for which all tasks wait; "" if there is none."""
+    return next((f"{note}." for note in notes if topic_of(note) is NoteTopic.RECOVERY), "")
 
 
 def blocked_partitions(notes: Iterable[str]) -> list[str]:

@@ -65,7 +65,8 @@ CAUSES: Final = {
     ),
     "program": Advice("No program fetches tasks", "Start a program that pulls them."),
     "elsewhere": Advice(
-        "Tasks wait for a node that has their handler", "Give all nodes the same application."
+        "Tasks wait for a node that has their handler",
+        "Give all nodes an application that has it, or cancel the tasks.",
     ),
     "outbox": Advice("Tasks do not get out of the outbox", "Nodes must be able to read and delete its rows."),
     "stray": Advice(

@@ -151,6 +151,12 @@ class StoredReplica:
         """When it was noticed that the database went back; 0 if the ledger needs no recovery."""
         return 0 if self._act is Act.RECOVERED else self.standing.restored_ms
 
+    @property
+    def witness_wait_s(self) -> float | None:
+        """How much longer this replica waits for a witness; None if it needs none."""
+        left_s = self._unvouched_s + WITNESS_WAIT_S - self._clock()
+        return None if left_s == inf else max(0, left_s)
+
     def end_recovery(self) -> None:
         self._act = Act.RECOVERED
         self._write_now()

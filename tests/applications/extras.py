@@ -52,7 +52,7 @@ class Extras:
         self._tasks = [
             *(Audited(task_id, "running", "extra", "drawn.extra_runs") for task_id in self.runs),
             Audited(unwritten.id, "waiting", "default", "drawn.unwritten")  # the next worker may have it
-            if world.is_remote
+            if world.is_remote or world.log == "diskless"
             else Audited(unwritten.id, "dead", "default", "drawn.unwritten", errors=("not registered",)),
         ]
         for name, state, queue, error in (

@@ -16,7 +16,7 @@ import pytest
 
 from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
 from oncekeeper.node.cluster.free_ports import free_ports
-from tests.support.diskless_shop import DisklessShop, diskless_shop
+from tests.support.diskless_shop import TASKS, DisklessShop, diskless_shop
 from tests.support.postgres import PostgresServer, running_server
 from tests.support.procedures import listing, procedure
 from tests.support.programs import ROOT, children
@@ -177,3 +177,60 @@ def test_the_manual_and_the_procfile_work_word_for_word(shop: DisklessShop) -> N
     move = procedure("reference/diskless.md", "Move to Raft nodes")
     shell("move", export, "trap 'oncekeeper cluster down' EXIT", *move, "oncekeeper submit shop.ping --wait")
     assert (shop.ended("move"), '"pong"' in shop.log_text("move")) == (0, True)
+
+
+@nightly
+def test_dead_letters_are_found_by_their_cause_when_their_container_is_gone(shop: DisklessShop) -> None:
+    shop.start("old")
+    dead = shop.client.submit("shop.note", {"wrong": 1}, queue="default")
+    shop.wait_up(line="dead letter")
+    assert shop.stop("old", seconds=WAIT_S) == [0]
+    shop.start("new")
+    shop.wait_up()
+    (need,) = (
+        each for each in shop.client.request("GET", "/v1/attention")["needs"] if each["kind"] == "cause"
+    )
+    assert [row["id"] for row in shop.command(*need["command"].split()[1:])["tasks"]] == [dead.id]
+
+
+@nightly
+def test_tasks_of_a_new_handler_wait_visibly_for_the_container_that_has_it(shop: DisklessShop) -> None:
+    shop.start("old", settings={"stall_ms": 1000})
+    shop.wait_up()
+    early = shop.submit("added", "early")
+    told = "a node that has their handler"
+    eventually("a person is told", lambda: told in str(shop.client.request("GET", "/v1/attention")))
+    assert told in str(shop.command("why", early.id)).replace("its handler", "their handler")
+    (shop.app_dir / "tasks.py").write_text(TASKS + "@app.task()\ndef added(text: str): note(text)\n")
+    shop.start("new")
+    shop.wait_up()
+    assert shop.stop("old", seconds=WAIT_S) == [0]
+    early.result(WAIT_S)
+    assert shop.effects() == ["early"]
+
+
+@nightly
+def test_without_a_container_submit_stores_its_task_or_says_that_it_has_not(shop: DisklessShop) -> None:
+    submit = "submit", "shop.note", "--body", '{"text": "x"}'
+    assert "nothing was stored" in shop.command(*submit, expect=3)["error"]
+    shop.command(*submit, "--queue=default", "--delay=2s", "--when-due=enqueue", "--time-limit=1m")
+    assert "nothing was stored" in shop.command(*submit, "--key=other", expect=3)["error"]
+    assert [shop.command(*submit, "--queue=default", "--key=k")["duplicates"] for _ in "12"] == [0, 1]
+    shop.start("a")
+    eventually("both have run", lambda: len(shop.effects()) >= 2)
+    shop.command("wait", "--idle")
+    assert shop.effects() == ["x", "x"]
+
+
+@nightly
+def test_a_task_in_doubt_whose_handler_was_removed_reaches_a_person(shop: DisklessShop) -> None:
+    shop.start("old", "--drain", "1s")
+    shop.submit("wait", "cut")
+    shop.wait_for("cut-began")
+    shop.stop("old", seconds=WAIT_S)
+    (shop.app_dir / "tasks.py").write_text(TASKS.replace("def wait", "def renamed"))
+    shop.start("new", settings={"check_wait_ms": 1000})
+    shop.wait_up()
+    eventually("a person is asked", lambda: shop.client.request("GET", "/v1/status")["held"])
+    assert "not registered any more" in str(shop.command("in-doubt", "list"))
+    assert shop.effects() == ["cut-began"]

@@ -549,6 +549,8 @@ def test_behind_a_pooler_that_works_by_transactions_all_works_and_nodes_say_that
                 log.append([run(number, 1)])
                 eventually("it is noticed", lambda: len(woken) > told)  # noqa: B023
             assert "connection pooler that works by transactions" in listener.trouble
+            listener.expects_pooler = True  # as in a container
+            assert not listener.trouble
         assert content(log) == [1, 2, 3, 4]
         log.close()
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from oncekeeper.node.telemetry.notes import NoteTopic, blocked_partitions, topic_of
+from oncekeeper.node.telemetry.notes import NoteTopic, blocked_partitions, recovery_in, topic_of
 from oncekeeper.node.telemetry.stall import NO_LEDGER, OF_OUTBOX, SILENT_CONTAINER, WAY_OUT, Stall, told
 from oncekeeper.text.words import counted
 
@@ -178,15 +178,18 @@ def needs(
             title = f"Partition {partition} waits until a person accepts that tasks are lost"
             yield Need("partition", title, "; ".join(node.notes), search=partition)
     yield from _of_log(status)
-    if (
+    if recovery := recovery_in(note for node in status.nodes for note in node.notes):
+        yield Need("note", "Tasks wait for the recovery of the cluster", recovery)
+    elif (
         status.fresh
         and status.tasks.get("waiting")
         and status.nodes
         and not any(node.takes_work or node.lacks for node in status.nodes)
     ):
-        yield Need(
-            "note", "No node takes tasks", "They wait for a node that has an application, and `consumes`."
-        )
+        detail = "They wait for a node that has an application, and `consumes`."
+        if status.diskless:
+            detail = "They wait for a container that is ready, and is not stopping."
+        yield Need("note", "No node takes tasks", detail)
     if status.held:
         held = [suspect for suspect in suspects if suspect.held]
         handlers = sorted({suspect.handler for suspect in held if suspect.handler})
@@ -221,7 +224,7 @@ def needs(
     for node in status.nodes:
         for note in node.notes:
             # Each is a need of its own. If all were one, nobody would hear of a second trouble of the node.
-            if topic_of(note) not in (NoteTopic.LOST_TASKS, NoteTopic.LOG):
+            if topic_of(note) not in (NoteTopic.LOST_TASKS, NoteTopic.LOG, NoteTopic.RECOVERY):
                 yield Need("note", f"Node {node.node}: {note}")
     for name in status.unserved_queues:
         what = "Its tasks wait until a node starts whose setting `queues` names it, or is empty."

@@ -18,6 +18,7 @@ from oncekeeper.message.flows import after_texts
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, LedgerAndLog, NodeApi, faults_of, fresh
 from oncekeeper.node.history.model import EventKind
+from oncekeeper.node.telemetry.notes import recovery_in
 from oncekeeper.node.telemetry.stall import OF_OUTBOX
 from oncekeeper.node.views.task.dependencies import Dependencies
 from oncekeeper.node.views.task.histories import (
@@ -83,6 +84,7 @@ async def _own_facts(node: NodeApi, task_id: TaskId) -> Facts:
         unreachable=tuple(sorted(silent | away)),
         faults=faults_of(silent),
         is_diskless=node.identity.diskless,
+        awaited_recovery=recovery_in(node.local_status().notes) if node.identity.diskless else "",
         is_pulled=info is not None and info.kind == "pulled",
         expires_ms=info.expires_ms if info is not None else 0,
         runs_apart=node.ledger.pasts(ids_of([task_id]))[0][1].runs_apart,

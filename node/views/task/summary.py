@@ -71,7 +71,9 @@ def summary(facts: Facts) -> list[str]:
     handler = facts.handler or next((attempt.handler for attempt in facts.attempts), "")
     name = f"Task {id_text(facts.id)}{f' ({handler})' if handler else ''}"
     lines = [f"{name} is {in_state(facts.label)}{more}.", *filter(None, lines)][:3]
-    if facts.stale:
+    if facts.stale and facts.is_diskless:
+        lines.append("The ledger cannot be read, so this may be out of date: oncekeeper attention")
+    elif facts.stale:
         lines.append("Most nodes are out of reach, so this may be out of date: oncekeeper attention")
     elif facts.faults:
         lines.append(
@@ -206,7 +208,9 @@ def _cancelled(facts: Facts) -> Iterator[str]:
 
 def _waiting(facts: Facts) -> Iterator[str]:
     state, now = facts.label, facts.standing
-    if facts.queue_paused:
+    if facts.awaited_recovery:
+        queue = facts.awaited_recovery
+    elif facts.queue_paused:
         queue = f"Queue {facts.queue} is paused. To resume it: oncekeeper queue resume {facts.queue}"
     elif facts.queue_unserved:
         queue = f"No running node serves queue {facts.queue}. Start one whose setting `queues` names it."

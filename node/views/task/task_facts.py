@@ -61,6 +61,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     state: ShownState
     reason: Reason = Reason.NONE
     is_diskless: bool = False
+    awaited_recovery: str = ""  # sentences, while no task starts because of it
     standing: TaskState  # in the ledger
     batch: TaskBatch | None = None  # the message, as a single task
     due_in_ms: int = 0  # if the state is "delayed"

@@ -80,7 +80,7 @@ def story(facts: Facts) -> list[str]:
         missing = with_and(silent)
         told.append(f"No answer came from {missing}, so what only {missing} knew is missing here.")
     if facts.stale:
-        told.append("The ledger had no quorum to ask; this is what the node that answered knew last.")
+        told.append("The ledger could not be asked; this is what the node that answered knew last.")
     return told
 
 

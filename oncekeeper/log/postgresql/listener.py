@@ -101,6 +101,8 @@ class LogListener:
         )  # their sums at the last polls; empty while it listens
         self.is_calm = False
         """Whether to poll only rarely while notifications arrive. Then something else must notice a dead server."""
+        self.expects_pooler = False
+        """If so, it is no trouble that notifications do not arrive."""
         self._on_wake: OnWake = lambda partitions: None
         self._tell: Callable[..., None] = lambda act, *values: None
         self._closed = threading.Event()
@@ -114,7 +116,11 @@ class LogListener:
             f"them. Tasks start up to {POLL_S * 1000:.0f} ms later. Connect without the pooler, or use its session "
             "mode"
         )
-        texts = (self._unreachable, self._lost, swallowed if self._is_deaf else "")
+        texts = (
+            self._unreachable,
+            self._lost,
+            swallowed if self._is_deaf and not self.expects_pooler else "",
+        )
         return "; ".join(text for text in texts if text)
 
     @property

@@ -185,7 +185,7 @@ CASES: dict[str, tuple[Facts, list[str]]] = {
             "It was allowed to run again at 2026-05-28 20:26:45.000 UTC by ana, from attempt 1.",
             "It was brought back by hand. It is being put back into the log, to be claimed from there.",
             "No answer came from n2 and n3, so what only n2 and n3 knew is missing here.",
-            "The ledger had no quorum to ask; this is what the node that answered knew last.",
+            "The ledger could not be asked; this is what the node that answered knew last.",
         ],
     ),
     "submitted twice under a key, running": (
