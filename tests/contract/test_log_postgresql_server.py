@@ -305,6 +305,7 @@ def test_a_restart_does_not_shorten_the_time_for_which_ended_tasks_are_kept(serv
     with closing(opened(url)) as log:
         log.append([keyed("a")])
         log.commit(log.ends())
+        log.append([run(1, 1)])  # its commit also brings the position to the disk
         server.kill()
         server.start()
         assert log.retain(3_600_000, wall_ms()) == 0
