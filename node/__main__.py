@@ -26,7 +26,7 @@ from oncekeeper.node.cluster.files import ClusterError
 from oncekeeper.node.cluster.free_ports import is_this_machine
 from oncekeeper.node.cluster.locks import Locked, hold_lock, is_held
 from oncekeeper.node.cluster.log_files import rotate_own
-from oncekeeper.node.cluster.quick_imports import quick_imports
+from oncekeeper.node.cluster.quick_imports import import_pysyncobj, quick_imports
 from oncekeeper.node.cluster.spawning import die_with
 from oncekeeper.node.cluster.supervisor import EXIT_BAD_CONFIG, EXIT_LOCKED, PULSE_S
 
@@ -66,6 +66,7 @@ def wait_for_a_line() -> bool:
 
 def import_modules() -> None:
     with quick_imports():
+        import_pysyncobj()
         import oncekeeper.node.system  # noqa: F401
 
 

@@ -29,9 +29,10 @@ def main() -> int:
 
 
 def run(settings: list[str], health: str | None, logs_json: bool) -> int:
-    from oncekeeper.node.cluster.quick_imports import quick_imports
+    from oncekeeper.node.cluster.quick_imports import import_pysyncobj, quick_imports
 
     with quick_imports():
+        import_pysyncobj()
         import asyncio
         import logging
         from contextlib import nullcontext

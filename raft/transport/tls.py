@@ -208,6 +208,8 @@ class Channel:
         try:
             while part := self._tls.read(RECORD_BYTES):
                 found.append(part)
+                if not (self._in.pending or self._tls.pending()):
+                    return found  # the error of one more read would cost more than this read
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
             return found
         except ssl.SSLZeroReturnError as error:
