@@ -1,6 +1,7 @@
 """The I/O worker: runs synchronous handlers and checks on threads, and asynchronous handlers on the event loop.
 
-The event loop reads jobs and sends reports. The threads are in worker/threads.py.
+The event loop reads jobs and sends reports. The threads are in worker/threads.py. A thread that has run the
+worker's only batch reports it itself, because waking the event loop would cost more than the report.
 
 Whatever a handler returns, raises or does to the event loop, the node learns correctly how its task ended. If a
 report cannot be sent, the process exits at once (``leave``), and the node reads the state bytes in the journal
@@ -78,8 +79,7 @@ class HandlerTask(asyncio.Task[None]):
 
 
 class IoRunner:
-    """Runs jobs, each task in a copy of ``context``. ``send`` is called with the reports,
-    on the event loop's thread."""
+    """Runs jobs, each task in a copy of ``context``. ``send`` is called with the reports, on any thread."""
 
     def __init__(
         self,
@@ -101,6 +101,7 @@ class IoRunner:
         self._loop = loop
         self._ended: deque[End] = deque()
         self._waking = False
+        self._reporting = threading.Lock()  # guards the batches and the throttle
         self._room = Room(threads_max, memory_bytes_max, room_min)
         self._has_fixed_room = threads_max <= room_min and threads_max < CROWD  # also for the throttle
         self._throttle = Throttle(threads_max)
@@ -130,13 +131,16 @@ class IoRunner:
         self._cancelled: set[int] = set()  # cells of coroutines that have exceeded their time limit
         self._doubts: list[tuple[CurrentTask, End]] = []  # interrupted, ended, and not reported
         self._batches: set[Batch] = set()
-        self._busy = threading.Event()  # set while there are batches
+        self._busy = threading.Event()  # set while there are batches, and until the next pulse
         threading.Thread(target=self._beat, name="pulse", daemon=True).start()
-        self._idle = asyncio.Event()
-        self._idle.set()
+        self._drained: asyncio.Event | None = None
 
     async def drained(self) -> None:
-        await self._idle.wait()
+        with self._reporting:
+            if not self._batches:
+                return
+            self._drained = asyncio.Event()
+        await self._drained.wait()
 
     def submit(self, job: Job) -> None:
         work = job.work
@@ -151,11 +155,12 @@ class IoRunner:
             self._send((Report(work.number, (part,), now_ms, now_ms, 0, os.getpid()),), 0)
             return
         batch = Batch(job, calls, states)
-        if not self._batches:
-            self._journal.beat()
-            self._busy.set()
-        self._batches.add(batch)
-        self._idle.clear()
+        with self._reporting:
+            if not self._batches:
+                self._journal.beat()
+                if not self._busy.is_set():
+                    self._busy.set()
+            self._batches.add(batch)
         if work.mode is Mode.VALIDATE:
             self._ended.extend(self._validated(batch, position) for position in range(count))
             self.flush()
@@ -197,6 +202,9 @@ class IoRunner:
         while self._busy.wait():
             self._journal.beat()
             time.sleep(PULSE_S)
+            with self._reporting:
+                if not self._batches:
+                    self._busy.clear()
 
     def _measure(self) -> None:
         """Adapts how many synchronous tasks may run at once (worker/room.py), and tells the node of a change."""
@@ -225,7 +233,9 @@ class IoRunner:
 
     def _apply_throttle(self) -> None:
         now_s = time.clock_gettime_ns(BOOT_CLOCK) / 1e9
-        self._throttle.adapt(now_s, *self._threads.load(int(SLOW_S * 1e9)))
+        load = self._threads.load(int(SLOW_S * 1e9))
+        with self._reporting:
+            self._throttle.adapt(now_s, *load)
         self._room.limit_to(self._throttle.limit)
         self._threads.end_surplus()
 
@@ -405,20 +415,23 @@ class IoRunner:
     # --- reports -----------------------------------------------------------------------------------------------
 
     def _tell(self) -> None:
-        """Wakes the event loop from another thread, to report the tasks that have ended.
+        """Has the tasks that have ended reported. Runs on another thread than the event loop.
 
         ``_waking`` is read after the tasks were added to ``_ended``, and cleared
         before ``_flush`` empties it, so no end is missed.
         """
-        if not self._waking:
+        if len(self._batches) == 1 and self._threads.running == 1:
+            self.flush()
+        elif not self._waking:
             self._waking = True
             with contextlib.suppress(RuntimeError):  # the event loop is closed, because the process is ending
                 self._loop.call_soon_threadsafe(self.flush)
 
     def flush(self) -> None:
-        """Reports the tasks that have ended. Runs on the event loop's thread. An extra call does no harm."""
+        """Reports the tasks that have ended. An extra call does no harm."""
         try:
-            self._flush()
+            with self._reporting:
+                self._flush()
         except BaseException as error:  # noqa: BLE001 - the ends of tasks would be lost
             leave(error)
 
@@ -440,6 +453,5 @@ class IoRunner:
             batch.left -= len(ends)
             if batch.left == 0:
                 self._batches.discard(batch)
-        if not self._batches:
-            self._busy.clear()
-            self._idle.set()
+        if self._drained is not None and not self._batches:
+            self._loop.call_soon_threadsafe(self._drained.set)

@@ -70,6 +70,7 @@ from oncekeeper.worker.handlers import Calls, calls_of_app
 from oncekeeper.worker.io import HandlerTask, IoRunner
 from oncekeeper.worker.loops import loop_of_thread, share
 from oncekeeper.worker.messages import Report
+from oncekeeper.worker.outlet import Outlet
 from oncekeeper.worker.output import logging_to_node, own_folders, redirect_output
 from oncekeeper.worker.results import KeptResults
 from oncekeeper.worker.setup import (
@@ -191,27 +192,30 @@ class IoWorker(asyncio.Protocol):
         self._lost = loop.create_future()
         self._frames = Frames()
         self._decode = msgspec.msgpack.Decoder(Down).decode
-        self._transport: asyncio.Transport | None = None
+        self._outlet: Outlet | None = None
 
     async def serve(self, sock: socket.socket) -> None:
         """Runs the jobs that the node sends. After a Stop it finishes them,
         sends the last reports and closes the socket."""
+        self._sock = sock
         await asyncio.get_running_loop().create_unix_connection(lambda: self, sock=sock)
         await self._closed
         await self.runner.drained()
-        if self._transport is not None:
-            self._transport.close()
+        if self._outlet is not None:
+            self._outlet.close()
             await self._lost
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's transport is no subclass of it
+        stream = cast(asyncio.Transport, transport)  # uvloop's transport is no subclass of it
+        self._outlet = Outlet(self._closed.get_loop(), self._sock, stream)
 
     def send(self, reports: tuple[Report, ...], room: int) -> None:
         self.send_message(ReportFrame(reports, room))
 
     def send_message(self, message: Up) -> None:
-        if self._transport is not None:
-            self._transport.write(encode(message))
+        """May be called by any thread."""
+        if self._outlet is not None:
+            self._outlet.write(encode(message))
 
     def data_received(self, data: bytes) -> None:
         for payload in self._frames.feed(data):
