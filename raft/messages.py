@@ -75,6 +75,8 @@ class AppendEntries(msgspec.Struct, frozen=True, array_like=True, tag="a"):
     """The leader is in economy (raft/consensus/economy.py)."""
     stored: bool = False
     """The leader has synced these entries, and is a majority together with the receiver."""
+    storing: bool = False
+    """The leader is syncing these entries, and will say ``stored`` next. It needs no answer."""
 
 
 class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag="r"):

@@ -129,7 +129,7 @@ class Timings:
     round_ms: int = 20
     """In economy, the leader holds messages back for this long at most."""
     late_ms: int = 4
-    """In economy, all followers get an entry that the helpers have not acknowledged after so long."""
+    """In economy, all followers get an entry that the helpers have not acknowledged after at least so long."""
     impatient_ms: int = 1000
     """For this long after ``Engine.want_news``, a replica objects to economy."""
 

@@ -40,6 +40,9 @@ class Durability(EngineBase):
         self._held: list[tuple[str, Message]] = []
         super().__init__(ports)
 
+    def _syncs_at_once(self) -> bool:
+        return self._syncing_index is None and max(self._took_s) < SLOW_SYNC_S
+
     def _sync(self) -> None:
         """Makes the journal durable: at once, or else in a thread, and then there is another step."""
         if self._syncing_index is not None:
@@ -50,7 +53,7 @@ class Durability(EngineBase):
         if last == self.synced_index and not votes:
             return
         began = self._sync_began = self.clock()
-        if max(self._took_s) < SLOW_SYNC_S:
+        if self._syncs_at_once():
             self.log.sync()
             took_s = self.clock() - began
             self.election_deadline += took_s  # we could not hear the leader meanwhile

@@ -8,8 +8,8 @@ commit. So in economy:
   their answers are late, all followers get the entry, and another follower becomes a helper.
 - All else waits for the next periodic flush (a "round"), at most ``Timings.round_ms``: entries for the other
   followers, and the commit index for followers that have proposed nothing.
-- If the leader and one follower are a majority, and the leader's disk is quick, the leader syncs a follower's entry
-  before it sends it, and says so. Then the follower commits the entry itself, and answers only when it is asked
+- If the leader and one follower are a majority, both sync the follower's entry at the same time, and the leader
+  says when it is done. Then the follower commits the entry itself, and answers only when it is asked
   (raft/consensus/replication.py has the argument).
 
 This module decides only when a message is sent, so it cannot make Raft unsafe. But a replica that has proposed
@@ -29,8 +29,8 @@ from pysyncobj.node import Node
 
 from oncekeeper.raft.consensus.base import Timings
 
-QUICK_SYNC_S: Final = 0.001
-"""If a sync takes longer than this, syncing before the send costs the proposer more than two messages would."""
+LATE_SYNCS: Final = 4
+"""On a slow disk, a helper is late only after the time of so many syncs."""
 
 
 @define(eq=False, slots=False)
@@ -50,20 +50,14 @@ class Economy:
     _late_index = 0  # the entry that must be committed by then
     _round_at = inf
     _round_index = 0  # the last entry at the last round
-    _slow_share = 0.0  # of recent syncs; not a mean time, which a single long sync would distort
+    sync_s = 0.0
+    """How long the leader's syncs take."""
 
     def beat(self, last: int, are_patient: bool) -> None:
         """Decides at each heartbeat whether there is economy until the next one."""
         self.is_on = are_patient and last - self._index_at_beat >= self._timings.steady_entries
         self._index_at_beat = last
         self._round_at = self._late_at = inf
-
-    def synced(self, took_s: float) -> None:
-        self._slow_share += 0.1 * ((took_s > QUICK_SYNC_S) - self._slow_share)
-
-    @property
-    def has_quick_disk(self) -> bool:
-        return self._slow_share < 0.5
 
     def helpers(self, followers: Collection[Node], count: int, commit: int, now: float) -> Collection[Node]:
         """Returns the connected followers that must have all entries up to ``needed`` now."""
@@ -73,7 +67,8 @@ class Economy:
         if len(self._order) != len(followers) or any(node not in followers for node in self._order):
             self._order = sorted(followers, key=lambda node: node.id)
         if commit >= self._late_index:
-            self._late_at, self._late_index = now + self._timings.late_ms / 1000, self.needed
+            late_s = max(self._timings.late_ms / 1000, LATE_SYNCS * self.sync_s)
+            self._late_at, self._late_index = now + late_s, self.needed
         elif now >= self._late_at:
             self._late_at = inf
             self._order = self._order[1:] + self._order[:1]

@@ -173,6 +173,10 @@ class LibraryCore(SyncObj):  # type: ignore[misc]  # the library has no types
     """A SyncObj without threads, sockets, files or poller. Its properties give names to the private fields."""
 
     synced_index: int
+    _SyncObj__raftCurrentTerm: int
+    _SyncObj__raftState: int
+    _SyncObj__raftCommitIndex: int
+    _SyncObj__raftLastApplied: int
 
     def __init__(self, node: Node, others: list[Node], journal: EntryLog) -> None:
         """``node``: our own node, even if it is an observer. The library gives votes only if it has a node of its
@@ -218,6 +222,11 @@ class LibraryCore(SyncObj):  # type: ignore[misc]  # the library has no types
         The tick compares its clock with four times: for an election, a heartbeat, a leader's resignation and a
         sync. All four are infinite. A real time could pass after we have looked at it, and then the library would
         skip the pre-vote, also on a replica that must not be a candidate."""
+        if not stands and not (self.is_leader and self.commit_index < self.synced_index):
+            # Only the third step is left, and the way to it would take longer than the step.
+            self._checkCommandsToApply()
+            self._SyncObj__tryLogCompaction()
+            return
         self._stands = stands
         try:
             SyncObj._onTick(self, 0.0)
@@ -250,11 +259,11 @@ class LibraryCore(SyncObj):  # type: ignore[misc]  # the library has no types
 
     @property
     def term(self) -> int:
-        return int(self._SyncObj__raftCurrentTerm)
+        return self._SyncObj__raftCurrentTerm
 
     @property
     def is_leader(self) -> bool:
-        return bool(self._SyncObj__raftState == LEADER)
+        return self._SyncObj__raftState == LEADER
 
     @property
     def leader(self) -> Node | None:
@@ -266,7 +275,7 @@ class LibraryCore(SyncObj):  # type: ignore[misc]  # the library has no types
 
     @property
     def commit_index(self) -> int:
-        return int(self._SyncObj__raftCommitIndex)
+        return self._SyncObj__raftCommitIndex
 
     @commit_index.setter
     def commit_index(self, index: int) -> None:
@@ -275,7 +284,7 @@ class LibraryCore(SyncObj):  # type: ignore[misc]  # the library has no types
 
     @property
     def applied_index(self) -> int:
-        return int(self._SyncObj__raftLastApplied)
+        return self._SyncObj__raftLastApplied
 
     @applied_index.setter
     def applied_index(self, index: int) -> None:

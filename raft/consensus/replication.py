@@ -16,9 +16,9 @@ traffic the leader holds back messages to voters, too (raft/consensus/economy.py
 
 **A follower that commits by itself.** An entry is committed as soon as a majority has stored it in the term in
 which it was made, no matter which node learns of that first (Raft dissertation, 3.6.2). With ``stored``, an append
-says that the leader has synced its log up to the last of these entries, and that this entry is of the leader's own
-term. It also says that the leader's list of members is committed, and has at most three voters, the receiver among
-them.
+says that the leader has synced its log up to the last of these entries (without entries: up to the previous one),
+and that this entry is of the leader's own term. It also says that the leader's list of members is committed, and
+has at most three voters, the receiver among them.
 
 The receiver accepts the append only in that term. So when the receiver has synced the entries, it knows what the
 leader would learn from its answer: both nodes have the entries, and every later leader needs the vote of one of the
@@ -48,6 +48,7 @@ class Flags(NamedTuple):
 
     beat: bool
     stored: bool = False
+    storing: bool = False
 
 
 Shared = dict[tuple[int, int, Flags], AppendEntries]
@@ -115,7 +116,7 @@ class Replication(SnapshotTransfer):
         commits = m.stored and self.votes
         if commits:
             self._stored_index = max(match, self._stored_index)
-        if m.beat or (m.entries and not commits):
+        if m.beat or (m.entries and not commits and not (m.storing and self.votes)):
             self._ack = (node, max(match, self._ack[1] if self._ack else 0))
             self._acked = -1
         committed = min(m.commit_index, match)
@@ -286,7 +287,10 @@ class Replication(SnapshotTransfer):
         is_round = economy.begins_round(now)
         asks_all = is_round and economy.lacks_answers(commit, last)
         may_store = others_needed == 1 and commit < last and self._is_settled(self.members[0])
-        if may_store and not helpers and economy.has_quick_disk:
+        if may_store and not helpers and self.synced_index < last and self._syncs_at_once():
+            for node in followers:
+                if self._awaited.get(node, 0) >= following[node]:
+                    self._feed(node, Flags(False, storing=True), shared)
             self._sync()
         stored = may_store and self.synced_index == last
         is_owing = commit < last
@@ -302,7 +306,7 @@ class Replication(SnapshotTransfer):
 
     def _synced(self, index: int, votes: int, took_s: float) -> None:
         super()._synced(index, votes, took_s)
-        self._economy.synced(took_s)
+        self._economy.sync_s = min(self._took_s)
 
     def _feed(self, node: Node, flags: Flags, shared: Shared) -> None:
         following = self._SyncObj__raftNextIndex
@@ -327,8 +331,9 @@ class Replication(SnapshotTransfer):
             following[node] = index + len(message.entries)
             self._told[node] = last if message.stored else self.commit_index
             sent += 1
-        if not sent and (flags.beat or (votes and self._told.get(node, 0) < self.commit_index)):
-            self._send_empty(node, flags.beat)
+        known = last if flags.stored else self.commit_index
+        if not sent and (flags.beat or (votes and self._told.get(node, 0) < known)):
+            self._send_empty(node, flags)
 
     def _append_from(self, index: int, last: int, flags: Flags) -> AppendEntries:
         """Returns a message with entries from ``index`` on, up to ``last`` at most. It can serve as the heartbeat,
@@ -347,10 +352,12 @@ class Replication(SnapshotTransfer):
             entries.append((term, command))
         stored = flags.stored and index + len(entries) > last  # only the last entry is surely of our term
         previous = index - 1, journal[start - 1][2]
-        return AppendEntries(self.term, self.commit_index, *previous, entries, flags.beat, self.saves, stored)
+        return AppendEntries(
+            self.term, self.commit_index, *previous, entries, flags.beat, self.saves, stored, flags.storing
+        )
 
-    def _send_empty(self, node: Node, beat: bool) -> None:
-        """Sends an append without entries: a heartbeat, or a new commit index."""
+    def _send_empty(self, node: Node, flags: Flags) -> None:
+        """Sends an append without entries: a heartbeat, a new commit index, or the end of our sync."""
         if not self.links.has_room(node.id):
             return
         # A peer that needs a snapshot has none of the entries in our journal, so compare the oldest one.
@@ -358,8 +365,11 @@ class Replication(SnapshotTransfer):
         if node not in self._outgoing:
             previous = max(previous, self._SyncObj__raftNextIndex[node] - 1)
         term = self.entry_term(previous)
-        if self.send(node, AppendEntries(self.term, self.commit_index, previous, term, [], beat, self.saves)):
-            self._told[node] = max(self.commit_index, self._told.get(node, 0))
+        commit, stored = self.commit_index, flags.stored and previous == self.last_index
+        if self.send(
+            node, AppendEntries(self.term, commit, previous, term, [], flags.beat, self.saves, stored)
+        ):
+            self._told[node] = max(previous if stored else commit, self._told.get(node, 0))
 
     def _forget_leadership(self) -> None:
         super()._forget_leadership()

@@ -153,6 +153,12 @@ PLANTS = (
         {"economy": True, "nodes": 5},
     ),
     Plant(
+        "storing-is-stored",
+        "a follower commits an entry that the leader is still syncing",
+        edit(Replication, "_on_append", "commits = m.stored and", "commits = (m.stored or m.storing) and"),
+        {"economy": True, "nodes": 3, "fault": "disk stalls"},
+    ),
+    Plant(
         "stored-before-the-sync",
         "a leader tells a follower that it has stored an entry, and has not synced it",
         edit(

@@ -44,12 +44,12 @@ def cost(net: Net) -> tuple[int, int]:
 
 
 @pytest.mark.parametrize("leads", [True, False])
-def test_an_entry_costs_two_messages_and_two_syncs_and_its_proposer_waits_for_no_timer(leads: bool):
+def test_an_entry_costs_few_messages_and_two_syncs_and_its_proposer_waits_for_no_timer(leads: bool):
     net = Net()
     leader, followers = steady(net)
     proposer, at = leader if leads else followers[1], net.clock.now
     net.propose(proposer, b"one")
-    assert (net.clock.now, cost(net), have_applied(net, b"one")) == (at, (2, 2), {proposer})
+    assert (net.clock.now, cost(net), have_applied(net, b"one")) == (at, (2 if leads else 3, 2), {proposer})
     assert len(have_synced(net, b"one")) == 2
     net.run(ROUND_S + 0.001)
     assert have_applied(net, b"one") == set(net.voters)
@@ -126,14 +126,15 @@ def test_there_is_no_economy_with_a_voter_of_an_older_release_and_that_one_reads
     assert not any(node.engine.saves for node in net.nodes.values())
 
 
-@pytest.mark.parametrize(("slow_syncs", "stored"), [(1, [True]), (10, [False, False])])
-def test_a_leader_sends_before_it_syncs_if_most_syncs_are_slow(slow_syncs: int, stored: list[bool]):
+def test_a_follower_syncs_its_entry_at_once_and_commits_it_only_when_the_leader_has_synced_too():
     net = Net()
     leader, (proposer, _) = steady(net)
-    for _ in range(slow_syncs):
-        net[leader].engine._economy.synced(0.05)
-    net.propose(proposer, b"one")
-    assert [m.stored for _, m in net[leader].sent if isinstance(m, AppendEntries)] == stored
+    net.alter = lambda source, target, message: [] if getattr(message, "stored", False) else [message]
+    net[proposer].propose(b"one")
+    net.settle()
+    assert (have_synced(net, b"one"), have_applied(net, b"one")) == ({leader, proposer}, set())
+    net.run(0.2)
+    assert have_applied(net, b"one") == set(net.voters)
 
 
 def test_an_observer_gets_the_outcome_of_its_proposal_at_once():
