@@ -219,6 +219,13 @@ class PausableWake(Protocol):
         ...
 
 
+@runtime_checkable
+class SelectiveWake(Protocol):
+    """A WakePart that can spare a node the messages about other nodes' partitions."""
+
+    def own(self, partitions: Collection[int]) -> None: ...
+
+
 class LogNews(WakePart, Protocol):
     """Tells a node what happens to a log on another machine (oncekeeper/log/postgresql/listener.py)."""
 

@@ -49,7 +49,7 @@ from oncekeeper.node.pools.events import (
     log_event,
 )
 from oncekeeper.node.pools.pools import LEASE_OVER, NODE_FAILED
-from oncekeeper.node.ports import Parts, PausableWake
+from oncekeeper.node.ports import Parts, PausableWake, SelectiveWake
 from oncekeeper.node.remote.runners import Runners
 from oncekeeper.node.session.assignment import Assignment
 from oncekeeper.node.session.fitness import Fitness
@@ -261,7 +261,7 @@ class Wiring:
 
     def _build_watchers(self, parts: Parts, config: NodeConfig) -> None:
         """Builds the parts that work in the background, or react to the ledger or to a stop."""
-        self._assignment = Assignment(config, self.log, self.ledger, self.session, self.notes, self._feed)
+        self._assignment = Assignment(config, self.log, self.ledger, self.session, self.notes, self._assigned)
         self.fitness = Fitness(
             config,
             self.log,
@@ -432,6 +432,11 @@ class Wiring:
     def _feed(self, *events: m.Event) -> None:
         self._performer.feed(*events)
 
+    def _assigned(self, event: m.Assigned) -> None:
+        if isinstance(self.parts.wake, SelectiveWake):
+            self.parts.wake.own(event.positions)  # before the first read, so that no later task is missed
+        self._feed(event)
+
     def stop_task(self, task_id: TaskId) -> None:
         self._feed(m.TaskStopped(task_id))
         self.runners.stop_task(task_id)
@@ -457,7 +462,7 @@ class Wiring:
         self._feed(*answers)
 
     def _woken(self, partitions: frozenset[int] | None) -> None:
-        # Every node is told of every task, so ignore the partitions of other nodes at once.
+        # A node may be told of every task, so ignore the partitions of other nodes at once.
         if partitions is None or self.coordinator.owns_any(partitions):
             self._feed(m.MoreToRead(partitions))
 

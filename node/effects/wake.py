@@ -10,21 +10,24 @@ import asyncio
 import socket
 import struct
 from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
 
-from oncekeeper.log.wake import PARTITIONS_MAX, send_wake, wake_socket
+from oncekeeper.host.systems import IS_LINUX
+from oncekeeper.log.wake import PARTITIONS_MAX, WakeSender, owner_sign, wake_socket
 
 GATHERED_MAX = 128
 """After so many datagrams in one pause, the socket's buffer may have been full, and have dropped others."""
 
 
 class LoopbackWake:
-    """Receives datagrams for this node, and sends them to all nodes of this machine."""
+    """Receives datagrams for this node, and sends them to the nodes of this machine."""
 
     def __init__(self, port: int, ports: Collection[int]) -> None:
         """``port``: ours. ``ports``: those of all nodes. It is read at each call, so it may change."""
         self._port = port
         self._ports = ports
-        self._sender = wake_socket()
+        self._sender = WakeSender()
+        self._signs: dict[int, socket.socket] = {}
         self._receiver: socket.socket | None = None
         self._on_wake: Callable[[frozenset[int] | None], None] = lambda partitions: None
 
@@ -64,9 +67,17 @@ class LoopbackWake:
                 self._on_wake(None)
 
     def wake(self, partitions: Iterable[int]) -> None:
-        send_wake(self._sender, self._ports, set(partitions))
+        self._sender.send(self._ports, set(partitions))
+
+    def own(self, partitions: Collection[int]) -> None:
+        for partition in self._signs.keys() - partitions:
+            self._signs.pop(partition).close()
+        with suppress(OSError):  # no descriptor is free: all nodes are woken for the rest
+            for partition in set(partitions) - self._signs.keys() if IS_LINUX else ():
+                self._signs[partition] = owner_sign(self._port, partition)
 
     def close(self) -> None:
+        self.own(())
         self._sender.close()
         if self._receiver is not None:
             self.pause()

@@ -51,7 +51,7 @@ class Assignment:
     _ledger: Ledger
     _session: SessionKeeper
     _notes: dict[str, str]
-    _feed: Callable[[m.Event], None]
+    _feed: Callable[[m.Assigned], None]
 
     _seen: object = field(default=None, init=False)
     _turn = 0

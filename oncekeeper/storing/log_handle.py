@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 import threading
 from collections.abc import Callable, Collection, Sequence
 from copy import copy
@@ -14,7 +13,7 @@ from oncekeeper.host import fork_safety
 from oncekeeper.log.group_commit import Batches, Outcome, store_together
 from oncekeeper.log.plugins import LogPlugin
 from oncekeeper.log.port import TaskLog
-from oncekeeper.log.wake import send_wake, wake_socket
+from oncekeeper.log.wake import WakeSender
 
 T = TypeVar("T")
 
@@ -32,7 +31,7 @@ class LogHandle:
         self._log: TaskLog | None = None
         self._address = watch.cluster.log
         self._is_in_use = False
-        self._socket: socket.socket | None = None
+        self._waker: WakeSender | None = None
 
     @property
     def may_open(self) -> bool:
@@ -91,9 +90,9 @@ class LogHandle:
 
     def wake(self, partitions: Collection[int] = ()) -> None:
         """Tells the nodes of this machine of new tasks in these partitions (in any, if none are named)."""
-        if self._socket is None:
-            self._socket = wake_socket()
-        send_wake(self._socket, self._watch.present().wake_ports, partitions)
+        if self._waker is None:
+            self._waker = WakeSender()
+        self._waker.send(self._watch.present().wake_ports, partitions)
 
     def close_file(self) -> None:
         """Closes the log before a fork, if it is a file that nobody uses. The caller holds ``lock``."""
@@ -103,7 +102,7 @@ class LogHandle:
 
     def close(self) -> None:
         with self.lock:
-            for part in (self._log, self._socket):
+            for part in (self._log, self._waker):
                 if part is not None:
                     part.close()
-            self._log = self._socket = None
+            self._log = self._waker = None

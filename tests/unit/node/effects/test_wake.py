@@ -1,7 +1,8 @@
 import asyncio
 import socket
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 
+from oncekeeper.log.wake import wake_socket
 from oncekeeper.node.effects.wake import GATHERED_MAX, LoopbackWake
 
 
@@ -43,3 +44,22 @@ async def test_all_partitions_are_read_if_datagrams_of_a_pause_may_be_lost():
             send(b"\x01\x00")
         wake.resume()
         assert [await woken.get() for _ in range(GATHERED_MAX + 1)] == [{1}] * GATHERED_MAX + [None]
+
+
+def test_only_the_owners_of_a_partition_are_woken_and_all_nodes_if_it_has_none():
+    with wake_socket() as one, wake_socket() as two:
+        for each in (one, two):
+            each.bind(("127.0.0.1", 0))
+            each.settimeout(30)
+        ports = [each.getsockname()[1] for each in (one, two)]
+        with (
+            closing(LoopbackWake(ports[0], ports)) as first,
+            closing(LoopbackWake(ports[1], ports)) as second,
+        ):
+            first.own({1, 2, 3, 4})
+            first.own({1, 3})
+            second.own({2, 3})
+            for partitions in ({1}, {2}, {3}, {4}, {1, 2}):
+                first.wake(partitions)
+        got = [[list(each.recv(9)[::2]) for _ in range(4)] for each in (one, two)]
+    assert got == [[[1], [3], [4], [1, 2]], [[2], [3], [4], [1, 2]]]
