@@ -12,6 +12,7 @@ from oncekeeper.raft.ledger.ledger import Ledger
 # When the ledger has changed, all waiting callers are checked together after this time. Checking them after every
 # entry would cost too much while the ledger is busy.
 POLL_MS = 20
+FEW_TASKS = 4  # up to so many are checked after every entry
 
 
 class SettledWaiters:
@@ -26,7 +27,10 @@ class SettledWaiters:
         """Call this when the ledger has changed."""
         if self._waiters and self._timer is None:
             self._want_news()
-            self._timer = asyncio.get_running_loop().call_later(POLL_MS / 1000, self._wake)
+            if len(self._waiters) <= FEW_TASKS:
+                self._wake()
+            else:
+                self._timer = asyncio.get_running_loop().call_later(POLL_MS / 1000, self._wake)
 
     def _wake(self) -> None:
         self._timer = None
