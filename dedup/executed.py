@@ -19,7 +19,7 @@ from __future__ import annotations
 import struct
 import zlib
 from collections.abc import Iterator, Sequence
-from itertools import chain, compress
+from itertools import chain, compress, starmap
 
 from bitarray import bitarray
 from bitarray.util import zeros
@@ -103,12 +103,12 @@ class ExecutedSet:
         Raises ValueError on a malformed id, and changes nothing then.
         """
         RangeSet.check(ids.runs)
+        self._free_some()
+        if not ids.keys:
+            return sum(starmap(self._ranges.add, ids.runs))
         keys = list(dict.fromkeys(ids.keys))
         hashes = self._hashes(keys)
-        self._free_some()
-        new = sum([self._ranges.add(start, count) for start, count in ids.runs])
-        if not keys:
-            return new
+        new = sum(starmap(self._ranges.add, ids.runs))
         known = self._known(keys, hashes)
         if known.any():
             known.invert()

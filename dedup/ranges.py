@@ -127,6 +127,9 @@ class Container:
         # touches its end, and that run is extended. The same holds for ``last`` and high.
         first = bisect_left(bounds, low)
         last = bisect_right(bounds, high)
+        if first % 2 and last == first + 1:  # the usual case: a run grows at its end
+            new, bounds[first] = high - bounds[first], high
+            return new
         gone = bounds[first:last]
         came = array("I")
         if first % 2 == 0:

@@ -49,6 +49,10 @@ from oncekeeper.node.coordinator.state import CoordinatorState, TaskHolder
 from oncekeeper.node.coordinator.waiting.flows import Flows
 from oncekeeper.node.coordinator.waiting.value_line import ValueLine
 
+_ROUTINE = frozenset({m.WasRead, m.Answers, m.Reported})
+"""The events that each task causes. After them the coordinator does not look for what has become due: a Tick comes
+for that, and a ``MoreToRead`` for all partitions comes every second."""
+
 
 class Coordinator:
     def __init__(self, ledger: LedgerReads, settings: CoordinatorSettings) -> None:
@@ -66,6 +70,7 @@ class Coordinator:
             *waiting, state.closings, self._claimer, state.parking, self._intake, state.working
         )  # fmt: skip
         self._owes_poll = self._tells_load = False
+        self._is_routine = True  # whether all events since the last poll were in _ROUTINE
 
     # --- events -------------------------------------------------------------------------------------------------
 
@@ -78,15 +83,19 @@ class Coordinator:
         """
         state = self._state
         if type(event) is m.MoreToRead and not (state.partitions.more(event.partitions) or self._owes_poll):
-            return []  # every node is told of every task, so this must be quick
+            return []  # a node may be told of every task, so this must be quick
         state.set_clocks(now_ms, wall_ms)
-        if state.stops:
-            state.stops.poll()
-        self._intake.look_at_pauses()
-        self._pass_on(event)
-        self._owes_poll = not is_last
-        if is_last:
-            self._poll()
+        if type(event) is m.MoreToRead and event.partitions is not None and not self._owes_poll:
+            self._reading.read_more(is_routine=True)  # nothing has changed for the other duties
+        else:
+            if state.stops:
+                state.stops.poll()
+            self._intake.look_at_pauses()
+            self._pass_on(event)
+            self._owes_poll = not is_last
+            self._is_routine &= type(event) in _ROUTINE
+            if is_last:
+                self._poll()
         effects, state.effects = state.effects, []
         return effects
 
@@ -165,7 +174,9 @@ class Coordinator:
         """Lets each duty do what has become possible. The order matters: later steps act on the results of earlier
         ones."""
         state, intake = self._state, self._intake
-        intake.poll()
+        is_routine, self._is_routine = self._is_routine, True
+        if not is_routine or state.lines.is_used or state.dependents.has_business:
+            intake.poll()
         self._claimer.look_at_classes()
         state.effects += state.suspects.poll(state.now_ms, state.session)
         state.effects += state.forwarding.moves()
@@ -180,7 +191,7 @@ class Coordinator:
         self._claimer.propose()
         state.effects += state.dependents.flows.walks()
         state.bodies.poll(self.in_hand, state.now_ms)
-        self._reading.read_more()
+        self._reading.read_more(is_routine)
         if state.fleet.has_news and not self._tells_load:
             self._tells_load = True
             state.effects.append(m.TellLoad())

@@ -152,7 +152,11 @@ class Reading:
 
     # --- reading on ---------------------------------------------------------------------------------------------
 
-    def read_more(self) -> None:
+    def read_more(self, is_routine: bool) -> None:
+        """``is_routine``: what only waits for a time is left to a later call."""
+        skips_store = is_routine and not self._lines.is_used and self._delays.is_idle
+        if skips_store and self._partitions.are_read:
+            return
         is_open = bool(self._state.session and not self._state.draining and self._lanes.handlers)
         room = self._backlog.free() - self._forwarding.tasks - self._copies.tasks
         is_behind = False
@@ -164,9 +168,12 @@ class Reading:
                 self._state.effects.extend(self._loads.loads())
             is_behind = self._loads.is_behind
             room -= 0 if self._lines.may_store else self._lines.tasks
-        if is_open:
-            self._delays.fetch_left(self._backlog.wanted_from_store)
-        self._state.effects.extend(self._delays.poll(self._state.now_ms, self._state.wall_ms, is_open, room))
+        if not skips_store:
+            if is_open:
+                self._delays.fetch_left(self._backlog.wanted_from_store)
+            self._state.effects.extend(
+                self._delays.poll(self._state.now_ms, self._state.wall_ms, is_open, room)
+            )
         room -= self._delays.tasks
         is_open = is_open and self._delays.keeps_up
         if is_open and not is_behind:

@@ -84,8 +84,6 @@ def claim(state: LedgerState, command: Claim) -> Answered:
             f"ids: session {holder} has {held.count} open claims; with {total} more it would pass "
             f"session_claims_max={state.settings.session_claims_max}: settle first"
         )
-    budget = _Budget(NO_LIMIT, 0)
-    waiter, turn = Waiter(command.session, command.lane, command.scopes), (command.since_ms, command.rank)
     if state.version >= 2:
         limits = state.limits
         if command.revision not in (limits.revision, ANY_REVISION):
@@ -93,17 +91,25 @@ def claim(state: LedgerState, command: Claim) -> Answered:
             put(spans, total, Outcome.LIMITED, 0, 1)
             return Answered(tuple(spans))
         check_number("start_within_ms", command.start_within_ms, 0, START_WITHIN_MS_MAX)
-        if any(scope not in limits.by_scope for scope in command.scopes):
-            reject("scopes must have a limit each")
-        budget = _Budget(*limits.room(waiter, turn, state.now_ms, state.version))
-    _claim_parts(state, command, budget, spans)
     if command.scopes and state.version >= 2:
-        if budget.refused:
-            until_ms = state.now_ms + budget.wait_ms + TICKET_MS
-            state.limits.refused(LimitTicket(waiter, turn, until_ms), budget.granted, state.version)
-        else:
-            state.limits.satisfied(waiter)
+        _claim_limited(state, command, spans)
+    else:
+        _claim_parts(state, command, _Budget(NO_LIMIT, 0), spans)
     return Answered(tuple(spans))
+
+
+def _claim_limited(state: LedgerState, command: Claim, spans: list[Span]) -> None:
+    limits = state.limits
+    if any(scope not in limits.by_scope for scope in command.scopes):
+        reject("scopes must have a limit each")
+    waiter, turn = Waiter(command.session, command.lane, command.scopes), (command.since_ms, command.rank)
+    budget = _Budget(*limits.room(waiter, turn, state.now_ms, state.version))
+    _claim_parts(state, command, budget, spans)
+    if budget.refused:
+        until_ms = state.now_ms + budget.wait_ms + TICKET_MS
+        limits.refused(LimitTicket(waiter, turn, until_ms), budget.granted, state.version)
+    else:
+        limits.satisfied(waiter)
 
 
 def _holder(state: LedgerState, command: Claim) -> int:

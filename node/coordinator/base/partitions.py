@@ -285,6 +285,11 @@ class Partitions:
             partition.offsets.reopen(piece.offset, piece.count)
         partition.left.taken(stream, end, sum(piece.count for piece in pieces), since_ms)
 
+    @property
+    def are_read(self) -> bool:
+        """Whether ``reads`` has nothing to return, whatever room there is."""
+        return all(partition.exhausted and not partition.left.streams for partition in self._owned.values())
+
     def reads(
         self, room: int, needs: Callable[[str], bool], wanted: Callable[[StreamName, int, LeftStream], int]
     ) -> list[m.Read]:
@@ -297,6 +302,8 @@ class Partitions:
         for number, partition in self._owned.items():
             if room <= 0:
                 break
+            if partition.exhausted and not partition.left.streams:
+                continue
             # Second reads may go up to twice ``window_max``, because tasks in memory may be waiting for left ones.
             in_memory = partition.in_memory()
             if partition.reading or self.is_paused(number) or in_memory >= 2 * self._settings.window_max:

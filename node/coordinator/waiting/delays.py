@@ -366,6 +366,13 @@ class Delays:
 
     # --- from the store ---------------------------------------------------------------------------------------
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether only time, or an answer of the store, can give ``poll`` or ``fetch_left`` something to do."""
+        if self._to_defer or self._to_move or self._to_reload or self._to_look or self._dependents.due:
+            return False
+        return not (self.left.tasks or self._resumed.is_scanning) and self._due_queue.is_idle
+
     def poll(self, now_ms: int, wall_ms: int, is_open: bool, room: int) -> Iterator[m.Effect]:
         """Yields the writes to the store. If ``is_open``, also yields fetches of due tasks, about ``room`` at
         most."""

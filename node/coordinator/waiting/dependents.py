@@ -204,6 +204,11 @@ class Dependents:
         self._cancels.setdefault((by, is_keyed(piece)), []).append(piece)
 
     @property
+    def has_business(self) -> bool:
+        """Whether pieces must leave the memory before their time."""
+        return bool(self.freed) or self.tasks > HERE_MAX
+
+    @property
     def has_cancels(self) -> bool:
         return bool(self._cancels)
 

@@ -217,6 +217,10 @@ class DueQueue:
 
     # --- time -----------------------------------------------------------------------------------------------
 
+    @property
+    def is_idle(self) -> bool:
+        return not any(self._due.values()) and self._wheel.next_due_ms() is None
+
     def poll(self, wall_ms: int, room: int) -> list[Effect]:
         """Returns what to do now. The tasks to run are at most about ``room``."""
         for row in self._wheel.advance(wall_ms):

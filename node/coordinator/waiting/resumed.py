@@ -75,6 +75,10 @@ class ResumedTasks:
         self._scans = {number: scan for number, scan in self._scans.items() if number in epochs}
         self.scan(new)
 
+    @property
+    def is_scanning(self) -> bool:
+        return bool(self._scans)
+
     def loads(self) -> Iterator[LoadDue]:
         for number, scan in self._scans.items():
             if not scan.loading:
