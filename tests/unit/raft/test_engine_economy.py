@@ -133,6 +133,7 @@ def test_a_follower_syncs_its_entry_at_once_and_commits_it_only_when_the_leader_
     net[proposer].propose(b"one")
     net.settle()
     assert (have_synced(net, b"one"), have_applied(net, b"one")) == ({leader, proposer}, set())
+    net.alter = lambda source, target, message: [message]
     net.run(0.2)
     assert have_applied(net, b"one") == set(net.voters)
 
