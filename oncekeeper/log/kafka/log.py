@@ -37,6 +37,7 @@ from oncekeeper.log.kafka.delay_follower import DelayFollower
 from oncekeeper.log.kafka.delays import KafkaDelays
 from oncekeeper.log.kafka.generation import GenerationRecords
 from oncekeeper.log.kafka.names import KafkaAddress, Names, parse_url
+from oncekeeper.log.kafka.other_writers import OtherWriters
 from oncekeeper.log.kafka.parked import ParkedTopics
 from oncekeeper.log.kafka.reader import Passed, Reader
 from oncekeeper.log.kafka.records import items, messages
@@ -138,6 +139,9 @@ class KafkaLog:
     _turns: dict[str, Turns] = field(factory=dict, init=False)
     """By the name of the topic."""
     _all_read_large: bool = field(default=False, init=False)
+    _others: OtherWriters = field(factory=OtherWriters, init=False)
+    has_met_others: bool = field(default=False, init=False)
+    """Whether other programs have probably appended during our last append."""
 
     def __attrs_post_init__(self) -> None:
         self._sender = Sender(self.address, self._settings, self._send_timeout_ms)
@@ -191,7 +195,12 @@ class KafkaLog:
             for queue in dict.fromkeys(batch.queue for batch in batches):
                 topic = self._topics.of_queue(queue)
                 pieces += self._cut([batch for batch in batches if batch.queue == queue], topic)
-        return self._append(pieces, lists_of(batches))
+        began_s = time.monotonic()
+        appended = self._append(pieces, lists_of(batches))
+        if appended:
+            partitions = pieces[0][0].partitions
+            self.has_met_others = self._others.overlap(appended, partitions, began_s, time.monotonic())
+        return appended
 
     def append_to(self, batches: Sequence[tuple[int, TaskBatch]]) -> list[Appended]:
         """Like ``append``, but stores each batch as a whole in the given partition."""
@@ -209,23 +218,24 @@ class KafkaLog:
     ) -> list[Appended]:
         if not pieces:
             return []
-        limit = min(self._limit(topic) for topic in (self._topics.default, *(piece[0] for piece in pieces)))
-        rows: list[PartitionRecords] = []
+        topics = {topic.name: topic for topic, _, _ in pieces}
+        limit = min(map(self._limit, (self._topics.default, *topics.values())))
+        rows = self._row_of_each_partition(pieces)
         try:
             for topic, _, piece in pieces:
-                self._check_size(piece, [topic])
+                if max(map(len, piece.bodies)) + options_bytes(piece) + RECORD_BYTES > limit:
+                    self._check_size(piece, [topic])
             if lists:
                 self.keep_lists(lists)
             if any(piece.per for _, _, piece in pieces):
-                rows = self._row_of_each_partition(pieces)
                 self._sender.send_in_order(rows, limit)
             else:
-                self._sender.send(self._rows(pieces, rows), limit)
+                self._sender.send(rows, limit)
         except LogUnusable as error:
             raise Unsent(str(error)) from error
         except (Unsent, UnknownAppend):
-            for topic, _, _ in pieces:
-                self._topics.forget(topic.name)  # the topic may have been deleted or changed
+            for name in topics:
+                self._topics.forget(name)  # the topic may have been deleted or changed
             raise
         return [appended for row in rows for appended in self._appended(row)]
 
@@ -237,15 +247,6 @@ class KafkaLog:
             turns = self._turns[topic.name] = Turns(topic.partitions, first, moves_keys=False)
         for partition, piece in turns.rows(batches, wall_ms()):
             yield topic, partition, piece
-
-    def _rows(
-        self, pieces: Sequence[tuple[Topic, int, TaskBatch]], rows: list[PartitionRecords]
-    ) -> Iterator[PartitionRecords]:
-        """Yields the rows one after the other, so that each is encoded while earlier ones are being sent."""
-        for topic, partition, piece in pieces:
-            row = PartitionRecords(topic.name, partition, self._records(piece))
-            rows.append(row)
-            yield row
 
     def _row_of_each_partition(
         self, pieces: Sequence[tuple[Topic, int, TaskBatch]]

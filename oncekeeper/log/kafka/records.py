@@ -97,6 +97,9 @@ def messages(batch: TaskBatch, ring: KeyRing = NO_KEYS) -> Iterator[tuple[bytes 
         yield from ((None, text) for text in ring.seal(_parts(batch)))
         return
     prefix = encode_header(batch)[:-1] + _ID
+    if len(batch.bodies) == 1 and batch.ids.runs:
+        yield None, b'%b%d","body":%b}' % (prefix, batch.ids.runs[0][0], batch.bodies[0])
+        return
     if batch.ids.runs:
         ids = itertools.chain.from_iterable(range(start, start + count) for start, count in batch.ids.runs)
         for number, body in zip(ids, batch.bodies, strict=True):
