@@ -84,8 +84,14 @@ def connect(file: Path, create: bool) -> sqlite3.Connection:
 
 
 def needs_checkpoint(wal: str) -> bool:
+    # Not ``os.stat``. After that, Linux gives the file a new time at its next write, which slows down the sync.
+    # SQLite holds no locks on the WAL, which closing the file would release.
     try:
-        return os.stat(wal).st_size > WAL_BYTES
+        descriptor = os.open(wal, os.O_RDONLY)
+        try:
+            return os.lseek(descriptor, 0, os.SEEK_END) > WAL_BYTES
+        finally:
+            os.close(descriptor)
     except OSError:
         return False  # the file was replaced or deleted, which the write will notice
 
