@@ -64,6 +64,7 @@ class LocalNodeApi:
         self.ledger = node.ledger
         self.records = cast(HistoryStore, node.records)  # HTTP is served on real parts only
         self.counts = node.counts
+        self._identity: NodeIdentity | None = None  # each submit reads it
         self.caches: dict[type, Any] = {}
         self.ring = node.parts.ring
         self.peers = node.parts.roster.http
@@ -95,6 +96,11 @@ class LocalNodeApi:
 
     @property
     def identity(self) -> NodeIdentity:
+        if self._identity is None or self._identity.incarnation != self._node.incarnation:
+            self._identity = self._new_identity()
+        return self._identity
+
+    def _new_identity(self) -> NodeIdentity:
         node, config = self._node, self._node.config
         diskless = self.history is not None and self.history.is_shared
         return NodeIdentity(

@@ -77,7 +77,7 @@ class Submitter(Generic[P, R]):
         if the task may have been stored.
         """
         signature = self.handler.signature
-        body = signature.encode(signature.bind(args, kwargs))
+        body = signature.body_of(args, kwargs)
         if self._app.outbox is not None and (transaction := self._transaction_here()) is not None:
             return self._put_one(transaction, body)
         client = self._app.client
@@ -111,8 +111,7 @@ class Submitter(Generic[P, R]):
                 f"{self.handler.name}: submit_in needs the database whose transactions submit tasks: "
                 f'App("{self._app.name}", outbox=engine)'
             )
-        signature = self.handler.signature
-        return self._put_one(transaction, signature.encode(signature.bind(args, kwargs)))
+        return self._put_one(transaction, self.handler.signature.body_of(args, kwargs))
 
     def _transaction_here(self) -> object | None:
         outbox = self._app.outbox
@@ -161,7 +160,7 @@ class Submitter(Generic[P, R]):
         is_plain = not (is_mocked or asks_node) and self._app._dev is None
         if client is not None and is_plain and client._never_waits(self._options):
             # Only the storing leaves the event loop. A thread for each call would cost more than the other steps.
-            body = self.handler.signature.encode(self.handler.signature.bind(args, kwargs))
+            body = self.handler.signature.body_of(args, kwargs)
             task = client._single(self._header(client.wall_ms), body, self._options.key)
             if task is not None:
                 try:

@@ -53,7 +53,8 @@ def calls_of(
     handler: Handler, queues: tuple[QueueLimit, ...] = (), app: str = "", writer: ResultWriter | None = None
 ) -> Calls:
     told = msgspec.convert(handler, HandlerInfo, from_attributes=True)
-    info = msgspec.structs.replace(told, queues=queues, app=app, takes=digest_of(handler.function))
+    takes, plain_types = digest_of(handler.function), handler.signature.plain_types()
+    info = msgspec.structs.replace(told, queues=queues, app=app, takes=takes, plain_types=plain_types)
     decode: Callable[[bytes], Any] = handler.signature.decode
     check: Callable[..., bool | None] = handler.check
     run = _run_async(handler) if handler.is_async else _run(handler)

@@ -63,6 +63,7 @@ class HandlerInfo(msgspec.Struct, frozen=True, array_like=True):
     per: str = ""  # the text of its ValueRule (dedup/value_rules.py)
     overlap: str = "allow"  # of its schedule
     absent_ms: int = 0  # how long a task must be in doubt before its check's "no effect" counts
+    plain_types: str = ""  # as in oncekeeper/message/plain_types.py; only for the worker's own node
 
     def __post_init__(self) -> None:
         if self.per and parse_rule(self.per) is None:

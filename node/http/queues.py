@@ -95,8 +95,8 @@ class Learned(msgspec.Struct):
     length: str
 
 
-_OF_THE_APP = frozenset({"queues", "app"})
-"""Fields of HandlerInfo that are the same for all handlers."""
+_NOT_SHOWN = frozenset({"queues", "app", "plain_types"})
+"""Fields of HandlerInfo that are the same for all handlers, or only for the node."""
 _Rule = Annotated[str | None, Meta(description="`per` in words")]
 
 if TYPE_CHECKING:
@@ -104,7 +104,7 @@ if TYPE_CHECKING:
 else:
     HandlerRow = msgspec.defstruct(
         "HandlerRow",
-        [(field.name, field.type) for field in fields(HandlerInfo) if field.name not in _OF_THE_APP]
+        [(field.name, field.type) for field in fields(HandlerInfo) if field.name not in _NOT_SHOWN]
         + [("learned", Learned | None), ("measured", HandlerTimes), ("rule", _Rule)],
     )
 
@@ -122,7 +122,7 @@ async def get_handlers(node: NodeApi) -> HandlersAnswer:
     for name, info in sorted(node.handlers.items()):
         learned = node.ledger.classes.get(name)
         shown = Learned(learned.kind, learned.length) if learned is not None else None
-        declared = {field: value for field, value in asdict(info).items() if field not in _OF_THE_APP}
+        declared = {field: value for field, value in asdict(info).items() if field not in _NOT_SHOWN}
         rows.append(HandlerRow(**declared, learned=shown, measured=measured[name], rule=rule_text(info.per)))
     return HandlersAnswer(node.identity.app, rows, node.identity.coordinate_only)
 

@@ -116,14 +116,17 @@ class HandlerSignature:
         self.query: type[Query] = hints.get("query", Query)
         self.body: type[msgspec.Struct] | None = hints.get("body")
         self._route = route
+        self._needs_query = any(field.required for field in msgspec.structs.fields(self.query))
 
     async def read(self, node: NodeApi, request: web.Request) -> dict[str, Any]:
         """Returns the arguments of the handler. Raises ApiError 400, which names the field and the rule."""
         given: dict[str, Any] = {"node": node, "request": request}
         for name in self.path:
             given[name] = _read_path(name, request.match_info[name])
-        if request.query or self.query is not Query:
+        if request.query_string or self._needs_query:
             given["query"] = _signed(read_query(request.query, self.query), request[WHO])
+        else:
+            given["query"] = _signed(self.query(), request[WHO])
         if self.body is not None:
             raw = await read_bytes(request, self._route.bytes_max)
             given["body"] = _signed(read_body(raw, self.body), request[WHO])

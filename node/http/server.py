@@ -44,8 +44,7 @@ from oncekeeper.node.http.requests import (
     reply,
 )
 from oncekeeper.node.http.routes import ROUTES
-from oncekeeper.node.http.submit import FIRSTS, ROUNDS
-from oncekeeper.node.http.submit_rounds import SubmitRounds
+from oncekeeper.node.http.submit import FIRSTS
 from oncekeeper.node.http.worker_log import WORKER_LOG
 from oncekeeper.node.http.workers import SOCKETS
 from oncekeeper.node.operations.access import ADMIN, holder_of
@@ -137,7 +136,6 @@ class HttpServer:
         app = web.Application(middlewares=[self._guard])
         app[REFUSED] = self._tls.http_refused if self._tls else Counter()
         app[BLOCKS] = IdBlocks()
-        app[ROUNDS] = SubmitRounds()
         app[FIRSTS] = FirstTasks(self._node)
         app[WORKER_LOG] = LogForWorkers(self._node)
         app[RELAY] = BroadcastRelay(self._node)

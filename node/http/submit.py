@@ -33,7 +33,6 @@ from oncekeeper.node.http.requests import (
     Query,
     read_bytes,
 )
-from oncekeeper.node.http.submit_rounds import SMALL_BYTES, SubmitRounds
 from oncekeeper.node.operations.first_tasks import FirstTasks, is_unique
 from oncekeeper.node.operations.submit import (
     IDS_MAX,
@@ -51,7 +50,6 @@ from oncekeeper.text.cutting import cut
 from oncekeeper.text.strict_json import contradiction_in
 from oncekeeper.text.text_files import why_no_json
 
-ROUNDS: web.AppKey[SubmitRounds] = web.AppKey("rounds")
 FIRSTS: web.AppKey[FirstTasks] = web.AppKey("firsts")
 NDJSON = "application/x-ndjson"
 TASKS_MAX = 20_000  # of one request; each takes some microseconds of the event loop, which also serves Raft
@@ -142,10 +140,10 @@ async def post_tasks(node: NodeApi, request: web.Request, query: SubmitQuery) ->
         raise ApiError(400, f"together: {NOT_TOGETHER}", "together")
     raw = await _read(request)
     origin = Origin(request[WHO], request.remote, request.headers.get("User-Agent", ""), _parent(node, query))
-    work = partial(submit_body, node, request.app[BLOCKS], raw, request.content_type, origin, query.is_new)
-    store = partial(request.app[ROUNDS].run, work) if len(raw) <= SMALL_BYTES else work
-    if (message := _single_unique(node, raw, request.content_type, origin)) is not None:
-        return await _submit_unique(node, request.app[FIRSTS], message, store)
+    messages, bulk = await _messages(node, raw, request.content_type, origin)
+    store = partial(_store, node, request.app[BLOCKS], messages, bulk, query.is_new)
+    if len(messages) == 1 and len(raw) <= PARSED_HERE_BYTES and _takes_first_id(node, messages[0]):
+        return await _submit_unique(node, request.app[FIRSTS], messages[0], store)
     return await store()
 
 
@@ -194,23 +192,17 @@ def _parent(node: NodeApi, query: SubmitQuery) -> str:
     return with_cluster(id_text(read_id(query.parent, "parent")), node.identity.cluster_id)
 
 
-def _single_unique(node: NodeApi, raw: bytes, content_type: str, origin: Origin) -> Message | None:
-    """Returns the only task of a request, if it may get the id of another task. Raises as ``read_messages``."""
-    handlers = node.handlers
-    if len(raw) > PARSED_HERE_BYTES or not any(each.per and is_unique(each) for each in handlers.values()):
-        return None
-    queues = {name: info.queue for name, info in handlers.items()}
-    (message, *others), _ = read_messages(raw, content_type, origin, queues)
+def _takes_first_id(node: NodeApi, message: Message) -> bool:
+    """Whether the only task of a request may get the id of another task."""
+    if message.id is not None or message.due_ms or message.after:
+        return False
     is_child = bool(parent_text(message.submitted_by))  # its parent's flow must list it
-    if others or is_child or message.id is not None or message.due_ms or message.after:
-        return None
-    return message if is_unique(handlers.get(message.handler)) else None
+    return not is_child and is_unique(node.handlers.get(message.handler))
 
 
 async def _submit_unique(
     node: NodeApi, firsts: FirstTasks, message: Message, store: Callable[[], Awaitable[SubmitAnswer]]
 ) -> SubmitAnswer:
-    """Waits outside of the rounds, because the next round begins only when all requests of this one have ended."""
     info = node.handlers[message.handler]
     if (first := await firsts.before_storing(info, message.body)) is not None:
         await check_messages(node, [message])
@@ -248,10 +240,9 @@ async def post_first(node: NodeApi, request: web.Request, body: FirstBody) -> Fi
     return FirstAnswer(None if first is None else id_text(first))
 
 
-async def submit_body(
-    node: NodeApi, blocks: IdBlocks, raw: bytes, content_type: str, origin: Origin, is_new: bool = False
+async def _store(
+    node: NodeApi, blocks: IdBlocks, messages: list[Message], bulk: bool, is_new: bool
 ) -> SubmitAnswer:
-    messages, bulk = await _messages(node, raw, content_type, origin)
     now_ms = wall_ms()
     past = sum(0 < message.due_ms <= now_ms for message in messages)
     ids, duplicates = await submit(node, blocks, messages, bulk=bulk, is_new=is_new)

@@ -14,26 +14,27 @@ Q = TypeVar("Q")
 A = TypeVar("A")
 
 SHARED_MAX = 256  # requests in one call
-COMPANY_S = 0.001  # how long a request waits for each other one that is expected
-COMPANY_S_MAX = 0.006
+COMPANY_S = 0.001  # the wait for each request that is expected
+COMPANY_S_MAX = 0.008
 OVERDUE_S = 0.1  # if a call takes longer, the next one begins beside it
 
 
 class SharedCalls(Generic[Q, A]):
     """``call`` gets the questions of several requests, and returns an answer or an error for each. If it raises,
-    all of them get that error. ``company`` is called after each call. It returns how many requests the next call
-    should briefly wait for.
+    all of them get that error.
+
+    ``gathers``: a busy client sends its next request as soon as it has got an answer. So for a moment after a
+    call, the next one waits until as many new requests have come as were answered. A lone client never waits.
     """
 
     def __init__(
-        self,
-        call: Callable[[list[Q]], Awaitable[Sequence[A | Exception]]],
-        company: Callable[[], int] = lambda: 1,
+        self, call: Callable[[list[Q]], Awaitable[Sequence[A | Exception]]], *, gathers: bool = False
     ) -> None:
-        self._company = company
+        self._gathers = gathers
         self._call = call
         self._waiting: list[tuple[Q, asyncio.Future[A]]] = []
         self._expected = 1  # how many requests the next call waits for
+        self._expected_until = 0.0
         self._calls: set[asyncio.Task[None]] = set()  # asyncio keeps no reference to them
         self._running: asyncio.Task[None] | None = None  # the call that holds up the next one
         self._timer: asyncio.Handle | None = None  # begins the next call
@@ -53,8 +54,8 @@ class SharedCalls(Generic[Q, A]):
         loop = asyncio.get_running_loop()
         if self._running is not None:
             self._timer = loop.call_later(OVERDUE_S, self._begin)
-        elif len(self._waiting) < self._expected:
-            self._timer = loop.call_later(min(COMPANY_S * self._expected, COMPANY_S_MAX), self._begin)
+        elif len(self._waiting) < self._expected and loop.time() < self._expected_until:
+            self._timer = loop.call_at(self._expected_until, self._begin)
         else:
             self._timer = loop.call_soon(self._begin)  # more may come in this turn of the event loop
 
@@ -82,13 +83,16 @@ class SharedCalls(Generic[Q, A]):
         finally:
             for _, answer in sharing:
                 answer.cancel()  # only if it has no outcome: the node stops
-            self._end()
+            self._end(len(sharing))
 
-    def _end(self) -> None:
+    def _end(self, answered: int) -> None:
         ended = asyncio.current_task()
         self._calls.discard(ended)
         if ended is self._running:
             self._running = None
-            self._expected = min(SHARED_MAX, self._company())
+            if self._gathers:
+                self._expected = min(SHARED_MAX, answered + len(self._waiting))
+                wait_s = min(COMPANY_S * self._expected, COMPANY_S_MAX)
+                self._expected_until = asyncio.get_running_loop().time() + wait_s
             if self._waiting:
                 self._plan()

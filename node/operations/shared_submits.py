@@ -33,16 +33,16 @@ class SharedSubmits:
         self._validate = validate
         self._store = store
         self._validations: SharedCalls[_Bodies, WrongBody] = SharedCalls(self._validate_all)
-        self._commits: SharedCalls[Batches, int | None] = SharedCalls(store)
+        self._commits: SharedCalls[Batches, int | None] = SharedCalls(store, gathers=True)
 
     async def validate(self, handler: str, queue: str, bodies: Sequence[bytes]) -> WrongBody:
-        if _is_small(bodies):
+        if is_small(bodies):
             return await self._validations.ask(((handler, queue), bodies))
         return await self._validate(handler, queue, bodies)
 
     async def append(self, batches: Batches) -> int | None:
         """As ``NodeApi.append``."""
-        if len(batches) <= SMALL_TASKS and _is_small([body for batch in batches for body in batch.bodies]):
+        if len(batches) <= SMALL_TASKS and is_small([body for batch in batches for body in batch.bodies]):
             return await self._commits.ask(batches)
         if isinstance(outcome := (await self._store([batches]))[0], Exception):
             raise outcome
@@ -73,5 +73,5 @@ class SharedSubmits:
         return cast(list[WrongBody | Exception], await asyncio.gather(*alone, return_exceptions=True))
 
 
-def _is_small(bodies: Sequence[bytes]) -> bool:
+def is_small(bodies: Sequence[bytes]) -> bool:
     return len(bodies) <= SMALL_TASKS and sum(map(len, bodies)) <= SMALL_BYTES

@@ -1,6 +1,6 @@
 """Submits tasks: checks all of them before it stores any, and stores all tasks of a call or none.
 
-First it checks the handlers, and in a worker the types of the bodies. Then it gives the tasks ids, and stores
+First it checks the handlers, and the types of the bodies. Then it gives the tasks ids, and stores
 them with one durable append. If that fails, the ids stay unused, which does no harm.
 
 What an error says about the tasks: after 4xx and 503 none was stored. After 504 with ``unknown`` they may have been
@@ -26,9 +26,11 @@ from oncekeeper.log.children import lists_of
 from oncekeeper.log.port import KeyedLog, NarrowLog, TaskLog, TooLarge, UnknownAppend, Unsent
 from oncekeeper.message.envelope import SMALL_BODY_BYTES, Message, TaskBatch, batches_of, header_of
 from oncekeeper.message.parent_names import names_cluster
+from oncekeeper.message.plain_types import surely_fit
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, NodeApi, OutcomeUnknown, Unavailable, fresh
 from oncekeeper.node.operations.proposals import PROPOSE_MS
+from oncekeeper.node.operations.shared_submits import is_small
 from oncekeeper.node.operations.taken_ids import check_repeats, stored_before
 from oncekeeper.node.views.cluster.workers import has_remote_workers
 from oncekeeper.node.views.task.state import by_outcome, first_that_is
@@ -100,9 +102,10 @@ async def submit(
     await check_messages(node, messages, bulk=bulk, is_new=is_new)
     messages = _with_rules(node, messages, bulk)
     if len(messages) == 1 and _is_plain_and_new(node, only := messages[0]):
+        if only.id is None or not only.submitted_ms:
+            (only,) = await _with_ids(node, blocks, messages)
         assert only.id is not None
-        await _append(node, messages, (only.id,))
-        return Submitted([only.id], 0)
+        return Submitted([only.id], await _append(node, (only,), (only.id,)))
     stored, missing = await _check_against_others(node, messages, bulk)
     if missing:
         position, awaited = missing[0]
@@ -165,10 +168,14 @@ def _with_rules(node: NodeApi, messages: Sequence[Message], bulk: bool) -> list[
 
 def _is_plain_and_new(node: NodeApi, message: Message) -> bool:
     """Whether ``submit`` may skip its other steps, because they would find no error and change nothing. Clients
-    mostly send such tasks. They take the id from a range of their own, so it is not looked up in the log."""
-    if not isinstance(message.id, int) or message.after or not message.submitted_ms:
+    mostly send such tasks. Ours take a number from a range of their own, so it is not looked up in the log. A key
+    is looked up by the commit."""
+    if message.after.runs or message.after.keys:
         return False
-    return node.ledger.describe(message.id).state == "new"
+    if message.id is None:
+        return True
+    needs_no_search = bool(message.key or (isinstance(message.id, int) and message.submitted_ms))
+    return needs_no_search and node.ledger.describe(message.id).state == "new"
 
 
 async def check_messages(
@@ -217,8 +224,10 @@ async def _check_bodies(node: NodeApi, messages: Sequence[Message], bulk: bool) 
         if message.handler in node.handlers:
             alike.setdefault((message.handler, message.queue), []).append(at)
     for (handler, queue), ats in alike.items():
-        wrong = await node.validate(handler, queue, [messages[at].body for at in ats])
-        if wrong is not None:
+        bodies, info = [messages[at].body for at in ats], node.handlers.get(handler)
+        if info is not None and is_small(bodies) and surely_fit(info.plain_types, bodies):
+            continue
+        if (wrong := await node.validate(handler, queue, bodies)) is not None:
             raise wrong_field(ats[wrong[0]], bulk, "body", wrong[1])
 
 

@@ -16,7 +16,9 @@ decode_handlers = msgspec.msgpack.Decoder(tuple[HandlerInfo, ...]).decode
 
 def encode_code(handlers: Iterable[HandlerInfo], scope: tuple[str, ...]) -> tuple[bytes, bytes]:
     """Returns the digest of a code, and its handlers as the ledger stores them."""
-    encoded = msgspec.msgpack.encode(sorted(handlers, key=lambda info: info.name))
+    # Remote workers may run several versions of a handler, so they check its bodies themselves.
+    kept = [msgspec.structs.replace(info, plain_types="") for info in handlers]
+    encoded = msgspec.msgpack.encode(sorted(kept, key=lambda info: info.name))
     return hashlib.blake2b(encoded + repr(scope).encode(), digest_size=DIGEST_BYTES).digest(), encoded
 
 

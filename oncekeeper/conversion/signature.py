@@ -43,6 +43,7 @@ from oncekeeper.conversion.zones import lost_zone, may_have_times, zones_in
 from oncekeeper.errors import InvalidHandler, InvalidTask
 from oncekeeper.message.decoding_errors import UNDECODABLE, explain
 from oncekeeper.message.envelope import BODY_BYTES_MAX
+from oncekeeper.message.plain_types import describe
 from oncekeeper.message.validation import check_body
 
 __all__ = ["Arguments", "Signature", "encode_json"]
@@ -96,8 +97,10 @@ class Signature:
         self._names = tuple(each for each in self._listed if not each.startswith("**"))
         self._is_fixed = not (self._tagged or any(each.kind in VARIADIC for each in taken))
         """Whether the struct has all arguments, as the handler gets them."""
+        self._is_direct = self._is_fixed and wrappers is None
+        """Whether a body is valid if it fits the struct, however its arguments were given."""
         self._positional = len(self._caller.positional)
-        struct = self._define()
+        struct = self._struct = self._define()
         self._decode = msgspec.json.Decoder(struct, dec_hook=decode_model).decode
         many: Any = list[struct]  # type: ignore[valid-type]
         self._decode_many = msgspec.json.Decoder(many, dec_hook=decode_model).decode
@@ -159,6 +162,19 @@ class Signature:
         return parameter.kind in VARIADIC or (is_named and parameter.annotation is Parameter.empty)
 
     # --- submitting -------------------------------------------------------------------------------------------
+
+    def body_of(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
+        """Does ``bind`` and ``encode``. Most calls have only texts and whole numbers, and take a shorter way."""
+        if self._is_direct and (not args or (len(args), *kwargs) == self._bound_shape):
+            values = dict(zip(self._caller.positional, args), **kwargs) if args else kwargs  # noqa: B905
+            if self._safe.issuperset(map(type, values.values())):
+                try:
+                    self._decode(body := encode_json(values))
+                    if len(body) <= BODY_BYTES_MAX:
+                        return body
+                except Exception:  # noqa: BLE001 - ``encode`` raises it again, and names the argument
+                    pass
+        return self.encode(self.bind(args, kwargs))
 
     def bind(self, args: Sequence[Any], kwargs: Mapping[str, Any], where: str = "") -> dict[str, Any]:
         """Returns the given arguments by name, as a call would bind them. Omitted ones stay omitted."""
@@ -385,6 +401,10 @@ class Signature:
         return Arguments(
             values[:positional], dict(zip(self._names[positional:], values[positional:], strict=True))
         )
+
+    def plain_types(self) -> str:
+        """Returns the description of oncekeeper/message/plain_types.py."""
+        return describe(self._struct) if self._is_direct else ""
 
     def _by_names(self, values: tuple[Any, ...]) -> dict[str, Any]:
         return {name: value for name, value in zip(self._names, values, strict=True) if value is not _OMITTED}

@@ -48,7 +48,7 @@ NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:-]{0,199}")
 TRACESTATE_CHARS_MAX = 512  # as much as W3C asks everybody to pass on
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MS = timedelta(milliseconds=1)
-_DAY_MS = 86_400_000
+_DAY_S = 86_400
 TIME_MS_MAX = (datetime.max.replace(tzinfo=UTC) - EPOCH) // MS
 
 
@@ -132,10 +132,14 @@ def time_text(epoch_ms: int) -> str | None:
     """Returns the time as ISO 8601 in UTC with milliseconds; None for 0, which means "not set"."""
     if epoch_ms == 0:
         return None
-    days, ms = divmod(epoch_ms, _DAY_MS)
-    seconds, ms = divmod(ms, 1000)
+    return f"{_second_text(epoch_ms // 1000)}.{epoch_ms % 1000:03}Z"
+
+
+@lru_cache(maxsize=16)
+def _second_text(epoch_s: int) -> str:
+    days, seconds = divmod(epoch_s, _DAY_S)
     minutes, seconds = divmod(seconds, 60)
-    return f"{_date_text(days)}T{minutes // 60:02}:{minutes % 60:02}:{seconds:02}.{ms:03}Z"
+    return f"{_date_text(days)}T{minutes // 60:02}:{minutes % 60:02}:{seconds:02}"
 
 
 @lru_cache(maxsize=1024)
@@ -162,12 +166,17 @@ def parse_time(text: str | None, field: str) -> int:
 
 
 def ids_in(batches: Sequence[TaskBatch]) -> Ids:
+    if len(batches) == 1:
+        return Ids(batches[0].ids.runs, batches[0].ids.keys)
     runs = tuple(run for batch in batches for run in batch.ids.runs)
     return Ids(runs, tuple(key for batch in batches for key in batch.ids.keys))
 
 
 def batch_of(messages: list[Message]) -> TaskBatch:
     """Returns messages that differ only in id, key and body as one batch."""
+    if len(messages) == 1 and (task_id := (only := messages[0]).id) is not None:
+        ids = Ids(((task_id, 1),)) if isinstance(task_id, int) else Ids((), (task_id,))
+        return only.with_tasks(ids, (only.body,), (only.key,) if only.key else ())
     for message in messages:
         if message.id is None:
             raise InvalidTask("id", "missing")

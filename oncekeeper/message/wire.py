@@ -241,10 +241,10 @@ def ids_after(texts: list[str] | msgspec.UnsetType | None) -> Ids:
 
 def encode_task(batch: TaskBatch) -> bytes:
     """Returns the message of a batch that has exactly one task."""
-    if len(batch) != 1:
+    if len(batch.bodies) != 1:
         raise ValueError(f"a task message holds 1 task, the batch has {len(batch)}")
     header = wire_header(batch)
-    header.id = id_text(next(iter(batch.ids)))
+    header.id = id_text(batch.ids.runs[0][0] if batch.ids.runs else batch.ids.keys[0])
     header.key = batch.keys[0] if batch.keys and batch.keys[0] else None
     return _encode(header)[:-1] + b',"body":' + batch.bodies[0] + b"}"
 
@@ -267,8 +267,9 @@ def wire_header(batch: TaskBatch) -> WireHeader:
         by += f"{_PRIORITY_FOLLOWS}{batch.priority}"
     if batch.tracestate:
         by += _STATE_FOLLOWS + batch.tracestate
+    waits = batch.after.runs or batch.after.keys
     return WireHeader(
-        v=(_FLOW_VERSION if parents_in(batch.after) else _AFTER_VERSION) if batch.after else 1,
+        v=(_FLOW_VERSION if parents_in(batch.after) else _AFTER_VERSION) if waits else 1,
         queue=batch.queue,
         handler=batch.handler,
         due=time_text(batch.due_ms),
@@ -278,6 +279,6 @@ def wire_header(batch: TaskBatch) -> WireHeader:
         traceparent=batch.traceparent or None,
         submitted=time_text(batch.submitted_ms),
         submitted_by=by or None,
-        after=after_texts(batch.after) if batch.after else msgspec.UNSET,
+        after=after_texts(batch.after) if waits else msgspec.UNSET,
         if_fails=batch.if_fails or msgspec.UNSET,
     )

@@ -85,7 +85,7 @@ class Committer:
         """Stores one submit, and returns when its outcome is known."""
         is_small, lock = _size_of(batches) <= SHARED_BYTES_MAX, self._log.lock
         try:  # around ``acquire``, too: another thread may raise TimeIsUp in this one at any moment
-            if lock.acquire(blocking=not is_small):
+            if lock.acquire(not is_small):
                 return self._commit([batches])[0] if is_small else self._by_itself([batches])[0]
         finally:
             try:  # noqa: SIM105 - ``suppress`` is a call
@@ -204,7 +204,8 @@ def _size_of(batches: Batches) -> int:
         size += _BATCH_BYTES + _TASK_BYTES * len(batch.bodies)
         if size > SHARED_BYTES_MAX:
             break
-        size += sum(map(len, batch.bodies))
+        for body in batch.bodies:
+            size += len(body)
     return size
 
 
@@ -228,8 +229,9 @@ def after_answer(
 ) -> list[Outcome]:
     """Returns the outcomes of submits that the shared writer was given. Calls ``by_itself`` for those that it has
     not confirmed. The simulator runs this, too."""
-    outcomes: list[Outcome] = list(answers)
-    if left := [at for at, answer in enumerate(answers) if answer in (NOT_STORED, MAYBE_STORED)]:
+    outcomes: list[Outcome] = [*answers]
+    if NOT_STORED in answers or MAYBE_STORED in answers:
+        left = [at for at, answer in enumerate(answers) if answer in (NOT_STORED, MAYBE_STORED)]
         for at, outcome in zip(left, by_itself([submits[at] for at in left]), strict=True):
             outcomes[at] = outcome if answers[at] == NOT_STORED else _after_unknown(outcome)
     return outcomes

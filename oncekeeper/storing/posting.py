@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
 from typing import Any
 
 from oncekeeper.connection.proxies import is_over_limit
@@ -16,6 +15,7 @@ from oncekeeper.message.wire import encode_task
 POST_TASKS = 2000
 POST_BYTES = 2 * 1024 * 1024
 TOGETHER_BYTES = 60 << 20  # for tasks that are stored all or none, and so must fit into one request
+_PATH, _NDJSON = "/v1/tasks", "application/x-ndjson"
 
 
 def post_tasks(
@@ -23,11 +23,18 @@ def post_tasks(
 ) -> int:
     """Returns how many of the tasks had been submitted before. ``request`` sends an HTTP request."""
     sent = known = 0
-    waiting = deque(_lines(batches) if together else ())
-    if len(waiting) > POST_TASKS or sum(map(len, waiting)) > TOGETHER_BYTES:
-        rule = f"takes at most {POST_TASKS} tasks and {TOGETHER_BYTES} bytes if a node stores them"
-        raise InvalidTask("together", rule)
-    rest, bytes_max = (iter(()), TOGETHER_BYTES) if together else (_lines(batches), POST_BYTES)
+    waiting: deque[bytes] = deque()
+    rest: Iterator[bytes] = iter(())
+    bytes_max = TOGETHER_BYTES if together else POST_BYTES
+    if len(batches) == 1 == len(batches[0].bodies):
+        waiting.append(encode_task(batches[0]))
+    elif together:
+        waiting += _lines(batches)
+        if len(waiting) > POST_TASKS or sum(map(len, waiting)) > TOGETHER_BYTES:
+            rule = f"takes at most {POST_TASKS} tasks and {TOGETHER_BYTES} bytes if a node stores them"
+            raise InvalidTask("together", rule)
+    else:
+        rest = _lines(batches)
     while lines := _next_request(waiting, rest, bytes_max):
         try:
             answer = _post(request, b"\n".join(lines) + b"\n", {"together": 1} if together else {})
@@ -59,9 +66,8 @@ def _may_be_stored(error: ClusterUnreachable | Refused) -> bool:
 
 
 def _post(request: Callable[..., dict[str, Any]], content: bytes, params: dict[str, int]) -> dict[str, Any]:
-    post = partial(request, "POST", "/v1/tasks", content=content, content_type="application/x-ndjson")
     try:
-        return post(params=params or None)
+        return request("POST", _PATH, content=content, content_type=_NDJSON, params=params or None)
     except Refused as error:
         if (
             error.status != 400
@@ -73,7 +79,7 @@ def _post(request: Callable[..., dict[str, Any]], content: bytes, params: dict[s
     # A remote worker may declare the handler later. The caller knows its queue, so the tasks may wait, as they
     # would if this client wrote to the log itself. A cluster without remote workers refuses them again.
     try:
-        return post(params=params | {"is_new": 1})
+        return request("POST", _PATH, content=content, content_type=_NDJSON, params=params | {"is_new": 1})
     except Refused as error:
         if error.field == "is_new" and not _may_be_stored(error):  # releases before 0.2.0 lack the parameter
             raise unknown_handler from None

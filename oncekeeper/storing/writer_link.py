@@ -93,7 +93,7 @@ class WriterLink:
         connection = self._asking = self._socket
         self._socket, outcome = None, NOT_STORED
         try:
-            connection.send(request, socket.MSG_NOSIGNAL)
+            connection.send(request, _socket.MSG_NOSIGNAL)
             outcome = MAYBE_STORED
             answer = protocol.decode_answer(connection.recv(_ANSWER_BYTES))
         except BaseException as error:

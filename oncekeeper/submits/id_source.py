@@ -52,9 +52,11 @@ class IdSource:
         with self._lock:
             if self._is_taking:  # a signal handler has interrupted this thread's own call
                 return self._random(count)
-            if self._runs and 0 < count < self._runs[0][1] - self._size // 2:  # as for most single submits
-                start, length = self._runs[0]
-                self._runs[0] = (start + count, length - count)
+            runs = self._runs
+            # As for most single submits: the first range has enough, and it is too early to ask for another one.
+            if runs and 0 < count < runs[0][1] and count < runs[-1][1] - self._size // 2:
+                start, length = runs[0]
+                runs[0] = (start + count, length - count)
                 return Ids(((start, count),))
             self._is_taking = True
             try:

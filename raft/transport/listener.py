@@ -112,11 +112,11 @@ class Listener:
             task.cancel()
 
     def is_stranger(self, transport: asyncio.BaseTransport | None) -> bool:
-        return _number(transport) in self._heard
+        return bool(self._heard) and _number(transport) in self._heard
 
     def proven(self, transport: asyncio.BaseTransport | None) -> None:
         """Ends the limits for a connection that has authenticated. May be called twice."""
-        if self._heard.pop(_number(transport), None) is not None:
+        if self._heard and self._heard.pop(_number(transport), None) is not None:
             self._tokens = min(self._limits.burst, self._tokens + 1)
             self._hear()
 

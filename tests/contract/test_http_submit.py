@@ -15,7 +15,6 @@ from oncekeeper.log.port import ParkedTask, UnknownAppend, Unsent
 from oncekeeper.message.wire import WireMessage
 from oncekeeper.node.http.requests import BODY_BYTES_MAX, PLAIN_BYTES_MAX
 from oncekeeper.node.http.submit import TASKS_MAX
-from oncekeeper.node.http.submit_rounds import SMALL_BYTES
 from oncekeeper.raft.ledger.commands import Cancel, Result
 from tests.support.http_node import Caller, FakeNode, handler, one
 
@@ -263,11 +262,7 @@ async def test_of_two_requests_with_the_same_key_at_once_only_one_is_new(
         assert (await call.post("/v1/tasks", task)).body["duplicates"] == 0
         return await append(batches)
 
-    task = {
-        "handler": "shop.charge",
-        "key": "k",
-        "body": {"note": "x" * SMALL_BYTES},
-    }  # it waits for no round
+    task = {"handler": "shop.charge", "key": "k", "body": {}}
     node.append = overtaken
     assert (await call.post("/v1/tasks", task)).body["duplicates"] == 1
     assert (await call.post("/v1/tasks", task)).body["duplicates"] == 1

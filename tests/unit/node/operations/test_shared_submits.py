@@ -7,7 +7,6 @@ from collections.abc import Sequence
 
 import pytest
 
-from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.dedup.ids import Ids, keyed_id
 from oncekeeper.errors import KeyConflict
 from oncekeeper.log.group_commit import Batches, Outcome, store_together
@@ -15,7 +14,6 @@ from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.port import UnknownAppend, Unsent
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import Unavailable
-from oncekeeper.node.http.submit_rounds import SubmitRounds
 from oncekeeper.node.operations import shared_calls
 from oncekeeper.node.operations.shared_submits import SMALL_TASKS, SharedSubmits, WrongBody
 
@@ -107,28 +105,20 @@ async def test_nobody_is_answered_before_the_sync_and_those_that_came_meanwhile_
     assert (it.commits, sum(it.log.ends().values())) == ([1, 3], 4)
 
 
-async def test_a_round_waits_for_the_clients_of_the_last_one_but_a_lone_client_for_nobody(
+async def test_a_commit_waits_for_the_clients_of_the_last_one_but_a_lone_client_for_nobody(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def client(*numbers: int) -> None:
-        async def serve() -> None:
-            await it.shared.append([task(numbers[0])])
-            if numbers[1:]:
-                # The first client is back before the round has ended, and the second one long after that.
-                asyncio.get_running_loop().call_later(0.02 * (numbers[0] > 20), client, *numbers[1:])
-
-        rounds.start(serve)
+    async def client(pause_s: float, *numbers: int) -> None:
+        for number in numbers:
+            await it.shared.append([task(number)])
+            await asyncio.sleep(pause_s)
 
     monkeypatch.setattr(shared_calls, "COMPANY_S", 600)
     monkeypatch.setattr(shared_calls, "COMPANY_S_MAX", 600)
-    it, rounds = Parts(), SubmitRounds()
-    client(1, 2, 3)
-    await it.until_commits(3)
-    await eventually_async("the answers", lambda: not rounds._here)
-    client(11, 12, 13)
-    client(21, 22, 23)
-    await it.until_commits(6)
-    await eventually_async("the answers", lambda: not rounds._here)
+    it = Parts()
+    async with asyncio.timeout(60):
+        await client(0, 1, 2, 3)
+        await asyncio.gather(client(0, 11, 12, 13), client(0.02, 21, 22, 23))
     assert it.commits == [1, 1, 1, 2, 2, 2]
 
 
