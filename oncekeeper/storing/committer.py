@@ -12,8 +12,8 @@ A signal handler or TimeIsUp may interrupt a caller at the start of any function
 function. So callers use only plain locks, and call nothing before they release one. ``threading.Condition`` would
 stay locked.
 
-A program has company when its threads share a commit, or when another program commits at the same time (with
-Kafka: from 50 commits a second on). It waits two seconds for the writer's answer. If the writer had
+A program has company when its threads share a commit, or when another program commits at the same time.
+It waits two seconds for the writer's answer. If the writer had
 stored the task, SQLite and PostgreSQL recognise one with a key or a due time, and ``was_new`` is None for a key.
 Any other task is then in the log twice, and runs once.
 """
@@ -23,7 +23,6 @@ from __future__ import annotations
 import atexit
 import os
 import threading
-import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -47,9 +46,6 @@ SHARED_BYTES_MAX: Final = 32 << 10
 GROUP_BYTES_MAX: Final = 64 << 10
 _BATCH_BYTES: Final = 400  # about what a batch needs beside its tasks
 _TASK_BYTES: Final = 64  # the same for a task beside its body
-BUSY_COMMITS: Final = 50
-"""With Kafka, a program cannot tell whether it has company. It asks the shared writer if it has
-made this many commits in one second."""
 IDLE_S: Final = 2.0
 _FORK_CHECK_S: Final = 1.0  # a thread in the queue looks this often whether it is in a forked child
 
@@ -79,7 +75,6 @@ class Committer:
         self._serving = threading.Lock()  # the queue's thread holds it
         self._finishes_at_exit = False
         self._pid = os.getpid()
-        self._second = self._commits = 0
 
     def store(self, batches: Batches) -> Outcome:
         """Stores one submit, and returns when its outcome is known."""
@@ -178,7 +173,7 @@ class Committer:
         writer = self._writer
         if writer is None or not writer.is_ready:
             outcomes = self._by_itself(submits)
-            if writer is not None and (len(submits) > 1 or self._has_company()):
+            if writer is not None and (len(submits) > 1 or self._log.has_met_others):
                 writer.want()
             return outcomes
         return after_answer(submits, writer.store(submits), self._by_itself)
@@ -188,14 +183,6 @@ class Committer:
         if grown and self._log.is_file:
             self._log.wake(grown)
         return outcomes
-
-    def _has_company(self) -> bool:
-        if (has_met_others := self._log.has_met_others) is not None:
-            return has_met_others
-        if (second := int(time.monotonic())) != self._second:
-            self._second, self._commits = second, 0
-        self._commits += 1
-        return self._commits >= BUSY_COMMITS
 
 
 def _size_of(batches: Batches) -> int:

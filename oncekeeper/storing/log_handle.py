@@ -43,9 +43,9 @@ class LogHandle:
         return self.is_file and self._log is not None
 
     @property
-    def has_met_others(self) -> bool | None:
-        """Whether other programs have just appended at the same time; None if the log cannot tell."""
-        return getattr(self._log, "has_met_others", None)
+    def has_met_others(self) -> bool:
+        """Whether other programs have just appended at the same time, as far as the log can tell."""
+        return getattr(self._log, "has_met_others", False)
 
     def use(self, act: Callable[[TaskLog], T]) -> T:
         """Calls ``act`` with the log. Raises LogUnusable or SubmitFailed if the log cannot be opened."""
