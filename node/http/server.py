@@ -24,6 +24,7 @@ from functools import partial
 
 from aiohttp import web
 
+from oncekeeper.connection import submit_socket
 from oncekeeper.connection.discovery import ROLES, WORKER, role_and_queues, role_token
 from oncekeeper.diskless.questions import ApiRequest
 from oncekeeper.message.times import wall_ms
@@ -44,7 +45,8 @@ from oncekeeper.node.http.requests import (
     reply,
 )
 from oncekeeper.node.http.routes import ROUTES
-from oncekeeper.node.http.submit import FIRSTS
+from oncekeeper.node.http.submit import FIRSTS, post_tasks
+from oncekeeper.node.http.submit_sockets import SubmitSockets
 from oncekeeper.node.http.worker_log import WORKER_LOG
 from oncekeeper.node.http.workers import SOCKETS
 from oncekeeper.node.operations.access import ADMIN, holder_of
@@ -145,18 +147,20 @@ class HttpServer:
             app.router.add_route(route.method, route.path, serve, name=route.name)
             if route.path == HEALTH:
                 app.router.add_route("HEAD", route.path, serve)  # some load balancers use HEAD
+            elif route.handler is post_tasks:
+                sockets = SubmitSockets(self._node, route, partial(self._admit, route.may))
+                app.router.add_route("GET", submit_socket.PATH, sockets.serve, name="connect_submits")
+                app.on_shutdown.append(sockets.close)
         for path, name, talk in SOCKETS:
             app.router.add_route("GET", path, partial(talk, self._node), name=name)
         return app
 
     def _serve(self, route: Route) -> Callable[[web.Request], Awaitable[web.Response]]:
-        signature, rights = HandlerSignature(route), route.may.split()
-        allowed = {ADMIN} | {role for role, words in ROLES.items() if set(words) & set(rights)}
+        signature = HandlerSignature(route)
 
         async def serve(request: web.Request) -> web.Response:
-            if route.path != HEALTH and (role := request[ROLE]) not in allowed:
-                needed = " or ".join([*rights, ADMIN])
-                raise ApiError(403, f"the role of this token is {role}; this needs {needed}")
+            if route.path != HEALTH:
+                _check_role(request[ROLE], route.may)
             return reply(await route.handler(**await signature.read(self._node, request)))
 
         return serve
@@ -201,6 +205,11 @@ class HttpServer:
             return
         raise ApiError(400, f"Host: {quoted(name)} is not a name of this node", "Host")
 
+    def _admit(self, may: str, authorization: str) -> str:
+        who, role = self._holder_of(authorization)
+        _check_role(role_and_queues(role)[0], may)
+        return who
+
     def _holder_of(self, authorization: str) -> tuple[str, str]:
         """Returns the person or program that has this token, and its role with its queues (``role_text``). The
         tokens of roles belong to nobody."""
@@ -225,3 +234,10 @@ class HttpServer:
         raise ApiError(
             401, "Authorization: must be 'Bearer TOKEN' with this cluster's token", "Authorization"
         )
+
+
+def _check_role(role: str, may: str) -> None:
+    """Raises ApiError unless the role has one of the rights in ``may``."""
+    if role != ADMIN and set(may.split()).isdisjoint(ROLES.get(role, ())):
+        needed = " or ".join([*may.split(), ADMIN])
+        raise ApiError(403, f"the role of this token is {role}; this needs {needed}")

@@ -140,10 +140,16 @@ async def post_tasks(node: NodeApi, request: web.Request, query: SubmitQuery) ->
         raise ApiError(400, f"together: {NOT_TOGETHER}", "together")
     raw = await _read(request)
     origin = Origin(request[WHO], request.remote, request.headers.get("User-Agent", ""), _parent(node, query))
-    messages, bulk = await _messages(node, raw, request.content_type, origin)
-    store = partial(_store, node, request.app[BLOCKS], messages, bulk, query.is_new)
+    return await submit_body(node, request.app, raw, request.content_type, origin, query.is_new)
+
+
+async def submit_body(
+    node: NodeApi, app: web.Application, raw: bytes, content_type: str, origin: Origin, is_new: bool = False
+) -> SubmitAnswer:
+    messages, bulk = await _messages(node, raw, content_type, origin)
+    store = partial(_store, node, app[BLOCKS], messages, bulk, is_new)
     if len(messages) == 1 and len(raw) <= PARSED_HERE_BYTES and _takes_first_id(node, messages[0]):
-        return await _submit_unique(node, request.app[FIRSTS], messages[0], store)
+        return await _submit_unique(node, app[FIRSTS], messages[0], store)
     return await store()
 
 
@@ -243,8 +249,7 @@ async def post_first(node: NodeApi, request: web.Request, body: FirstBody) -> Fi
 async def _store(
     node: NodeApi, blocks: IdBlocks, messages: list[Message], bulk: bool, is_new: bool
 ) -> SubmitAnswer:
-    now_ms = wall_ms()
-    past = sum(0 < message.due_ms <= now_ms for message in messages)
+    past = len([each for each in messages if each.due_ms and each.due_ms <= wall_ms()])
     ids, duplicates = await submit(node, blocks, messages, bulk=bulk, is_new=is_new)
     return SubmitAnswer(list(map(id_text, ids)), duplicates, past or UNSET)
 
@@ -298,7 +303,7 @@ def read_messages(
 def _parts(content_type: str, raw: bytes) -> tuple[list[bytes | msgspec.Raw], bool]:
     """Returns the encoded tasks of a request, and whether it was in a format for many tasks."""
     raw = raw.removeprefix(BOM_UTF8)  # editors on Windows write it
-    if json.detect_encoding(raw[:4]).startswith("utf-16"):  # as PowerShell's > writes
+    if raw[:2] != b'{"' and json.detect_encoding(raw[:4]).startswith("utf-16"):  # as PowerShell's > writes
         raise ApiError(400, "body: must be UTF-8, and is UTF-16", "body")
     _check_count(content_type, raw)
     if content_type == NDJSON:

@@ -37,7 +37,7 @@ async def connect_worker(node: NodeApi, request: web.Request) -> web.StreamRespo
         return key is None or (node.ledger.access.get(name) == key and not 0 < key.expires_ms <= wall_ms())
 
     socket = web.WebSocketResponse(max_msg_size=PACKET_BYTES_MAX, compress=False)
-    await node.gateway.serve_worker(await _link(socket, request), request[QUEUES], is_allowed)
+    await node.gateway.serve_worker(await accept(socket, request), request[QUEUES], is_allowed)
     return socket
 
 
@@ -47,7 +47,7 @@ async def connect_log(node: NodeApi, request: web.Request) -> web.StreamResponse
     socket = web.WebSocketResponse(
         max_msg_size=CALL_BYTES_MAX + 1, compress=False, receive_timeout=CALL_S_MAX
     )
-    link = await _link(socket, request)
+    link = await accept(socket, request)
     with suppress(LinkBroken):  # the worker sends its call again
         call = await link.receive()
         try:
@@ -67,11 +67,11 @@ async def connect_node(node: NodeApi, request: web.Request) -> web.StreamRespons
     if request[ROLE] != ADMIN or request[WHO]:
         raise ApiError(403, "only the nodes of this cluster may use this route")
     socket = web.WebSocketResponse(max_msg_size=PACKET_BYTES_MAX, compress=False, heartbeat=RELAY_BEAT_S)
-    await node.gateway.serve_node(await _link(socket, request))
+    await node.gateway.serve_node(await accept(socket, request))
     return socket
 
 
-async def _link(socket: web.WebSocketResponse, request: web.Request) -> AiohttpLink:
+async def accept(socket: web.WebSocketResponse, request: web.Request) -> AiohttpLink:
     try:
         await socket.prepare(request)
     except web.HTTPBadRequest:

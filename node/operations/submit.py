@@ -30,7 +30,7 @@ from oncekeeper.message.plain_types import surely_fit
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, NodeApi, OutcomeUnknown, Unavailable, fresh
 from oncekeeper.node.operations.proposals import PROPOSE_MS
-from oncekeeper.node.operations.shared_submits import is_small
+from oncekeeper.node.operations.shared_submits import SMALL_BYTES, is_small
 from oncekeeper.node.operations.taken_ids import check_repeats, stored_before
 from oncekeeper.node.views.cluster.workers import has_remote_workers
 from oncekeeper.node.views.task.state import by_outcome, first_that_is
@@ -99,8 +99,9 @@ async def submit(
 
     With ``bulk`` an error names the task too: ``tasks[3].handler`` instead of ``handler``.
     """
-    await check_messages(node, messages, bulk=bulk, is_new=is_new)
-    messages = _with_rules(node, messages, bulk)
+    if len(messages) != 1 or not _needs_no_checks(node, messages[0]):
+        await check_messages(node, messages, bulk=bulk, is_new=is_new)
+        messages = _with_rules(node, messages, bulk)
     if len(messages) == 1 and _is_plain_and_new(node, only := messages[0]):
         if only.id is None or not only.submitted_ms:
             (only,) = await _with_ids(node, blocks, messages)
@@ -164,6 +165,14 @@ def _with_rules(node: NodeApi, messages: Sequence[Message], bulk: bool) -> list[
             raise wrong_field(at, bulk, error.field, error.rule) from None
         result[at] = msgspec.structs.replace(message, per=rule_in_force(info.per, message.per))
     return result
+
+
+def _needs_no_checks(node: NodeApi, message: Message) -> bool:
+    """Whether the task has a known handler and no rule, and its body surely fits."""
+    info = node.handlers.get(message.handler)
+    if info is None or info.per or message.per or len(message.body) > SMALL_BYTES:
+        return False
+    return surely_fit(info.plain_types, (message.body,))
 
 
 def _is_plain_and_new(node: NodeApi, message: Message) -> bool:
@@ -365,9 +374,13 @@ async def _append(node: NodeApi, messages: Sequence[Message], ids: Sequence[Task
     ``ids`` are those of the whole call: the caller needs them to submit it again."""
     if not messages:
         return 0
-    with _log_errors(ids):
-        await _check_sizes(node, messages)
+    try:
+        if len(messages) > 1 or len(messages[0].body) > SMALL_BODY_BYTES:
+            await _check_sizes(node, messages)
         return await node.append(_batches(node, messages)) or 0
+    except Exception:
+        with _log_errors(ids):  # only here, because entering it costs each submit time
+            raise
 
 
 async def _check_sizes(node: NodeApi, messages: Sequence[Message]) -> None:

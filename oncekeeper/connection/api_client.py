@@ -5,7 +5,8 @@ Connections are kept for the next requests.
 
 ``http.client`` reads headers with the parser for e-mail, which takes longer than all the rest of a submit. So this
 module writes requests itself, and reads the short answers that nodes give. ``http.client`` makes the connections,
-and reads all other answers, such as those of some proxies.
+and reads all other answers, such as those of some proxies. A busy client turns its connections into WebSockets
+for its submits (submit_socket.py).
 """
 
 from __future__ import annotations
@@ -17,13 +18,13 @@ import re
 import socket
 import ssl
 import time
-from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from typing import Any, NamedTuple, cast
 
 import msgspec
 
+from oncekeeper.connection import submit_socket
 from oncekeeper.connection.proxies import OF_BALANCER, is_of_node, proxy_text, tls_advice, unused_proxy
 from oncekeeper.errors import ClusterUnreachable, Refused, UnknownTask
 from oncekeeper.host.systems import is_readable
@@ -34,7 +35,12 @@ SILENT_S = 1.0
 """If a node takes longer to accept a connection, the others are asked first. Its machine may be gone."""
 BALANCED_TRIES, BALANCED_PAUSE_S = 40, 0.01
 """A load balancer may choose a dead node many times in a row, until its own checks notice."""
+SOCKET_AFTER = 16
+"""After this many small submits to a node, they go through WebSockets."""
+SOCKET_AGAIN_AFTER = 10_000
+"""The same after a WebSocket was refused, by a proxy or by an older release."""
 
+_SUBMIT = "POST", "/v1/tasks", "application/x-ndjson"
 _NEW_ROUTES = "/v1/broker/"  # during an upgrade, only some nodes have them
 _FIRST_BYTES = 16 * 1024
 _SENT_BYTES = 64 * 1024
@@ -112,6 +118,8 @@ class ApiClient:
         self._tls = tls
         self._name = name
         self._idle: dict[str, list[http.client.HTTPConnection]] = {}
+        self._idle_sockets: dict[str, list[http.client.HTTPConnection]] = {}
+        self._until_socket: dict[str, int] = {}  # submits, by node
 
     def ask(
         self,
@@ -138,7 +146,7 @@ class ApiClient:
         # Read it once: if another thread changed it between two turns, a node would be skipped.
         first, count = self._first, len(self.addresses)
         at_first_s = min(connect_s, SILENT_S) if count > 1 else connect_s
-        turns = deque(((first + turn) % count, at_first_s) for turn in range(count))
+        turns = [((first + turn) % count, at_first_s) for turn in range(count)]
         spare_tries = BALANCED_TRIES - 1 if self.is_balanced else 0
         fails_at_once = False
         while turns or (fails_at_once and spare_tries):
@@ -147,7 +155,7 @@ class ApiClient:
                 spare_tries, refusals = spare_tries - 1, 0
                 failures.clear()
                 turns.append((first, connect_s))
-            number, wait_s = turns.popleft()
+            number, wait_s = turns.pop(0)
             node = self.addresses[number]
             try:
                 reply = self.ask_one(
@@ -215,13 +223,19 @@ class ApiClient:
         connect_s: float,
     ) -> Reply:
         """Sends one request to one node, once. Raises NoReply."""
-        idle = self._idle.setdefault(node, [])
-        request = self._request(node, method, path, body, kind)
-        connection = _open_one(idle) or self._connect(node, connect_s)
+        is_submit = body and (method, path, kind) == _SUBMIT and len(body) <= submit_socket.MESSAGE_BYTES_MAX
+        idle, request = self._idle_sockets.setdefault(node, []), b""
+        if not (is_submit and (connection := _open_one(idle) or self._new_socket(node, connect_s))):
+            idle, request = self._idle.setdefault(node, []), self._request(node, method, path, body, kind)
+            connection = _open_one(idle) or self._connect(node, connect_s)
         try:
             if connection.sock.gettimeout() != timeout_s:
                 connection.sock.settimeout(timeout_s)
-            reply, stays_open = _exchange(connection.sock, method, request)
+            if request:
+                reply, stays_open = _exchange(connection.sock, method, request)
+            else:
+                status, content, stays_open = submit_socket.exchange(connection.sock, body or b"")
+                reply = Reply(status, content)
         except (OSError, http.client.HTTPException) as error:
             connection.close()
             raise NoReply(error, was_sent=True) from error
@@ -230,6 +244,18 @@ class ApiClient:
         else:
             connection.close()
         return reply
+
+    def _new_socket(self, node: str, timeout_s: float) -> http.client.HTTPConnection | None:
+        """Counts a submit. Turns an idle connection into a WebSocket, if the time for that has come."""
+        left = self._until_socket[node] = self._until_socket.get(node, SOCKET_AFTER) - 1
+        if left >= 0 or (connection := _open_one(self._idle.get(node, []))) is None:
+            return None
+        connection.sock.settimeout(timeout_s)
+        if submit_socket.upgrade(connection.sock, self._request(node, "GET", submit_socket.PATH, None, "")):
+            return connection
+        connection.close()
+        self._until_socket[node] = SOCKET_AGAIN_AFTER
+        return None
 
     def _ask_large(
         self, node: str, path: str, body: bytes, timeout_s: float, connect_s: float
@@ -286,9 +312,10 @@ class ApiClient:
 
     def close(self) -> None:
         """Closes idle connections. Requests that are under way end as usual."""
-        while self._idle:
-            for connection in self._idle.popitem()[1]:
-                connection.close()
+        for idle in (self._idle, self._idle_sockets):
+            while idle:
+                for connection in idle.popitem()[1]:
+                    connection.close()
 
 
 def _exchange(sock: socket.socket, method: str, request: bytes) -> tuple[Reply, bool]:
