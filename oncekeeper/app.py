@@ -95,8 +95,15 @@ class Task(Submitter[P, R]):
         another attempt submits another task. ``priority``: from -100 to 100, instead of the handler's.
         ``ttr``: the older name of ``time_limit``. ``then``: the older name of ``when_due``.
         """
-        hints.check_option_names(self.name, options, SubmitOptions.__optional_keys__, hints.SUBMIT_OPTIONS)
         try:
+            if (
+                len(options) == 1 and (key := options.get("key")) is not None
+            ):  # programs do this for each task
+                check_key(key)
+                return Submitter(self._app, self.handler, Options(key))
+            hints.check_option_names(
+                self.name, options, SubmitOptions.__optional_keys__, hints.SUBMIT_OPTIONS
+            )
             found = checked(lambda: self._app.client, **options)
             queue = self.handler.queue if found.queue is None else found.queue
             check_options(self.name, queue, found.ttr_ms, found.key)

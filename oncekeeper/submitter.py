@@ -60,6 +60,9 @@ class Submitter(Generic[P, R]):
         self._app = app
         self._options = options
         self.handler = handler
+        self._usual_header: Header | None = (
+            None  # of each submit without a trace, if the options name no time
+        )
 
     @property
     def app(self) -> Any:
@@ -87,9 +90,13 @@ class Submitter(Generic[P, R]):
         return self._store_one(client, body)
 
     def _header(self, clock_ms: Callable[[], int]) -> Header:
-        return self._options.header(
-            self.handler.name, self._queue, self.handler.per, clock_ms, trace_context()
-        )
+        trace, options = trace_context(), self._options
+        if self._usual_header is not None and not trace[0]:
+            return self._usual_header
+        header = options.header(self.handler.name, self._queue, self.handler.per, clock_ms, trace)
+        if not (trace[0] or options.due_ms) and options.delay_ms is None:
+            self._usual_header = header
+        return header
 
     def _store_one(self, client: Client, body: bytes) -> Handle[R]:
         header, key = self._header(client.wall_ms), self._options.key

@@ -35,7 +35,9 @@ def upgrade(sock: socket.socket, request: bytes) -> bool:
 
 def exchange(sock: socket.socket, body: bytes) -> tuple[int, bytes, bool]:
     """Returns status and content of the answer, and whether the connection can be used again. Raises OSError."""
-    sock.sendall(_frame(body))
+    frame = _frame(body)
+    if (sent := sock.send(frame)) < len(frame):  # with TLS, ``sendall`` is slow
+        sock.sendall(frame[sent:])
     data = answer = b""
     while more := sock.recv(_READ_BYTES):
         data += more

@@ -26,16 +26,15 @@ def post_tasks(
     waiting: deque[bytes] = deque()
     rest: Iterator[bytes] = iter(())
     bytes_max = TOGETHER_BYTES if together else POST_BYTES
-    if len(batches) == 1 == len(batches[0].bodies):
-        waiting.append(encode_task(batches[0]))
-    elif together:
+    only = [encode_task(batches[0])] if len(batches) == 1 == len(batches[0].bodies) else []
+    if together:
         waiting += _lines(batches)
         if len(waiting) > POST_TASKS or sum(map(len, waiting)) > TOGETHER_BYTES:
             rule = f"takes at most {POST_TASKS} tasks and {TOGETHER_BYTES} bytes if a node stores them"
             raise InvalidTask("together", rule)
-    else:
+    elif not only:
         rest = _lines(batches)
-    while lines := _next_request(waiting, rest, bytes_max):
+    while lines := only or _next_request(waiting, rest, bytes_max):
         try:
             answer = _post(request, b"\n".join(lines) + b"\n", {"together": 1} if together else {})
             known += int(answer.get("duplicates", 0))
@@ -57,6 +56,8 @@ def post_tasks(
                 field = error.field or "task"
                 raise InvalidTask(field, str(error).removeprefix(f"{field}: ")) from error
             raise
+        if only:
+            break
         sent += len(lines)
     return known
 

@@ -112,7 +112,7 @@ async def test_a_node_that_stops_answers_its_open_submit_and_waits_for_no_idle_c
 def test_an_answer_may_come_in_any_pieces_and_a_part_of_one_is_none(size):
     def answered(data):
         pieces = [*(data[at : at + 1] for at in range(min(30, len(data)))), data[30:], b""]
-        return submit_socket.exchange(mock.Mock(recv=mock.Mock(side_effect=pieces)), b"{}")
+        return submit_socket.exchange(mock.Mock(send=len, recv=mock.Mock(side_effect=pieces)), b"{}")
 
     frames = [
         Frame(Opcode.BINARY, b"20", False),

@@ -65,7 +65,7 @@ class FirstCopies:
         with the same ids. Other tasks are not looked for. That would cost each submit time, and their equal copies
         do no harm."""
         delayed = [batch for batch in batches if batch.due_ms and not batch.keys]
-        stored = list(self.with_any_of(united(ids_in(delayed))))
+        stored = list(self.with_any_of(united(ids_in(delayed)))) if delayed else []
         # The id alone proves nothing: somebody may have stored another task under it before it was given out.
         return {task[0] for task in _tasks(stored) & _tasks(delayed)} if stored else set()
 

@@ -63,7 +63,7 @@ def test_the_safe_policy_is_the_default(app: App) -> None:
     known = HandlerInfo(
         "shop.charge", "io", "short", False, 30_000, 5, 1000, 300_000, on_doubt="hold", queue="default"
     )
-    assert msgspec.structs.replace(calls_of(charge.handler).info, takes="") == known
+    assert msgspec.structs.replace(calls_of(charge.handler).info, takes="", plain_types="") == known
 
 
 def test_an_application_refuses_options_that_its_tasks_cannot_share() -> None:
