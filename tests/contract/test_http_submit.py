@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from oncekeeper.dedup.ids import id_text, ids_of, keyed_id, parse_id
 from oncekeeper.log.children import children_of
@@ -28,6 +29,17 @@ async def test_a_task_is_stored_under_an_allocated_id_before_the_answer(node: Fa
     assert place.batch.bodies == (b'{"order_id": 1}',)
     assert place.batch.submitted_ms > 0
     assert place.batch.submitted_by.startswith("HTTP from 127.0.0.1")
+
+
+async def test_a_worker_is_asked_only_about_bodies_that_the_node_cannot_accept(
+    node: FakeNode, call: Caller
+) -> None:
+    node.handlers = {"shop.charge": replace(handler("shop.charge"), plain_types='[["order_id","int",true]]')}
+    node.wrong_body = 0, "order_id: missing"
+    wrong = TASK | {"body": {}}
+    requests = TASK, {"tasks": [TASK, TASK]}, wrong, {"tasks": [wrong, TASK]}
+    assert [(await call.post("/v1/tasks", each)).status for each in requests] == [200, 200, 400, 400]
+    assert [len(bodies) for _, bodies in node.validated] == [1, 2]
 
 
 async def test_many_tasks_of_a_kind_rest_as_one_batch(node: FakeNode, call: Caller) -> None:
