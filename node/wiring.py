@@ -272,7 +272,9 @@ class Wiring:
             self.notes,
             self._assignment.assign,
         )
-        self._committer = PositionCommitter(self.coordinator, self._disk, self.crash)
+        self._committer = PositionCommitter(
+            self.coordinator, self._disk, self.crash, lambda: self.replica.saves
+        )
         self._testifying = Testifier(
             config.node_id, self.incarnation, parts.evidence, self.ledger, self.proposer
         )

@@ -141,7 +141,8 @@ class Claimer:
                 else []
             )
             claims += self._claims_at_once(admits)
-            claims += self._claims_of_next()
+            if claims or not self.tickets:  # else the settlements wait for more: see below
+                claims += self._claims_of_next()
             ticket.admits = admits
             commands += [each.command(self._state.wall_ms) for each in admits if each.goes_first]
             for claiming in claims:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 
 from attrs import define
 
@@ -11,11 +12,13 @@ from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.effects.retrying_log import RetryingLog
 
 COMMIT_MS = 200
+BUSY_COMMIT_MS = 600
+"""Under steady traffic, when each commit would make submits wait for the log."""
 
 
 @define(eq=False, slots=False)
 class PositionCommitter:
-    """Tells the log a few times a second which positions have moved, and which delayed tasks have ended.
+    """Tells the log at intervals which positions have moved, and which delayed tasks have ended.
 
     A write for each task would cost too much. A late write does no harm: after a crash, the node reads some ended
     tasks again, and the ledger tells it that they have ended.
@@ -24,10 +27,11 @@ class PositionCommitter:
     _coordinator: Coordinator
     _log: RetryingLog
     _crash: CrashPoint
+    _is_busy: Callable[[], bool]
 
     async def run(self) -> None:
         while True:
-            await asyncio.sleep(COMMIT_MS / 1000)
+            await asyncio.sleep((BUSY_COMMIT_MS if self._is_busy() else COMMIT_MS) / 1000)
             await self.commit()
 
     async def commit(self) -> None:

@@ -5,7 +5,7 @@ submit as soon as it is stored would spend its processor on that, and fall behin
 lately, the longer the node gathers wake-ups before it reads again. A node with few tasks never waits, and the first
 task after a quiet time is read at once.
 
-The *load* is the number of wake-ups, also for the partitions of other nodes, plus the number of rows that the
+The *load* is the number of wake-ups, some of which are for other nodes, plus the number of rows that the
 cluster has read. Wake-ups alone would miss a writer that stores many rows at once. A node estimates the cluster's
 rows from its own.
 """

@@ -126,7 +126,7 @@ class Timings:
     steady_entries: int = 8
     """With this many entries between two heartbeats, the leader may begin its economy
     (raft/consensus/economy.py)."""
-    round_ms: int = 20
+    round_ms: int = 40
     """In economy, the leader holds messages back for this long at most."""
     late_ms: int = 4
     """In economy, all followers get an entry that the helpers have not acknowledged after at least so long."""

@@ -10,7 +10,7 @@ import pytest
 from oncekeeper.raft.messages import AppendEntries, AppendReply, Message
 from tests.support.raft_net import Net
 
-ROUND_S, LATE_S = 0.02, 0.004
+ROUND_S, LATE_S = 0.04, 0.004
 
 
 def steady(net: Net) -> tuple[str, list[str]]:
