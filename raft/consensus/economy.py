@@ -42,6 +42,8 @@ class Economy:
     is_on = False
     patient: set[Node] = field(factory=set, init=False)
     """The followers whose last answer said that they are patient."""
+    able: set[Node] = field(factory=set, init=False)
+    """Those that have ever said so on their present link. They can commit by themselves."""
     needed = 0
     """The index of the last entry whose commit the leader must learn of at once."""
     _index_at_beat = inf

@@ -96,6 +96,7 @@ class Engine(Elections):
         self._learners.pop(node, None)
         self._drop_held(peer)
         self._economy.patient.discard(node)  # it may run an older program now
+        self._economy.able.discard(node)
         now = self.clock()
         if self.is_leader:
             self._beat_due = True

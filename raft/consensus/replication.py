@@ -222,6 +222,7 @@ class Replication(SnapshotTransfer):
         now = self.clock()
         if m.patient:
             self._economy.patient.add(node)
+            self._economy.able.add(node)
         else:
             self._economy.patient.discard(node)
         matched, following = self._SyncObj__raftMatchIndex, self._SyncObj__raftNextIndex
@@ -277,6 +278,16 @@ class Replication(SnapshotTransfer):
         for node in self._SyncObj__readonlyNodes & connected:
             self._feed(node, Flags(beat), shared)
         self._sync()
+        # Without economy, too, a proposer need not wait until we have got its answer.
+        if not economy.is_on and self._may_store() and self.synced_index == self.last_index:
+            for node in followers & economy.able:
+                if self._awaited.get(node, 0) > self._told.get(node, 0):
+                    self._feed(node, Flags(False, stored=True), shared)
+
+    def _may_store(self) -> bool:
+        """Whether a follower can commit the last entry by itself, once both have synced it."""
+        are_few = len(self._SyncObj__otherNodes) in (1, 2)
+        return are_few and self.commit_index < self.last_index and self._is_settled(self.members[0])
 
     def _feed_sparingly(self, followers: set[Node], shared: Shared) -> None:
         """Sends only what a proposer or a commit waits for, unless it is time for a round."""
@@ -286,7 +297,7 @@ class Replication(SnapshotTransfer):
         helpers = economy.helpers(followers, others_needed, commit, now)
         is_round = economy.begins_round(now)
         asks_all = is_round and economy.lacks_answers(commit, last)
-        may_store = others_needed == 1 and commit < last and self._is_settled(self.members[0])
+        may_store = self._may_store()
         if may_store and not helpers and self.synced_index < last and self._syncs_at_once():
             for node in followers:
                 if self._awaited.get(node, 0) >= following[node]:

@@ -124,6 +124,10 @@ def test_there_is_no_economy_with_a_voter_of_an_older_release_and_that_one_reads
     net.alter = through_old
     steady(net)
     assert not any(node.engine.saves for node in net.nodes.values())
+    at = net.clock.now
+    for name in net.voters:
+        net.propose(name, b"one")
+    assert net.clock.now == at
 
 
 def test_a_follower_syncs_its_entry_at_once_and_commits_it_only_when_the_leader_has_synced_too():
@@ -136,6 +140,16 @@ def test_a_follower_syncs_its_entry_at_once_and_commits_it_only_when_the_leader_
     net.alter = lambda source, target, message: [message]
     net.run(0.2)
     assert have_applied(net, b"one") == set(net.voters)
+
+
+def test_without_economy_a_proposer_does_not_wait_for_a_second_round_trip():
+    net = Net()
+    leader, (proposer, _) = steady(net)
+    net.run(0.5)
+    net.alter = lambda source, target, message: [] if isinstance(message, AppendReply) else [message]
+    net[proposer].propose(b"one")
+    net.settle()
+    assert (net[leader].engine.saves, have_applied(net, b"one")) == (False, {proposer})
 
 
 def test_an_observer_gets_the_outcome_of_its_proposal_at_once():
