@@ -17,8 +17,6 @@ import msgspec
 import oncekeeper
 from oncekeeper import foreign
 from oncekeeper.text.cutting import cut
-from oncekeeper.worker.handlers import calls_of_app
-from oncekeeper.worker.main import load_deployed, why_not_loaded
 from oncekeeper.worker.messages import HandlerInfo
 from oncekeeper.worker.start import LOAD
 
@@ -59,6 +57,10 @@ def try_code(app_ref: str, app_dir: str, code_dir: str) -> Tried:
 
 
 def main(app_ref: str, app_dir: str, code_dir: str) -> None:
+    # Not at the top, or each node would keep the code of the worker and the client in its memory.
+    from oncekeeper.worker.handlers import calls_of_app
+    from oncekeeper.worker.main import load_deployed, why_not_loaded
+
     signal.alarm(LIMIT_S + 5)  # in case the node has died, and cannot kill this process
     answer = os.dup(1)
     os.dup2(2, 1)  # keep the application's output out of our answer
