@@ -26,9 +26,10 @@ from oncekeeper.node.cluster.files import ClusterError
 from oncekeeper.node.cluster.free_ports import is_this_machine
 from oncekeeper.node.cluster.locks import Locked, hold_lock, is_held
 from oncekeeper.node.cluster.log_files import rotate_own
-from oncekeeper.node.cluster.quick_imports import import_pysyncobj, quick_imports
+from oncekeeper.node.cluster.quick_imports import quick_imports
 from oncekeeper.node.cluster.spawning import die_with
 from oncekeeper.node.cluster.supervisor import EXIT_BAD_CONFIG, EXIT_LOCKED, PULSE_S
+from oncekeeper.raft.consensus.lean_import import import_pysyncobj
 
 
 def main(arguments: list[str] | None = None) -> int:

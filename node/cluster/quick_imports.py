@@ -1,10 +1,9 @@
-"""Shortens the start of a node, and keeps it from loading what it never uses."""
+"""Shortens the start of a node."""
 
 from __future__ import annotations
 
 import gc
 import os
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -29,15 +28,3 @@ def quick_imports() -> Iterator[None]:
         del os.environ[variable]
         if configured is not None:
             os.environ[variable] = configured
-
-
-def import_pysyncobj() -> None:
-    """Imports it without the library cryptography, which only its own transport would use. That library has a
-    second OpenSSL in it, and takes megabytes of memory."""
-    if "cryptography" in sys.modules:
-        return
-    sys.modules["cryptography"] = None  # type: ignore[assignment]  # makes its import fail
-    try:
-        import pysyncobj  # noqa: F401
-    finally:
-        del sys.modules["cryptography"]

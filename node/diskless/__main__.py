@@ -29,7 +29,8 @@ def main() -> int:
 
 
 def run(settings: list[str], health: str | None, logs_json: bool) -> int:
-    from oncekeeper.node.cluster.quick_imports import import_pysyncobj, quick_imports
+    from oncekeeper.node.cluster.quick_imports import quick_imports
+    from oncekeeper.raft.consensus.lean_import import import_pysyncobj
 
     with quick_imports():
         import_pysyncobj()
