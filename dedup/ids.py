@@ -49,6 +49,10 @@ class Ids(msgspec.Struct, frozen=True, array_like=True):
                 yield from range(start, start + count)
         yield from self.keys
 
+    def is_same(self, other: Ids) -> bool:
+        """Unlike ``==``, this also compares with a subclass."""
+        return self.runs == other.runs and self.keys == other.keys
+
     def part(self, at: int, count: int) -> Ids:
         """Returns the ids at positions ``at .. at + count - 1`` of this batch."""
         if at == 0 and count >= len(self):

@@ -13,6 +13,7 @@ from oncekeeper.node.coordinator.intake import Intake
 from oncekeeper.node.coordinator.joined_tasks import join
 from oncekeeper.node.coordinator.state import CoordinatorState
 from oncekeeper.node.coordinator.waiting.delays import DueEntry
+from oncekeeper.node.coordinator.waiting.flows import flow_of
 from oncekeeper.node.coordinator.waiting.second_copies import may_have_copies
 
 
@@ -55,8 +56,8 @@ class Reading:
             # The wait counts from when the task was stored, not submitted: a retry of a dead task stores it anew.
             piece.ready_ms = stored_ms if stored_ms > batch.due_ms else batch.due_ms
             piece.weight = weight_of(batch)
-            if pieces and batch.after == pieces[-1].batch.ids:
-                piece.is_chained = True
+            if pieces and batch.after.is_same(pieces[-1].batch.ids):
+                piece.is_chained = flow_of(batch) is None
             pieces.append(piece)
         read = pieces if stream is None else ()
         if self._partitions.queues and (doubled := [*filter(may_have_copies, pieces)]):

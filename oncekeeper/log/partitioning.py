@@ -89,7 +89,7 @@ class Turns:
         rows: list[tuple[int, TaskBatch]] = []
         for batch in batches:
             is_single = len(batch.bodies) == 1 == len(batch.ids) and (self._moves_keys or not batch.ids.keys)
-            if is_single and not batch.per and rows and batch.after == rows[-1][1].ids:
+            if is_single and not batch.per and rows and batch.after.is_same(rows[-1][1].ids):
                 rows.append((rows[-1][0], batch))
                 continue
             if is_single and not batch.per and (partition := self._stay(batch, now_ms // 1000)) is not None:

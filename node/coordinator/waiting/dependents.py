@@ -294,7 +294,7 @@ class Dependents:
                 continue  # among several, the lanes decide which is first
             (number,) = numbers
             piece = self._here[number][2]
-            if piece.batch.after == ids and flow_of(piece.batch) is None and may_go(piece):
+            if piece.batch.after.is_same(ids) and flow_of(piece.batch) is None and may_go(piece):
                 yield self._take(number)
 
     def _free(self, key: int) -> None:

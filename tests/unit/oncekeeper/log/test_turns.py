@@ -5,6 +5,7 @@ from itertools import groupby
 
 from oncekeeper.log.partitioning import STAY_TASKS_MAX, STREAMS_MAX, Turns, partition_of_key
 from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.flows import FlowIds
 from tests.support.log_suite import keyed, run
 
 
@@ -62,7 +63,7 @@ def test_very_many_handlers_take_no_more_memory():
 
 def test_a_chain_stays_in_one_partition_and_the_tasks_of_a_fan_out_are_spread():
     def after(number, before):
-        return TaskBatch(handler="a", ids=run(number, 1).ids, bodies=(b"{}",), after=run(before, 1).ids)
+        return TaskBatch(handler="a", ids=run(number, 1).ids, bodies=(b"{}",), after=FlowIds(((before, 1),)))
 
     batches = [of("a"), after(2, 1), after(3, 2), after(4, 2), after(5, 2)]
     assert [partition for partition, _ in Turns(12, 0, True).rows(batches, 0)] == [0, 0, 0, 1, 2]
