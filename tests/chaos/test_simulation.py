@@ -242,7 +242,7 @@ HARMLESS = {
     # They compare the pid with itself, or keep it and the host's name for people to read.
     "client._start",
     "host.fork_safety.check",
-    "node.local_api.identity",
+    "node.local_api._new_identity",
     "submits.owned.__init__",
     "submits.owned.is_of_this_process",
     # Their clocks matter only for a warning, for a handler's threads, and for a log that is out of reach.
