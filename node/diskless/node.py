@@ -39,12 +39,14 @@ class StoredNote:
 
     def __init__(self, wall_ms: Callable[[], int]) -> None:
         self._wall_ms = wall_ms
-        self._seen_ms: dict[int, int] = {}
+        self._seen_ms = {0: 0}
 
     def at_ms(self) -> int:
         """Tasks have the times of their programs' clocks, and the database's may be behind. So ours counts, too."""
         noticed_ms = self.replica.restored_ms
-        return noticed_ms and max(noticed_ms, self._seen_ms.setdefault(noticed_ms, self._wall_ms()))
+        if noticed_ms not in self._seen_ms:
+            self._seen_ms[noticed_ms] = max(noticed_ms, self._wall_ms())
+        return self._seen_ms[noticed_ms]
 
     def remove(self) -> None:
         self.replica.end_recovery()

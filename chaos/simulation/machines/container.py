@@ -20,7 +20,7 @@ class SimulatedContainer(Process):
         world, node_id = self.world, f"{self.name}-{self.incarnation}"
         self.machine.incarnations.clear()
         parts, peers = build_parts(self), {node_id: world.address(self.name)}
-        note = StoredNote(self.machine.clock.wall_ms)
+        note = StoredNote(self._notices_restore)
         roster = Roster(node_id, peers, 0, lambda index, peers: None)
 
         def make_replica(ledger: Ledger, *callbacks: Any) -> StoredReplica:
@@ -46,6 +46,11 @@ class SimulatedContainer(Process):
                 parts, config=config, roster=roster, restore_note=note, make_replica=make_replica
             )
         )
+
+    def _notices_restore(self) -> int:
+        """The recovery also puts the tasks in doubt that were submitted between the restore and now."""
+        self.world.values.restored(())
+        return self.machine.clock.wall_ms()
 
     def may_stop_for(self, error: BaseException) -> bool:
         return isinstance(error, WentBack) and self.world.database.origin > 1
