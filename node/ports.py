@@ -363,6 +363,8 @@ class Parts:
     """Connects to the gateway of another node (node/remote/routes.py). Raises LinkBroken. None if nodes have no
     links: then a remote worker gets tasks only from the node to which it is connected."""
     counts: NodeCounts = field(default_factory=NodeCounts)
+    queued_ms: Callable[[], float] = float
+    """Returns how long the event loop has waited for a processor in all."""
     shipping: ShippingPart | None = None
     finished: Callable[[Ids], Awaitable[list[Finished]]] | None = None
     """Asks the history in PostgreSQL which of these tasks have finished. Raises HistoryAway and SearchTooLong."""

@@ -80,6 +80,14 @@ class SystemClock:
         return time.time_ns() // 1_000_000
 
 
+def queued_ms() -> float:
+    """Returns how long the main thread has been ready to run without a processor; 0 if the system does not say."""
+    try:
+        return int(Path("/proc/self/schedstat").read_bytes().split()[1]) / 1e6
+    except (OSError, IndexError):
+        return 0.0
+
+
 class NobodyWakes:
     """WakePart that does nothing, for logs that tell their readers themselves when tasks were appended."""
 
@@ -254,6 +262,7 @@ def parts_with(config: NodeConfig, umask: int, **others: Any) -> Parts:
     return Parts(
         config=config,
         clock=SystemClock(),
+        queued_ms=queued_ms,
         evidence=WorkJournals(config),
         slots={
             "cpu": settings.cpu_workers or settings.io_workers * min(ROOM_MIN, settings.io_threads),

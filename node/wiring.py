@@ -199,7 +199,7 @@ class Wiring:
             turns,
         )
         pausable = parts.wake if isinstance(parts.wake, PausableWake) else None
-        self._pacer = WakePacer(self.clock, self._woken, pausable, len(self.config.peers))
+        self._pacer = WakePacer(self.clock, self._woken, pausable, len(self.config.peers), parts.queued_ms)
         self.runners = Runners(
             parts,
             self.ledger,

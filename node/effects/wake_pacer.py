@@ -8,6 +8,9 @@ task after a quiet time is read at once.
 The *load* is the number of wake-ups, some of which are for other nodes, plus the number of rows that the
 cluster has read. Wake-ups alone would miss a writer that stores many rows at once. A node estimates the cluster's
 rows from its own.
+
+A slow machine is full at a load that is calm on a quick one, and would never reach the load at which tasks get
+cheaper. So a node also gathers while it has to wait for a processor.
 """
 
 from __future__ import annotations
@@ -24,6 +27,10 @@ CALM_PER_S = 450
 """Up to this load the node does not wait."""
 BUSY_PER_S = 1_200
 """From this load on it waits for WAIT_MS_MAX."""
+CROWDED_SHARES = 0.25, 0.6
+"""The same two points for the share of its time in which the event loop waits for a processor."""
+CROWDED_ROWS_MIN = 2
+"""Then it gathers only if so many rows can be expected within WAIT_MS_MAX."""
 WAIT_MS_MAX = 30
 NODES_MAX = 3
 """A row counts at most so often. With a larger factor, a short burst would look like a high load."""
@@ -39,10 +46,15 @@ class WakePacer:
     _on_wake: Callable[[frozenset[int] | None], None]
     _source: PausableWake | None = None
     _nodes: int = 1
+    _queued_ms: Callable[[], float] = float
 
     _load: float = field(default=0.0, init=False)  # at _load_ms
     _load_ms: float = field(default=0.0, init=False)
     _told_ms: float = field(default=-math.inf, init=False)
+    _queued: tuple[float, float] = field(
+        default=(-math.inf, 0.0), init=False
+    )  # when it was read, and its value
+    _crowding: float = field(default=0.0, init=False)
     _is_waiting: bool = field(default=False, init=False)
     _grown: frozenset[int] | None = field(default=frozenset(), init=False)
 
@@ -61,8 +73,7 @@ class WakePacer:
         self._grown = None if partitions is None or self._grown is None else self._grown | partitions
         if self._is_waiting:
             return
-        share = min(1.0, (self._load - CALM_PER_S) / (BUSY_PER_S - CALM_PER_S))
-        wait_ms = self._told_ms + share * WAIT_MS_MAX - self._load_ms
+        wait_ms = self._told_ms + self._interval_ms() - self._load_ms
         if wait_ms < 1:  # timers of the event loop count whole milliseconds
             self._tell()
             return
@@ -70,6 +81,16 @@ class WakePacer:
         if self._source is not None:
             self._source.pause()
         asyncio.get_running_loop().call_later(wait_ms / 1000, self._end_wait)
+
+    def _interval_ms(self) -> float:
+        if self._load * WAIT_MS_MAX < 2 * 1000 * CROWDED_ROWS_MIN:  # a single task counts twice in the load
+            return 0.0
+        read_ms, before_ms = self._queued
+        if self._load_ms - read_ms >= LOAD_MS / 2:
+            self._queued = self._load_ms, self._queued_ms()
+            self._crowding += ((self._queued[1] - before_ms) / (self._load_ms - read_ms) - self._crowding) / 2
+        busy = _between(CALM_PER_S, BUSY_PER_S, self._load)
+        return WAIT_MS_MAX * max(busy, _between(*CROWDED_SHARES, self._crowding))
 
     def _end_wait(self) -> None:
         if self._source is not None:
@@ -81,3 +102,7 @@ class WakePacer:
         grown, self._grown = self._grown, frozenset()
         self._told_ms = self._clock.monotonic_ms()
         self._on_wake(grown)
+
+
+def _between(low: float, high: float, value: float) -> float:
+    return min(1.0, max(0.0, (value - low) / (high - low)))

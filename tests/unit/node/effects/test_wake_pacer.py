@@ -74,3 +74,14 @@ async def test_a_node_counts_the_rows_of_the_other_nodes_too():
         pacer.woken(frozenset({1}))
         pacer.woken(frozenset({2}))
         assert len(woken) == told
+
+
+async def test_a_node_that_waits_for_a_processor_gathers_only_if_more_tasks_will_come():
+    for every_ms, gathers in ((5, True), (50, False)):
+        clock, woken = StillClock(), []
+        pacer = WakePacer(clock, woken.append, queued_ms=clock.monotonic_ms)
+        for _ in range(200):
+            clock.now_ms += every_ms
+            pacer.woken(frozenset({1}))
+            pacer.count(1)
+        assert (len(woken) < 200) == gathers
