@@ -220,7 +220,7 @@ class KafkaLog:
             return []
         topics = {topic.name: topic for topic, _, _ in pieces}
         limit = min(map(self._limit, (self._topics.default, *topics.values())))
-        rows = self._row_of_each_partition(pieces)
+        rows: list[PartitionRecords] = []
         try:
             for topic, _, piece in pieces:
                 if max(map(len, piece.bodies)) + options_bytes(piece) + RECORD_BYTES > limit:
@@ -228,9 +228,10 @@ class KafkaLog:
             if lists:
                 self.keep_lists(lists)
             if any(piece.per for _, _, piece in pieces):
+                rows = self._row_of_each_partition(pieces)
                 self._sender.send_in_order(rows, limit)
             else:
-                self._sender.send(rows, limit)
+                self._sender.send(self._rows(pieces, rows), limit)
         except LogUnusable as error:
             raise Unsent(str(error)) from error
         except (Unsent, UnknownAppend):
@@ -247,6 +248,15 @@ class KafkaLog:
             turns = self._turns[topic.name] = Turns(topic.partitions, first, moves_keys=False)
         for partition, piece in turns.rows(batches, wall_ms()):
             yield topic, partition, piece
+
+    def _rows(
+        self, pieces: Sequence[tuple[Topic, int, TaskBatch]], rows: list[PartitionRecords]
+    ) -> Iterator[PartitionRecords]:
+        """Yields the rows one after the other, so that each is encoded while earlier ones are being sent."""
+        for topic, partition, piece in pieces:
+            row = PartitionRecords(topic.name, partition, self._records(piece))
+            rows.append(row)
+            yield row
 
     def _row_of_each_partition(
         self, pieces: Sequence[tuple[Topic, int, TaskBatch]]
