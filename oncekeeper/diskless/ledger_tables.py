@@ -28,11 +28,19 @@ CREATE TABLE {schema}.ledger_snapshots (
 ) WITH (autovacuum_vacuum_threshold = 10);
 ALTER TABLE {schema}.ledger_snapshots ALTER body SET STORAGE EXTERNAL;
 
+-- A restore from a dump computes this anew. The table's oid is not enough: new servers give out the same oids.
+CREATE MATERIALIZED VIEW {schema}.ledger_copy AS SELECT extract(epoch FROM clock_timestamp())::text AS stamp;
+
 -- Changes when the table is restored from a dump, and when a replica or a base backup is promoted.
 CREATE FUNCTION {schema}.ledger_origin() RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
     place text := '{schema}.ledger_rows'::regclass::oid::text;
 BEGIN
+    BEGIN
+        SELECT stamp INTO STRICT place FROM {schema}.ledger_copy;
+    EXCEPTION WHEN object_not_in_prerequisite_state THEN
+        NULL;  -- a copy by logical replication leaves the view empty, so the oid must do
+    END;
     RETURN place || ' ' || left(pg_walfile_name(pg_current_wal_lsn()), 8);
 EXCEPTION WHEN insufficient_privilege OR feature_not_supported OR object_not_in_prerequisite_state THEN
     RETURN place;

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import os
+import subprocess
 from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 
@@ -15,6 +17,7 @@ from oncekeeper.raft.stored.postgresql import PART_BYTES, append_act, load_ledge
 from oncekeeper.raft.stored.replica import WentBack
 from oncekeeper.raft.stored.rows import Act, ListUnusable
 from tests.support.postgres import PostgresServer, pooled, running_server
+from tests.support.programs import tool
 from tests.support.raft_machine import TallyMachine
 from tests.support.stored_replicas import connected, new_list, stored
 
@@ -162,3 +165,29 @@ async def test_a_row_of_a_newer_release_stops_the_replica(url):
     async with stored(url) as replica:
         await until(lambda: replica.fatal)
         assert "run the release of Oncekeeper that wrote it" in str(replica.fatal)
+
+
+async def test_a_dump_is_noticed_also_on_a_new_server_that_numbers_its_tables_alike(url, monkeypatch):
+    monkeypatch.setattr(replicas, "WITNESS_WAIT_S", 0)
+    programs = Path(tool("get-postgres"))
+    source, _, query = url.partition("?")
+    async with stored(url) as replica:
+        await applied(replica, b"before")
+    with ExitStack() as stack:
+        for _ in range(2):
+            dump = subprocess.check_output([programs / "pg_dump", f"--{query}", source])
+            source = stack.enter_context(running_server()).url
+            subprocess.run([programs / "psql", "-Xq", source], input=dump, check=True)
+            async with stored(f"{source}?{query}") as replica:
+                await until(lambda: replica.status().ready)
+                assert replica.restored_ms
+                replica.offer_to_lead()
+                replica.end_recovery()
+                await applied(replica, b"after")
+
+
+def test_a_copy_whose_view_was_not_filled_has_another_origin(url):
+    before = one(url, "SELECT {}.ledger_origin()")
+    with connected(url) as connection:
+        connection.raw.execute(f"REFRESH MATERIALIZED VIEW {connection.schema}.ledger_copy WITH NO DATA")
+    assert one(url, "SELECT {}.ledger_origin()") not in (before, None)
