@@ -227,6 +227,7 @@ class StoredReplica:
             self._barriers += barriers
             raise
         if writes:
+            self._report()  # after a pause, the leader's jobs may have seen the lead lapse, and stopped
             self._led_s = began_s
         for each in barriers:
             each.set_result(None)

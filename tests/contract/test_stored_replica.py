@@ -191,3 +191,15 @@ def test_a_copy_whose_view_was_not_filled_has_another_origin(url):
     with connected(url) as connection:
         connection.raw.execute(f"REFRESH MATERIALIZED VIEW {connection.schema}.ledger_copy WITH NO DATA")
     assert one(url, "SELECT {}.ledger_origin()") not in (before, None)
+
+
+async def test_a_leader_that_was_paused_tells_its_node_that_it_leads_again(url):
+    clock, roles = [0.0], []
+    async with stored(url, clock=lambda: clock[0], on_status=lambda now: roles.append(now.role)) as replica:
+        replica.offer_to_lead()
+        await applied(replica, b"before")
+        roles.clear()
+        clock[0] += 5
+        assert not replica.is_leader
+        await applied(replica, b"after")
+        assert roles == ["follower", "leader"]
