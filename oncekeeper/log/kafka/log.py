@@ -37,7 +37,6 @@ from oncekeeper.log.kafka.delay_follower import DelayFollower
 from oncekeeper.log.kafka.delays import KafkaDelays
 from oncekeeper.log.kafka.generation import GenerationRecords
 from oncekeeper.log.kafka.names import KafkaAddress, Names, parse_url
-from oncekeeper.log.kafka.other_writers import OtherWriters
 from oncekeeper.log.kafka.parked import ParkedTopics
 from oncekeeper.log.kafka.reader import Passed, Reader
 from oncekeeper.log.kafka.records import items, messages
@@ -54,6 +53,7 @@ from oncekeeper.log.kafka.sizes import (
 from oncekeeper.log.kafka.topic_rules import Demands, Topic
 from oncekeeper.log.kafka.topics import Topics, claim
 from oncekeeper.log.locating import valid_copy
+from oncekeeper.log.other_writers import OtherWriters
 from oncekeeper.log.partitioning import Turns, partition_of_key
 from oncekeeper.log.port import (
     Appended,

@@ -29,10 +29,10 @@ from oncekeeper.dedup.ids import TaskId
 from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.delay_table import OFFSETS, SHIFT, Database, Row
+from oncekeeper.log.other_writers import OtherWriters
 from oncekeeper.log.port import READ_ITEMS_MAX, Appended, Item, ParkedTask, TaskResult, UnknownAppend, Unsent
 from oncekeeper.log.postgresql import quick_append
 from oncekeeper.log.postgresql.address import PostgresAddress
-from oncekeeper.log.postgresql.company import Company
 from oncekeeper.log.postgresql.connection import NOT_PREPARED, Connection
 from oncekeeper.log.postgresql.lives import STANDS, Lives, Seen, follow_life
 from oncekeeper.log.postgresql.schema import prepare
@@ -76,11 +76,8 @@ class PostgresLog(TableLog):
         self.cluster_id = cluster_id
         self._connection: Connection | None = None
         self._grown: dict[int, int] = {}
-        self._company = Company(partitions)
-
-    @property
-    def has_met_others(self) -> bool:
-        return self._company.is_there
+        self._others = OtherWriters(appends=32)
+        self.has_met_others = False
 
     def close(self) -> None:
         if self._connection is not None:
@@ -214,7 +211,7 @@ class PostgresLog(TableLog):
                 appended.append(Appended(partition, base, len(batch.bodies)))
                 base += len(batch.bodies)
             self.seen.see({partition: base})
-            self._company.appended(partition, appended[0].base, base, began_s, time.monotonic())
+            self.has_met_others = self._others.overlap(appended, self.partitions, began_s, time.monotonic())
         return appended
 
     def commit(self, positions: Mapping[int, int]) -> None:

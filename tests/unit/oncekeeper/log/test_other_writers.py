@@ -2,7 +2,7 @@
 
 import pytest
 
-from oncekeeper.log.kafka.other_writers import OtherWriters
+from oncekeeper.log.other_writers import OtherWriters
 from oncekeeper.log.port import Appended
 
 
@@ -23,3 +23,15 @@ def test_only_records_of_others_that_come_as_often_as_an_append_takes_count(appe
 
 def test_a_program_that_returns_from_the_shared_writer_is_not_its_own_company() -> None:
     assert overlaps([5, 13, 500, 501], 1, 1) == [False, True, False, False]
+
+
+@pytest.mark.parametrize("commit_s", [0.0001, 0.02])
+@pytest.mark.parametrize(("others", "pause", "has_company"), [(0, 0, False), (7, 0, True), (7, 20, False)])
+def test_only_appends_at_the_same_time_are_company(commit_s, others, pause, has_company):
+    company, ends, found = OtherWriters(32), [0] * 12, []
+    for turn in range(200):
+        began_s, own = turn * (1 + pause) * commit_s, turn % 12
+        found.append(company.overlap([Appended(own, ends[own], 1)], 12, began_s, began_s + commit_s))
+        for writer in range(1 + others):
+            ends[(turn + writer) % 12] += 1
+    assert any(found) == has_company

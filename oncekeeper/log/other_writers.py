@@ -13,7 +13,11 @@ from oncekeeper.log.port import Appended
 
 
 class OtherWriters:
-    def __init__(self) -> None:
+    """``appends``: how many appends are judged together."""
+
+    def __init__(self, appends: int = 1) -> None:
+        self._appends = appends
+        self._samples: list[tuple[int, float, float]] = []  # others' records, in what time, and our duration
         self._ends: dict[int, tuple[int, float]] = {}  # by partition: after our last append, and its time
 
     def overlap(self, appended: Sequence[Appended], partitions: int, began_s: float, now_s: float) -> bool:
@@ -21,9 +25,14 @@ class OtherWriters:
         be expected during it."""
         first = appended[0]
         end, then_s = self._ends.get(first.partition, (first.base, now_s))
-        if (first.base - end) * partitions * (now_s - began_s) > now_s - then_s:
-            self._ends.clear()  # or our next tasks, which the shared writer stores, would count as those of others
-            return True
+        self._samples.append(((first.base - end) * partitions, now_s - then_s, now_s - began_s))
         for each in appended:
             self._ends[each.partition] = each.base + each.count, now_s
-        return False
+        if len(self._samples) < self._appends:
+            return False
+        others, watched_s, took_s = map(sum, zip(*self._samples, strict=True))
+        self._samples.clear()
+        if others * took_s / self._appends <= watched_s:
+            return False
+        self._ends.clear()  # or our next tasks, which the shared writer stores, would count as those of others
+        return True
