@@ -96,9 +96,8 @@ class Task(Submitter[P, R]):
         ``ttr``: the older name of ``time_limit``. ``then``: the older name of ``when_due``.
         """
         try:
-            if (
-                len(options) == 1 and (key := options.get("key")) is not None
-            ):  # programs do this for each task
+            # Programs give each task a key of its own, so this case skips the checks of the other options.
+            if len(options) == 1 and (key := options.get("key")) is not None:
                 check_key(key)
                 return Submitter(self._app, self.handler, Options(key))
             hints.check_option_names(
@@ -174,9 +173,9 @@ class Decorator(Protocol):
 class App:
     """A named set of handlers, with the client that submits their tasks.
 
-    ``cluster`` is a data directory, addresses of nodes, or a ``postgres://`` URL. Without it,
-    the first submit uses the variable
-    ONCEKEEPER_CLUSTER, or else ./oncekeeper-data. ``include``: modules with tasks of this application, such as
+    ``cluster`` is a data directory, addresses of nodes, or a ``postgres://`` URL. Without it, the first submit
+    uses the variable ONCEKEEPER_CLUSTER, or else ./oncekeeper-data. ``include``: modules with tasks of this
+    application, such as
     ["shop.mail", "shop.tasks.*"]. Nodes import them, so the App's own module does not have to.
 
     The options from ``time_limit`` on are defaults for this application's handlers, and mean the same as in

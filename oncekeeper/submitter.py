@@ -60,9 +60,8 @@ class Submitter(Generic[P, R]):
         self._app = app
         self._options = options
         self.handler = handler
-        self._usual_header: Header | None = (
-            None  # of each submit without a trace, if the options name no time
-        )
+        self._usual_header: Header | None = None
+        """The header of each submit without a trace, if the options name no time."""
 
     @property
     def app(self) -> Any:

@@ -51,9 +51,8 @@ class WakePacer:
     _load: float = field(default=0.0, init=False)  # at _load_ms
     _load_ms: float = field(default=0.0, init=False)
     _told_ms: float = field(default=-math.inf, init=False)
-    _queued: tuple[float, float] = field(
-        default=(-math.inf, 0.0), init=False
-    )  # when it was read, and its value
+    _queued: tuple[float, float] = field(default=(-math.inf, 0.0), init=False)
+    """When ``queued_ms`` was last read, and its value."""
     _crowding: float = field(default=0.0, init=False)
     _is_waiting: bool = field(default=False, init=False)
     _grown: frozenset[int] | None = field(default=frozenset(), init=False)

@@ -64,9 +64,7 @@ class BroadcastRelay:
     def publish(self, messages: Iterable[Broadcast]) -> None:
         self._check_open()
         self.add(self._origin, (BroadcastCopy(next(self._numbers), 0, each) for each in messages))
-        for gone in (
-            self._copiers.keys() - self._node.peers.keys()
-        ):  # containers have a new name at each start
+        for gone in self._copiers.keys() - self._node.peers.keys():  # a container's name never returns
             self._copiers.pop(gone).cancel()
             self._copied.pop(gone, None)
         for peer in self._node.peers:

@@ -38,7 +38,7 @@ class Act(IntEnum):
 
 
 class RowBody(msgspec.Struct, frozen=True, array_like=True):
-    """The body of a row."""
+    """What a container or a command writes. The database does not look into it."""
 
     node: str = ""
     era: int = ANY_ERA

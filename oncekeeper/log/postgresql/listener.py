@@ -96,9 +96,8 @@ class LogListener:
         self._watches: dict[str, _Watch] = {}
         self._timer: asyncio.TimerHandle | None = None  # None while a poll is on its way
         self._told_s = deque[float](maxlen=BUSY_NEWS * BUSY_POLLS)
-        self._busy_ends = deque[int](
-            maxlen=BUSY_POLLS + 1
-        )  # their sums at the last polls; empty while it listens
+        self._busy_ends = deque[int](maxlen=BUSY_POLLS + 1)
+        """The sum of all partitions' ends at each of the last polls; empty while it listens."""
         self.is_calm = False
         """Whether to poll only rarely while notifications arrive. Then something else must notice a dead server."""
         self.expects_pooler = False
@@ -298,9 +297,7 @@ class LogListener:
         partition, offset, *_ = wanted
         if self._link is None or self._ends.get(partition, 0) > offset + FEW_TASKS:
             return False
-        if offset >= self._ends.get(
-            partition, 0
-        ):  # if there is more, a notification or the next poll says so
+        if offset >= self._ends.get(partition, 0):  # a notification or a poll will tell of more
             answer([])
             return True
 
