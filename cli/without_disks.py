@@ -9,7 +9,7 @@ _INSTEAD = {
     "backup": _BACKUP,
     "certs": "Containers talk only to the database. For TLS, add sslmode=verify-full to its URL",
     "cluster env": _URL,
-    "cluster recover": _BACKUP,
+    "cluster recover": "If the database went back to an earlier time, use `oncekeeper database recover`",
     "cluster": f"Let your platform start, stop and replace containers with {_RUN}. `oncekeeper nodes` lists them",
     "config": "A container takes its settings from flags and variables: see `oncekeeper run --help`",
     "deploy": "Let your platform replace the containers with ones that have the new code",

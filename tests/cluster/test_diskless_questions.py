@@ -147,6 +147,7 @@ def test_tasks_waits_and_history_outlast_all_containers(
         ("node add host", "start one more"),
         ("node remove n1", "stop it"),
         ("cluster up", "oncekeeper run"),
+        ("cluster recover", "database recover"),
         ("cluster env", "only the database's URL"),
         ("token view", "only the database's URL"),
         ("certs renew", "sslmode"),

@@ -20,8 +20,8 @@ class PostgresAddress(msgspec.Struct, frozen=True):
 
 
 def parse_url(url: str) -> PostgresAddress:
-    """Raises ValueError, which says what is wrong with ``log``, and never has a password."""
-    form = "log must be postgresql://USER@HOST:PORT/DATABASE, and may end in ?schema=NAME"
+    """Raises ValueError, which says what is wrong with the URL, and never has a password."""
+    form = "the database's URL must be postgresql://USER@HOST:PORT/DATABASE, and may end in ?schema=NAME"
     if not is_clear(url):
         raise ValueError(f"{form}. In a name, write special characters as %40 for @, %2F for /, %25 for %")
     try:
