@@ -65,15 +65,14 @@ def _is_argument(parameter: Any) -> bool:
 
 
 def _argument(parameter: Any) -> str:
-    name = (parameter.metavar or parameter.name.upper()).strip("[].…") + (
-        "…" if parameter.nargs == -1 else ""
-    )
+    name = parameter.metavar or parameter.name.upper()
+    name = name.strip("[].…" if name.startswith("[") else ".…") + ("…" if parameter.nargs == -1 else "")
     return name if parameter.required else f"[{name}]"
 
 
 def _name(parameter: Any) -> str:
     if _is_argument(parameter):
-        return f"`{_argument(parameter).strip('[]')}`"
+        return f"`{_argument(parameter) if parameter.required else _argument(parameter)[1:-1]}`"
     if parameter.is_flag:
         return codes([*parameter.opts, *parameter.secondary_opts])
     return codes([f"{parameter.opts[0]} {_value(parameter)}", *parameter.opts[1:]])
