@@ -75,12 +75,13 @@ def statements(schema: str, container: str = "") -> Statements:
     halfway = f"now() + interval '{LISTED_S / 2} s'"
     must_list = f"NOT EXISTS (SELECT FROM {containers} WHERE name = {me} AND until > {halfway})"
     hold = f"held_until = now() + interval '{HELD_S} s'"
+    is_moved = f"EXISTS (SELECT FROM meta WHERE name = '{MOVED}')"
     return Statements(
         ask="WITH asked AS ("
         f" INSERT INTO {questions} SELECT ?1, ?2::text, ?3::text[], ?4, now() + ?5 * interval '1 s', ?6, ?7"
         f" WHERE EXISTS (SELECT FROM {containers} WHERE until > now() AND ?2 IN ('', name) AND name <> ALL(?3))"
-        f" RETURNING pg_notify('{schema}', '{ASKED} ' || container))"
-        f" SELECT EXISTS (TABLE asked), EXISTS (SELECT FROM meta WHERE name = '{MOVED}')",
+        f" AND NOT {is_moved} RETURNING pg_notify('{schema}', '{ASKED} ' || container))"
+        f" SELECT EXISTS (TABLE asked), {is_moved}",
         # Takes the ids of all questions, of those that are given up, and of those that are if nobody has them.
         collect=f"WITH ended AS (DELETE FROM {questions} WHERE id = ANY(?1::bigint[]) AND (status IS NOT NULL"
         "  OR held_until < now() OR id = ANY(?2::bigint[]) OR taker IS NULL AND id = ANY(?3::bigint[]))"

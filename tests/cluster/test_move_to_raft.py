@@ -77,6 +77,10 @@ def test_nothing_is_lost_although_the_command_crashes_at_each_step(shop: Diskles
         nodes.wait_up()
         shop.submit("note", "old-program")
         new_program.submit("shop.note", {"text": "new-program"}, queue="default")
+        with psycopg.connect(
+            shop.url
+        ) as admin:  # the killed container is still listed, however slow the move was
+            admin.execute("UPDATE oncekeeper.containers SET until = 'infinity'")
         with pytest.raises(ClusterUnreachable, match="moved to Raft nodes"):
             done.status()
         client = nodes.client
