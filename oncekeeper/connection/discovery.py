@@ -178,7 +178,7 @@ def _by_database(url: str, environ: Mapping[str, str] | None) -> Cluster:
             plugin_of(url).check(LogAddress(url=url, directory=Path()))
             import oncekeeper.diskless.schema  # noqa: F401 - ``opened`` runs under a lock that a fork needs
     except (LogUnusable, ValueError) as error:
-        raise NoCluster(str(error)) from None
+        raise NoCluster(str(error).replace("log must be", "the database's URL must be")) from None
     cluster_id, _, home = variable(_HOME_VARIABLE, environ).partition(" ")
     return Cluster(
         directory=None, urls=(), token="", database=url, cluster_id=cluster_id if home == url else ""

@@ -50,7 +50,7 @@ def open_cluster(url: str, *, create: bool, partitions: int = 12, encryption_key
     Raises LogMissing if there is no cluster, and else LogUnusable."""
     try:
         url = public_url(url)
-        address = parse_url(url)
+        address = parse_url(url, "the database's URL")
     except ValueError as error:
         raise LogUnusable(str(error)) from None
     try:

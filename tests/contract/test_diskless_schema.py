@@ -121,3 +121,8 @@ def test_a_migration_runs_once_and_older_versions_refuse_its_result(
         assert set(threads.map(lambda _: open_cluster(url, create=True), range(4))) == {before}
     with pytest.raises(LogUnusable, match="has format 2"):
         open_cluster(url, create=True)
+
+
+def test_a_container_is_not_told_of_the_setting_log(port: int) -> None:
+    with pytest.raises(LogUnusable, match=r"^the database's URL must be .*sslmod"):
+        open_cluster(url_of(port, "sslmod=require"), create=True)

@@ -19,15 +19,15 @@ class PostgresAddress(msgspec.Struct, frozen=True):
         return self.name  # the parameters may have a password
 
 
-def parse_url(url: str) -> PostgresAddress:
-    """Raises ValueError, which says what is wrong with the URL, and never has a password."""
-    form = "the database's URL must be postgresql://USER@HOST:PORT/DATABASE, and may end in ?schema=NAME"
+def parse_url(url: str, called: str = "log") -> PostgresAddress:
+    """Raises ValueError, which says what is wrong, and never has a password. ``called``: its name for the URL."""
+    form = f"{called} must be postgresql://USER@HOST:PORT/DATABASE, and may end in ?schema=NAME"
     if not is_clear(url):
         raise ValueError(f"{form}. In a name, write special characters as %40 for @, %2F for /, %25 for %")
     try:
         address, schema = split_schema(url)
     except ValueError as error:
-        raise ValueError(f"log: {error}") from None
+        raise ValueError(f"{called}: {error}") from None
     try:
         given = conninfo_to_dict(address)
     except psycopg.ProgrammingError as error:
