@@ -102,8 +102,8 @@ def test_a_failed_request_ahead_is_not_repeated_at_once() -> None:
     before = len(ledger.asked)
     for _ in range(700):
         ids.take(1)
-        for thread in ledger.threads[before:]:
-            thread.join()
+        if ids._ahead is not None:
+            ids._ahead.join()
     assert len(ledger.asked) - before == 1
 
 
