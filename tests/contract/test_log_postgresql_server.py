@@ -359,6 +359,16 @@ def test_a_backlog_of_any_length_moves_into_the_next_life(url: str, monkeypatch:
     log.close()
 
 
+def test_a_committed_position_survives_a_crash_of_the_server(server: PostgresServer, url: str) -> None:
+    log = opened(url)
+    log.append([run(1, 10)])
+    log.commit({0: 7})
+    server.kill()
+    server.start()
+    assert log.ends()[0] - log.committed()[0] == 3
+    log.close()
+
+
 def test_positions_are_not_lost_if_one_process_of_the_server_crashes(url: str) -> None:
     log, other = opened(url), opened(url)
     log.append([run(1, 10)])

@@ -53,8 +53,6 @@ class Seen:
     def __init__(self) -> None:
         self.life = ""
         self.ends: dict[int, int] = {}
-        self.committed: tuple[str, dict[int, int]] = "", {}
-        """A life, and the highest positions that this process has seen in it."""
         self.lock = threading.Lock()
 
     def copy(self) -> dict[int, int]:
@@ -65,12 +63,6 @@ class Seen:
         with self.lock:
             for partition, end in ends.items():
                 self.ends[partition] = max(end, self.ends.get(partition, 0))
-
-    def see_committed(self, life: str, positions: Mapping[int, int]) -> None:
-        with self.lock:
-            known = self.committed[1] if self.committed[0] == life else {}
-            higher = {number: max(at, known.get(number, 0)) for number, at in positions.items()}
-            self.committed = life, known | higher
 
 
 class Lives:

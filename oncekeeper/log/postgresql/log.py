@@ -93,7 +93,6 @@ class PostgresLog(TableLog):
             connection = Connection(self.address)
             prepare(connection, self.address, self._create, self._partitions, self.cluster_id)
             self.lives = follow_life(connection, self.seen)
-            self._commit_again(connection)
         except (psycopg.Error, LogUnusable) as error:
             if connection is not None:
                 connection.raw.close()
@@ -102,18 +101,6 @@ class PostgresLog(TableLog):
             raise LogUnusable(self._text(error)) from error
         self._connection = connection
         return connection
-
-    def _commit_again(self, connection: Connection) -> None:
-        """Commits the positions again that the server has lost. If one of its processes crashes, the server loses
-        the last positions, but begins no new life. Without this, ended tasks would seem to wait until the next task
-        ends."""
-        life, seen = self.seen.committed
-        if life != self.lives.life or not seen:
-            return
-        found = connection.execute("SELECT partition, committed FROM partitions").fetchall()
-        lost = {partition: seen[partition] for partition, at in found if at < seen.get(partition, 0)}
-        if lost:
-            connection.execute(_COMMIT, (list(lost), life, list(lost.values())))
 
     def _text(self, error: Exception) -> str:
         text = " ".join(str(error).split())
@@ -216,19 +203,15 @@ class PostgresLog(TableLog):
 
     def commit(self, positions: Mapping[int, int]) -> None:
         """Moves committed positions forwards. Clients that append to these partitions must wait meanwhile, so this
-        method sends everything at once, and does not wait for the disk. A crash of the server may lose the last
-        positions. Then nodes read some tasks again that have ended, or commit the positions again when they
-        reconnect."""
+        method sends everything at once. So it costs them as much as one more append."""
         if not positions:
             return
         numbers = sorted(positions)
         with self._write(alone=False) as database:
-            database.execute("SET LOCAL synchronous_commit = off")
             wanted = [positions[number] for number in numbers]
             valid = database.execute(_COMMIT, (numbers, self.lives.life, wanted))
         if valid.fetchall()[0][0] < len(numbers):
             super().commit(positions)  # raises the error that says what is wrong
-        self.seen.see_committed(self.lives.life, positions)
 
     def keep_results(self, results: Sequence[TaskResult]) -> None:
         try:
@@ -269,11 +252,6 @@ class PostgresLog(TableLog):
         return bool(self._rows(f"{statement} RETURNING 1", values))
 
     # --- reading --------------------------------------------------------------------------------------------------
-
-    def committed(self) -> dict[int, int]:
-        positions = super().committed()
-        self.seen.see_committed(self.lives.life, positions)
-        return positions
 
     def _rows(self, statement: str, values: Sequence[object] = ()) -> list[tuple[Any, ...]]:
         former, connection = self._connection, self.open()
