@@ -347,3 +347,8 @@ def test_a_run_prints_a_line_a_seed_and_one_json_document_when_asked(capsys):
 def test_bad_input_is_bad_usage_with_a_message(arguments: str, said: str, capsys):
     assert run(["simulate", *arguments.split()]) == 2
     assert said in capsys.readouterr().err
+
+
+@pytest.mark.nightly
+def test_a_crash_point_that_strikes_after_a_recovery_counts_as_the_last_fault() -> None:
+    assert not run_seed(2239, RunOptions(diskless=True)).violations

@@ -192,6 +192,7 @@ class Process:
             self.files_left -= 1
             if not self.files_left:
                 self.world.judge.note(self.name, "KILL", None, f"at {operation}")
+                self.world.struck_s = self.world.scheduler.now
                 self.die()
                 raise Killed
         if operation in ("fdatasync", "fsync", "sync_directory"):

@@ -30,8 +30,8 @@ class Prober(SimulatedUser):
 
     async def end(self) -> None:
         world = self.clients.world
-        while world.scheduler.now < world.healed_s + RETURNS_S:
-            if await self._round_s(world.healed_s + RETURNS_S) <= ROUND_S:
+        while world.scheduler.now < (until := max(world.healed_s, world.struck_s) + RETURNS_S):
+            if await self._round_s(until) <= ROUND_S:
                 return
         text = f"{RETURNS_S:.0f} s after healing, {ROUND_TASKS} new tasks still need more than {ROUND_S} s"
         world.judge.violated(13, text)
