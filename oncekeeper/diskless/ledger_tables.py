@@ -46,6 +46,9 @@ EXCEPTION WHEN insufficient_privilege OR feature_not_supported OR object_not_in_
     RETURN place;
 END $$;
 
+-- An empty row of format 1, for its origin: a dump may be made before the first container writes.
+INSERT INTO {schema}.ledger_rows VALUES (1, 1, 0, {schema}.ledger_origin(), decode('0190', 'hex'));
+
 -- Appends new_body, unless it is NULL. Then returns the rows after the known one, and a last one without a mark,
 -- which has the highest number. If the known row is missing, that last one is all: -1 trimmed, -2 lost.
 CREATE FUNCTION {schema}.ledger_exchange(known bigint, known_mark bigint, new_mark bigint, new_body bytea)

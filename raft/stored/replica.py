@@ -38,6 +38,7 @@ IMPATIENT_S: Final = 1.0
 APPLY_S: Final = 0.01
 WITNESS_WAIT_S: Final = 10.0
 """How long a replica on a new server waits for a witness that nothing was lost."""
+UNASKED: Final = "it has not answered yet"
 SEALED: Final = "this cluster was moved to Raft nodes, so `oncekeeper run` cannot use its database any more"
 
 
@@ -86,10 +87,10 @@ class StoredReplica:
     _act = Act.NONE
     _may_lead = _has_news = _is_ready = _was_passed_over = _is_lost = False
     _needs_snapshot = True
-    _wrote_ms = 0
+    _wrote_ms = _took_ms = _patience_ms = 0
     _write_at_s = _read_s = _led_s = _impatient_until_s = -inf
     _unvouched_s = inf
-    _trouble = "it has not answered yet"
+    _trouble = UNASKED
 
     def __attrs_post_init__(self) -> None:
         self._snapshots = SnapshotWriter(self._store, self.machine, self._snapshot_rows)
@@ -207,7 +208,7 @@ class StoredReplica:
             proposals.unanswered("the row that this node read last is gone")
             self._write_now()
         else:
-            if self._trouble and self._reported:
+            if self._trouble not in ("", UNASKED):
                 log.warning("the database can be reached again")
             self._trouble = ""
 
@@ -228,7 +229,9 @@ class StoredReplica:
             raise
         if writes:
             self._report()  # after a pause, the leader's jobs may have seen the lead lapse, and stopped
-            self._led_s = began_s
+            took_ms = int(1000 * (self._clock() - began_s))
+            self._patience_ms = 2 * min(took_ms, self._took_ms)  # a single slow turn may have been a pause
+            self._led_s, self._took_ms = began_s, took_ms
         for each in barriers:
             each.set_result(None)
         self._follow_nodes()
@@ -238,7 +241,15 @@ class StoredReplica:
     async def _write(self, commands: list[bytes]) -> NewRows:
         self._write_at_s = self._clock() + WRITE_S
         act = Act.RECOVER if self._clock() > self._unvouched_s + WITNESS_WAIT_S else self._act
-        body = RowBody(self.node_id, self.standing.era, self._wrote_ms, self._may_lead, act, tuple(commands))
+        body = RowBody(
+            self.node_id,
+            self.standing.era,
+            self._wrote_ms,
+            self._may_lead,
+            act,
+            tuple(commands),
+            self._patience_ms,
+        )
         page = await self._append(self.standing, body)
         if len(self.members[1].all) > 1:
             self._store.announce(page.last)
@@ -331,7 +342,7 @@ class StoredReplica:
     @property
     def is_leader(self) -> bool:
         """Like a deposed Raft leader, a node may believe this for a moment when another one leads."""
-        is_recent = self._clock() < self._led_s + LEAD_MS / 1000
+        is_recent = self._clock() < self._led_s + (LEAD_MS + self._patience_ms) / 1000
         return self.standing.leader == self.node_id and is_recent and not (self._trouble or self._is_stopped)
 
     def _report(self) -> None:

@@ -47,6 +47,8 @@ class RowBody(msgspec.Struct, frozen=True, array_like=True):
     may_lead: bool = False
     act: Act = Act.NONE
     commands: tuple[bytes, ...] = ()
+    patience_ms: int = 0
+    """The writer's appends are slow, and so are the leader's. So the leader may be silent this much longer."""
 
 
 class Row(NamedTuple):
@@ -103,7 +105,8 @@ class ListState(msgspec.Struct, array_like=True):
         self.era = max(self.era + 1, row.at_ms)  # a time, so that it is also above the eras of lost rows
 
     def _choose_leader(self, row: Row, body: RowBody) -> None:
-        is_silent = abs(row.at_ms - self.led_ms) > (RECOVERY_LEAD_MS if self.restored_ms else LEAD_MS)
+        lead_ms = RECOVERY_LEAD_MS if self.restored_ms else LEAD_MS
+        is_silent = abs(row.at_ms - self.led_ms) > lead_ms + body.patience_ms
         if body.node == self.leader:
             self.leader, self.led_ms = body.node if body.may_lead else "", row.at_ms
         elif body.may_lead and (not self.leader or is_silent):

@@ -79,7 +79,7 @@ async def test_old_rows_are_trimmed_and_a_replica_that_needs_them_takes_a_snapsh
     monkeypatch.setattr(postgresql, "ROWS_KEPT_MS", 0)
     monkeypatch.setattr(replicas, "WRITE_S", 600)
     restored = []
-    async with stored(url, snapshot_rows=5) as leader, stored(url, on_restored=restored.append) as late:
+    async with stored(url, snapshot_rows=100) as leader, stored(url, on_restored=restored.append) as late:
         await applied(late, b"first")
         leader.offer_to_lead()
         for _ in range(4):
@@ -203,3 +203,27 @@ async def test_a_leader_that_was_paused_tells_its_node_that_it_leads_again(url):
         assert not replica.is_leader
         await applied(replica, b"after")
         assert roles == ["follower", "leader"]
+
+
+async def test_a_replica_leads_although_each_commit_takes_five_seconds(url, monkeypatch):
+    clock, leads, exchange = [0.0], [], postgresql.PostgresRows.exchange
+
+    async def slowly(*given):
+        clock[0] += 5
+        leads.append(replica.is_leader)
+        return await exchange(*given)
+
+    monkeypatch.setattr(postgresql.PostgresRows, "exchange", slowly)
+    async with stored(url, clock=lambda: clock[0]) as replica:
+        replica.offer_to_lead()
+        await until(lambda: len(leads) >= 6)
+    assert leads[2:6] == [True] * 4
+
+
+async def test_a_dump_from_before_the_first_replica_is_noticed(url, monkeypatch):
+    monkeypatch.setattr(replicas, "WITNESS_WAIT_S", 0)
+    with connected(url) as connection:  # as a restore does
+        connection.raw.execute(f"REFRESH MATERIALIZED VIEW {connection.schema}.ledger_copy")
+    async with stored(url) as replica:
+        await until(lambda: replica.status().ready)
+        assert replica.restored_ms

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 from oncekeeper.chaos.simulation.machines.loop import ProcessLoop, Scheduler
 from oncekeeper.chaos.simulation.machines.network import Network, Path
 from oncekeeper.dedup.byte_reader import ByteReader
-from oncekeeper.raft.stored.rows import ListState, Row, SnapshotHead, decode, encode
+from oncekeeper.raft.stored.rows import ListState, Row, RowBody, SnapshotHead, decode, encode
 from oncekeeper.raft.stored.store import Load, NewRows, RowLost, RowTrimmed, StoreAway
 
 T = TypeVar("T")
@@ -27,7 +27,7 @@ class SimulatedDatabase:
     def __init__(self, scheduler: Scheduler, wall_ms: Callable[[], int]) -> None:
         self.scheduler = scheduler
         self._wall_ms = wall_ms
-        self._rows = [Row(0, 0, 0, "", b"")]
+        self._rows = [Row(0, 0, 0, "", b""), Row(1, 1, 0, "1", encode(RowBody()))]
         self.snapshot: tuple[bytes, bytes] | None = None
         self.connections: list[DatabaseLink] = []
         self.origin = self.starts = 1

@@ -46,3 +46,12 @@ def test_only_one_node_recovers_and_it_cannot_go_on_after_another_took_over():
     assert not write(standing, "a", 60_000, era=of_a)
     assert not write(standing, "old", 60_000, era=0, act=Act.RECOVER)
     assert standing.restored_ms == 0
+
+
+def test_slow_appends_do_not_pass_the_lead_on():
+    standing = ListState()
+    write(standing, "a", 0)
+    write(standing, "b", LEAD_MS + 8_000, patience_ms=8_000)
+    assert standing.leader == "a"
+    write(standing, "b", LEAD_MS + 8_001, patience_ms=8_000)
+    assert standing.leader == "b"
