@@ -377,7 +377,7 @@ def _add(
     else:
         note(f"{name} has joined before; if it has lost its files: oncekeeper cluster invite {name}")
     members = wait_for(
-        api,
+        connect(directory),  # with the new node, which may soon be the only one
         wait_s,
         f"{name} has not copied the ledger",
         lambda rows: name in rows and has_caught_up(rows[name]) and replaces not in rows,

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import psycopg
 import pytest
+from msgspec.structs import replace
 
 from oncekeeper import Client, ClusterUnreachable
 from oncekeeper.chaos.harness.node_processes import NodeProcesses
@@ -51,6 +52,7 @@ def test_nothing_is_lost_although_the_command_crashes_at_each_step(shop: Diskles
     shop.start("a", settings=SHORT_GRACES)
     shop.wait_up()
     shop.command("queue", "pause", "mail")
+    key = shop.command("access", "add", "reader", "--role", "view")["key"]
     shop.command(
         "schedule", "put", "yearly", "--handler=shop.note", "--cron", "0 0 29 2 *", "--body", '{"text": "x"}'
     )
@@ -92,6 +94,8 @@ def test_nothing_is_lost_although_the_command_crashes_at_each_step(shop: Diskles
         assert states == ["executed", "suspect", "waiting", "delayed"]
         assert client.handle(done.id).result(WAIT_S) == "done"
         assert [each["name"] for each in client.request("GET", "/v1/schedules")["schedules"]] == ["yearly"]
+        with Client(replace(client.cluster, directory=None, log=None, token=key)) as reader:
+            assert reader.handle(done.id).status() == "executed"
         assert "paused" not in shop.effects()
         shop.command("queue", "resume", "mail", ONCEKEEPER_CLUSTER=str(data))
         client.handle(later.id).cancel()
@@ -125,8 +129,7 @@ def test_nodes_need_the_password_beside_the_url_and_a_new_node_gets_the_ledger(s
     command = partial(shop.command, PGPASSWORD=PASSWORD, ONCEKEEPER_CLUSTER=data)
     try:
         command("cluster", "up", "--detach")
-        command("node", "add")
-        command("node", "remove", "n1")
+        command("node", "replace", "n1", "--wait", "60")
         assert command("status")["tasks"]["executed"] == 1
     finally:
         command("cluster", "down")
