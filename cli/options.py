@@ -63,7 +63,10 @@ TimeLimitOption = Annotated[
 TtrOption = Annotated[str | None, Option(hidden=True)]
 NewHandlerOption = Annotated[
     bool,
-    Option("--new", help="No remote worker has the handler yet: let its tasks wait. Name their --queue."),
+    Option(
+        "--new",
+        help="No remote worker or container has the handler yet: let its tasks wait. Name their --queue.",
+    ),
 ]
 ConsoleOption = Annotated[bool | None, Option(help="Start the web console; by default only at a terminal.")]
 JsonOption = Annotated[bool, Option("--json", help="Exactly one JSON document on standard output.")]

@@ -41,7 +41,7 @@ class Answerer:
         await self._server.start(listens=False)
         self._name = self._node.identity.node
         self._sql = statements(self._schema, self._name)
-        self._listener.watch(ASKED, self._sql.has_work, self._polled, self._told)
+        self._listener.watch(ASKED, self._sql.has_work, self._told, self._told)
         self._may_have_work.set()
         self._loops = [asyncio.create_task(self._take()), asyncio.create_task(self._renew())]
 
@@ -59,14 +59,10 @@ class Answerer:
                     unfinished.cancel()
         await self._server.stop()
 
-    def _polled(self, has_work: bool) -> None:
-        if has_work:
-            self._told("")
-
-    def _told(self, container: str) -> None:
-        if container == self._name or (not container and self._node.takes_work):
+    def _told(self, container: str | None) -> None:
+        if container == self._name or (container == "" and self._node.takes_work):
             self._may_have_work.set()
-        elif not container:
+        elif container == "":
             asyncio.get_running_loop().call_later(YIELD_S, self._may_have_work.set)
 
     async def _take(self) -> None:

@@ -104,7 +104,7 @@ class SubmitQuery(Query):
         bool, Meta(description="refuse the tasks if the log cannot store all or none (Kafka cannot)")
     ] = False
     is_new: Annotated[
-        bool, Meta(description="take tasks of handlers that no remote worker has declared yet; they wait")
+        bool, Meta(description="take tasks of handlers that no remote worker or container has yet; they wait")
     ] = False
     parent: Annotated[
         str | None, Meta(description="the id of the running task that submits these; its flow includes them")

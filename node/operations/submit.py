@@ -192,7 +192,7 @@ async def check_messages(
 ) -> None:
     """Raises ApiError unless the application has the handlers, and these take the bodies.
 
-    ``is_new``: a handler may be unknown if a remote worker can bring it. Its tasks wait until then."""
+    ``is_new``: a handler may be unknown if a remote worker or container can bring it. Its tasks wait until then."""
     _check_handlers(node, messages, bulk, is_new)
     await _check_bodies(node, messages, bulk)
 
@@ -216,6 +216,8 @@ def _check_handlers(node: NodeApi, messages: Sequence[Message], bulk: bool, is_n
                 )
                 rule = not_registered(message.handler, known, IS_NEW) if known else never
                 raise wrong_field(at, bulk, "handler", rule)
+        return
+    if is_new and node.identity.diskless:
         return
     if not known and not node.identity.app:
         return  # this node runs no application; the node that reads the task knows the handlers

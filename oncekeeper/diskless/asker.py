@@ -74,6 +74,9 @@ class OpenQuestion:
     maybe: bool = False  # a try without a good answer may have been carried out
     asked_s: float = 0.0
     failures: dict[str, str] = field(default_factory=dict)  # by container
+    lost: list[str] = field(
+        default_factory=list
+    )  # containers that may have carried it out, without a good answer
 
 
 class Asker:
@@ -180,11 +183,14 @@ class Asker:
             self._fail(question, "no answer in time" if question.container else nobody)
         elif reply is None:
             question.maybe = True
+            question.lost.append(taker)
             self._new.append(question)  # all requests of the API can safely be repeated
         elif reply.status < 500 or question.container:
             question.reply.set_result(reply)
         else:
-            question.maybe |= not was_not_carried_out(reply.status, reply.refusal())
+            if not was_not_carried_out(reply.status, reply.refusal()):
+                question.maybe = True
+                question.lost.append(taker)
             question.failures[taker] = f"{taker}: {reply.refusal().get('error')}"
             self._new.append(question)
 

@@ -131,7 +131,11 @@ class DatabaseClient(ApiClient):
         large_path: str = "",
     ) -> dict[str, Any]:
         question = self.asker.ask(ApiRequest(method, path, body, kind), timeout_s)
-        reply = self._reply_to(question, timeout_s)
+        try:
+            reply = self._reply_to(question, timeout_s)
+        finally:
+            for container in question.lost:
+                on_lost(container)
         try:
             answer = reply.document(self.float_hook)
         except ValueError as error:

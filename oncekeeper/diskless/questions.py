@@ -88,7 +88,8 @@ def statements(schema: str, container: str = "") -> Statements:
         "  RETURNING id, taker, status, answer)"
         " SELECT * FROM ended UNION ALL SELECT lost, '', NULL, NULL FROM unnest(?1::bigint[]) lost"
         f" WHERE NOT EXISTS (SELECT FROM {questions} WHERE id = lost)",
-        has_work=f"EXISTS ({untaken}) OR {must_list}",
+        # Says whose work it is, as a notification would; NULL if there is none.
+        has_work=f"CASE WHEN {must_list} THEN {me} WHEN EXISTS ({untaken}) THEN '' END",
         # Now and then it also lists this container again, and deletes what dead processes have left.
         take=f"WITH listed AS (INSERT INTO {containers} SELECT {me}, now() + interval '{LISTED_S} s'"
         f"  WHERE {must_list} ON CONFLICT (name) DO UPDATE SET until = excluded.until RETURNING 1),"

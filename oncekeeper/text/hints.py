@@ -10,7 +10,7 @@ from oncekeeper.text.cutting import listed
 
 T = TypeVar("T")
 
-NEW_CONTAINERS = "If the handler is new, replace the containers with ones that have it."
+NEW_CONTAINERS = "If new containers will bring the handler, name its queue. In a command, also say --new."
 RESTART = "If the handler is new, restart the nodes: oncekeeper cluster restart"
 NO_TASK = "is no task: it was never submitted, or so long ago that it is forgotten"
 OWN_NAMES = "To name a task by a value of your own, write that value as key"

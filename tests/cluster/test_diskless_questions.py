@@ -179,15 +179,21 @@ def test_another_container_takes_over_the_question_of_a_paused_one(
         submit(client, "echo", "late", delay=3600),
         f"SELECT taker FROM {user}.questions WHERE asker = ''",
     )
+    lost: list[str] = []
     with ThreadPoolExecutor(1) as threads:
         waiting = threads.submit(
-            client.request, "GET", f"/v1/tasks/{task.id}/result?wait_ms=20000", timeout_s=60
+            DatabaseClient(client.cluster.database).ask,
+            "GET",
+            f"/v1/tasks/{task.id}/result?wait_ms=20000",
+            timeout_s=60,
+            connect_s=60,
+            on_lost=lost.append,
         )
         eventually("it is taken", lambda: any(name for (name,) in rows(server, takers)))
         holder, other = "ab" if rows(server, takers) == [(boxes.node_of("a"),)] else "ba"
         boxes.pause(holder)
         task.cancel()
-        assert waiting.result()["state"] == "cancelled"
+        assert (waiting.result()["state"], lost) == ("cancelled", [boxes.node_of(holder)])
     eventually("it has left", lambda: not client.request("GET", "/v1/status")["unreachable"])
     kept = submit(client, "echo", "kept", delay=12)
     boxes.pause(other)

@@ -198,6 +198,9 @@ def test_tasks_of_a_new_handler_wait_visibly_for_the_container_that_has_it(shop:
     shop.start("old", settings={"stall_ms": 1000})
     shop.wait_up()
     early = shop.submit("added", "early")
+    typed = "submit", "shop.added", "--body", '{"text": "typed"}', "--queue=default"
+    assert "--new" in shop.command(*typed, expect=1)["error"]
+    shop.command(*typed, "--new")
     told = "a node that has their handler"
     eventually("a person is told", lambda: told in str(shop.client.request("GET", "/v1/attention")))
     assert told in str(shop.command("why", early.id)).replace("its handler", "their handler")
@@ -206,7 +209,8 @@ def test_tasks_of_a_new_handler_wait_visibly_for_the_container_that_has_it(shop:
     shop.wait_up()
     assert shop.stop("old", seconds=WAIT_S) == [0]
     early.result(WAIT_S)
-    assert shop.effects() == ["early"]
+    shop.wait_for("typed")
+    assert shop.effects() == ["early", "typed"]
 
 
 @nightly
