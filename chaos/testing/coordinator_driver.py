@@ -115,7 +115,7 @@ class CoordinatorDriver(Generic[W]):
                 self._events.append(answer_of_store(log.delays, effect))
             case m.LoadDue() | m.FetchDue() | m.LookUp() | m.LoadLines():
                 self._events.append(answer_of_store(log.delays, effect))
-            case m.CheckUnsure() | m.Release() | m.TellLoad():
+            case m.CheckUnsure() | m.Release() | m.TellLoad() | m.StartWorker():
                 pass  # there is no log for people here, no journal that could fill up, and no remote worker
             case _:
                 assert_never(effect)

@@ -123,6 +123,8 @@ class Coordinator:
                 intake.assign(event)
             case m.HandlersKnown():
                 intake.know(event)
+            case m.WorkersReady(slots):
+                state.lanes.ready.update(slots)
             case m.WasParked(ticket):
                 self._dispatcher.parked(ticket)
             case m.Confirmed(ticket) if ticket in self._reading.unconfirmed:
@@ -189,6 +191,8 @@ class Coordinator:
         self._dispatcher.adopt_orphans()
         intake.confirm()
         self._claimer.propose()
+        while state.lanes.lack_workers:
+            state.effects.append(m.StartWorker(state.lanes.lack_workers.popitem()[0]))
         state.effects += state.dependents.flows.walks()
         state.bodies.poll(self.in_hand, state.now_ms)
         self._reading.read_more(is_routine)

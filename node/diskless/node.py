@@ -16,8 +16,10 @@ from typing import Final
 from msgspec.structs import replace
 
 from oncekeeper.node.cluster.locks import Locked
+from oncekeeper.node.coordinator.base.messages import WorkersReady
 from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.node import Node
+from oncekeeper.node.pools.events import PoolEvent, Printed
 from oncekeeper.node.ports import Parts
 from oncekeeper.node.session.generation import WAIT_S, GenerationGuard
 from oncekeeper.node.telemetry.notes import WENT_BACK
@@ -92,7 +94,7 @@ class DisklessNode(Node):
     def __init__(self, parts: Parts) -> None:
         super().__init__(parts)
         self.jobs.time.longest_ms = ADVANCE_MS
-        self.fitness.quiet_checks = 20  # a node that cannot reach the database loses its session anyway
+        self.fitness.quiet_checks = 60  # a node that cannot reach the database loses its session anyway
 
     def stop(self) -> None:
         self.replica.offer_to_lead(False)
@@ -102,6 +104,15 @@ class DisklessNode(Node):
         # No journal will show that a claimed task has not started, and no restart that this node is dead.
         settings = super()._coordinator_settings()
         return replace(settings, keeps_journals=False, began_alone=False, testimony_wait_ms=0)
+
+    def _pool_event(self, event: PoolEvent) -> None:
+        if not isinstance(event, Printed):
+            self._tell_ready_workers()
+        super()._pool_event(event)
+
+    def _tell_ready_workers(self) -> None:
+        # Later, because the pools may be in the middle of a change.
+        asyncio.get_running_loop().call_soon(lambda: self._feed(WorkersReady(self.pools.ready_rooms())))
 
     def _may_come(self, handler: str) -> bool:
         """Programs and containers are deployed together, and a program may be ready first."""
@@ -130,6 +141,7 @@ class DisklessNode(Node):
     def _heartbeat(self, session: int) -> Heartbeat:
         if session:  # without one, the caller only asks which version this node speaks
             self.jobs.time.step_soon()
+            self._tell_ready_workers()  # no event tells of a process that retires
         return super()._heartbeat(session)
 
     async def _until_replica_is_ready(self) -> None:

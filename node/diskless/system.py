@@ -88,6 +88,7 @@ async def run_container(
     history = SharedHistory(config.log, config.cluster_id, ring_of(config.log_place))
     node = DisklessNode(container_parts(config, listener, history, umask))
     api = LocalNodeApi(node, history)
+    api.watch.rest_scans = 2
     server = HttpServer(api, config.http, http_token(secret))
     answerer = Answerer(api, server, listener, parse_url(config.log).schema)
     return await run_until_stopped(node, api, answerer, on_node)

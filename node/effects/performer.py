@@ -156,6 +156,8 @@ class Performer:
                 self._spawn(self._confirm(ticket))
             case m.Defer() | m.MoveDelayed() | m.EnqueueDue():
                 self._spawn(self._delays.write(effect))
+            case m.StartWorker(lane):
+                self._pools.add_worker(lane)
             case m.AskOthers(handlers):
                 self._spawn(self._ask_others(handlers))
             case m.WalkFlows():

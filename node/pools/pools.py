@@ -35,7 +35,7 @@ from oncekeeper.node.pools.questions import Questions
 from oncekeeper.node.pools.report_receiver import ReportReceiver
 from oncekeeper.node.pools.run_times import RunTimes
 from oncekeeper.node.pools.slot import UNTOLD, Slot
-from oncekeeper.node.pools.supervisor import WorkerSupervisor
+from oncekeeper.node.pools.supervisor import WARM, WorkerSupervisor
 from oncekeeper.node.pools.work_dispatcher import WorkDispatcher
 from oncekeeper.worker.frames import (
     WORK_BYTES_MAX,
@@ -207,6 +207,14 @@ class WorkerPools:
     def rooms(self) -> dict[str, int]:
         """Returns how many tasks of each lane can run at once, also in processes that are started on demand."""
         return self._dispatcher.rooms()
+
+    def ready_rooms(self) -> dict[str, int]:
+        """Returns the same for the processes that are ready now."""
+        return self._dispatcher.ready_rooms()
+
+    def add_worker(self, lane: str) -> None:
+        if lane in WARM:  # the others are not started on demand
+            self._supervisor.add(lane)
 
     def stats(self) -> PoolStats:
         workers = tuple(

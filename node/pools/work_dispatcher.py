@@ -249,6 +249,15 @@ class WorkDispatcher:
             APART: settings.isolated_workers,
         }
 
+    def ready_rooms(self) -> dict[str, int]:
+        rooms = self.rooms()
+        if self._settings.cpu_workers:  # without a process that computes, a thread of the others steps in
+            rooms |= {"cpu": self.slots("cpu"), COMPUTING: self.slots(COMPUTING) or min(1, rooms["io"])}
+        return rooms | {
+            ISOLATED: 0 if self._supervisor.is_starting_together else self.slots(ISOLATED),
+            APART: sum(slot.ready for slot in self._supervisor.slots[APART]),
+        }
+
     def slots(self, kind: str, is_async: bool = False) -> int:
         """Returns how many tasks can run at once."""
         return sum(self._capacity(slot, is_async) for slot in self._supervisor.slots[kind] if slot.ready)

@@ -17,6 +17,7 @@ import pytest
 from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
 from oncekeeper.node.cluster.free_ports import free_ports
 from tests.support.diskless_shop import TASKS, DisklessShop, diskless_shop
+from tests.support.places import SHORT_GRACES
 from tests.support.postgres import PostgresServer, running_server
 from tests.support.procedures import listing, procedure
 from tests.support.programs import ROOT, children
@@ -238,3 +239,42 @@ def test_a_task_in_doubt_whose_handler_was_removed_reaches_a_person(shop: Diskle
     eventually("a person is asked", lambda: shop.client.request("GET", "/v1/status")["held"])
     assert "not registered any more" in str(shop.command("in-doubt", "list"))
     assert shop.effects() == ["cut-began"]
+
+
+GATED = """
+if (home / "gate").exists():
+    note("imports")
+    while (home / "gate").exists():
+        time.sleep(0.02)
+
+@app.task(KIND)
+def busy(text: str) -> None:
+    wait(text)
+
+@app.task(KIND, length="short")
+def quick(text: str) -> None:
+    note(text)
+"""
+
+
+@nightly
+@pytest.mark.parametrize("kind", ["kind='cpu'", "isolate=True"])
+def test_a_task_that_waits_for_a_busy_or_starting_process_is_not_in_doubt_after_a_kill(
+    shop: DisklessShop, kind: str
+) -> None:
+    (shop.app_dir / "tasks.py").write_text(TASKS + GATED.replace("KIND", kind))
+    shop.start("a", settings={"partitions": 1, **SHORT_GRACES})
+    shop.wait_up()
+    running = shop.submit("busy", "running")
+    shop.wait_for("running-began")
+    (shop.app_dir / "gate").touch()
+    waiting = shop.submit("quick", "waiting")
+    shop.submit("note", "behind").result(WAIT_S)
+    imports = ["imports"] * ("isolate" in kind)
+    shop.wait_for(*imports)
+    shop.kill("a")
+    (shop.app_dir / "gate").unlink()
+    shop.start("b", settings=SHORT_GRACES)
+    waiting.result(WAIT_S)
+    eventually("the running task is in doubt", lambda: running.status() == "suspect")
+    assert shop.effects() == ["behind", *imports, "running-began", "waiting"]

@@ -59,6 +59,12 @@ class Assigned(msgspec.Struct, frozen=True):
     """The queues that the owner of each partition serves (an empty set: all), if this node serves only some."""
 
 
+class WorkersReady(msgspec.Struct, frozen=True):
+    """How many tasks of each lane can run at once in the processes that have started. Only a container tells it."""
+
+    slots: Mapping[str, int]
+
+
 class HandlersKnown(msgspec.Struct, frozen=True):
     """What the application registers, and how many tasks each kind of pool runs at once."""
 
@@ -261,6 +267,7 @@ Event = (
     | WasParked | Confirmed | Deferred | DelayedMoved | DueLoaded | DueFetched | DueEnqueued | LookedUp
     | DelaysChanged | TasksCancelled | TasksEnded | TaskStopped | OthersAsked | Forwarded | Tick | Drain
     | EconomyChanged | WorkerReached | OthersUse | Unfollowed | PermitsFreed | LinesLoaded | FlowsWalked
+    | WorkersReady
 )  # fmt: skip
 
 
@@ -298,6 +305,12 @@ class Dispatch(msgspec.Struct, frozen=True):
     """The remote worker whose lease holds the claim."""
     is_adopted: bool = False
     """Whether another node has made the claim. Then the worker is only asked what became of the tasks."""
+
+
+class StartWorker(msgspec.Struct, frozen=True):
+    """Start another process for the lane, unless one is starting, or it has enough."""
+
+    lane: str
 
 
 class TellLoad(msgspec.Struct, frozen=True):
@@ -390,7 +403,7 @@ StoreRead = LoadDue | FetchDue | LookUp | LoadLines
 Effect = (
     Read | Propose | Dispatch | Park | Confirm | Remember | CheckUnsure | Release | WalkFlows
     | Defer | MoveDelayed | LoadDue | FetchDue | EnqueueDue | LookUp | AskOthers | Forward | TellLoad
-    | LoadLines
+    | LoadLines | StartWorker
 )  # fmt: skip
 
 

@@ -9,8 +9,7 @@ The factor of two lets the claim grow while the workers keep up: it doubles with
 start (Jacobson, 1988). When something limits the workers (their number, a lock, a disk),
 the rate stops growing, and so does the claim.
 
-Handlers with ``on_doubt="rerun"`` get a longer horizon, because their suspects cost a rerun and no check. A node
-without a disk claims ahead only for them: when it dies, nothing shows which of its claimed tasks have not started.
+Handlers with ``on_doubt="rerun"`` get a longer horizon, because their suspects cost a rerun and no check.
 
 Long tasks (learned_classes.py) are claimed only for a slot that is free, and never for the last slots of a pool:
 these slots are kept for short tasks, so that they never wait behind long ones. While a task does not come back from
@@ -21,13 +20,13 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from attrs import define, field
 
 from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.coordinator.scheduling.fair_queues import FairQueues
-from oncekeeper.node.coordinator.scheduling.learned_classes import LONG, SHORT, UNKNOWN, LearnedClasses
+from oncekeeper.node.coordinator.scheduling.learned_classes import IO, LONG, SHORT, UNKNOWN, LearnedClasses
 from oncekeeper.worker.messages import (
     HandlerInfo,
     RecentMean,
@@ -115,10 +114,10 @@ class Lane:
                 short += count * (1.0 if other == name else min(1.0, flow.run_us / horizon_us))
             else:
                 long += count
-        length, claims_ahead = self.length(name), rerun or self._settings.keeps_journals
+        length = self.length(name)
         if length != SHORT:
             places = self.slots - slots_for_short(self.slots)
-            if self._ahead and (not claims_ahead or self._would_wait(name)):
+            if self._ahead and self._would_wait(name):
                 places = min(places, self.slots - self._ahead)
             free = max(1, places - reserved) - long
             if (
@@ -130,9 +129,6 @@ class Lane:
                 free = 1  # it may be short: one task tries one of the last slots, but not the very last
             return min(self._settings.claim_max - total, free)
         flow = self.handler(name)
-        if not claims_ahead:
-            free = max(1, self.slots - self._ahead - long) - math.ceil(short)
-            return max(free, 0 if flow.outstanding else 1)
         horizon_ms = self._settings.rerun_horizon_ms if rerun else self._settings.horizon_ms
         target = int(GROWTH * flow.rate(now_ms) * horizon_ms)
         by_time = target - flow.outstanding
@@ -144,6 +140,21 @@ class Lane:
         # workers take turns (node/pools/waiting_work.py).
         at_least = 0 if flow.outstanding else 1
         return min(self._settings.claim_max - total, max(by_time, by_slots, at_least))
+
+    def idle_slots(self, name: str, ready: int, is_claimed_ahead: Callable[[str], bool]) -> int:
+        """Returns in how many of the ``ready`` slots a task of the handler would start at once.
+
+        Short tasks that are claimed ahead do not count. They would never leave a slot, and the workers take turns.
+        """
+        long = short = 0
+        for other, flow in self._handlers.items():
+            if flow.outstanding and self.length(other) != SHORT:
+                long += flow.outstanding
+            elif flow.outstanding and not is_claimed_ahead(other):
+                short += flow.outstanding
+        if self.name == IO and long > ready > 0 and self.length(name) == SHORT:
+            return 1 - short  # the room has shrunk, but a short task still gets a thread (worker/threads.py)
+        return ready - long - short
 
     def _would_wait(self, name: str) -> bool:
         """Whether a task that is claimed ahead may wait for long. Under ``concurrency``, it would meanwhile take up

@@ -81,6 +81,10 @@ class Lanes:
         self._learned_look_ms = 0
         self._computing: set[str] = set()
         """The handlers that were moved to the lane COMPUTING."""
+        self.ready: dict[str, int] = {}
+        """As in ``WorkersReady``."""
+        self.lack_workers: dict[str, None] = {}
+        """The lanes that would claim more if another process had started."""
         self.counts = StreamCounts()
         self._numbers = itertools.count()
         self._lanes = {UNKNOWN_KIND: self._lane(UNKNOWN_KIND, UNKNOWN_SLOTS)}
@@ -215,9 +219,7 @@ class Lanes:
         queue, handler, first = stream.queue.name, stream.handler, stream.pieces[0]
         room = 0
         if lane.name == UNKNOWN_KIND or self.is_own(first):
-            room = lane.room(
-                handler, self._is_rerun(handler), now_ms, lane.kept_for_others(gate.reserved, queue)
-            )
+            room = self._own_room(lane, handler, now_ms, lane.kept_for_others(gate.reserved, queue))
         if self._fleet.workers and room > 0 and (takes := self.own_takes(first)):
             count, unfit = self._fleet.unfit(first)
             room = 0 if takes in unfit else min(room, count)
@@ -233,13 +235,25 @@ class Lanes:
             return None, 0
         return found[0], min(found[1], allowed)
 
+    def _own_room(self, lane: Lane, handler: str, now_ms: int, reserved: int = 0) -> int:
+        """A node without a disk claims only for idle slots of processes that have started: when it dies, nothing
+        shows which of its claimed tasks have not begun. That does no harm to tasks that may simply run again."""
+        is_rerun = self._is_rerun(handler)
+        room = lane.room(handler, is_rerun, now_ms, reserved)
+        if is_rerun or (ready := self.ready.get(lane.name)) is None:
+            return room
+        idle = lane.idle_slots(handler, ready, self._is_rerun)
+        if idle <= 0 < room and ready < lane.slots:
+            self.lack_workers[lane.name] = None
+        return min(room, idle)
+
     def takes_now(self, pieces: list[TaskSlice], gate: LimitGate, now_ms: int) -> bool:
         """Whether this node's own pool has room for all these tasks of one handler, and no task waits for it."""
         first, handler = pieces[0], pieces[0].batch.handler
         lane = self._lane_of(handler)
         if lane.waiting.tasks() or self._fleet.workers or gate.reserved or not self.is_own(first):
             return False
-        return sum([piece.count for piece in pieces]) <= lane.room(handler, self._is_rerun(handler), now_ms)
+        return sum([piece.count for piece in pieces]) <= self._own_room(lane, handler, now_ms)
 
     def _parts(self, lane: Lane, handler: str) -> int:
         return parts_of(lane.handler(handler).run_us, lane.length(handler) == SHORT and lane.name != APART)

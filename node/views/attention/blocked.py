@@ -66,6 +66,10 @@ class BlockedTasks:
         """Awaited tasks of flows that have had their turn."""
         self._to_follow = 0
 
+    @property
+    def has_pages_left(self) -> bool:
+        return self._from_ms != WHEN_EXECUTED_MS
+
     async def scan(self, node: LedgerAndLog, partitions: Sequence[int], flows: Flows) -> None:
         if partitions != self._partitions:
             self._partitions, self._from_ms, self.stalls = partitions, WHEN_EXECUTED_MS, {}

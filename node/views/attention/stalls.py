@@ -113,13 +113,16 @@ class StallWatch:
     """Where the first tasks in the log were at the last scan."""
     _blocked: BlockedTasks = field(factory=BlockedTasks, init=False)
     _held: HeldValues = field(init=False)
+    rest_scans = 0
+    """So many scans are left out after one that has found no task waiting. That saves queries."""
 
     def __attrs_post_init__(self) -> None:
         self._held = HeldValues(self._node, self._stall_ms, self._shows_values)
 
     async def run(self, now_ms: Callable[[], int], wall_ms: Callable[[], int]) -> None:
         while True:
-            await asyncio.sleep(self._stall_ms / SCANS / 1000)
+            has_found = self._standing or self._firsts_before or self._blocked.has_pages_left
+            await asyncio.sleep((1 if has_found else 1 + self.rest_scans) * self._stall_ms / SCANS / 1000)
             try:
                 await self.scan(now_ms(), wall_ms())
             except Exception:  # noqa: BLE001 - it is logged; the node works without this scan, and there is a next

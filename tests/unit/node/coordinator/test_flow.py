@@ -410,3 +410,10 @@ def test_a_slice_takes_only_the_moves_in_the_table() -> None:
     with pytest.raises(WrongMove, match="must not become PASSED"):  # only what the ledger has settled
         part.enter(SliceState.PASSED)
     assert set(MOVES) == set(SliceState)
+
+
+def test_slots_are_idle_only_if_no_task_has_them_except_short_ones_that_are_claimed_ahead() -> None:
+    one = lane(slots=8)
+    for name, length, count in (("long", LONG, 2), ("short", SHORT, 1), ("ahead", SHORT, 500)):
+        one.handler(name).length, one.handler(name).outstanding = length, count
+    assert [one.idle_slots("new", ready, "ahead".__eq__) for ready in (3, 8)] == [0, 5]
