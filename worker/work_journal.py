@@ -29,6 +29,7 @@ import os
 import struct
 import time
 import zlib
+from array import array
 from bisect import bisect_left
 from enum import IntEnum
 from pathlib import Path
@@ -157,7 +158,7 @@ class Journal:
             os.close(fd)
         self._view = memoryview(self._map)
         self._words = self._view.cast("Q")
-        self._entries = list(range(ENTRY_COUNT - 1, -1, -1))  # free ones, the lowest last
+        self._entries = array("H", range(ENTRY_COUNT - 1, -1, -1))  # free ones, the lowest last
         self._space = Space(DATA_AT, size - size % GRANULE)
         self.cells = self._words[cells_at // 8 :]
         self.data_bytes_max = size - size % GRANULE - DATA_AT

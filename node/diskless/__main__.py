@@ -7,6 +7,7 @@ URL comes by ONCEKEEPER_CLUSTER, because every user of a machine can read the ar
 from __future__ import annotations
 
 import argparse
+import gc
 import signal
 import sys
 
@@ -48,6 +49,8 @@ def run(settings: list[str], health: str | None, logs_json: bool) -> int:
         from oncekeeper.node.diskless.container_runner import ContainerRunner
         from oncekeeper.node.diskless.health_port import health_port
         from oncekeeper.node.telemetry.logs import set_up_logging
+
+        gc.collect()  # or a megabyte of garbage would be frozen with the modules
 
     async def serve(container: ContainerRunner) -> int:
         for number in STOPS:

@@ -100,6 +100,14 @@ def reserve(fd: int, size: int) -> None:
         size -= os.write(fd, bytes(size))
 
 
+def return_free_memory() -> None:
+    """Gives the gaps in the heap back to the system. glibc would keep them; other C libraries lack the function."""
+    import ctypes
+
+    if trim := getattr(ctypes.CDLL(None), "malloc_trim", None):
+        trim(0)
+
+
 def file_in_memory(name: str) -> int:
     """Returns a descriptor of memfd_create(2), on Linux. It asks the C library, because conda-forge's Python lacks
     the function."""

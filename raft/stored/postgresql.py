@@ -15,6 +15,7 @@ import psycopg
 
 from oncekeeper.dedup.byte_reader import ByteReader
 from oncekeeper.errors import LogUnusable
+from oncekeeper.host.systems import return_free_memory
 from oncekeeper.log.postgresql.address import PostgresAddress
 from oncekeeper.log.postgresql.connection import Connection
 from oncekeeper.log.postgresql.loop_connection import LoopConnection
@@ -117,7 +118,10 @@ class PostgresRows:
             return None
         head = decode(found[0][0], SnapshotHead)
         state = _reader(head, [await self._ask(_PART, *key) for key in _keys(head)])
-        return head, await asyncio.to_thread(load, state)
+        become = await asyncio.to_thread(load, state)
+        del state
+        await asyncio.to_thread(return_free_memory)
+        return head, become
 
     async def write_snapshot(self, standing: ListState, pieces: Iterable[bytes]) -> int:
         parts, key, count, size = _parts(pieces), (standing.number, standing.mark), 0, 0
@@ -127,6 +131,7 @@ class PostgresRows:
         await self._ask(_PUT_PART, *key, 0, count, encode(SnapshotHead(standing, size)))
         while await self._ask(_TRIM_SNAPSHOTS) or await self._ask(_TRIM_ROWS, standing.at_ms - ROWS_KEPT_MS):
             pass
+        await asyncio.to_thread(return_free_memory)
         return size
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import mmap
+from array import array
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -23,7 +24,7 @@ DATA = "/data"
 UNBORN = f"{DATA}/unborn"
 PAGE_BYTES = 4096
 JOURNAL_BYTES = layout.DATA_AT + 16 * 1024
-FREE_ENTRIES = list(range(layout.ENTRY_COUNT - 1, -1, -1))
+FREE_ENTRIES = array("H", range(layout.ENTRY_COUNT - 1, -1, -1))
 CELLS_BYTES = 16 * 16
 """Few cells are enough, because simulated workers have four threads. A node reads all cells each time
 that it looks at a journal, so thousands of cells would slow the simulation."""
@@ -40,7 +41,7 @@ class MemoryJournal(Journal):
         self.data = mmap.mmap(-1, size + CELLS_BYTES, flags=mmap.MAP_PRIVATE)
         self._view = memoryview(self.data)
         self._words = self._view.cast("Q")
-        self._entries = FREE_ENTRIES.copy()
+        self._entries = FREE_ENTRIES[:]
         self._space = layout.Space(layout.DATA_AT, size - size % layout.GRANULE)
         self.cells = self._words[size // 8 :]
         self.data_bytes_max = size - size % layout.GRANULE - layout.DATA_AT
