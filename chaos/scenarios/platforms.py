@@ -89,12 +89,14 @@ class _Platform:
         claims = {(each.id, each.fence) for each in doubts}
         started = claims & {(each.id, each.fence) for each in history.starts}
         acted = claims & {(each.id, each.fence) for each in history.effects}
+        answered = {(each.id, each.fence) for each in history.operations if each.kind == "CLAIM"}
         self._stage.notes += [
             f"rounds, each with a replacement, a kill, a pause and a restart of PostgreSQL: {len(self.killed)}",
             f"{len(acknowledged):,} tasks were acknowledged: {sum(not effects[each] for each in acknowledged)} "
             f"lost, {sum(count > 1 for count in effects.values())} twice",
             f"{len(claims)} were in doubt: {len(started - acted)} were running, {len(acted)} had taken effect, "
-            f"and {len(claims - started)} had not started",
+            f"and {len(claims - started)} had not started. For {len(claims - started - answered)} of these, "
+            "the kill came before the database's answer to their claim",
         ]
         return [
             f"{id_text(each.id)} was in doubt ({each.why}), although {each.node} was not killed"
