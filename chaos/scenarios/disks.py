@@ -9,6 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from oncekeeper.chaos.harness.nodes import WAIT_S
+from oncekeeper.chaos.harness.set_ups import ANYWHERE
 from oncekeeper.chaos.harness.shim import Shim, no_compiler
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.scenarios.gather import applied_by
@@ -43,7 +44,11 @@ def slow_syncs(name: str, shims: dict[str, Shim], sync_ms: int) -> Fault:
 
 
 @scenario(
-    13, "wall clocks an hour apart, then strobing", "leases and leaders are unaffected", needs=no_compiler
+    13,
+    "wall clocks an hour apart, then strobing",
+    "leases and leaders are unaffected",
+    needs=no_compiler,
+    set_ups=ANYWHERE,
 )
 def clocks_jump(stage: Stage) -> None:
     """One node's clock is an hour ahead, and one an hour behind. Then the clocks of all nodes jump to and fro."""

@@ -4,14 +4,20 @@ from __future__ import annotations
 
 import time
 from collections import Counter
+from contextlib import closing
+from functools import partial
 from typing import TYPE_CHECKING, cast
+from urllib.parse import urlsplit
 
 from oncekeeper.chaos.harness.set_ups import ON_CONTAINERS
+from oncekeeper.chaos.harness.toxiproxy import DOWN, UP, NoToxiproxy, Toxiproxy, find_server
 from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.scenarios.pauses import CHECKED, DEFAULTS, HELD, HOLDS, each_for, long_tasks
 from oncekeeper.chaos.scenarios.run import scenario
 from oncekeeper.chaos.scenarios.stage import Stage
+from oncekeeper.chaos.strike_and_heal import Fault
 from oncekeeper.chaos.workload.load import OWN, Kind
+from oncekeeper.connection.discovery import CLUSTER_VARIABLE
 from oncekeeper.dedup.ids import id_text
 
 if TYPE_CHECKING:
@@ -28,6 +34,38 @@ def database_restarted(stage: Stage) -> None:
     with long_tasks(stage, HELD, CHECKED):
         each_for(stage, nodes.database_down(has_crashed=False), 1)
         each_for(stage, nodes.database_down(has_crashed=True), 10)
+
+
+def _no_toxiproxy() -> str:
+    try:
+        find_server()
+    except NoToxiproxy as error:
+        return str(error)
+    return ""
+
+
+@scenario(
+    3,
+    "a container's requests to PostgreSQL are dropped, and then the answers",
+    HOLDS,
+    settings=DEFAULTS,
+    set_ups=ON_CONTAINERS,
+    needs=_no_toxiproxy,
+)
+def database_cut_off(stage: Stage) -> None:
+    nodes = cast("Containers", stage.nodes)
+    node, url = stage.random.choice(nodes.names), nodes.containers.url
+    with closing(Toxiproxy(find_server(), nodes.folder / "toxiproxy.log")) as server:
+        proxy = server.proxy("database", f"127.0.0.1:{urlsplit(url).port}")
+        nodes.stop(node)
+        nodes.start(node, env={CLUSTER_VARIABLE: url.replace(proxy.upstream, proxy.listen)})
+        nodes.wait_up()
+        with long_tasks(stage, HELD, CHECKED):
+            for stream, seconds in ((UP, 10), (DOWN, 25)):
+                drop = partial(proxy.add, "cut", "timeout", stream, {"timeout": 0})
+                each_for(stage, Fault(f"no bytes {stream}", (node,), drop, proxy.heal), seconds)
+        nodes.stop(node)
+    nodes.start(node)
 
 
 @scenario(
