@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import codecs
+import io
 import re
 import sys
 from collections.abc import Iterable, Sequence
@@ -57,6 +59,20 @@ class BadUsage(CliError):
 
     def __init__(self, message: str) -> None:
         super().__init__(message, BAD_USAGE)
+
+
+def escape_unencodable() -> None:
+    """Lets standard output show the characters that its encoding lacks, as escapes that are valid in JSON."""
+
+    def escaped(error: UnicodeError) -> tuple[str, int]:
+        import json
+
+        assert isinstance(error, UnicodeEncodeError)
+        return json.dumps(error.object[error.start : error.end])[1:-1], error.end
+
+    if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.encoding.lower() != "utf-8":
+        codecs.register_error("json-escape", escaped)
+        sys.stdout.reconfigure(errors="json-escape")
 
 
 def print_json(document: object) -> None:

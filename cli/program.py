@@ -16,7 +16,16 @@ import typer
 from typer import Option
 from typer.core import TyperGroup
 
-from oncekeeper.cli.output import BAD_USAGE, DONE, FAILED, INTERRUPTED, CliError, note, print_json
+from oncekeeper.cli.output import (
+    BAD_USAGE,
+    DONE,
+    FAILED,
+    INTERRUPTED,
+    CliError,
+    escape_unencodable,
+    note,
+    print_json,
+)
 from oncekeeper.cli.without_disks import NeedsNodes, refusal_of
 from oncekeeper.host.libraries import require_for_nodes
 from oncekeeper.host.systems import IS_LINUX, IS_POSIX, NEEDS_LINUX
@@ -215,6 +224,7 @@ def _refuse_other_systems(arguments: list[str]) -> None:
 def run(arguments: list[str]) -> int:
     """Runs the command `oncekeeper` with these arguments in this process, and returns its exit code."""
     as_json = "--json" in arguments
+    escape_unencodable()
     try:
         _refuse_other_bytes(arguments)
         _refuse_other_systems(arguments)
