@@ -324,22 +324,26 @@ class Intake:
             # Look less often as the wait goes on, and so in the end from the store. In memory, ``freed`` usually
             # ends the wait before that.
             wait_ms = max(wait_ms, min((self._ledger.now_ms - permit.since_ms) // 10, RATE_LOOK_MS_MAX))
-        wait_ms = permit.due_ms - wall_ms if permit.due_ms > wall_ms else wait_ms
+        debounce_ms, due_ms = (
+            permit.debounce_left_ms(wall_ms, self._ledger.now_ms),
+            min(permit.due_ms, wall_ms),
+        )
+        wait_ms = debounce_ms or wait_ms
         if is_far_retry(wait_ms):
             self._delays.hand_on(piece, wall_ms + wait_ms)
         elif wait_ms > 0:
             look_ms = self._state.now_ms + min(wait_ms, DUE_LOOK_MS)
-            self._partitions.wait(piece, look_ms, Outcome.NEW, b"" if permit.due_ms > wall_ms else permit.key)
-        elif permit.due_ms and piece.row is None and not (permit.was_claimed or self.may_have_run(piece)):
+            self._partitions.wait(piece, look_ms, Outcome.NEW, b"" if debounce_ms else permit.key)
+        elif due_ms and piece.row is None and not (permit.was_claimed or self.may_have_run(piece)):
             # A debounced task starts from its row. A former owner may have stored one for a longer debounce, and
             # a retry would otherwise wait for that time.
-            self._delays.hand_on(piece, permit.due_ms)
+            self._delays.hand_on(piece, due_ms)
         else:
-            if permit.due_ms:
+            if due_ms:
                 # It takes the turn of the tasks that it has replaced. Otherwise a steady stream of submits would
                 # keep it from ever getting a busy worker.
-                piece.ready_ms = permit.due_ms
-                piece.turn = self._gate.own_ms(permit.due_ms), -piece.offset
+                piece.ready_ms = due_ms
+                piece.turn = self._gate.own_ms(due_ms), -piece.offset
             self._line_up_free(piece)
 
     def _line_up_free(self, piece: TaskSlice) -> None:

@@ -126,7 +126,7 @@ class Reading:
         for (row, _), whole in zip(rows, pieces, strict=True):
             for part in self._delays.take_in_hand(row):
                 piece = whole.part(part.offset - row.offset, part.count)
-                if row.reason is WaitsFor.TIME:  # a new rule has ended its debounce
+                if row.reason is WaitsFor.TIME:  # its debounce is over nevertheless
                     self._delays.hand_on(piece, min(row.due_ms, self._state.wall_ms))
                 else:
                     self._bodies.add(piece)

@@ -33,6 +33,7 @@ PERMITS_MAX = 1_048_576
 STARTS_MAX = 8_388_608
 RUNNING_LOOK_MS = 50
 RATE_LOOK_MS_MAX = 600_000
+CLOCKS_APART_MS = 5_000  # more than a step of ledger time
 FOR_EVER = -1
 LEAD_FAILED = "the failure of task "
 """With an id behind it: who has cancelled a merged task."""
@@ -60,6 +61,12 @@ class Permit(msgspec.Struct, array_like=True, gc=False):
         """The time before which a debounced task must not start (epoch); 0 for other tasks."""
         rule = self.rule
         return min(self.last_ms + rule.debounce_ms, self.first_ms + rule.debounce_max_ms)
+
+    def debounce_left_ms(self, wall_ms: int, ledger_ms: int) -> int:
+        """``due_ms`` may come from a clock that was ahead. So the ledger's time ends the wait, too."""
+        if self.was_claimed or ledger_ms > self.since_ms + self.rule.debounce_max_ms + CLOCKS_APART_MS:
+            return 0
+        return max(0, self.due_ms - wall_ms)
 
 
 class _Value(msgspec.Struct, gc=False):

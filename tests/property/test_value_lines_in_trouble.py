@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from oncekeeper.dedup.ids import Ids, ids_of, keyed_id
+from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.log.delay_port import RUN, Deferral, WaitsFor, when_admitted
 from oncekeeper.message.envelope import TIME_MS_MAX, TaskBatch
@@ -20,8 +21,9 @@ from oncekeeper.node.coordinator.waiting.delays import answer_of_store
 from oncekeeper.node.coordinator.waiting.value_store import load_lines
 from oncekeeper.node.effects.delay_effects import DelayEffects, load_open_lines
 from oncekeeper.raft.ledger.commands import Admit, AllocateIds, Cancel, PutQueue
+from oncekeeper.worker.messages import Ended
 from tests.property.test_value_lines import ORDERED, TIGHT, SlowStoreNode, ValueWorld, never_fails
-from tests.support.coordinated import PARTITIONS, handler
+from tests.support.coordinated import PARTITIONS, FakeNode, handler
 
 
 class KafkaWorld(ValueWorld):
@@ -355,3 +357,24 @@ def test_a_line_goes_on_if_only_a_later_copy_is_left_of_the_task_with_the_place(
     world.start("n1")
     world.work(15)
     assert world.starts_of(7) == ids
+
+
+@pytest.mark.parametrize("has_failed_once", [False, True])
+def test_a_debounced_task_does_not_wait_for_the_time_of_a_clock_that_was_ahead(monkeypatch, has_failed_once):
+    def run(node, work, task_id):
+        node.world.wall_ahead_ms = 0
+        if has_failed_once and len(node.world.started) == 1:
+            return Ended.RAISED
+        node.world.effects[task_id] += 1
+        return Ended.DONE
+
+    monkeypatch.setattr(FakeNode, "_run", run)
+    world = ValueWorld(1, {"app.save": ValueRule("account", debounce_ms=400, debounce_max_ms=900)}, nodes=1)
+    world.wall_ahead_ms = 3_600_000
+    (task_id,) = world.put("app.save", [7])
+    world.nodes["n1"].answer_all()
+    world.wall_ahead_ms *= has_failed_once
+    for _ in range(40):
+        world.pass_time(500)
+        world.work(1)
+    assert (world.effects, len(world.started)) == ({task_id: 1}, 1 + has_failed_once)

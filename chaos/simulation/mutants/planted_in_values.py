@@ -162,7 +162,7 @@ _IN_COORDINATOR = (
     _plant(
         "debounce-not-awaited",
         "a debounced task starts as soon as it has a permit",
-        edit(Intake, "_line_up_admitted", "permit.due_ms - wall_ms", "0"),
+        edit(Intake, "_line_up_admitted", "debounce_ms or wait_ms", "wait_ms"),
     ),
     Plant(
         "stored-lines-not-found",

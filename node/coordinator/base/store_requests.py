@@ -55,8 +55,8 @@ class LoadLines(msgspec.Struct, frozen=True):
     sweep: tuple[int, int] | None = None  # the first number, and the last one
     read_to: int = ALL  # how far the node has read the partition
     until_ms: int = 0  # of the reservations for a later time, only the soonest is wanted
-    holders: tuple[tuple[TaskId, bool], ...] = ()
-    """Tasks that are wanted from whatever line they stand in. True: also if the task waits for a time."""
+    holders: tuple[tuple[TaskId, int], ...] = ()
+    """Tasks that are wanted from whatever line they stand in, and also if they wait for a time up to this one."""
 
 
 class LinesLoaded(msgspec.Struct, frozen=True):

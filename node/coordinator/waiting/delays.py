@@ -85,8 +85,8 @@ RELOAD_MS = 15_000
 RELOAD_ROWS = 4_000
 """Reloading pauses when this many rows were dropped: a node may have hundreds of partitions."""
 LOOK_UP_MAX = 256  # pieces of one LookUp: a few milliseconds of the loop
-_MOVE_STEP_MS = 100  # due times of retries are rounded up to this, so that many share one write
-_LATEST_MS = WHEN_RESUMED_MS - _MOVE_STEP_MS
+MOVE_STEP_MS = 100  # due times of retries are rounded up to this, so that many share one write
+_LATEST_MS = WHEN_RESUMED_MS - MOVE_STEP_MS
 """Other producers may name any year. In the store, later times mean that a task waits for something else."""
 _Kept = tuple[TaskSlice, int]
 
@@ -197,7 +197,7 @@ class Delays:
         if piece.row is None:
             self._defer(piece, due_ms)
         else:
-            self._move(piece, -(-due_ms // _MOVE_STEP_MS) * _MOVE_STEP_MS)
+            self._move(piece, -(-due_ms // MOVE_STEP_MS) * MOVE_STEP_MS)
 
     def _move(self, piece: TaskSlice, due_ms: int) -> None:
         self._to_move += [(part, due_ms) for part in piece.unjoined()]

@@ -3,8 +3,8 @@
 A permit may have an older rule than the handler's code, and then gets the new one.
 
 The task that holds a permit is usually in the node's hands, or the first of its line. But a former owner may have
-asked for it, and an earlier task may have joined the line since. Or a new rule has ended its debounce while it
-waits in the store for the old time. So the node looks by id for each holder that it does not have.
+asked for it, and an earlier task may have joined the line since. Or its debounce is over, but its row has the time
+of an older rule or a wrong clock. So the node looks by id for each holder that it does not have.
 """
 
 from __future__ import annotations
@@ -17,8 +17,9 @@ from oncekeeper.log.delay_port import when_admitted
 from oncekeeper.node.coordinator.base.messages import LedgerReads
 from oncekeeper.node.coordinator.base.settings import ValueSettings
 from oncekeeper.node.coordinator.base.slices import Mailbox, TaskSlice
+from oncekeeper.node.coordinator.base.store_requests import ALL
 from oncekeeper.node.coordinator.scheduling.lanes import Lanes
-from oncekeeper.node.coordinator.waiting.delays import Delays
+from oncekeeper.node.coordinator.waiting.delays import MOVE_STEP_MS, Delays
 from oncekeeper.node.coordinator.waiting.value_line import slices_of
 from oncekeeper.node.coordinator.waiting.value_lines import ValueLines
 from oncekeeper.raft.ledger.commands import ChangeRule, Outcome
@@ -75,7 +76,8 @@ class ValueHolders:
         return rule if rule is not None and rule != permit.rule and rule.is_like(permit.rule) else None
 
     def _could_go_on(self, permit: Permit, wall_ms: int) -> bool:
-        if permit.since_ms >= self._ledger.now_ms - self._settings.idle_ms or permit.due_ms > wall_ms:
+        now_ms = self._ledger.now_ms
+        if permit.since_ms >= now_ms - self._settings.idle_ms or permit.debounce_left_ms(wall_ms, now_ms):
             return False
         return permit.was_claimed or not self._ledger.values.wait_ms(permit)
 
@@ -100,4 +102,5 @@ class ValueHolders:
             self._lines.wake(line)
         elif not self._store.is_in_hand(permit.partition, permit.offset):
             self._lines.is_used = True
-            owned.sought[permit.id] = bool(permit.rule.debounce_ms) and not permit.was_claimed
+            is_debounced = permit.rule.debounce_ms and not permit.was_claimed
+            owned.sought[permit.id] = ALL if is_debounced else permit.due_ms + MOVE_STEP_MS

@@ -54,8 +54,7 @@ class OwnedLines(msgspec.Struct, eq=False):
     log_end: int = 0  # the log has tasks up to here, as loads have shown
     is_loading: bool = False
     finds_rows: bool = True  # for many lines of the last load
-    sought: dict[TaskId, bool] = {}
-    """The holders of permits for which a load must look. True: also if the task waits for a time."""
+    sought: dict[TaskId, int] = {}  # see ``LoadLines.holders``
 
 
 @define(eq=False, slots=False)

@@ -44,10 +44,10 @@ def load_lines(store: WaitReads, load: LoadLines) -> LinesLoaded:
     )
     holders = [
         row
-        for task_id, may_be_timed in load.holders
+        for task_id, until_ms in load.holders
         for row in store.find(task_id)
         if row.partition == load.partition
-        and (row.reason is WaitsFor.VALUE or (may_be_timed and row.reason is WaitsFor.TIME))
+        and (row.reason is WaitsFor.VALUE or (row.reason is WaitsFor.TIME and row.due_ms <= until_ms))
     ]
     return LinesLoaded(
         load,
