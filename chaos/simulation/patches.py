@@ -48,7 +48,6 @@ from oncekeeper.chaos.simulation.world import LINE_IS_CUT, LONG_PAUSE, RunOption
 from oncekeeper.dedup.bloom import BloomFilter
 from oncekeeper.node.coordinator.base.settings import CoordinatorSettings, ValueSettings
 from oncekeeper.node.coordinator.base.slices import TaskSlice
-from oncekeeper.node.coordinator.waiting import value_shelf
 from oncekeeper.node.node import Node
 from oncekeeper.raft.ledger import value_table
 from oncekeeper.raft.ledger.ledger import Ledger
@@ -174,7 +173,6 @@ def patched(seed: int, options: RunOptions) -> Iterator[None]:
         if options.fault == LINE_IS_CUT:
             bounds["values"] = msgspec.structs.replace(bounds["values"], tasks_max=1_000, line_tasks=2)
         places.append((value_table, "UNCLAIMED_MAX", draw.choice((2, value_table.UNCLAIMED_MAX))))
-        places.append((value_shelf, "BITS", draw.choice((2, 1024))))
     places.append(
         (oncekeeper.node.wiring, "CoordinatorSettings", functools.partial(CoordinatorSettings, **bounds))
     )

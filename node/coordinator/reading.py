@@ -3,7 +3,7 @@ intake (intake.py) (pure)."""
 
 from __future__ import annotations
 
-from oncekeeper.log.delay_port import FetchedRows, WaitsFor
+from oncekeeper.log.delay_port import WaitsFor
 from oncekeeper.log.port import Fetched, Gap
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.body_room import weight_of
@@ -114,16 +114,21 @@ class Reading:
             case m.LookedUp():
                 for piece in self._delays.looked_up(event):
                     self._intake.line_up(piece)
-        for piece, due_ms in self._delays.lines_written.take():
-            self._lines.written(piece, due_ms & ~1)
+        for piece in self._delays.lines_written.take():
+            self._lines.written(piece)
 
     def lines_loaded(self, event: m.LinesLoaded) -> None:
         if self._partitions.is_current(event.load.partition, event.load.epoch):
-            self._loads.loaded(event, lambda rows: self._sort_loaded(rows, event.load.epoch))
+            found, holders = (
+                [_piece_of(DueEntry(row, event.load.epoch, item)) for row, item in rows]
+                for rows in (event.found, event.holders)
+            )
+            self._loads.loaded(event, found, lambda pieces: self._sort_loaded(pieces + holders))
 
-    def _sort_loaded(self, rows: FetchedRows, epoch: int) -> None:
-        pieces = [_piece_of(DueEntry(row, epoch, item)) for row, item in rows]
-        for (row, _), whole in zip(rows, pieces, strict=True):
+    def _sort_loaded(self, pieces: list[TaskSlice]) -> None:
+        for whole in pieces:
+            row = whole.row
+            assert row is not None
             for part in self._delays.take_in_hand(row):
                 piece = whole.part(part.offset - row.offset, part.count)
                 if row.reason is WaitsFor.TIME:  # its debounce is over nevertheless

@@ -74,7 +74,7 @@ class CoordinatorState:
         self.lines = ValueLines(ledger, self.partitions, self.dependents, self.delays, self.lanes.rule_of)
         self.line_cache = ValueCache(settings.values, ledger, self.bodies, self.lines)
         self.line_loads = ValueLoads(
-            settings.values, self.partitions, self.delays, self.lines, self.line_cache
+            settings.values, ledger, self.partitions, self.delays, self.lines, self.line_cache
         )
         self.permit_watch = ValueHolders(settings.values, ledger, self.lanes, self.lines, self.delays)
         self.admissions = Admissions(settings.values, ledger, self.lines, self.line_cache)

@@ -95,18 +95,28 @@ def when_admitted(key: bytes) -> int:
     return WHEN_ADMITTED_MS + (int.from_bytes(key[:6], "big") & (32 * SHELF_NUMBERS - 2))
 
 
+def key_of_no_value(number: int) -> bytes:
+    """Returns a key for which ``when_admitted`` gives this number. It is shorter than that of any value."""
+    return (number - WHEN_ADMITTED_MS).to_bytes(6, "big")
+
+
+def tag_of(key: bytes) -> int:
+    """Tells apart the reservations of values that have the same number."""
+    return int.from_bytes(key[9:], "big")
+
+
 def has_order(batch: TaskBatch) -> bool:
     """Whether the tasks were submitted under a rule that keeps the order of each value."""
     return bool(batch.per) and (rule := parse_rule(batch.per)) is not None and rule.keeps_order
 
 
-def reserved_lines(batch: TaskBatch) -> list[int]:
-    """Returns for each task the number of the line in which it needs a reservation while it is stored
+def reserved_values(batch: TaskBatch) -> list[bytes]:
+    """Returns for each task the key of the value for which it needs a reservation while it is stored
     (reservations.py). The list is empty if the tasks need none."""
     rule = parse_rule(batch.per) if batch.per and (batch.due_ms or batch.after) else None
     if rule is None or not rule.keeps_order:
         return []
-    return [*map(when_admitted, value_keys(rule, batch.handler, batch.bodies))]
+    return value_keys(rule, batch.handler, batch.bodies)
 
 
 def shelf_of(due_ms: int) -> int:
@@ -176,6 +186,7 @@ class LinesInStore(msgspec.Struct, frozen=True):
 class Reservation(msgspec.Struct, frozen=True, gc=False):
     offset: int
     row: WaitRow  # in which the task waits now
+    tag: int  # ``tag_of`` its value
 
 
 class WaitReads(Protocol):

@@ -4,8 +4,8 @@ A task has one row in the table of delayed tasks (delay_table.py), and that row 
 for. If the task has an order, later tasks of its value must find it nevertheless. So it also has a *reservation*,
 which is written and deleted in the same transactions as its row.
 
-Reservations are rows of the same table, with the number of their line in place of a due time. Their places and
-partitions are below 0, where no other query looks, also of earlier releases.
+Reservations are rows of the same table, with the number of their line in place of a due time, and a tag in
+place of a count. Their places and partitions are below 0, where no other query looks, also of earlier releases.
 """
 
 from __future__ import annotations
@@ -22,6 +22,8 @@ from oncekeeper.log.delay_port import (
     Reservation,
     WaitRow,
     gathered,
+    tag_of,
+    when_admitted,
 )
 from oncekeeper.log.delay_table import OFFSETS, SHIFT, Ask, Database
 
@@ -32,7 +34,8 @@ _NEAR = "FROM delayed INDEXED BY delayed_by_due WHERE span IS NULL AND partition
 _LAST = "AND due_ms >= ?3 ORDER BY due_ms DESC LIMIT 1"
 _ANY = f"SELECT (SELECT due_ms {_NEAR} ?1 {_LAST}), (SELECT due_ms {_NEAR} ?2 {_LAST})"
 _OF_LINE = (
-    "SELECT r.place, d.due_ms, d.place, d.count, d.way FROM delayed r INDEXED BY delayed_by_due JOIN delayed d"
+    "SELECT r.place, r.count, d.due_ms, d.place, d.count, d.way"
+    " FROM delayed r INDEXED BY delayed_by_due JOIN delayed d"
     f" ON d.place = (SELECT max(place) FROM delayed WHERE place <= r.place + {_BELOW})"
     " WHERE r.span IS NULL AND r.partition = ?1 AND r.due_ms = ?2 AND r.place < ?3"
     f" AND d.place + d.count > r.place + {_BELOW}"
@@ -42,15 +45,15 @@ _NEXT = f"{_OF_LINE} AND d.due_ms > ?4 AND d.due_ms < {WHEN_RESUMED_MS} ORDER BY
 _BOTH = f"{_UP_TO} UNION ALL SELECT * FROM ({_NEXT}) soonest ORDER BY 1"
 
 
-def reserve(database: Database, tasks: Sequence[tuple[int, int, int]]) -> None:
-    """``tasks``: the partition, the offset and the number of the line of each."""
+def reserve(database: Database, tasks: Sequence[tuple[int, int, bytes]]) -> None:
+    """``tasks``: the partition, the offset and the value's key of each."""
     if tasks:
         release(database, gathered(LogPosition(number, offset) for number, offset, _ in tasks))
         database.executemany(
             "INSERT INTO delayed VALUES (?, ?, ?, ?, ?, ?)",
             [
-                ((number << SHIFT | offset) - _BELOW, 1, ~number, line, 0, None)
-                for number, offset, line in tasks
+                ((number << SHIFT | offset) - _BELOW, tag_of(key), ~number, when_admitted(key), 0, None)
+                for number, offset, key in tasks
             ],
         )
 
@@ -87,6 +90,6 @@ def _having(ask: Ask, number: int, wanted: Sequence[int]) -> frozenset[int]:
 def of_line(ask: Ask, number: int, below: LogPosition, line: int, until_ms: int) -> list[Reservation]:
     found = ask(_BOTH, (~number, line, (number << SHIFT) + below.offset - _BELOW, until_ms))
     return [
-        Reservation(at & OFFSETS, WaitRow(due_ms, below.partition, place & OFFSETS, count, WAYS[way]))
-        for at, due_ms, place, count, way in found
+        Reservation(at & OFFSETS, WaitRow(due_ms, below.partition, place & OFFSETS, count, WAYS[way]), tag)
+        for at, tag, due_ms, place, count, way in found
     ]

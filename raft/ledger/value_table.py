@@ -119,6 +119,10 @@ class ValueTable:
         value = self._values.get(key)
         return () if value is None else value.permits.values()
 
+    def is_in_use(self, key: bytes) -> bool:
+        """Whether the value has a permit or a recent start, so that ``freed`` will name it."""
+        return key in self._values or self.starts.of(key) > 0
+
     def open_permit(self, key: bytes) -> Permit | None:
         """Returns the permit of the task into which a new task of this value would be merged."""
         value = self._values.get(key)

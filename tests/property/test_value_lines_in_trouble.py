@@ -13,7 +13,7 @@ from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.log.delay_port import RUN, Deferral, WaitsFor, when_admitted
 from oncekeeper.message.envelope import TIME_MS_MAX, TaskBatch
-from oncekeeper.message.value_keys import value_keys
+from oncekeeper.message.value_keys import partition_of_value, value_keys
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.settings import ValueSettings
 from oncekeeper.node.coordinator.base.store_requests import ALL, LineWanted
@@ -378,3 +378,28 @@ def test_a_debounced_task_does_not_wait_for_the_time_of_a_clock_that_was_ahead(m
         world.pass_time(500)
         world.work(1)
     assert (world.effects, len(world.started)) == ({task_id: 1}, 1 + has_failed_once)
+
+
+@pytest.mark.parametrize("followers", [2, 300])
+@pytest.mark.parametrize("other_is", ["new", "delayed", "only in the store"])
+def test_a_dead_letter_does_not_hold_back_another_value_with_the_same_number(
+    monkeypatch, followers, other_is
+):
+    rule, twins = ValueRule("account", ordered="account"), (330311, 1625596)
+    keys = value_keys(rule, "app.book", [b'{"account":%d}' % each for each in twins])
+    assert len({(when_admitted(key), partition_of_value(key, PARTITIONS)) for key in keys}) == 1
+    world = ValueWorld(1, {"app.book": rule}, nodes=1, values=TIGHT)
+    due_ms = (world.wall_ms + 100) * (other_is == "delayed")
+    held = world.put("app.book", [twins[0]] * (1 + followers), due_ms=due_ms)
+    never_fails(monkeypatch, held[:1])
+    world.work(20)
+    if other_is == "only in the store":
+        world.nodes["n1"].kill()
+    others = world.put("app.book", [twins[1]] * 3, due_ms=due_ms)
+    if other_is == "only in the store":
+        for task_id in others:
+            store_in_line(world, task_id)
+        world.log.commit(world.log.ends())
+        world.start("n1")
+    world.work(20)
+    assert ([*map(world.starts_of, twins)], +world.effects) == ([held[:1], others], dict.fromkeys(others, 1))

@@ -9,9 +9,9 @@ import pytest
 from oncekeeper.chaos.simulation.mutants.plant import edit
 from oncekeeper.chaos.simulation.mutants.planted import BY_NAME
 from oncekeeper.dedup.ids import ids_of
-from oncekeeper.log import delay_port
+from oncekeeper.log import delay_port, reservations
 from oncekeeper.node.coordinator.scheduling.lanes import Lanes
-from oncekeeper.node.coordinator.waiting import value_holders, value_lines
+from oncekeeper.node.coordinator.waiting import value_lines
 from oncekeeper.node.coordinator.waiting.value_holders import ValueHolders
 from oncekeeper.raft.ledger.commands import Cancel
 from tests.support.searches import tries
@@ -48,7 +48,7 @@ def test_order_and_exclusion_hold_and_no_task_waits_for_a_sweep(seed):
     "seeds", [range(tries(12)), pytest.param(range(12, 120), marks=pytest.mark.nightly)], ids=["few", "many"]
 )
 def test_values_with_the_same_number_keep_their_orders_and_are_never_merged(monkeypatch, seeds):
-    for module in (delay_port, value_holders, value_lines):
+    for module in (reservations, value_lines):
         monkeypatch.setattr(module, "when_admitted", lambda key: delay_port.WHEN_ADMITTED_MS)
     run_storms(seeds)
 

@@ -22,7 +22,8 @@ from oncekeeper.log.delay_port import (
     WaitRow,
     WaitStore,
     enqueued,
-    reserved_lines,
+    reserved_values,
+    tag_of,
     when_admitted,
     when_executed,
     when_resumed,
@@ -222,11 +223,12 @@ def test_tasks_keep_their_own_due_time_whatever_they_wait_for(log: Log, own_ms: 
 def test_a_task_with_an_order_is_found_by_its_value_whatever_it_waits_for(log: Log) -> None:
     ordered = msgspec.structs.replace(batch(10, 2), bodies=(b'{"n":7}',) * 2, per="n ordered=n")
     (place,) = log.append([ordered])
-    line, other = reserved_lines(ordered)[0], when_admitted(bytes(16))
+    line, other = when_admitted(reserved_values(ordered)[0]), when_admitted(bytes(16))
     tasks, end = (LogPosition(place.partition, place.base + at, 2 - at) for at in (0, 2))
 
     def reserved(below=end, until_ms=NOW_MS):
         found = log.delays.reservations(below, line, until_ms)
+        assert {each.tag for each in found} == {tag_of(reserved_values(ordered)[0])}
         assert all(each.row.offset <= each.offset < each.row.end for each in found)
         return [(each.offset - place.base, each.row.due_ms) for each in found]
 

@@ -41,16 +41,15 @@ class LineWanted(msgspec.Struct, frozen=True, gc=False):
     offset: int  # of the first task that is wanted
     tasks_max: int
     end: int = 0  # of the tasks in memory
-    is_swept: bool = False
-    """Whether the lines with the next numbers are wanted, too."""
 
 
 class LoadLines(msgspec.Struct, frozen=True):
-    """Fetch the next tasks of these lines. Also list up to ``rows_max`` rows with the numbers in ``sweep``."""
+    """Fetch the next tasks of these lines. Also the first ones of each number in ``sweep``, from ``rows_max``
+    rows."""
 
     partition: int
     epoch: int
-    lines: tuple[LineWanted, ...]  # ascending by number
+    lines: tuple[LineWanted, ...]
     rows_max: int
     sweep: tuple[int, int] | None = None  # the first number, and the last one
     read_to: int = ALL  # how far the node has read the partition
@@ -62,11 +61,13 @@ class LoadLines(msgspec.Struct, frozen=True):
 class LinesLoaded(msgspec.Struct, frozen=True):
     load: LoadLines
     found: tuple[tuple[WaitRow, Fetched | Undecodable], ...]
-    ends: tuple[int, ...]
-    """For each line: ``found`` has all of its tasks from the wanted offset up to this one."""
-    swept: tuple[WaitRow, ...]
+    ends: dict[int, int]
+    """For each wanted number: ``found`` has all of its tasks from the wanted offset up to this one."""
+    swept: dict[int, int]
+    """The same for each number of the sweep, from offset 0."""
+    sweep_from: int | None = None  # None: the sweep is over
     reserved: dict[int, tuple[int, list[Reservation]]] = {}
-    """For each line that has reservations: an offset, and those below it."""
+    """For each number that has reservations: an offset, and those below it. A sweep loads none."""
     is_bare: bool = False
     locked: tuple[WaitRow, ...] = ()
     """For each line that has one: the first row whose encryption key is missing. ``found`` lacks it, and the rest

@@ -42,7 +42,7 @@ class Admitting(msgspec.Struct):
     rule: ValueRule
     queue: str  # "" unless the ledger needs it
     tasks: list[tuple[int, InLine]] = []  # by offset
-    lines: dict[bytes, ValueLine] = {}
+    lines: dict[int, ValueLine] = {}  # by offset
     pieces: list[TaskSlice] = []
     counted: int = 0
     """How many of them will probably add to the permits."""
@@ -59,8 +59,8 @@ class Admitting(msgspec.Struct):
         return [] if self.is_claimed else self.pieces
 
     def command(self, wall_ms: int) -> Admit:
-        pieces, keys = self.pieces, b"".join([entry.key for _, entry in self.tasks])
-        offsets = tuple([offset for offset, _ in self.tasks])
+        pieces, offsets = self.pieces, tuple([offset for offset, _ in self.tasks])
+        keys = b"".join([self.lines[offset].key for offset, _ in self.tasks])
         times: list[int] = []
         for piece in pieces if self.rule.debounce_ms else ():
             times += [min(wall_ms, max(piece.ready_ms, piece.batch.submitted_ms) or wall_ms)] * piece.count
@@ -147,7 +147,7 @@ class Admissions:
                     break
                 count = count if head.rule.merges or count < room else room
             waiting.popleft()
-            if head is None or lines.turns_of(head) != turns or not (free := lines.free(line, head)):
+            if head is None or lines.turns_of(line, head) != turns or not (free := lines.free(line, head)):
                 line.has_turn = False
                 lines.wake(line)
                 continue
@@ -159,7 +159,7 @@ class Admissions:
                 if (admitting := found.get(alike := (where, rule, queue, is_keyed(piece)))) is None:
                     admitting = found[alike] = Admitting(partition, handler, rule, queue)
                 admitting.tasks.append(task)
-                admitting.lines[head.key] = line
+                admitting.lines[task[0]] = line
             found[alike].counted += (added := adds if rule.merges else len(tasks))
             used, total = used + added, total + len(tasks)
         self._asked[where] = used - self._ledger.values.unclaimed[where]
@@ -176,8 +176,8 @@ class Admissions:
             return ()
         for span in answer.spans:
             is_refused = span.outcome is Outcome.LIMITED
-            for offset, entry in islice(tasks, span.count):
-                line = admitting.lines[entry.key]
+            for offset, _ in islice(tasks, span.count):
+                line = admitting.lines[offset]
                 line.has_turn = False
                 if not is_refused:
                     line.active_ms = now_ms

@@ -134,7 +134,7 @@ class Delays:
     tasks = 0
     """How many tasks are on their way to the store, or being looked up there."""
     left: LeftRows = field(factory=LeftRows, init=False)
-    lines_written: Mailbox[_Kept] = field(factory=Mailbox, init=False)
+    lines_written: Mailbox[TaskSlice] = field(factory=Mailbox, init=False)
     """Pieces from ``until_admitted`` that the store has now."""
     _wanted: set[WaitRow] = field(factory=set, init=False)
     """Rows that were left, and are being fetched again."""
@@ -267,9 +267,9 @@ class Delays:
         have run before the write, and missed them."""
         self._note_dependents(written)
         self.lines_written += [
-            kept
-            for kept in written
-            if waits_for(kept[1]) is WaitsFor.VALUE and self._partitions.is_ours(kept[0])
+            piece
+            for piece, due_ms in written
+            if waits_for(due_ms) is WaitsFor.VALUE and self._partitions.is_ours(piece)
         ]
         self._due_queue.resumed(
             WaitRow(due_ms, piece.partition, piece.offset, piece.count)

@@ -52,8 +52,8 @@ class ValueCache:
             if line.has_turn:
                 continue
             if len(line.tasks) > line.count:
-                owned.incomplete[line.number] = line
-            elif not line.tasks and line.load_to is None and (line.is_leaving or line.known_to == ALL):
+                owned.incomplete[line.key] = line
+            elif not line.tasks and (line.is_leaving or line.known_to == ALL):
                 self._forget(owned, line)
 
     def _go_on(self, owned: OwnedLines, line: ValueLine) -> None:
@@ -63,14 +63,14 @@ class ValueCache:
             if lines.tasks > self._settings.tasks_max or (head.piece.weight and self._lacks_bytes(head)):
                 self.evict(line, needs_sweep=False)
         elif (first := head or _first(line)) and self._is_crowded(
-            line, first, turns := lines.turns_of(first)
+            line, first, turns := lines.turns_of(line, first)
         ):
             self.evict(line, needs_sweep=True)
         elif head is not None:
             line.has_turn = True
             (lines.ready.get(turns) or lines.ready.setdefault(turns, deque())).append(line)
         elif line.needs_load():
-            owned.wanted[line.number] = line
+            owned.wanted[line.key] = line
 
     def _is_crowded(self, line: ValueLine, first: InLine, turns: Turns) -> bool:
         is_heavy = first.piece.weight > 0 and turns[2] and self._lacks_bytes(first)
@@ -112,17 +112,22 @@ class ValueCache:
         if self._lines.may_store:
             self._cut(line, 0)
             line.is_leaving, line.needs_sweep = True, needs_sweep
-            self._lines.owned[line.partition].wanted.pop(line.number, None)
+            self._lines.owned[line.partition].wanted.pop(line.key, None)
             self._lines.changed[line] = None
 
     def _forget(self, owned: OwnedLines, line: ValueLine) -> None:
+        if owned.loading and owned.loading.get(line.number) is line:
+            return
         self._lines.changed.pop(line, None)
         for lines in owned.lines, owned.wanted, owned.incomplete:
-            lines.pop(line.number, None)
+            lines.pop(line.key, None)
         if line.known_to != ALL:
             shelf = self.shelf(line.partition, line.number)
-            shelf.note(line.number)
-            shelf.is_due |= line.needs_sweep  # only now: a sweep during the write could miss the line
+            if self._ledger.values.is_in_use(line.key):
+                owned.blocked.add(line.key)
+            if line.needs_sweep:  # only now: a sweep during the write could miss the line
+                shelf.is_due = True
+                shelf.searched.discard(line.number)
 
     def shelf(self, partition: int, number: int) -> ValueShelf:
         shelves = self._lines.owned[partition].shelves
@@ -150,7 +155,7 @@ class ValueCache:
             while waiting and waiting[0].active_ms < since_ms:
                 yield waiting.popleft(), True
         for line in filter(attrgetter("count"), filterfalse(attrgetter("has_turn"), lines.all())):
-            if line.number in lines.owned[line.partition].wanted:
+            if line.key in lines.owned[line.partition].wanted:
                 if self._bodies.free <= 0:  # nothing is loaded now, and these lines may take the room
                     yield line, True
             elif line.active_ms < lines.now_ms - idle_ms:

@@ -13,7 +13,6 @@ from attrs import define, field
 
 from oncekeeper.dedup.ids import TaskId, ids_of
 from oncekeeper.dedup.value_rules import ValueRule, parse_rule
-from oncekeeper.log.delay_port import when_admitted
 from oncekeeper.node.coordinator.base.messages import LedgerReads
 from oncekeeper.node.coordinator.base.settings import ValueSettings
 from oncekeeper.node.coordinator.base.slices import Mailbox, TaskSlice
@@ -94,7 +93,7 @@ class ValueHolders:
 
     def _find(self, permit: Permit) -> None:
         owned = self._lines.owned[permit.partition]
-        line = owned.lines.get(when_admitted(permit.key))
+        line = owned.lines.get(permit.key)
         if line and (
             tasks := [(at, each) for at, each in line.present() if each.piece.id_at(at) == permit.id]
         ):

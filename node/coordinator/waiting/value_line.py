@@ -26,7 +26,6 @@ UNKNOWN: Final = -1
 class InLine(msgspec.Struct, eq=False, gc=False):
     piece: TaskSlice
     """Contains the task, and usually tasks of other lines, too. ``slices_of`` cuts it."""
-    key: bytes
     rule: ValueRule
 
 
@@ -45,8 +44,9 @@ def slices_of(tasks: Iterable[tuple[int, InLine]]) -> Iterator[TaskSlice]:
 
 class ValueLine(msgspec.Struct, eq=False, gc=False):
     partition: int
+    key: bytes
     number: int
-    """Stands for the value in the store. If two values have the same number, they share the line."""
+    """Finds the value's rows in the store. Rarely, rows of another value have the same number."""
     known_to: int
     """The store has no row of this line below this offset that ``tasks`` lacks. UNKNOWN: it was not asked yet."""
     cleared_to: int
@@ -60,8 +60,6 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
     is_sorted: bool = True
     passed: tuple[Reservation, ...] = ()
     """Earlier tasks that were found to be still waiting. Of those that wait for a time, only the soonest."""
-    load_to: int | None = None
-    """During a load: the lowest offset that the load may miss, because it was written at the same time."""
     has_turn: bool = False  # it is queued to ask the ledger, or is asking
     is_leaving: bool = False  # it is forgotten when the store has all its tasks
     needs_sweep: bool = False  # it leaves although it is not blocked, so no freed permit will open it again
@@ -113,6 +111,8 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
 
     def next_tasks(self, head: InLine, count: int) -> list[tuple[int, InLine]]:
         """Returns up to ``count`` tasks from the head on, as long as one proposal can ask for them."""
+        if count == 1:
+            return [(next(iter(self.tasks)), head)]
         found = []
         for offset, entry in islice(self.tasks.items(), count):
             if entry is None or not self.known_to > offset < self.cleared_to:
@@ -127,26 +127,21 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
         if self.tasks.get(offset, True) is None:
             del self.tasks[offset]
 
-    def release(self, offsets: Iterable[int]) -> None:
-        """The store may have these tasks. Unless they are present, nothing behind them goes on before a load."""
+    def release(self, offsets: Iterable[int]) -> int:
+        """The store may have these tasks. Unless they are present, nothing behind them goes on before a load.
+        Returns the first offset that has left the list."""
         gone = [*filterfalse(self.tasks.get, offsets)]
         for offset in gone:
             self.tasks.pop(offset, None)
         first = min(gone, default=ALL)
         self.known_to, self.cleared_to = min(self.known_to, first), min(self.cleared_to, first)
-        if self.load_to is not None:
-            self.load_to = min(self.load_to, first)
+        return first
 
     def forget_passed(self) -> None:
         if self.passed:
             self.cleared_to, self.passed = 0, ()
 
-    def loaded(self, known_to: int, cleared_to: int) -> None:
-        assert self.load_to is not None
-        self.known_to, self.cleared_to = min(known_to, self.load_to), min(cleared_to, self.load_to)
-        self.load_to = None
-
 
 def _kind_of(entry: InLine) -> object:
     """Keyed tasks and others go into two commands, in any order. That matters only for a debounce."""
-    return entry.key, entry.rule, entry.piece.batch.handler, entry.rule.debounce_ms and is_keyed(entry.piece)
+    return entry.rule, entry.piece.batch.handler, entry.rule.debounce_ms and is_keyed(entry.piece)

@@ -12,7 +12,7 @@ in vain. A line whose value has no free permit is blocked, and costs nothing unt
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from copy import copy
 from itertools import chain
 from operator import attrgetter
@@ -22,7 +22,7 @@ from attrs import define, field
 
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.dedup.value_rules import ValueRule
-from oncekeeper.log.delay_port import Reservation, WaitsFor, has_order, shelf_of, when_admitted
+from oncekeeper.log.delay_port import Reservation, WaitsFor, has_order, when_admitted
 from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.coordinator.base.messages import LedgerReads
 from oncekeeper.node.coordinator.base.partitions import Partitions
@@ -44,15 +44,19 @@ class OwnedLines(msgspec.Struct, eq=False):
 
     partition: int
     epoch: int
-    lines: dict[int, ValueLine] = {}
+    lines: dict[bytes, ValueLine] = {}
+    blocked: set[bytes] = set()
+    """Values whose lines are only in the store, and which the ledger will name when a permit is free."""
     shelves: dict[int, ValueShelf] = {}
     is_bare: bool = False
     """Whether the store has nothing for any line, so that a new line need not ask."""
-    may_have_grown: bool = False  # the store, since the last load began
-    wanted: dict[int, ValueLine] = {}  # they need a load
-    incomplete: dict[int, ValueLine] = {}  # they have absent tasks
+    wanted: dict[bytes, ValueLine] = {}  # they need a load
+    loading: dict[int, ValueLine] | None = None  # by number; None: no load is under way
+    missed: dict[bytes, int] = {}
+    """For each value, the lowest offset that this load may miss, because it was written at the same time."""
+    writing: dict[TaskSlice, bytes] = {}
+    incomplete: dict[bytes, ValueLine] = {}  # they have absent tasks
     log_end: int = 0  # the log has tasks up to here, as loads have shown
-    is_loading: bool = False
     finds_rows: bool = True  # for many lines of the last load
     sought: dict[TaskId, int] = {}  # see ``LoadLines.holders``
 
@@ -85,12 +89,14 @@ class ValueLines:
         self.changed = {line: None for line in self.changed if line.partition in kept}
         self.tasks = self.tasks_by_partition().total()
 
-    def open(self, owned: OwnedLines, number: int) -> ValueLine:
-        """Returns the line with this number, and wakes it."""
-        line = owned.lines.get(number)
+    def open(self, owned: OwnedLines, key: bytes) -> ValueLine:
+        """Returns the line of this value, and wakes it."""
+        line = owned.lines.get(key)
         if line is None:
             known_to, self.is_used = ALL if owned.is_bare else UNKNOWN, True
-            line = owned.lines[number] = ValueLine(owned.partition, number, known_to, known_to, self.now_ms)
+            line = ValueLine(owned.partition, key, when_admitted(key), known_to, known_to, self.now_ms)
+            owned.lines[key] = line
+            owned.blocked.discard(key)
         self.wake(line)
         return line
 
@@ -111,19 +117,18 @@ class ValueLines:
         joins_in_store = has_waited and rule.keeps_order and self.may_store
         keys = value_keys(rule, piece.batch.handler, piece.bodies)
         if 1 < piece.count == keys.count(keys[0]) and not (piece.row or rule.merges or any(permits)):
-            line = self.open(owned, when_admitted(keys[0]))
+            line = self.open(owned, keys[0])
             if self.may_store and line.extends_stored_tail(piece):  # a flood needs no step for each task
                 self.store(line, [copy(piece)])  # ``list_absent`` must see that the piece has entered
                 return []
         self.entered += piece.count
-        holders, last_key, for_store = [], b"", dict[ValueLine, list[tuple[int, InLine]]]()
+        holders, entry, for_store = [], InLine(piece, rule), dict[ValueLine, list[tuple[int, InLine]]]()
         for offset, key, permit in zip(piece.offsets, keys, permits, strict=True):
             if permit is not None:
                 holders.append((piece.part(offset - piece.offset, 1), permit))
                 self._finish(owned, key, offset)
                 continue
-            if key != last_key:
-                last_key, line, entry = key, self.open(owned, when_admitted(key)), InLine(piece, key, rule)
+            line = self.open(owned, key)
             spare = line.put(offset, None) or entry if joins_in_store else line.put(offset, entry)
             if spare is None:
                 self.tasks += 1
@@ -140,22 +145,22 @@ class ValueLines:
             if not piece.batch.per or piece.state is SliceState.IN_LINE or not has_order(piece.batch):
                 continue
             for part, span in share_out((piece,), self._ledger.classify(piece.ids)):
-                for offset, key, task_id in self._each(part) if span.outcome is not Outcome.EXECUTED else ():
+                for offset, key, task_id in self.each(part) if span.outcome is not Outcome.EXECUTED else ():
                     if task_id not in self._ledger.values.permits:  # else its permit holds them back
-                        self.open(self.owned[part.partition], when_admitted(key)).put(offset, None)
+                        self.open(self.owned[part.partition], key).put(offset, None)
 
     def ended(self, piece: TaskSlice) -> None:
         """A replica that is up to date shows that these tasks have ended."""
-        for offset, key, _ in self._each(piece) if self._partitions.is_ours(piece) else ():
+        for offset, key, _ in self.each(piece) if self._partitions.is_ours(piece) else ():
             self._finish(self.owned[piece.partition], key, offset)
 
-    def _each(self, piece: TaskSlice) -> Iterable[tuple[int, bytes, TaskId]]:
+    def each(self, piece: TaskSlice) -> Iterable[tuple[int, bytes, TaskId]]:
         if (rule := self._rule_of(piece)) is None:
             return ()
         return zip(piece.offsets, value_keys(rule, piece.batch.handler, piece.bodies), piece.ids, strict=True)
 
     def _finish(self, owned: OwnedLines, key: bytes, offset: int) -> None:
-        if (line := owned.lines.get(when_admitted(key))) is not None:
+        if (line := owned.lines.get(key)) is not None:
             line.finish(offset)
             self.wake(line)
 
@@ -179,42 +184,42 @@ class ValueLines:
     def store(self, line: ValueLine, pieces: Iterable[TaskSlice]) -> None:
         for piece in pieces:
             may_have_run = is_keyed(piece) and self._partitions.may_have_run(piece)
-            if not self._store.until_admitted(piece, line.number + may_have_run):
+            if self._store.until_admitted(piece, line.number + may_have_run):
+                self.owned[line.partition].writing[piece] = line.key
+            else:
                 self.release(line, piece.offsets)
 
-    def written(self, piece: TaskSlice, number: int) -> None:
+    def written(self, piece: TaskSlice) -> None:
         owned = self.owned[piece.partition]
-        self.release(owned.lines.get(number) or self.open(owned, number), piece.offsets)
+        key = owned.writing.pop(piece)
+        self.release(owned.lines.get(key) or self.open(owned, key), piece.offsets)
 
     def release(self, line: ValueLine, offsets: Iterable[int]) -> None:
-        owned = self.owned[line.partition]
-        owned.is_bare, owned.may_have_grown = False, True
-        line.release(offsets)
-        self.changed[line] = None
+        owned, first = self.owned[line.partition], line.release(offsets)
+        if owned.loading is not None:
+            owned.missed[line.key] = min(first, owned.missed.get(line.key, ALL))
+        owned.is_bare, self.changed[line] = False, None
 
     # --- permits become free ----------------------------------------------------------------------------------
 
-    def _blocked(self, keys: Iterable[bytes]) -> Iterator[tuple[OwnedLines, int]]:
+    def _blocked(self, keys: Collection[bytes]) -> Iterator[tuple[OwnedLines, bytes]]:
         """Yields the lines of these values, in memory or in the store, unless they have a turn anyway."""
-        used = [owned for owned in self.owned.values() if owned.lines or owned.shelves]
-        numbers = [*map(when_admitted, keys)] if used else []
-        for owned in used:
-            for number in numbers if owned.shelves else filter(owned.lines.__contains__, numbers):
-                if line := owned.lines.get(number):
-                    if not line.has_turn:
-                        yield owned, number
-                elif (shelf := owned.shelves.get(shelf_of(number))) and shelf.is_noted(number):
-                    yield owned, number
+        for owned in self.owned.values():
+            for key in filter(owned.lines.__contains__, keys) if owned.lines else ():
+                if not owned.lines[key].has_turn:
+                    yield owned, key
+            for key in filter(owned.blocked.__contains__, keys) if owned.blocked else ():
+                yield owned, key
 
-    def waits_for(self, keys: Iterable[bytes]) -> bool:
+    def waits_for(self, keys: Collection[bytes]) -> bool:
         return any(self._blocked(keys))
 
-    def freed(self, keys: Iterable[bytes] | None) -> None:
+    def freed(self, keys: Collection[bytes] | None) -> None:
         """These values may have a free permit now; None: any value."""
         if keys is None:
             self.wake_all(self.owned)
-        for owned, number in self._blocked(keys or ()):
-            self.open(owned, number)
+        for owned, key in self._blocked(keys or ()):
+            self.open(owned, key)
 
     def wake_all(self, partitions: Iterable[int]) -> None:
         for owned in filter(None, map(self.owned.get, partitions)):
@@ -238,12 +243,12 @@ class ValueLines:
         """Returns how many tasks from the head of a line on would get a permit."""
         values = self._ledger.values
         # A task that was passed may be waiting for the very one that ends.
-        free = values.free(head.key, head.rule, 0 if line.passed else self.ending.get(head.key, 0))
+        free = values.free(line.key, head.rule, 0 if line.passed else self.ending.get(line.key, 0))
         # A former owner of the partition may have asked for the head since we put it into the line.
         return free or head.piece.id_at(next(iter(line.tasks))) in values.permits
 
-    def turns_of(self, head: InLine) -> Turns:
-        is_merged = head.rule.merges and self._ledger.values.open_permit(head.key) is not None
+    def turns_of(self, line: ValueLine, head: InLine) -> Turns:
+        is_merged = head.rule.merges and self._ledger.values.open_permit(line.key) is not None
         return head.piece.partition, head.piece.batch.handler, not is_merged
 
     # --- what people see --------------------------------------------------------------------------------------

@@ -11,13 +11,21 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
-from itertools import groupby, islice, takewhile
+from itertools import islice, takewhile
 
 from attrs import define
 
-from oncekeeper.log.delay_port import WHEN_RESUMED_MS, FetchedRows, WaitRow, WaitsFor, shelf_of
+from oncekeeper.log.delay_port import (
+    WHEN_RESUMED_MS,
+    WaitsFor,
+    key_of_no_value,
+    shelf_of,
+    tag_of,
+)
+from oncekeeper.node.coordinator.base.messages import LedgerReads
 from oncekeeper.node.coordinator.base.partitions import Partitions
 from oncekeeper.node.coordinator.base.settings import ValueSettings
+from oncekeeper.node.coordinator.base.slices import TaskSlice
 from oncekeeper.node.coordinator.base.store_requests import ALL, LinesLoaded, LineWanted, LoadLines
 from oncekeeper.node.coordinator.waiting.delays import Delays
 from oncekeeper.node.coordinator.waiting.due_queue import part_of
@@ -25,8 +33,8 @@ from oncekeeper.node.coordinator.waiting.value_cache import ValueCache
 from oncekeeper.node.coordinator.waiting.value_line import UNKNOWN, ValueLine
 from oncekeeper.node.coordinator.waiting.value_lines import OwnedLines, ValueLines
 from oncekeeper.node.coordinator.waiting.value_shelf import ValueShelf
+from oncekeeper.node.coordinator.waiting.value_store import FIRST_TASKS
 
-FIRST_LOAD_TASKS = 16  # few, because the line may be blocked
 LINES_MAX = 64  # of one load; the event loop may have to decode a batch for each
 EMPTY_LINES_MAX = 512  # while few lines have rows
 HOLDERS_MAX = 16
@@ -38,6 +46,7 @@ CROWDED_SWEEP_MS = 1_000
 @define(eq=False, slots=False)
 class ValueLoads:
     _settings: ValueSettings
+    _ledger: LedgerReads
     _partitions: Partitions
     _store: Delays
     _lines: ValueLines
@@ -74,7 +83,7 @@ class ValueLoads:
                     self._lines.release(line, gone)
                     self._lines.wake(line)
                 elif len(line.tasks) > line.count:
-                    owned.incomplete[line.number] = line
+                    owned.incomplete[line.key] = line
 
     def _has_left(self, owned: OwnedLines, offset: int) -> bool:
         is_unread = self._partitions.read_to(owned.partition) <= offset < owned.log_end
@@ -96,25 +105,29 @@ class ValueLoads:
     def loads(self) -> Iterator[LoadLines]:
         """Yields what to ask the store for now: one load at a time for each partition."""
         for owned in self._running():
-            if owned.is_loading or not (owned.wanted or owned.shelves or owned.sought):
+            if owned.loading is not None or not (owned.wanted or owned.shelves or owned.sought):
                 continue
             rows_max, read_to = self._settings.sweep_rows, self._partitions.read_to(owned.partition)
-            most = min(LINES_MAX if owned.finds_rows else EMPTY_LINES_MAX, 2 * rows_max)
-            lines = map(owned.wanted.pop, sorted(islice(owned.wanted, most)))
-            wanted = tuple([self._wanted(line) for line in lines if line.needs_load()])
+            most = min(LINES_MAX if owned.finds_rows else EMPTY_LINES_MAX, 4 * rows_max)
+            lines = {line.number: line for line in reversed([*islice(owned.wanted.values(), most)])}
+            lines = {at: line for at, line in lines.items() if owned.wanted.pop(line.key).needs_load()}
             waits_for_reads = read_to < owned.log_end and len(owned.incomplete) >= rows_max
             sweep = None if owned.wanted or waits_for_reads else self._sweep(owned)
             holders = tuple((each, owned.sought.pop(each)) for each in [*islice(owned.sought, HOLDERS_MAX)])
-            if wanted or sweep or holders:
-                owned.is_loading, owned.may_have_grown, now_ms = True, False, self._lines.wall_ms
+            if lines or sweep or holders:
+                owned.loading, wanted, now_ms = (
+                    lines,
+                    tuple(map(self._wanted, lines.values())),
+                    self._lines.wall_ms,
+                )
                 yield LoadLines(
                     owned.partition, owned.epoch, wanted, rows_max, sweep, read_to, now_ms, holders
                 )
 
     def _wanted(self, line: ValueLine) -> LineWanted:
-        line.load_to, kept = ALL, self._cache.kept_tasks(line)
+        kept = self._cache.kept_tasks(line)
         if line.known_to == UNKNOWN:
-            return LineWanted(line.number, 0, min(FIRST_LOAD_TASKS, kept), line.end, line.is_swept)
+            return LineWanted(line.number, 0, min(FIRST_TASKS, kept), line.end)
         return LineWanted(line.number, line.known_to, kept, line.end)
 
     def _sweep(self, owned: OwnedLines) -> tuple[int, int] | None:
@@ -133,63 +146,81 @@ class ValueLoads:
             return shelf.next_numbers()
         return None
 
-    def loaded(self, event: LinesLoaded, sort: Callable[[FetchedRows], None]) -> None:
-        """``sort`` gets the tasks, and must put them into their lines, or list them as absent.
+    def loaded(
+        self, event: LinesLoaded, found: list[TaskSlice], sort: Callable[[list[TaskSlice]], None]
+    ) -> None:
+        """``sort`` gets the tasks, and must put each into the line of its value, or list it as absent.
 
         If the event ``has_dependents``, the ledger's replica must have been confirmed to be up to date since."""
-        load = event.load
-        owned = self._lines.owned[load.partition]
-        owned.is_loading, owned.finds_rows = False, len(event.found) > LINES_MAX // 4
-        owned.is_bare = event.is_bare and not owned.may_have_grown
+        lines, owned = self._lines, self._lines.owned[event.load.partition]
+        wanted, old_lines = owned.loading or {}, len(owned.lines)
+        owned.is_bare, owned.finds_rows = event.is_bare and not owned.missed, len(found) > LINES_MAX // 4
         unread = range(self._partitions.read_to(owned.partition) + 1, event.log_end)
-        ends = {wanted.number: end for wanted, end in zip(load.lines, event.ends, strict=True)}
-        locked = [row for row in event.locked if row.line in ends]  # the others were wanted as holders
-        for row in locked:
-            ends[row.line] = min(ends[row.line], row.offset)
-        for row, _ in event.found:
-            if row.offset in unread and row.offset < ends[row.line]:
-                ends[row.line], owned.log_end = row.offset, max(owned.log_end, row.offset + 1)
-                owned.lines[row.line].put(row.offset, None)
-        sort([each for each in event.found if each[0].offset not in unread] + [*event.holders])
-        for number, known_to in ends.items():
-            self._list_reservations(line := owned.lines[number], known_to, event)
-            self._lines.changed[line] = None
-        for row in locked:
-            if (line := owned.lines[row.line]).needs_load() and line.known_to == row.offset:
+        for piece in [each for each in found if each.offset in unread]:
+            for offset, key, _ in lines.each(piece):
+                owned.missed[key] = min(offset, owned.missed.get(key, ALL))
+                owned.log_end = max(owned.log_end, offset + 1)
+                lines.open(owned, key).put(offset, None)
+        sort([each for each in found if each.offset not in unread])
+        ends = {line: event.ends[number] for number, line in wanted.items()}
+        for line in islice(reversed(owned.lines.values()), len(owned.lines) - old_lines):
+            if line.number in event.swept:
+                line.is_swept, ends[line] = True, event.swept[line.number]
+        locked = {row.line: row.offset for row in event.locked}
+        for line, end in ends.items():
+            self._list_reservations(
+                line, min(end, locked.get(line.number, ALL)), owned.missed.get(line.key, ALL), event
+            )
+            lines.changed[line] = None
+            if line.known_to == locked.get(line.number) and line.needs_load():
                 self._cache.evict(line, needs_sweep=False)
-                self._cache.shelf(row.partition, row.line).sweep_by(
-                    self._lines.now_ms + self._settings.sweep_ms
-                )
-        if load.sweep is not None:
-            self._swept(owned, owned.shelves[shelf_of(load.sweep[0])], event.swept)
+        for number in locked.keys() & (event.ends | event.swept):  # the others were wanted as holders
+            shelf = self._cache.shelf(owned.partition, number)
+            shelf.round_ms, shelf.is_urgent = (
+                min(shelf.round_ms, lines.now_ms + self._settings.sweep_ms),
+                True,
+            )
+        owned.loading, owned.missed = None, {}
+        if event.load.sweep is not None:
+            self._swept(owned, owned.shelves[shelf_of(event.load.sweep[0])], event, found)
 
-    def _list_reservations(self, line: ValueLine, known_to: int, event: LinesLoaded) -> None:
+    def _list_reservations(self, line: ValueLine, known_to: int, missed: int, event: LinesLoaded) -> None:
         """A task with a reservation counts as absent, unless it is known to be still waiting."""
         cleared_to, reservations = event.reserved.get(line.number, (ALL, ()))
         passed = []
         for each in reservations:
-            if each.row.reason is WaitsFor.VALUE:
-                if each.offset not in line.tasks and any(
-                    self._store.not_in_hand([part_of(each.row, each.offset, 1)])
-                ):
+            is_ours, row = each.tag == tag_of(line.key), part_of(each.row, each.offset, 1)
+            if row.reason is WaitsFor.VALUE:
+                if is_ours and each.offset not in line.tasks and any(self._store.not_in_hand([row])):
                     known_to = min(known_to, each.offset)  # a former owner may have moved it into the line
             elif self._lines.is_waiting(each) or event.load.until_ms < each.row.due_ms < WHEN_RESUMED_MS:
                 passed.append(each)  # if its time has come since the load, the line is loaded again
-            else:
+            elif is_ours:
                 self._store.hurry(each.row)
                 line.put(each.offset, None)
-        line.passed = tuple(passed)
-        line.loaded(known_to, cleared_to)
+        line.passed, line.known_to, line.cleared_to = (
+            tuple(passed),
+            min(known_to, missed),
+            min(cleared_to, missed),
+        )
 
-    def _swept(self, owned: OwnedLines, shelf: ValueShelf, rows: tuple[WaitRow, ...]) -> None:
-        lines = 0
-        for number, same in groupby(rows, lambda row: row.line):
-            lines, owned.is_bare, is_new = lines + 1, False, number not in owned.lines
-            line = self._lines.open(owned, number)
-            line.is_swept |= is_new
-            if not is_new:  # a write of the partition's former owner may have reached the store late
-                self._lines.release(line, [row.offset for row in self._store.not_in_hand(same)])
-        is_cut = len(rows) >= self._settings.sweep_rows and rows[-1].line + 2 <= shelf.last
-        shelf.swept(lines, rows[-1].line + 2 if is_cut else None, self._lines.now_ms, self._settings.sweep_ms)
-        if not lines and shelf.is_empty:
+    def _swept(
+        self, owned: OwnedLines, shelf: ValueShelf, event: LinesLoaded, found: list[TaskSlice]
+    ) -> None:
+        """The rest of a long line is loaded as its value goes on. If that value stands still, or the rule has
+        changed, a line of no value goes through all rows of the number, and so brings each task to its own line."""
+        rest = {number for number, end in event.swept.items() if end != ALL}
+        old_ms = self._ledger.now_ms - self._settings.idle_ms
+        for piece in [each for each in found if each.row and each.row.line in rest]:
+            for _, key, _ in self._lines.each(piece):
+                number = self._lines.open(owned, key).number
+                if number in shelf.searched or all(
+                    each.since_ms > old_ms for each in self._ledger.values.holders(key)
+                ):
+                    rest.discard(number)
+        for number in sorted(rest):
+            self._lines.open(owned, key_of_no_value(number))
+        shelf.searched |= rest
+        shelf.swept(len(event.swept), event.sweep_from, self._lines.now_ms, self._settings.sweep_ms)
+        if not (shelf.lines or shelf.is_due):
             del owned.shelves[shelf.first]

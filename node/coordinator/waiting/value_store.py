@@ -6,27 +6,29 @@ oncekeeper/log/delay_port.py). So the store returns them by their offsets, which
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
+from itertools import groupby
 from operator import attrgetter
 
-from oncekeeper.log.delay_port import LogPosition, WaitReads, WaitRow, WaitsFor, fetch_page
+from oncekeeper.log.delay_port import FetchedRows, LogPosition, WaitReads, WaitRow, WaitsFor, fetch_page
 from oncekeeper.node.coordinator.base.store_requests import ALL, LinesLoaded, LineWanted, LoadLines
 from oncekeeper.node.coordinator.waiting.due_queue import part_of
 
-_due_of, _offset_of = attrgetter("due_ms"), attrgetter("offset")
+FIRST_TASKS = 16  # of a line's first load; few, because the line may be blocked
+_offset_of = attrgetter("offset")
 
 
 def load_lines(store: WaitReads, load: LoadLines) -> LinesLoaded:
-    stored = store.lines(load.partition, [each.number for each in load.lines])
-    listed = [each for each in load.lines if each.number in stored.with_rows and each.offset != ALL]
-    rows: list[WaitRow] = []
+    firsts, swept, sweep_from = _sweep(store, load, *load.sweep) if load.sweep else ([], {}, None)
     ends = {each.number: ALL for each in load.lines}
-    reached = {each.number: each.end for each in load.lines}
-    for wanted, (some, end) in zip(listed, _listed(store, load, listed), strict=True):
-        some, ends[wanted.number] = _first_tasks(some, end, wanted.tasks_max)
-        reached[wanted.number] = min(max([wanted.end, *(row.end for row in some)]), ends[wanted.number])
-        rows += some
+    stored = store.lines(load.partition, [*(ends | swept)])
+    rows: list[WaitRow] = []
+    reached = dict.fromkeys(swept, 0) | {each.number: each.end for each in load.lines}
+    for wanted in load.lines:
+        if (number := wanted.number) in stored.with_rows and wanted.offset != ALL:
+            some, ends[number] = _first_tasks(*_of_line(store, load.partition, wanted), wanted.tasks_max)
+            reached[number] = min(max([wanted.end, *(row.end for row in some)]), ends[number])
+            rows += some
     rows.sort(key=_offset_of)
     found, count = fetch_page(store, rows) if rows else ([], 0)
     for row in rows[count:]:
@@ -39,9 +41,6 @@ def load_lines(store: WaitReads, load: LoadLines) -> LinesLoaded:
         for number, end in reached.items()
         if number in stored.with_reservations
     }
-    swept = (
-        _rows(store, load.partition, (load.sweep[0], 0), load.sweep[1], load.rows_max) if load.sweep else ()
-    )
     holders = [
         row
         for task_id, until_ms in load.holders
@@ -49,14 +48,9 @@ def load_lines(store: WaitReads, load: LoadLines) -> LinesLoaded:
         if row.partition == load.partition
         and (row.reason is WaitsFor.VALUE or (row.reason is WaitsFor.TIME and row.due_ms <= until_ms))
     ]
+    held = tuple(store.fetch(holders) if holders else ())
     return LinesLoaded(
-        load,
-        tuple(found),
-        tuple(ends.values()),
-        tuple(swept),
-        reserved,
-        stored.is_bare,
-        holders=tuple(store.fetch(holders) if holders else ()),
+        load, (*found, *firsts), ends, swept, sweep_from, reserved, stored.is_bare, holders=held
     )
 
 
@@ -65,23 +59,24 @@ def _rows(store: WaitReads, partition: int, first: tuple[int, int], last: int, l
     return store.due((partition,), last, WaitRow(first[0], partition, first[1] - 1), limit)
 
 
-def _listed(
-    store: WaitReads, load: LoadLines, lines: Sequence[LineWanted]
-) -> Iterator[tuple[Sequence[WaitRow], int]]:
-    """Yields the next rows of each line, and the offset up to which these are all. Swept lines share a query."""
-    page: list[WaitRow] = []
-    page_end = 0  # the page has all rows whose numbers are below this one
-    for wanted in lines:
-        number = wanted.number
-        if wanted.is_swept and number + 1 >= page_end:
-            last = lines[-1].number + 1
-            page = _rows(store, load.partition, (number, 0), last, load.rows_max + 1)
-            page_end = page[-1].due_ms if len(page) > load.rows_max else last + 1
-        if wanted.offset == 0 and number + 1 < page_end:
-            low, high = bisect_left(page, number, key=_due_of), bisect_left(page, number + 2, key=_due_of)
-            yield page[low:high], ALL
-        else:
-            yield _of_line(store, load.partition, wanted)
+def _sweep(
+    store: WaitReads, load: LoadLines, first: int, last: int
+) -> tuple[FetchedRows, dict[int, int], int | None]:
+    """Returns the first tasks of the next numbers, the offsets up to which these are all, and where to go on."""
+    page = _rows(store, load.partition, (first, 0), last, load.rows_max + 1)
+    cut = (
+        page[-1].line if len(page) > load.rows_max else None
+    )  # it may have earlier rows under its odd number
+    rows, ends = [], {}
+    for number, same in groupby(page, attrgetter("line")):
+        some, end = _first_tasks([*same], ALL, FIRST_TASKS)
+        ends[number] = 0 if number == cut else end
+        rows += some
+    found, count = fetch_page(store, rows) if rows else ([], 0)
+    if count < len(rows):
+        cut = rows[count - 1].line
+        ends = {number: end for number, end in ends.items() if number < cut} | {cut: 0}
+    return found, ends, None if cut is None or cut + 2 > last else cut + 2
 
 
 def _of_line(store: WaitReads, partition: int, wanted: LineWanted) -> tuple[list[WaitRow], int]:

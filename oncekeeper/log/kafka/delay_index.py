@@ -129,7 +129,7 @@ class DelayChange(msgspec.Struct, frozen=True, gc=False):
     head: int = 0
     message: bytes = b""
     own_due_ms: int | None = None
-    line: int = 0  # in which the task needs a reservation
+    per: bytes = b""  # the key of the value for which the task needs a reservation
 
 
 def usual_due_ms(batch: TaskBatch, waits_for_ms: int) -> int:
@@ -354,7 +354,7 @@ def _apply(
         # Take the row from the move itself, because compaction may have deleted the task's earlier records.
         rows = _gather(placed)
     rows_of.insert(database, rows, now_ms)
-    reservations.reserve(database, [(*place, new.line) for place, new in placed if new.line])
+    reservations.reserve(database, [(*place, new.per) for place, new in placed if new.per])
     database.executemany(
         f"INSERT OR {'IGNORE' if kind == PUT else 'REPLACE'} INTO messages VALUES (?, ?, ?, ?, ?)",
         [

@@ -15,7 +15,7 @@ record. ``put`` does not change a task that waits already.
 Nodes of earlier releases demand that ``due`` is the time for which the task waits. So the task's own due time is in
 the header ``own-due`` (0: it has none), unless it is the one that ``usual_due_ms`` returns.
 
-If the task needs a reservation (oncekeeper/log/reservations.py), the header ``line`` has the number of its line.
+If the task needs a reservation (oncekeeper/log/reservations.py), the header ``per`` has the key of its value.
 
 A record is in the partition with the same number as the task's partition in its queue (the lowest twelve bits).
 """
@@ -30,14 +30,14 @@ from confluent_kafka import Message
 
 from oncekeeper.dedup.ids import TaskId, id_text, parse_id
 from oncekeeper.encryption.keyring import KeyRing
-from oncekeeper.log.delay_port import WAYS, reserved_lines
+from oncekeeper.log.delay_port import WAYS, reserved_values
 from oncekeeper.log.kafka.delay_index import END, MOVE, PUT, DelayChange, usual_due_ms
 from oncekeeper.log.kafka.records import messages
 from oncekeeper.message.envelope import TaskBatch
 
 HEADER = "delay"
 OWN_DUE = "own-due"
-LINE = "line"
+PER = "per"
 _PARTITIONS = (1 << 12) - 1
 _KINDS = {PUT.encode(): PUT, MOVE.encode(): MOVE}
 _WAYS = {way.encode(): number for number, way in enumerate(WAYS)}
@@ -65,11 +65,11 @@ def waiting(
     headers = [(HEADER, f"{kind} {due_ms} {then} {offset} {by}".encode())]
     if batch.due_ms != usual_due_ms(batch, due_ms):
         headers.append((OWN_DUE, b"%d" % batch.due_ms))
-    lines = reserved_lines(batch)
+    reserved = reserved_values(batch)
     batch = msgspec.structs.replace(batch, due_ms=due_ms)
     for at, (task_id, (_, value)) in enumerate(zip(batch.ids, messages(batch, ring), strict=True), offset):
         key = _key(task_id, partition, at)
-        own = [*headers, (LINE, b"%d" % lines[at - offset])] if lines else headers
+        own = [*headers, (PER, reserved[at - offset])] if reserved else headers
         yield {"topic": topic, "partition": source, "key": key, "value": value, "headers": own}
 
 
@@ -100,8 +100,8 @@ def change_of(record: Message) -> tuple[DelayChange, str]:
             kind, due_ms, way, head, by = said.split(b" ")
             if kind not in _KINDS or way not in _WAYS:
                 break
-            own, line = map(dict(headers).get, (OWN_DUE, LINE))
+            own, per = map(dict(headers).get, (OWN_DUE, PER))
             row = int(due_ms), _WAYS[way], int(head)
-            options = int(own) if own else None, int(line or 0)
+            options = int(own) if own else None, per or b""
             return DelayChange(_KINDS[kind], number, at, task_id, *row, value, *options), by.decode()
     raise ValueError(f"its header {HEADER!r} is missing, or is none of ours")

@@ -30,7 +30,7 @@ from oncekeeper.log.delay_port import (
     fetch_page,
     fetched_up_to,
     gathered,
-    reserved_lines,
+    reserved_values,
 )
 from oncekeeper.log.delay_table import LISTED_MAX, OFFSETS, SHIFT, Database, Row
 from oncekeeper.log.port import Appended, Fetched, Located, Undecodable
@@ -112,9 +112,9 @@ class TableDelays:
             return
         rows = sorted(_row(task) for task in tasks)
         lines = {
-            task.partition << SHIFT | offset: (task.partition, offset, line)
+            task.partition << SHIFT | offset: (task.partition, offset, key)
             for task in tasks
-            for offset, line in enumerate(reserved_lines(task.batch), task.offset)
+            for offset, key in enumerate(reserved_values(task.batch), task.offset)
         }
         with self._log._write() as database:
             free = rows_of.not_standing(database, self._log.present(rows))
