@@ -12,7 +12,9 @@ ledger knows nothing of the tasks that wait for a permit, so its memory does not
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import filterfalse, groupby
+from operator import attrgetter
 
 import msgspec
 
@@ -37,6 +39,7 @@ CLOCKS_APART_MS = 5_000  # more than a step of ledger time
 FOR_EVER = -1
 LEAD_FAILED = "the failure of task "
 """With an id behind it: who has cancelled a merged task."""
+_where = attrgetter("partition", "handler")
 
 
 class Permit(msgspec.Struct, array_like=True, gc=False):
@@ -89,7 +92,7 @@ class ValueTable:
     def __init__(self, row: ValuesRow = ValuesRow()) -> None:  # noqa: B008 - it is frozen
         self.permits: dict[TaskId, Permit] = {}
         self._values: dict[bytes, _Value] = {}
-        self.unclaimed: Counter[tuple[int, str]] = Counter()
+        self.unclaimed: dict[tuple[int, str], int] = {}
         """How many tasks have a permit and were not claimed since, by partition and handler."""
         self.leads: dict[int, Permit] = {}
         """By ``Permit.merge``."""
@@ -106,8 +109,7 @@ class ValueTable:
         self.starts = RecentStarts(row.starts)
         self.freed: list[bytes] = []
         """The values for which the proposal that is being applied may have made a permit free."""
-        for permit in row.permits:
-            self.add(permit)
+        self.add(row.permits)
 
     def row(self) -> ValuesRow:
         spared, ended = tuple(sorted(self.spared.items())), tuple(self.ended.items())
@@ -136,8 +138,8 @@ class ValueTable:
         if rule.merges:
             return 1
         value = self._values.get(key)
-        if value is None and rule.ordered and not (rule.starts or ending):
-            return 1
+        if rule.ordered and not rule.starts:
+            return value is None or len(value.permits) <= ending
         held = 0 if value is None else len(value.permits)
         waiting = 0 if value is None else held - value.running
         free = UNCLAIMED_MAX - waiting
@@ -147,6 +149,11 @@ class ValueTable:
         if rule.starts:
             free = min(free, rule.starts - self.starts.of(key) - waiting)
         return free if free > 0 else 0
+
+    def are_free(self, keys: Sequence[bytes], rule: ValueRule) -> bool:
+        """A quick check for the usual case: different values, of which none has a permit or a rate."""
+        has_room = len(self.permits) + len(keys) <= PERMITS_MAX and not rule.starts
+        return has_room and self._values.keys().isdisjoint(keys) and len(set(keys)) == len(keys)
 
     def wait_ms(self, permit: Permit, granted: int = 0, version: int = IN_TURNS_SINCE) -> int:
         """Returns 0 if the limits of its value let this task be claimed now, else when to look again. ``granted``:
@@ -165,9 +172,18 @@ class ValueTable:
 
     def may_claim(self, ids: Ids, version: int) -> list[tuple[int, bool]]:
         """Returns (count, whether they may be claimed) for the ids in their order."""
+        permits = [*map(self.permits.get, ids)]
+        values = self._values
+        alone = {
+            each.key
+            for each in permits
+            if each and not (each.is_running or each.rule.starts) and len(values[each.key].permits) == 1
+        }
+        if len(alone) == len(permits):
+            return [(len(permits), True)]
         allowed: list[bool] = []
         granted: dict[bytes, int] = {}
-        for permit in map(self.permits.get, ids):
+        for permit in permits:
             if permit is None or self.wait_ms(permit, before := granted.get(permit.key, 0), version):
                 allowed.append(False)
             else:
@@ -190,34 +206,40 @@ class ValueTable:
 
     # --- changes ----------------------------------------------------------------------------------------------
 
-    def add(self, permit: Permit) -> None:
-        self.permits[permit.id] = permit
-        value = self._values.get(permit.key)
-        if value is None:
-            value = self._values[permit.key] = _Value()
-        value.permits[permit.id] = permit
-        value.running += permit.is_running
-        if permit.is_open:
-            value.open = permit
-        if permit.merge:
-            self.leads[permit.merge] = permit
-        if not permit.was_claimed:
-            self.unclaimed[permit.partition, permit.handler] += 1
+    def add(self, permits: Iterable[Permit]) -> None:
+        """Adds each permit before it takes the next one."""
+        by_id, values, unclaimed = self.permits, self._values, []
+        for permit in permits:
+            by_id[permit.id] = permit
+            if (value := values.get(permit.key)) is None:
+                value = values[permit.key] = _Value({permit.id: permit})
+            else:
+                value.permits[permit.id] = permit
+            if permit.is_running:
+                value.running += 1
+            if permit.is_open:
+                value.open = permit
+            if permit.merge:
+                self.leads[permit.merge] = permit
+            if not permit.was_claimed:
+                unclaimed.append(permit)
+        self._count_unclaimed(unclaimed, 1)
 
-    def remove(self, permit: Permit) -> None:
-        value = self._values[permit.key]
-        del self.permits[permit.id], value.permits[permit.id]
-        value.running -= permit.is_running
-        if permit.is_open:
-            value.open = None
-            self.queues.pop(permit.id, None)
-        if not value.permits:
-            del self._values[permit.key]
-        if permit.merge:
-            self.leads.pop(permit.merge, None)
-        if not permit.was_claimed:
-            self._count_as_claimed(permit)
-        self.freed.append(permit.key)
+    def remove(self, permits: Iterable[Permit]) -> None:
+        by_id, values, freed = self.permits, self._values, self.freed
+        for permit in permits:
+            if permit.is_open:
+                self.close(permit)
+            if permit.merge:
+                self.leads.pop(permit.merge, None)
+            if not permit.was_claimed:
+                self._count_unclaimed([permit], -1)
+            del by_id[permit.id]
+            freed.append(key := permit.key)
+            if len((value := values.pop(key)).permits) > 1:
+                del value.permits[permit.id]
+                value.running -= permit.is_running
+                values[key] = value
 
     def close(self, permit: Permit) -> None:
         """No further task is merged into this one."""
@@ -233,12 +255,10 @@ class ValueTable:
                 holders[other.id] = holders.pop(other.id)
                 self.permits[other.id] = self.permits.pop(other.id)  # a snapshot has them in this order
 
-    def _count_as_claimed(self, permit: Permit) -> None:
-        permit.was_claimed, where = True, (permit.partition, permit.handler)
-        if left := self.unclaimed[where] - 1:
-            self.unclaimed[where] = left
-        else:
-            del self.unclaimed[where]
+    def _count_unclaimed(self, permits: Iterable[Permit], sign: int) -> None:
+        for where, same in groupby(map(_where, permits)):
+            if count := self.unclaimed.pop(where, 0) + sign * len([*same]):
+                self.unclaimed[where] = count
 
     def merge_number(self, permit: Permit) -> int:
         if not permit.merge:
@@ -274,29 +294,30 @@ class ValueTable:
     def changed(self, ids: Ids, new: object) -> list[Permit]:
         """These tasks have a new state; None: they were executed. Returns the permits that were given up, and into
         whose tasks others were merged."""
-        ended = []
-        for permit in list(self.of(ids)):
-            if type(new) is OpenClaim:
-                self._claim(permit)
-            elif new is None or not _keeps_permit(permit.rule, new):
-                self.remove(permit)
-                if permit.merge:
-                    ended.append(permit)
-            elif permit.is_running:
+        permits = ended = list(self.of(ids))
+        if not permits:
+            return ended
+        if type(new) is OpenClaim:
+            self._claim(permits)
+            return []
+        if new is not None:
+            ended = [permit for permit in permits if not _keeps_permit(permit.rule, new)]
+            for permit in permits:
+                self._values[permit.key].running -= permit.is_running
                 permit.is_running = False
-                self._values[permit.key].running -= 1
-        return ended
+        self.remove(ended)
+        return [*filter(attrgetter("merge"), ended)]
 
-    def _claim(self, permit: Permit) -> None:
-        value = self._values[permit.key]
-        if len(value.permits) - value.running >= UNCLAIMED_MAX:
-            self.freed.append(permit.key)
-        permit.is_running = True
-        value.running += 1
-        if not permit.was_claimed:
-            self._count_as_claimed(permit)
-        if permit.is_open and permit.rule.unique != "unfinished":
-            self.close(permit)  # this run may miss what a later submit is about
+    def _claim(self, permits: list[Permit]) -> None:
+        self._count_unclaimed(filterfalse(attrgetter("was_claimed"), permits), -1)
+        for permit in permits:
+            value = self._values[permit.key]
+            if len(value.permits) - value.running >= UNCLAIMED_MAX:
+                self.freed.append(permit.key)
+            permit.is_running = permit.was_claimed = True
+            value.running += 1
+            if permit.is_open and permit.rule.unique != "unfinished":
+                self.close(permit)  # this run may miss what a later submit is about
 
 
 def _keeps_permit(rule: ValueRule, new: object) -> bool:

@@ -19,8 +19,10 @@ log (node/leader/merge_lister.py), because a flow includes what the other task h
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from functools import lru_cache
+from itertools import repeat
 
 from msgspec.structs import replace
 
@@ -42,6 +44,8 @@ from oncekeeper.raft.ledger.commands import (
 from oncekeeper.raft.ledger.state import LedgerState, check_name, check_number, check_text, put, reject
 from oncekeeper.raft.ledger.suspects import standing
 from oncekeeper.raft.ledger.value_table import IN_TURNS_SINCE, Permit
+
+_KEY = re.compile(b".{%d}" % KEY_BYTES, re.DOTALL)
 
 
 def admit(state: LedgerState, command: Admit) -> Answered:
@@ -83,7 +87,7 @@ def change_rule(state: LedgerState, command: ChangeRule) -> Done:
             permit.rule = rule
             state.values.freed.append(permit.key)
             if rule.ordered and rule.if_dead == "run" and isinstance(state.states.get(permit.id), Dead):
-                state.values.remove(permit)
+                state.values.remove([permit])
     return Done()
 
 
@@ -126,15 +130,17 @@ def _standings(state: LedgerState, ids: Ids) -> Iterator[tuple[Ids, int, Outcome
 
 def _give_permits(state: LedgerState, command: Admit, ids: Ids, at: int) -> list[tuple[int, bool]]:
     """Gives permits to tasks that may be claimed, and cannot be merged. Returns (count, whether they have one)."""
-    values, rule, keys = state.values, command.rule, command.keys
-    handler, partition, offsets, now_ms = command.handler, command.partition, command.offsets, state.now_ms
-    has_permit = []
-    for number, task_id in enumerate(ids, at):
-        key = keys[number * KEY_BYTES : (number + 1) * KEY_BYTES]
-        if task_id not in values.permits and values.free(key, rule):
-            values.add(Permit(task_id, key, handler, rule, partition, offsets[number], now_ms))
-        has_permit.append(task_id in values.permits)
-    return in_spans(has_permit)
+    values, rule, tasks = state.values, command.rule, [*ids]
+    end = at + len(tasks)
+    keys = _KEY.findall(command.keys, at * KEY_BYTES, end * KEY_BYTES)
+    alike = repeat(command.handler), repeat(rule), repeat(command.partition)
+    permits: Iterator[Permit] = map(
+        Permit, tasks, keys, *alike, command.offsets[at:end], repeat(state.now_ms)
+    )
+    if not (values.are_free(keys, rule) and len(set(tasks).difference(values.permits)) == len(tasks)):
+        permits = (each for each in permits if each.id not in values.permits and values.free(each.key, rule))
+    values.add(permits)
+    return in_spans(map(values.permits.__contains__, tasks))
 
 
 def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> Outcome:
@@ -161,7 +167,7 @@ def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> 
             permit.is_open = True
         elif state.entries + values.ended.runs < state.settings.entries_max // 2:
             return _merge(state, permit, other)  # the other half of the entries is for claims
-    values.add(permit)
+    values.add([permit])
     if permit.is_open and command.queue and state.version >= IN_TURNS_SINCE:
         values.queues[task_id] = command.queue
     if rule.debounce_ms and permit.was_claimed:
@@ -198,10 +204,10 @@ def _merge(state: LedgerState, new: Permit, old: Permit) -> Outcome:
     if not (new.rule.debounce_ms and is_newer):
         _merge_into(state, new.id, old)
         return Outcome.MERGED
-    values.remove(old)
+    values.remove([old])
     new.is_open, new.merge, new.since_ms = True, old.merge, old.since_ms
     new.first_ms, new.last_ms = min(old.first_ms, new.first_ms), max(old.last_ms, new.last_ms)
-    values.add(new)
+    values.add([new])
     _merge_into(state, old.id, new, had_place=True)
     return Outcome.SETTLED
 

@@ -132,7 +132,7 @@ class Admissions:
         """Lets the lines of one handler and partition take turns. Returns how many tasks they have given."""
         lines, waiting, (partition, handler, adds) = self._lines, self._lines.ready[turns], turns
         where, total, paused = (partition, handler), 0, self._ledger.paused_queues()
-        used = self._ledger.values.unclaimed[where] + self._asked[where]
+        used = self._ledger.values.unclaimed.get(where, 0) + self._asked[where]
         while waiting and total < most:
             line = waiting[0]
             head = lines.head(line)
@@ -162,7 +162,7 @@ class Admissions:
                 admitting.lines[task[0]] = line
             found[alike].counted += (added := adds if rule.merges else len(tasks))
             used, total = used + added, total + len(tasks)
-        self._asked[where] = used - self._ledger.values.unclaimed[where]
+        self._asked[where] = used - self._ledger.values.unclaimed.get(where, 0)
         return total
 
     def answered(self, admitting: Admitting, answer: object, now_ms: int) -> Sequence[Span]:

@@ -84,7 +84,7 @@ class ValueCache:
         """Whether a further line may wait for its turn. One with large tasks may if nothing else waits."""
         waiting = len(self._lines.ready.get(turns, ()))
         if is_heavy:
-            return not (waiting or self._ledger.values.unclaimed[turns[:2]])
+            return not (waiting or turns[:2] in self._ledger.values.unclaimed)
         return waiting < self._settings.ready_max + more
 
     def _lacks_bytes(self, entry: InLine | None) -> bool:

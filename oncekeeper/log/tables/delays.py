@@ -65,17 +65,18 @@ class LogTables(Protocol):
 
 
 class _BatchReader:
-    """Keeps the batch that it has decoded last, because neighbouring rows often point into the same one."""
+    """Keeps the batches that it has decoded last, because rows often point into the same one."""
 
     def __init__(self, log: LogTables) -> None:
         self._log = log
         self._last: Fetched | None = None
         self._small: list[tuple[Any, ...]] = []
+        self._decoded: dict[int, Fetched] = {}
 
     def expect(self, places: Sequence[int]) -> None:
         """Reads the small batches of the rows that begin at these places, with one query."""
         ((where, values),) = rows_of.listed(places)
-        self._small = self._log._rows(_SMALL.format(where), values)
+        self._small, self._decoded = self._log._rows(_SMALL.format(where), values), {}
 
     def _batch_of(self, row: WaitRow) -> Fetched | Undecodable:
         place = row.partition << SHIFT | row.offset
@@ -83,7 +84,10 @@ class _BatchReader:
             base, count, crc, message = self._small[at - 1]
             if place + row.count <= base + count:
                 with suppress(InvalidTask):  # ``batch_at`` says what is wrong
-                    return Fetched(row.partition, base & OFFSETS, self._log._decoded(crc, message, count)[0])
+                    if base not in self._decoded:
+                        batch = self._log._decoded(crc, message, count)[0]
+                        self._decoded[base] = Fetched(row.partition, base & OFFSETS, batch)
+                    return self._decoded[base]
         return self._log.batch_at(row.partition, row.offset, row.count)
 
     def tasks_of(self, row: WaitRow) -> Fetched | Undecodable:
