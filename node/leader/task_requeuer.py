@@ -9,6 +9,10 @@ A crash between the two steps appends a task twice. That is harmless, because on
 the first step leaves the task parked, and the next sweep finds it. The order of the resolution and the append does
 not matter, because only the ledger decides what may run.
 
+A former owner of the partition may still have the task from its old place, and claim it before the leader has
+looked. If that node dies, nobody else has the task. So the leader appends it then, too, but leaves it parked: its
+holder may just have parked it anew.
+
 The leader believes positive evidence only: the ledger must say that the task waits because somebody freed it. An id
 that the ledger does not know proves nothing, because the ledger forgets dead and cancelled tasks after 35 days.
 Dead letters stay parked. One that a person has closed is dropped after a week, so that its error can be read
@@ -81,19 +85,27 @@ class TaskRequeuer:
         while ids:
             tasks, ids = await self._log.run(partial(_found, ids))
             if tasks:
-                await self._sweep(tasks)
+                await self._sweep(tasks, were_freed=True)
 
-    async def _sweep(self, tasks: list[ParkedTask]) -> None:
+    async def _sweep(self, tasks: list[ParkedTask], were_freed: bool = False) -> None:
         # A task is claimed before it is parked. The ledger of a new or a deposed leader may be behind: it does
         # not know the claim yet, and would bring back a task that its holder is just parking.
         while not await self._barrier():
             if not self._is_leader():
                 return  # the next leader looks at all parked tasks
         again, drop = sort_parked(self._ledger, tasks)
+        if taken := [task for task in tasks if self._is_taken(task, were_freed)]:
+            await self._log.run(lambda log: _append(log, taken, self._wake))
         if again:
             await self._log.run(lambda log: append_again(log, again, self._wake))
         if drop:
             await self._log.run(lambda log: log.drop_parked(drop))
+
+    def _is_taken(self, task: ParkedTask, was_freed: bool) -> bool:
+        standing = self._ledger.describe(task.id)
+        return (
+            was_freed if standing.state == "claimed" else standing.state == "suspect" and not standing.held_by
+        )
 
 
 def _found(ids: Ids, log: TaskLog) -> tuple[list[ParkedTask], Ids]:
@@ -128,6 +140,12 @@ def sort_parked(ledger: Ledger, tasks: Sequence[ParkedTask]) -> tuple[list[Parke
 
 def append_again(log: TaskLog, tasks: Sequence[ParkedTask], on_appended: Callable[[set[int]], None]) -> None:
     """Appends the tasks, then drops them from the store of parked tasks. Runs in the log's thread."""
+    log.drop_parked(_append(log, tasks, on_appended))
+
+
+def _append(
+    log: TaskLog, tasks: Sequence[ParkedTask], on_appended: Callable[[set[int]], None]
+) -> list[ParkedTask]:
     batches: list[TaskBatch] = []
     kept: list[ParkedTask] = []
     for task in tasks:
@@ -143,4 +161,4 @@ def append_again(log: TaskLog, tasks: Sequence[ParkedTask], on_appended: Callabl
         batches = [batch for batch in batches if gone.isdisjoint(batch.ids)]
     if batches:
         on_appended({place.partition for place in log.append(batches)})
-    log.drop_parked(kept)
+    return kept

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -56,3 +57,26 @@ def test_a_parked_task_is_judged_after_the_ledger_has_caught_up(
     asyncio.run(sweeping.all())
     assert len(log.find(7)) == is_appended
     assert bool(log.find_parked(ids)) != is_appended
+
+
+@pytest.mark.parametrize(
+    ("standing", "copies"),
+    [
+        (TaskState("claimed"), [1, 1]),
+        (TaskState("suspect"), [1, 2]),
+        (TaskState("suspect", held_by="a"), [0, 0]),
+    ],
+)
+def test_a_freed_task_that_a_former_owner_has_claimed_meanwhile_is_appended_and_stays_parked(
+    standing, copies
+):
+    log, ids, found = MemoryLog(), ids_of([7]), []
+    message = encode_task(TaskBatch(queue="default", handler="pay", ids=ids, bodies=(b"{}",)))
+    log.park([ParkedTask("suspect", 7, message, "why", 1)])
+    ledger = SimpleNamespace(describe=lambda _: standing, now_ms=0, settings=LedgerSettings())
+    disk = SimpleNamespace(run=AsyncMock(side_effect=lambda work: work(log)))
+    requeuer = TaskRequeuer(ledger, disk, lambda: True, AsyncMock(), lambda _: None)
+    for look in (requeuer.those(ids), requeuer.all()):
+        asyncio.run(look)
+        found.append(len(log.find(7)))
+    assert (found, len(log.find_parked(ids))) == (copies, 1)
