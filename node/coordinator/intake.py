@@ -11,7 +11,7 @@ import itertools
 from collections.abc import Iterable, Iterator
 
 from oncekeeper.dedup.value_rules import ValueRule
-from oncekeeper.log.delay_port import has_order
+from oncekeeper.log.delay_port import WaitsFor, has_order
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.pasts import by_past, divided
 from oncekeeper.node.coordinator.base.slices import JoinedSlice, SliceState, TaskSlice, is_keyed, share_out
@@ -19,10 +19,14 @@ from oncekeeper.node.coordinator.joined_tasks import join_admitted
 from oncekeeper.node.coordinator.state import CoordinatorState
 from oncekeeper.node.coordinator.waiting.delays import due_by_message, is_far_retry, is_kept
 from oncekeeper.node.coordinator.waiting.forwarder import LOOK_MS
+from oncekeeper.node.coordinator.waiting.value_line import may_be_stale
 from oncekeeper.raft.ledger.commands import Outcome, Span
 from oncekeeper.raft.ledger.value_table import RATE_LOOK_MS_MAX, Permit
 
 DUE_LOOK_MS = 10_000
+RETRY_LOOK_MS = 20_000
+"""A retry that waits in the store for a limit of its value comes back so often, because the rule may change. Nobody
+can fetch it earlier: its row looks like one that a person has rescheduled."""
 EARLY_LOOK_MS = 50
 """A node looks at retries that wait for their time only at multiples of this, and so at many together.
 
@@ -165,7 +169,8 @@ class Intake:
 
     def route(self, piece: TaskSlice, span: Span) -> None:
         if self._is_for_store(piece, span):
-            early_ms = self._state.wall_ms + span.detail if span.outcome is Outcome.EARLY else 0
+            is_early = span.outcome is Outcome.EARLY and not self._is_near_retry(piece, span)
+            early_ms = self._state.wall_ms + span.detail if is_early else 0
             self._delays.hand_on(piece, max(early_ms, due_by_message(piece)))
             return
         match span.outcome:
@@ -222,6 +227,12 @@ class Intake:
             for part, _ in self._lines.enter(some, rule):
                 part.enter(SliceState.SORTING)
                 yield part
+
+    def _is_near_retry(self, piece: TaskSlice, span: Span) -> bool:
+        """Such a task waits by the ledger's time, so that a wrong wall clock cannot make it late."""
+        return not is_far_retry(span.detail) and all(
+            self._ledger.describe(each).why == "retry" for each in piece.ids
+        )
 
     def _is_for_store(self, piece: TaskSlice, span: Span) -> bool:
         if span.outcome is Outcome.EARLY and is_far_retry(span.detail):
@@ -319,22 +330,31 @@ class Intake:
 
     def _line_up_admitted(self, piece: TaskSlice, permit: Permit) -> None:
         piece.enter(SliceState.SORTING)
-        wall_ms = self._state.wall_ms
-        if wait_ms := self._ledger.values.wait_ms(permit):
-            # Look less often as the wait goes on, and so in the end from the store. In memory, ``freed`` usually
-            # ends the wait before that.
-            wait_ms = max(wait_ms, min((self._ledger.now_ms - permit.since_ms) // 10, RATE_LOOK_MS_MAX))
+        wall_ms, is_due_by_row = (
+            self._state.wall_ms,
+            piece.row is not None and piece.row.reason is WaitsFor.TIME,
+        )
         debounce_ms, due_ms = (
             permit.debounce_left_ms(wall_ms, self._ledger.now_ms),
             min(permit.due_ms, wall_ms),
         )
+        # If the row and the permit disagree, another owner may know of a shorter debounce.
+        if may_be_stale(permit, piece, piece.offset) or (is_due_by_row and debounce_ms and not piece.is_sure):
+            self.doubt_our_replica(piece)
+            return
+        if wait_ms := self._ledger.values.wait_ms(permit):
+            # Look less often as the wait goes on, and so in the end from the store. In memory, ``freed`` usually
+            # ends the wait before that.
+            wait_ms = max(wait_ms, min((self._ledger.now_ms - permit.since_ms) // 10, RATE_LOOK_MS_MAX))
         wait_ms = debounce_ms or wait_ms
         if is_far_retry(wait_ms):
-            self._delays.hand_on(piece, wall_ms + wait_ms)
+            self._delays.hand_on(
+                piece, wall_ms + (min(wait_ms, RETRY_LOOK_MS) if permit.was_claimed else wait_ms)
+            )
         elif wait_ms > 0:
             look_ms = self._state.now_ms + min(wait_ms, DUE_LOOK_MS)
             self._partitions.wait(piece, look_ms, Outcome.NEW, b"" if debounce_ms else permit.key)
-        elif due_ms and piece.row is None and not (permit.was_claimed or self.may_have_run(piece)):
+        elif due_ms and not (is_due_by_row or permit.was_claimed or self.may_have_run(piece)):
             # A debounced task starts from its row. A former owner may have stored one for a longer debounce, and
             # a retry would otherwise wait for that time.
             self._delays.hand_on(piece, due_ms)

@@ -10,12 +10,15 @@ from oncekeeper.chaos.simulation.mutants.plant import edit
 from oncekeeper.chaos.simulation.mutants.planted import BY_NAME
 from oncekeeper.dedup.ids import ids_of
 from oncekeeper.log import delay_port, reservations
+from oncekeeper.message.value_keys import value_keys
+from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.scheduling.lanes import Lanes
 from oncekeeper.node.coordinator.waiting import value_lines
 from oncekeeper.node.coordinator.waiting.value_holders import ValueHolders
-from oncekeeper.raft.ledger.commands import Cancel
+from oncekeeper.node.coordinator.waiting.value_loads import ValueLoads
+from oncekeeper.raft.ledger.commands import Admit, Cancel
 from tests.support.searches import tries
-from tests.support.value_storm import Storm
+from tests.support.value_storm import STEPS, Storm
 
 PLANTS = {
     name: BY_NAME[name].put_in
@@ -78,6 +81,48 @@ def test_no_task_is_lost_if_a_node_stores_its_retry_while_its_replica_shows_it_a
         storm.check_end()
         assert {storm.state(each) for each in storm.tasks} == {"executed"}
     assert stored
+
+
+def one_value(kind):
+    """Returns a calm storm with one node, the node, and a function that submits one task."""
+    storm = next(each for each in map(Storm, range(0, 400, 2)) if (each.kind, len(each.names)) == (kind, 1))
+    storm.delayed = storm.dependent = storm.keyed = 0
+    storm.partitions = storm.accounts = 1
+    storm.calm_down()
+
+    def put():
+        with patch.object(storm.random, "choice", lambda items: items[0]):
+            storm.put()
+        return [*storm.tasks][-1]
+
+    return storm, storm.nodes["n1"], put
+
+
+def test_a_retried_task_is_not_overtaken_because_a_replica_still_shows_its_permit_from_before_the_cancel():
+    storm, node, put = one_value("debounce")
+    first = put()
+    node.do_only(*STEPS)
+    assert first in node.replica.values.permits
+    storm.propose((Cancel(ids_of([first]), "a person"),))
+    storm.revive(first)
+    second = put()
+    node.do_only("Read", "LoadLines", "propose")
+    storm.calm_down()
+    assert [task_id for task_id, _ in storm.started] == [first, second]
+
+
+def test_a_holder_is_found_behind_another_task_in_the_partition_to_which_it_was_forwarded():
+    storm, node, put = one_value("order behind dead letters")
+    node.feed(m.Assigned({}))
+    other, holder = put(), put()
+    storm.rejoined.add(holder)
+    task, rule = storm.tasks[holder], storm.rule(holder)
+    storm.propose((Admit(task.ids, task.handler, rule, *value_keys(rule, "", task.bodies), 1, (0,), ()),))
+    node.assign()
+    node.do_only("Read", "LoadLines", "Defer")
+    with patch.object(ValueLoads, "_sweep", lambda *_: None):
+        storm.calm_down()
+    assert [task_id for task_id, _ in storm.started] == [holder, other]
 
 
 @pytest.mark.nightly

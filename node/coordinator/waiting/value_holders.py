@@ -20,7 +20,7 @@ from oncekeeper.node.coordinator.base.store_requests import ALL
 from oncekeeper.node.coordinator.scheduling.lanes import Lanes
 from oncekeeper.node.coordinator.waiting.delays import MOVE_STEP_MS, Delays
 from oncekeeper.node.coordinator.waiting.value_line import slices_of
-from oncekeeper.node.coordinator.waiting.value_lines import ValueLines
+from oncekeeper.node.coordinator.waiting.value_lines import OwnedLines, ValueLines
 from oncekeeper.raft.ledger.commands import ChangeRule, Outcome
 from oncekeeper.raft.ledger.value_table import IN_TURNS_SINCE, Permit
 
@@ -57,8 +57,8 @@ class ValueHolders:
             self._sought_before, self._sought = self._sought, {}
         changed: dict[ValueRule, list[TaskId]] = {}
         for permit in self._rest[-STEP_PERMITS:]:
-            if permit.partition in self._lines.owned and self._ledger.values.permits.get(permit.id) is permit:
-                if (rule := self._new_rule(permit)) is not None:
+            if self._ledger.values.permits.get(permit.id) is permit and self._waiting_for(permit):
+                if permit.partition in self._lines.owned and (rule := self._new_rule(permit)) is not None:
                     changed.setdefault(rule, []).append(permit.id)
                 if self._could_go_on(permit, wall_ms):
                     self._seek(permit, now_ms)
@@ -66,6 +66,15 @@ class ValueHolders:
         if not self.changes:  # else the node cannot propose now
             self.changes += [ChangeRule(ids_of(ids), rule) for rule, ids in changed.items()]
         self._look_ms = now_ms + (STEP_MS if self._rest else self._settings.idle_ms)
+
+    def _waiting_for(self, permit: Permit) -> list[OwnedLines]:
+        """A holder may have been forwarded to another partition, and stand in a line there."""
+        key, owned = permit.key, self._lines.owned.values()
+        return [
+            each
+            for each in owned
+            if each.partition == permit.partition or key in each.lines or key in each.blocked
+        ]
 
     def _new_rule(self, permit: Permit) -> ValueRule | None:
         info = self._lanes.handlers.get(permit.handler)
@@ -89,17 +98,20 @@ class ValueHolders:
             del self._sought[permit.id]
         else:
             self._sought[permit.id] = first_ms, now_ms
-            self._find(permit)
+            for owned in self._waiting_for(permit):
+                self._find(owned, permit)
 
-    def _find(self, permit: Permit) -> None:
-        owned = self._lines.owned[permit.partition]
+    def _find(self, owned: OwnedLines, permit: Permit) -> None:
         line = owned.lines.get(permit.key)
         if line and (
             tasks := [(at, each) for at, each in line.present() if each.piece.id_at(at) == permit.id]
         ):
             self.found += slices_of(self._lines.take(line, tasks))
             self._lines.wake(line)
-        elif not self._store.is_in_hand(permit.partition, permit.offset):
+        elif owned.partition != permit.partition or not self._store.is_in_hand(
+            permit.partition, permit.offset
+        ):
+            # Only the row of a retry can have a time that a person has chosen.
+            is_our_time = permit.rule.merges and self._ledger.describe(permit.id).why != "retry"
+            owned.sought[permit.id] = ALL if is_our_time else permit.due_ms + MOVE_STEP_MS
             self._lines.is_used = True
-            is_debounced = permit.rule.debounce_ms and not permit.was_claimed
-            owned.sought[permit.id] = ALL if is_debounced else permit.due_ms + MOVE_STEP_MS

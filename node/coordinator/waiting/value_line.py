@@ -19,6 +19,7 @@ from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.log.delay_port import Reservation
 from oncekeeper.node.coordinator.base.slices import TaskSlice, is_keyed
 from oncekeeper.node.coordinator.base.store_requests import ALL
+from oncekeeper.raft.ledger.value_table import Permit
 
 UNKNOWN: Final = -1
 
@@ -40,6 +41,17 @@ def slices_of(tasks: Iterable[tuple[int, InLine]]) -> Iterator[TaskSlice]:
         end = offset + 1
     if piece is not None:
         yield piece.part(first - piece.offset, end - first)
+
+
+def may_be_stale(permit: Permit, piece: TaskSlice, offset: int) -> bool:
+    """Whether only a lagging replica may show this permit. A person may have cancelled its task and retried it, and
+    then this later copy needs a new one."""
+    return (
+        permit.rule.keeps_order
+        and permit.partition == piece.partition
+        and permit.offset < offset
+        and not piece.is_sure
+    )
 
 
 class ValueLine(msgspec.Struct, eq=False, gc=False):

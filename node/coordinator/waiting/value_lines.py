@@ -30,7 +30,7 @@ from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice, is_ke
 from oncekeeper.node.coordinator.base.store_requests import ALL
 from oncekeeper.node.coordinator.waiting.delays import Delays
 from oncekeeper.node.coordinator.waiting.dependents import Dependents
-from oncekeeper.node.coordinator.waiting.value_line import UNKNOWN, InLine, ValueLine, slices_of
+from oncekeeper.node.coordinator.waiting.value_line import UNKNOWN, InLine, ValueLine, may_be_stale, slices_of
 from oncekeeper.node.coordinator.waiting.value_shelf import ValueShelf
 from oncekeeper.raft.ledger.commands import Outcome
 from oncekeeper.raft.ledger.value_table import VALUES_SINCE, Permit
@@ -126,7 +126,10 @@ class ValueLines:
         for offset, key, permit in zip(piece.offsets, keys, permits, strict=True):
             if permit is not None:
                 holders.append((piece.part(offset - piece.offset, 1), permit))
-                self._finish(owned, key, offset)
+                if may_be_stale(permit, piece, offset):
+                    self.open(owned, key).put(offset, None)
+                else:
+                    self._finish(owned, key, offset)
                 continue
             line = self.open(owned, key)
             spare = line.put(offset, None) or entry if joins_in_store else line.put(offset, entry)
@@ -146,7 +149,10 @@ class ValueLines:
                 continue
             for part, span in share_out((piece,), self._ledger.classify(piece.ids)):
                 for offset, key, task_id in self.each(part) if span.outcome is not Outcome.EXECUTED else ():
-                    if task_id not in self._ledger.values.permits:  # else its permit holds them back
+                    permit = self._ledger.values.permits.get(task_id)
+                    if permit is None or may_be_stale(
+                        permit, part, offset
+                    ):  # else its permit holds them back
                         self.open(self.owned[part.partition], key).put(offset, None)
 
     def ended(self, piece: TaskSlice) -> None:
