@@ -20,7 +20,7 @@ from functools import lru_cache
 from typing import Any
 
 import psycopg
-from psycopg.abc import PQGen
+from psycopg.abc import Buffer, PQGen
 from psycopg.adapt import PyFormat, Transformer
 from psycopg.generators import fetch_many, send
 from psycopg.pq import ExecStatus, Format
@@ -28,6 +28,7 @@ from psycopg.pq.abc import PGresult
 from psycopg.rows import TupleRow
 
 from oncekeeper.log.postgresql.address import PostgresAddress
+from oncekeeper.log.postgresql.parameters import encode_parameters
 from oncekeeper.log.postgresql.urls import end_silent_writers
 
 ANSWER_S = 20.0
@@ -44,6 +45,8 @@ CANCEL_S = 2.0
 _LIMITS = (
     "SELECT set_config('idle_in_transaction_session_timeout', ?, true), set_config('lock_timeout', ?, true)"
 )
+_ONE_PLAN = ", set_config('plan_cache_mode', 'force_generic_plan', true)"
+_BINARY = [int(Format.BINARY)]
 _PROBES = 8
 _VANISHED = (("tcp_keepalives_idle", "5"), ("tcp_keepalives_interval", "3"), ("tcp_keepalives_count", "3"))
 """With these settings the server notices within 15 s that a client's machine has vanished. By default it would keep
@@ -197,12 +200,15 @@ class Connection:
             self.raw.answer_s = ANSWER_S
 
     @contextmanager
-    def begun(self) -> Iterator[None]:
-        """Begins a transaction whose statements are sent in packets. The caller commits."""
+    def begun(self, plans_once: bool = False) -> Iterator[None]:
+        """Begins a transaction whose statements are sent in packets. The caller commits.
+
+        ``plans_once``: the server plans without looking at the values. Otherwise it plans a prepared statement
+        five times, and one with short arrays every time."""
         self.raw.pgconn.enter_pipeline_mode()
         try:
             self.execute("BEGIN ISOLATION LEVEL READ COMMITTED")
-            self.execute(_LIMITS, (f"{IDLE_S * 1000:.0f}", f"{LOCK_S * 1000:.0f}"))
+            self.execute(_LIMITS + _ONE_PLAN * plans_once, (f"{IDLE_S * 1000:.0f}", f"{LOCK_S * 1000:.0f}"))
             yield
             self.end_packet()
             self.raw.pgconn.exit_pipeline_mode()
@@ -246,9 +252,13 @@ class Connection:
         """Puts a statement into the present packet. Returns how many results there will be: the last one is its
         answer."""
         text, is_frequent = _translated(statement, self.schema)
-        writer = self._writer
-        sent = writer.dump_sequence(values, [PyFormat.AUTO] * len(values))
-        types, formats = writer.types or (), writer.formats
+        sent: Sequence[Buffer | None]
+        formats: Sequence[int] | None
+        if is_frequent:
+            (sent, types), formats = encode_parameters(values), _BINARY * len(values)
+        else:
+            sent = self._writer.dump_sequence(values, [PyFormat.AUTO] * len(values))
+            types, formats = self._writer.types or (), self._writer.formats
         server = self.raw.pgconn
         if not (server.pipeline_status and self._prepares and (is_frequent or self._prepares_all)):
             server.send_query_params(text, sent, types, formats, Format.BINARY)

@@ -4,7 +4,7 @@
   their order, and a reader cannot pass a task that is not committed yet. Appends to different partitions run side
   by side.
 - All other writers wait for each other: they lock a row of ``meta``.
-- A transaction is sent in two packets: one to lock, and one to write and commit. A single submit needs only one
+- A transaction is sent in two packets: one to lock, and one to write and commit. Small submits need only one
   (oncekeeper/log/postgresql/quick_append.py).
 - After an append, NOTIFY tells all nodes which partitions have grown, and up to where
   (oncekeeper/log/postgresql/listener.py). The NOTIFY has a transaction of its own, because a transaction with a
@@ -18,7 +18,7 @@ from __future__ import annotations
 import logging
 import random
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -111,8 +111,8 @@ class PostgresLog(TableLog):
     # --- writing --------------------------------------------------------------------------------------------------
 
     @contextmanager
-    def _write(self, alone: bool = True, grows: int | None = None) -> Iterator[Connection]:
-        """``grows``: a partition whose new end only the server will know."""
+    def _write(self, alone: bool = True, grows: Collection[int] = ()) -> Iterator[Connection]:
+        """``grows``: the partitions whose new ends only the server will know."""
         if self._connection is not None and self._connection.has_ended():
             self.close()  # the first packet may have the commit, and nobody could tell that it has not arrived
         try:
@@ -122,14 +122,16 @@ class PostgresLog(TableLog):
         self._grown = {}
         is_committing, commit = False, None
         try:
-            with connection.begun():
+            with connection.begun(plans_once=bool(grows)):
                 if alone:
                     self._lock_writers(connection)
                 yield connection
                 is_committing = True  # before the call, because it may send the COMMIT and then fail
                 commit = connection.execute("COMMIT")
-                if grows is not None:
-                    connection.execute(_TELL_END, (connection.schema, grows))
+                if len(grows) == 1:
+                    connection.execute(_TELL_END, (connection.schema, *grows))
+                elif grows:
+                    connection.execute(_TELL_ENDS, (connection.schema, tuple(grows)))
                 elif self._grown:
                     connection.execute("SELECT pg_notify(?, ?)", (connection.schema, grown_text(self._grown)))
             if not commit.is_commit:
@@ -188,17 +190,16 @@ class PostgresLog(TableLog):
     def _append_at_once(self, pieces: Sequence[Piece]) -> list[Appended]:
         if not quick_append.is_quick(pieces):
             return []
-        partition, appended, began_s = pieces[0][0], [], time.monotonic()
-        with self._write(alone=False, grows=partition) as connection:
+        began_s = time.monotonic()
+        with self._write(alone=False, grows={piece[0] for piece in pieces}) as connection:
             sent = quick_append.send(
                 connection, pieces, self._to_lock(pieces), self.lives.life, self._clock_ms()
             )
-        for (base,) in sent.fetchall():
-            for _, batch, _, _ in pieces:
-                appended.append(Appended(partition, base, len(batch.bodies)))
-                base += len(batch.bodies)
-            self.seen.see({partition: base})
-            self.has_met_others = self._others.overlap(appended, self.partitions, began_s, time.monotonic())
+        if not (former_ends := sent.fetchall()):
+            return []
+        appended = quick_append.places(pieces, dict(former_ends))
+        self.seen.see({each.partition: each.base + each.count for each in appended})
+        self.has_met_others = self._others.overlap(appended, self.partitions, began_s, time.monotonic())
         return appended
 
     def commit(self, positions: Mapping[int, int]) -> None:
@@ -320,6 +321,10 @@ class PostgresLog(TableLog):
 
 
 _TELL_END = "SELECT pg_notify(?, partition || ':' || \"end\") FROM partitions WHERE partition = ?"
+_TELL_ENDS = (
+    "SELECT pg_notify(?, string_agg(partition || ':' || \"end\", ' '))"
+    " FROM partitions p WHERE p.partition = ANY(?)"
+)
 _COMMIT = (
     "WITH standing AS ("
     "  SELECT p.partition, p.\"end\" FROM partitions p JOIN meta m ON m.name = 'life'"

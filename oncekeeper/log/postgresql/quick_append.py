@@ -1,68 +1,84 @@
-"""Appends new tasks to one partition in one round trip: the server chooses their places, and looks for their keys.
+"""Appends new tasks in one round trip: the server chooses their places, and looks for their keys.
 
-So the partition is locked only while the server works, however far away the program is. If the log knows a key, or
-has begun a new life, nothing is stored, and the caller takes the general way (oncekeeper/log/tables/log.py).
+So the partitions are locked only while the server works, however far away the program is. If the log knows a key,
+or has begun a new life, nothing is stored, and the caller takes the general way (oncekeeper/log/tables/log.py).
+
+Several rows are sent as one array for each column, so that the server needs one plan for any number of rows.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import cache
 from typing import Final
 
 from oncekeeper.log.delay_table import SHIFT
+from oncekeeper.log.port import Appended
 from oncekeeper.log.postgresql.connection import Connection, SentStatement
 from oncekeeper.log.postgresql.lives import STANDS
 from oncekeeper.log.tables.log import Piece
 
-ROWS_MAX: Final = 32
-"""The server prepares a statement for each number of rows."""
-_LOCK = "SELECT p.partition FROM partitions p WHERE p.partition = ?"
+ROWS_MAX: Final = 256
+BYTES_MAX: Final = 1 << 20
+"""Of several rows. More would take longer to copy into an array than a round trip takes."""
+_LOCK = "SELECT p.partition FROM partitions p WHERE p.partition = ANY(?) ORDER BY p.partition FOR UPDATE"
 
 
 def is_quick(pieces: Sequence[Piece]) -> bool:
-    if not 0 < len(pieces) <= ROWS_MAX:
+    if len(pieces) > 1 and (len(pieces) > ROWS_MAX or sum([len(piece[3]) for piece in pieces]) > BYTES_MAX):
         return False
-    first, has_keys = pieces[0][0], bool(pieces[0][1].ids.keys)
-    return all(
-        partition == first and len(batch.ids.keys) == has_keys and (has_keys or not batch.due_ms)
-        for partition, batch, _, _ in pieces
-    )
+    return all(len(batch.ids.keys) == 1 or not (batch.ids.keys or batch.due_ms) for _, batch, _, _ in pieces)
 
 
 def send(
     connection: Connection, pieces: Sequence[Piece], locks: Collection[int], life: str, stored_ms: int
 ) -> SentStatement:
-    """Returns a statement whose one row has the offset of the first task. Without a row, nothing was stored."""
-    has_keys, rows, at = bool(pieces[0][1].ids.keys), list[object](), 0
-    for _, batch, crc, message in pieces:
-        rows += at, len(batch.bodies), batch.ids.keys[0] if has_keys else batch.ids.runs[0][0], crc, message
-        at += len(batch.bodies)
-    # A statement does not see what is committed while it waits. So the one that looks for keys must not wait.
-    for partition in sorted(locks) if has_keys else ():
-        connection.execute(f"{_LOCK} FOR UPDATE", (partition,))
-    return connection.execute(_statement(len(pieces), has_keys), (pieces[0][0], at, life, stored_ms, *rows))
+    """Returns a statement whose rows have each partition and its former end. Without a row, nothing was stored."""
+    has_keys, added, rows = False, dict[int, int](), []
+    for partition, batch, crc, message in pieces:
+        at, count, keys = added.get(partition, 0), len(batch.bodies), batch.ids.keys
+        added[partition] = at + count
+        first_id, key = (0, keys[0]) if keys else (batch.ids.runs[0][0], b"")
+        rows.append((partition, at, count, first_id, key, crc, message))
+        has_keys = has_keys or bool(keys)
+    # A statement does not see what is committed while it waits, so the one that looks for keys must not wait. And
+    # an UPDATE locks its rows in any order, which could cause a deadlock.
+    if has_keys or len(added) > 1:
+        connection.execute(_LOCK, (tuple(locks),))
+    values = rows[0] if len(rows) == 1 else (*zip(*rows, strict=True), tuple(added), tuple(added.values()))
+    return connection.execute(_statement(len(rows) == 1, has_keys), (*values, life, stored_ms))
+
+
+def places(pieces: Sequence[Piece], former_ends: Mapping[int, int]) -> list[Appended]:
+    ends, appended = dict(former_ends), []
+    for partition, batch, _, _ in pieces:
+        appended.append(Appended(partition, ends[partition], len(batch.bodies)))
+        ends[partition] += len(batch.bodies)
+    return appended
 
 
 @cache
-def _statement(count: int, has_keys: bool) -> str:
-    kinds = "bigint", "bigint", "bytea" if has_keys else "bigint", "bigint", "bytea"
-    rows = (
-        ", ".join(f"?{5 + 5 * row + at}::{kind}" for at, kind in enumerate(kinds)) for row in range(count)
-    )
-    new = f"(VALUES ({'), ('.join(rows)})) AS new (at, count, id, crc, message)"
+def _statement(is_single: bool, has_keys: bool) -> str:
+    columns = "(?1, ?2, ?3, ?4, ?5, ?6, ?7)"
+    if is_single:  # arrays would cost the server more time
+        rows, which, added, life, stored_ms = f"(VALUES {columns})", "?1", "?3", "?8", "?9"
+    else:
+        rows, which, life, stored_ms = f"unnest{columns}", "ANY(?8)", "?10", "?11"
+        added = "?9[array_position(?8, p.partition::bigint)]"
+    new = f"{rows} AS new (partition, at, count, first_id, key, crc, message)"
+    place, placed = f"new.partition << {SHIFT} | (base + at)", f"grown JOIN {new} USING (partition)"
     # With ORDER BY, a plan that was made for an empty table uses the index, too.
     are_new = (
         f" AND NOT EXISTS (SELECT FROM {new}"
-        " WHERE (SELECT key FROM keys WHERE key >= new.id ORDER BY key LIMIT 1) = new.id"
-        " OR (SELECT a.id FROM aside a WHERE a.id >= new.id ORDER BY a.id LIMIT 1) = new.id)"
+        " WHERE (SELECT k.key FROM keys k WHERE k.key >= new.key ORDER BY k.key LIMIT 1) = new.key"
+        " OR (SELECT a.id FROM aside a WHERE a.id >= new.key ORDER BY a.id LIMIT 1) = new.key)"
     )
     return (
-        'WITH grown AS (UPDATE partitions p SET "end" = "end" + ?2 FROM meta m'
-        f" WHERE p.partition = ?1 AND m.name = 'life' AND m.value = ?3 AND {STANDS}{are_new * has_keys}"
-        f' RETURNING "end" - ?2 AS base, p.partition::bigint << {SHIFT} | ("end" - ?2) AS place),'
-        f" put AS (INSERT INTO batches SELECT place + at, count, {'NULL' if has_keys else 'id'}, ?4, crc, message"
-        f" FROM grown, {new})"
-        + f", named AS (INSERT INTO keys SELECT id, place + at FROM grown, {new})" * has_keys
-        + " SELECT base FROM grown"
+        f'WITH grown AS (UPDATE partitions p SET "end" = "end" + {added} WHERE p.partition = {which}'
+        f" AND (SELECT m.value = {life} AND {STANDS} FROM meta m WHERE m.name = 'life'){are_new * has_keys}"
+        f' RETURNING p.partition, "end" - {added} AS base),'
+        f" put AS (INSERT INTO batches SELECT {place}, count, CASE key WHEN '' THEN first_id END, {stored_ms},"
+        f" crc, message FROM {placed})"
+        + f", named AS (INSERT INTO keys SELECT key, {place} FROM {placed} WHERE key <> '')" * has_keys
+        + " SELECT partition, base FROM grown"
     )
