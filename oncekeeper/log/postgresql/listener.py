@@ -41,9 +41,10 @@ CHECK_S = 0.5
 CALM_CHECK_S = 4.0
 POLL_S = 0.05
 UNTOLD_MAX = 3
-BUSY_POLL_S = 0.02
-BUSY_NEWS = 8
-"""With so many notifications for each BUSY_POLL_S, polling begins. It ends at half as many tasks."""
+BUSY_POLL_S = 0.03
+"""As long as a busy node gathers tasks (node/effects/wake_pacer.py), so that a read follows each poll at once."""
+BUSY_NEWS = 10
+"""With so many notifications for each BUSY_POLL_S, polling begins. It ends below three quarters as many tasks."""
 BUSY_POLLS = 5
 """Both are measured over the time of so many polls."""
 RETRY_S = 0.5
@@ -246,7 +247,7 @@ class LogListener:
         if ends := self._busy_ends:
             self._untold = 0
             ends.append(sum(self._ends.values()))
-            if len(ends) == ends.maxlen and ends[-1] - ends[0] < BUSY_NEWS * BUSY_POLLS // 2:
+            if len(ends) == ends.maxlen and ends[-1] - ends[0] < BUSY_NEWS * BUSY_POLLS * 3 // 4:
                 ends.clear()  # the next poll finds what comes before the server listens
                 link.ask(f'LISTEN "{self._log.address.schema}"', (), lambda rows: None, lambda reason: None)
             return BUSY_POLL_S
