@@ -175,6 +175,29 @@ def test_a_single_submit_takes_one_round_trip(url, task, monkeypatch):
     log.close()
 
 
+def test_submits_for_several_partitions_share_one_round_trip_and_one_plan(url, monkeypatch):
+    with closing(opened(url, 4)) as log:
+        packets, prepared, read = [], set(), log.open()._read
+        monkeypatch.setattr(log.open(), "_read", lambda sent: packets.append(sent) or read(sent))
+        for size in range(2, 12):
+            tasks = [keyed(f"k{size}"), *(run(10**size + 10 * at, 2 + at % 2) for at in range(size))]
+            packets.clear()
+            places, known = log.append_new(tasks)
+            assert (len(packets), known) == (1, set())
+            for place, task in zip(places, tasks, strict=True):
+                (found,) = log.find(next(iter(task.ids)))
+                assert (found.partition, found.offset, place.count) == (
+                    place.partition,
+                    place.base,
+                    len(task),
+                )
+            prepared.add(log._rows("SELECT count(*) FROM pg_prepared_statements")[0])
+        assert len(prepared) == 1
+        before = sum(log.ends().values())
+        assert log.append_new([run(1, 2), keyed("k2"), run(5, 2)])[1] == set(keyed("k2").ids)
+        assert sum(log.ends().values()) == before + 4
+
+
 def test_programs_that_submit_the_same_keys_at_once_store_each_once(url):
     def submit(partition):
         with closing(opened(url, 4)) as log:
@@ -206,7 +229,7 @@ def test_a_server_that_does_not_answer_is_given_up_and_only_a_sent_commit_is_unk
     with other.open().raw.transaction():
         other.open().execute("SELECT FROM partitions FOR UPDATE")
         with pytest.raises(Unsent, match="no answer within"):
-            log.append([run(1, 1), keyed("a")])
+            log.append([replace(run(1, 1), due_ms=1)])  # it needs two packets
         log.open().raw.answer_s = 0.3
         with pytest.raises(UnknownAppend, match="no answer within"):
             log.append([run(3, 1)])

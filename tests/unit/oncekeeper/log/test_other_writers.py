@@ -34,4 +34,4 @@ def test_only_appends_at_the_same_time_are_company(commit_s, others, pause, has_
         found.append(company.overlap([Appended(own, ends[own], 1)], 12, began_s, began_s + commit_s))
         for writer in range(1 + others):
             ends[(turn + writer) % 12] += 1
-    assert any(found) == has_company
+    assert any(found) == any(found[:16]) == has_company
