@@ -26,13 +26,15 @@ import msgspec
 
 from oncekeeper.connection import submit_socket
 from oncekeeper.connection.proxies import OF_BALANCER, is_of_node, proxy_text, tls_advice, unused_proxy
+from oncekeeper.connection.watched_socket import NodeSilent, WatchedSocket
 from oncekeeper.errors import ClusterUnreachable, Refused, UnknownTask
 from oncekeeper.host.systems import is_readable
 from oncekeeper.message.decoding_errors import UNDECODABLE
 
 IDLE_MAX = 20  # connections to each node that are kept
 SILENT_S = 1.0
-"""If a node takes longer to accept a connection, the others are asked first. Its machine may be gone."""
+"""If a node takes longer to accept a connection, the others are asked first. Its machine may be gone.
+The same holds if it is silent for so long after a submit, and as long again after a question about its health."""
 BALANCED_TRIES, BALANCED_PAUSE_S = 40, 0.01
 """A load balancer may choose a dead node many times in a row, until its own checks notice."""
 SOCKET_AFTER = 16
@@ -41,6 +43,8 @@ SOCKET_AGAIN_AFTER = 10_000
 """The same after a WebSocket was refused, by a proxy or by an older release."""
 
 _SUBMIT = "POST", "/v1/tasks", "application/x-ndjson"
+_OF_SUBMITS = _SUBMIT, ("GET", "/v1/handlers", "application/json")
+"""Only these requests leave a silent node early. It carries them out later, when another change may be outdated."""
 _NEW_ROUTES = "/v1/broker/"  # during an upgrade, only some nodes have them
 _FIRST_BYTES = 16 * 1024
 _SENT_BYTES = 64 * 1024
@@ -149,6 +153,7 @@ class ApiClient:
         turns = [((first + turn) % count, at_first_s) for turn in range(count)]
         spare_tries = BALANCED_TRIES - 1 if self.is_balanced else 0
         fails_at_once = False
+        watched_turns = count if count > 1 and (method, path.partition("?")[0], kind) in _OF_SUBMITS else 0
         while turns or (fails_at_once and spare_tries):
             if not turns:
                 time.sleep(BALANCED_PAUSE_S)
@@ -157,10 +162,9 @@ class ApiClient:
                 turns.append((first, connect_s))
             number, wait_s = turns.pop(0)
             node = self.addresses[number]
+            is_watched, watched_turns = watched_turns > 0, watched_turns - 1
             try:
-                reply = self.ask_one(
-                    node, method, path, body, kind=kind, timeout_s=timeout_s, connect_s=wait_s
-                )
+                reply = self._ask_node(node, method, path, body, kind, timeout_s, wait_s, is_watched)
                 if reply.status == 413 and large_path and body and not is_of_node(reply.refusal()):
                     reply = self._ask_large(node, large_path, body, timeout_s, wait_s) or reply
             except NoReply as error:
@@ -171,6 +175,9 @@ class ApiClient:
                 maybe |= error.was_sent
                 if error.was_sent:
                     on_lost(node)
+                if isinstance(error.cause, NodeSilent):  # it gets its whole time if no other node answers
+                    turns.append((number, connect_s))
+                    continue
                 refusals += isinstance(error.cause, ConnectionRefusedError)
                 failures.append(f"{node}: {error}{self._hint(node, error)}")
                 continue
@@ -223,18 +230,41 @@ class ApiClient:
         connect_s: float,
     ) -> Reply:
         """Sends one request to one node, once. Raises NoReply."""
+        return self._ask_node(node, method, path, body, kind, timeout_s, connect_s, False)
+
+    def _is_alive(self, node: str) -> bool:
+        try:
+            self.ask_one(node, "GET", "/v1/health", timeout_s=SILENT_S, connect_s=SILENT_S)
+        except NoReply as error:  # a node that stops refuses connections, but still answers its requests
+            return not isinstance(error.cause, TimeoutError)
+        return True
+
+    def _ask_node(
+        self,
+        node: str,
+        method: str,
+        path: str,
+        body: bytes | None,
+        kind: str,
+        timeout_s: float,
+        connect_s: float,
+        is_watched: bool,
+    ) -> Reply:
         is_submit = body and (method, path, kind) == _SUBMIT and len(body) <= submit_socket.MESSAGE_BYTES_MAX
         idle, request = self._idle_sockets.setdefault(node, []), b""
         if not (is_submit and (connection := _open_one(idle) or self._new_socket(node, connect_s))):
             idle, request = self._idle.setdefault(node, []), self._request(node, method, path, body, kind)
             connection = _open_one(idle) or self._connect(node, connect_s)
+        sock = connection.sock
+        if is_watched and timeout_s > SILENT_S:
+            sock, timeout_s = WatchedSocket(sock, timeout_s, lambda: self._is_alive(node)), SILENT_S
         try:
             if connection.sock.gettimeout() != timeout_s:
                 connection.sock.settimeout(timeout_s)
             if request:
-                reply, stays_open = _exchange(connection.sock, method, request)
+                reply, stays_open = _exchange(sock, method, request)
             else:
-                status, content, stays_open = submit_socket.exchange(connection.sock, body or b"")
+                status, content, stays_open = submit_socket.exchange(sock, body or b"")
                 reply = Reply(status, content)
         except (OSError, http.client.HTTPException) as error:
             connection.close()

@@ -8,6 +8,7 @@ from contextlib import closing
 
 import pytest
 
+from oncekeeper.connection import api_client
 from oncekeeper.connection.api_client import ApiClient, NoReply
 from oncekeeper.errors import ClusterUnreachable, Refused
 from tests.support.cli_server import serving
@@ -31,6 +32,48 @@ def test_a_healthy_node_is_not_skipped_when_another_thread_finds_it_first():
         client = ApiClient([f"127.0.0.1:{node.port}" for node in (failing, healthy)], "token")
         assert (ask(), others) == ({"ok": 1}, [{"ok": 1}])
         client.close()
+
+
+def submit_to(*ports, size=2):
+    with closing(ApiClient([f"127.0.0.1:{port}" for port in ports], "token")) as client:
+        return client.ask(
+            "POST", "/v1/tasks", b" " * size, kind="application/x-ndjson", timeout_s=3600, connect_s=60
+        )
+
+
+@pytest.mark.parametrize("size", [2, 20 << 20], ids=["small", "more than the kernel takes"])
+def test_a_submit_leaves_a_node_that_answers_nothing(monkeypatch, size):
+    monkeypatch.setattr(api_client, "SILENT_S", 0.05)
+    is_alive = ApiClient._is_alive
+    with (
+        socket.create_server(("127.0.0.1", 0)) as paused,
+        serving({"POST /v1/tasks": (200, {"ok": 1})}) as well,
+    ):
+        monkeypatch.setattr(
+            ApiClient, "_is_alive", lambda self, node: node in well.url or is_alive(self, node)
+        )
+        assert submit_to(paused.getsockname()[1], well.port, size=size) == {"ok": 1}
+
+
+@pytest.mark.parametrize("is_alive", [True, False])
+def test_a_submit_stays_with_a_slow_node_and_returns_to_a_silent_one(monkeypatch, is_alive):
+    def store(_):
+        was_probed.wait(60)
+        return 200, {"ok": 1}
+
+    def probe(_, node):
+        was_probed.set()
+        return is_alive or node in other.url
+
+    was_probed = threading.Event()
+    monkeypatch.setattr(api_client, "SILENT_S", 0.05)
+    monkeypatch.setattr(ApiClient, "_is_alive", probe)
+    monkeypatch.setattr(
+        ApiClient, "_connect", lambda self, node, _, real=ApiClient._connect: real(self, node, 60)
+    )
+    with serving({"POST /v1/tasks": store}) as slow, serving({"POST /v1/tasks": (503, NO_QUORUM)}) as other:
+        assert submit_to(slow.port, other.port) == {"ok": 1}
+        assert len(other.asked) == (0 if is_alive else 1)
 
 
 NO_QUORUM = {"error": "no quorum", "field": None}
