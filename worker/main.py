@@ -338,6 +338,8 @@ def main(text: str) -> None:
         if spec.kind == "io" and spec.has_outbox:  # in the workers that every node has
             prepare_all_marks(app)
         results = KeptResults(Client, app.handlers)
+        if spec.kind == "io":
+            results.prepare()
         plain = calls_of_app(app, results.writer)
         handlers = {name: with_own_app_context(calls) for name, calls in plain.items()}
     except BaseException as error:  # noqa: BLE001 - tell the node any error of the application's modules, and exit

@@ -24,6 +24,7 @@ from oncekeeper.errors import (
     InvalidTask,
     LogUnusable,
     NoCluster,
+    OncekeeperError,
     ResultLost,
     SubmitFailed,
     TaskCancelled,
@@ -51,6 +52,13 @@ class KeptResults:
     @cached_property
     def _client(self) -> Client:
         return self._make_client()
+
+    def prepare(self) -> None:
+        """Imports the log's driver if a handler keeps results. Otherwise its first task would wait for that, and
+        the handler would seem to compute. It opens no connection."""
+        if any(handler.keep_result for handler in self._handlers.values()):
+            with suppress(OncekeeperError):  # the first task that needs the log gets this error
+                self._make_client()
 
     @cached_property
     def home(self) -> str:
