@@ -16,7 +16,7 @@ from oncekeeper.node.cluster.spawning import child_environment
 
 MODULE = "oncekeeper.chaos.bench.live.app"
 APP = f"{MODULE}:app"
-WARM_SHARE, KAFKA_WARM_SHARE = 0.2, 2.0
+WARM_SHARE, KAFKA_WARM_SHARE = 0.2, 10.0
 """How long traffic runs before the first case, as a share of a case's time. A new broker is slow until Java has
 compiled its code."""
 
