@@ -337,6 +337,11 @@ class NodeApi(LedgerAndLog, Protocol):
         """Returns what the outbox has at some moment after this call; None if the application has none."""
         ...
 
+    async def count_equal(self, handler: str, queue: str, pairs: Sequence[tuple[bytes, bytes]]) -> int:
+        """Returns how many pairs of bodies, from the first on, give the handler equal arguments; 0 if no worker
+        knows its types. Only a worker of ``queue`` gets the bodies. Raises Unavailable."""
+        ...
+
     async def validate(self, handler: str, queue: str, bodies: Sequence[bytes]) -> tuple[int, str] | None:
         """Returns the position of the first body that does not fit the handler's types, and why; None if all fit.
 

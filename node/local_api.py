@@ -263,6 +263,12 @@ class LocalNodeApi:
         except WorkerStartError as error:  # for example, the lease has ended and all workers were killed
             raise Unavailable(str(error)) from error
 
+    async def count_equal(self, handler: str, queue: str, pairs: Sequence[tuple[bytes, bytes]]) -> int:
+        try:
+            return await self._node.runners.count_equal(handler, queue, pairs)
+        except WorkerStartError as error:
+            raise Unavailable(str(error)) from error
+
     async def _store(self, submits: list[Batches]) -> list[Outcome]:
         # Only new submits are appended here. If two clients submit the same key at the same moment, only the first
         # of the tasks is stored.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -41,6 +42,7 @@ class Calls(msgspec.Struct, frozen=True):
     errors: ErrorRule | None = None
     """None: an error of ``run`` says by itself how the task ended. Otherwise see worker/error_checks.py."""
     is_checked: bool = False  # as Handler.is_checked_after_errors
+    are_equal: Callable[[bytes, bytes], bool] = operator.eq  # as Signature.are_equal
 
 
 def calls_of_app(app: App, writer: ResultWriter | None = None) -> dict[str, Calls]:
@@ -76,7 +78,17 @@ def calls_of(
         handler.errors if is_checked or (handler.errors.has_doubts and handler.strategy is None) else None
     )
     return Calls(
-        info, decode, run, check, handler.encode_result, is_final, check_waits, writer, errors, is_checked
+        info,
+        decode,
+        run,
+        check,
+        handler.encode_result,
+        is_final,
+        check_waits,
+        writer,
+        errors,
+        is_checked,
+        handler.signature.are_equal,
     )
 
 

@@ -39,7 +39,7 @@ from oncekeeper.worker.forks import end_child, forked
 from oncekeeper.worker.frames import Job
 from oncekeeper.worker.handlers import Calls, encode_result, task_fields
 from oncekeeper.worker.left_behind import LeftBehind
-from oncekeeper.worker.messages import TOO_LATE, Ended, Mode, Part, Report, ttr_text
+from oncekeeper.worker.messages import PAIRED, TOO_LATE, Ended, Mode, Part, Report, ttr_text
 from oncekeeper.worker.room import Room, SharedMemory
 from oncekeeper.worker.threads import HandlerThreads
 from oncekeeper.worker.throttle import CROWD, SLOW_S, Throttle
@@ -406,8 +406,12 @@ class IoRunner:
         return End(batch, position, started_ns, now, ended, None, line, trace, cause, again_ms)
 
     def _validated(self, batch: Batch, position: int) -> End:
+        body = batch.work.bodies[position]
         try:
-            batch.calls.decode(batch.work.bodies[position])
+            if not batch.work.compares:
+                batch.calls.decode(body)
+            elif not batch.calls.are_equal(*body.split(PAIRED)):
+                return End(batch, position, 0, 0, Ended.INVALID, None, "the arguments differ")
         except BaseException as error:  # noqa: BLE001 - as in _begin
             return End(batch, position, 0, 0, Ended.INVALID, None, one_line(error))
         return End(batch, position, 0, 0)

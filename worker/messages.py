@@ -156,8 +156,11 @@ class Work(msgspec.Struct, frozen=True):
     claimed_ms: int = 0  # epoch: the claim with this fence is not older than that; 0: unknown
     scheduled_ms: int = 0  # epoch: the time for which a schedule has submitted its only task
     grace_ms: int = 0  # how long its tasks may run after the lease has ended
+    compares: bool = False
+    """With VALIDATE: each body is two, joined by PAIRED, and is valid if both give the handler equal arguments."""
 
 
+PAIRED = b"\0"  # no JSON text has it, so a worker of an older release finds each pair invalid
 TOO_LATE = "it came too late for the limit under which it was claimed"
 
 

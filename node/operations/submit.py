@@ -31,7 +31,7 @@ from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, NodeApi, OutcomeUnknown, Unavailable, fresh
 from oncekeeper.node.operations.proposals import PROPOSE_MS
 from oncekeeper.node.operations.shared_submits import SMALL_BYTES, is_small
-from oncekeeper.node.operations.taken_ids import check_repeats, stored_before
+from oncekeeper.node.operations.taken_ids import KeyTaken, as_first, check_repeats, stored_before
 from oncekeeper.node.views.cluster.workers import has_remote_workers
 from oncekeeper.node.views.task.state import by_outcome, first_that_is
 from oncekeeper.raft.ledger.commands import Allocated, AllocateIds, Outcome, Rejected
@@ -102,6 +102,14 @@ async def submit(
     if len(messages) != 1 or not _needs_no_checks(node, messages[0]):
         await check_messages(node, messages, bulk=bulk, is_new=is_new)
         messages = _with_rules(node, messages, bulk)
+    while True:
+        try:
+            return await _store(node, blocks, messages, bulk)
+        except KeyTaken as conflict:
+            messages = await as_first(node, conflict, messages)
+
+
+async def _store(node: NodeApi, blocks: IdBlocks, messages: Sequence[Message], bulk: bool) -> Submitted:
     if len(messages) == 1 and _is_plain_and_new(node, only := messages[0]):
         if only.id is None or not only.submitted_ms:
             (only,) = await _with_ids(node, blocks, messages)
@@ -134,8 +142,13 @@ async def rehearse(
     """
     await check_messages(node, messages, bulk=bulk, is_new=is_new)
     messages = _with_rules(node, messages, bulk)
-    _, missing = await _check_against_others(node, messages, bulk)
-    await _in_log(node, messages)
+    while True:
+        try:
+            _, missing = await _check_against_others(node, messages, bulk)
+            await _in_log(node, messages)
+            break
+        except KeyTaken as conflict:
+            messages = await as_first(node, conflict, messages)
     with _log_errors(()):  # the length of a message depends on its id, so take the longest number
         await _check_sizes(
             node, [msgspec.structs.replace(each, id=each.id or RANGE_ID_MAX) for each in messages]
@@ -396,7 +409,7 @@ def _log_errors(ids: Sequence[TaskId]) -> Iterator[None]:
     try:
         yield
     except KeyConflict as error:
-        raise ApiError(409, str(error), "key") from error
+        raise KeyTaken(str(error), "key", error.standing) from error
     except TooLarge as error:
         raise ApiError(413, f"body: {error}", "body") from error
     except Unsent as error:

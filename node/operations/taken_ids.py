@@ -7,8 +7,10 @@ here, before that. The errors never quote a stored body, because a submitter may
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
+
+from msgspec.structs import replace
 
 from oncekeeper.dedup.ids import TaskId, id_text, ids_of, united
 from oncekeeper.log.keys import are_equal
@@ -19,16 +21,54 @@ from oncekeeper.text.cutting import quoted
 from oncekeeper.text.hints import OWN_NAMES
 
 
+class KeyTaken(ApiError):
+    """``standing``: as in KeyConflict."""
+
+    def __init__(self, text: str, field: str, standing: Mapping[str, bytes]) -> None:
+        super().__init__(409, text, field)
+        self.standing = standing
+
+
+async def as_first(node: NodeApi, conflict: KeyTaken, messages: Sequence[Message]) -> list[Message]:
+    """Returns the messages for another try. Raises ``conflict`` if it is a real one.
+
+    Only a worker knows whether two texts mean the same arguments, such as a default that is written out. Then the
+    message gets the text of the first task with its key."""
+    first, again = conflict.standing, list(messages)
+    queues: dict[str, str] = {}
+    alike: dict[tuple[str, str], list[int]] = {}
+    for at, message in enumerate(messages):
+        if message.key not in first:
+            continue
+        if queues.setdefault(message.key, message.queue) != message.queue:
+            raise conflict  # the first body may be that of either queue, and the other's workers must not get it
+        if message.body != first[message.key] and message.handler in node.handlers:
+            alike.setdefault((message.handler, message.queue), []).append(at)
+    for kind, ats in alike.items():
+        pairs = [(first[messages[at].key], messages[at].body) for at in ats]
+        for at in ats[: await node.count_equal(*kind, pairs)]:
+            again[at] = replace(messages[at], body=first[messages[at].key])
+    if again == list(messages):
+        raise conflict
+    return again
+
+
 def check_repeats(messages: Sequence[Message]) -> None:
-    """Raises ApiError if two different tasks of a request have the same id or key."""
+    """Raises KeyTaken if two different tasks of a request have the same id or key."""
     firsts: dict[TaskId, int] = {}
+    refusal: tuple[str, str] | None = None
+    standing: dict[str, bytes] = {}
     for at, message in enumerate(messages):
         if message.id is None or (first := firsts.setdefault(message.id, at)) == at:
             continue
         if not _asks_for(message, messages[first].handler, messages[first].body):
             field, name = ("key", quoted(message.key)) if message.key else ("id", id_text(message.id))
             rule = f"nothing was stored, because tasks[{first}] has this {field}, too, and asks for something else"
-            raise ApiError(409, f"tasks[{at}].{field} {name}: {rule}", field)
+            refusal = refusal or (f"tasks[{at}].{field} {name}: {rule}", field)
+            if message.key and message.handler == messages[first].handler:
+                standing[message.key] = messages[first].body
+    if refusal:
+        raise KeyTaken(*refusal, standing)
 
 
 async def stored_before(node: NodeApi, messages: Sequence[Message], bulk: bool) -> set[TaskId]:

@@ -40,28 +40,27 @@ class Questions:
         self._open: dict[int, Question] = {}
 
     async def validate(
-        self, handler: str, bodies: Sequence[bytes], queue: str = ""
+        self, handler: str, bodies: Sequence[bytes], queue: str = "", compares: bool = False
     ) -> tuple[int, str] | None:
         """Returns the position of the first body that does not fit the handler's types, and why; None if all fit.
 
         ``queue`` decides which remote workers may get them. Raises WorkerStartError if no worker lives long enough
-        to answer.
+        to answer. ``compares``: as in ``Work``.
         """
         at = size = 0
         for end, body in enumerate(bodies):
             if size and size + len(body) > VALIDATED_BYTES_MAX:
-                if wrong := await self._validate(handler, queue, bodies, at, end):
+                if wrong := await self._validate(handler, queue, bodies, at, end, compares):
                     return wrong
                 at, size = end, 0
             size += len(body)
-        return await self._validate(handler, queue, bodies, at, len(bodies))
+        return await self._validate(handler, queue, bodies, at, len(bodies), compares)
 
     async def _validate(
-        self, handler: str, queue: str, bodies: Sequence[bytes], at: int, end: int
+        self, handler: str, queue: str, bodies: Sequence[bytes], at: int, end: int, compares: bool
     ) -> tuple[int, str] | None:
-        work = Work(
-            0, Mode.VALIDATE, handler, Ids(((1, end - at),)), 0, 0, 0, tuple(bodies[at:end]), queue=queue
-        )
+        ids, some = Ids(((1, end - at),)), tuple(bodies[at:end])
+        work = Work(0, Mode.VALIDATE, handler, ids, 0, 0, 0, some, queue=queue, compares=compares)
         for _ in range(VALIDATE_TRIES):
             try:
                 async with asyncio.timeout(VALIDATE_S):

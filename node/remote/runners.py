@@ -22,7 +22,7 @@ from oncekeeper.raft.ledger.commands import Command, Effects
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.sql.outbox_look import OutboxLook
 from oncekeeper.text.cutting import quoted
-from oncekeeper.worker.messages import HandlerInfo, Mode, Part, Work
+from oncekeeper.worker.messages import PAIRED, HandlerInfo, Mode, Part, Work
 from oncekeeper.worker.output import PrintedLine
 
 VALIDATE_S: Final = 2.0
@@ -172,6 +172,15 @@ class Runners:
                 return await self.remote.questions.validate(handler, bodies, queue)
         except (TimeoutError, WorkerStartError):
             return None
+
+    async def count_equal(self, handler: str, queue: str, pairs: Sequence[tuple[bytes, bytes]]) -> int:
+        """As ``NodeApi.count_equal``, but raises WorkerStartError."""
+        is_own = self._config.app and self._is_own(handler)
+        if self._pools.is_foreign if is_own else not self.remote.able(handler, queue):
+            return 0
+        questions = (self._pools if is_own else self.remote).questions
+        wrong = await questions.validate(handler, [*map(PAIRED.join, pairs)], queue, compares=True)
+        return len(pairs) if wrong is None else wrong[0]
 
     async def check(self, work: Work) -> Part:
         return await (self._pools if self._is_own(work.handler) else self.remote).questions.ask(work)

@@ -11,11 +11,17 @@ from collections.abc import Sequence
 
 from oncekeeper.log.port import Appended
 
-_NONE = 0, 0, 0.0, 0.0  # our appends, records of others, in what time these came, and how long our appends took
+_NONE = (
+    0,
+    0,
+    0.0,
+    0.0,
+)  # our appends, records of others, in what time these came, and how long our appends took
 
 
 class OtherWriters:
-    """``appends``: how many appends are judged together. Fewer suffice if they have met as many records of others."""
+    """``appends``: how many appends are judged together. Fewer suffice if they have met as many records of
+    others."""
 
     def __init__(self, appends: int = 1) -> None:
         self._appends = appends

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import signal
 import socket
 import subprocess
 import sys
@@ -20,8 +21,10 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
-from oncekeeper import Client
+from oncekeeper import Client, KeyConflict
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import parse_id
 from tests.support.programs import ROOT
 from tests.support.real_cluster import RealCluster
@@ -139,3 +142,47 @@ def test_programs_outlive_a_restart_and_a_restore_of_their_cluster(tmp_path: Pat
             assert "belongs to another cluster" in daemon
             assert "ClusterUnreachable" in unseen or "Refused" in unseen
             assert other.sink.read() == []
+
+
+def by_http(cluster: RealCluster) -> Client:
+    return Client(replace(cluster.client.cluster, directory=None, log=None), timeout_s=3600)
+
+
+def submit_defaults_with_keys(cluster: RealCluster) -> None:
+    short, spelled = {"name": "default"}, {"name": "default", "wait": ""}
+    with by_http(cluster) as client:
+        first = client.submit("real.once", short, key="a", delay="1h")
+        again = client.submit("real.once", spelled, key="a")
+        assert (again.task_id, first.was_new, again.was_new) == (first.task_id, True, False)
+        client.submit_many("real.once", [spelled, spelled, short], keys=["a", "b", "b"], delay="1h")
+        client.request("POST", "/v1/tasks/check", json={"handler": "real.once", "body": short, "key": "b"})
+        with pytest.raises(KeyConflict, match=r"key 'b'.*other arguments"):
+            client.submit_many("real.once", [spelled, {"name": "other"}, short], keys=["a", "b", "c"])
+        assert not client.has_key("c")
+
+
+def test_a_default_that_is_written_out_is_no_conflict_over_http(cluster: RealCluster) -> None:
+    submit_defaults_with_keys(cluster)
+
+
+@pytest.mark.nightly
+def test_a_remote_worker_compares_the_arguments_of_a_key_too(tmp_path: Path) -> None:
+    with RealCluster(tmp_path, nodes=1, is_remote=True) as cluster:
+        cluster.up()
+        submit_defaults_with_keys(cluster)
+
+
+@pytest.mark.nightly
+def test_submits_by_http_go_on_while_their_node_is_paused_and_run_once(tmp_path: Path) -> None:
+    with RealCluster(tmp_path) as cluster:
+        cluster.up()
+        with by_http(cluster) as busy, by_http(cluster) as calm:
+            # The busy one gets a WebSocket.
+            tasks = [client.submit("real.once", {"name": cluster.name()}) for client in [calm] + [busy] * 20]
+            eventually("they have run", lambda: cluster.executed() == len(tasks))
+            cluster.pause("n1")
+            tasks += [client.submit("real.once", {"name": cluster.name()}) for client in (busy, calm)]
+            cluster.signal("n1", signal.SIGCONT)
+            eventually("all have run", lambda: cluster.executed() == len(tasks))
+        cluster.wait_committed()
+        assert cluster.effects_of([task.task_id for task in tasks]) == [1] * len(tasks)

@@ -189,6 +189,9 @@ class FakeNode:
         if not self.quorum:
             raise Unavailable("no leader is known")
 
+    async def count_equal(self, handler: str, queue: str, pairs: Sequence[tuple[bytes, bytes]]) -> int:
+        return 0
+
     async def validate(self, handler: str, queue: str, bodies: Sequence[bytes]) -> tuple[int, str] | None:
         self.validated.append((queue, list(bodies)))
         return self.wrong_body
