@@ -168,6 +168,9 @@ def patched(seed: int, options: RunOptions) -> Iterator[None]:
     if options.has_values(seed):
         draw = random.Random(f"bounds {seed}")
         bounds["values"] = _value_settings(draw)
+        if "window_max" in bounds:  # as in reality, the lines alone cannot fill the window of a partition
+            most = min(bounds["values"].tasks_max, WINDOW_MAX // 2)
+            bounds["values"] = msgspec.structs.replace(bounds["values"], tasks_max=most)
         if options.long_lives:  # as in reality, a line leaves memory long before the ledger forgets a cancel
             bounds["values"] = msgspec.structs.replace(bounds["values"], idle_ms=5)
         if options.fault == LINE_IS_CUT:
