@@ -42,6 +42,12 @@ class Ids(msgspec.Struct, frozen=True, array_like=True):
         return sum(count for _, count in self.runs) + len(self.keys) if self.runs else len(self.keys)
 
     def __iter__(self) -> Iterator[TaskId]:
+        if len(self.runs) == 1 and not self.keys:
+            ((start, count),) = self.runs
+            return iter(range(start, start + count))
+        return self._each() if self.runs else iter(self.keys)
+
+    def _each(self) -> Iterator[TaskId]:
         for start, count in self.runs:
             if count == 1:  # scattered ids, for which a range would take most of the time
                 yield start

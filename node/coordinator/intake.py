@@ -160,8 +160,8 @@ class Intake:
 
     def sort(self, piece: TaskSlice) -> None:
         """Sorts a piece by what the local replica knows. The replica may be behind: the claim's answer decides."""
-        piece.is_sure = False
-        for part, span in share_out((piece,), self._ledger.classify(piece.ids)):
+        piece.is_sure, spans = False, self._ledger.classify(piece.ids)
+        for part, span in ((piece, spans[0]),) if len(spans) == 1 else share_out((piece,), spans):
             if span.outcome in _NOT_FINAL:
                 self.doubt_our_replica(part)
             else:

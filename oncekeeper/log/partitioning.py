@@ -130,6 +130,9 @@ def _by_value(batch: TaskBatch, partitions: int) -> Iterator[tuple[int, TaskBatc
     if (rule := parse_rule(batch.per)) is None:
         raise ValueError(f"per={batch.per!r} of {batch.handler} is no valid rule")
     keys = value_keys(rule, batch.handler, batch.bodies)
+    if len(keys) == 1:
+        yield partition_of_value(keys[0], partitions), batch
+        return
     chosen = [*map({key: partition_of_value(key, partitions) for key in set(keys)}.__getitem__, keys)]
     if batch.ids.keys and len(chosen) > 1:
         yield from _picked(batch, chosen, PER_TASKS_MAX)

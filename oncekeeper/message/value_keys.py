@@ -45,8 +45,10 @@ def values_of(rule: ValueRule, body: bytes) -> tuple[object, ...]:
 
 def _values_of_all(rule: ValueRule, bodies: Sequence[bytes]) -> list[tuple[object, ...]]:
     if not rule.call:
-        with suppress(*UNDECODABLE):
+        try:
             return [*_reader(rule.per, rule.defaults)(bodies)]
+        except UNDECODABLE:
+            pass
     return [values_of(rule, body) for body in bodies]
 
 
@@ -57,7 +59,8 @@ def value_keys(rule: ValueRule, handler: str, bodies: Sequence[bytes]) -> list[b
 
     def key_of(values: tuple[object, ...]) -> bytes:
         digest = begun.copy()
-        for text in map(_text, values):
+        for value in values:
+            text = b"t%d" % value if type(value) is int else _text(value)
             digest.update(b"%d:%b" % (len(text), text))
         return first + digest.digest()
 

@@ -126,17 +126,18 @@ class Admissions:
     def _given_up(self, closings: Iterable[Closing]) -> Iterator[bytes]:
         for closing in closings if self._ledger.values.permits else ():
             if closing.result is Result.DONE:
-                yield from (permit.key for permit in self._ledger.values.of(closing.piece.ids))
+                yield from [permit.key for permit in self._ledger.values.of(closing.piece.ids)]
 
     def _take(self, turns: Turns, most: int, found: _Found) -> int:
         """Lets the lines of one handler and partition take turns. Returns how many tasks they have given."""
         lines, waiting, (partition, handler, adds) = self._lines, self._lines.ready[turns], turns
         where, total, paused = (partition, handler), 0, self._ledger.paused_queues()
         used = self._ledger.values.unclaimed.get(where, 0) + self._asked[where]
+        entry: InLine | None = None
         while waiting and total < most:
             line = waiting[0]
             head = lines.head(line)
-            if head is not None and head.rule.ordered and head.piece.batch.queue in paused:
+            if paused and head is not None and head.rule.ordered and head.piece.batch.queue in paused:
                 break  # an earlier task may become ready during the pause
             count = most - total
             if head is not None and adds:
@@ -154,13 +155,15 @@ class Admissions:
             rule = head.rule
             tasks = lines.take(line, line.next_tasks(head, count if rule.merges or count < free else free))
             for task in tasks:
-                piece = task[1].piece
-                queue = piece.batch.queue if rule.unique == "waiting" else ""
-                if (admitting := found.get(alike := (where, rule, queue, is_keyed(piece)))) is None:
-                    admitting = found[alike] = Admitting(partition, handler, rule, queue)
+                if task[1] is not entry:
+                    entry = task[1]
+                    queue = entry.piece.batch.queue if rule.unique == "waiting" else ""
+                    if (alike := (where, rule, queue, is_keyed(entry.piece))) not in found:
+                        found[alike] = Admitting(partition, handler, rule, queue)
+                    admitting = found[alike]
                 admitting.tasks.append(task)
                 admitting.lines[task[0]] = line
-            found[alike].counted += (added := adds if rule.merges else len(tasks))
+            admitting.counted += (added := adds if rule.merges else len(tasks))
             used, total = used + added, total + len(tasks)
         self._asked[where] = used - self._ledger.values.unclaimed.get(where, 0)
         return total

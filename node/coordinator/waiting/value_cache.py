@@ -43,11 +43,13 @@ class ValueCache:
     def examine(self) -> None:
         lines = self._lines
         changed, lines.changed = lines.changed, {}
+        is_tight = lines.tasks > self._settings.tasks_max or self._bodies.free < self._bodies.total
+        surely_kept = 1 if is_tight else self._settings.line_tasks // 16
         for line in changed:
             owned = lines.owned[line.partition]
             if not (line.has_turn or line.is_leaving):
                 self._go_on(owned, line)
-            if line.count > 1:
+            if line.count > surely_kept:
                 self._cut(line, self.kept_tasks(line))
             if line.has_turn:
                 continue

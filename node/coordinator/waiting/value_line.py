@@ -90,7 +90,7 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
 
     def head(self) -> InLine | None:
         """Returns the task that is surely next, if it is present."""
-        for offset, entry in self.in_order():
+        for offset, entry in self.tasks.items() if self.is_sorted else self.in_order():
             return entry if self.known_to > offset < self.cleared_to else None
         return None
 

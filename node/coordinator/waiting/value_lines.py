@@ -97,7 +97,7 @@ class ValueLines:
             line = ValueLine(owned.partition, key, when_admitted(key), known_to, known_to, self.now_ms)
             owned.lines[key] = line
             owned.blocked.discard(key)
-        self.wake(line)
+        line.is_leaving, self.changed[line] = False, None
         return line
 
     def wake(self, line: ValueLine) -> None:
@@ -122,7 +122,8 @@ class ValueLines:
                 self.store(line, [copy(piece)])  # ``list_absent`` must see that the piece has entered
                 return []
         self.entered += piece.count
-        holders, entry, for_store = [], InLine(piece, rule), dict[ValueLine, list[tuple[int, InLine]]]()
+        holders, entry = [], InLine(piece, rule)
+        for_store: dict[ValueLine, list[tuple[int, InLine]]] = {}
         for offset, key, permit in zip(piece.offsets, keys, permits, strict=True):
             if permit is not None:
                 holders.append((piece.part(offset - piece.offset, 1), permit))

@@ -26,7 +26,7 @@ from oncekeeper.message.times import wall_ms
 PARTITIONS_DEFAULT = 12
 LOCK_TIMEOUT_MS = 10_000
 
-_BUSY_MS = 8  # see _begin
+_BUSY_MS = 3  # see _begin
 _SLEPT_S = 0.001  # SQLite sleeps at least this long if another process has the lock
 
 
@@ -121,7 +121,7 @@ class EmbeddedLog(TableLog):
         """Begins a write transaction. Waits for the lock up to the timeout.
 
         SQLite's own busy handler sleeps up to 100 ms between two tries. A waiting submit would lose against a
-        process that writes all the time. So we give SQLite a short timeout, with which it never sleeps over 5 ms,
+        process that writes all the time. So we give SQLite a short timeout, with which it never sleeps over 2 ms,
         and ``_query`` repeats BEGIN.
         """
         began = time.monotonic()
