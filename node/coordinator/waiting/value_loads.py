@@ -1,10 +1,10 @@
 """Loads the lines of values (value_lines.py) from the store, and sweeps for those that are only there (pure).
 
-A load ends before a row that this node has not read from the log yet. The partition's former owner may have stored
-the tail of a line, and lost its head with its memory. That head is only in the log. This does not apply to a row
-beyond the end of the log, which no read will reach. Such rows are left when Kafka's topic is created again.
+A line does not pass a row that this node has not read from the log yet. The partition's former owner may have
+stored the tail of a line, and lost its head with its memory. That head is only in the log. This does not apply to
+a row beyond the end of the log, which no read will reach. Such rows are left when Kafka's topic is created again.
 
-A load also ends before a row whose encryption key is missing. That row holds back only its own line.
+Nor does it pass a row whose encryption key is missing. That row holds back only its own line.
 """
 
 from __future__ import annotations
