@@ -213,10 +213,24 @@ class Connection:
             self.end_packet()
             self.raw.pgconn.exit_pipeline_mode()
         except BaseException as error:
-            self.raw.close()  # this also rolls back
-            if isinstance(error, psycopg.errors.LockNotAvailable):
-                self._end_silent_writers()
+            self._give_up(error)
             raise
+
+    def commit_one(self, statement: str, values: Sequence[Any]) -> list[TupleRow]:
+        """Runs a frequent statement that commits by itself. It must limit its own waits for locks."""
+        self.raw.pgconn.enter_pipeline_mode()
+        try:
+            rows = self.execute(statement, values).fetchall()
+            self.raw.pgconn.exit_pipeline_mode()
+        except BaseException as error:
+            self._give_up(error)
+            raise
+        return rows
+
+    def _give_up(self, error: BaseException) -> None:
+        self.raw.close()  # this also rolls back
+        if isinstance(error, psycopg.errors.LockNotAvailable):
+            self._end_silent_writers()
 
     def _end_silent_writers(self) -> None:
         # If this fails, the caller still gets the first error, and the next writer tries it again.
@@ -299,7 +313,9 @@ class Connection:
             # Do not read on: if the server has closed the connection, that would raise an error without the reason.
             raise_error(answer.result)
         if is_pipeline:
-            yield from fetch_many(server)
+            # A statement without BEGIN is committed only now, which may fail.
+            for result in (yield from fetch_many(server)):
+                raise_error(result)
 
     def executemany(self, statement: str, rows: Sequence[Sequence[Any]], /) -> None:
         """Like ``execute`` for each row. Inserts many rows with one statement."""

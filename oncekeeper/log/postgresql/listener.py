@@ -34,6 +34,7 @@ from oncekeeper.log.postgresql.connection import Connection
 from oncekeeper.log.postgresql.lives import Lives, is_short, read_lives
 from oncekeeper.log.postgresql.log import SCAN, PostgresLog, grown_ends, scan_values
 from oncekeeper.log.postgresql.loop_connection import LoopConnection
+from oncekeeper.log.postgresql.rush import COVERED_S, RUSH
 
 _log = logging.getLogger("oncekeeper.log")
 
@@ -99,6 +100,7 @@ class LogListener:
         self._told_s = deque[float](maxlen=BUSY_NEWS * BUSY_POLLS)
         self._busy_ends = deque[int](maxlen=BUSY_POLLS + 1)
         """The sum of all partitions' ends at each of the last polls; empty while it listens."""
+        self._rush_ends_s = self._polled_s = 0.0
         self.is_calm = False
         """Whether to poll only rarely while notifications arrive. Then something else must notice a dead server."""
         self.expects_pooler = False
@@ -206,6 +208,7 @@ class LogListener:
             return
         self._link = LoopConnection(connection, self._notified, self._broken)
         self._busy_ends.clear()
+        self._expect_rush()
         self._poll(self._link)
         self._on_wake(None)
 
@@ -221,6 +224,8 @@ class LogListener:
 
     def _notified(self, payload: str) -> None:
         topic, _, text = payload.partition(" ")
+        if topic == RUSH:
+            self._stop_listening()
         if topic[:1].isalpha():
             if watch := self._watches.get(topic):
                 watch.on_told(text)
@@ -233,6 +238,10 @@ class LogListener:
         told.append(time.monotonic())
         if len(told) == told.maxlen and told[-1] - told[0] < BUSY_POLLS * BUSY_POLL_S:
             self._stop_listening()
+
+    def _expect_rush(self, *_: object) -> None:
+        """The server has begun to listen for us. A writer may have sent RUSH just before."""
+        self._rush_ends_s = time.monotonic() + COVERED_S
 
     def _stop_listening(self) -> None:
         self._told_s.clear()
@@ -249,9 +258,9 @@ class LogListener:
             ends.append(sum(self._ends.values()))
             if len(ends) == ends.maxlen and ends[-1] - ends[0] < BUSY_NEWS * BUSY_POLLS * 3 // 4:
                 ends.clear()  # the next poll finds what comes before the server listens
-                link.ask(f'LISTEN "{self._log.address.schema}"', (), lambda rows: None, lambda reason: None)
+                link.ask(f'LISTEN "{self._log.address.schema}"', (), self._expect_rush, lambda reason: None)
             return BUSY_POLL_S
-        if self._is_deaf:
+        if self._is_deaf or self._polled_s < self._rush_ends_s:
             return POLL_S
         return CALM_CHECK_S if self.is_calm and not has_missed else CHECK_S
 
@@ -270,7 +279,7 @@ class LogListener:
                 wait_s = self._next_poll_s(link, has_missed=self._untold > untold)
                 self._timer = asyncio.get_running_loop().call_later(wait_s, self._poll, link)
 
-        self._timer = None
+        self._timer, self._polled_s = None, time.monotonic()
         more = "".join(f", ({watch.expression})" for watch in watches)
         link.ask(_ENDS.format(more), (), answered, lambda reason: None)
 
@@ -284,7 +293,7 @@ class LogListener:
             self._broken(str(error))
             return
         if grown:
-            self._untold += 1
+            self._untold += self._polled_s >= self._rush_ends_s
             self._on_wake(grown)
 
     def read(

@@ -35,6 +35,7 @@ from oncekeeper.log.postgresql import quick_append
 from oncekeeper.log.postgresql.address import PostgresAddress
 from oncekeeper.log.postgresql.connection import NOT_PREPARED, Connection
 from oncekeeper.log.postgresql.lives import STANDS, Lives, Seen, follow_life
+from oncekeeper.log.postgresql.rush import COVERED_S, RUSH, Rush
 from oncekeeper.log.postgresql.schema import prepare
 from oncekeeper.log.tables.log import Bounds, Piece, TableLog
 from oncekeeper.message.envelope import TaskBatch
@@ -77,7 +78,8 @@ class PostgresLog(TableLog):
         self._connection: Connection | None = None
         self._grown: dict[int, int] = {}
         self._others = OtherWriters(appends=32)
-        self.has_met_others = False
+        self.has_met_others = self._may_rush = False
+        self._rush = Rush(self.seen.copy)
 
     def close(self) -> None:
         if self._connection is not None:
@@ -91,7 +93,9 @@ class PostgresLog(TableLog):
         connection = None
         try:
             connection = Connection(self.address)
-            prepare(connection, self.address, self._create, self._partitions, self.cluster_id)
+            is_diskless = prepare(connection, self.address, self._create, self._partitions, self.cluster_id)
+            # Other clusters may have nodes of a release that ignores RUSH.
+            self._may_rush = is_diskless and not connection.has_other_isolation
             self.lives = follow_life(connection, self.seen)
         except (psycopg.Error, LogUnusable) as error:
             if connection is not None:
@@ -110,15 +114,24 @@ class PostgresLog(TableLog):
 
     # --- writing --------------------------------------------------------------------------------------------------
 
-    @contextmanager
-    def _write(self, alone: bool = True, grows: Collection[int] = ()) -> Iterator[Connection]:
-        """``grows``: the partitions whose new ends only the server will know."""
+    def _open_to_write(self) -> Connection:
         if self._connection is not None and self._connection.has_ended():
             self.close()  # the first packet may have the commit, and nobody could tell that it has not arrived
         try:
-            connection = self.open()
+            return self.open()
         except LogUnusable as error:
             raise Unsent(str(error)) from error
+
+    def _failure(self, error: Exception, is_committing: bool) -> Exception:
+        text = self._text(error) if isinstance(error, psycopg.Error) else str(error)
+        if is_committing and _is_unknown(error):
+            return UnknownAppend(text)
+        return _Reconnect(text) if _is_cut(error) else Unsent(text)
+
+    @contextmanager
+    def _write(self, alone: bool = True, grows: Collection[int] = ()) -> Iterator[Connection]:
+        """``grows``: the partitions whose new ends only the server will know."""
+        connection = self._open_to_write()
         self._grown = {}
         is_committing, commit = False, None
         try:
@@ -141,10 +154,7 @@ class PostgresLog(TableLog):
         except (psycopg.Error, LogUnusable) as error:
             self.close()
             if commit is None or not commit.is_commit:
-                text = self._text(error) if isinstance(error, psycopg.Error) else str(error)
-                if is_committing and _is_unknown(error):
-                    raise UnknownAppend(text) from error
-                raise (_Reconnect if _is_cut(error) else Unsent)(text) from error
+                raise self._failure(error, is_committing) from error
             _log.warning("nodes were not told of new tasks: %s", error)
         except BaseException:
             self.close()  # this also rolls back
@@ -191,16 +201,38 @@ class PostgresLog(TableLog):
         if not quick_append.is_quick(pieces):
             return []
         began_s = time.monotonic()
-        with self._write(alone=False, grows={piece[0] for piece in pieces}) as connection:
-            sent = quick_append.send(
-                connection, pieces, self._to_lock(pieces), self.lives.life, self._clock_ms()
-            )
-        if not (former_ends := sent.fetchall()):
+        if self._may_rush and len(pieces) == 1 and not pieces[0][1].ids.keys and self._rush.count(began_s):
+            former_ends = self._append_in_rush(pieces[0])
+        else:
+            with self._write(alone=False, grows={piece[0] for piece in pieces}) as connection:
+                sent = quick_append.send(
+                    connection, pieces, self._to_lock(pieces), self.lives.life, self._clock_ms()
+                )
+            former_ends = sent.fetchall()
+        if not former_ends:
             return []
         appended = quick_append.places(pieces, dict(former_ends))
         self.seen.see({each.partition: each.base + each.count for each in appended})
         self.has_met_others = self._others.overlap(appended, self.partitions, began_s, time.monotonic())
         return appended
+
+    def _append_in_rush(self, piece: Piece) -> list[tuple[int, int]]:
+        connection = self._open_to_write()
+        try:
+            former_ends = quick_append.commit_single(connection, piece, self.lives.life, self._clock_ms())
+        except psycopg.Error as error:
+            self.close()
+            raise self._failure(error, is_committing=True) from error
+        if connection.unreplicated:
+            self.close()
+            raise UnknownAppend(f"{self.address}: {connection.unreplicated}")
+        if (now_s := time.monotonic()) > self._rush.told_s + COVERED_S:
+            try:
+                connection.commit_one("SELECT pg_notify(?, ?)", (connection.schema, RUSH))
+                self._rush.told_s = now_s
+            except psycopg.Error as error:
+                _log.warning("nodes were not told of new tasks: %s", error)
+        return former_ends
 
     def commit(self, positions: Mapping[int, int]) -> None:
         """Moves committed positions forwards. Clients that append to these partitions must wait meanwhile, so this

@@ -14,7 +14,7 @@ from typing import Final
 
 from oncekeeper.log.delay_table import SHIFT
 from oncekeeper.log.port import Appended
-from oncekeeper.log.postgresql.connection import Connection, SentStatement
+from oncekeeper.log.postgresql.connection import LOCK_S, Connection, SentStatement
 from oncekeeper.log.postgresql.lives import STANDS
 from oncekeeper.log.tables.log import Piece
 
@@ -22,6 +22,7 @@ ROWS_MAX: Final = 256
 BYTES_MAX: Final = 1 << 20
 """Of several rows. More would take longer to copy into an array than a round trip takes."""
 _LOCK = "SELECT p.partition FROM partitions p WHERE p.partition = ANY(?) ORDER BY p.partition FOR UPDATE"
+_LOCK_LIMIT = f"set_config('lock_timeout', '{LOCK_S * 1000:.0f}', true) <> '' AND "
 
 
 def is_quick(pieces: Sequence[Piece]) -> bool:
@@ -49,6 +50,13 @@ def send(
     return connection.execute(_statement(len(rows) == 1, has_keys), (*values, life, stored_ms))
 
 
+def commit_single(connection: Connection, piece: Piece, life: str, stored_ms: int) -> list[tuple[int, int]]:
+    """Does ``send`` for one row without a key, as a transaction of its own. Returns the statement's rows."""
+    partition, batch, crc, message = piece
+    values = partition, 0, len(batch.bodies), batch.ids.runs[0][0], b"", crc, message, life, stored_ms
+    return connection.commit_one(_statement(True, False, _LOCK_LIMIT), values)
+
+
 def places(pieces: Sequence[Piece], former_ends: Mapping[int, int]) -> list[Appended]:
     ends, appended = dict(former_ends), []
     for partition, batch, _, _ in pieces:
@@ -58,7 +66,7 @@ def places(pieces: Sequence[Piece], former_ends: Mapping[int, int]) -> list[Appe
 
 
 @cache
-def _statement(is_single: bool, has_keys: bool) -> str:
+def _statement(is_single: bool, has_keys: bool, first: str = "") -> str:
     columns = "(?1, ?2, ?3, ?4, ?5, ?6, ?7)"
     if is_single:  # arrays would cost the server more time
         rows, which, added, life, stored_ms = f"(VALUES {columns})", "?1", "?3", "?8", "?9"
@@ -75,7 +83,7 @@ def _statement(is_single: bool, has_keys: bool) -> str:
     )
     return (
         f'WITH grown AS (UPDATE partitions p SET "end" = "end" + {added} WHERE p.partition = {which}'
-        f" AND (SELECT m.value = {life} AND {STANDS} FROM meta m WHERE m.name = 'life'){are_new * has_keys}"
+        f" AND (SELECT {first}m.value = {life} AND {STANDS} FROM meta m WHERE m.name = 'life'){are_new * has_keys}"
         f' RETURNING p.partition, "end" - {added} AS base),'
         f" put AS (INSERT INTO batches SELECT {place}, count, CASE key WHEN '' THEN first_id END, {stored_ms},"
         f" crc, message FROM {placed})"

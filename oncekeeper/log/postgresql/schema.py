@@ -59,8 +59,9 @@ CREATE TABLE {schema}.delayed_counts (partition integer PRIMARY KEY, tasks bigin
 
 def prepare(
     connection: Connection, address: PostgresAddress, create: bool, partitions: int, cluster_id: str
-) -> None:
-    """Creates all tables in one transaction, or checks those that exist. Raises LogUnusable and psycopg.Error."""
+) -> bool:
+    """Creates all tables in one transaction, or checks those that exist. Returns whether they were made for
+    containers. Raises LogUnusable and psycopg.Error."""
     check_server(connection, address)
     try:
         if not has_table(connection.raw, connection.schema, "meta"):
@@ -97,6 +98,7 @@ def prepare(
         raise LogUnusable(
             f"{address}: has partitions={found}, not {partitions}: the number is fixed when a log is made"
         )
+    return DISKLESS in meta
 
 
 def check_server(connection: Connection, address: PostgresAddress) -> None:
