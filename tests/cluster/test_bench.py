@@ -58,11 +58,11 @@ def test_remote_workers_and_stand_ins_are_measured_and_run_each_task_once(tmp_pa
 def test_rules_for_values_are_measured_beside_tasks_without_them(tmp_path):
     small = ("--quick", "--tasks", "1000", "--dir", str(tmp_path))
     rows = [row["samples"] for row in oncekeeper(tmp_path, "bench", "--only", "values", *small)["rows"]]
-    rates, (following, *waits), backlogs = rows[:6], rows[6:11], rows[11:]
+    rates, (following, *waits), backlogs = rows[:6], rows[6:12], rows[12:]
     assert [row["rounds"][0]["tasks"] for row in rates[3:]] == [500] * 3
     assert [row["of_keys"] for row in rates[::3]] == [1, 1]
     assert (len(following["next_ms"]), len(following["plain_ms"])) == (1, 1)
-    assert [len(row["rounds"]) for row in waits] == [1] * 4
+    assert [len(row["rounds"]) for row in waits] == [1] * 5
     assert [0 < row["paused_mb"] <= row["running_mb"] for row in backlogs] == [True, True]
 
 

@@ -17,6 +17,7 @@ from oncekeeper.chaos.bench.values import app as values_app
 from oncekeeper.chaos.harness.waiting import eventually
 
 FEW_VALUES = 1_000
+PARTS = 4
 READ_S_MAX = 600.0
 
 
@@ -32,19 +33,19 @@ def backlog(plan: BenchPlan, nodes: BenchNodes, count: int) -> BenchRow:
     paused_mb = peak_mb()
     times = [time.perf_counter()]
     nodes.api.act(f"{queue}/resume")
-    for part in (count // 2, count):
+    for part in (count * number // PARTS for number in range(1, PARTS + 1)):
         wait_for_count(lambda: effects() - first, part, "effects", nodes.refuse_ends)
         times.append(time.perf_counter())
-    rates, running_mb = [round(count / 2 / (end - start)) for start, end in pairwise(times)], peak_mb()
+    rates, running_mb = [round(count / PARTS / (end - start)) for start, end in pairwise(times)], peak_mb()
     check_once(first, count)
     return BenchRow(
         f"{count:,} values with an ordered task each: highest RSS of {plan.nodes} nodes together",
         f"{paused_mb:.0f} MB while paused, then {running_mb:.0f} MB; "
-        f"the halves ran at {rates[0]:,} and {rates[1]:,}/s",
+        f"its quarters ran at {'; '.join(f'{rate:,}' for rate in rates)}/s",
         {
             "paused_mb": paused_mb,
             "running_mb": running_mb,
             "ran": count,
-            "tasks_s": round(count / (times[2] - times[0])),
+            "tasks_s": round(count / (times[-1] - times[0])),
         },
     )

@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import Executor, ProcessPoolExecutor
 from contextlib import AbstractContextManager, contextmanager
-from itertools import pairwise
+from itertools import accumulate, pairwise
 from multiprocessing import get_context
 from pathlib import Path
 
@@ -33,6 +33,7 @@ STEP_ACCOUNTS = 12
 WAIT_S_MAX = 60.0
 SMALL = LiveCase("small accounts", programs=1, per_s=100, way=LIMITED)
 FLOOD_BATCH = 1_000
+STEADY_PART = 10
 
 
 def next_of_account(plan: BenchPlan, traffic: LiveTraffic) -> BenchRow:
@@ -69,7 +70,8 @@ def beside_flood(plan: BenchPlan, nodes: BenchNodes, traffic: LiveTraffic) -> It
     """The small accounts and the floods have the same handler. Most tasks of the floods never run.
 
     The first flood's tasks take FLOOD_TASK_S. It is submitted in one part for each round, within the time of that
-    round. The second flood's tasks are empty, so they take as much processor time as they can get.
+    round. That fills a small machine, so rounds with a tenth of this pace come before. The second flood's tasks are
+    empty, so they take as much processor time as they can get.
     """
 
     def measure(meanwhile: AbstractContextManager[None] | None = None) -> Figures:
@@ -78,10 +80,11 @@ def beside_flood(plan: BenchPlan, nodes: BenchNodes, traffic: LiveTraffic) -> It
     traffic.wait_until_calm()
     idle = [measure() for _ in range(plan.rounds)]
     first, size = effects(), plan.waiting // plan.rounds
-    end = first + size * plan.rounds
+    sizes = [size // STEADY_PART] * plan.rounds + [size] * plan.rounds
+    end = first + sum(sizes)
     with ProcessPoolExecutor(1, get_context("spawn"), _connect, (nodes.cluster.dir,)) as program:
         program.submit(_flood, SLOW_FLOODER, range(0), 0).result()  # the program has started
-        parts = [range(start, start + size) for start in range(first, end, size)]
+        parts = [range(*ends) for ends in pairwise(accumulate(sizes, initial=first))]
         arriving = [measure(_flooding(program, part, plan.live_s)) for part in parts]
     waiting = [measure() for _ in range(plan.rounds)]
     _flood(QUICK_FLOODER, range(end, end + plan.tasks), 0)
@@ -90,7 +93,11 @@ def beside_flood(plan: BenchPlan, nodes: BenchNodes, traffic: LiveTraffic) -> It
     idle_ms = median([each["start_p99_ms"] for each in idle])
     for what, rounds in (
         ("on an idle cluster", idle),
-        (f"while another submits {plan.waiting:,} tasks of {FLOOD_TASK_S * 1000:g} ms", arriving),
+        (f"while another submits {sizes[0] / plan.live_s:,.0f} tasks a second", arriving[: plan.rounds]),
+        (
+            f"while another submits {plan.waiting:,} tasks of {FLOOD_TASK_S * 1000:g} ms",
+            arriving[plan.rounds :],
+        ),
         ("while these tasks wait and run", waiting),
         ("while a flood of empty tasks runs, too", busy),
     ):
