@@ -385,7 +385,7 @@ PLANTS = (
     Plant(
         "sweeper-drops-first",
         "a parked task is deleted before it is appended to the log again",
-        edit(task_requeuer, "append_again", "if batches:\n", "log.drop_parked(kept)\n    if batches:\n"),
+        edit(task_requeuer, "_append", "if batches:\n", "log.drop_parked(kept)\n    if batches:\n"),
         {"fault": "kill between log writes"},
     ),
     Plant(
