@@ -26,6 +26,9 @@ PER_TASKS_MAX = 256
 """The most tasks with ``per`` in a row. A node reads the whole row for each task that has waited in the store."""
 STAYS_A_SECOND = 24
 """A busy handler's single tasks move on to the next partition at least this many times per second."""
+FLOOD_TASKS, FLOOD_STAYS = 400, 10
+"""From so many tasks a second on, they move less often. Nodes then gather tasks, and each move costs them a claim
+and a settlement more."""
 STAY_TASKS_MAX = 256
 STREAMS_MAX = 1024
 """For this many handlers a writer remembers how busy they are."""
@@ -114,7 +117,8 @@ class Turns:
             stream.second, stream.count, stream.left = second, 0, 0
         stream.count += 1
         if not stream.left:
-            stream.left = min(STAY_TASKS_MAX, max(stream.count, stream.before) // STAYS_A_SECOND)
+            rate = max(stream.count, stream.before)
+            stream.left = min(STAY_TASKS_MAX, rate // (STAYS_A_SECOND if rate < FLOOD_TASKS else FLOOD_STAYS))
             if not stream.left:
                 return None
             stream.partition = (stream.partition + 1) % self.partitions

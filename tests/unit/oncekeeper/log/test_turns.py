@@ -34,6 +34,7 @@ def test_a_burst_of_any_size_gives_no_third_of_the_partitions_half_of_the_tasks(
 def test_a_stay_grows_with_the_rate_and_ends_with_it():
     turns = Turns(12, 0, True)
     assert max(stays(partitions(turns, of("a"), range(0, 3000, 5)))) == 8
+    assert max(stays(partitions(turns, of("b"), range(3000)))) == 100
     assert max(stays(partitions(turns, of("a"), [3000] * 20_000))) == STAY_TASKS_MAX
     assert max(stays(partitions(turns, of("a"), [5000] * 20))) == 1
 
