@@ -7,6 +7,7 @@ import os
 import shlex
 import signal
 import sys
+import threading
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -14,7 +15,9 @@ from pathlib import Path
 import psycopg
 import pytest
 
+from oncekeeper import SubmitFailed, UnknownSubmit
 from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
+from oncekeeper.log.postgresql.rush import Rush
 from oncekeeper.node.cluster.free_ports import free_ports
 from tests.support.diskless_shop import TASKS, DisklessShop, diskless_shop
 from tests.support.places import SHORT_GRACES
@@ -278,3 +281,29 @@ def test_a_task_that_waits_for_a_busy_or_starting_process_is_not_in_doubt_after_
     waiting.result(WAIT_S)
     eventually("the running task is in doubt", lambda: running.status() == "suspect")
     assert shop.effects() == ["behind", *imports, "running-began", "waiting"]
+
+
+@nightly
+def test_a_crash_of_the_database_amid_quick_submits_loses_and_doubles_nothing(
+    shop: DisklessShop, server: PostgresServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Rush, "count", lambda *_: True)
+    shop.start("a")
+    shop.wait_up()
+    stored, unknown = set[str](), set[str]()
+    crash = threading.Thread(target=server.kill)
+    for text in map(str, range(2000)):
+        if text == "500":
+            crash.start()
+        try:
+            shop.submit("note", text)
+            stored.add(text)
+        except (SubmitFailed, UnknownSubmit) as error:
+            if isinstance(error, UnknownSubmit):
+                unknown.add(text)
+            crash.join()
+            server.start()
+    shop.wait_for(*stored)
+    shop.command("wait", "--idle")
+    assert len(stored) == 1999
+    assert shop.effects() in (sorted(stored), sorted(stored | unknown))
