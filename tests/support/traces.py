@@ -305,7 +305,8 @@ class Story(World):
             case bool():
                 return (
                     ""
-                    if name in ("running", "gave_up", "failed", "runs_apart", "is_adopted") and not value
+                    if name in ("running", "gave_up", "failed", "runs_apart", "is_adopted", "compares")
+                    and not value
                     else f"{name}={value}"
                 )
             case int() if name in ("partition", "offset", "base"):
