@@ -21,7 +21,7 @@ from oncekeeper.errors import LogUnusable
 from oncekeeper.log.delay_port import RUN, Deferral
 from oncekeeper.log.plugins import LogAddress, plugin_of
 from oncekeeper.log.port import Fetched, UnknownAppend, Unsent
-from oncekeeper.log.postgresql import connection, listener, lives
+from oncekeeper.log.postgresql import connection, listener, lives, quick_append
 from oncekeeper.log.postgresql.address import parse_url
 from oncekeeper.log.postgresql.listener import LogListener
 from oncekeeper.log.postgresql.log import PostgresLog
@@ -196,6 +196,21 @@ def test_submits_for_several_partitions_share_one_round_trip_and_one_plan(url, m
         before = sum(log.ends().values())
         assert log.append_new([run(1, 2), keyed("k2"), run(5, 2)])[1] == set(keyed("k2").ids)
         assert sum(log.ends().values()) == before + 4
+
+
+@pytest.mark.parametrize("has_bug", [False, True], ids=["right", "planted: no locks first"])
+def test_a_shared_append_sees_the_key_that_was_stored_while_it_waited(url, monkeypatch, has_bug):
+    if has_bug:
+        monkeypatch.setattr(quick_append, "_LOCK", quick_append._LOCK.removesuffix(" FOR UPDATE"))
+    with closing(opened(url, 4)) as log, closing(opened(url, 4)) as other, ThreadPoolExecutor() as pool:
+        waits = f"SELECT 1 FROM unnest(pg_blocking_pids({log.open().raw.info.backend_pid}))"
+        with other.open().raw.transaction():
+            other._standing(other.open(), range(4))
+            other.put_into(other.open(), [(0, keyed("a"))])
+            storing = pool.submit(log.append_new, [run(1, 2), keyed("a"), run(3, 2)])
+            eventually("the append waits", lambda: other._rows(waits))
+        storing.result()
+        assert sum(log.ends().values()) == 5 + has_bug
 
 
 def test_programs_that_submit_the_same_keys_at_once_store_each_once(url):
