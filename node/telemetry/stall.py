@@ -83,7 +83,8 @@ CAUSES: Final = {
     ),
     "doubt_first": Advice(
         "Tasks in doubt hold back the later tasks of their values",
-        "Find out whether it took effect, and say so with `oncekeeper in-doubt resolve ID`.",
+        "Find out whether it took effect, and say so with "
+        "`oncekeeper in-doubt resolve ID --executed --reason TEXT`, or `--not-executed`.",
     ),
     "long_first": Advice(
         "Tasks have held back the later tasks of their values for long",

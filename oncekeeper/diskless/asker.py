@@ -74,9 +74,8 @@ class OpenQuestion:
     maybe: bool = False  # a try without a good answer may have been carried out
     asked_s: float = 0.0
     failures: dict[str, str] = field(default_factory=dict)  # by container
-    lost: list[str] = field(
-        default_factory=list
-    )  # containers that may have carried it out, without a good answer
+    lost: list[str] = field(default_factory=list)
+    """The containers that may have carried it out, without a good answer."""
 
 
 class Asker:

@@ -46,6 +46,12 @@ class HeldValues:
     """For the old permits: whether tasks wait behind them. The one that was asked about longest ago comes first."""
     _examples: dict[TaskId, tuple[str, str]] = field(factory=dict, init=False)
     """The queue and the value of the tasks that were named at the last scan."""
+    _found: dict[str, list[Permit]] = field(factory=dict, init=False)
+
+    def is_over(self, cause: str) -> bool:
+        """Whether all tasks that the last scan has found for this cause have given up their permits since."""
+        found, permits = self._found.get(cause, []), self._node.ledger.values.permits
+        return bool(found) and not any(permit.id in permits for permit in found)
 
     async def scan(self) -> list[Stall]:
         """Raises LogUnusable."""
@@ -59,7 +65,7 @@ class HeldValues:
                     found[cause].append(permit)
             await asyncio.sleep(0)
         found["long_first"] = await self._awaited(found["long_first"])
-        before, self._examples = self._examples, {}
+        before, self._examples, self._found = self._examples, {}, found
         return [await self._stall(cause, some, before) for cause, some in found.items() if some]
 
     async def _awaited(self, old: list[Permit]) -> list[Permit]:

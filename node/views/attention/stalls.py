@@ -24,6 +24,7 @@ held_values.py. The watch only reads: a bug here cannot run or lose a task.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Sequence
@@ -103,7 +104,7 @@ class StallWatch:
     _shows_values: Callable[[], bool] = lambda: False
     """As in ``HeldValues``."""
 
-    stalls: tuple[Stall, ...] = field(default=(), init=False)
+    _stalls: tuple[Stall, ...] = field(default=(), init=False)
     """What the last scan has found."""
     _standing: dict[Hashable, tuple[Hashable, int]] = field(factory=dict, init=False)
     """For each group: its sample, and since when that task has been the sample."""
@@ -114,15 +115,21 @@ class StallWatch:
     _blocked: BlockedTasks = field(factory=BlockedTasks, init=False)
     _held: HeldValues = field(init=False)
     rest_scans = 0
-    """So many scans are left out after one that has found no task waiting. That saves queries."""
+    """While no task is known to wait, so many scans in a row are left out. That saves queries."""
 
     def __attrs_post_init__(self) -> None:
         self._held = HeldValues(self._node, self._stall_ms, self._shows_values)
 
+    @property
+    def stalls(self) -> tuple[Stall, ...]:
+        return tuple(stall for stall in self._stalls if not self._held.is_over(stall.cause))
+
     async def run(self, now_ms: Callable[[], int], wall_ms: Callable[[], int]) -> None:
-        while True:
+        for turn in itertools.count():
+            await asyncio.sleep(self._stall_ms / SCANS / 1000)
             has_found = self._standing or self._firsts_before or self._blocked.has_pages_left
-            await asyncio.sleep((1 if has_found else 1 + self.rest_scans) * self._stall_ms / SCANS / 1000)
+            if turn % (1 + self.rest_scans) and not (has_found or self._node.ledger.values.permits):
+                continue
             try:
                 await self.scan(now_ms(), wall_ms())
             except Exception:  # noqa: BLE001 - it is logged; the node works without this scan, and there is a next
@@ -145,7 +152,7 @@ class StallWatch:
             in_lines = await self._in_lines(firsts)
             if self._coordinator.session:
                 groups += self._of_tasks(firsts, in_lines, now_ms)
-        self.stalls = tuple(self._stuck(groups, now_ms))
+        self._stalls = tuple(self._stuck(groups, now_ms))
 
     def stall_of(self, task_id: TaskId) -> Stall | None:
         """Returns the stall that a task belongs to, if it is in memory here or is named as an example."""

@@ -186,7 +186,8 @@ def _remedy(task_id: TaskId, now: TaskState) -> str:
     name = id_text(task_id)
     if now.state == "dead":
         return f"It goes on after `oncekeeper task retry {name}`, or `oncekeeper task close {name}`."
-    return f"It goes on after `oncekeeper in-doubt resolve {name}`." if now.held_by else ""
+    command = f"oncekeeper in-doubt resolve {name} --executed --reason TEXT"
+    return f"It goes on after `{command}`, or `--not-executed`." if now.held_by else ""
 
 
 def _holds(permit: Permit, now: TaskState, text: str) -> str:

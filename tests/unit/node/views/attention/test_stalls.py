@@ -6,12 +6,13 @@ import asyncio
 import itertools
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
 
 from oncekeeper.context import TaskProgress
-from oncekeeper.dedup.ids import Ids, id_text
+from oncekeeper.dedup.ids import Ids, id_text, ids_of
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.children import child_of, lists_of
 from oncekeeper.log.port import TaskResult
@@ -28,7 +29,7 @@ from oncekeeper.node.telemetry.stall import Stall, by_cause
 from oncekeeper.node.views.attention import blocked, stalls
 from oncekeeper.node.views.attention.needs import KnownCause, NodeSummary, Queue, Status, name_of, needs
 from oncekeeper.node.views.attention.stalls import StallWatch
-from oncekeeper.raft.ledger.commands import AllocateIds, Cancel, PutLimit, PutQueue, Revive
+from oncekeeper.raft.ledger.commands import AllocateIds, Cancel, Close, PutLimit, PutQueue, Revive
 from oncekeeper.raft.ledger.limits import Limit
 from oncekeeper.raft.ledger.value_table import VALUES_SINCE
 from oncekeeper.sql.outbox_look import OutboxLook, OutboxRows
@@ -127,6 +128,22 @@ def test_each_node_shows_a_blocked_value_also_without_its_partition_and_it_count
     one.node.feed(Assigned({}))
     asyncio.run(one.watch.scan(one.world.now_ms, one.world.wall_ms))
     assert [(each.cause, each.tasks) for each in by_cause(one.watch.stalls * 3)] == [("dead_first", 1)]
+    one.world.propose((Close(ids_of(one.world.ledger.values.permits)),))
+    assert one.watch.stalls == ()
+
+
+@pytest.mark.parametrize(("tasks", "scans"), [(0, 2), (1, 6)])
+def test_a_container_leaves_out_no_scan_while_a_task_has_a_permit(monkeypatch, tasks, scans):
+    one = Watched(per="n ordered=n", version=VALUES_SINCE)
+    for _ in range(tasks):
+        one.world.submit("pay", 1)
+    one.world.read()
+    one.node.answer_all()
+    one.watch.rest_scans, one.watch.scan = 2, AsyncMock()
+    monkeypatch.setattr(asyncio, "sleep", AsyncMock(side_effect=[None] * 6 + [EOFError]))
+    with pytest.raises(EOFError):
+        asyncio.run(one.watch.run(int, int))
+    assert one.watch.scan.call_count == scans
 
 
 def test_a_task_that_a_bug_loses_from_its_line_is_shown_and_never_overtaken() -> None:
