@@ -125,6 +125,19 @@ def test_a_holder_is_found_behind_another_task_in_the_partition_to_which_it_was_
     assert [task_id for task_id, _ in storm.started] == [holder, other]
 
 
+def test_a_holder_is_found_that_got_its_permit_late_and_waits_for_the_task_behind_it():
+    storm, node, put = one_value("order behind dead letters")
+    parent = put()
+    storm.dependent = 1
+    holder = put()
+    storm.rejoined.add(holder)
+    node.do_only("Read", "LoadLines", "Defer")
+    task, rule = storm.tasks[holder], storm.rule(holder)
+    storm.propose((Admit(task.ids, task.handler, rule, *value_keys(rule, "", task.bodies), 0, (1,), ()),))
+    storm.calm_down()
+    assert [task_id for task_id, _ in storm.started] == [holder, parent]
+
+
 @pytest.mark.nightly
 @pytest.mark.parametrize("first", range(0, 2_000, 100))
 def test_the_same_holds_in_many_storms(first):

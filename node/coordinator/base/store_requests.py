@@ -55,7 +55,7 @@ class LoadLines(msgspec.Struct, frozen=True):
     read_to: int = ALL  # how far the node has read the partition
     until_ms: int = 0  # of the reservations for a later time, only the soonest is wanted
     holders: tuple[tuple[TaskId, int], ...] = ()
-    """Tasks that are wanted from whatever line they stand in, and also if they wait for a time up to this one."""
+    """Tasks that are wanted if they wait in any line, for other tasks, or for a time up to this one."""
 
 
 class LinesLoaded(msgspec.Struct, frozen=True):

@@ -46,7 +46,7 @@ def load_lines(store: WaitReads, load: LoadLines) -> LinesLoaded:
         for task_id, until_ms in load.holders
         for row in store.find(task_id)
         if row.partition == load.partition
-        and (row.reason is WaitsFor.VALUE or (row.reason is WaitsFor.TIME and row.due_ms <= until_ms))
+        and (row.due_ms <= until_ms if row.reason is WaitsFor.TIME else row.reason is not WaitsFor.QUEUE)
     ]
     held = tuple(store.fetch(holders) if holders else ())
     return LinesLoaded(
