@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from oncekeeper.dedup.ids import Ids, TaskId
-from oncekeeper.log.delay_port import RUN, WAYS, WaitRow
+from oncekeeper.log.delay_port import RUN, WAYS, LogPosition, WaitRow
 from oncekeeper.log.kafka.delay_index import (
     END,
     FORMAT,
@@ -315,3 +315,20 @@ def test_a_disk_that_takes_no_more_leaves_the_index_as_it_was_and_it_goes_on_whe
     assert len(index.everything()) == 100
     index.apply(more, 5000)
     assert index.reader.counts() == {0: 5000}
+
+
+@pytest.mark.parametrize("kind", [END, MOVE])
+def test_a_write_in_the_middle_of_a_fetch_is_not_taken_for_damage(
+    index: Index, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    fill(index, 1)
+    rows, before, standing = index.everything(), index.fetch_everything(), index.reader.standing
+
+    def standing_and_write(place: LogPosition) -> list[WaitRow]:
+        found = standing(place)
+        index.apply([put(0, 0, 1, NOW_MS + 5, kind=kind)], 2)
+        return found
+
+    monkeypatch.setattr(index.reader, "standing", standing_and_write)
+    assert index.reader.fetch(rows) == before
+    assert index.reader.fetch(rows) == []

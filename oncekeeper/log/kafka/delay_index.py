@@ -492,7 +492,8 @@ class IndexReads(IndexFile):
         return [(at & OFFSETS, task_id) for at, task_id in rows]
 
     def fetch(self, rows: Sequence[WaitRow], bytes_max: int = 0) -> FetchedRows:
-        return fetched_up_to(bytes_max, map(self._fetch, rows))
+        with self._snapshot():  # or a write between reading a row and its messages would look like damage
+            return fetched_up_to(bytes_max, map(self._fetch, rows))
 
     def _fetch(self, row: WaitRow) -> FetchedRows:
         parts = self.standing(LogPosition(row.partition, row.offset, row.count))
