@@ -57,6 +57,7 @@ from oncekeeper.dedup.claims import cut
 from oncekeeper.dedup.executed import ExecutedSet
 from oncekeeper.dedup.ids import NO_IDS, Ids, TaskId, ids_of
 from oncekeeper.dedup.runmap import RunMap
+from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.log.delay_port import WHEN_RESUMED_MS, WaitRow
 from oncekeeper.log.generation import Generation
 from oncekeeper.log.pages import Entry, PageCursor, ParkedCursor, PartitionCursor, StoreCursor, pages
@@ -326,7 +327,7 @@ class Recovery:
 
     async def _doubt_delayed(self, partitions: Sequence[int], lost: _LostTime) -> None:
         """Puts stored tasks in doubt if they were due in the lost time, or if their queue was paused: it may have
-        been resumed in the lost time. The other stored tasks were not due, so they have not run."""
+        been resumed in the lost time. For the other stored tasks, see ``_timed_by_rule``."""
         # If a row was due, ignore the ledger's due time for the retry: somebody may have rescheduled the retry.
         by_rows = _LostTime(lost.until_ms, lost.due_ms, lost.reach)
         due = StoreCursor(PAGE, partitions, until_ms=lost.due_ms)
@@ -398,7 +399,7 @@ class Recovery:
     ) -> list[tuple[Ids, Ids]]:
         """Returns the tasks below the committed position that wait for no time, and that have not ended in the
         ledger. They have ended, or were stored elsewhere. Each pair has some of these ids, and those among them
-        that may have started."""
+        that may have started. Also puts the tasks in doubt that wait only for the time of a rule."""
         found: list[tuple[Ids, Ids]] = []
         cursor = PartitionCursor(partition, 0, PAGE_TASKS, PAGE_BYTES, end, with_rows=True)
         async for entries in pages(self.log.run, cursor):
@@ -414,7 +415,18 @@ class Recovery:
                         found.append((part, part.part(0, max(0, min(count, begun - at)))))
                         merges.note_passed(item.batch.part(at, count))
                     at += count
+            if lost.reach is None:  # else the log is no copy, and a task's row is moved before it starts
+                later = (item for item, row in entries if row and lost.due_ms < row.due_ms < WHEN_RESUMED_MS)
+                await self._doubt_begun(((item, self._timed_by_rule(item, lost)) for item in later), lost)
         return found
+
+    def _timed_by_rule(self, item: Fetched, lost: _LostTime) -> Ids:
+        """Returns the tasks that may have started although their row is not due. A deploy in the lost time may have
+        relaxed their rule (node/coordinator/waiting/value_holders.py)."""
+        ids, rule = lost.begun(item), parse_rule(item.batch.per)
+        if rule is None or not rule.merges:  # the nodes' code may have one
+            ids = ids_of(permit.id for permit in self.ledger.values.of(ids) if permit.rule.merges)
+        return ids_of(task for task in ids if self.ledger.describe(task).why != "retry")
 
     async def _end(self, found: Iterable[Ids]) -> int:
         count = 0

@@ -35,6 +35,8 @@ from tests.support.ledger_driver import run_of
 from tests.unit.node.recovery.test_restored import COPIED_MS, RESTORED_MS, Restored, batch
 
 ORDERED, UNIQUE = ValueRule("v", ordered="v"), ValueRule("v", unique="waiting")
+HOUR_MS = 3_600_000
+DEBOUNCED = ValueRule("v", debounce_ms=HOUR_MS, debounce_max_ms=HOUR_MS)
 FIRST, SECOND, PARENT, DEPENDENT, OTHER = 10, 11, 12, 13, 14
 
 
@@ -214,3 +216,25 @@ def test_a_dependent_does_not_wait_for_a_person_if_all_tasks_of_the_value_have_e
     passed(restored, task(OTHER, per=UNIQUE.text, bodies=(b'{"v":2}',)), RESTORED_MS + 3_600_000)
     passed(restored, task(DEPENDENT, after=run_of(SECOND)), when_executed(SECOND, False))
     assert recovered_dependent(restored) == ("", [])
+
+
+@pytest.mark.parametrize(
+    ("rule", "is_carried", "has_permit", "due_ms", "state"),
+    [
+        (DEBOUNCED, True, False, 0, "suspect"),
+        (DEBOUNCED, False, True, 0, "suspect"),
+        (replace(UNIQUE, starts=1, window_ms=HOUR_MS), True, True, 0, "suspect"),
+        (DEBOUNCED, True, False, RESTORED_MS + HOUR_MS, "new"),
+        (ORDERED, True, False, 0, "new"),
+    ],
+)
+def test_a_stored_task_is_in_doubt_if_a_deploy_may_have_ended_its_wait(
+    restored: Restored, rule: ValueRule, is_carried: bool, has_permit: bool, due_ms: int, state: str
+) -> None:
+    if has_permit:
+        times = (COPIED_MS,) if rule.debounce_ms else ()
+        restored.driver.do(Admit(run_of(FIRST), "h", rule, *value_keys(rule, "h", [b"{}"]), 0, (1,), times))
+    passed(restored, task(FIRST, per=rule.text if is_carried else "", due_ms=due_ms), RESTORED_MS + HOUR_MS)
+    restored.recover()
+    known = restored.driver.ledger.describe(FIRST)
+    assert (known.state, known.held_by) == (state, "")
