@@ -3,10 +3,13 @@ intake (intake.py) (pure)."""
 
 from __future__ import annotations
 
+from operator import itemgetter
+
 from oncekeeper.log.delay_port import WaitsFor
 from oncekeeper.log.port import Fetched, Gap
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.body_room import weight_of
+from oncekeeper.node.coordinator.base.pasts import divided
 from oncekeeper.node.coordinator.base.slices import TaskSlice
 from oncekeeper.node.coordinator.dead_letters import batch_of
 from oncekeeper.node.coordinator.intake import Intake
@@ -77,7 +80,13 @@ class Reading:
 
     def _join_and_sort(self, pieces: list[TaskSlice]) -> None:
         for piece in join(pieces, self._state.wall_ms, self._may_join_unsorted):
-            self._intake.sort(piece)
+            if piece.is_delayed or not any(map(itemgetter(1), retries := self._ledger.retries(piece.ids))):
+                self._intake.sort(piece)
+                continue
+            # A former owner may have stored a retry. If somebody has rescheduled it, only its row has its time.
+            for part, is_retry in divided(piece, retries):
+                for each in part.unjoined():
+                    (self._delays.look_up if is_retry else self._intake.sort)(each)
 
     def _may_join_unsorted(self, piece: TaskSlice) -> bool:
         return self._lanes.rule_of(piece) is None and self._intake.may_join(piece)
@@ -113,7 +122,7 @@ class Reading:
                     self._intake.doubt_our_replica(piece)
             case m.LookedUp():
                 for piece in self._delays.looked_up(event):
-                    self._intake.line_up(piece)
+                    (self._intake.line_up if piece.is_delayed else self._intake.back)(piece)
         for piece in self._delays.lines_written.take():
             self._lines.written(piece)
 

@@ -47,6 +47,7 @@ from oncekeeper.log.delay_port import (
     WaitsFor,
     fetch_heads,
 )
+from oncekeeper.log.pages import decoded
 from oncekeeper.log.port import Fetched, KeyedLog, Located, TaskLog, UnknownAppend, Unsent
 from oncekeeper.message.envelope import ENQUEUED, TaskBatch
 from oncekeeper.message.times import DUE_MS_MAX, DUE_RULE, duration_text, wall_ms
@@ -476,6 +477,10 @@ def _keep(log: TaskLog, known: _Known, task_id: TaskId, due_ms: int) -> _Kept:
         delays.defer([_deferral(place, due_ms) for place in missing])
     if missing or not rows:
         rows = delays.find(task_id)  # the owner may have stored the task first, with the old time
+    # A copy that has joined its queue must get no time, or ``_in_queue`` would take it for a retry.
+    untimed = decoded(fetch_heads(delays, [row for row in rows if row.reason is not WaitsFor.TIME]))
+    in_queue = {row for item, row in untimed if item.batch.then == ENQUEUED}
+    rows = [row for row in rows if row not in in_queue]
     others = [LogPosition(row.partition, row.offset) for row in rows if row.due_ms != due_ms]
     stands = bool(rows) and (not others or delays.move(others, due_ms) > 0)
     partitions = {row.partition for row in rows} | {place.partition for place in (*places, *known.places)}

@@ -261,6 +261,13 @@ class LedgerReads:
         """Returns (count, past) for the ids in their order; ``count`` neighbours share one answer."""
         return [(count, past or NO_PAST) for count, past in self._state.pasts.spans(ids)]
 
+    def retries(self, ids: Ids) -> list[tuple[int, bool]]:
+        """Returns (count, whether they wait for a retry) for the ids in their order."""
+        if not self._state.numbers[Waiting]:
+            return [(len(ids), False)]
+        spans = self._state.states.spans(ids)
+        return [(count, isinstance(value, Waiting) and value.how == "retry") for count, value in spans]
+
     @property
     def has_pasts(self) -> bool:
         return bool(self._state.pasts)

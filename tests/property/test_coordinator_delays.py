@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from oncekeeper.dedup.ids import TaskId, ids_of
-from oncekeeper.log.delay_port import LogPosition, enqueued
+from oncekeeper.log.delay_port import RUN, Deferral, LogPosition, enqueued, when_resumed
 from oncekeeper.message.wire import decode_task
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.slices import TaskSlice
@@ -318,3 +318,36 @@ def test_a_dead_letter_that_is_brought_back_does_not_wait_for_the_time_of_its_me
     piece = TaskSlice(0, 1, 0, decode_task(task.message), 0, 1)
     assert due_by_message(piece) == 0
     assert not is_kept(piece.batch)
+
+
+def test_a_task_in_its_paused_queue_is_not_rescheduled_by_the_row_that_a_new_owner_has_written_again() -> (
+    None
+):
+    world = started()
+    (task_id,) = world.submit("app.checked", 1, due_ms=world.wall_ms + 3_000, then="enqueue")
+    world.read()
+    copy = enqueued(world.log.find(task_id)[0].batch)
+    (at,) = world.log.append([copy])
+    world.log.delays.defer([Deferral(at.partition, at.base, when_resumed("default"), RUN, copy)])
+    assert RescheduleCaller(world).reschedule(task_id, world.wall_ms + HOUR_MS) == NotDelayed()
+    assert [row.due_ms for row in world.log.delays.find(task_id)] == [when_resumed("default")]
+
+
+def test_a_rescheduled_retry_keeps_its_time_if_a_new_owner_reads_it_from_the_log() -> None:
+    world = World(1, HANDLERS)
+    node = world.start("n1")
+    (task_id,) = world.submit("app.flaky", 1)
+    world.read()
+    node.answer_all()
+    node.work_one()
+    node.answer_all()
+    assert world.ledger.describe(task_id).why == "retry"
+    assert RescheduleCaller(world).reschedule(task_id, world.wall_ms + HOUR_MS) == Rescheduled()
+    node.kill()
+    world.start("n1")
+    for _ in range(10):
+        world.work_for_a_moment()
+    assert world.starts[task_id] == 1
+    world.wall_ahead_ms += HOUR_MS
+    settle_all(world)
+    assert world.effects[task_id] == 1
