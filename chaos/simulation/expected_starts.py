@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
-from oncekeeper.chaos.invariants.task_life import LifeStage, TaskLife
+from oncekeeper.chaos.invariants.task_life import TERMINAL, LifeStage, TaskLife
 from oncekeeper.dedup.ids import TaskId
 
 MOVED, REFUSED, UNKNOWN = "moved", "refused", "unknown"
@@ -37,20 +37,20 @@ class ExpectedStarts:
         """Tasks whose messages say that they are due in an hour."""
         self.lapsed: set[str] = set()
         """The nodes whose partitions were taken away, because they were silent."""
-        self._stored_after_cancel: dict[TaskId, str] = {}  # by which node
+        self._stored_after_end: dict[TaskId, str] = {}  # by which node
         self._stored_after_move: set[TaskId] = set()
 
     def stored(self, node: str, ids: Iterable[TaskId], due_ms: int) -> None:
         """The node has written rows for these tasks into the store of delayed tasks."""
         for task_id in ids:
-            if self.waits_for_long(task_id):
-                self._stored_after_cancel[task_id] = node
-            elif 0 < self.earliest_ms(task_id) < due_ms:
+            if (life := self._lives.get(task_id)) is not None and life.state in TERMINAL:
+                self._stored_after_end[task_id] = node
+            if not self.waits_for_long(task_id) and 0 < self.earliest_ms(task_id) < due_ms:
                 self._stored_after_move.add(task_id)
 
     def was_stored_late(self, task_id: TaskId) -> bool:
         """Whether the task got a row in a race that leaves it to the leader (node/leader/delay_cleaner.py)."""
-        return task_id in self._stored_after_move or self._stored_after_cancel.get(task_id) in self.lapsed
+        return task_id in self._stored_after_move or self._stored_after_end.get(task_id) in self.lapsed
 
     def submitted(self, task_id: TaskId, due_ms: int) -> None:
         self._due.setdefault(task_id, _Due({due_ms}))

@@ -3,7 +3,7 @@
 Usually the row of a task is deleted when the task ends: by the node that cancels it, or by the node that ran it.
 Three races leave a row behind:
 
-- the task is cancelled while a node is storing it, and that node does not know of the cancellation yet;
+- the task ends while a node is storing it, and that node dies or loses the partition before it knows that;
 - a task was moved to an earlier time and has run, and a new owner of its partition reads it from the log again;
 - a task was moved to an earlier time and appended to its queue before the owner of its partition had stored it.
 
