@@ -16,10 +16,11 @@ from oncekeeper.node.coordinator.scheduling.lanes import Lanes
 from oncekeeper.node.coordinator.waiting import value_lines
 from oncekeeper.node.coordinator.waiting.value_holders import ValueHolders
 from oncekeeper.node.coordinator.waiting.value_loads import ValueLoads
-from oncekeeper.raft.ledger.commands import Admit, Cancel
+from oncekeeper.raft.ledger.commands import Admit, Cancel, Claim, Outcome, Result, Settle, Settlement
 from tests.support.searches import tries
 from tests.support.value_storm import STEPS, Storm
 
+HOUR_MS = 3_600_000
 PLANTS = {
     name: BY_NAME[name].put_in
     for name in (
@@ -136,6 +137,65 @@ def test_a_holder_is_found_that_got_its_permit_late_and_waits_for_the_task_behin
     storm.propose((Admit(task.ids, task.handler, rule, *value_keys(rule, "", task.bodies), 0, (1,), ()),))
     storm.calm_down()
     assert [task_id for task_id, _ in storm.started] == [holder, parent]
+
+
+def test_a_dependent_leaves_no_row_if_it_is_cancelled_while_a_lagging_node_stores_it():
+    storm, node, put = one_value("order behind dead letters")
+    put()
+    storm.dependent = 1
+    dependent = put()
+    node.do_only("Read")
+    storm.propose((Cancel(ids_of([dependent]), "a person"),))
+    node.do_only("Defer")
+    assert storm.log.delays.find(dependent)
+    node.do_only("Confirm")
+    node.commit()
+    node.do_only("commit")
+    assert not storm.log.delays.find(dependent)
+
+
+def unread_holder(kind, delayed=0):
+    """Returns a storm whose node has no partitions, the node, and a task for which a former owner got a permit."""
+    storm, node, put = one_value(kind)
+    node.feed(m.Assigned({}))
+    storm.delayed = delayed
+    task, rule = storm.tasks[holder := put()], storm.rule(holder)
+    (key,), times = value_keys(rule, task.handler, task.bodies), (storm.wall_ms,) if rule.debounce_ms else ()
+    storm.propose((Admit(task.ids, task.handler, rule, key, 0, (0,), times),))
+    return storm, node, task
+
+
+def attempt(storm, node, task, result, delay_ms=0):
+    ((span,),) = (each.spans for each in storm.propose((Claim(node.session, task.ids),)))
+    assert span.outcome is Outcome.GRANTED
+    storm.propose((Settle(node.session, (Settlement(span.fence, task.ids, result, delay_ms),)),))
+    node.apply_all()
+
+
+@pytest.mark.parametrize(
+    ("kind", "was_claimed"), [("unique", False), ("debounce", False), ("debounce", True)]
+)
+def test_a_holder_does_not_wait_for_a_row_with_the_time_of_an_older_rule(kind, was_claimed):
+    storm, node, task = unread_holder(kind)
+    if was_claimed:
+        attempt(storm, node, task, Result.RELEASED)
+    storm.log.delays.defer([delay_port.Deferral(0, 0, storm.wall_ms + HOUR_MS, delay_port.RUN, task)])
+    storm.log.commit({0: 1})
+    node.assign()
+    storm.calm_down()
+    assert [task_id for task_id, _ in storm.started] == [*task.ids]
+
+
+def test_a_near_retry_is_not_late_because_a_node_with_a_fast_clock_has_stored_it():
+    storm, node, task = unread_holder("order", delayed=1)
+    attempt(storm, node, task, Result.RETRY, 500)
+    storm.wall_ahead_ms = HOUR_MS
+    node.assign()
+    node.do_only("Read", "Defer")
+    assert storm.log.delays.find(*task.ids)
+    storm.wall_ahead_ms = 0
+    storm.calm_down()
+    assert [task_id for task_id, _ in storm.started] == [*task.ids]
 
 
 @pytest.mark.nightly

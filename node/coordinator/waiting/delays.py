@@ -287,8 +287,9 @@ class Delays:
     def deferred(self, ticket: int) -> list[TaskSlice]:
         """The store has written the tasks. Returns the pieces that ``confirmed`` must get after a Confirm.
 
-        A task may have ended before its row was written. Nobody else would delete that row before it is due, which
-        may be in a year. But a task that only seems cancelled, because our replica lacks its retry, needs its row.
+        A task may have ended before its row was written. Nobody else would delete that row before its wait is over,
+        which may be never. But a task that only seems cancelled, because our replica lacks its retry, needs its
+        row.
         """
         unsure: list[TaskSlice] = []
         written = self._deferring.pop(ticket)
@@ -300,7 +301,9 @@ class Delays:
                 (WaitRow(due_ms, piece.partition, piece.offset, piece.count, _way(piece.batch)),)
             )
             self._unconfirmed[piece] = None
-            if waits_for(due_ms) is WaitsFor.TIME or any(self._ended_parts(piece)):
+            reason = waits_for(due_ms)
+            is_paused = reason is WaitsFor.QUEUE and piece.batch.queue in self._paused
+            if is_paused or reason in (WaitsFor.TIME, WaitsFor.TASKS) or any(self._ended_parts(piece)):
                 unsure.append(piece)
             else:
                 self._pass(piece)
@@ -464,7 +467,7 @@ class Delays:
     # --- what waited in memory ----------------------------------------------------------------------------------
 
     def look_up(self, piece: TaskSlice) -> None:
-        """Asks the store whether a task that is due by its message was rescheduled."""
+        """Asks the store whether a retry, or a task that is due by its message, was rescheduled."""
         piece.enter(SliceState.STORING)
         if self._partitions.is_ours(piece):
             self._to_look.append(piece)

@@ -213,7 +213,8 @@ class ValueLoads:
         old_ms = self._ledger.now_ms - self._settings.idle_ms
         for piece in [each for each in found if each.row and each.row.line in rest]:
             for _, key, _ in self._lines.each(piece):
-                number = self._lines.open(owned, key).number
+                number = (line := self._lines.open(owned, key)).number
+                line.owes_search |= line.known_to > event.swept.get(number, ALL)
                 if number in shelf.searched or all(
                     each.since_ms > old_ms for each in self._ledger.values.holders(key)
                 ):
