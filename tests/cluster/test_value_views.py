@@ -188,7 +188,8 @@ def test_people_see_a_dead_letter_that_holds_back_an_account_and_the_tasks_behin
 def test_people_see_a_task_in_doubt_that_holds_back_an_account(shop: Shop) -> None:
     doubted, behind = (shop.tasks.book.submit("bea", text) for text in ("doubt", "next"))
     eventually("attention names the suspect", lambda: shop.needs("doubt_first"))
-    assert f"`oncekeeper in-doubt resolve {doubted.id}`" in shop.needs("doubt_first")[0]["detail"]
+    command = f"`oncekeeper in-doubt resolve {doubted.id} --executed --reason TEXT`"
+    assert command in shop.needs("doubt_first")[0]["detail"]
     assert f'behind task {doubted.id} for account="bea", which is in doubt' in behind.why()["summary"][1]
     shop.ask("suspect", "rule", doubted.id, "--executed", "--reason", "the bank has it")
     shop.ends_with("next")
