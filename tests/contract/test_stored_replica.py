@@ -81,6 +81,7 @@ async def test_old_rows_are_trimmed_and_a_replica_that_needs_them_takes_a_snapsh
     restored = []
     async with stored(url, snapshot_rows=100) as leader, stored(url, on_restored=restored.append) as late:
         await applied(late, b"first")
+        await until(lambda: leader.status().has_quorum)  # a replica stores no snapshot in its first turn
         leader.offer_to_lead()
         for _ in range(4):
             await applied(leader, os.urandom(PART_BYTES + 7))
