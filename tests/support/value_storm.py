@@ -290,6 +290,7 @@ class Storm(World):
         self.dependent = draw.choice((0, 0.5))
         self.in_memory_ms = draw.choice((20, delays.HAND_ON_MS))  # for tasks that wait for a time or a parent
         self.submitted_at, self.parents_ended = {}, {}  # by the number of the ledger's entries
+        self.ended_at = {}  # the same for tasks that have started, which may become parents later
         self.partitions, self.accounts = draw.choice((1, 1, PARTITIONS)), draw.choice((1, 3, 12, 60))
         self.mishaps = [each for each in MISHAPS if draw.random() < 0.5] + ["move"]
         self.often_slow = draw.choice(
@@ -318,6 +319,9 @@ class Storm(World):
         for parent, at in self.parents_ended.items():
             if at is None and self.state(parent) in ENDED:
                 self.parents_ended[parent] = len(self.entries)
+        for task_id in self.starts.keys() - self.ended_at.keys():
+            if self.state(task_id) in ENDED:
+                self.ended_at[task_id] = len(self.entries)
         return answers
 
     def state(self, task_id):
@@ -345,7 +349,8 @@ class Storm(World):
         if self.tasks and draw.random() < self.dependent:
             parent = draw.choice([*self.parents_ended][-1:] * 12 + list(self.tasks)[-12:])
             after = ids_of([parent])
-            self.parents_ended.setdefault(parent, len(self.entries) if self.state(parent) in ENDED else None)
+            ended_at = self.ended_at.get(parent, len(self.entries))
+            self.parents_ended.setdefault(parent, ended_at if self.state(parent) in ENDED else None)
         batch = TaskBatch(
             handler=name,
             after=after,
