@@ -198,6 +198,27 @@ def test_submits_for_several_partitions_share_one_round_trip_and_one_plan(url, m
         assert sum(log.ends().values()) == before + 4
 
 
+@pytest.mark.parametrize("is_analyzed", [False, True])
+def test_a_large_submit_looks_for_its_keys_without_reading_those_of_other_tasks(url, is_analyzed):
+    def rows_read():
+        ((rows,),) = log._rows(
+            "SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class"
+            " WHERE relname LIKE 'keys%' AND relnamespace = to_regnamespace(?)",
+            (f'"{log.address.schema}"',),
+        )
+        return rows
+
+    with closing(opened(url, 4)) as log:
+        for part in range(8):
+            log.append([keyed(*(f"old-{part}-{at}" for at in range(2_000)))])
+            if is_analyzed:
+                log.open().execute(f'ANALYZE "{log.address.schema}".keys')
+            with log._write(alone=False):
+                before = rows_read()
+                known = log.known([keyed("old-0-7", *(f"new-{at}" for at in range(1_000)))])
+                assert (known, rows_read() - before) == (set(keyed("old-0-7").ids), 1)
+
+
 @pytest.mark.parametrize("has_bug", [False, True], ids=["right", "planted: no locks first"])
 def test_a_shared_append_sees_the_key_that_was_stored_while_it_waited(url, monkeypatch, has_bug):
     if has_bug:

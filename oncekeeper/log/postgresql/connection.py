@@ -46,6 +46,9 @@ _LIMITS = (
     "SELECT set_config('idle_in_transaction_session_timeout', ?, true), set_config('lock_timeout', ?, true)"
 )
 _ONE_PLAN = ", set_config('plan_cache_mode', 'force_generic_plan', true)"
+_BY_INDEX = ", set_config('enable_seqscan', 'off', true), set_config('jit', 'off', true)"
+"""For a list of 500 keys, the server would read a table of 100,000 rows whole. That takes twenty times as long as
+the index. A plan that has no index to use now seems very costly, and must not be compiled for that reason."""
 _BINARY = [int(Format.BINARY)]
 _PROBES = 8
 _VANISHED = (("tcp_keepalives_idle", "5"), ("tcp_keepalives_interval", "3"), ("tcp_keepalives_count", "3"))
@@ -208,7 +211,8 @@ class Connection:
         self.raw.pgconn.enter_pipeline_mode()
         try:
             self.execute("BEGIN ISOLATION LEVEL READ COMMITTED")
-            self.execute(_LIMITS + _ONE_PLAN * plans_once, (f"{IDLE_S * 1000:.0f}", f"{LOCK_S * 1000:.0f}"))
+            planning = _ONE_PLAN if plans_once else _BY_INDEX
+            self.execute(_LIMITS + planning, (f"{IDLE_S * 1000:.0f}", f"{LOCK_S * 1000:.0f}"))
             yield
             self.end_packet()
             self.raw.pgconn.exit_pipeline_mode()

@@ -44,11 +44,13 @@ class FirstCopies:
         for at in range(0, len(wanted), KEYS):
             some = wanted[at : at + KEYS]
             placeholders = ",".join("?" * len(some))
-            for key, place, base in self._rows(
-                "SELECT k.key, k.place, (SELECT max(place) FROM batches WHERE place <= k.place)"
-                f" FROM keys k WHERE k.key IN ({placeholders}) ORDER BY k.place",
+            # With ORDER BY, PostgreSQL may go through the whole index of places.
+            rows = self._rows(
+                "SELECT k.place, k.key, (SELECT max(place) FROM batches WHERE place <= k.place)"
+                f" FROM keys k WHERE k.key IN ({placeholders})",
                 some,
-            ):
+            )
+            for place, key, base in sorted(rows):
                 batch = self._batch(base) if key not in found and base is not None else None
                 if batch is not None and batch.ids.keys[place - base : place - base + 1] == (key,):
                     found[key] = batch.part(place - base, 1)
