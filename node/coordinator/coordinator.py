@@ -213,11 +213,11 @@ class Coordinator:
         times += self._claimer.looks_ms()
         if state.session:
             times.append(state.suspects.next_look_ms())
-        times += state.delays.next_look_ms(state.now_ms, state.wall_ms), state.delays.next_write_ms()
+        times.append(state.delays.next_look_ms(state.now_ms, state.wall_ms))
         times.append(state.dependents.next_look_ms())
         times.append(state.permit_watch.next_look_ms())
         if state.lines.is_used:
-            times.append(state.line_loads.next_look_ms())
+            times += state.line_loads.next_look_ms(), state.line_tails.next_look_ms()
         return min([time for time in times if time is not None], default=None)
 
     def owns_any(self, partitions: frozenset[int]) -> bool:

@@ -177,6 +177,7 @@ class Reading:
         is_behind = False
         if self._lines.is_used:
             self._loads.release_absent()
+            self._state.line_tails.poll()
             self._state.line_cache.examine()
             self._state.line_cache.evict_idle()
             if is_open and room > 0:
@@ -193,7 +194,9 @@ class Reading:
         is_open = is_open and self._delays.keeps_up
         if is_open and not is_behind:
             self._state.effects.extend(
-                self._partitions.reads(room, self._backlog.needs, self._backlog.wanted_from_log)
+                self._partitions.reads(
+                    room, self._backlog.needs, self._backlog.wanted_from_log, self._lines.tail_tasks
+                )
             )
 
 

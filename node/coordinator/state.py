@@ -32,6 +32,7 @@ from oncekeeper.node.coordinator.waiting.value_cache import ValueCache
 from oncekeeper.node.coordinator.waiting.value_holders import ValueHolders
 from oncekeeper.node.coordinator.waiting.value_lines import ValueLines
 from oncekeeper.node.coordinator.waiting.value_loads import ValueLoads
+from oncekeeper.node.coordinator.waiting.value_tails import ValueTails
 from oncekeeper.node.coordinator.working import Working
 
 
@@ -71,7 +72,10 @@ class CoordinatorState:
         self.dependents = Dependents(ledger, self.partitions)
         due = DueQueue(DueSettings(), 0)
         self.delays = Delays(self.partitions, self.numbers, due, self.dependents, ledger)
-        self.lines = ValueLines(ledger, self.partitions, self.dependents, self.delays, self.lanes.rule_of)
+        self.lines = ValueLines(
+            settings.values, ledger, self.partitions, self.dependents, self.delays, self.lanes.rule_of
+        )
+        self.line_tails = ValueTails(settings.values, self.partitions, self.lines, self.delays)
         self.line_cache = ValueCache(settings.values, ledger, self.bodies, self.lines)
         self.line_loads = ValueLoads(
             settings.values, ledger, self.partitions, self.delays, self.lines, self.line_cache

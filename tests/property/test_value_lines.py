@@ -17,8 +17,9 @@ from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.settings import ValueSettings
-from oncekeeper.node.coordinator.waiting.delays import TAILS_MS, answer_of_store
+from oncekeeper.node.coordinator.waiting.delays import answer_of_store
 from oncekeeper.node.coordinator.waiting.value_line import ValueLine
+from oncekeeper.node.coordinator.waiting.value_tails import STEP_MS, ValueTails
 from oncekeeper.raft.ledger.commands import (
     Admit,
     AllocateIds,
@@ -38,7 +39,7 @@ from oncekeeper.raft.ledger.commands import (
 )
 from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.worker.messages import Ended
-from tests.support.coordinated import FakeNode, World, handler, run_schedule, settle_all
+from tests.support.coordinated import PARTITIONS, FakeNode, World, handler, run_schedule, settle_all
 from tests.support.searches import tries
 
 ORDERED = ValueRule("account", ordered="account", if_dead="run")
@@ -220,12 +221,59 @@ def test_the_tail_of_a_flood_enters_its_line_by_rows_and_shares_writes(monkeypat
         for _ in range(3):
             ids += world.put("app.book", [7] * 70)
             node.answer_all()
-        world.pass_time(TAILS_MS)
+        world.pass_time(STEP_MS)
         node.answer_all()
-    assert (put.call_count, [len(call.args[0]) for call in defer.call_args_list]) == (0, [3])
+    assert (put.call_count, [len(call.args[0]) for call in defer.call_args_list]) == (0, [1, 2])
     ids += world.put("app.book", [7] * 70) + world.put("app.book", [7])
     world.check_end()
     assert world.starts_of(7) == ids
+
+
+def flooded_like_kafka(values, rule=ORDERED, rows=50):
+    """Returns a world whose store needs copies, its node, and the ids of a flood for the account 7."""
+    world = ValueWorld(1, {"app.book": rule}, nodes=1, values=values)
+    node = world.nodes["n1"]
+    node.queues = dict.fromkeys(range(PARTITIONS), "default")
+    node.assign()
+    ids = [task_id for _ in range(rows) for task_id in world.put("app.book", [7] * 200)]
+    node.answer_all()
+    return world, node, ids
+
+
+def stored_tasks(world):
+    return sum(world.log.delays.counts().values())
+
+
+def test_a_flood_is_read_at_once_and_copied_in_small_steps_until_the_position_has_passed_it(monkeypatch):
+    never_fails(monkeypatch)
+    hourly = ValueRule("account", 0, 1, 3_600_000)
+    world, node, ids = flooded_like_kafka(ValueSettings(line_tasks=4, tail_copies=150), hourly)
+    assert [view.frontier for view in node.coordinator.partition_views()] == [*world.log.ends().values()]
+    assert stored_tasks(world) <= 200 + 150
+    assert sum(view.waiting for view in node.coordinator.partition_views()) >= len(ids) - 200 - 150
+    for _ in range(70):
+        before = stored_tasks(world)
+        world.pass_time(STEP_MS)
+        node.answer_all()
+        assert stored_tasks(world) - before <= 150
+    world.work(110)
+    assert world.log.committed() == world.log.ends()
+    assert (stored_tasks(world), len(world.effects)) == (len(ids) - 1, 1)
+
+
+def test_a_flood_beyond_its_memory_is_copied_at_once():
+    world, node, ids = flooded_like_kafka(ValueSettings(line_tasks=4, tails_bytes_max=100_000))
+    in_memory = sum(piece.count for piece in node.coordinator.in_hand())
+    assert len(ids) - stored_tasks(world) <= in_memory < 100_000 // 64
+
+
+def test_a_quick_line_takes_its_tasks_from_its_tail_and_not_through_the_store(monkeypatch):
+    never_fails(monkeypatch)
+    with patch.object(ValueTails, "poll"):
+        world, _, ids = flooded_like_kafka(ValueSettings(line_tasks=4), rows=3)
+        with patch.object(world.log.delays, "defer") as defer:
+            world.check_end()
+    assert (world.starts_of(7), defer.call_count) == (ids, 0)
 
 
 def test_many_values_wait_in_the_store_and_not_in_the_ledger(monkeypatch):

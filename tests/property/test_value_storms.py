@@ -27,6 +27,7 @@ PLANTS = {
         "stored-tail-goes-first",
         "stored-line-overtaken",
         "stored-tail-forgotten",
+        "tail-overtaken",
         "reservation-ignored",
         "absent-task-overtaken",
     )

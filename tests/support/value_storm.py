@@ -5,8 +5,8 @@ its own replica of the ledger, which lags. Partitions move while their owners li
 another time. What a dead node has sent may still arrive. A seed also chooses which kinds of steps are slow: a fault
 in the order often needs one read to be slower than a dozen other steps, and equal chances almost never give that.
 
-Half of the seeds have a log like Kafka's: its partitions belong to a queue, it returns single tasks, and each node
-reads the store through an index that lags.
+Half of the seeds have a log like Kafka's: its partitions belong to a queue, it may return single tasks, and each
+node reads the store through an index that lags.
 """
 
 from __future__ import annotations
@@ -268,6 +268,9 @@ class Storm(World):
             sweep_rows=draw.choice((1, 3, usual.sweep_rows)),
             sweep_ms=draw.choice((300, FAR_SWEEP_MS, FAR_SWEEP_MS)),
             idle_ms=draw.choice((5, 300, usual.idle_ms)),
+            tail_row=(1, 3, usual.tail_row)[seed % 3],
+            tail_copies=(1, 2, usual.tail_copies)[seed // 3 % 3],
+            tails_bytes_max=(500, usual.tails_bytes_max)[seed % 5 > 0],
         )
         super().__init__(seed, {info.name: info for info in infos}, values=values)
         self.newer_handlers = self.handlers
@@ -277,7 +280,7 @@ class Storm(World):
         self.ready_max = draw.choice((8, 65_536, 65_536))
         self.padding = draw.choice((0, 0, 0, 4_000))
         self.bodies_bytes_max = 60_000 if self.padding else self.bodies_bytes_max
-        self.is_kafka = bool(seed % 2)
+        self.is_kafka, self.splits = bool(seed % 2), seed % 4 == 1
         self.names = ["n1", "n2", "n3"][: draw.choice((1, 2, 2, 2, 3))]
         self.indexes = {name: self.new_log() for name in self.names if self.is_kafka}
         self.changes = {name: deque() for name in self.indexes}
@@ -371,7 +374,7 @@ class Storm(World):
 
     def append(self, batch):
         partition = self.line_of[next(iter(batch.ids))][0] % PARTITIONS
-        parts = [batch.part(at, 1) for at in range(len(batch))] if self.is_kafka else [batch]
+        parts = [batch.part(at, 1) for at in range(len(batch))] if self.splits else [batch]
         for log in (self.log, *self.indexes.values()):
             places = log.append_to([(partition, part) for part in parts])
         self.story.append(("append", places[0], [(each, self.line_of[each][0]) for each in batch.ids]))
@@ -565,7 +568,6 @@ class Storm(World):
         with (
             patch.object(delays, "RETRY_HAND_ON_MS", self.far_retry_ms),
             patch.object(delays, "HAND_ON_MS", self.in_memory_ms),
-            patch.object(delays, "TAIL_TASKS", 3),
             patch.object(dependents, "HERE_MS", self.in_memory_ms),
             patch.object(TaskSlice, "checks_moves", True),
         ):

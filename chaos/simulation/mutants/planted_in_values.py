@@ -3,7 +3,7 @@ coordinator."""
 
 from __future__ import annotations
 
-from oncekeeper.chaos.simulation.mutants.plant import Plant, PutIn, edit, rule
+from oncekeeper.chaos.simulation.mutants.plant import Plant, PutIn, edit, rule, several
 from oncekeeper.chaos.simulation.world import LINE_IS_CUT
 from oncekeeper.node.coordinator.base.flow_walk import FlowWalk
 from oncekeeper.node.coordinator.claimer import Claimer
@@ -111,6 +111,14 @@ _IN_COORDINATOR = (
         "stored-tail-forgotten",
         "a line goes on with new tasks, although some before them have gone to the store",
         edit(ValueLine, "release", "min(self.known_to, first)", "self.known_to"),
+    ),
+    _plant(
+        "tail-overtaken",
+        "a task starts before the rows that wait in its line's tail",
+        several(
+            edit(ValueLine, "needs_tail", "min(offset, self.known_to)", "-1"),
+            edit(ValueLine, "_lists_all_before", "if self.tail and", "if False and"),
+        ),
     ),
     _plant(
         "reservation-ignored",

@@ -291,12 +291,17 @@ class Partitions:
         return all(partition.exhausted and not partition.left.streams for partition in self._owned.values())
 
     def reads(
-        self, room: int, needs: Callable[[str], bool], wanted: Callable[[StreamName, int, LeftStream], int]
+        self,
+        room: int,
+        needs: Callable[[str], bool],
+        wanted: Callable[[StreamName, int, LeftStream], int],
+        in_tails: Callable[[int], int] = lambda partition: 0,
     ) -> list[m.Read]:
         """Returns what to read next, for at most about ``room`` tasks.
 
         ``needs``: whether a queue that has partitions of its own needs tasks. ``wanted``: how many tasks a stream
-        wants back, of those that it has left in a partition.
+        wants back, of those that it has left in a partition. ``in_tails``: how many tasks of a partition have a
+        bound of their own (waiting/value_tails.py).
         """
         reads = []
         for number, partition in self._owned.items():
@@ -305,7 +310,7 @@ class Partitions:
             if partition.exhausted and not partition.left.streams:
                 continue
             # Second reads may go up to twice ``window_max``, because tasks in memory may be waiting for left ones.
-            in_memory = partition.in_memory()
+            in_memory = partition.in_memory() - in_tails(number)
             if partition.reading or self.is_paused(number) or in_memory >= 2 * self._settings.window_max:
                 continue
             may_go_on = not partition.exhausted and in_memory < self._settings.window_max

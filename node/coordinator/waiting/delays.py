@@ -77,9 +77,6 @@ DEFERRING_MAX = 32_768
 DEFERRING_SLICES_MAX = 4_096
 DEFER_ROWS_MAX = 512
 """Rows of one write to the store. They are made on the event loop, and a long turn of the loop would delay Raft."""
-TAIL_TASKS, TAILS_MS = 64, 100
-"""Rows of a line with so many tasks gather for this time after a write. They are the tail of a flood, which is not
-needed soon, and a write for each would keep the submits of all other values from the log."""
 RELOAD_MS = 15_000
 """How often the rows are loaded anew, in case we were not told that somebody rescheduled tasks."""
 RELOAD_ROWS = 4_000
@@ -147,7 +144,6 @@ class Delays:
     _unconfirmed: dict[TaskSlice, None] = field(factory=dict, init=False)
     _to_look: deque[TaskSlice] = field(factory=deque, init=False)
     _looking: dict[int, list[TaskSlice]] = field(factory=dict, init=False)
-    _defer_ms = 0  # when to write ``_to_defer``
     _fetching = 0
     _reload_ms = 0
     _to_reload: list[int] = field(factory=list, init=False)
@@ -205,9 +201,6 @@ class Delays:
     def _defer(self, piece: TaskSlice, due_ms: int) -> None:
         self._to_defer += [(part, due_ms) for part in piece.unjoined()]
         self.tasks += piece.count
-        is_tail = piece.count >= TAIL_TASKS and not piece.weight and waits_for(due_ms) is WaitsFor.VALUE
-        if not is_tail or 2 * self.tasks > DEFERRING_MAX:
-            self._defer_ms = 0
 
     def until_resumed(self, piece: TaskSlice, may_have_run: bool) -> None:
         """Lets the piece wait in the store until its queue is resumed.
@@ -347,14 +340,13 @@ class Delays:
         through all of them in one turn of the event loop."""
         return self.tasks < DEFERRING_MAX and len(self._to_defer) < DEFERRING_SLICES_MAX
 
-    def _writes(self, now_ms: int) -> Iterator[m.Effect]:
+    def _writes(self) -> Iterator[m.Effect]:
         """Writes all that has gathered. Only one write of each kind runs at a time,
         because few large writes are fast."""
-        if self._to_defer and not self._deferring and now_ms >= self._defer_ms:
+        if self._to_defer and not self._deferring:
             ticket = next(self._numbers)
             self._deferring[ticket] = self._to_defer[:DEFER_ROWS_MAX]
             self._to_defer = self._to_defer[DEFER_ROWS_MAX:]
-            self._defer_ms = 0 if self._to_defer else now_ms + TAILS_MS
             yield m.Defer(ticket, tuple(_deferral(*kept) for kept in self._deferring[ticket]))
         if self._to_move and not self._moving:
             ticket = next(self._numbers)
@@ -380,7 +372,7 @@ class Delays:
         """Yields the writes to the store. If ``is_open``, also yields fetches of due tasks, about ``room`` at
         most."""
         if self._to_defer or self._to_move:
-            yield from self._writes(now_ms)
+            yield from self._writes()
         self._is_open = is_open
         if not is_open:
             return
@@ -519,9 +511,6 @@ class Delays:
 
     def drops(self) -> list[LogPosition]:
         return self._due_queue.drops()
-
-    def next_write_ms(self) -> int | None:
-        return self._defer_ms if self._to_defer and not self._deferring else None
 
     def next_look_ms(self, now_ms: int, wall_ms: int) -> int | None:
         if not self._is_open:

@@ -55,11 +55,13 @@ class ValueCache:
                 continue
             if len(line.tasks) > line.count:
                 owned.incomplete[line.key] = line
-            elif not line.tasks and (line.is_leaving or line.known_to == ALL):
+            elif not (line.tasks or line.tail) and (line.is_leaving or line.known_to == ALL):
                 self._forget(owned, line)
 
     def _go_on(self, owned: OwnedLines, line: ValueLine) -> None:
         lines = self._lines
+        if line.tail and line.needs_tail():
+            lines.use_tail(line, self.kept_tasks(line))
         head = lines.head(line)
         if head is not None and not lines.free(line, head):
             if lines.tasks > self._settings.tasks_max or (head.piece.weight and self._lacks_bytes(head)):

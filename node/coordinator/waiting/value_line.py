@@ -4,6 +4,8 @@ A line lists the offsets of its tasks, wherever in the node the tasks themselves
 ask for a permit. An offset leaves the list in two ways: the ledger has dealt with its task (``finish``), or the
 store must be asked about it again (``release``). So if any other part of the node delays, misplaces or loses a
 task, the later ones wait for it. They cannot overtake it (docs/internals/order.md).
+
+The rows of a flood are kept whole, as the line's *tail*. Nothing behind the tail's first offset may ask.
 """
 
 from __future__ import annotations
@@ -67,8 +69,10 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
     """When the line was opened, or a task got a permit."""
     tasks: dict[int, InLine | None] = {}
     """By offset. None: the task is absent, which means anywhere else in the node."""
+    tail: list[InLine] = []
+    """Rows that have only this value, in order. Their offsets are listed when they leave the tail."""
     count: int = 0  # of the tasks that are present
-    end: int = 0  # above all offsets
+    end: int = 0  # above all offsets, also those of the tail
     is_sorted: bool = True
     passed: tuple[Reservation, ...] = ()
     """Earlier tasks that were found to be still waiting. Of those that wait for a time, only the soonest."""
@@ -94,8 +98,19 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
     def head(self) -> InLine | None:
         """Returns the task that is surely next, if it is present."""
         for offset, entry in self.tasks.items() if self.is_sorted else self.in_order():
-            return entry if self.known_to > offset < self.cleared_to else None
+            return entry if self._lists_all_before(offset) else None
         return None
+
+    def _lists_all_before(self, offset: int) -> bool:
+        if self.tail and self.tail[0].piece.offset <= offset:
+            return False
+        return self.known_to > offset < self.cleared_to
+
+    def needs_tail(self) -> bool:
+        """Whether the next task is the first of the tail."""
+        for offset, _ in self.in_order():
+            return min(offset, self.known_to) >= self.tail[0].piece.offset
+        return self.known_to >= self.tail[0].piece.offset
 
     def needs_load(self) -> bool:
         for offset, entry in self.in_order():
@@ -117,12 +132,24 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
         self.count += entry is not None
         return None
 
-    def extends_stored_tail(self, piece: TaskSlice) -> bool:
-        """Lists the tasks as absent if they are the last of the line, and come behind tasks in the store."""
-        if is_behind := UNKNOWN < self.known_to < self.end <= piece.offset:
-            self.tasks.update(dict.fromkeys(piece.offsets))
-            self.end = piece.end
-        return is_behind
+    def extends_tail(self, entry: InLine, long: int) -> bool:
+        """Adds a row to the tail if it is the last of the line, and the line is long or goes on in the store."""
+        is_long = self.tail or len(self.tasks) >= long or UNKNOWN < self.known_to < self.end
+        if not is_long or entry.piece.offset < self.end:
+            return False
+        self.tail.append(entry)
+        self.end = entry.piece.end
+        return True
+
+    def list_tail(self, most: int) -> InLine:
+        """Takes the first tasks of the tail, and lists them as absent unless a load has brought them already."""
+        first = self.tail.pop(0)
+        if (piece := first.piece).count > most:
+            self.tail.insert(0, InLine(piece.part(most, piece.count - most), first.rule))
+            first = InLine(piece.part(0, most), first.rule)
+        self.is_sorted &= next(reversed(self.tasks), -1) < piece.offset
+        self.tasks.update(dict.fromkeys(filterfalse(self.tasks.__contains__, first.piece.offsets)))
+        return first
 
     def next_tasks(self, head: InLine, count: int) -> list[tuple[int, InLine]]:
         """Returns up to ``count`` tasks from the head on, as long as one proposal can ask for them."""
@@ -130,7 +157,7 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
             return [(next(iter(self.tasks)), head)]
         found = []
         for offset, entry in islice(self.tasks.items(), count):
-            if entry is None or not self.known_to > offset < self.cleared_to:
+            if entry is None or not self._lists_all_before(offset):
                 break
             if entry is not head and _kind_of(entry) != _kind_of(head):
                 break

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from copy import copy
 from itertools import chain
 from operator import attrgetter
 
@@ -26,6 +25,7 @@ from oncekeeper.log.delay_port import Reservation, WaitsFor, has_order, when_adm
 from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.coordinator.base.messages import LedgerReads
 from oncekeeper.node.coordinator.base.partitions import Partitions
+from oncekeeper.node.coordinator.base.settings import ValueSettings
 from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice, is_keyed, share_out
 from oncekeeper.node.coordinator.base.store_requests import ALL
 from oncekeeper.node.coordinator.waiting.delays import Delays
@@ -37,6 +37,9 @@ from oncekeeper.raft.ledger.value_table import VALUES_SINCE, Permit
 
 Turns = tuple[int, str, bool]
 """Names the lines that take turns: a partition, a handler, and whether their tasks add to the permits."""
+TASK_BYTES, KEYED_TASK_BYTES = 64, 256
+"""About what a task in a tail takes in memory beside its body."""
+_count_of = attrgetter("count")
 
 
 class OwnedLines(msgspec.Struct, eq=False):
@@ -59,10 +62,13 @@ class OwnedLines(msgspec.Struct, eq=False):
     log_end: int = 0  # the log has tasks up to here, as loads have shown
     finds_rows: bool = True  # for many lines of the last load
     sought: dict[TaskId, int] = {}  # see ``LoadLines.holders``
+    tail_tasks: int = 0
+    tail_bytes: int = 0
 
 
 @define(eq=False, slots=False)
 class ValueLines:
+    _settings: ValueSettings
     _ledger: LedgerReads
     _partitions: Partitions
     _dependents: Dependents
@@ -77,6 +83,8 @@ class ValueLines:
     ready: dict[Turns, deque[ValueLine]] = field(factory=dict, init=False)
     changed: dict[ValueLine, None] = field(factory=dict, init=False)
     """The lines that value_cache.py must examine."""
+    tails: dict[ValueLine, None] = field(factory=dict, init=False)
+    """The lines that have a tail, in the order of their turns for the store (value_tails.py)."""
     ending: Mapping[bytes, int] = field(factory=dict, init=False)
     """While a proposal is made: how many permits of each value its settlements give up."""
 
@@ -87,7 +95,8 @@ class ValueLines:
         self.owned = {at: kept.get(at) or OwnedLines(at, epoch) for at, epoch in epochs.items()}
         self.ready = {turns: lines for turns, lines in self.ready.items() if turns[0] in kept}
         self.changed = {line: None for line in self.changed if line.partition in kept}
-        self.tasks = self.tasks_by_partition().total()
+        self.tails = {line: None for line in self.tails if line.partition in kept}
+        self.tasks = sum(map(_count_of, self.all()))
 
     def open(self, owned: OwnedLines, key: bytes) -> ValueLine:
         """Returns the line of this value, and wakes it."""
@@ -116,13 +125,14 @@ class ValueLines:
         has_waited = piece.row is not None and piece.row.reason is not WaitsFor.VALUE
         joins_in_store = has_waited and rule.keeps_order and self.may_store
         keys = value_keys(rule, piece.batch.handler, piece.bodies)
-        if 1 < piece.count == keys.count(keys[0]) and not (piece.row or rule.merges or any(permits)):
+        holders, entry = [], InLine(piece, rule)
+        is_run = self._settings.tail_row <= piece.count == keys.count(keys[0]) and self.may_store
+        if is_run and not (piece.row or piece.weight or rule.merges or any(permits)):
             line = self.open(owned, keys[0])
-            if self.may_store and line.extends_stored_tail(piece):  # a flood needs no step for each task
-                self.store(line, [copy(piece)])  # ``list_absent`` must see that the piece has entered
+            if line.extends_tail(entry, self._settings.line_tasks):  # a flood needs no step for each task
+                self._count_tail(line, piece, 1)
                 return []
         self.entered += piece.count
-        holders, entry = [], InLine(piece, rule)
         for_store: dict[ValueLine, list[tuple[int, InLine]]] = {}
         for offset, key, permit in zip(piece.offsets, keys, permits, strict=True):
             if permit is not None:
@@ -196,6 +206,9 @@ class ValueLines:
             else:
                 self.release(line, piece.offsets)
 
+    def is_writing(self, piece: TaskSlice | None) -> bool:
+        return any(piece in owned.writing for owned in self.owned.values())
+
     def written(self, piece: TaskSlice) -> None:
         owned = self.owned[piece.partition]
         key = owned.writing.pop(piece)
@@ -206,6 +219,43 @@ class ValueLines:
         if owned.loading is not None:
             owned.missed[line.key] = min(first, owned.missed.get(line.key, ALL))
         owned.is_bare, self.changed[line] = False, None
+
+    # --- tails ------------------------------------------------------------------------------------------------
+
+    @property
+    def tails_bytes(self) -> int:
+        return sum([owned.tail_bytes for owned in self.owned.values()])
+
+    def tail_tasks(self, partition: int) -> int:
+        return self.owned[partition].tail_tasks
+
+    def store_tail(self, line: ValueLine, most: int) -> TaskSlice:
+        self.store(line, [piece := self._take_tail(line, most).piece])
+        return piece
+
+    def use_tail(self, line: ValueLine, most: int) -> None:
+        """Makes the first tasks of the tail present."""
+        entry = self._take_tail(line, most)
+        if self._rule_of(entry.piece) != entry.rule:  # the code has changed; a load sorts them again
+            self.store(line, [entry.piece])
+            return
+        spares = [(at, spare) for at in entry.piece.offsets if (spare := line.put(at, entry)) is not None]
+        self.tasks += entry.piece.count - len(spares)
+        self.store(line, slices_of(spares))
+
+    def _take_tail(self, line: ValueLine, most: int) -> InLine:
+        entry = line.list_tail(most)
+        del self.tails[line]
+        self._count_tail(line, entry.piece, -1)
+        self.wake(line)
+        return entry
+
+    def _count_tail(self, line: ValueLine, piece: TaskSlice, sign: int) -> None:
+        owned, beside = self.owned[line.partition], KEYED_TASK_BYTES if is_keyed(piece) else TASK_BYTES
+        owned.tail_tasks += sign * piece.count
+        owned.tail_bytes += sign * (sum(map(len, piece.bodies)) + beside * piece.count)
+        if line.tail:
+            self.tails[line] = None
 
     # --- permits become free ----------------------------------------------------------------------------------
 
@@ -264,8 +314,10 @@ class ValueLines:
         return [*chain.from_iterable(owned.lines.values() for owned in self.owned.values())]
 
     def pieces(self) -> Iterator[TaskSlice]:
-        return slices_of(chain.from_iterable(map(ValueLine.present, self.all())))
+        yield from slices_of(chain.from_iterable(map(ValueLine.present, self.all())))
+        yield from (entry.piece for line in self.tails for entry in line.tail)
 
     def tasks_by_partition(self) -> Counter[int]:
-        count_of = attrgetter("count")
-        return Counter({at: sum(map(count_of, owned.lines.values())) for at, owned in self.owned.items()})
+        return Counter(
+            {at: sum(map(_count_of, each.lines.values()), each.tail_tasks) for at, each in self.owned.items()}
+        )

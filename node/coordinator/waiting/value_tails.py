@@ -1,0 +1,51 @@
+"""Moves the tails of long lines (value_line.py) to the store, in the background (pure).
+
+A flood of one value comes as rows that have no other value. They wait in their line as they were read, so the node
+soon reaches the other values behind them. A line takes tasks from its tail when it needs them. The rest must go to
+the store, or the position of the partition could not move.
+
+On Kafka the store needs a copy of each task, which every node indexes. That is much slower than reading, so only a
+few tasks go at a time, unless the tails take too much memory.
+"""
+
+from __future__ import annotations
+
+from attrs import define
+
+from oncekeeper.node.coordinator.base.partitions import Partitions
+from oncekeeper.node.coordinator.base.settings import ValueSettings
+from oncekeeper.node.coordinator.base.slices import TaskSlice
+from oncekeeper.node.coordinator.waiting.delays import DEFERRING_MAX, Delays
+from oncekeeper.node.coordinator.waiting.value_lines import ValueLines
+
+STEP_MS = 100
+"""A write for each row would keep the submits of all other values from the log."""
+WITHOUT_COPIES = 32
+"""A store that needs no copies is quick, so tails get only this part of their room."""
+
+
+@define(eq=False, slots=False)
+class ValueTails:
+    _settings: ValueSettings
+    _partitions: Partitions
+    _lines: ValueLines
+    _store: Delays
+
+    _step_ms = 0
+    _writing: TaskSlice | None = None
+
+    def next_look_ms(self) -> int | None:
+        return self._step_ms if self._lines.tails else None
+
+    def poll(self) -> None:
+        lines, settings, needs_copies = self._lines, self._settings, bool(self._partitions.queues)
+        bytes_max = settings.tails_bytes_max // (1 if needs_copies else WITHOUT_COPIES)
+        left = 0
+        if lines.tails and lines.now_ms >= self._step_ms:
+            self._step_ms = lines.now_ms + STEP_MS
+            if not lines.is_writing(self._writing):
+                left = settings.tail_copies if needs_copies else DEFERRING_MAX
+        while lines.tails and self._store.keeps_up and (left > 0 or lines.tails_bytes > bytes_max):
+            line = next(iter(lines.tails))
+            self._writing = lines.store_tail(line, left if left > 0 else DEFERRING_MAX)
+            left -= self._writing.count
