@@ -64,9 +64,14 @@ class Pace(msgspec.Struct):
     share: float = 0.0  # of a thread's time that it computes; 0: unknown
     next_ns: int = 0
     next_lone_ns: int = 0
+    short: tuple[int, int] = (0, 0)
+    """The sums of measurements that were too short by themselves. Otherwise small batches of quick tasks would for
+    ever wake a thread for each task."""
 
     def measured(self, busy_ns: int, computed_ns: int, awake: int) -> None:
         """``awake``: how many threads were running tasks that are not slow."""
+        busy_ns, computed_ns = busy_ns + self.short[0], computed_ns + self.short[1]
+        self.short = (busy_ns, computed_ns) if busy_ns < MEASURE_NS_MIN else (0, 0)
         if busy_ns < MEASURE_NS_MIN:
             return
         share = min(1.0, max(0.0001, computed_ns / busy_ns))
@@ -367,7 +372,8 @@ class HandlerThreads:
         ran = self._run(batch, thread, held)
         busy_ns = time.clock_gettime_ns(BOOT_CLOCK) - now
         computed_until, queued_until = thread_times()
-        pace.measured(busy_ns - (queued_until - queued), computed_until - computed, self._awake)
+        if ran:
+            pace.measured(busy_ns - (queued_until - queued), computed_until - computed, self._awake)
         if ran and not is_first and busy_ns < MEASURE_NS_MIN:
             pace.next_lone_ns = now + MEASURE_LONE_NS
         if ran and not is_first and batch.work.mode is Mode.RUN:  # the first task may have imported modules

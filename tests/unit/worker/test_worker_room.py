@@ -87,6 +87,14 @@ def test_a_handler_that_begins_to_wait_gets_more_threads_again() -> None:
     assert settled(pace, 10, computes=0.01) >= 16
 
 
+def test_small_batches_of_quick_tasks_add_up_to_a_measurement():
+    pace, threads = Pace(), []
+    for _ in range(5):
+        pace.measured(100_000, 100_000, 2)
+        threads.append(pace.threads)
+    assert threads == [Pace().threads] * 4 + [1]
+
+
 def test_the_memory_of_a_task_is_known_while_only_its_handler_runs() -> None:
     memory = SharedMemory(idle_bytes=100)
     memory.begins("app.one")
