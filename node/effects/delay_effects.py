@@ -104,11 +104,12 @@ class DelayEffects:
     _clock: Clock
     _crash: CrashPoint
     _notes: dict[str, str]
-    _feed: Callable[[m.Event], None]
+    _feed: Callable[..., None]
     _spawn: Callable[[Coroutine[Any, Any, None]], None]
     _turns: BulkTurns
 
     _due_loads: list[m.LoadDue] = field(factory=list, init=False)
+    _looked_up: list[m.Event] = field(factory=list, init=False)
     _writes = 0
     _locked_ms = 0.0  # when a row was left out last
     _asked_epoch = 0
@@ -205,8 +206,17 @@ class DelayEffects:
         self._crash.reached("after_fetch", isinstance(effect, m.FetchDue))
         if isinstance(event, m.LinesLoaded) and self._log.group is not None and event.needs_log_end:
             self._spawn(self._feed_with_log_end(event))
+        elif isinstance(effect, m.LookUp) and effect.by_id:
+            if not self._looked_up:
+                asyncio.get_running_loop().call_soon(self._feed_looked_up)
+            self._looked_up.append(event)
         else:
             self._feed(event)
+
+    def _feed_looked_up(self) -> None:
+        """On Kafka each read of tasks with keys needs a look-up. Those of one turn must still share a claim."""
+        events, self._looked_up = self._looked_up, []
+        self._feed(*events)
 
     async def _feed_with_log_end(self, event: m.LinesLoaded) -> None:
         """An end from before the load would not do: a former owner may still read and store newer tasks."""

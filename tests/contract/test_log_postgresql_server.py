@@ -552,6 +552,26 @@ def test_an_append_tells_every_node_which_partitions_have_grown(url: str) -> Non
     log.close()
 
 
+def test_reads_that_are_under_way_together_are_answered_in_one_turn(url):
+    async def read_all():
+        answers, turns = asyncio.Queue(), []
+        for partition in range(3):
+            assert node.listener.read((partition, 0, *ALL), answers.put_nowait, answers.put_nowait)
+            if not partition:  # the server rests before it answers the next one
+                resting = asyncio.ensure_future(node.listener.ask("SELECT 1 FROM pg_sleep(0.2)"))
+                await asyncio.sleep(0)
+        while sum(map(len, turns)) < 3:
+            turns.append([await answers.get(), *(answers.get_nowait() for _ in range(answers.qsize()))])
+        await resting
+        return [[ids_in(items) for items in turn] for turn in turns]
+
+    node = listening(url, 3)
+    with closing(opened(url, 3)) as log:
+        log.append_to([(partition, run(partition + 1, 1)) for partition in range(3)])
+    with node:
+        assert asyncio.run_coroutine_threadsafe(read_all(), node.loop).result(30) == [[[1], [2], [3]]]
+
+
 def test_a_flood_of_notifications_makes_a_node_poll_until_it_is_over(url, monkeypatch):
     monkeypatch.setattr(listener, "CHECK_S", 600)
     monkeypatch.setattr(listener, "BUSY_NEWS", 1)

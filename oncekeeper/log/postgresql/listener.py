@@ -23,6 +23,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -95,6 +96,8 @@ class LogListener:
         self._untold = 0
         self._unreachable = self._lost = ""
         self._link: LoopConnection | None = None
+        self._reads = 0  # whose callers have no answer yet
+        self._answers: list[Callable[[], None]] = []
         self._watches: dict[str, _Watch] = {}
         self._timer: asyncio.TimerHandle | None = None  # None while a poll is on its way
         self._told_s = deque[float](maxlen=BUSY_NEWS * BUSY_POLLS)
@@ -303,7 +306,9 @@ class LogListener:
         failed: Callable[[LogUnusable], None],
     ) -> bool:
         """Reads new tasks, and calls ``answer`` or ``failed`` later. Returns False if they may be many: they would
-        keep the event loop busy for too long, so a thread must read them."""
+        keep the event loop busy for too long, so a thread must read them.
+
+        Reads that are under way together are answered together, so that their tasks share a claim."""
         partition, offset, *_ = wanted
         if self._link is None or self._ends.get(partition, 0) > offset + FEW_TASKS:
             return False
@@ -315,12 +320,23 @@ class LogListener:
             try:
                 items = self._log.items(rows, *wanted)
             except LogUnusable as error:  # a key is missing
-                failed(error)
+                self._has_read(partial(failed, error))
             else:
-                answer(items)
+                self._has_read(partial(answer, items))
 
-        self._link.ask(SCAN, scan_values(*wanted), answered, lambda reason: failed(LogUnusable(reason)))
+        def broken(reason: str) -> None:
+            self._has_read(partial(failed, LogUnusable(reason)))
+
+        self._reads += 1
+        self._link.ask(SCAN, scan_values(*wanted), answered, broken)
         return True
+
+    def _has_read(self, answer: Callable[[], None]) -> None:
+        self._answers.append(answer)
+        if len(self._answers) == self._reads:
+            answers, self._answers, self._reads = self._answers, [], 0
+            for each in answers:
+                each()
 
     # --- anywhere -------------------------------------------------------------------------------------------------
 
