@@ -11,6 +11,10 @@ rows from its own.
 
 A slow machine is full at a load that is calm on a quick one, and would never reach the load at which tasks get
 cheaper. So a node also gathers while it has to wait for a processor.
+
+Each partition that has grown costs a read, a claim and a message to a worker. Plain tasks stay in one partition for
+a while, but tasks with a value, and on Kafka those with a key, are scattered over all. A busy node gathers these
+for up to twice as long, unless it has a processor to itself.
 """
 
 from __future__ import annotations
@@ -32,6 +36,8 @@ CROWDED_SHARES = 0.25, 0.6
 CROWDED_ROWS_MIN = 2
 """Then it gathers only if so many rows can be expected within WAIT_MS_MAX."""
 WAIT_MS_MAX = 30
+SCATTERED_READS, SCATTERED_SHARES = (2, 4), (0.04, 0.12)
+"""The wait doubles between these numbers of reads with rows in a round, and these shares of waiting."""
 NODES_MAX = 3
 """A row counts at most so often. With a larger factor, a short burst would look like a high load."""
 LOAD_MS = 200
@@ -54,12 +60,14 @@ class WakePacer:
     _queued: tuple[float, float] = field(default=(-math.inf, 0.0), init=False)
     """When ``queued_ms`` was last read, and its value."""
     _crowding: float = field(default=0.0, init=False)
+    _reads: int = field(default=0, init=False)  # with rows, since the last round began
     _is_waiting: bool = field(default=False, init=False)
     _grown: frozenset[int] | None = field(default=frozenset(), init=False)
 
     def count(self, rows: int) -> None:
         """Adds rows that this node has read to the load."""
         self._add(rows * min(self._nodes, NODES_MAX))
+        self._reads += rows > 0
 
     def _add(self, number: int) -> None:
         now_ms = self._clock.monotonic_ms()
@@ -89,7 +97,8 @@ class WakePacer:
             self._queued = self._load_ms, self._queued_ms()
             self._crowding += ((self._queued[1] - before_ms) / (self._load_ms - read_ms) - self._crowding) / 2
         busy = _between(CALM_PER_S, BUSY_PER_S, self._load)
-        return WAIT_MS_MAX * max(busy, _between(*CROWDED_SHARES, self._crowding))
+        scattered = _between(*SCATTERED_READS, self._reads) * _between(*SCATTERED_SHARES, self._crowding)
+        return WAIT_MS_MAX * (max(busy, _between(*CROWDED_SHARES, self._crowding)) + busy * scattered)
 
     def _end_wait(self) -> None:
         if self._source is not None:
@@ -99,7 +108,7 @@ class WakePacer:
 
     def _tell(self) -> None:
         grown, self._grown = self._grown, frozenset()
-        self._told_ms = self._clock.monotonic_ms()
+        self._told_ms, self._reads = self._clock.monotonic_ms(), 0
         self._on_wake(grown)
 
 

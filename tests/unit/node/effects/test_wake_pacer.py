@@ -1,6 +1,9 @@
 import asyncio
+from unittest.mock import patch
 
-from oncekeeper.node.effects.wake_pacer import WakePacer
+import pytest
+
+from oncekeeper.node.effects.wake_pacer import WAIT_MS_MAX, WakePacer
 
 
 class StillClock:
@@ -85,3 +88,27 @@ async def test_a_node_that_waits_for_a_processor_gathers_only_if_more_tasks_will
             pacer.woken(frozenset({1}))
             pacer.count(1)
         assert (len(woken) < 200) == gathers
+
+
+@pytest.mark.parametrize(
+    ("partitions", "queued_share", "wait_ms"),
+    [(4, 0.2, 2 * WAIT_MS_MAX), (1, 0.2, WAIT_MS_MAX), (4, 0, WAIT_MS_MAX)],
+    ids=["scattered", "in one partition", "a processor to itself"],
+)
+async def test_scattered_tasks_are_gathered_for_longer_on_a_full_machine(partitions, queued_share, wait_ms):
+    clock, rounds = StillClock(), []
+
+    def read(_):
+        rounds.append(clock.now_ms)
+        for _ in range(partitions):
+            pacer.count(200 // partitions)
+
+    pacer = WakePacer(clock, read, queued_ms=lambda: clock.now_ms * queued_share)
+    with patch.object(asyncio.get_running_loop(), "call_later") as call_later:
+        for _ in range(40):
+            call_later.reset_mock()
+            pacer.woken(frozenset({1}))
+            for (wait_s, end_wait), _ in call_later.call_args_list:
+                clock.now_ms += wait_s * 1000
+                end_wait()
+    assert rounds[-1] - rounds[-2] == pytest.approx(wait_ms)
