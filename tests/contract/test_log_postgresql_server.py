@@ -25,6 +25,7 @@ from oncekeeper.log.postgresql import connection, listener, lives, quick_append
 from oncekeeper.log.postgresql.address import parse_url
 from oncekeeper.log.postgresql.listener import LogListener
 from oncekeeper.log.postgresql.log import PostgresLog
+from oncekeeper.log.postgresql.loop_connection import LoopConnection
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import wall_ms
 from tests.support.log_suite import NOW_MS, ids_in, keyed, run
@@ -643,6 +644,27 @@ def test_behind_a_pooler_that_works_by_transactions_all_works_and_nodes_say_that
             assert not listener.trouble
         assert content(log) == [1, 2, 3, 4]
         log.close()
+
+
+def test_a_pooler_gets_no_part_of_a_large_statement_before_it_has_answered_the_one_before(server, tmp_path):
+    async def ask_in_pairs(url):
+        opened = connection.Connection(parse_url(url))
+        link, sent = LoopConnection(opened, lambda payload: None, lambda reason: None), []
+        send = opened.send
+        opened.send = lambda *statement: sent.append(statement) or send(*statement)
+        try:
+            for number in range(1, 21):
+                short = asyncio.ensure_future(link.rows("SELECT 1 FROM pg_sleep(?::float)", (number / 7000,)))
+                large = asyncio.ensure_future(link.rows("SELECT length(?::bytea)", (b"\x1c" * (512 << 10),)))
+                await asyncio.sleep(0)
+                assert len(sent) == 2 * number - 1
+                assert (await short, await large) == ([(1,)], [(512 << 10,)])
+        finally:
+            link.release("the test has ended")
+            opened.close()
+
+    with pooled(server.port, tmp_path) as port, ThreadPoolExecutor() as pool:
+        list(pool.map(lambda url: asyncio.run(ask_in_pairs(url)), [log_url(port)] * 3))
 
 
 def test_behind_a_pooler_that_works_by_sessions_nodes_are_notified(

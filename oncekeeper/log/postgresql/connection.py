@@ -160,6 +160,11 @@ class Connection:
             for setting in _VANISHED:
                 self.execute("SELECT set_config(?, ?, false)", setting)
 
+    @property
+    def is_direct(self) -> bool:
+        """Whether no pooler stands in between."""
+        return self._prepares
+
     def close(self) -> None:
         self.raw.close()
 

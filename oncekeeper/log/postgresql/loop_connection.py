@@ -2,6 +2,9 @@
 
 A thread would have to be woken for each notification and each question, and then wake the event loop. That takes
 more processor time than to read a single task.
+
+A pooler gets one statement at a time. When PgBouncer has passed on an answer, it may give the server's process to
+another client, although that process has got a part of our next statement.
 """
 
 from __future__ import annotations
@@ -36,6 +39,7 @@ class LoopConnection:
         self._on_notified = on_notified
         self._on_broken = on_broken
         self._asked: deque[tuple[OnAnswer, OnFailed]] = deque()
+        self._unsent: deque[tuple[str, Sequence[Any]]] = deque()  # the last ones of ``_asked``
         self._result: PGresult | None = None
         self._loop = asyncio.get_running_loop()
         self._socket = self._server.socket
@@ -47,6 +51,13 @@ class LoopConnection:
     def ask(self, statement: str, values: Sequence[Any], answer: OnAnswer, failed: OnFailed) -> None:
         """Calls ``answer`` later with the rows, or ``failed`` with the reason."""
         self._asked.append((answer, failed))
+        self._unsent.append((statement, values))
+        self._send_next()
+
+    def _send_next(self) -> None:
+        if not self._unsent or (len(self._unsent) < len(self._asked) and not self._connection.is_direct):
+            return
+        statement, values = self._unsent.popleft()
         try:
             if self._connection.has_other_isolation:
                 self._connection.send("SET transaction_isolation = 'read committed'", ())
@@ -117,6 +128,8 @@ class LoopConnection:
                     answer, _ = self._asked.popleft()
                     self._silent_checks = 0
                     answer(self._connection.rows_of(self._result))
+                    if self._socket >= 0:
+                        self._send_next()
                 self._result = result
             # After the results: libpq does not look for notifications behind a result that was not taken yet.
             while self._socket >= 0 and (notification := server.notifies()):
