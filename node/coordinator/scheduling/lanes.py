@@ -207,7 +207,10 @@ class Lanes:
                     blocked.add((queue, handler))
                     continue
             before = stream
-            taken = lane.waiting.take(stream, room, lane.handler(handler).run_us, gate.weight(queue))
+            slot_us = lane.handler(handler).run_us
+            if lane.name in self.ready and not self._is_rerun(handler):
+                slot_us += 1000 * gate.answer_ms  # its slot is kept idle while it is claimed
+            taken = lane.waiting.take(stream, room, slot_us, gate.weight(queue))
             taken.seat = seat
             room -= taken.count
             yield taken

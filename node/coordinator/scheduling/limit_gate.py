@@ -71,7 +71,7 @@ class LimitGate:
         self._declaring: dict[str, PutLimit] = {}  # in a proposal that the ledger has not answered
         self._session = self._now_ms = 0
         self._revision = -1
-        self._answer_ms = 0.0  # how long the ledger's slowest recent answers took
+        self.answer_ms = 0.0  # how long the ledger's slowest recent answers took
         self._weights: dict[str, int] = {}
         self.reserved: dict[str, int] = {}
         """For each queue that has some: how many slots long tasks of other queues do not take."""
@@ -209,7 +209,7 @@ class LimitGate:
         if not windows:
             return 0
         return min(
-            max(usual_start_within_ms(min(windows)), int(ANSWERS * self._answer_ms)), START_WITHIN_MS_MAX
+            max(usual_start_within_ms(min(windows)), int(ANSWERS * self.answer_ms)), START_WITHIN_MS_MAX
         )
 
     def claimed(self, lane: int, scopes: Scopes, count: int) -> None:
@@ -218,7 +218,7 @@ class LimitGate:
 
     def answered(self, lane: int, scopes: Scopes, count: int, after_ms: int) -> None:
         """The ledger has answered a claim of ``count`` tasks ``after_ms`` after it was proposed."""
-        self._answer_ms = max(float(after_ms), FADING * self._answer_ms)
+        self.answer_ms = max(float(after_ms), FADING * self.answer_ms)
         if scopes:
             self._asked[lane, scopes] -= count
             if not self._asked[lane, scopes]:

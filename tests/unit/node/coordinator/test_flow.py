@@ -111,6 +111,22 @@ def test_tasks_that_programs_fetch_do_not_wait_for_the_programs_of_another_handl
     assert taken == {letters.name: 4}
 
 
+def test_in_a_container_a_queue_is_charged_for_the_time_in_which_its_claims_keep_slots_idle():
+    lanes, gate = Lanes(CoordinatorSettings("n1"), Fleet(Ledger(1), "n1")), LimitGate(Ledger(1))
+    quick, slow = handler("app.quick", "check"), handler("app.slow", "check")
+    lanes.size({quick.lane: 1})
+    lanes.ready[quick.lane] = 1
+    lanes.know({quick.name: quick, slow.name: slow})
+    gate.answered(0, (), 1, after_ms=19)
+    for queue, info, run_us in (("bulk", quick, 1_000), ("mail", slow, 181_000)):
+        lanes.push(each := piece(queue, 1_000, info.name), now_ms=0)
+        lanes.flow(each).measured(100, 100 * run_us)
+    taken = Counter[str]()
+    for _ in range(110):
+        taken[next(lanes.claims(frozenset(), gate, now_ms=0, enough=set())).batch.queue] += 1
+    assert taken == {"bulk": 100, "mail": 10}
+
+
 def waiting(*pieces: TaskSlice) -> FairQueues:
     queues = FairQueues()
     for each in pieces:
