@@ -199,7 +199,7 @@ def _remarks(answer: dict[str, Any]) -> Iterator[str]:
         held = counted(answer["held"], "task in doubt waits", "tasks in doubt wait")
         yield f"{held} for a person: oncekeeper in-doubt list"
     if answer.get("estimated"):
-        yield "the numbers of waiting and delayed tasks are estimates"
+        yield "the numbers of waiting, delayed and running tasks are estimates"
     if answer.get("dependent"):
         yield f"{counted(answer['dependent'], 'waiting task comes', 'waiting tasks come')} after other tasks"
     if answer.get("merged"):
@@ -212,7 +212,8 @@ def _remarks(answer: dict[str, Any]) -> Iterator[str]:
             unseen = ", so more tasks may wait than are counted here" if row["lacks"] == "log" else ""
             yield f"{row['node']} has no {row['lacks']}{unseen}: oncekeeper attention"
     if answer["paused_queues"]:
-        tasks = f" ({answer['paused']:,} of the waiting tasks)" if answer.get("paused") else ""
+        least = "at least " if answer.get("estimated") else ""
+        tasks = f" ({least}{answer['paused']:,} of the waiting tasks)" if answer.get("paused") else ""
         yield f"paused: {', '.join(answer['paused_queues'])}{tasks}"
     if answer["unserved_queues"]:
         names = ", ".join(answer["unserved_queues"])

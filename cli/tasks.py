@@ -246,9 +246,10 @@ def _change_each(
         note_changed_code(api)
     answers: list[dict[str, Any]] = []
     refused: list[CliError] = []
-    for task_id, path in paths.items():
+    is_bulk = verb == "cancel" and not more and len(paths) > 1
+    for task_id, answer in _cancel_together(api, [*paths]) if is_bulk else dict.fromkeys(paths).items():
         try:
-            answers.append(api.act(f"{path}/{verb}", more_s, **more))
+            answers.append(answer or api.act(f"{paths[task_id]}/{verb}", more_s, **more))
         except CliError as error:
             if len(paths) == 1 or error.code != FAILED:
                 raise
@@ -262,6 +263,18 @@ def _change_each(
     for each in refused:
         note(str(each))
     return FAILED if refused else DONE
+
+
+def _cancel_together(api: Api, task_ids: list[str]) -> Iterator[tuple[str, dict[str, Any] | None]]:
+    """Yields each task with its answer. None: it was refused, and a request of its own tells the details."""
+    for at in range(0, len(task_ids), MANY):
+        some = task_ids[at : at + MANY]
+        refused = {row["id"] for row in api.act("/v1/tasks/cancel", MANY_S, ids=some)["refused"]}
+        for each in some:
+            yield (
+                each,
+                None if each in refused else {"id": each, "outcome": "cancelled", "state": "cancelled"},
+            )
 
 
 @task_app.command("list", context_settings={"token_normalize_func": lambda word: word.replace(" ", "-")})

@@ -16,7 +16,7 @@ _INSTEAD = {
     "dev": f"Use {_RUN}, or give `dev` a cluster of its own with --dir oncekeeper-data",
     "keys": "Make keys with `oncekeeper keys new FILE`, and name their place in ONCEKEEPER_ENCRYPTION_KEYS, for "
     "containers and programs",
-    "logs": "Your platform has the output of the containers. For one task: oncekeeper task logs ID",
+    "logs": "Your platform has the output of the containers. For one task: oncekeeper task show ID",
     "metrics": "Prometheus cannot reach containers. Watch `oncekeeper attention --json`, or give the console a "
     "webhook",
     "token": _URL,

@@ -185,6 +185,7 @@ def test_several_tasks_are_steered_at_once_and_each_refusal_is_told(asking, verb
         f"POST /v1/tasks/1/{verb}": (200, {"id": "1"}),
         f"POST /v1/tasks/2/{verb}": (409, late),
         f"POST /v1/tasks/3/{verb}": (200, {"id": "3"}),
+        "POST /v1/tasks/cancel": (200, {"done": 2, "refused": [{"id": "2", "error": late["error"]}]}),
     }
     with serving(answers) as node:
         code, document, said = asking("task", verb, "1", "2", "3", nodes=[node])
@@ -194,6 +195,14 @@ def test_several_tasks_are_steered_at_once_and_each_refusal_is_told(asking, verb
         ("1", None), ("2", late["error"]), ("3", None),
     ]  # fmt: skip
     assert "2: it is executed already" in said
+
+
+def test_thousands_of_tasks_are_cancelled_with_a_request_for_each_thousand(asking):
+    ids = [*map(str, range(1, 2_501))]
+    with serving({"POST /v1/tasks/cancel": (200, {"done": 1_000, "refused": []})}) as node:
+        code, document, _ = asking("task", "cancel", *ids, nodes=[node])
+    assert (code, len(node.asked)) == (0, 3)
+    assert document == [{"id": each, "outcome": "cancelled", "state": "cancelled"} for each in ids]
 
 
 def test_a_refusal_is_a_failure_with_its_field(asking):
