@@ -163,6 +163,9 @@ class Node(Wiring):
             await asyncio.sleep(0.02)
             if self.clock.monotonic_ms() > tell_ms:
                 tell_ms += 10 * LEADERLESS_MS
+                if status.leader:
+                    _log.warning("this node takes no part yet: it is catching up with %s", status.leader)
+                    continue
                 away = ", ".join(name for name, connected in status.links.items() if not connected)
                 _log.warning(
                     "this node takes no part yet: it waits for a leader that it can follow. Nodes that it cannot "

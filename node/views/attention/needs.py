@@ -28,6 +28,7 @@ class NodeSummary(msgspec.Struct, frozen=True):
     takes_work: bool = False
     notes: tuple[str, ...] = ()
     lacks: str = ""
+    leader: str | None = None  # None also if the node has no quorum
 
 
 class HeldSchedule(msgspec.Struct, frozen=True):
@@ -164,6 +165,9 @@ def needs(
     """Yields what needs a person, the most harmful first."""
     if not status.fresh and status.diskless:
         yield Need("quorum", "No task starts, and nothing can be changed", f"{NO_LEDGER}.")
+    elif not status.fresh and any(node.leader == node.node for node in status.nodes):
+        detail = "A majority works together. But this node is catching up or overloaded, so its numbers may be old."
+        yield Need("note", "The node that has answered is behind", detail)
     elif not status.fresh:
         who, names = "the nodes", ""
         if 0 < len(status.voters) < len(status.nodes) + len(status.unreachable):  # the others observe

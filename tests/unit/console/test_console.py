@@ -152,6 +152,12 @@ def test_each_node_that_is_away_is_a_need_of_its_own() -> None:
     assert [need.title for need in found] == ["n2 does not answer", "n3 does not answer"]
 
 
+def test_a_node_that_catches_up_does_not_advise_a_recovery_while_the_others_have_a_leader():
+    nodes = (NodeSummary("n1"), NodeSummary("n2", leader="n2"), NodeSummary("n3", leader="n2"))
+    (need,) = needs(status(fresh=False, nodes=nodes), [], [], [])
+    assert (need.kind, need.title) == ("note", "The node that has answered is behind")
+
+
 def test_without_a_quorum_a_person_learns_which_nodes_must_come_back() -> None:
     nodes = (NodeSummary("n1"), NodeSummary("n2"), NodeSummary("n3"))
     (need,) = needs(status(fresh=False, nodes=nodes, voters=("n1",)), [], [], [])
