@@ -192,7 +192,7 @@ class LocalNodeApi:
         node = self._node
         lanes = node.coordinator.lanes
         times = {name: lanes.learned.explained(name) for name in self.handlers}
-        return FlowStatus(dict(node.parts.slots), lanes.by_queue(), times)
+        return FlowStatus(dict(node.parts.slots), node.coordinator.by_queue(), times)
 
     def local_status(self) -> LocalStatus:
         node = self._node

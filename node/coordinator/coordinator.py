@@ -305,6 +305,14 @@ class Coordinator:
         yield from self._state.lines.pieces()
         yield from self.outside_of_lines()
 
+    def by_queue(self) -> dict[str, tuple[int, int]]:
+        """Returns for each queue at least how many of its tasks wait here, and how many run."""
+        found = self.lanes.by_queue()
+        for piece in self._state.lines.in_tails():
+            waiting, running = found.get(piece.batch.queue, (0, 0))
+            found[piece.batch.queue] = waiting + piece.count, running
+        return found
+
     def value_lines(self) -> list[ValueLine]:
         """Returns the lines in memory. They may be too many to go through in one turn of the event loop."""
         return self._state.lines.all()
@@ -321,6 +329,7 @@ class Coordinator:
         ready = [piece for holder in self._queued for piece in holder.pieces()]
         for ticket in self._claimer.tickets.values():
             ready += [piece for admitting in ticket.admits for piece in admitting.unclaimed()]
+        ready += self._intake.unconfirmed()
         doubted, in_lines = self._state.suspects.pieces(), self._state.lines.tasks_by_partition()
         kept, in_hand = self._state.delays.pieces(), self._state.delays.in_hand()
         further = in_lines + Counter(self._state.delays.left.tasks)

@@ -346,6 +346,8 @@ class Intake:
             # Look less often as the wait goes on, and so in the end from the store. In memory, ``freed`` usually
             # ends the wait before that.
             wait_ms = max(wait_ms, min((self._ledger.now_ms - permit.since_ms) // 10, RATE_LOOK_MS_MAX))
+        if not debounce_ms and self._lines.may_replace(permit):
+            debounce_ms = EARLY_LOOK_MS
         wait_ms = debounce_ms or wait_ms
         if is_far_retry(wait_ms):
             self._delays.hand_on(
@@ -467,6 +469,11 @@ class Intake:
 
     def pieces(self) -> Iterator[TaskSlice]:
         return itertools.chain(self._unsure, *self._confirming.values(), self._state.orphans)
+
+    def unconfirmed(self) -> list[TaskSlice]:
+        """Returns the pieces that wait for a Confirm, unless the store counts them."""
+        stored = set(self._delays.pieces())
+        return [each for each in self.pieces() if each.state is SliceState.CONFIRMING and each not in stored]
 
     def confirmed(self, ticket: int) -> None:
         """Sorts pieces after a Confirm: our replica now has all that the ledger decided before we read them."""

@@ -45,7 +45,7 @@ def _steps(item: Item) -> int:
     batch, count = item.batch, item.end - item.base
     if count < RUN_TASKS or batch.due_ms or batch.after or (rule := parse_rule(batch.per)) is None:
         return count
-    is_run = not rule.merges and values_of(rule, batch.bodies[0]) == values_of(rule, batch.bodies[-1])
+    is_run = values_of(rule, batch.bodies[0]) == values_of(rule, batch.bodies[-1])
     return count // RUN_TASKS if is_run else count
 
 

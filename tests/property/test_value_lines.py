@@ -276,6 +276,33 @@ def test_a_quick_line_takes_its_tasks_from_its_tail_and_not_through_the_store(mo
     assert (world.starts_of(7), defer.call_count) == (ids, 0)
 
 
+def test_a_tail_counts_for_its_queue():
+    _, node, ids = flooded_like_kafka(ValueSettings(line_tasks=4))
+    assert len(ids) - 400 <= node.coordinator.by_queue()["default"][0] < len(ids)
+
+
+@pytest.mark.parametrize(("max_ms", "runs_once"), [(60_000, True), (1_000, False)])
+def test_a_debounced_task_that_is_due_waits_for_the_later_ones_in_its_line_until_debounce_max(
+    monkeypatch, max_ms, runs_once
+):
+    never_fails(monkeypatch)
+    rule = ValueRule("account", debounce_ms=200, debounce_max_ms=max_ms)
+    world = ValueWorld(1, {"app.index": rule}, nodes=1, values=ValueSettings(tasks_max=40, line_tasks=4))
+    world.work(20)
+    ids = world.put("app.index", [7] * 300, submitted_ms=world.wall_ms - 2_000)
+    node = world.nodes["n1"]
+    while node.late or node.asked or node.works:
+        for is_possible, step in (
+            (node.late, node.store_step),
+            (node.asked, node.answer_one),
+            (node.works, node.work_one),
+        ):
+            if is_possible:
+                step()
+    world.check_end()
+    assert (world.starts_of(7)[-1], len(world.starts_of(7)) == 1) == (ids[-1], runs_once)
+
+
 def test_many_values_wait_in_the_store_and_not_in_the_ledger(monkeypatch):
     never_fails(monkeypatch)
     settings = ValueSettings(ready_max=20, admitted_max=10, sweep_rows=16)

@@ -127,7 +127,7 @@ class ValueLines:
         keys = value_keys(rule, piece.batch.handler, piece.bodies)
         holders, entry = [], InLine(piece, rule)
         is_run = self._settings.tail_row <= piece.count == keys.count(keys[0]) and self.may_store
-        if is_run and not (piece.row or piece.weight or rule.merges or any(permits)):
+        if is_run and not (piece.row or piece.weight or any(permits)):
             line = self.open(owned, keys[0])
             if line.extends_tail(entry, self._settings.line_tasks):  # a flood needs no step for each task
                 self._count_tail(line, piece, 1)
@@ -304,6 +304,16 @@ class ValueLines:
         # A former owner of the partition may have asked for the head since we put it into the line.
         return free or head.piece.id_at(next(iter(line.tasks))) in values.permits
 
+    def may_replace(self, permit: Permit) -> bool:
+        """Whether later tasks wait to replace this debounced one, and ``debounce_max`` still lets them."""
+        left_ms = permit.first_ms + permit.rule.debounce_max_ms - self.wall_ms
+        if not (permit.is_open and 0 < left_ms <= permit.rule.debounce_max_ms):
+            return False
+        line = self.owned[permit.partition].lines.get(permit.key) if permit.partition in self.owned else None
+        return line is not None and bool(
+            line.count or line.has_turn or line.tail or UNKNOWN < line.known_to < ALL
+        )
+
     def turns_of(self, line: ValueLine, head: InLine) -> Turns:
         is_merged = head.rule.merges and self._ledger.values.open_permit(line.key) is not None
         return head.piece.partition, head.piece.batch.handler, not is_merged
@@ -314,8 +324,10 @@ class ValueLines:
         return [*chain.from_iterable(owned.lines.values() for owned in self.owned.values())]
 
     def pieces(self) -> Iterator[TaskSlice]:
-        yield from slices_of(chain.from_iterable(map(ValueLine.present, self.all())))
-        yield from (entry.piece for line in self.tails for entry in line.tail)
+        return chain(slices_of(chain.from_iterable(map(ValueLine.present, self.all()))), self.in_tails())
+
+    def in_tails(self) -> Iterator[TaskSlice]:
+        return (entry.piece for line in self.tails for entry in line.tail)
 
     def tasks_by_partition(self) -> Counter[int]:
         return Counter(

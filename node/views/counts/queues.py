@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import difflib
+from collections import Counter
 from itertools import chain
 from typing import Annotated, Any, NamedTuple
 
@@ -89,7 +90,7 @@ async def list_queues(node: NodeApi, local: bool = False, counts: bool = True) -
             if (ms_ago := row.get("oldest_ms_ago")) is not None:  # release 107214b7 lacks this field
                 oldest[row["queue"]] = max(ms_ago, oldest.get(row["queue"], 0))
     counted = await _counted(node, now_ms) if counts and not local else None
-    kept, paused = counted or (_Kept(now_ms, Census(is_whole=False)), {})
+    kept, stored = counted or (_Kept(now_ms, Census(is_whole=False)), {})
     census = kept.census
     known.update(group.queue for group in census.groups)
     rows = []
@@ -100,7 +101,7 @@ async def list_queues(node: NodeApi, local: bool = False, counts: bool = True) -
             census.count(queue=name, state=state) for state in (ShownState.WAITING, ShownState.RUNNING)
         )
         if not census.is_whole:
-            waiting, running = max(waiting, in_memory[0], paused.get(name, 0)), max(running, in_memory[1])
+            waiting, running = max(waiting, in_memory[0], stored.get(name, 0)), max(running, in_memory[1])
         limits = shown_limit(name, node.ledger.limits.by_scope.get(f"queue:{name}"))
         row = QueueRow(name, False, None, None, handlers, limits, waiting, running, oldest.get(name))
         if census.is_whole and not waiting:
@@ -116,15 +117,18 @@ async def list_queues(node: NodeApi, local: bool = False, counts: bool = True) -
 
 
 async def _counted(node: NodeApi, now_ms: int) -> tuple[_Kept, dict[str, int]] | None:
-    """Returns a census. If it is not whole, returns also how many tasks of each paused queue the store has."""
+    """Returns a census. If it is not whole, returns also a lower bound of each queue's stored tasks."""
     try:
         at = await node.with_log(positions_of)
         kept = await _census(node, at, now_ms)
         queues = () if kept.census.is_whole else node.ledger.paused_queues()
-        return kept, {
-            name: sum([await stored_of_paused(node, at, number, name) for number in at.untimed])
-            for name in queues
-        }
+        stored = Counter[str]()
+        for number, untimed in at.untimed.items():
+            if number in at.queues:
+                stored[at.queues[number]] += untimed
+            for name in () if at.queues else queues:
+                stored[name] += await stored_of_paused(node, at, number, name)
+        return kept, stored
     except LogUnusable:
         return None  # the node says elsewhere what is wrong with its log
 

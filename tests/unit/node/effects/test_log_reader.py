@@ -40,7 +40,8 @@ async def test_a_flood_of_one_value_does_not_make_the_others_wait(
         ("", 2_048, (2_048, True)),
         ("account concurrency=2", 2_048, (512, False)),
         ("account concurrency=2", 1, (2_048, True)),
-        ("account unique=waiting", 1, (512, False)),
+        ("account unique=waiting", 1, (2_048, True)),
+        ("account unique=waiting", 2_048, (512, False)),
     ],
 )
 async def test_a_read_ends_early_only_if_its_tasks_enter_lines_one_by_one(
