@@ -234,8 +234,12 @@ class Intake:
             self._ledger.describe(each).why == "retry" for each in piece.ids
         )
 
+    def _is_held(self, piece: TaskSlice) -> bool:
+        """A hold is no retry, however long: a task in its queue must get no row that a reschedule can move."""
+        return all(self._ledger.describe(each).why == "held" for each in piece.ids)
+
     def _is_for_store(self, piece: TaskSlice, span: Span) -> bool:
-        if span.outcome is Outcome.EARLY and is_far_retry(span.detail):
+        if span.outcome is Outcome.EARLY and is_far_retry(span.detail) and not self._is_held(piece):
             # Without a permit it is no retry: a reschedule holds it. With a later time, others would pass it.
             return not has_order(piece.batch) or any(self._ledger.values.of(piece.ids))
         closed = span.outcome is Outcome.EXECUTED or span.outcome in _NOT_FINAL

@@ -9,6 +9,7 @@ from oncekeeper.log.delay_port import RUN, Deferral, LogPosition, enqueued, when
 from oncekeeper.message.wire import decode_task
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.slices import TaskSlice
+from oncekeeper.node.coordinator.waiting import delays
 from oncekeeper.node.coordinator.waiting.delays import answer_of_store, due_by_message, is_kept
 from oncekeeper.node.operations.reschedule import (
     NoSuchTask,
@@ -351,3 +352,17 @@ def test_a_rescheduled_retry_keeps_its_time_if_a_new_owner_reads_it_from_the_log
     world.wall_ahead_ms += HOUR_MS
     settle_all(world)
     assert world.effects[task_id] == 1
+
+
+def test_a_long_hold_gives_a_task_in_its_queue_no_row_that_a_reschedule_could_move(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(delays, "RETRY_HAND_ON_MS", 1_000)
+    world = started()
+    (task_id,) = world.submit("app.checked", 1)
+    assert held(world, ids_of([task_id]), 5_000) is Outcome.SETTLED
+    world.read()
+    world.pass_time(100)
+    assert world.log.delays.find(task_id) == []
+    settle_all(world)
+    check(world, {task_id: 0})
