@@ -151,7 +151,7 @@ def test_tasks_waits_and_history_outlast_all_containers(
         ("cluster env", "only the database's URL"),
         ("token view", "only the database's URL"),
         ("certs renew", "sslmode"),
-        ("logs", "task logs"),
+        ("logs", "task show"),
     ],
 )
 def test_a_command_for_nodes_with_disks_says_what_to_do_instead(

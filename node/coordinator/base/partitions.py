@@ -301,7 +301,7 @@ class Partitions:
 
         ``needs``: whether a queue that has partitions of its own needs tasks. ``wanted``: how many tasks a stream
         wants back, of those that it has left in a partition. ``in_tails``: how many tasks of a partition have a
-        bound of their own (waiting/value_tails.py).
+        bound of their own (node/coordinator/waiting/value_tails.py).
         """
         reads = []
         for number, partition in self._owned.items():

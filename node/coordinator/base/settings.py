@@ -17,7 +17,7 @@ class ValueSettings(msgspec.Struct, frozen=True):
     sweep_ms: int = 15_000  # the least time between two sweeps that have no special cause
     idle_ms: int = 5_000  # how long a blocked line stays in memory, and how often the permits are checked
     read_max: int = 512  # tasks of one read while many have a rule; each may need a line, which holds up Raft
-    tail_row: int = 16  # so many tasks of one value in a row wait as a whole (waiting/value_tails.py)
+    tail_row: int = 16  # so many tasks of one value in a row wait as a whole, in the tail of its line
     tail_copies: int = 128  # tasks of such rows that one step copies to Kafka's store
     tails_bytes_max: int = 256 << 20  # of all such rows; beyond, reading waits for the store
 
