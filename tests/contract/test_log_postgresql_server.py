@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import socket
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -14,6 +15,7 @@ from typing import Any
 
 import psycopg
 import pytest
+import uvloop
 from msgspec.structs import replace
 
 from oncekeeper.chaos.harness.waiting import eventually
@@ -665,6 +667,25 @@ def test_a_pooler_gets_no_part_of_a_large_statement_before_it_has_answered_the_o
 
     with pooled(server.port, tmp_path) as port, ThreadPoolExecutor() as pool:
         list(pool.map(lambda url: asyncio.run(ask_in_pairs(url)), [log_url(port)] * 3))
+
+
+def test_a_server_that_warns_and_crashes_with_our_question_unread_is_missed_at_once(server):
+    async def ask(opened, listening):
+        with socket.create_connection(listening.getsockname()) as ours, listening.accept()[0] as theirs:
+            ours.setblocking(False)
+            os.dup2(ours.fileno(), opened.raw.pgconn.socket)
+            link, outcome = LoopConnection(opened, lambda payload: None, lambda reason: None), asyncio.Queue()
+            link.ask("SELECT 1", (), outcome.put_nowait, outcome.put_nowait)
+            theirs.recv(1)  # the rest is unread, so closing resets the connection
+            fields = b"SWARNING\0Mterminating connection\0\0"
+            theirs.sendall(b"N" + (4 + len(fields)).to_bytes(4) + fields)
+        return await outcome.get()
+
+    with (
+        closing(connection.Connection(parse_url(log_url(server.port)))) as opened,
+        socket.create_server(("127.0.0.1", 0)) as listening,
+    ):
+        assert "server closed the connection" in uvloop.run(ask(opened, listening))
 
 
 def test_behind_a_pooler_that_works_by_sessions_nodes_are_notified(

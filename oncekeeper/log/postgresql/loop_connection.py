@@ -10,6 +10,7 @@ another client, although that process has got a part of our next statement.
 from __future__ import annotations
 
 import asyncio
+import select
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -43,6 +44,8 @@ class LoopConnection:
         self._result: PGresult | None = None
         self._loop = asyncio.get_running_loop()
         self._socket = self._server.socket
+        self._errors = select.poll()
+        self._errors.register(self._socket, select.POLLERR)
         self._server.enter_pipeline_mode()
         self._loop.add_reader(self._socket, self._readable)
         self._silent_checks = 0
@@ -116,6 +119,8 @@ class LoopConnection:
 
     def _readable(self) -> None:
         server = self._server
+        if self._socket < 0:
+            return
         try:
             server.consume_input()
             while self._asked and self._socket >= 0 and not server.is_busy():
@@ -134,5 +139,8 @@ class LoopConnection:
             # After the results: libpq does not look for notifications behind a result that was not taken yet.
             while self._socket >= 0 and (notification := server.notifies()):
                 self._on_notified(notification.extra.decode(errors="replace"))
+            # uvloop calls a reader only once after a reset, and that call may find just the server's last words.
+            if self._socket >= 0 and self._errors.poll(0):
+                self._loop.call_soon(self._readable)
         except psycopg.Error as error:
             self._break(str(error))
