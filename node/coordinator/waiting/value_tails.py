@@ -21,7 +21,7 @@ from oncekeeper.node.coordinator.waiting.value_lines import ValueLines
 STEP_MS = 100
 """A write for each row would keep the submits of all other values from the log."""
 WITHOUT_COPIES = 32
-"""A store that needs no copies is quick, so tails get only this part of their room."""
+"""``tails_bytes_max`` is divided by this on the other logs, whose stores are quick because they copy no task."""
 
 
 @define(eq=False, slots=False)
