@@ -102,6 +102,34 @@ class FindRunning(_Call, tag="running"):
     celery_id: str
 
 
+class SentRecord(msgspec.Struct, array_like=True):
+    """As in oncekeeper/log/run_port.py."""
+
+    id: Annotated[bytes, Meta(min_length=16, max_length=16)]
+    text: bytes
+    at_ms: Annotated[int, Meta(ge=0, le=1 << 53)]
+    pages: Annotated[int, Meta(ge=0, le=1 << 53)]
+
+
+class SentPage(msgspec.Struct):
+    page: SentRecord | None
+    summary: SentRecord | None
+    batches: Batches
+    has_given_keys: bool
+
+
+class AppendPages(_Call, tag="append_pages"):
+    """Stores pages of the histories of workflows, each with its tasks. The answer has `are_stored`."""
+
+    writes: Annotated[list[SentPage], Meta(max_length=ASKED_MAX)]
+
+
+class ReadRunRecords(_Call, tag="run_records"):
+    """The answer has `records` for the first `read` ids."""
+
+    ids: Annotated[list[bytes], Meta(max_length=ASKED_MAX)]
+
+
 LogCall = (
     DescribeLog
     | AppendTasks
@@ -112,6 +140,8 @@ LogCall = (
     | ReadNotes
     | FindHandlers
     | FindRunning
+    | AppendPages
+    | ReadRunRecords
 )
 
 
@@ -124,3 +154,5 @@ class LogAnswer(msgspec.Struct, omit_defaults=True):
     read: int = 0
     is_running: bool = False
     handlers: tuple[tuple[CheckedId, str], ...] = ()
+    are_stored: tuple[bool, ...] = ()
+    records: tuple[SentRecord, ...] = ()

@@ -8,10 +8,11 @@ other logs. If a node may have carried out a write and its answer is lost, that 
 from __future__ import annotations
 
 from base64 import b64decode
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import TypeVar
 
 import msgspec
+from msgspec.structs import astuple
 
 from oncekeeper.connection.api_client import ApiClient
 from oncekeeper.dedup.ids import Ids, TaskId
@@ -27,6 +28,7 @@ from oncekeeper.log.port import (
     UnknownAppend,
     Unsent,
 )
+from oncekeeper.log.run_port import HistoryRecord, PageWrite
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.rows import encode_batch
 
@@ -73,19 +75,35 @@ class _NodesLog:
         """Does ``kept_results`` for notes. They have bodies of tasks, so the node must know whose they are."""
         return self._read_pages(calls.ReadNotes, names)
 
+    def append_pages(self, writes: Sequence[PageWrite]) -> tuple[list[bool], list[Appended]]:
+        sent = [
+            calls.SentPage(_sent(each.page), _sent(each.summary), _rows(each.batches), each.has_given_keys)
+            for each in writes
+        ]
+        lost: list[str] = []
+        are_stored = self._write(calls.AppendPages(sent), lost).are_stored
+        if lost and not all(are_stored):  # the page that was first may be our own, and may lack its tasks
+            raise UnknownAppend(f"the answer of {lost[0]} is lost")
+        return [*are_stored], []
+
+    def run_records(self, ids: Sequence[bytes]) -> list[HistoryRecord]:
+        answers = self._answers(calls.ReadRunRecords, [*ids])
+        return [HistoryRecord(*astuple(each)) for answer in answers for each in answer.records]
+
     def close(self) -> None:
         """Does nothing, because the connections belong to the client."""
 
     def _read_pages(self, call: Callable[[list[T]], calls.LogCall], asked: list[T]) -> list[TaskResult]:
-        found: list[TaskResult] = []
+        return [TaskResult(*each) for answer in self._answers(call, asked) for each in answer.results]
+
+    def _answers(self, call: Callable[[list[T]], calls.LogCall], asked: list[T]) -> Iterator[calls.LogAnswer]:
         at = 0
         while at < len(asked):
             answer = self._read(call(asked[at : at + calls.ASKED_MAX]))
             if not answer.read:
                 raise LogUnusable("a node has answered without reading any result")
-            found += (TaskResult(*each) for each in answer.results)
+            yield answer
             at += answer.read
-        return found
 
     def _read(self, call: calls.LogCall) -> calls.LogAnswer:
         try:
@@ -162,6 +180,10 @@ class WorkersTableLog(_NodesLog):
         for at in range(0, len(task_ids), calls.ASKED_MAX):
             found.update(self._read(calls.FindHandlers(list(task_ids[at : at + calls.ASKED_MAX]))).handlers)
         return found
+
+
+def _sent(record: HistoryRecord | None) -> calls.SentRecord | None:
+    return None if record is None else calls.SentRecord(*astuple(record))
 
 
 def _rows(batches: Sequence[TaskBatch]) -> list[msgspec.Raw]:

@@ -7,6 +7,7 @@ import sqlite3
 from contextlib import closing
 from pathlib import Path
 
+from oncekeeper.log.tables.log import RUNS_BELOW
 from oncekeeper.log.tables.retention import keys_of
 
 
@@ -39,7 +40,9 @@ def add_new_tasks(source: Path, target: Path) -> None:
         )
         for new in (
             "place > (SELECT coalesce(max(place), 0) FROM main.aside WHERE place > 0)",
-            "place < (SELECT coalesce(min(place), 0) FROM main.aside WHERE place < 0)",  # results
+            f"place >= {RUNS_BELOW} AND place < (SELECT coalesce(min(place), 0) FROM main.aside"
+            f" WHERE place < 0 AND place >= {RUNS_BELOW})",  # results
+            f"place < (SELECT coalesce(min(place), {RUNS_BELOW}) FROM main.aside WHERE place < {RUNS_BELOW})",
         ):
             copy.execute(f"REPLACE INTO main.aside SELECT * FROM live.aside WHERE {new}")
         copy.execute("COMMIT")

@@ -20,7 +20,8 @@ from oncekeeper.errors import LogUnusable
 from oncekeeper.log.delay_table import OFFSETS, SHIFT, Database
 from oncekeeper.log.embedded.file import checkpoint, connect, log_path, needs_checkpoint, prepare
 from oncekeeper.log.port import Appended, LogMissing, UnknownAppend, Unsent
-from oncekeeper.log.tables.log import PARTITIONS_MAX, Bounds, Piece, TableLog
+from oncekeeper.log.tables.log import PARTITIONS_MAX, Bounds, Piece
+from oncekeeper.log.tables.run_log import TableRunLog
 from oncekeeper.message.times import wall_ms
 
 PARTITIONS_DEFAULT = 12
@@ -84,7 +85,7 @@ def _identity(file: str) -> tuple[int, int]:
     return found.st_dev, found.st_ino
 
 
-class EmbeddedLog(TableLog):
+class EmbeddedLog(TableRunLog):
     """A TaskLog in one SQLite file. Only one thread at a time may use it."""
 
     def __init__(

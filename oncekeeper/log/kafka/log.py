@@ -23,7 +23,7 @@ import re
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import chain
+from itertools import chain, compress
 
 from attrs import define, field
 
@@ -40,6 +40,7 @@ from oncekeeper.log.kafka.names import KafkaAddress, Names, parse_url
 from oncekeeper.log.kafka.parked import ParkedTopics
 from oncekeeper.log.kafka.reader import Passed, Reader
 from oncekeeper.log.kafka.records import items, messages
+from oncekeeper.log.kafka.runs import RunTopic
 from oncekeeper.log.kafka.sender import SEND_TIMEOUT_MS, PartitionRecords, Sender, nothing_sent
 from oncekeeper.log.kafka.settings import KafkaSettings
 from oncekeeper.log.kafka.sizes import (
@@ -67,6 +68,7 @@ from oncekeeper.log.port import (
     UnknownAppend,
     Unsent,
 )
+from oncekeeper.log.run_port import RUN_KIND, HistoryRecord, PageWrite, SummaryCursor
 from oncekeeper.log.sealed_parking import lists_before, results_of
 from oncekeeper.message.envelope import SMALL_BODY_BYTES, TaskBatch
 from oncekeeper.message.times import wall_ms
@@ -135,6 +137,7 @@ class KafkaLog:
     _delays: KafkaDelays | None = field(default=None, init=False)
     _a_reader: Reader | None = field(default=None, init=False)
     _results: tuple[ParkedTopics, Sender] | None = field(default=None, init=False)
+    _runs: tuple[RunTopic, Sender] | None = field(default=None, init=False)
     _no_lists_until: float = field(default=0.0, init=False)
     _turns: dict[str, Turns] = field(factory=dict, init=False)
     """By the name of the topic."""
@@ -165,10 +168,9 @@ class KafkaLog:
             self._a_reader.close()
             self._a_reader = None
         self._parked.close()
-        if self._results is not None:
-            for part in self._results:
-                part.close()
-            self._results = None
+        for part in (*(self._results or ()), *(self._runs or ())):
+            part.close()
+        self._results = self._runs = None
         if self._delays is not None:
             self._delays.close()
 
@@ -524,6 +526,7 @@ class KafkaLog:
 
     def heads(self) -> Iterator[bytes]:
         topics = [*self._topics.parked.values(), self._topics.delay, self._topics.of_results()]
+        topics += [self._topics.of_runs()] if self._topics.has_runs else []
         places = [*self._places(), *((topic.name, at) for topic in topics for at in range(topic.partitions))]
         ends, lows = self._admin.ends(places), self._admin.lows(places)
         for records in self._reader().scan(
@@ -613,3 +616,34 @@ class KafkaLog:
             sender = Sender(self.address, self._settings.with_all_acks(), self._send_timeout_ms)
             self._results = ParkedTopics(topics, self._admin, self._reader, sender, self.ring), sender
         return self._results[0]
+
+    # --- the histories of workflows -----------------------------------------------------------------------------
+
+    def append_pages(self, writes: Sequence[PageWrite]) -> tuple[list[bool], list[Appended]]:
+        with nothing_sent():
+            topic = self._run_topic()
+            for page in filter(None, (each.page for each in writes)):
+                self._check_fit("a page of a run", len(page.text), [self._topics.of_runs()], AGAIN_BYTES)
+        are_stored = topic.put_pages(writes)
+        batches = [batch for each in compress(writes, are_stored) for batch in each.batches]
+        try:
+            appended = self.append([batch for batch in batches if batch.keys])
+            return are_stored, appended + self.append([batch for batch in batches if not batch.keys])
+        except Unsent as error:
+            raise UnknownAppend(f"the page is stored, but not its tasks: {error}") from error
+
+    def run_records(self, ids: Sequence[bytes]) -> list[HistoryRecord]:
+        return self._run_topic().records(ids) if self._topics.has_runs else []
+
+    def summaries(self, after: SummaryCursor, limit: int, newest_first: bool) -> list[HistoryRecord]:
+        return self._run_topic().summaries(after, limit, newest_first) if self._topics.has_runs else []
+
+    def drop_run_records(self, ids: Sequence[bytes]) -> None:
+        self._run_topic().erase(ids)
+
+    def _run_topic(self) -> RunTopic:
+        if self._runs is None:
+            topics = {RUN_KIND: self._topics.of_runs()}
+            sender = Sender(self.address, self._settings.with_all_acks(), self._send_timeout_ms)
+            self._runs = RunTopic(topics, self._admin, self._reader, sender, self.ring), sender
+        return self._runs[0]

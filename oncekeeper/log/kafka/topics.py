@@ -147,6 +147,19 @@ class Topics:
             self._known[name] = self._made(name, 1, result_topic_config())
         return self._known[name]
 
+    def of_runs(self) -> Topic:
+        """Returns the topic of the histories of workflows. Creates it if there is none."""
+        name = self._names.run
+        if name not in self._known:
+            topic = self._made(name, 1, compacted_topic_config())
+            check_compacted_topic(topic, Demands())
+            self._known[name] = topic
+        return self._known[name]
+
+    @property
+    def has_runs(self) -> bool:
+        return self._names.run in self._known or self._names.run in self._admin.topics()
+
     def _made(self, name: str, partitions: int, config: Mapping[str, str]) -> Topic:
         found = self._admin.describe([name])
         if name not in found:
@@ -178,7 +191,7 @@ class Topics:
         names = self._names
         queues = sorted(self.of_queues())
         others = [names.dead, names.suspect, names.delay, names.cluster]
-        others += [names.result] if names.result in self._admin.topics() else []
+        others += sorted({names.result, names.run} & self._admin.topics().keys())
         found = self._admin.describe([*queues, *others])
         causes: dict[str, list[str]] = {}
         for name, topic in found.items():

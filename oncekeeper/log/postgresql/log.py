@@ -37,7 +37,9 @@ from oncekeeper.log.postgresql.connection import NOT_PREPARED, Connection
 from oncekeeper.log.postgresql.lives import STANDS, Lives, Seen, follow_life
 from oncekeeper.log.postgresql.rush import COVERED_S, RUSH, Rush
 from oncekeeper.log.postgresql.schema import prepare
-from oncekeeper.log.tables.log import Bounds, Piece, TableLog
+from oncekeeper.log.run_port import PageWrite
+from oncekeeper.log.tables.log import RUNS_BELOW, Bounds, Piece
+from oncekeeper.log.tables.run_log import TableRunLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import wall_ms
 
@@ -55,7 +57,7 @@ class _Reconnect(Unsent):
     server process, or the server was restarted."""
 
 
-class PostgresLog(TableLog):
+class PostgresLog(TableRunLog):
     """A TaskLog in PostgreSQL. It connects when it is first used, and again after an error."""
 
     def __init__(
@@ -256,6 +258,15 @@ class PostgresLog(TableLog):
         """Returns a place made of the time and random bits, because processes that store results at the same time
         do not see each other's rows before they commit."""
         return -(self._clock_ms() << 20 | random.getrandbits(20))
+
+    def append_pages(self, writes: Sequence[PageWrite]) -> tuple[list[bool], list[Appended]]:
+        try:
+            return super().append_pages(writes)
+        except Unsent:  # the connection has ended, or another process took the same page or place
+            return super().append_pages(writes)
+
+    def _below_runs(self) -> int:
+        return RUNS_BELOW + self._below_results()
 
     def _put(self, database: Database, pieces: Sequence[Piece], standing: Bounds) -> list[Appended]:
         appended = super()._put(database, pieces, standing)

@@ -11,7 +11,7 @@
 it are not.
 - ``aside`` also has the results that tasks after them need. Their places are below 0, the newest one is the lowest.
   So a search for parked tasks need not read them, and the tables need no new format. The lists of
-  children (oncekeeper/log/children.py) are among them.
+  children (oncekeeper/log/children.py) are among them. Further below are the histories of workflows (run_log.py).
 
 The statements are written as SQLite takes them, with ``?`` for each value, and PostgreSQL understands the rest.
 Nothing is cached between two calls, because other processes write to the log, too.
@@ -65,6 +65,8 @@ PARTITIONS_MAX = 4096
 _HEADS = 5000  # rows that ``heads`` reads at once
 _SIFTED = 500  # rows that ``sift`` decodes at once
 _RESULT = "result"
+RUNS_BELOW = -(1 << 62)
+_OF_RESULTS = f"place < 0 AND place >= {RUNS_BELOW}"
 _RESULT_ROWS = 128  # in one statement; older versions of SQLite take 999 values
 _KEEP_FIRST = (
     "INSERT INTO aside (place, id, kind, message, reason, at_ms) VALUES (?, ?, ?, ?, ?, ?)"
@@ -538,14 +540,14 @@ class TableLog:
 
     def _below_results(self) -> int:
         """Returns the place for a new result. The newest one is the lowest."""
-        ((lowest,),) = self._rows("SELECT coalesce(min(place), 0) FROM aside WHERE place < 0")
+        ((lowest,),) = self._rows(f"SELECT coalesce(min(place), 0) FROM aside WHERE {_OF_RESULTS}")
         return int(lowest) - 1
 
     def kept_results(self, ids: Ids) -> list[TaskResult]:
-        return results_of(self._find_aside(ids, "place < 0"))
+        return results_of(self._find_aside(ids, _OF_RESULTS))
 
     def old_results(self, ids: Ids, before_ms: int) -> list[TaskResult]:
-        return results_of(each for each in self._find_aside(ids, "place < 0") if each.at_ms < before_ms)
+        return results_of(each for each in self._find_aside(ids, _OF_RESULTS) if each.at_ms < before_ms)
 
     def keep_lists(self, lists: Sequence[TaskResult]) -> None:
         with self._write(alone=False) as database:
@@ -561,12 +563,14 @@ class TableLog:
             )
 
     def kept_lists(self, ids: Ids, before_ms: int = 0) -> list[TaskResult]:
-        return lists_before(self._find_stored(ids, f"place < 0 AND kind <> '{_RESULT}'"), before_ms)
+        return lists_before(self._find_stored(ids, f"{_OF_RESULTS} AND kind <> '{_RESULT}'"), before_ms)
 
     def drop_results(self, before_ms: int) -> None:
         """Deletes the results that were stored before this time."""
         while True:
-            rows = self._rows("SELECT place, at_ms FROM aside WHERE place < 0 ORDER BY place DESC LIMIT 500")
+            rows = self._rows(
+                f"SELECT place, at_ms FROM aside WHERE {_OF_RESULTS} ORDER BY place DESC LIMIT 500"
+            )
             old = [(place,) for place, at_ms in rows if at_ms < before_ms]
             if old:
                 with self._write() as database:
@@ -586,7 +590,7 @@ class TableLog:
 
     def heads(self) -> Iterator[bytes]:
         for table in ("batches", "aside"):
-            after = -(1 << 62)  # results have places below 0
+            after = 1 - (1 << 63)  # results and runs have places below 0
             while rows := self._rows(
                 f"SELECT place, substr(message, 1, {KEY_NAMED_BYTES}) FROM {table}"
                 f" WHERE place > ? ORDER BY place LIMIT {_HEADS}",

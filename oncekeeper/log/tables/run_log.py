@@ -1,0 +1,92 @@
+"""Adds the histories of workflow runs (oncekeeper/log/run_port.py) to a log in tables.
+
+Pages and summaries are rows of ``aside``, with places below those of all results. So the tables need no new format,
+and the sweep of old results never reaches these rows. The unique index on ``id`` and ``kind`` lets only the first
+writer of a page succeed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import chain
+
+from oncekeeper.dedup.ids import Ids
+from oncekeeper.log.port import Appended
+from oncekeeper.log.run_port import (
+    RUN_KIND,
+    HistoryRecord,
+    PageWrite,
+    SummaryCursor,
+    records_of,
+    summaries_clause,
+)
+from oncekeeper.log.sealed_parking import open_parked, seal_parked
+from oncekeeper.log.tables.first_copies import KEYS
+from oncekeeper.log.tables.log import RUNS_BELOW, TableLog
+
+_OF_RUNS = f"kind = '{RUN_KIND}'"
+_PUT_PAGE = "INSERT INTO aside VALUES (?, ?, ?, ?, ?, ?)"
+_PUT_SUMMARY = (
+    f"{_PUT_PAGE} ON CONFLICT (id, kind) DO UPDATE"
+    " SET place = excluded.place, message = excluded.message, reason = excluded.reason"
+)
+
+
+class TableRunLog(TableLog):
+    def _below_runs(self) -> int:
+        """Returns the place for a new page or summary. The newest one is the lowest, which a backup relies on."""
+        ((lowest,),) = self._rows(f"SELECT min(place) FROM aside WHERE place < {RUNS_BELOW}")
+        return int(lowest or RUNS_BELOW) - 1
+
+    def append_pages(self, writes: Sequence[PageWrite]) -> tuple[list[bool], list[Appended]]:
+        now_ms = self._clock_ms()
+        rows = [self._turns.rows(each.batches, now_ms) for each in writes]
+        pieces = [self._pieces(some) for some in rows]
+        page_ids = [each.page.id for each in writes if each.page is not None]
+        with self._write(alone=False) as database:
+            standing = self._standing(database, self._to_lock([*chain(*pieces)])) if any(pieces) else {}
+            taken = self._existing(page_ids)
+            are_stored = [each.page is None or each.page.id not in taken for each in writes]
+            stored = [each for each, is_stored in zip(writes, are_stored, strict=True) if is_stored]
+            place = self._below_runs()
+            pages = self._record_rows([each.page for each in stored], place)
+            database.executemany(_PUT_PAGE, pages)
+            summaries = self._record_rows([each.summary for each in stored], place - len(pages))
+            database.executemany(_PUT_SUMMARY, summaries)
+            new = [
+                piece
+                for some, is_stored in zip(pieces, are_stored, strict=True)
+                if is_stored
+                for piece in some
+            ]
+            if any(each.has_given_keys for each in stored):
+                keys = (key for piece in new for key in piece[1].ids.keys)
+                new = self._new(new, self._first_copies().of_keys(keys))
+            return are_stored, self._put(database, new, standing)
+
+    def _existing(self, ids: Sequence[bytes]) -> set[bytes]:
+        found: set[bytes] = set()
+        for at in range(0, len(ids), KEYS):
+            some = ids[at : at + KEYS]
+            query = f"SELECT id FROM aside WHERE {_OF_RUNS} AND id IN ({','.join('?' * len(some))})"
+            found.update(each for (each,) in self._rows(query, some))
+        return found
+
+    def _record_rows(self, records: Sequence[HistoryRecord | None], place: int) -> list[tuple[object, ...]]:
+        sealed = seal_parked(self.ring, [each.as_parked for each in records if each is not None])
+        return [(place - at, *self._parked_row(each)) for at, each in enumerate(sealed)]
+
+    def run_records(self, ids: Sequence[bytes]) -> list[HistoryRecord]:
+        return records_of(self._find_aside(Ids(keys=tuple(ids)), _OF_RUNS))
+
+    def summaries(self, after: SummaryCursor, limit: int, newest_first: bool) -> list[HistoryRecord]:
+        clause, values = summaries_clause(after, newest_first)
+        rows = self._rows(
+            f"SELECT id, kind, message, reason, at_ms FROM aside WHERE {_OF_RUNS} AND {clause} LIMIT ?",
+            (*values, limit),
+        )
+        return records_of(open_parked(self.ring, self._parked_task(*row)) for row in rows)
+
+    def drop_run_records(self, ids: Sequence[bytes]) -> None:
+        with self._write(alone=False) as database:
+            database.executemany(f"DELETE FROM aside WHERE id = ? AND {_OF_RUNS}", [(each,) for each in ids])
