@@ -32,11 +32,12 @@ from oncekeeper.errors import (
     UnknownTask,
 )
 from oncekeeper.handle import Handle
-from oncekeeper.handlers import Answer, Defaults, Handler, TaskOptions, is_async
+from oncekeeper.handlers import Answer, Defaults, Handler, TaskOptions, WorkflowOptions, is_async
 from oncekeeper.host.libraries import require
 from oncekeeper.letters import ON_CANCELLED, ON_DEAD, ON_HELD, Letter
 from oncekeeper.message.times import wall_ms
 from oncekeeper.message.validation import check_key, check_options
+from oncekeeper.submits import inherited
 from oncekeeper.submits.options import Options, SubmitOptions, check_queue, checked
 from oncekeeper.submits.together import Together
 from oncekeeper.submitter import Submitter
@@ -46,6 +47,7 @@ if TYPE_CHECKING:
     from sqlalchemy.engine import Engine
     from sqlalchemy.ext.asyncio import AsyncEngine
 
+    from oncekeeper.runs.workflow import AsyncWorkflow, SyncWorkflow, WorkflowDecorator
     from oncekeeper.sql.outbox import DatabaseOutbox
     from oncekeeper.task_info import TaskInfo
 
@@ -154,11 +156,17 @@ class Task(Submitter[P, R]):
 
 class SyncTask(Task[P, R]):
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Calls the function itself. Inside a workflow, runs the task as a step, and returns its result."""
+        if inherited.workflow.get() is not None:
+            return self.submit(*args, **kwargs).result()
         return self.handler.function(*args, **kwargs)  # type: ignore[no-any-return]
 
 
 class AsyncTask(Task[P, R]):
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
+        if (call := inherited.workflow.get()) is not None:
+            call.check_may_await(self.name)
+            return self.submit(*args, **kwargs).result_async()
         return self.handler.function(*args, **kwargs)  # type: ignore[no-any-return]
 
 
@@ -309,6 +317,46 @@ class App:
                 first.handler.aliases.append(handler)
                 return first
             return (AsyncTask if handler.is_async else SyncTask)(self, handler)
+
+        return decorate if function is None else decorate(function)
+
+    @overload
+    def workflow(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncWorkflow[P, R]: ...  # type: ignore[overload-overlap]
+    @overload
+    def workflow(self, function: Callable[P, R], /) -> SyncWorkflow[P, R]: ...
+    @overload
+    def workflow(self, **options: Unpack[WorkflowOptions]) -> WorkflowDecorator: ...
+    def workflow(self, function: Callable[..., Any] | None = None, **options: Any) -> Any:
+        """Makes a function a workflow: ``@app.workflow`` or ``@app.workflow(queue="orders", ...)``. Each task that
+        it calls is a step, which takes effect exactly once. See docs/guides/workflows.md.
+
+        The options mean the same as in ``task``. ``rate`` and ``expires`` are about the starts of runs. Retries,
+        time limits and checks belong to the steps. The application's middleware runs around steps only.
+        """
+        # Not at the top: workflows need asyncio, which programs without them would wait for.
+        from oncekeeper.runs.handlers import WorkflowHandler
+        from oncekeeper.runs.workflow import AsyncWorkflow, SyncWorkflow
+
+        def decorate(function: Callable[..., Any]) -> Any:
+            given = {option: value for option, value in options.items() if value is not None}
+            short = _name_of(function, given.get("name"))
+            name = f"{self.name}.{given.pop('name', None) or self.default_name(function, short)}"
+            for option in sorted(given.keys() - WorkflowOptions.__optional_keys__):
+                known = ", ".join(sorted(WorkflowOptions.__optional_keys__))
+                raise InvalidHandler(
+                    f"{name}: a workflow has no option {option}, which its steps may have: only {known}"
+                )
+            shared = {each: value for each in ("queue", "keep_types") if (value := self._defaults.get(each))}
+            try:
+                handler = WorkflowHandler(name, function, **(shared | given))
+                for each in (handler, *handler.own):
+                    check_options(each.name, each.queue, 0, None)
+            except ValueError as error:
+                raise InvalidHandler(f"{name}: {error}") from None
+            for each in (handler, *handler.own):
+                self._register(each)
+                each.middleware, each.owns_tasks = (), False
+            return (AsyncWorkflow if is_async(function) else SyncWorkflow)(Task(self, handler))
 
         return decorate if function is None else decorate(function)
 

@@ -42,6 +42,7 @@ from oncekeeper.log.port import (
     ReturnMark,
     TaskLog,
 )
+from oncekeeper.log.run_port import PageWrite, runs_of
 from oncekeeper.message.envelope import (
     AFTER_MAX,
     SMALL_BODY_BYTES,
@@ -116,6 +117,8 @@ class Client(TaskQueries):
     its tests away from the real cluster."""
 
     _dev: DevFollower[Client] | None = None
+    _runs_while_asked = False
+    """Whether the cluster is in memory, where tasks run only while a request waits for them."""
 
     def __init__(
         self,
@@ -376,6 +379,7 @@ class Client(TaskQueries):
         submit's time would go into checking it again, and into the rules for handlers and blocks."""
         fork_safety.check()
         is_plain = running_task() is None and inherited.open_block.get() is inherited.pool_call.get() is None
+        is_plain = is_plain and inherited.workflow.get() is None
         if not (is_plain and self._has_own_store()) or len(body) > SMALL_BODY_BYTES:
             return None
         if header.tracestate != "":
@@ -393,6 +397,7 @@ class Client(TaskQueries):
         ids: Ids | None = None,
     ) -> Stored:
         fork_safety.check()
+        inherited.refuse_in_workflow("submit by a handler's name")
         handler, queue, per = header.handler, header.queue, header.per
         check_options(handler, queue, header.ttr_ms, None)
         has_large = check_bodies(bodies)
@@ -550,6 +555,22 @@ class Client(TaskQueries):
             self.wake({each.partition for each in appended})
         return appended is not None
 
+    def _append_pages(self, writes: Sequence[PageWrite]) -> list[bool]:
+        are_stored, appended = self.with_log(lambda log: runs_of(log).append_pages(writes))
+        if appended and self._routes.log is not None and self._routes.log.is_file:
+            self.wake({each.partition for each in appended})
+        return are_stored
+
+    def _ask_about_run(self, method: str, run: str, what: str, given: Mapping[str, Any]) -> dict[str, Any]:
+        """``what``: the end of the path. ``given``: the query, or the body."""
+        path, timeout_s = (
+            f"/v1/runs/{run}/{what}".rstrip("/"),
+            self._timeout_s + given.get("wait_ms", 0) / 1000,
+        )
+        if method == "GET":
+            return self.request(method, path, params=given, timeout_s=timeout_s)
+        return self.request(method, path, json={"by": self._by, **given})
+
     def _post(self, batches: Sequence[TaskBatch], ids: Ids, together: bool = False) -> int | None:
         """Sends the tasks to a node. Returns how many of them had been submitted before."""
         return post_tasks(self.request, batches, ids, together)
@@ -573,6 +594,7 @@ class Client(TaskQueries):
     ) -> dict[str, Any]:
         """Sends a request to one node after the other until one answers, and returns its JSON answer."""
         fork_safety.check()
+        inherited.refuse_in_workflow("ask the cluster")
         nodes = self._routes.nodes()
         self.cluster = self._watch.cluster  # nodes may have been added or removed
         return nodes.ask(

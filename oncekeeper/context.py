@@ -58,6 +58,11 @@ class Results(Protocol):
         """The id of the cluster that runs the tasks."""
         ...
 
+    @property
+    def client(self) -> Any:
+        """The worker's own Client, which reaches the log of that cluster."""
+        ...
+
     def is_home(self, client: Any) -> bool: ...
 
     def has_returned(self, task: CurrentTask) -> bool: ...
@@ -80,6 +85,8 @@ class TaskHost:
         """Calls the application's ``thread_stop`` hooks."""
         self.cluster_of_marks = ""
         """Set by a cluster in memory. All of them give out the same ids, and tests may share a database."""
+        self.runs: Any = None
+        """The RunEngine (oncekeeper/runs/run_engine.py), from the first turn of a workflow on."""
         self.stoppers: dict[int, Callable[[], None]] = {}
         """By thread id: the function that stops a task which runs outside of Python. Other threads get a
         TimeIsUp."""
@@ -202,6 +209,9 @@ class CurrentTask(msgspec.Struct, frozen=True, weakref=True, dict=True):
     of the submit. 0: unknown. None: no node has claimed it, as in a test."""
     scheduled_ms: int = 0
     """The same as ``scheduled_at``, in milliseconds of the epoch; 0 for None."""
+    run_key: str = ""
+    """If the task is a step of a workflow, or starts a run: its key, which is the same in every attempt. Else
+    ""."""
 
     @property
     def scheduled_at(self) -> datetime | None:

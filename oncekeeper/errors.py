@@ -145,6 +145,25 @@ class TaskCancelled(TaskFailed):
         super().__init__(text, "cancelled")
 
 
+class StepFailed(TaskFailed):
+    """Raised in a workflow: a step is out of retries, and had no effect; or a child run has failed. ``step`` is its
+    name, ``error`` its last error as a line, and ``error_class`` the full path of that error's class."""
+
+    def __init__(self, step: str, error: str, error_class: str = "") -> None:
+        super().__init__(f"step {step} has failed: {error}")
+        self.step = step
+        self.error = error
+        self.error_class = error_class
+
+    def was(self, kind: type[BaseException]) -> bool:
+        """Returns whether the step has raised an error of exactly this class."""
+        return self.error_class == f"{kind.__module__}.{kind.__qualname__}"
+
+
+class RunCancelled(TaskCancelled):
+    """The run of a workflow was cancelled. Its function gets this error once, and may still undo its steps."""
+
+
 class Interruption(BaseException):
     """Ends a handler from outside, at any line. Code that guards a task's outcome against errors lets it pass."""
 

@@ -13,6 +13,7 @@ from oncekeeper.dedup.ids import Ids, TaskId, id_text, in_order, parts_of
 from oncekeeper.errors import InvalidTask, NoCluster, ResultLost
 from oncekeeper.message.flows import with_flows
 from oncekeeper.message.validation import check_number_after
+from oncekeeper.submits import inherited
 from oncekeeper.submits.owned import owned_here
 from oncekeeper.text import hints
 
@@ -82,7 +83,7 @@ class Handle(Generic[R_co]):
         return cast(State, self._asked().task(self.task_id)["state"])
 
     async def status_async(self) -> State:
-        return await _in_thread(self.status)
+        return await in_thread(self.status)
 
     def info(self) -> TaskInfo:
         """Returns what the cluster knows of the task now: its message, its state and its attempts."""
@@ -91,7 +92,7 @@ class Handle(Generic[R_co]):
         return info_of(self._asked().task(self.task_id))
 
     async def info_async(self) -> TaskInfo:
-        return await _in_thread(self.info)
+        return await in_thread(self.info)
 
     @overload
     def result(self, timeout: Duration | None = None) -> R_co: ...
@@ -107,7 +108,7 @@ class Handle(Generic[R_co]):
         ten seconds, or until the timeout.
         """
         try:
-            return self._typed(self._asked().result(self.task_id, _seconds(timeout)))
+            return self._typed(self._asked().result(self.task_id, seconds_of(timeout)))
         except ResultLost as lost:
             return self._instead(lost, default)
 
@@ -118,9 +119,9 @@ class Handle(Generic[R_co]):
     async def result_async(self, timeout: Duration | None = None, *, default: Any = _RAISE) -> Any:
         """Like ``result``, without blocking the event loop."""
         if (owned := owned_here()) is not None and owned.holding(self.task_id):
-            await _in_thread(self._asked)
+            await in_thread(self._asked)
         try:
-            return self._typed(await self._client.result_async(self.task_id, _seconds(timeout)))
+            return self._typed(await self._client.result_async(self.task_id, seconds_of(timeout)))
         except ResultLost as lost:
             return self._instead(lost, default)
 
@@ -144,6 +145,8 @@ class Handle(Generic[R_co]):
             return default
         if self._signature is not None and self._signature.returns_nothing:
             return None
+        if (call := inherited.workflow.get()) is not None:
+            call.steps.stop_for(self.task_id, lost)
         raise lost
 
     def cancel(self, *, running: bool = False) -> State:
@@ -157,7 +160,7 @@ class Handle(Generic[R_co]):
         return cast(State, self._asked().cancel(self.task_id, running))
 
     async def cancel_async(self, *, running: bool = False) -> State:
-        return await _in_thread(lambda: self.cancel(running=running))
+        return await in_thread(lambda: self.cancel(running=running))
 
     def progress(self) -> TaskProgress | None:
         """Returns what the running task has last reported with ``current_task().progress()``, or None."""
@@ -167,7 +170,7 @@ class Handle(Generic[R_co]):
         return TaskProgress(reported["done"], reported["total"], reported["note"]) if reported else None
 
     async def progress_async(self) -> TaskProgress | None:
-        return await _in_thread(self.progress)
+        return await in_thread(self.progress)
 
     def reschedule(self, *, delay: Delay | None = None, due: datetime | None = None) -> datetime:
         """Moves a delayed task to another time: ``delay`` from now, or ``due``. Returns the new time.
@@ -177,14 +180,14 @@ class Handle(Generic[R_co]):
         return self._asked().reschedule(self.task_id, delay=delay, due=due)
 
     async def reschedule_async(self, *, delay: Delay | None = None, due: datetime | None = None) -> datetime:
-        return await _in_thread(lambda: self.reschedule(delay=delay, due=due))
+        return await in_thread(lambda: self.reschedule(delay=delay, due=due))
 
     def retry(self) -> State:
         """Runs a dead or cancelled task again, and returns its new state."""
         return cast(State, self._asked().retry(self.task_id))
 
     async def retry_async(self) -> State:
-        return await _in_thread(self.retry)
+        return await in_thread(self.retry)
 
     def close(self, reason: str = "") -> State:
         """Closes a dead letter for good, and returns its new state: "cancelled". It cannot be retried afterwards.
@@ -194,14 +197,14 @@ class Handle(Generic[R_co]):
         return cast(State, self._asked().close_letter(self.task_id, reason))
 
     async def close_async(self, reason: str = "") -> State:
-        return await _in_thread(lambda: self.close(reason))
+        return await in_thread(lambda: self.close(reason))
 
     def why(self) -> dict[str, Any]:
         """Returns what happened to the task and why, as ``oncekeeper why`` shows it."""
         return self._asked().why(self.task_id)
 
     async def why_async(self) -> dict[str, Any]:
-        return await _in_thread(self.why)
+        return await in_thread(self.why)
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Handle) and other.task_id == self.task_id
@@ -338,7 +341,7 @@ def _parts_of(tasks: object, cluster_id: Callable[[], str]) -> list[tuple[int, i
     return [(tasks.task_id, 1) if isinstance(tasks.task_id, int) else tasks.task_id]
 
 
-def _seconds(timeout: Duration | None) -> float | None:
+def seconds_of(timeout: Duration | None) -> float | None:
     if timeout is None or isinstance(timeout, (int, float)):
         return timeout
     from oncekeeper.message.times import duration_ms
@@ -346,7 +349,7 @@ def _seconds(timeout: Duration | None) -> float | None:
     return duration_ms(timeout) / 1000
 
 
-async def _in_thread(ask: Callable[[], R]) -> R:
+async def in_thread(ask: Callable[[], R]) -> R:
     import asyncio  # not at the top: programs without an event loop would wait for its import
 
     return await asyncio.to_thread(ask)

@@ -125,11 +125,27 @@ class TaskOptions(Defaults, total=False):
     debounce_max: Duration | None
 
 
+class WorkflowOptions(TypedDict, total=False):
+    """All options of ``App.workflow``."""
+
+    name: str | None
+    queue: str | None
+    schedule: str | Every | None
+    tz: str
+    catch_up: Literal["none", "latest", "all"]
+    rate: str | None
+    expires: Duration | None
+    keep_types: bool | None
+
+
 class Handler:
     """One handler, as workers call it. Nodes learn its attributes (``HandlerInfo`` in worker/messages.py).
 
     Raises ValueError for a wrong option. ``App`` adds the handler's name to the message.
     """
+
+    starts_runs = False
+    """Whether it is a workflow (oncekeeper/runs/handlers.py)."""
 
     def __init__(
         self,
@@ -418,10 +434,18 @@ class Handler:
             raise TypeError(f"{self.name}: the check must answer True, False or None, not {answer!r}")
         return answer
 
+    @cached_property
+    def keeps_for_runs(self) -> bool:
+        """Whether the result is kept if the task is a step of a workflow."""
+        return not (self.starts_runs or self.signature.returns_nothing)
+
+    def keeps_result_of(self, task: CurrentTask) -> bool:
+        return self.keep_result or (bool(task.run_key) and self.keeps_for_runs)
+
     def keep(self, task: CurrentTask, value: object) -> str:
-        """Stores a result for the tasks after this one, if the handler has ``keep_result``. It may block. A result
-        without a JSON form is not stored. Returns a note if the log refuses the result, for the task's history."""
-        if not self.keep_result or (host := context.attempt_of(task).host) is None:
+        """Stores a result for the tasks after this one, or for its workflow. It may block. A result without a JSON
+        form is not stored. Returns a note if the log refuses the result, for the task's history."""
+        if not self.keeps_result_of(task) or (host := context.attempt_of(task).host) is None:
             return ""
         try:
             text = self.encode_result(value)

@@ -22,6 +22,7 @@ from oncekeeper.handle import Handle, Handles
 from oncekeeper.handlers import Handler
 from oncekeeper.message.envelope import Header
 from oncekeeper.message.validation import check_key
+from oncekeeper.submits import inherited
 from oncekeeper.submits.options import ONE_KEY, Options
 from oncekeeper.submits.parent import parent_here
 from oncekeeper.submits.unique import takes_first_id
@@ -73,13 +74,15 @@ class Submitter(Generic[P, R]):
         """Stores one task durably and returns its handle. The arguments are those of the function.
 
         In a handler, the new task belongs to the running task: it is stored when the handler has returned, and
-        never if the handler raises. See ``options(submit_now=True)``.
+        never if the handler raises. See ``options(submit_now=True)``. In a workflow, it starts a step.
 
         Raises InvalidTask, KeyConflict, SubmitFailed or ClusterUnreachable if nothing was stored, and UnknownSubmit
         if the task may have been stored.
         """
         signature = self.handler.signature
         body = signature.body_of(args, kwargs)
+        if (call := inherited.workflow.get()) is not None:
+            return call.steps.submit(self.handler, self._options, body)  # type: ignore[no-any-return]
         if self._app.outbox is not None and (transaction := self._transaction_here()) is not None:
             return self._put_one(transaction, body)
         client = self._app.client
@@ -143,6 +146,7 @@ class Submitter(Generic[P, R]):
 
     def _put(self, transaction: object, bodies: list[bytes], keys: list[str]) -> DatabaseOutbox:
         """Inserts tasks into the outbox, and returns it."""
+        inherited.refuse_in_workflow("submit in a transaction")
         outbox, now_ms = self._app.outbox, self._app.wall_ms()
         assert outbox is not None
         outbox.put(
@@ -153,11 +157,15 @@ class Submitter(Generic[P, R]):
     async def _in_thread(self, submit: Callable[[], T]) -> T:
         import asyncio  # not at the top: programs without an event loop would wait for its import
 
+        if inherited.workflow.get() is not None:
+            return submit()
         outbox = self._app.outbox
         return await (asyncio.to_thread(submit) if outbox is None else outbox.call_async(submit))
 
     async def submit_async(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Like ``submit``, but does not block the event loop while the disk writes."""
+        if inherited.workflow.get() is not None:
+            return self.submit(*args, **kwargs)
         client = self._app._clients.get("")  # making a client here would read files, and block the loop
         if self._app.outbox is not None and self._app.outbox.takes_submits:
             client = None
@@ -194,6 +202,10 @@ class Submitter(Generic[P, R]):
             raise InvalidTask("key", ONE_KEY, self.handler.name)
         parts: list[Ids] = []
         chunks: Iterable[list[bytes]] = self._chunks(items)
+        if (call := inherited.workflow.get()) is not None:
+            bodies = [body for bodies in chunks for body in bodies]
+            given = None if keys is None else [*islice(keys, len(bodies))]
+            return call.steps.submit_many(self.handler, self._options, bodies, given)  # type: ignore[no-any-return]
         if (transaction := self._transaction_here()) is not None:
             return self._put_many(transaction, [body for bodies in chunks for body in bodies], keys)
         if isinstance(items, Sequence):

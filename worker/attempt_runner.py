@@ -94,7 +94,8 @@ class AttemptRunner:
 
     def for_plain(self) -> Run:
         """Returns the ``run`` of a handler that is not async. It runs for every task, so keep it short."""
-        run, check, holding, keeps = self._run, self._check, self._holding, self._handler.keep_result
+        run, check, holding, keeps_all = self._run, self._check, self._holding, self._handler.keep_result
+        keeps_for_runs = self._handler.keeps_for_runs
         running, ended, by_name = Phase.RUNNING, Phase.ENDED, self._by_name
 
         def run_attempt(task: CurrentTask, arguments: Any) -> Any:
@@ -102,6 +103,7 @@ class AttemptRunner:
             if not hosts:  # this process is not a worker, so it cannot store results or submits
                 return run(task, arguments)
             attempt = task.__dict__[ATTEMPT] = RunningAttempt(hosts[-1], holding, running)
+            keeps = keeps_all or (task.run_key and keeps_for_runs)
             if task.attempt > 1:
                 attempt.phase = ended
                 self._look_for_mark(task, partial(check, task, arguments))
@@ -129,7 +131,7 @@ class AttemptRunner:
         task.__dict__[CALL] = self._by_name, arguments
         if not hosts:
             return await self._run(task, arguments)
-        attempt, keeps = _attach(task, self._holding), self._handler.keep_result
+        attempt, keeps = _attach(task, self._holding), self._handler.keeps_result_of(task)
         if task.attempt > 1:
             await _in_keeper(task, self._look_for_mark, task, self._check_on_loop(task, arguments))
         attempt.phase = Phase.RUNNING
@@ -197,7 +199,7 @@ class AttemptRunner:
         if self._holding is Holding.NONE:
             return self._check(task, arguments, wait)
         has_returned = not after_error and results.has_returned(task)
-        if has_returned and not self._handler.keep_result:
+        if has_returned and not self._handler.keeps_result_of(task):
             return True
         attempt.holding, attempt.phase = Holding.HELD, Phase.RUNNING
         try:
@@ -229,7 +231,7 @@ class AttemptRunner:
     def _find_result(self, task: CurrentTask, ask: Callable[[], bool | None]) -> None:
         """Asks the check for the result of an earlier attempt, because only the check can know it. Tasks that the
         check submits are dropped, because that attempt has already submitted them."""
-        if not self._handler.keep_result:
+        if not self._handler.keeps_result_of(task):
             return
         attempt = _attach(task, Holding.NONE if self._holding is Holding.NONE else Holding.HELD)
         attempt.phase = Phase.RUNNING

@@ -216,9 +216,21 @@ class CpuRunner:
         clock, boot = time.clock_gettime_ns, BOOT_CLOCK
         lease, cells = self._journal.lease, self._journal.cells
         decode, call, new_context, child = calls.decode, calls.run, self._context.copy, forked
-        handler, fence, attempt, queue, due_ms, ttr_ms, span, before, tracestate, claimed_ms, scheduled_ms = (
-            task_fields(work)
-        )
+        (
+            handler,
+            fence,
+            attempt,
+            queue,
+            due_ms,
+            ttr_ms,
+            span,
+            before,
+            tracestate,
+            claimed_ms,
+            scheduled_ms,
+            _,
+        ) = task_fields(work)
+        run_keys = work.run_keys
         spans = work.traceparents
         latest = work.start_by_ms * 1_000_000 or sys.maxsize
         started, finished, failed = int(State.STARTED), int(State.FINISHED), int(State.FAILED)
@@ -269,6 +281,7 @@ class CpuRunner:
                 tracestate,
                 claimed_ms,
                 scheduled_ms,
+                run_keys[position] if run_keys else "",
             )
             try:
                 value = new_context().run(call, task, arguments)

@@ -48,16 +48,24 @@ class Calls(msgspec.Struct, frozen=True):
 def calls_of_app(app: App, writer: ResultWriter | None = None) -> dict[str, Calls]:
     """Without ``writer``, each ``run`` stores its result by itself."""
     queues = tuple(app.queues.values())
-    return {name: calls_of(handler, queues, app.name, writer) for name, handler in app.handlers.items()}
+    has_steps = any(handler.starts_runs for handler in app.handlers.values())
+    return {
+        name: calls_of(handler, queues, app.name, writer, has_steps) for name, handler in app.handlers.items()
+    }
 
 
 def calls_of(
-    handler: Handler, queues: tuple[QueueLimit, ...] = (), app: str = "", writer: ResultWriter | None = None
+    handler: Handler,
+    queues: tuple[QueueLimit, ...] = (),
+    app: str = "",
+    writer: ResultWriter | None = None,
+    has_steps: bool = False,
 ) -> Calls:
+    """``has_steps``: the application has workflows, so the handler's results may have to be kept often."""
     told = msgspec.convert(handler, HandlerInfo, from_attributes=True)
     takes, plain_types = digest_of(handler.function), handler.signature.plain_types()
     info = msgspec.structs.replace(told, queues=queues, app=app, takes=takes, plain_types=plain_types)
-    decode: Callable[[bytes], Any] = handler.signature.decode
+    decode: Callable[[bytes], Any] = handler.decode if handler.starts_runs else handler.signature.decode
     check: Callable[..., bool | None] = handler.check
     run = _run_async(handler) if handler.is_async else _run(handler)
     code = getattr(handler.function, "foreign", None)
@@ -68,7 +76,8 @@ def calls_of(
     if handler.middleware:
         run = _around_async(handler, run) if handler.is_async else _around(handler, run)
     # A task that exceeds its bound of memory must not put others in doubt.
-    writer = writer if handler.keep_result and not info.memory_bytes else None
+    may_keep = handler.keep_result or (has_steps and handler.keeps_for_runs)
+    writer = writer if may_keep and not info.memory_bytes else None
     attempts = AttemptRunner(handler, run, check, writer)
     run, check = attempts.run_async if handler.is_async else attempts.for_plain(), attempts.check
     # An endpoint's task leaves nothing running in this process once its request is cancelled.
@@ -168,9 +177,9 @@ def _around_async(
 
 def task_fields(
     work: Work, position: int = 0
-) -> tuple[str, int, int, str, int, int, str, TasksBefore, str, int, int]:
+) -> tuple[str, int, int, str, int, int, str, TasksBefore, str, int, int, str]:
     """Returns the fields of CurrentTask that follow the id. They are the same for all tasks of a Work, except
-    for ``work.traceparents``."""
+    for ``work.traceparents`` and ``work.run_keys``."""
     after = MixedIds(work.after.runs, work.after.keys, work.key_places) if work.key_places else work.after
     before = TasksBefore(after, work.failed) if after else NOTHING_BEFORE
     return (
@@ -185,6 +194,7 @@ def task_fields(
         work.tracestate,
         work.claimed_ms,
         work.scheduled_ms,
+        work.run_keys[position] if work.run_keys else "",
     )
 
 

@@ -6,6 +6,7 @@ same handler, fence and attempt. Positions inside a Work are 0 .. len(bodies) - 
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from enum import IntEnum
 from typing import Annotated
 
@@ -17,6 +18,7 @@ from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.message.decoding_errors import UNDECODABLE
 from oncekeeper.message.envelope import BODY_BYTES_MAX
+from oncekeeper.runs.names import STEP_KEY
 from oncekeeper.text.cutting import cut, cut_start
 from oncekeeper.worker.causes import Cause
 
@@ -64,6 +66,7 @@ class HandlerInfo(msgspec.Struct, frozen=True, array_like=True):
     overlap: str = "allow"  # of its schedule
     absent_ms: int = 0  # how long a task must be in doubt before its check's "no effect" counts
     plain_types: str = ""  # as in oncekeeper/message/plain_types.py; only for the worker's own node
+    starts_runs: bool = False  # whether it is a workflow
 
     def __post_init__(self) -> None:
         if self.per and parse_rule(self.per) is None:
@@ -158,6 +161,14 @@ class Work(msgspec.Struct, frozen=True):
     grace_ms: int = 0  # how long its tasks may run after the lease has ended
     compares: bool = False
     """With VALIDATE: each body is two, joined by PAIRED, and is valid if both give the handler equal arguments."""
+    run_keys: tuple[str, ...] = ()  # the ``run_key`` of each task, if one of them has any
+
+
+def run_keys_of(keys: Sequence[str], starts_runs: bool) -> tuple[str, ...]:
+    """Returns ``Work.run_keys`` for tasks with these idempotency keys."""
+    if starts_runs or STEP_KEY not in "".join(keys):
+        return tuple(keys) if starts_runs else ()
+    return tuple([key if key.startswith(STEP_KEY) else "" for key in keys])
 
 
 PAIRED = b"\0"  # no JSON text has it, so a worker of an older release finds each pair invalid

@@ -47,10 +47,10 @@ class KeptResults:
     def __init__(self, client: Callable[[], Client], handlers: Mapping[str, Handler]) -> None:
         self._make_client = client
         self._handlers = handlers
-        self.writer = ResultWriter(lambda: self._client)
+        self.writer = ResultWriter(lambda: self.client)
 
     @cached_property
-    def _client(self) -> Client:
+    def client(self) -> Client:
         return self._make_client()
 
     def prepare(self) -> None:
@@ -63,14 +63,14 @@ class KeptResults:
     @cached_property
     def home(self) -> str:
         try:
-            return self._client.cluster_id
+            return self.client.cluster_id
         except NoCluster:  # a worker without a node, as in tests
             return ""
 
     def is_home(self, client: OwnedStore) -> bool:
         """Whether ``client`` submits to our own cluster. One that has only addresses does not know its cluster."""
         try:
-            return client.cluster_id == self.home if self.home else client is self._client
+            return client.cluster_id == self.home if self.home else client is self.client
         except NoCluster:  # as above
             return False
 
@@ -94,7 +94,7 @@ class KeptResults:
         until = time.monotonic() + OUTAGE_S
         while True:
             try:
-                client = self._client
+                client = self.client
                 if not client.has_marks:
                     return False
                 mark = mark_of(task.id, task.handler)
@@ -114,7 +114,7 @@ class KeptResults:
     def store_noted(self, task: CurrentTask, fence: int, with_mark: bool = True) -> None:
         """Stores what the handler of ``task`` had submitted in its run under this fence, whose worker died."""
         with suppress(NoCluster):
-            client = self._client
+            client = self.client
             if not client.has_marks:
                 return
             batches = client.with_log(lambda log: noted(log, task.id, fence))
@@ -127,32 +127,32 @@ class KeptResults:
         Another node may have asked the check about the same run, and its worker may get to that only much later.
         That check would find the effect of the next attempt, and would store the tasks of this one."""
         with suppress(NoCluster):
-            if self._client.has_marks:
-                self._client.with_log(lambda log: erase_notes(log, task))
+            if self.client.has_marks:
+                self.client.with_log(lambda log: erase_notes(log, task))
 
     # --- the task after ---------------------------------------------------------------------------------------
 
     def before(self, tasks: TasksBefore, task: Any, default: Any) -> list[Any]:
         """Does what ``TasksBefore.results`` says."""
         asked = None if task is None else _handler_of(task)
-        kept = {each.id: each for each in self._client.with_log(partial(_kept, tasks.ids))}
+        kept = {each.id: each for each in self.client.with_log(partial(_kept, tasks.ids))}
         for task_id in tasks.failed:  # it may have a result of an attempt that did not take effect
             kept.pop(task_id, None)
         kept |= self._of_leads([each for each in tasks.ids if each not in kept and each not in tasks.failed])
         handlers: dict[TaskId, str | None] = {task_id: each.handler for task_id, each in kept.items()}
         if asked is not None and (lacking := [each for each in tasks.ids if each not in kept]):
-            handlers |= self._client.with_log(partial(handlers_of, lacking))
+            handlers |= self.client.with_log(partial(handlers_of, lacking))
         results = []
         for task_id in as_named(tasks.ids):
             if asked is not None:
                 if task_id not in handlers:
-                    handlers[task_id] = self._client.task(task_id)["handler"]
+                    handlers[task_id] = self.client.task(task_id)["handler"]
                 if handlers[task_id] not in (asked.name, None):  # None: nobody knows it any more
                     continue
             if (result := kept.get(task_id)) is not None:
                 results.append(_typed(result, asked or self._handlers.get(result.handler)))
             elif default is NO_DEFAULT:
-                raise self._missing(task_id, self._client.task(task_id), task_id in tasks.failed)
+                raise self._missing(task_id, self.client.task(task_id), task_id in tasks.failed)
             else:
                 results.append(default)
         return results
@@ -163,14 +163,14 @@ class KeptResults:
         merging = {name for name, each in self._handlers.items() if _keeps_and_merges(each)}
         if not (lacking and merging):
             return {}
-        names = self._client.with_log(partial(handlers_of, lacking))
+        names = self.client.with_log(partial(handlers_of, lacking))
         leads = {
             task_id: parse_id(lead)
             for task_id in lacking
             if names.get(task_id) in (*merging, None)
-            and (lead := self._client.task(task_id).get("merged_into"))
+            and (lead := self.client.task(task_id).get("merged_into"))
         }
-        kept = {each.id: each for each in self._client.with_log(partial(_kept, ids_of(set(leads.values()))))}
+        kept = {each.id: each for each in self.client.with_log(partial(_kept, ids_of(set(leads.values()))))}
         return {task_id: kept[lead] for task_id, lead in leads.items() if lead in kept}
 
     def _missing(self, task_id: TaskId, told: Mapping[str, Any], had_failed: bool) -> Exception:

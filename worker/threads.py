@@ -427,9 +427,21 @@ class HandlerThreads:
         work, calls, entry, states, ids = batch.work, batch.calls, batch.entry << 32, batch.states, batch.ids
         is_check = work.mode is Mode.CHECK
         bodies, spans = work.bodies, work.traceparents
-        handler, fence, attempt, queue, due_ms, ttr_ms, span, before, tracestate, claimed_ms, scheduled_ms = (
-            task_fields(work)
-        )
+        (
+            handler,
+            fence,
+            attempt,
+            queue,
+            due_ms,
+            ttr_ms,
+            span,
+            before,
+            tracestate,
+            claimed_ms,
+            scheduled_ms,
+            _,
+        ) = task_fields(work)
+        run_keys = work.run_keys
         lease, cells = self._journal.lease, self._journal.cells
         latest = work.start_by_ms * 1_000_000 or sys.maxsize
         decode, new_context, child = calls.decode, self._context.copy, forked
@@ -483,6 +495,7 @@ class HandlerThreads:
                 tracestate,
                 claimed_ms,
                 scheduled_ms,
+                run_keys[position] if run_keys else "",
             )
             ran += 1
             text, note, trace, cause, again_ms = None, "", "", None, 0

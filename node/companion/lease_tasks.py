@@ -90,7 +90,11 @@ class LeaseTasks:
             self._renew()
         for at, body in enumerate(work.bodies):
             one = replace(
-                work, ids=work.ids.part(at, 1), bodies=(body,), traceparents=work.traceparents[at : at + 1]
+                work,
+                ids=work.ids.part(at, 1),
+                bodies=(body,),
+                traceparents=work.traceparents[at : at + 1],
+                run_keys=work.run_keys[at : at + 1],
             )
             task = HeldTask(self, one, at, record.states_at + at)
             self.tasks[task] = None

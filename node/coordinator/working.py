@@ -60,6 +60,8 @@ class Working:
             work = msgspec.structs.replace(whole, number=number, ids=part.ids, bodies=part.bodies)
             if whole.traceparents:
                 work = msgspec.structs.replace(work, traceparents=whole.traceparents[at : at + part.count])
+            if whole.run_keys:
+                work = msgspec.structs.replace(work, run_keys=whole.run_keys[at : at + part.count])
             self._running[number] = _Running(part, work, session, wall_ms, now_ms, part.count)
             is_first = part.ready_ms and work.attempt == 1
             yield m.Dispatch(work, m.Ready(part.batch.queue, part.ready_ms) if is_first else None, part.seat)

@@ -21,7 +21,7 @@ from oncekeeper.node.operations.rule import LOST_AGAIN, NO_SUSPECT, RULED, rule
 from oncekeeper.node.views.search.suspects import messages_of
 from oncekeeper.raft.ledger.commands import Verdict
 from oncekeeper.raft.ledger.ledger import TaskState
-from oncekeeper.worker.messages import Ended, Mode, Work
+from oncekeeper.worker.messages import Ended, Mode, Work, run_keys_of
 
 ANSWER_S = 8.0  # clients wait for ten seconds
 VERDICTS = {Ended.TRUE: Verdict.EXECUTED, Ended.FALSE: Verdict.NOT_EXECUTED}
@@ -77,6 +77,7 @@ async def _ask(node: NodeApi, task_id: TaskId, fence: int, batch: TaskBatch | No
         queue=batch.queue,
         after=batch.after,
         key_places=key_places(batch.after),
+        run_keys=run_keys_of(batch.keys, starts_runs=False),
     )
     part = await node.check(work)
     verdict = VERDICTS.get(part.ended)

@@ -80,14 +80,23 @@ class Returns:
             return None
         plain = msgspec.json.decode(text)
         try:
-            arrived = self._typed(plain)
+            arrived = self.convert(plain)
         except Exception:  # noqa: BLE001 - the result's class may raise anything; then callers get plain JSON
             return worst_change(value, plain, ANY)
         is_equal = self._is_exact and are_equal(value, arrived)
         change = None if is_equal else worst_change(value, arrived, self._kind)
         return change or (lost_zone(value, arrived) if self._is_timed and not self._has_warned else None)
 
-    def _typed(self, plain: Any) -> Any:
+    def refusal(self, plain: Any) -> str:
+        """Returns why a plain JSON value does not fit the type; "" if it does."""
+        try:
+            self.convert(plain)
+        except Exception as error:  # noqa: BLE001 - the value's class may raise anything
+            return str(error).replace("`", "") or type(error).__name__
+        return ""
+
+    def convert(self, plain: Any) -> Any:
+        """Converts a plain JSON value to the type. Raises if it does not fit."""
         if self._is_tagged:
             return untag(plain)
         return msgspec.convert(plain, self.hint, strict=False, dec_hook=decode_model)
@@ -95,7 +104,7 @@ class Returns:
     def decode(self, plain: Any) -> Any:
         """Converts a plain JSON value to the return type. Returns it unchanged if it does not fit."""
         with suppress(Exception):  # as in ``_change``, which has warned of it in the worker's log
-            return self._typed(plain)
+            return self.convert(plain)
         return plain
 
 

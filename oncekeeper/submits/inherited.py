@@ -18,6 +18,7 @@ from functools import partial, wraps
 from typing import Any, TypeVar
 
 from oncekeeper.context import CurrentTask, Phase, attempt_of, enter, leave, running_task, starter
+from oncekeeper.errors import InvalidHandler
 from oncekeeper.host import fork_safety
 
 T = TypeVar("T")
@@ -47,6 +48,16 @@ started_thread: ContextVar[threading.Thread | None] = variable("oncekeeper_start
 pool_call: ContextVar[PoolCall | None] = ContextVar("oncekeeper_pool_call", default=None)
 open_block: ContextVar[Any] = variable("oncekeeper_together", None)
 """The ``Together`` that was entered last in this context. It may have ended since."""
+workflow: ContextVar[Any] = variable("oncekeeper_workflow", None)
+"""In the function of a workflow: its FunctionCall (oncekeeper/runs/function_call.py). Threads inherit it, so that a
+task which they call is refused, instead of being run again at each replay."""
+
+
+def refuse_in_workflow(what: str) -> None:
+    if workflow.get() is not None:
+        raise InvalidHandler(
+            f"a workflow must not {what}, because each replay would do it again: do that in a step"
+        )
 
 
 class PoolCall:
@@ -100,7 +111,8 @@ def _start(start: Callable[[threading.Thread], None], thread: threading.Thread) 
     task, block = running_task(), open_block.get()
     if task is not None and attempt_of(task).phase is Phase.ENDED:
         task = None
-    if not _in_pool.get() and (task is not None or (block is not None and block.is_open)):
+    has_owner = task is not None or (block is not None and block.is_open) or workflow.get() is not None
+    if has_owner and not _in_pool.get():
         values = {each: each.get() for each in _variables} | {started_thread: started_thread.get() or thread}
         # Set on the object, because subclasses have a method ``run`` of their own.
         thread.run = partial(_run, task, values, thread.run)  # type: ignore[method-assign]

@@ -15,7 +15,7 @@ from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice, gathe
 from oncekeeper.node.history.model import Attempt, Ending
 from oncekeeper.raft.ledger.commands import Lost, Result, Settlement
 from oncekeeper.worker.causes import Cause, cause_of_text
-from oncekeeper.worker.messages import Culprit, Ended, HandlerInfo, Mode, Work
+from oncekeeper.worker.messages import Culprit, Ended, HandlerInfo, Mode, Work, run_keys_of
 
 
 @dataclass(slots=True)
@@ -227,4 +227,5 @@ def make_work(number: int, mode: Mode, piece: TaskSlice, fence: int, attempt: in
         queue=piece.batch.queue,
         after=piece.batch.after,
         key_places=key_places(piece.batch.after),
+        run_keys=run_keys_of(piece.keys, info.starts_runs) if is_keyed(piece) else (),
     )

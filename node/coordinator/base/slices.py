@@ -164,6 +164,11 @@ class TaskSlice(msgspec.Struct, eq=False):
         """The ``traceparent`` of each task, if they do not share that of ``batch``."""
         return ()
 
+    @property
+    def keys(self) -> Sequence[str]:
+        """The idempotency key of each task; empty if none has one."""
+        return self.batch.keys[self.at : self.at + self.count]
+
     def places(self) -> Sequence[tuple[int, int]]:
         """Returns the offsets as runs: (first, count)."""
         return ((self.offset, self.count),)
@@ -250,6 +255,10 @@ class JoinedSlice(TaskSlice, kw_only=True):
     @property
     def traceparents(self) -> tuple[str, ...]:
         return tuple([member.batch.traceparent for member in self.members]) if self.batch.traceparent else ()
+
+    @property
+    def keys(self) -> Sequence[str]:
+        return [member.batch.keys[member.at] if member.batch.keys else "" for member in self.members]
 
     def places(self) -> Sequence[tuple[int, int]]:
         offsets = self.offsets

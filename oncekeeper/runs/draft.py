@@ -1,0 +1,217 @@
+"""The next page of a history, and the tasks that its entries call for (pure). Workers and nodes write pages by it.
+
+An entry is applied to the history as soon as it is added. So a writer whose page was not stored must throw its
+history away, unless ``may_swap`` allows otherwise.
+
+Whatever a run waits for has a task that will tell the run:
+
+    a step       a turn that waits for it with ``after``. That also makes the leader renew the step's key and result
+    a child run  the child's last page submits a turn. Another one waits for the child's task, which may never start
+    a time       a delayed turn, the *alarm*
+    a message    the task that brings it
+    a person     a dead letter
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from msgspec.structs import replace
+
+from oncekeeper.dedup.ids import Ids, keyed_id
+from oncekeeper.log.run_port import HistoryRecord, PageWrite
+from oncekeeper.message.envelope import Header, TaskBatch
+from oncekeeper.runs import entries as e
+from oncekeeper.runs import events
+from oncekeeper.runs.history import RunHistory, RunStep
+from oncekeeper.runs.names import HALTED, MESSAGE, SUBMITTER, TURN, letter_key
+
+DAY_MS: Final = 86_400_000
+PAGE_ENTRIES: Final = 1_000
+PAGE_BYTES: Final = 1 << 19
+"""A page takes no further entry once it has one of these sizes."""
+LETTER_DELAY_MS: Final = 60_000
+"""During a deploy, old code may stop a run that new code has moved on. That alarms nobody if it passes so soon."""
+RECHECK_MS_MIN, RECHECK_MS_MAX = 3_000, 600_000
+RESUBMIT_MS: Final = 28 * DAY_MS
+"""A step or letter that is older is not submitted again, because the ledger may have forgotten that it ran."""
+
+_CHANGE_THE_STATE = (e.Opened, e.Began, e.Halted, e.Resumed, e.Restarted, e.RunEnded)
+
+
+class Draft:
+    """``take_id`` returns the id of a new task. ``per``: the rule of the workflow's handler for messages."""
+
+    def __init__(self, history: RunHistory, now_ms: int, take_id: Callable[[], Ids], per: str = "") -> None:
+        self.history = history
+        self.now_ms = now_ms
+        self.entries: list[e.Entry] = []
+        self._texts: list[bytes] = []
+        self._size = 0
+        self._take_id = take_id
+        self._per = per
+        self._tasks: list[TaskBatch] = []
+        self._has_summary = self._has_given_keys = False
+
+    @property
+    def is_full(self) -> bool:
+        return len(self.entries) >= PAGE_ENTRIES or self._size >= PAGE_BYTES
+
+    def add(self, entry: e.Entry) -> None:
+        halt = self.history.halt
+        self.entries.append(entry)
+        self._texts.append(text := e.encode(entry))
+        self._size += len(text)
+        self.history.size += len(text)
+        self.history.apply(entry, self.now_ms)
+        self._has_summary |= isinstance(entry, _CHANGE_THE_STATE)
+        self._tasks += self._tasks_for(entry, halt)
+
+    def resume(self, is_retry: bool = False, by: str = "") -> None:
+        """Ends the present halt, if there is one."""
+        if self.history.halt is not None:
+            self.add(e.Resumed(self.history.halt.serial, is_retry, by))
+
+    def end(self, outcome: e.Conclusion) -> None:
+        self.resume()
+        self.add(e.RunEnded(self.history.serial + 1, outcome))
+
+    def tell(self, event: events.RunEvent, *, in_order: bool = False, delay_ms: int = 0) -> None:
+        """Submits a turn with the page, or without one if nothing else was added."""
+        self._tasks.append(self._turn(event, in_order, self.now_ms + delay_ms if delay_ms else 0))
+
+    def recheck(self) -> None:
+        """Lets a stopped run try its function again. The longer it has been stopped, the later that is."""
+        assert self.history.halt is not None
+        self._tasks.append(self._recheck(self.history.halt))
+
+    def _recheck(self, halt: e.Halted) -> TaskBatch:
+        delay_ms = min(max((self.now_ms - self.history.halted_ms) // 10, RECHECK_MS_MIN), RECHECK_MS_MAX)
+        due_ms = self.now_ms + (RECHECK_MS_MAX if halt.is_overrun else delay_ms)
+        return self._turn(events.Recheck(halt.serial), due_ms=due_ms)
+
+    def repair(self, with_steps: bool) -> None:
+        """Submits again all that the run waits for. Its steps have keys, and its turns may run any number of times.
+
+        ``with_steps``: a writer may have died after its page was stored, and before its tasks were."""
+        history = self.history
+        if history.end is not None:
+            self._tasks += self._to_parent(history.end.serial, history.end.outcome)
+        elif history.halt is not None and self.now_ms - history.halted_ms < RESUBMIT_MS:
+            self._tasks += self._of_halt(history.halt)
+        elif history.began is None:
+            self.tell(events.Unstarted(), delay_ms=DAY_MS)
+        for step in history.pending.values() if history.end is None else ():
+            self._tasks += self._of_step(step, with_steps and self.now_ms - step.at_ms < RESUBMIT_MS)
+        for alarm in history.alarms.values() if history.end is None else ():
+            self._tasks.append(self._alarm(alarm))
+        self._has_summary |= with_steps
+
+    def write(self) -> PageWrite | None:
+        """Returns what there is to store. Call ``stored`` if the log takes it."""
+        history, page, summary = self.history, None, None
+        if self.entries:
+            page = HistoryRecord(history.next_page_id, e.page_text(self._texts), self.now_ms)
+        if self._has_summary:
+            summary = history.summary(self.now_ms, history.pages + bool(page))
+        if not (page or summary or self._tasks):
+            return None
+        return PageWrite(page, summary, tuple(self._tasks), self._has_given_keys)
+
+    def stored(self) -> None:
+        self.history.pages += bool(self.entries)
+
+    # --- the tasks ----------------------------------------------------------------------------------------------
+
+    def _tasks_for(self, entry: e.Entry, halt: e.Halted | None) -> Iterator[TaskBatch]:
+        """``halt``: the one before this entry."""
+        match entry:
+            case e.Called():
+                yield from self._of_step(self.history.steps[entry.serial])
+            case e.Armed():
+                yield self._alarm(entry)
+            case e.Restarted() | e.CancelAsked() | e.Finished(is_supplied=True):
+                yield self._turn(events.WakeUp())
+            case e.Halted():
+                yield from self._of_halt(entry)
+            case e.Resumed() if halt is not None:
+                yield self._turn(events.Tidy(entry.halt))
+                for serial in halt.redo if entry.is_retry else ():
+                    yield from self._of_step(self.history.steps[serial])
+                if entry.is_retry:
+                    yield self._turn(events.WakeUp())
+            case e.RunEnded():
+                yield from self._to_parent(entry.serial, entry.outcome)
+
+    def _of_step(self, step: RunStep, with_task: bool = True) -> Iterator[TaskBatch]:
+        history, called = self.history, step.called
+        ids = Ids((), (history.id_of(step),))
+        if step.mark:
+            child = f"k{ids.keys[0].hex()}"
+            yield self._task(
+                Header(called.handler + TURN, called.queue), child, "", event=events.Again(step.mark)
+            )
+            return
+        if with_task:
+            self._has_given_keys |= bool(called.key)
+            header = Header(
+                called.handler, called.queue, called.ttr_ms, called.due_ms, called.then,
+                priority=called.priority, per=called.per,
+            )  # fmt: skip
+            yield self._signed(header).with_tasks(ids, (bytes(called.body),), (history.key_of(step),))
+        turn = self._turn(events.StepEnded(called.serial, step.tries))
+        # Of a plain submit, the run only needs to know that it is stored.
+        yield turn if called.kind == "submit" else replace(turn, after=ids, if_fails="run")
+
+    def _alarm(self, alarm: e.Armed) -> TaskBatch:
+        return self._turn(events.Alarm(alarm.at_ms), alarm.in_order, alarm.at_ms)
+
+    def _of_halt(self, halt: e.Halted) -> Iterator[TaskBatch]:
+        history, opened = self.history, self.history.opened
+        assert history.began is not None
+        if halt.is_failure and history.began.parent is not None:
+            yield from self._to_parent(
+                halt.serial, e.Conclusion("failed", e.NULL, halt.error, halt.error_class)
+            )
+            return
+        may_pass = not (halt.is_failure or halt.needs)
+        header = Header(
+            opened.workflow + HALTED, opened.queue, due_ms=may_pass * (self.now_ms + LETTER_DELAY_MS)
+        )
+        key = letter_key(history.run, opened.birth, halt.serial)
+        body = {"run": history.run, "birth": opened.birth, "halt": halt.serial, "key": history.began.key}
+        yield self._signed(header).with_tasks(
+            Ids((), (keyed_id(opened.queue, key),)), (e.encode(body),), (key,)
+        )
+        if may_pass:
+            yield self._recheck(halt)
+
+    def _to_parent(self, mark: int, outcome: e.Conclusion) -> Iterator[TaskBatch]:
+        if self.history.began is not None and (parent := self.history.began.parent) is not None:
+            event = events.ChildEnded(parent.serial, mark, outcome)
+            yield self._task(
+                Header(parent.workflow + TURN, parent.queue), parent.run, parent.birth, event=event
+            )
+
+    def _turn(self, event: events.RunEvent, in_order: bool = False, due_ms: int = 0) -> TaskBatch:
+        opened = self.history.opened
+        header = Header(opened.workflow + TURN, opened.queue, due_ms=due_ms)
+        if in_order:
+            # A timeout joins its queue when it is due. So a message that was sent in time comes first.
+            then = "enqueue" if due_ms else ""
+            header = Header(opened.workflow + MESSAGE, opened.queue, 0, due_ms, then, per=self._per)
+        return self._task(header, opened.run, opened.birth, event=event)
+
+    def _task(self, header: Header, run: str, birth: str, event: events.RunEvent) -> TaskBatch:
+        body = e.encode({"run": run, "birth": birth, "event": event})
+        return self._signed(header).with_tasks(self._take_id(), (body,))
+
+    def _signed(self, header: Header) -> Header:
+        began = self.history.began
+        return replace(
+            header,
+            submitted_ms=self.now_ms,
+            submitted_by=SUBMITTER + self.history.run,
+            traceparent=began.traceparent if began else "",
+        )

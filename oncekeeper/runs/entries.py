@@ -1,0 +1,313 @@
+"""What the history of a run consists of, and its stored form (pure). history.py says what the entries mean
+together.
+
+There are three kinds of entries:
+
+- An *arrival* says what has happened outside of the function: a step has ended, a message or a time has come.
+- A *decision* says what the function has done. A replay must make the same decisions, in the same order.
+- All other entries say what has happened to the run as a whole.
+
+A page is ``{"v": 1, "entries": […]}``. A new kind of entry, or a new meaning, needs a new FORMAT.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, Literal, TypeVar
+
+import msgspec
+from msgspec import Raw
+
+from oncekeeper.errors import LogUnusable
+from oncekeeper.message.formats import too_new
+from oncekeeper.runs.names import ParentLink
+
+T = TypeVar("T")
+
+FORMAT: Final = 1
+NULL: Final = Raw(b"null")
+
+RunState = Literal["pending", "running", "stopped", "failed", "succeeded", "cancelled"]
+
+
+class Conclusion(msgspec.Struct, frozen=True, omit_defaults=True):
+    """How a step or a run has ended. "lost": the step took effect, and its result is not known."""
+
+    state: Literal["succeeded", "lost", "failed", "cancelled"]
+    result: Raw = NULL
+    error: str = ""
+    error_class: str = ""
+
+
+class _Entry(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="is", tag=str.lower):
+    pass
+
+
+# --- arrivals ---------------------------------------------------------------------------------------------------
+
+
+class Finished(_Entry, frozen=True):
+    """A step has ended."""
+
+    serial: int
+    outcome: Conclusion
+    mark: int = 0
+    """For a child run: the serial of its Halted or RunEnded. It grows, so it tells a new end from a repeated
+    one."""
+    by_cancel: bool = False
+    """The step was cancelled together with the run."""
+    is_supplied: bool = False
+    """A person has given the result, after it was lost."""
+
+
+class Arrived(_Entry, frozen=True):
+    """A message has come. ``task`` is the id of the task that has brought it."""
+
+    task: str
+    name: str
+    value: Raw = NULL
+
+
+class Rang(_Entry, frozen=True):
+    """The time of an alarm has come."""
+
+    at_ms: int
+
+
+# --- decisions --------------------------------------------------------------------------------------------------
+
+
+class Called(_Entry, frozen=True):
+    """The function has started a step. "submit": a task for which it does not wait."""
+
+    serial: int
+    kind: Literal["step", "child", "submit"]
+    handler: str
+    queue: str
+    body: Raw
+    returns_nothing: bool = False
+    key: str = ""
+    ttr_ms: int = 0
+    due_ms: int = 0
+    then: str = ""
+    priority: int | None = None
+    per: str = ""
+
+
+class Slept(_Entry, frozen=True):
+    serial: int
+    until_ms: int
+
+
+class Receiving(_Entry, frozen=True):
+    """The function has begun to wait for a message. ``until_ms``: 0 if it has no timeout."""
+
+    serial: int
+    name: str
+    until_ms: int = 0
+
+
+class Took(_Entry, frozen=True):
+    """What that wait has got: the message of ``task``, or the timeout, or nothing yet."""
+
+    serial: int
+    task: str = ""
+    refusal: str = ""
+    """Why the message does not fit its type. The wait goes on."""
+    is_timeout: bool = False
+
+
+class Woke(_Entry, frozen=True):
+    """The function has waited for several things, and went on with these."""
+
+    serials: tuple[int, ...]
+
+
+class GotCancel(_Entry, frozen=True):
+    """The function has got the run's cancellation, in the wait with this serial, or (0) before one began."""
+
+    serial: int = 0
+
+
+class Recorded(_Entry, frozen=True):
+    """The function has asked for the time, or for a random value."""
+
+    name: str
+    value: Raw
+
+
+class Branched(_Entry, frozen=True):
+    """``changed(name)`` has returned True."""
+
+    name: str
+
+
+class ValueSet(_Entry, frozen=True):
+    name: str
+    value: Raw
+
+
+class Emitted(_Entry, frozen=True):
+    """An item of the run's stream. They are numbered from 1."""
+
+    number: int
+    value: Raw
+
+
+# --- the run as a whole -----------------------------------------------------------------------------------------
+
+
+class Opened(_Entry, frozen=True):
+    """The first entry. ``birth`` is random: it tells this run from a later one that has the same key."""
+
+    run: str
+    birth: str
+    workflow: str
+    queue: str
+    at_ms: int
+
+
+class Began(_Entry, frozen=True):
+    """The run's task has started it. A message may have come before."""
+
+    body: Raw
+    key: str = ""
+    parent: ParentLink | None = None
+    traceparent: str = ""
+
+
+class Armed(_Entry, frozen=True):
+    """A delayed task will say when this time has come. ``in_order``: it waits behind the messages sent by then."""
+
+    at_ms: int
+    in_order: bool = False
+
+
+class Blocked(_Entry, frozen=True):
+    """For people: the function waits in these sleeps and receives."""
+
+    serials: tuple[int, ...]
+
+
+class CancelAsked(_Entry, frozen=True):
+    by: str
+
+
+class Halted(_Entry, frozen=True):
+    """The function has raised (``is_failure``), or it cannot go on as it is. A retry or new code may mend both."""
+
+    serial: int
+    error: str
+    is_failure: bool = False
+    error_class: str = ""
+    trace: str = ""
+    position: int = 0
+    """How many decisions the function had got through. After a failure: how many of them a retry keeps."""
+    redo: tuple[int, ...] = ()
+    """The failed steps that a retry starts again."""
+    needs: int = 0
+    """The step whose result a person must supply."""
+    is_overrun: bool = False
+    """The function has run for too long without a decision. To try it again holds up other runs."""
+
+
+class FailureTold(_Entry, frozen=True):
+    """The task that reports the failure has run, so it is a dead letter."""
+
+
+class Resumed(_Entry, frozen=True):
+    """The Halted with this serial is over. ``is_retry``: the function begins again before its failed steps."""
+
+    halt: int
+    is_retry: bool = False
+    by: str = ""
+
+
+class Restarted(_Entry, frozen=True):
+    """The function begins again with other arguments. It is the last entry of its page, and has all that a reader
+    needs of the earlier ones."""
+
+    opened: Opened
+    began: Began
+    rounds: int
+    serial: int
+    items: int
+    clock_ms: int
+    alarms: tuple[Armed, ...] = ()
+    inbox: tuple[Arrived, ...] = ()
+    taken: tuple[str, ...] = ()
+    """The tasks of the last messages, which may be tried again."""
+    values: tuple[ValueSet, ...] = ()
+    cancel: CancelAsked | None = None
+    has_got_cancel: bool = False
+
+
+class RunEnded(_Entry, frozen=True):
+    """The last entry."""
+
+    serial: int
+    outcome: Conclusion
+
+
+Arrival = Finished | Arrived | Rang
+Wait = Called | Slept | Receiving
+Decision = Wait | Took | Woke | GotCancel | Recorded | Branched | ValueSet | Emitted
+Entry = (
+    Arrival | Decision | Opened | Began | Armed | Blocked | CancelAsked | Halted | FailureTold
+    | Resumed | Restarted | RunEnded
+)  # fmt: skip
+
+
+class RunSummary(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Says where a history begins, and has what lists show. It is written whenever the state changes."""
+
+    v: int
+    opened: Opened
+    state: RunState
+    at_ms: int
+    pages: int
+    first_page: int = 0
+    """The page of the last Restarted. Only the stream needs earlier pages."""
+    is_over: bool = False
+    key: str = ""
+    arguments: str = ""  # the beginning of their JSON
+    parent: str = ""
+    halt: int = 0
+    error: str = ""
+    error_class: str = ""
+
+
+class _Numbered(msgspec.Struct, frozen=True):
+    v: int
+
+
+class _Page(_Numbered, frozen=True):
+    entries: list[Entry]
+
+
+encode = msgspec.json.Encoder().encode
+_decode_page = msgspec.json.Decoder(_Page)
+_decode_summary = msgspec.json.Decoder(RunSummary)
+_decode_number = msgspec.json.Decoder(_Numbered).decode
+
+
+def page_text(entries: Sequence[bytes]) -> bytes:
+    return b'{"v":%d,"entries":[%b]}' % (FORMAT, b",".join(entries))
+
+
+def entries_in(page: bytes) -> list[Entry]:
+    return _decoded(page, _decode_page).entries
+
+
+def summary_in(text: bytes) -> RunSummary:
+    return _decoded(text, _decode_summary)
+
+
+def _decoded(text: bytes, decoder: msgspec.json.Decoder[T]) -> T:
+    """Raises LogUnusable."""
+    try:
+        if why := too_new(_decode_number(text).v, FORMAT):
+            raise LogUnusable(f"the history of a workflow: {why}")
+        return decoder.decode(text)
+    except msgspec.DecodeError as error:
+        raise LogUnusable(f"the history of a workflow is damaged: {error}") from error

@@ -1,0 +1,62 @@
+"""What the tasks of a workflow tell its run (pure). These are their arguments, so they are stored in the log.
+
+Each task may be tried more than once. So the history decides whether an event is news.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from oncekeeper.runs.entries import Conclusion
+
+
+class _Event(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="is", tag=str.lower):
+    pass
+
+
+class StepEnded(_Event, frozen=True):
+    """The task waited for this step with ``after``."""
+
+    serial: int
+    tries: int = 1
+
+
+class ChildEnded(_Event, frozen=True):
+    serial: int
+    mark: int
+    outcome: Conclusion
+
+
+class Alarm(_Event, frozen=True):
+    at_ms: int
+
+
+class WakeUp(_Event, frozen=True):
+    """The function may be able to go on. ``repairs``: the run's own tasks are submitted again, too."""
+
+    repairs: bool = False
+
+
+class Recheck(_Event, frozen=True):
+    """The run was stopped by this Halted, and the code may fit by now."""
+
+    halt: int
+
+
+class Again(_Event, frozen=True):
+    """The parent was retried, so this child goes on from its failure."""
+
+    halt: int
+
+
+class Tidy(_Event, frozen=True):
+    """This Halted is over, so its dead letter is not needed any more."""
+
+    halt: int
+
+
+class Unstarted(_Event, frozen=True):
+    """A message came before the run had begun, a day ago."""
+
+
+RunEvent = StepEnded | ChildEnded | Alarm | WakeUp | Recheck | Again | Tidy | Unstarted

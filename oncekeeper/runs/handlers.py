@@ -1,0 +1,200 @@
+"""The four handlers that a workflow declares. Their tasks have no effect but on the run's history, which takes each
+event once. So they may simply run again after a crash.
+
+    shop.sign_up            begins a run. The id of this task is the run's id
+    shop.sign_up:turn       tells the run that a step has ended, or that a time has come
+    shop.sign_up:message    brings a message or a timeout. These tasks keep their order for each run
+    shop.sign_up:halted     becomes a dead letter if the run needs a person
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from oncekeeper.client import Client
+from oncekeeper.context import CurrentTask, TaskHost, attempt_of, current_task
+from oncekeeper.dedup.ids import TaskId, id_text, keyed_id, parse_id
+from oncekeeper.errors import InvalidTask, Refused, ResultLost, UnknownTask
+from oncekeeper.handlers import Handler
+from oncekeeper.retries import GiveUp, Retry
+from oncekeeper.runs import entries as e
+from oncekeeper.runs import events
+from oncekeeper.runs.draft import DAY_MS
+from oncekeeper.runs.names import HALTED, MESSAGE, TURN, letter_key, parent_in
+from oncekeeper.runs.run_engine import RunEngine
+from oncekeeper.runs.run_job import LetterRan, OutcomeNeeded, RunTurn
+from oncekeeper.runs.steps import check_size
+
+_OWN: dict[str, Any] = {
+    "on_doubt": "rerun",
+    "kind": "io",
+    "time_limit": "10m",
+    "retries": 1000,
+    "retry_delay": 0.2,
+    "retry_delay_max": 30,
+}
+"""A turn fails only while the log or the nodes are out of reach."""
+
+
+class WorkflowHandler(Handler):
+    """Begins runs. It has the workflow's function, whose signature says what a submit takes."""
+
+    starts_runs = True
+
+    def __init__(self, name: str, function: Callable[..., Any], **options: Any) -> None:
+        super().__init__(name, function, **_OWN, **options)
+        self.is_async = True
+        queue = options.get("queue", "default")
+        self.own = (
+            Handler(name + TURN, self._turn, queue=queue, **_OWN),
+            # A message that is a dead letter must not hold up the run's timeouts.
+            Handler(
+                name + MESSAGE, self._message, queue=queue, per="run", ordered=name, if_dead="run", **_OWN
+            ),
+            Handler(name + HALTED, self._halted, queue=queue, **_OWN),
+        )
+        self.messages = self.own[1]
+
+    def decode(self, body: bytes) -> Any:
+        """Returns the body itself, which the history keeps."""
+        self.signature.decode(check_size("arguments", body, self.name))
+        return body
+
+    async def run(self, arguments: Any, due_ms: int = 0) -> None:
+        task = current_task()
+        began = e.Began(msgspec.Raw(arguments), task.run_key, parent_in(task.run_key), task.traceparent)
+        await self._take(task.id_text, "", began)
+
+    async def _turn(self, run: str, event: events.RunEvent, birth: str = "") -> None:
+        task = current_task()
+        if isinstance(event, events.Tidy):
+            letter = keyed_id(task.queue, letter_key(run, birth, event.halt))
+            await asyncio.to_thread(_close_letter, _client_of(task), letter)
+        elif isinstance(event, events.StepEnded) and task.after.ids:
+            await self._step_ended(run, birth, event, next(iter(task.after.ids)))
+        elif await self._take(run, birth, event) == "pending" and isinstance(event, events.Unstarted):
+            await asyncio.to_thread(_wait_for_start, _client_of(task), run)
+
+    async def _step_ended(self, run: str, birth: str, event: events.StepEnded, step: TaskId) -> None:
+        task = current_task()
+        if not task.after.failed:
+            try:
+                await self._take(run, birth, event, step)
+            except OutcomeNeeded:
+                pass
+            else:
+                return
+        await self._take(
+            run, birth, event, step, await asyncio.to_thread(_outcome_of, _client_of(task), step, run)
+        )
+
+    async def _message(
+        self,
+        run: str,
+        name: str = "",
+        value: Any = None,
+        event: events.RunEvent | None = None,
+        birth: str = "",
+    ) -> None:
+        if event is not None:
+            await self._take(run, birth, event)
+            return
+        try:
+            run, text = id_text(parse_id(run)), check_size("value", e.encode(value))
+        except (ValueError, InvalidTask) as error:
+            raise GiveUp(str(error)) from None
+        await self._take(run, "", e.Arrived(current_task().id_text, name, msgspec.Raw(text)))
+
+    async def _halted(self, run: str, birth: str, halt: int, key: str = "") -> None:
+        """``key``: that of the run, for people."""
+        await self._take(run, birth, LetterRan(halt))
+
+    async def _take(
+        self,
+        run: str,
+        birth: str,
+        event: Any,
+        step: TaskId | None = None,
+        outcome: e.Conclusion | None = None,
+    ) -> e.RunState:
+        task = current_task()
+        turn = RunTurn(self, self.messages.per, run, birth, event, task.attempt, step, outcome)
+        engine_of(_host_of(task)).take(turn)
+        return await asyncio.wrap_future(turn.done)
+
+
+def engine_of(host: TaskHost) -> RunEngine:
+    engine: RunEngine = host.runs or RunEngine(lambda: host.results.client)
+    host.runs = engine
+    return engine
+
+
+def _host_of(task: CurrentTask) -> TaskHost:
+    host = attempt_of(task).host
+    assert host is not None, "only a worker runs these handlers"
+    return host
+
+
+def _client_of(task: CurrentTask) -> Client:
+    client: Client = _host_of(task).results.client
+    return client
+
+
+# --- what only a node knows ---------------------------------------------------------------------------------------
+
+
+def _outcome_of(client: Client, step: TaskId, run: str) -> e.Conclusion:
+    """Asks how a step has ended. Closes its dead letter, because from now on its run answers for the failure."""
+    told = client.task(step)
+    if told["state"] == "executed":
+        try:
+            return e.Conclusion("succeeded", msgspec.Raw(e.encode(client.result(step, timeout_s=10))))
+        except ResultLost:
+            if told.get("unreachable") and current_task().attempt < 10:
+                raise Retry("a node that may have the step's result does not answer") from None
+            return e.Conclusion(
+                "lost", error="its worker died before that was stored, or it has no JSON form"
+            )
+    if told["state"] == "cancelled" and not told["closed"]:
+        return e.Conclusion("cancelled")
+    if told["state"] == "dead" and not told["merged_into"]:
+        client.close_letter(step, f"run {run} has got this failure")
+    elif told["state"] not in ("dead", "cancelled"):
+        raise Retry(f"the step is {told['state']}, as far as the node knows that has answered")
+    last = next((each for each in reversed(client.handle(step).info().attempts) if each.error), None)
+    if last is None:
+        return e.Conclusion(
+            "failed", error=(told.get("aside") or {}).get("reason") or "no reason is recorded"
+        )
+    return e.Conclusion("failed", error=last.error or "", error_class=last.error_class or "")
+
+
+def _close_letter(client: Client, letter: TaskId) -> None:
+    """A letter that has not run yet will find its halt over, and end by itself."""
+    try:
+        state = client.task(letter)["state"]
+        if state == "dead":
+            client.close_letter(letter, "its run has gone on, or has ended")
+    except UnknownTask:
+        return  # the failure of a child run has none
+    except Refused as error:
+        raise Retry(str(error)) from error  # somebody has just retried it
+    if state in ("running", "suspect"):
+        raise Retry("the task may be about to become a dead letter", after=1)
+
+
+def _wait_for_start(client: Client, run: str) -> None:
+    try:
+        state = client.task(parse_id(run))["state"]
+    except UnknownTask:
+        state = "unknown"
+    if state not in ("unknown", "dead", "cancelled"):
+        raise Retry(f"run {run} has messages, and has not begun yet", after=DAY_MS / 1000)
+    raise GiveUp(
+        f"messages were sent to a run that has not begun for a day, and whose task is {state}. "
+        "Submit it, or drop them: oncekeeper workflow cancel ID"
+    )

@@ -1,0 +1,82 @@
+"""The names of a workflow's own handlers, the keys of its tasks, and the ids of its records (pure).
+
+All of them are stored, so none may change.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+import msgspec
+
+from oncekeeper.dedup.ids import keyed_id
+
+TURN: Final = ":turn"
+MESSAGE: Final = ":message"
+HALTED: Final = ":halted"
+"""What follows the workflow's name in the names of its handlers (oncekeeper/runs/handlers.py)."""
+
+STEP_KEY: Final = "workflow-step:"
+"""How the key of a step begins. Its worker keeps the result, and nobody but its run may retry it."""
+SUBMIT_KEY: Final = "workflow-submit:"
+LETTER_KEY: Final = "workflow-halted:"
+MESSAGE_KEY: Final = "workflow-message:"
+SUBMITTER: Final = "run "
+"""With the run's id, this is ``submitted_by`` of all tasks that a run submits."""
+_BY_RUN: Final = re.compile(SUBMITTER + "([0-9]+|k[0-9a-f]{32})")
+
+
+class ParentLink(msgspec.Struct, frozen=True):
+    """The step of a parent run that a child run is."""
+
+    run: str
+    birth: str
+    serial: int
+    workflow: str
+    queue: str
+
+
+def step_key(link: ParentLink, tries: int, is_child: bool) -> str:
+    """A child run learns its parent from this key."""
+    key = f"{STEP_KEY}{link.run}/{link.birth}/{link.serial}/{tries}"
+    return f"{key}/{link.workflow}/{link.queue}" if is_child else key
+
+
+def parent_in(key: str) -> ParentLink | None:
+    """Returns the parent of the run that a task with this key starts."""
+    parts = key.removeprefix(STEP_KEY).split("/")
+    if not key.startswith(STEP_KEY) or len(parts) != 6 or not parts[2].isdecimal():
+        return None
+    return ParentLink(parts[0], parts[1], int(parts[2]), parts[4], parts[5])
+
+
+def run_of_step(key: str) -> str:
+    """Returns the run whose step has this key; "" for the key of any other task."""
+    return key.removeprefix(STEP_KEY).partition("/")[0] if key.startswith(STEP_KEY) else ""
+
+
+def run_in(key: str, submitted_by: str) -> str:
+    """Returns the run for which a task works; "" if there is none."""
+    if key.startswith((STEP_KEY, SUBMIT_KEY, LETTER_KEY, MESSAGE_KEY)):
+        return key.partition(":")[2].partition("/")[0]
+    return found[1] if (found := _BY_RUN.fullmatch(submitted_by)) else ""
+
+
+def belongs_to_run(key: str) -> bool:
+    """Whether this is the key of a dead letter that its run closes by itself."""
+    return key.startswith((STEP_KEY, LETTER_KEY))
+
+
+def letter_key(run: str, birth: str, serial: int) -> str:
+    return f"{LETTER_KEY}{run}/{birth}/{serial}"
+
+
+def message_key(run: str, key: str) -> str:
+    """The same event may be sent to several runs."""
+    return f"{MESSAGE_KEY}{run}/{key}"
+
+
+def digest(text: str, prefix: bytes) -> bytes:
+    """Returns an id that begins with ``prefix``."""
+    return prefix + keyed_id("+run", text)[len(prefix) :]  # no user's queue begins with "+"

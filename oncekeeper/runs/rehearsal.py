@@ -1,0 +1,50 @@
+"""Tries new code on the history of a run. Nothing is stored, and no step is started."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from oncekeeper.dedup.ids import Ids
+from oncekeeper.handlers import Handler
+from oncekeeper.log.run_port import HistoryRecord
+from oncekeeper.message.times import wall_ms
+from oncekeeper.runs import entries as e
+from oncekeeper.runs.draft import Draft
+from oncekeeper.runs.function_call import FunctionCall
+from oncekeeper.runs.function_thread import STUCK_S
+from oncekeeper.runs.history import RunHistory
+
+
+def history_in(run: str, first_page: int, pages: Iterable[bytes]) -> RunHistory:
+    """Raises LogUnusable."""
+    history = RunHistory(run, first_page)
+    for text in pages:
+        history.add_page(HistoryRecord(b"", text, 0), e.entries_in(text))
+    return history
+
+
+def misfit(handlers: Mapping[str, Handler], history: RunHistory) -> str:
+    """Returns why an open run could not go on with these handlers; "" if it could. Spoils ``history``."""
+    workflow, has_failed = handlers.get(history.opened.workflow), history.state == "failed"
+    if history.end is not None:
+        return ""
+    if workflow is None or not workflow.starts_runs:
+        return f"the code has no workflow {history.opened.workflow}"
+    if workflow.queue != history.opened.queue:
+        return f"the workflow's queue was {history.opened.queue}, and must stay that while the run is open"
+    if history.began is None:
+        return ""
+    draft = Draft(history, wall_ms(), lambda: Ids(((1, 1),)))
+    draft.resume(is_retry=has_failed)
+    call = FunctionCall(workflow, history)
+    if not call.replay.go_on(draft):
+        return f"its function ran for {STUCK_S} s without reaching a step"
+    ending = call.ending
+    call.replay.thread.abandon()
+    if (
+        not isinstance(ending, e.Halted)
+        or ending.needs
+        or (ending.is_failure and (has_failed or ending.redo))
+    ):
+        return ""
+    return f"it would fail: {ending.error}" if ending.is_failure else ending.error

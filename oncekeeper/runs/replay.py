@@ -1,0 +1,235 @@
+"""Holds a workflow's function against the history of one run.
+
+The function always begins at its first line. While the history has decisions left, each thing that the function
+does must be the next of them, and gets the answer of that time. After the last one the function is *live*: what it
+does is added to the history. If it must wait, its thread pauses.
+
+Only choices are recorded. A wait for one step or one time has a single way on, so it needs no entry.
+
+If the function does something else than the history says, the run stops. No error reaches the function, which could
+take it for a failed step and undo earlier ones.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable, Sequence
+from itertools import islice
+from typing import NoReturn, TypeVar
+
+from oncekeeper.errors import InvalidHandler, RunCancelled
+from oncekeeper.runs import entries as e
+from oncekeeper.runs.draft import Draft
+from oncekeeper.runs.function_thread import FunctionThread
+from oncekeeper.runs.history import DECISIONS_MAX, HISTORY_BYTES_MAX, RunHistory
+from oncekeeper.text.cutting import cut_bytes
+
+D = TypeVar("D", bound=e.Decision)
+
+_SHOWN_BYTES = 120
+_OURS = (
+    os.path.dirname(os.path.dirname(__file__)) + os.sep,
+    os.path.dirname(os.__file__) + os.sep + "asyncio",
+)
+_EXAMPLES = _OURS[0] + "examples"
+
+
+class WaitCancelled(RunCancelled):
+    """The run's cancellation, with the wait that it has ended."""
+
+    serial = 0
+
+
+class RunReplay:
+    """``main`` calls the function. All methods below ``go_on`` are for its thread."""
+
+    draft: Draft
+
+    def __init__(self, history: RunHistory, main: Callable[[], None]) -> None:
+        self.history = history
+        self.position = 0
+        """How many decisions the function has got through."""
+        self.waits: Sequence[e.Wait] = ()
+        """What the paused function waits for. Empty if it only waits for a new page."""
+        self.stop: e.Halted | None = None
+        self.has_got_cancel = history.had_got_cancel
+        self.thread = FunctionThread(main)
+        self._branches: dict[str, bool] = {}
+
+    def go_on(self, draft: Draft) -> bool:
+        """As ``FunctionThread.go_on``. What the function decides goes into ``draft``."""
+        self.draft = draft
+        return self.thread.go_on(lambda: self.position)
+
+    # --- decisions ----------------------------------------------------------------------------------------------
+
+    def decide(self, kind: type[D], fits: Callable[[D], bool], make: Callable[[], D]) -> D:
+        """Returns the next decision: the recorded one, which must fit, or else a new one."""
+        recorded = self._next()
+        if recorded is None:
+            self._record(made := make())
+            return made
+        if not isinstance(recorded, kind) or not fits(recorded):
+            self._mismatch(recorded, describe(make()))
+        self._pass()
+        return recorded
+
+    def begin(self, kind: type[D], fits: Callable[[D], bool], make: Callable[[int], D]) -> D:
+        """Does ``decide`` for a step, a sleep or a receive. ``make`` gets its serial. Raises RunCancelled."""
+        recorded = self._next()
+        if recorded == e.GotCancel() or (recorded is None and self._is_cancel_due):
+            self._cancel(0)
+        return self.decide(kind, fits, lambda: make(self.history.serial + 1))
+
+    def has_branched(self, name: str) -> bool:
+        """A run that had passed this place before the branch existed has other decisions here."""
+        if name not in self._branches:
+            recorded = self._next()
+            marks = self.history.decisions[self.position : self._next_position()]
+            self._branches[name] = recorded is None or e.Branched(name) in marks
+            if recorded is None and e.Branched(name) not in marks:
+                self._record(e.Branched(name))
+        return self._branches[name]
+
+    def check_end(self, what: str) -> None:
+        """Stops the run if its history goes on, although the function has ended."""
+        if (recorded := self._next()) is not None:
+            self._mismatch(recorded, what)
+
+    def _next(self) -> e.Decision | None:
+        if not self.thread.is_current:
+            raise InvalidHandler(
+                "a workflow must not use other threads, because a replay could not repeat their order. To run "
+                "steps side by side, submit them first, and then ask for their results"
+            )
+        if self.thread.is_abandoned:
+            self.thread.unwind()
+        while self.draft.is_full:
+            self.waits = ()
+            self.thread.pause()
+        position, decisions = self._next_position(), self.history.decisions
+        return decisions[position] if position < len(decisions) else None
+
+    def _next_position(self) -> int:
+        """Leaves out branches, because code may drop its ``changed`` when no older run is left."""
+        position, decisions = self.position, self.history.decisions
+        while position < len(decisions) and isinstance(decisions[position], e.Branched):
+            position += 1
+        return position
+
+    def _pass(self) -> None:
+        self.position = self._next_position() + 1
+
+    def _record(self, decision: e.Decision) -> None:
+        history = self.history
+        if len(history.decisions) >= DECISIONS_MAX or history.size > HISTORY_BYTES_MAX:
+            self.halt(
+                f"its history has reached the limit of {DECISIONS_MAX:,} decisions or "
+                f"{HISTORY_BYTES_MAX >> 20} MiB, at {_place()}. Let the workflow restart() now and then"
+            )
+        self.draft.add(decision)
+        self.position = len(history.decisions)
+
+    # --- waits --------------------------------------------------------------------------------------------------
+
+    def wait(self, waits: Sequence[e.Wait], most: int | None = None) -> list[e.Wait]:
+        """Returns those of the waits that are over, ``most`` at most, the earliest step first. Raises
+        WaitCancelled, but never while one of them is a step: the function must learn whether that took effect."""
+        while (recorded := self._next()) is None:
+            if ready := [*islice(sorted(filter(self._is_ready, waits), key=self._order), most)]:
+                if len(waits) > 1:
+                    self._record(e.Woke(tuple(each.serial for each in ready)))
+                return ready
+            if self._is_cancel_due and not any(isinstance(each, e.Called) for each in waits):
+                self._cancel(waits[0].serial)
+            self.waits = waits
+            self.thread.pause()
+        by_serial = {each.serial: each for each in waits}
+        if isinstance(recorded, e.GotCancel) and recorded.serial in by_serial:
+            self._cancel(recorded.serial)
+        if len(waits) == 1 and (isinstance(waits[0], e.Receiving) or self._is_ready(waits[0])):
+            return [*waits]
+        if not isinstance(recorded, e.Woke) or not by_serial.keys() >= {*recorded.serials}:
+            self._mismatch(recorded, f"waits for the end of this: it {describe(waits[0])}")
+        self._pass()
+        return [by_serial[serial] for serial in recorded.serials]
+
+    def _is_ready(self, wait: e.Wait) -> bool:
+        history = self.history
+        if isinstance(wait, e.Called):
+            return wait.serial not in history.pending
+        if isinstance(wait, e.Receiving) and history.inbox.get(wait.name):
+            return True
+        return 0 < wait.until_ms <= history.clock_ms
+
+    def _order(self, wait: e.Wait) -> tuple[int, int]:
+        if isinstance(wait, e.Called):
+            return 0, self.history.steps[wait.serial].order
+        # A message comes before a timeout that asyncio has put around its wait.
+        return (1, 0) if isinstance(wait, e.Receiving) else (2, wait.until_ms)
+
+    @property
+    def _is_cancel_due(self) -> bool:
+        return self.history.cancel is not None and not self.has_got_cancel
+
+    def _cancel(self, serial: int) -> NoReturn:
+        self.decide(e.GotCancel, lambda _: True, lambda: e.GotCancel(serial))
+        raise self.cancellation(serial)
+
+    def cancellation(self, serial: int = 0) -> WaitCancelled:
+        """Returns the error to raise in the function, which gets no further one."""
+        self.has_got_cancel = True
+        by = self.history.cancel.by if self.history.cancel else ""
+        error = WaitCancelled(f"run {self.history.run} was cancelled by {by}")
+        error.serial = serial
+        return error
+
+    # --- stopping -----------------------------------------------------------------------------------------------
+
+    def halt(self, error: str, needs: int = 0) -> NoReturn:
+        self.stop = self.stop or e.Halted(self.history.serial + 1, error, position=self.position, needs=needs)
+        self.thread.unwind()
+
+    def _mismatch(self, recorded: e.Decision, now: str) -> NoReturn:
+        place = f" at {found}" if (found := _place()) else ""
+        self.halt(
+            f"its code does not fit its history: the code now {now}{place}, "
+            f"but at that point the history says that it {describe(recorded)}"
+        )
+
+
+def describe(decision: e.Decision) -> str:
+    """Returns what the function does in this decision, such as "sleeps"."""
+    match decision:
+        case e.Called():
+            verb = "submits" if decision.kind == "submit" else "starts"
+            return f"{verb} {decision.handler} {cut_bytes(bytes(decision.body), _SHOWN_BYTES)}"
+        case e.Receiving():
+            return f"waits for the message {decision.name!r}"
+        case e.Recorded():
+            return f"calls {decision.name}()"
+        case e.ValueSet():
+            return f"publishes {decision.name!r}"
+        case _:
+            return _VERBS[type(decision)]
+
+
+_VERBS = {
+    e.Slept: "sleeps",
+    e.Took: "gets a message or its timeout",
+    e.Woke: "goes on after one of several waits",
+    e.GotCancel: "gets the cancellation",
+    e.Branched: "takes a branch",
+    e.Emitted: "emits an item",
+}
+
+
+def _place() -> str:
+    """Returns the file and line of the application's code that has called us; "" if it has ended."""
+    frame = sys._getframe()
+    while (file := frame.f_code.co_filename).startswith(_OURS) and not file.startswith(_EXAMPLES):
+        if frame.f_back is None or frame.f_code.co_name == "_call_function":
+            return ""
+        frame = frame.f_back
+    return f"{os.path.basename(file)}:{frame.f_lineno}"

@@ -1,0 +1,300 @@
+"""Moves one run on: adds what its turns tell to its history, lets its function go on, and drafts the next page.
+
+It does no I/O. The engine reads and writes for many jobs at once.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future
+from typing import Final, NamedTuple
+
+import msgspec
+
+from oncekeeper.dedup.ids import Ids, TaskId
+from oncekeeper.handlers import Handler
+from oncekeeper.log.run_port import PageWrite
+from oncekeeper.retries import GiveUp
+from oncekeeper.runs import entries as e
+from oncekeeper.runs import events
+from oncekeeper.runs.draft import DAY_MS, Draft
+from oncekeeper.runs.function_call import FunctionCall, Watch
+from oncekeeper.runs.function_thread import STUCK_S
+from oncekeeper.runs.history import (
+    INBOX_BYTES_MAX,
+    INBOX_MAX,
+    VALUE_BYTES_MAX,
+    RunHistory,
+    may_swap,
+    only_arrive,
+)
+from oncekeeper.runs.history_reader import HistoryReader
+
+ALARM_MS_MAX: Final = 360 * DAY_MS
+"""A task cannot be delayed by much more, so a longer sleep takes several alarms."""
+
+
+class OutcomeNeeded(Exception):
+    """The log has no result of a step that was executed, so the turn must ask a node."""
+
+
+class LetterRan(NamedTuple):
+    """The task that reports the Halted with this serial runs."""
+
+    halt: int
+
+
+class RunTurn(msgspec.Struct, eq=False):
+    """A task that tells a run something. ``done`` gets the run's state when that is stored."""
+
+    workflow: Handler
+    per: str  # the rule of the workflow's handler for messages
+    run: str
+    birth: str
+    event: events.RunEvent | e.Began | e.Arrived | LetterRan
+    attempt: int
+    step: TaskId | None = None  # for which it has waited
+    outcome: e.Conclusion | None = None  # of that step, if a node has told it
+    done: Future[e.RunState] = msgspec.field(default_factory=Future)
+    error: Exception | None = None
+
+
+class LiveRun(msgspec.Struct):
+    """What a worker remembers of a run between two turns. It only saves time."""
+
+    history: RunHistory
+    call: FunctionCall | None = None
+    used_ms: int = 0
+
+    def abandon_call(self) -> None:
+        if self.call is not None:
+            self.call.replay.thread.abandon()
+            self.call = None
+
+
+class RunSetting(NamedTuple):
+    now_ms: Callable[[], int]
+    take_id: Callable[[], Ids]
+    is_atomic: bool
+    """Whether the log stores a page and its tasks all or none."""
+    watch: Watch | None
+    new_birth: Callable[[], str]
+
+
+class RunJob:
+    def __init__(self, turns: list[RunTurn], live: LiveRun | None, setting: RunSetting) -> None:
+        self.turns = turns
+        self.run = turns[0].run
+        self.live = live or LiveRun(RunHistory(self.run))
+        self.reader: HistoryReader | None = HistoryReader(self.run, self.live.history)
+        """Must be done before ``next_write``."""
+        self.is_done = False
+        self._setting = setting
+        self._waiting = deque(turns)
+        self._taken: list[RunTurn] = []  # into the present draft
+        self._draft: Draft | None = None
+        self._must_call = self._must_repair = self._has_overrun = False
+
+    def next_write(self, results: Mapping[TaskId, bytes]) -> PageWrite | None:
+        """Returns what to store now, if anything. ``results``: those that the log keeps of the turns' steps."""
+        if not self._catch_up():
+            return None
+        history, setting = self.live.history, self._setting
+        draft = self._draft = self._draft or Draft(
+            history, setting.now_ms(), setting.take_id, self.turns[0].per
+        )
+        while self._waiting and not draft.is_full:
+            self._taken.append(turn := self._waiting.popleft())
+            self._take(turn, draft, results)
+        if self._must_repair:
+            self._must_repair = False
+            draft.repair(with_steps=not setting.is_atomic)
+        has_news = any(isinstance(each, e.Finished) for each in draft.entries)
+        if self._must_call or (has_news and not history.pending):
+            self._must_call = True
+            if history.state in ("running", "stopped") and not self._call(draft):
+                return None
+        elif has_news:
+            # Other steps may end at the same time in other workers. If all of them called the function, all but one
+            # would have to replay it. The turns for messages come one at a time, so one of those calls it.
+            draft.tell(events.WakeUp(), in_order=True)
+        if self._has_recheck():
+            draft.recheck()
+        if (write := draft.write()) is None:
+            self.written(True)
+        return write
+
+    def written(self, is_stored: bool) -> None:
+        assert self._draft is not None
+        if not is_stored:
+            self.reader = HistoryReader(self.run, self.live.history)
+            return
+        self._draft.stored()
+        was_full = self._draft.is_full and not isinstance(self._draft.entries[-1], e.Restarted)
+        self._draft, self._taken = None, []
+        self.is_done = not (self._waiting or was_full)
+
+    def _catch_up(self) -> bool:
+        """Adds the pages that were read. Returns False if the job must begin again, and read the whole history."""
+        if self.reader is None:
+            return True
+        if self._draft is not None:  # another writer was first
+            theirs = [entry for _, entries in self.reader.pages for entry in entries]
+            if not (theirs and may_swap(self._draft.entries, theirs)):
+                self._begin_again()
+                return False
+            if not only_arrive(theirs):
+                self.live.abandon_call()  # it may have gone on by our arrivals, and theirs has not
+        self.reader.add_pages()
+        self.live.history, self.reader = self.reader.history, None
+        return True
+
+    def _begin_again(self) -> None:
+        self.live.abandon_call()
+        self.live, self.reader = LiveRun(RunHistory(self.run)), HistoryReader(self.run)
+        self._waiting.extendleft(reversed(self._taken))
+        self._draft, self._taken = None, []
+
+    # --- what the turns tell ------------------------------------------------------------------------------------
+
+    def _take(self, turn: RunTurn, draft: Draft, results: Mapping[TaskId, bytes]) -> None:
+        history, event, count = draft.history, turn.event, len(draft.entries)
+        turn.error = None
+        if not history.is_opened and isinstance(event, e.Began | e.Arrived):
+            workflow = turn.workflow
+            draft.add(
+                e.Opened(self.run, self._setting.new_birth(), workflow.name, workflow.queue, draft.now_ms)
+            )
+            if isinstance(event, e.Arrived):
+                draft.tell(events.Unstarted(), delay_ms=DAY_MS)
+        if not history.is_opened or turn.birth not in ("", history.opened.birth):
+            return  # its run has ended, and was deleted
+        if history.opened.workflow != turn.workflow.name:
+            turn.error = GiveUp(f"run {self.run} belongs to the workflow {history.opened.workflow}")
+            return
+        if history.end is None:
+            self._tell(turn, draft, results)
+        elif isinstance(event, events.Again):  # its parent waits for it again
+            self._must_repair = True
+        is_repeated = turn.attempt > 1 and len(draft.entries) == count and turn.error is None
+        self._must_repair |= event == events.WakeUp(repairs=True) or (
+            is_repeated and not self._setting.is_atomic
+        )
+        self._must_call |= is_repeated or not isinstance(event, events.StepEnded | events.ChildEnded)
+
+    def _tell(self, turn: RunTurn, draft: Draft, results: Mapping[TaskId, bytes]) -> None:
+        history, halt = draft.history, draft.history.halt
+        match turn.event:
+            case e.Began() as began if history.began is None:
+                draft.add(began)
+            case e.Arrived() as message if message.task not in history.messages:
+                if (
+                    history.inbox_length < INBOX_MAX
+                    and history.inbox_bytes + len(message.value) <= INBOX_BYTES_MAX
+                ):
+                    draft.add(message)
+                else:
+                    limits = f"{INBOX_MAX:,} messages or {INBOX_BYTES_MAX >> 20} MiB"
+                    turn.error = GiveUp(
+                        f"run {self.run} has {limits} that it has not received, which is the limit"
+                    )
+            case events.StepEnded(serial, tries) if (
+                serial in history.pending and history.steps[serial].tries == tries
+            ):
+                self._step_ended(turn, serial, draft, results)
+            case events.ChildEnded(serial, mark, outcome) if serial in history.pending:
+                if mark > history.steps[serial].mark:
+                    draft.add(_finished(history, serial, outcome, mark))
+            case events.Alarm(at_ms) if at_ms in history.alarms:
+                draft.add(e.Rang(at_ms))
+            case events.Again(serial) if halt is not None and halt.serial == serial:
+                draft.resume(is_retry=True, by="its parent")
+            case LetterRan(serial) if halt is not None and halt.serial == serial and halt.is_failure:
+                if not history.is_reported:
+                    draft.add(e.FailureTold())
+                elif turn.attempt == 1:  # only a person's retry begins at 1 again
+                    draft.resume(is_retry=True, by="the retry of its dead letter")
+
+    def _step_ended(self, turn: RunTurn, serial: int, draft: Draft, results: Mapping[TaskId, bytes]) -> None:
+        history = draft.history
+        step, outcome = history.steps[serial], turn.outcome
+        if step.called.kind == "submit":
+            outcome = e.Conclusion("succeeded")
+        elif turn.step != history.id_of(step):
+            turn.error = GiveUp(f"this task has not waited for the step that it reports to run {self.run}")
+            return
+        elif outcome is None and step.called.kind == "child":
+            return  # the child has begun, and will tell its end by itself
+        elif outcome is None and step.called.returns_nothing:
+            outcome = e.Conclusion("succeeded")
+        elif outcome is None and turn.step in results:
+            outcome = e.Conclusion("succeeded", msgspec.Raw(results[turn.step]))
+        elif outcome is None:
+            turn.error = OutcomeNeeded()
+            return
+        if len(outcome.result) > VALUE_BYTES_MAX:
+            why = f"it has {len(outcome.result):,} bytes, and a workflow takes {VALUE_BYTES_MAX:,}"
+            outcome = e.Conclusion("lost", error=why)
+        draft.add(_finished(history, serial, outcome))
+
+    def _has_recheck(self) -> bool:
+        halt = self.live.history.halt
+        return halt is not None and any(turn.event == events.Recheck(halt.serial) for turn in self._taken)
+
+    # --- the function -------------------------------------------------------------------------------------------
+
+    def _call(self, draft: Draft) -> bool:
+        """Lets the function go on. Returns False if the job must begin again."""
+        live, history = self.live, draft.history
+        if self._has_overrun:
+            error = f"its function ran for {STUCK_S} s without reaching a step. Move slow work into a step"
+            self._conclude(draft, e.Halted(history.serial + 1, error, is_overrun=True))
+            return True
+        if live.call is None or live.call.rewinds != history.rewinds:
+            live.abandon_call()
+            live.call = FunctionCall(self.turns[0].workflow, history, self._setting.watch)
+        if not live.call.replay.go_on(draft):
+            self._has_overrun = True
+            self._begin_again()  # it was interrupted at any line, perhaps while it changed the history
+            return False
+        if (ending := live.call.ending) is not None:
+            live.abandon_call()
+            self._conclude(draft, ending)
+        elif waits := live.call.replay.waits:
+            draft.resume()
+            _arm(draft, [each for each in waits if not isinstance(each, e.Called)])
+        return True
+
+    @staticmethod
+    def _conclude(draft: Draft, ending: e.Conclusion | e.Halted | e.Restarted) -> None:
+        if isinstance(ending, e.Conclusion):
+            draft.end(ending)
+        elif isinstance(ending, e.Restarted) or not _is_same_stop(draft.history.halt, ending):
+            draft.resume()
+            draft.add(ending)
+
+
+def _finished(history: RunHistory, serial: int, outcome: e.Conclusion, mark: int = 0) -> e.Finished:
+    return e.Finished(
+        serial, outcome, mark, by_cancel=outcome.state == "cancelled" and history.cancel is not None
+    )
+
+
+def _is_same_stop(halt: e.Halted | None, new: e.Halted) -> bool:
+    """The texts do not count: they differ each time if the function is not deterministic."""
+    return (
+        halt is not None and not new.is_failure and (halt.position, halt.needs) == (new.position, new.needs)
+    )
+
+
+def _arm(draft: Draft, waits: list[e.Slept | e.Receiving]) -> None:
+    """Makes sure that an alarm comes by the first deadline. An earlier alarm will do, because the turn that it
+    brings arms the next. So a loop whose messages come before their timeouts leaves few alarms behind."""
+    history = draft.history
+    if (serials := tuple(each.serial for each in waits)) != history.blocked:
+        draft.add(e.Blocked(serials))
+    until_ms = min((each.until_ms for each in waits if each.until_ms), default=0)
+    if until_ms and not any(at_ms <= until_ms for at_ms in history.alarms):
+        in_order = any(isinstance(each, e.Receiving) for each in waits)
+        draft.add(e.Armed(min(until_ms, draft.now_ms + ALARM_MS_MAX), in_order))

@@ -1,0 +1,196 @@
+"""What a task's ``submit`` and its handle do inside a workflow: they start a step, and wait for it."""
+
+from __future__ import annotations
+
+import dis
+from collections.abc import Awaitable, Callable, Sequence
+from functools import cache
+from itertools import pairwise
+from typing import Any, NoReturn, cast
+
+import msgspec
+
+from oncekeeper.dedup.ids import Ids, TaskId
+from oncekeeper.errors import (
+    InvalidHandler,
+    InvalidTask,
+    ResultLost,
+    ResultTimeout,
+    StepFailed,
+    TaskCancelled,
+)
+from oncekeeper.handle import Handle, Handles, TaskClient
+from oncekeeper.handlers import Handler
+from oncekeeper.message.validation import check_key
+from oncekeeper.runs import entries as e
+from oncekeeper.runs.history import VALUE_BYTES_MAX, RunStep
+from oncekeeper.runs.replay import RunReplay
+from oncekeeper.submits.options import Options
+
+
+def check_size(field: str, text: bytes, where: str = "") -> bytes:
+    if len(text) > VALUE_BYTES_MAX:
+        rule = f"has {len(text):,} bytes as JSON, and a workflow takes {VALUE_BYTES_MAX:,}"
+        raise InvalidTask(field, f"{rule}: store it, and pass a reference", where)
+    return text
+
+
+@cache
+def returns_nothing(handler: Handler) -> bool:
+    """Whether the handler's result is None, so that a run can go on without it: by its type hint, or because it
+    has none, and no ``return`` with a value."""
+    function = handler.function
+    if handler.signature.returns.hint is not Any or handler.kind == "pulled" or handler.delayed_function:
+        return handler.signature.returns_nothing
+    if not hasattr(function, "__code__") or hasattr(function, "__wrapped__") or hasattr(function, "foreign"):
+        return False
+    return all(
+        (one.opname, one.argval) == ("LOAD_CONST", None) and not then.is_jump_target
+        if then.opname == "RETURN_VALUE"
+        else then.opname != "RETURN_CONST" or then.argval is None
+        for one, then in pairwise(dis.get_instructions(function))
+    )
+
+
+class RunSteps:
+    """The client of the steps' handles. ``sleep_for`` and ``until`` are those of the run's FunctionCall."""
+
+    def __init__(
+        self,
+        replay: RunReplay,
+        sleep_for: Callable[[int], e.Slept],
+        until: Callable[[e.Wait], Awaitable[None]],
+    ) -> None:
+        self._replay = replay
+        self._sleep_for = sleep_for
+        self._until = until
+        self._started: dict[TaskId, tuple[RunStep, Handler]] = {}
+        self.seen_failures: dict[int, int] = {}
+        """For each step whose failure the function has seen: how many decisions it had made by then."""
+
+    # --- starting -----------------------------------------------------------------------------------------------
+
+    def submit(self, handler: Handler, options: Options, body: bytes) -> Handle[Any]:
+        return Handle(cast(TaskClient, self), self._start(handler, options, body), handler.signature)
+
+    def submit_many(
+        self, handler: Handler, options: Options, bodies: Sequence[bytes], keys: Sequence[str] | None
+    ) -> Handles[Any]:
+        if keys is not None and len(keys) < len(bodies):
+            raise InvalidTask("keys", "are fewer than the tasks", handler.name)
+        for key in keys or ():
+            check_key(key)
+        ids = [
+            Ids((), (self._start(handler, msgspec.structs.replace(options, key=keys and keys[at]), body),))
+            for at, body in enumerate(bodies)
+        ]
+        return Handles(cast(TaskClient, self), ids, handler.signature)
+
+    def _start(self, handler: Handler, options: Options, body: bytes) -> bytes:
+        if options.after:
+            raise InvalidTask("after", "is not for workflows: ask for the earlier result first", handler.name)
+        check_size("arguments", body, handler.name)
+        replay, key = self._replay, options.key or ""
+        kind: Any = "submit" if key or options.submit_now else "child" if handler.starts_runs else "step"
+
+        def fits(recorded: e.Called) -> bool:
+            is_named = recorded.handler in (handler.name, *(each.name for each in handler.aliases))
+            if not is_named or (recorded.kind, recorded.key) != (kind, key):
+                return False
+            return (theirs := bytes(recorded.body)) == body or handler.signature.are_equal(theirs, body)
+
+        def make(serial: int) -> e.Called:
+            due_ms = options.due_ms if options.delay_ms is None else replay.draft.now_ms + options.delay_ms
+            return e.Called(
+                serial, kind, handler.name, options.queue or handler.queue, msgspec.Raw(body),
+                returns_nothing(handler), key, options.ttr_ms, due_ms, options.then, options.priority, handler.per,
+            )  # fmt: skip
+
+        step = replay.history.steps[replay.begin(e.Called, fits, make).serial]
+        self._started[task_id := replay.history.id_of(step)] = step, handler
+        return task_id
+
+    # --- waiting ------------------------------------------------------------------------------------------------
+
+    def _awaited(self, task_id: TaskId) -> RunStep:
+        step, handler = self._started.get(task_id, (None, None))
+        if step is None or handler is None:
+            raise InvalidHandler("a workflow can wait only for the steps that it has started itself")
+        if step.called.kind == "submit":
+            raise InvalidHandler(
+                f"{handler.name} was submitted with a key or submit_now, so it is no step, and has no result here"
+            )
+        return step
+
+    def first(self, task_ids: Sequence[TaskId], timeout_ms: int | None) -> int | None:
+        """Returns the position of the step that has ended first; None if the timeout was earlier."""
+        waits: list[e.Wait] = [self._awaited(each).called for each in task_ids]
+        timer = [] if timeout_ms is None else [self._sleep_for(timeout_ms)]
+        (over,) = self._replay.wait([*waits, *timer], most=1)
+        return next((at for at, each in enumerate(waits) if each is over), None)
+
+    def result(self, task_id: TaskId, timeout_s: float | None = None) -> Any:
+        step = self._awaited(task_id)
+        if timeout_s is not None and self.first([task_id], round(timeout_s * 1000)) is None:
+            raise self._timeout(step, timeout_s)
+        self._replay.wait([step.called])
+        return self._result_of(task_id)
+
+    async def result_async(self, task_id: TaskId, timeout_s: float | None = None) -> Any:
+        import asyncio  # not at the top: most workflows are not async
+
+        step = self._awaited(task_id)
+        try:
+            async with asyncio.timeout(timeout_s):
+                await self._until(step.called)
+        except TimeoutError:
+            raise self._timeout(step, timeout_s) from None
+        while step.finished is None:  # a retry has started the step again, and has kept the end of that wait
+            await self._until(step.called)
+        return self._result_of(task_id)
+
+    @staticmethod
+    def _timeout(step: RunStep, timeout_s: float | None) -> ResultTimeout:
+        return ResultTimeout(
+            f"step {step.called.handler} has not ended within {timeout_s} seconds, and goes on"
+        )
+
+    def _result_of(self, task_id: TaskId) -> Any:
+        step, handler = self._started[task_id]
+        assert step.finished is not None
+        outcome = step.finished.outcome
+        if outcome.state == "lost":
+            raise ResultLost(outcome.error)
+        if outcome.state != "succeeded":
+            self.seen_failures.setdefault(step.called.serial, self._replay.position)
+            raise self._replay.cancellation() if step.finished.by_cancel else failure_of(step)
+        result = msgspec.json.decode(outcome.result)
+        if step.finished.is_supplied and (refusal := handler.signature.returns.refusal(result)):
+            raise ResultLost(f"the one that was supplied does not fit its type: {refusal}")
+        return result
+
+    def stop_for(self, task_id: TaskId, lost: ResultLost) -> NoReturn:
+        """The function needs a result that is lost. An error would make it undo a step that took effect."""
+        called, run = self._started[task_id][0].called, self._replay.history.run
+        self._replay.halt(
+            f"step {called.handler} took effect, but its result is not known ({lost}). "
+            f"Supply it: oncekeeper workflow retry {run} --result JSON",
+            needs=called.serial,
+        )
+
+    def __getattr__(self, name: str) -> NoReturn:
+        if name in ("task", "why", "cancel", "retry", "close_letter", "reschedule"):
+            raise InvalidHandler(
+                "inside a workflow, a handle has only its id and its result(), because a replay would get other "
+                "answers. Do the rest in a step"
+            )
+        raise AttributeError(name)
+
+
+def failure_of(step: RunStep) -> Exception:
+    """Returns the error of a step that has not taken effect."""
+    assert step.finished is not None
+    outcome, name = step.finished.outcome, step.called.handler
+    if outcome.state == "cancelled":
+        return TaskCancelled(f"step {name} was cancelled")
+    return StepFailed(name, outcome.error, outcome.error_class)

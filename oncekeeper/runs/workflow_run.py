@@ -1,0 +1,343 @@
+"""The handle of a run: through it a program sends messages, asks for the result, and follows the stream."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import suppress
+from functools import partial
+from typing import Any, Generic, NamedTuple, TypeVar, overload
+
+import msgspec
+
+from oncekeeper.client import Client
+from oncekeeper.conversion.returns import Returns
+from oncekeeper.errors import (
+    ClusterUnreachable,
+    InvalidTask,
+    ResultLost,
+    ResultTimeout,
+    RunCancelled,
+    TaskFailed,
+    UnencodableResult,
+    UnknownTask,
+)
+from oncekeeper.handle import Handle, in_thread, seconds_of
+from oncekeeper.message.times import Duration
+from oncekeeper.message.validation import check_key
+from oncekeeper.runs.entries import RunState
+from oncekeeper.runs.names import message_key
+from oncekeeper.runs.steps import check_size
+from oncekeeper.submits import inherited
+from oncekeeper.submits.options import Options
+from oncekeeper.submitter import Submitter
+
+R = TypeVar("R", covariant=True)
+T = TypeVar("T")
+
+NAME_CHARS_MAX = 200
+_WAIT_S = 20.0  # how long a node may wait before it answers
+_VIRTUAL_WAIT_S = 400 * 86_400.0  # in the cluster in memory, which answers only once
+_UNREACHABLE_S = 10.0  # as for a task's result
+_PAUSE_S = 0.1
+_NO_RESULT: Any = object()
+_OF_TASK: dict[str, RunState] = {"dead": "failed", "cancelled": "cancelled"}
+
+
+class MessageKind(Generic[T]):
+    """The name of a message together with its type. With it, a type checker compares ``send`` and ``receive``."""
+
+    def __init__(self, name: str, kind: type[T]) -> None:
+        self.name = check_name(name)
+        self.kind = kind
+
+
+class StreamItem(NamedTuple, Generic[T]):
+    """An item of a run's stream. To go on behind it, pass its ``cursor`` as ``after``."""
+
+    cursor: str
+    value: T
+
+
+def check_name(name: object) -> str:
+    if not isinstance(name, str) or not 0 < len(name) <= NAME_CHARS_MAX or not name.isprintable():
+        raise InvalidTask("name", f"must be a text of 1 to {NAME_CHARS_MAX} printable characters")
+    return name
+
+
+def text_of(value: object, field: str) -> bytes:
+    """Returns the JSON of a message, a published value or an item. Raises InvalidTask."""
+    try:
+        return check_size(field, Returns(field, type(value), False, False).encode(value))
+    except UnencodableResult as error:
+        raise InvalidTask(field, str(error).partition("the result")[2].lstrip(": ")) from None
+
+
+def converter(kind: Any) -> Callable[[Any], Any]:
+    """Returns a function that converts a plain JSON value to this type, or raises."""
+    return Returns("", kind, False, False).convert
+
+
+class WorkflowRun(Generic[R]):
+    """One run of a workflow. ``id`` is also the id of the task that starts it, and ``was_new`` is as in
+    ``Handle``."""
+
+    def __init__(self, task: Handle[R], messages: Submitter[..., Any]) -> None:
+        self._task = task
+        self._messages = messages
+        self.id = task.id
+        self.was_new = task.was_new
+
+    # --- messages -----------------------------------------------------------------------------------------------
+
+    @overload
+    def send(self, name: MessageKind[T], value: T, *, key: str | None = None) -> None: ...
+    @overload
+    def send(self, name: str, value: object = None, *, key: str | None = None) -> None: ...
+    def send(self, name: str | MessageKind[Any], value: object = None, *, key: str | None = None) -> None:
+        """Stores a message for the run, as durably as ``submit`` stores a task, and raises the same errors. The run
+        need not wait for it yet, or even have begun. Of several messages with one ``key``, it gets only the
+        first."""
+        self._sender(key).submit(**self._arguments(name, value))
+
+    @overload
+    async def send_async(self, name: MessageKind[T], value: T, *, key: str | None = None) -> None: ...
+    @overload
+    async def send_async(self, name: str, value: object = None, *, key: str | None = None) -> None: ...
+    async def send_async(
+        self, name: str | MessageKind[Any], value: object = None, *, key: str | None = None
+    ) -> None:
+        await self._sender(key).submit_async(**self._arguments(name, value))
+
+    @overload
+    def send_in(
+        self, transaction: object, name: MessageKind[T], value: T, *, key: str | None = None
+    ) -> None: ...
+    @overload
+    def send_in(
+        self, transaction: object, name: str, value: object = None, *, key: str | None = None
+    ) -> None: ...
+    def send_in(
+        self,
+        transaction: object,
+        name: str | MessageKind[Any],
+        value: object = None,
+        *,
+        key: str | None = None,
+    ) -> None:
+        """Sends a message if and only if ``transaction`` commits. See ``Task.submit_in``."""
+        self._sender(key).submit_in(transaction, **self._arguments(name, value))
+
+    def _sender(self, key: str | None) -> Submitter[..., Any]:
+        if key is not None:
+            check_key(key)
+            check_key(key := message_key(self.id, key))
+        options = Options(
+            key, submit_now=inherited.workflow.get() is not None
+        )  # a run does not wait for its message
+        return Submitter(self._messages.app, self._messages.handler, options)
+
+    def _arguments(self, name: str | MessageKind[Any], value: object) -> dict[str, Any]:
+        plain = msgspec.json.decode(text_of(value, "value"))
+        if isinstance(name, MessageKind):
+            if refusal := Returns("", name.kind, False, False).refusal(plain):
+                raise InvalidTask("value", refusal, name.name)
+            name = name.name
+        return {"run": self.id, "name": check_name(name), "value": plain}
+
+    # --- questions ----------------------------------------------------------------------------------------------
+
+    def _request(self, method: str, what: str, **given: Any) -> dict[str, Any]:
+        inherited.refuse_in_workflow("ask the cluster about a run")
+        client: Client = self._messages.app.client
+        return client._ask_about_run(method, self.id, what, given)
+
+    def _patiently(self, what: str, deadline: float, may_wait: bool = True, **params: str) -> dict[str, Any]:
+        """Asks, and lets the node wait for news. Outlasts an election. Waits for the run to begin first."""
+        silent_until, has_task = time.monotonic() + _UNREACHABLE_S, False
+        while True:
+            left_s = max(0.0, deadline - time.monotonic())
+            try:
+                most_s = _VIRTUAL_WAIT_S if self._messages.app.client._runs_while_asked else _WAIT_S
+                return self._request(
+                    "GET", what, wait_ms=math.ceil(1000 * min(most_s, left_s)) * may_wait, **params
+                )
+            except ClusterUnreachable:
+                outwaits = self._messages.app.client._outwaits_nodes
+                if time.monotonic() >= (deadline if outwaits else min(deadline, silent_until)):
+                    raise
+                time.sleep(_PAUSE_S)
+            except UnknownTask:
+                if has_task:
+                    raise ResultLost(
+                        f"run {self.id} has ended too long ago, and its history is deleted"
+                    ) from None
+                if not may_wait and self._task.status() not in ("executed", *_OF_TASK):
+                    return {
+                        "state": "pending",
+                        "items": [],
+                        "next": params.get("after", ""),
+                        "is_over": False,
+                    }
+                with suppress(ResultLost):
+                    self._task.result(None if deadline == math.inf else left_s)
+                has_task = True
+
+    def status(self) -> RunState:
+        """Returns "pending" (it has not begun), "running", "stopped" (it needs other code, or a person), "failed",
+        "succeeded" or "cancelled"."""
+        for _ in range(2):
+            with suppress(UnknownTask):
+                state: RunState = self._request("GET", "result")["state"]
+                return state
+            if (of_task := self._task.status()) != "executed":
+                return _OF_TASK.get(of_task, "pending")
+        raise UnknownTask(f"run {self.id} has ended too long ago, and its history is deleted", 404)
+
+    async def status_async(self) -> RunState:
+        return await in_thread(self.status)
+
+    def result(self, timeout: Duration | None = None) -> R:
+        """Waits until the run has ended, and returns its result. Raises TaskFailed, RunCancelled or ResultTimeout.
+        In a workflow, only the result of a child can be asked for."""
+        if inherited.workflow.get() is not None:
+            return self._task.result(timeout)
+        deadline = _deadline(timeout)
+        while (result := self._result_in(self._patiently("result", deadline), deadline)) is _NO_RESULT:
+            pass
+        return result  # type: ignore[no-any-return]
+
+    async def result_async(self, timeout: Duration | None = None) -> R:
+        """Like ``result``. It holds no thread while it waits."""
+        if inherited.workflow.get() is not None:
+            return await self._task.result_async(timeout)
+        deadline, pauses = _deadline(timeout), _Pauses(self._messages.app.client)
+        while True:
+            answer = await in_thread(lambda: self._patiently("result", deadline, pauses.may_wait))
+            if (result := self._result_in(answer, deadline)) is not _NO_RESULT:
+                return result  # type: ignore[no-any-return]
+            await pauses.sleep()
+
+    def _result_in(self, answer: dict[str, Any], deadline: float) -> Any:
+        state = answer["state"]
+        if state == "succeeded":
+            return self._task._typed(answer["result"])
+        if state == "failed":
+            raise TaskFailed(f"run {self.id} has failed: {answer['error']}", state)
+        if state == "cancelled":
+            raise RunCancelled(f"run {self.id}: {answer['error']}")
+        if time.monotonic() >= deadline or answer.get("is_idle"):
+            why = f": {answer['error']}" if answer.get("error") else f"; to see why: oncekeeper why {self.id}"
+            raise ResultTimeout(f"run {self.id} is still {state}{why}")
+        return _NO_RESULT
+
+    @overload
+    def value(self, name: str) -> Any: ...
+    @overload
+    def value(self, name: str, kind: type[T]) -> T | None: ...
+    def value(self, name: str, kind: Any = Any) -> Any:
+        """Returns what the run has last published under this name; None if it has not yet."""
+        try:
+            values = self._request("GET", "values")["values"]
+        except UnknownTask:
+            self._task.status()  # raises for a run that nobody has submitted
+            return None
+        return converter(kind)(values[name]) if name in values else None
+
+    @overload
+    async def value_async(self, name: str) -> Any: ...
+    @overload
+    async def value_async(self, name: str, kind: type[T]) -> T | None: ...
+    async def value_async(self, name: str, kind: Any = Any) -> Any:
+        return await in_thread(lambda: self.value(name, kind))
+
+    @overload
+    def stream(self, *, after: str = "") -> Iterator[StreamItem[Any]]: ...
+    @overload
+    def stream(self, kind: type[T], *, after: str = "") -> Iterator[StreamItem[T]]: ...
+    def stream(self, kind: Any = Any, *, after: str = "") -> Iterator[StreamItem[Any]]:
+        """Yields each item that the run emits, once and in order, from the first or behind the cursor ``after``.
+        It waits for more until the run has ended or failed."""
+        convert, answer = converter(kind), {"next": after, "is_over": False}
+        while not (answer["is_over"] or answer.get("is_idle")):
+            answer = self._patiently("stream", math.inf, after=str(answer["next"]))
+            yield from _items_in(answer, convert)
+
+    @overload
+    def stream_async(self, *, after: str = "") -> AsyncIterator[StreamItem[Any]]: ...
+    @overload
+    def stream_async(self, kind: type[T], *, after: str = "") -> AsyncIterator[StreamItem[T]]: ...
+    async def stream_async(self, kind: Any = Any, *, after: str = "") -> AsyncIterator[StreamItem[Any]]:
+        convert, pauses = converter(kind), _Pauses(self._messages.app.client)
+        while True:
+            answer = await in_thread(
+                partial(self._patiently, "stream", math.inf, pauses.may_wait, after=after)
+            )
+            for item in _items_in(answer, convert):
+                yield item
+            if answer["is_over"] or answer.get("is_idle"):
+                return
+            after = answer["next"]
+            await pauses.sleep(has_news=bool(answer["items"]))
+
+    def info(self) -> dict[str, Any]:
+        """Returns what ``oncekeeper workflow show --json`` prints: its state, what it waits for, and its
+        timeline."""
+        return self._request("GET", "")
+
+    # --- changes ------------------------------------------------------------------------------------------------
+
+    def cancel(self, *, force: bool = False) -> RunState:
+        """Cancels the run, its steps that have not started, and its children. Returns its state.
+
+        The function gets RunCancelled once, and may start steps that undo earlier ones. A running step is never
+        interrupted. ``force``: the run ends at once, and its function is not called again."""
+        state: RunState = self._request("POST", "cancel", force=force)["state"]
+        return state
+
+    async def cancel_async(self, *, force: bool = False) -> RunState:
+        return await in_thread(lambda: self.cancel(force=force))
+
+    def retry(self, *, result: object = _NO_RESULT) -> RunState:
+        """Lets a failed run go on from its failed step, or a stopped one try its function again. Returns its state.
+
+        ``result``: that of the step for whose lost result the run has stopped."""
+        body = {} if result is _NO_RESULT else {"result": msgspec.Raw(text_of(result, "result"))}
+        state: RunState = self._request("POST", "retry", **body)["state"]
+        return state
+
+    async def retry_async(self, *, result: object = _NO_RESULT) -> RunState:
+        return await in_thread(lambda: self.retry(result=result))
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, WorkflowRun) and other.id == self.id
+
+    def __hash__(self) -> int:
+        return hash(self.id)
+
+    def __repr__(self) -> str:
+        return f"<WorkflowRun {self.id}>"
+
+
+class _Pauses:
+    """A coroutine asks again and again, because a long request would hold one of the loop's few threads. The
+    cluster in memory runs only while a request waits."""
+
+    def __init__(self, client: Client) -> None:
+        self.may_wait = client._runs_while_asked
+        self._pause_s = _PAUSE_S / 10
+
+    async def sleep(self, has_news: bool = False) -> None:
+        import asyncio  # not at the top: programs without an event loop would wait for its import
+
+        self._pause_s = _PAUSE_S / 10 if has_news else min(self._pause_s * 1.5, _PAUSE_S * 5)
+        await asyncio.sleep(self._pause_s)
+
+
+def _deadline(timeout: Duration | None) -> float:
+    return math.inf if (seconds := seconds_of(timeout)) is None else time.monotonic() + seconds
+
+
+def _items_in(answer: dict[str, Any], convert: Callable[[Any], Any]) -> Iterator[StreamItem[Any]]:
+    return (StreamItem(each["cursor"], convert(each["value"])) for each in answer["items"])
