@@ -48,6 +48,10 @@ GROUPS = {
         "submit": ("submit:submit", "Submit tasks, and return once they are stored durably."),
         "why": ("tasks:why", "Explain what happened to a task, or what it waits for."),
         "task": ("tasks:task_app", "Show, list, cancel, retry and reschedule tasks."),
+        "workflow": (
+            "workflows:workflow_app",
+            "Show and steer the runs of workflows, and try new code on them.",
+        ),
         "in-doubt": (
             "in_doubt:in_doubt_app",
             "List and resolve tasks that may or may not have taken effect.",

@@ -60,6 +60,12 @@ def _result(api: Api, task_id: str, deadline: float, tells: bool) -> dict[str, A
         wait_ms = round(1000 * max(0.0, min(ASK_S, deadline - time.monotonic())))
         try:
             answer: dict[str, Any] = api.get(f"/v1/tasks/{task_id}/result", wait_ms=wait_ms)
+            if answer.get("starts_run"):
+                answer = _of_run(api, answer, wait_ms)
+                if answer["done"] or time.monotonic() >= deadline:
+                    return answer
+                heard = time.monotonic()
+                continue
             if answer["done"] or time.monotonic() >= deadline:
                 return answer
             task = api.get(f"/v1/tasks/{task_id}")
@@ -78,8 +84,23 @@ def _result(api: Api, task_id: str, deadline: float, tells: bool) -> dict[str, A
         told = state
 
 
+def _of_run(api: Api, task: dict[str, Any], wait_ms: int) -> dict[str, Any]:
+    """Returns the answer about a run in the form of that about a task."""
+    run = api.get(f"/v1/runs/{task['id']}/result", wait_ms=wait_ms)
+    state = {"succeeded": "executed", "failed": "dead", "cancelled": "cancelled"}.get(run["state"], "running")
+    return task | {
+        "state": state,
+        "done": state != "running",
+        "known": True,
+        "result": run["result"],
+        "error": run["error"],
+    }
+
+
 def _problem(answer: dict[str, Any]) -> str:
     task_id, state = answer["id"], answer["state"]
+    if state == "dead" and answer.get("starts_run"):
+        return f"run {task_id} has failed: {answer['error']}"
     if state == "dead":
         return f"task {task_id} is a dead letter: {answer['error']}"
     still = "still " * (state in ("waiting", "delayed", "running"))

@@ -5,13 +5,14 @@ from __future__ import annotations
 import shlex
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from enum import StrEnum
 from typing import Annotated, Any
 
 from typer import Argument, Option, Typer
 
 from oncekeeper.cli import completion
-from oncekeeper.cli.api import Api, connect, quoted
+from oncekeeper.cli.api import Api, Unanswered, connect, quoted
 from oncekeeper.cli.changed_code import note_changed_code
 from oncekeeper.cli.finding import found_tasks, search_text, task_named, tasks_to_change
 from oncekeeper.cli.options import ClusterOption, JsonOption
@@ -30,6 +31,7 @@ from oncekeeper.cli.output import (
 from oncekeeper.cli.submit import due_text, duration_ms
 from oncekeeper.cli.task_graph import ask_graph, graph_lines
 from oncekeeper.cli.task_page import print_page
+from oncekeeper.cli.workflows import run_named
 from oncekeeper.dedup.ids import parse_id
 from oncekeeper.text.cutting import cut
 from oncekeeper.text.moments import read_moment
@@ -381,8 +383,22 @@ def why(
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> None:
-    api, path = _located(task_id, cluster)
-    answer = api.get(f"{path}/why")
+    try:
+        api, path = _located(task_id, cluster)
+        answer = api.get(f"{path}/why")
+    except (BadUsage, Unanswered):
+        raise
+    except CliError as error:
+        try:  # a run may be open for longer than the task that has begun it is remembered
+            api = connect(cluster)
+            answer = {"id": (run := run_named(api, task_id.removeprefix("key:"))), "run": run, "story": []}
+            answer["summary"] = api.get(f"/v1/runs/{run}", limit=0)["summary"]
+        except CliError:
+            raise error from None
+    else:
+        if answer.get("run") and answer["run"] == answer["id"]:
+            with suppress(CliError):  # its history may be deleted
+                answer["summary"] = api.get(f"/v1/runs/{answer['id']}", limit=0)["summary"]
     lines = answer.get("summary") or answer["story"]  # nodes of earlier releases give no summary
     if verbose and answer.get("summary"):
         lines = [*lines, "", *answer["story"]]

@@ -17,6 +17,7 @@ _REASONS = {
     403: "The role of the token may not do this.",
     404: "There is no such thing.",
     409: "It is not in a state that allows this; `state` or `outcome` says which.",
+    410: "It was deleted, because it is too old.",
     413: "Too much for one call.",
     503: "Surely not done (no quorum, or the node is stopping): try again, here or at another node.",
     504: "It may or may not have been done (`unknown: true`): asking again is safe.",

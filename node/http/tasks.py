@@ -24,6 +24,7 @@ from oncekeeper.node.operations.close import ClosedRow
 from oncekeeper.node.operations.reschedule import ANSWER_PEER_MS, reschedule
 from oncekeeper.node.operations.worker_rights import check_may_stop
 from oncekeeper.node.views.graph.tree import Branch, tree_of
+from oncekeeper.node.views.runs.loading import find_summary
 from oncekeeper.node.views.task import results, why
 from oncekeeper.node.views.task.attempts import doubt_of, last_failure
 from oncekeeper.node.views.task.histories import TaskHistory, local_history
@@ -36,6 +37,7 @@ from oncekeeper.node.views.task.task_facts import Facts, LogEntryRef, closing
 from oncekeeper.node.views.task.task_logs import LogsAnswer, task_logs
 from oncekeeper.node.views.task.texts import read_id, when
 from oncekeeper.node.views.task.value_of_task import ShownValue
+from oncekeeper.runs.names import run_in
 from oncekeeper.task_info import error_class
 from oncekeeper.text.cutting import cut_bytes
 from oncekeeper.text.words import state_name
@@ -145,6 +147,7 @@ class TaskAnswer(msgspec.Struct, kw_only=True):
         Meta(description="the task that runs in its place; state and attempts are those of that task"),
     ] = None
     value: ShownValue | None = None
+    run: Annotated[str | None, Meta(description="the run of a workflow that it begins, or works for")] = None
     story: list[str] | UnsetType = UNSET
     body_left_out: LeftOut | UnsetType = UNSET
 
@@ -210,6 +213,12 @@ async def get_why(node: NodeApi, id: TaskId, query: WhyQuery) -> TaskAnswer:
     """
     facts = await gather(node, id)
     answer = msgspec.structs.replace(view(facts), story=why.story(facts))
+    if (
+        answer.state == ShownState.EXECUTED
+        and (info := node.handlers.get(answer.handler or ""))
+        and info.starts_runs
+    ):
+        answer.run = answer.id
     if query.value_bytes:
         answer.body, answer.body_left_out = _within(answer.body, query.value_bytes)
         for row in answer.attempts:
@@ -269,6 +278,7 @@ def _own_view(facts: Facts) -> TaskAnswer:
         doubt=doubt_of(standing, facts.attempts) or None, limits=facts.limits, value=facts.value,
         waited_ms=_waited_ms(facts, waits_until_ms, facts.attempts),
         closed=closed and ClosedRow(closed.by, when(closed.at_ms), closed.reason),
+        run=run_in(facts.key, facts.submitted_by) or None,
     )  # fmt: skip
 
 
@@ -337,6 +347,7 @@ class ResultAnswer(msgspec.Struct):
     note: str | UnsetType = UNSET
     unreachable: tuple[str, ...] | UnsetType = UNSET
     unserved: bool | UnsetType = UNSET
+    starts_run: bool | UnsetType = UNSET
 
 
 async def get_result(node: NodeApi, id: TaskId, query: ResultQuery, request: web.Request) -> ResultAnswer:
@@ -346,6 +357,7 @@ async def get_result(node: NodeApi, id: TaskId, query: ResultQuery, request: web
     returned; an executed task without a known result was settled by evidence, or its history is lost
     (`note`). `error` is why it is a dead letter. A merged task has the answer of the task that stands for it.
     `unserved` says that the task neither runs nor can start, because no node takes tasks, as when all stop.
+    `starts_run`: the task has only begun a run of a workflow, whose result is at `/v1/runs/{id}/result`.
 
     The role `submit` gets the error without the task's arguments. A worker gets only the class of the error if
     the task is in another queue.
@@ -368,6 +380,9 @@ async def get_result(node: NodeApi, id: TaskId, query: ResultQuery, request: web
                 answer.note = f"it took effect, and {await shown(found.error)}"
         elif found.body is not None:
             answer.result = msgspec.Raw(found.body)
+        has_workflows = any(each.starts_runs for each in node.handlers.values())
+        if answer.result is None and has_workflows and await find_summary(node, asked) is not None:
+            answer.starts_run = True
     elif state == ShownState.DEAD:
         answer.error = await shown(await results.last_error(node, id))
     elif node.ledger.describe(id).is_closed:

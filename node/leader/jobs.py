@@ -19,6 +19,7 @@ from oncekeeper.node.leader.log_cleaner import LogCleaner
 from oncekeeper.node.leader.member_keeper import MemberKeeper
 from oncekeeper.node.leader.memory_renewer import MemoryRenewer
 from oncekeeper.node.leader.merge_lister import MergeLister
+from oncekeeper.node.leader.run_cleaner import RunCleaner
 from oncekeeper.node.leader.schedule_firer import ScheduleFirer
 from oncekeeper.node.leader.silent_nodes import SilentNodes
 from oncekeeper.node.leader.task_requeuer import TaskRequeuer
@@ -76,6 +77,7 @@ class LeaderJobs:
         self._log_cleaner = LogCleaner(ledger, log, config.log_keep_ms, clock, is_leader, has_log, notes)
         self._keys = KeyKeeper(ledger, config.node_id, config.keys_keep_ms, parts.roster, requests.propose)
         self._renewer = MemoryRenewer(ledger, log, requests.propose, self.leads, clock.wall_ms)
+        self._runs = RunCleaner(ledger, log, parts.wake.wake, self.leads, clock.wall_ms)
         self.merges = MergeLister(ledger, log, requests.propose, self.leads, look_at_outbox, spawn)
         self.versions = VersionRaiser(ledger, parts.roster, proposer, is_leader)
         self.silent = SilentNodes(ledger, proposer, clock, is_leader)
@@ -104,6 +106,7 @@ class LeaderJobs:
             self.delay_cleaner,
             self._renewer,
             self._log_cleaner,
+            self._runs,
             self.versions,
             self.members,
             self._keys,

@@ -63,6 +63,7 @@ from oncekeeper.node.views.task.merged_tasks import acting_for
 from oncekeeper.node.views.task.state import BROUGHT_BACK, FINAL, ledger_state
 from oncekeeper.raft.ledger.commands import Cancel, Outcome, Revive
 from oncekeeper.raft.ledger.state import STOPPED_SINCE
+from oncekeeper.runs.names import run_of_step
 from oncekeeper.text.words import is_worker
 from oncekeeper.worker.messages import HandlerInfo
 
@@ -379,6 +380,14 @@ def _not_dead(node: LedgerAndLog, task_id: TaskId) -> ApiError:
     return ApiError(409, f"nothing to retry: {why}", outcome="not dead", state=state, id=id_text(task_id))
 
 
+def _unless_step(batch: TaskBatch) -> TaskBatch:
+    """Its run may have been told that the step had no effect."""
+    if run := run_of_step(batch.keys[0] if batch.keys else ""):
+        why = f"it is a step of run {run}, which decides what follows: oncekeeper why {run}"
+        raise ApiError(409, f"cannot retry: {why}", "id", outcome="step")
+    return batch
+
+
 def _park(
     log: TaskLog, task_id: TaskId, passed: Callable[[], Mapping[TaskId, TaskBatch]]
 ) -> tuple[TaskBatch, ParkedTask | None]:
@@ -392,7 +401,7 @@ def _park(
     for task in log.find_parked(ids_of([task_id])):
         if task.kind == "dead":
             try:
-                return decode_task(task.message), None
+                return _unless_step(decode_task(task.message)), None
             except InvalidTask as error:
                 unusable = str(error)
     copies = [each.batch for each in log.find(task_id)]
@@ -400,7 +409,7 @@ def _park(
         copies = copies[-1:]  # an earlier task with this key was forgotten
     batch = valid_copy(copies) if copies else None if unusable else passed().get(task_id)
     if batch is not None:
-        copy = ParkedTask("dead", task_id, encode_task(batch), BROUGHT_BACK, wall_ms())
+        copy = ParkedTask("dead", task_id, encode_task(_unless_step(batch)), BROUGHT_BACK, wall_ms())
         log.park([copy])
         return batch, copy
     outcome = "undecodable" if unusable else "gone"

@@ -11,14 +11,16 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import islice
 from typing import assert_never, cast
 
 import msgspec
+from msgspec.structs import astuple
 
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of, keyed_id
-from oncekeeper.errors import InvalidTask, KeyConflict
+from oncekeeper.errors import InvalidTask, KeyConflict, LogUnusable
 from oncekeeper.log import remote_calls as calls
 from oncekeeper.log.finding import handlers_of
 from oncekeeper.log.generation import RESTORE_MARK
@@ -36,6 +38,7 @@ from oncekeeper.log.port import (
     TooLarge,
 )
 from oncekeeper.log.remote_calls import LogAnswer, LogCall
+from oncekeeper.log.run_port import PAGE_IDS, SUMMARY_IDS, HistoryRecord, PageWrite, runs_of
 from oncekeeper.message.decoding_errors import UNDECODABLE, explain
 from oncekeeper.message.envelope import ENQUEUED, SMALL_BODY_BYTES, SUBMITTED_BY_CHARS_MAX, TaskBatch
 from oncekeeper.message.parent_names import parent_text
@@ -44,10 +47,11 @@ from oncekeeper.message.times import DUE_MS_MAX, DUE_RULE, wall_ms
 from oncekeeper.message.validation import check_bodies, check_key, check_options, check_traceparent
 from oncekeeper.node.api import BARRIER_MS, ApiError, NodeApi
 from oncekeeper.node.operations.shared_calls import SharedCalls
-from oncekeeper.node.operations.worker_rights import check_own, shown_conflict
+from oncekeeper.node.operations.worker_rights import check_all_queues, check_own, shown_conflict
 from oncekeeper.node.views.search.running_celery_tasks import is_running
 from oncekeeper.node.views.task.state import first_that_is
 from oncekeeper.raft.ledger.commands import Outcome
+from oncekeeper.runs.entries import entries_in, summary_in
 from oncekeeper.submits.owned_records import NO_BATCHES, is_note, note_ids
 from oncekeeper.submits.parent import as_child
 from oncekeeper.text.cutting import cut
@@ -107,6 +111,12 @@ class LogForWorkers:
                 return LogAnswer(handlers=tuple(found.items()))
             case calls.FindRunning():
                 return LogAnswer(is_running=await is_running(node, call.celery_id))
+            case calls.AppendPages():
+                check_all_queues(queues)
+                return LogAnswer(are_stored=tuple(await self._append_pages(call, batches)))
+            case calls.ReadRunRecords():
+                check_all_queues(queues)
+                return await node.with_log(partial(_run_records, call.ids))
             case calls.DescribeLog():
                 has_marks = await node.with_log(lambda log: isinstance(log, OnceLog))
                 return LogAnswer(node.identity.cluster_id, has_marks)
@@ -152,6 +162,21 @@ class LogForWorkers:
         grown = await self._node.write_log(append)
         self._node.wake(grown or ())
         return grown is not None
+
+    async def _append_pages(self, call: calls.AppendPages, batches: list[TaskBatch]) -> list[bool]:
+        rest = iter(batches)
+        writes = [
+            PageWrite(
+                _record(each.page),
+                _record(each.summary),
+                [*islice(rest, len(each.batches))],
+                each.has_given_keys,
+            )
+            for each in call.writes
+        ]
+        are_stored, appended = await self._node.write_log(lambda log: runs_of(log).append_pages(writes))
+        self._node.wake({each.partition for each in appended})
+        return are_stored
 
     async def _keep(self, call: calls.KeepResults, is_small: bool) -> None:
         # A result that comes after its task was executed is a late copy, or is from an attempt that did not count.
@@ -205,6 +230,19 @@ def _page(ids: Sequence[TaskId], hides_notes: bool, log: TaskLog) -> LogAnswer:
     return LogAnswer(results=tuple((each.id, each.handler, each.text) for each in found), read=read)
 
 
+def _run_records(ids: Sequence[bytes], log: TaskLog) -> LogAnswer:
+    found: list[HistoryRecord] = []
+    read = 0
+    while read < len(ids) and sum(len(each.text) for each in found) < PAGE_BYTES:
+        found += runs_of(log).run_records(ids[read : read + LOADED_AT_ONCE])
+        read = min(len(ids), read + LOADED_AT_ONCE)
+    return LogAnswer(records=tuple(calls.SentRecord(*astuple(each)) for each in found), read=read)
+
+
+def _record(sent: calls.SentRecord | None) -> HistoryRecord | None:
+    return None if sent is None else HistoryRecord(*astuple(sent))
+
+
 # --- the form of a call -----------------------------------------------------------------------------------------
 
 
@@ -235,9 +273,27 @@ def _rows_of(call: LogCall) -> list[msgspec.Raw]:
         _check_names([note.name for note in call.notes], "submitted")
         # A node stores the tasks of a note if a person resolves the task as executed.
         return [row for note in call.notes for row in _decode_rows(note.text)]
+    if isinstance(call, calls.AppendPages):
+        for write in call.writes:
+            _check_record("page", write.page, PAGE_IDS, entries_in)
+            _check_record("summary", write.summary, SUMMARY_IDS, summary_in)
+        return [row for write in call.writes for row in write.batches]
     if isinstance(call, calls.AppendOnce):
         _check_names([call.name], "returned", "early")
     return call.batches if isinstance(call, calls.AppendTasks | calls.AppendOnce | calls.CheckTasks) else []
+
+
+def _check_record(
+    field: str, sent: calls.SentRecord | None, prefix: bytes, read: Callable[[bytes], object]
+) -> None:
+    """Nodes read these records, too."""
+    if sent is not None:
+        if not sent.id.startswith(prefix):
+            raise InvalidTask(field, f"has an id that is not that of a {field}")
+        try:
+            read(sent.text)
+        except LogUnusable as error:
+            raise InvalidTask(field, str(error)) from None
 
 
 def _check_names(names: Sequence[RecordName], *kinds: str) -> None:

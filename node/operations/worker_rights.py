@@ -16,6 +16,7 @@ from oncekeeper.log.port import TaskLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import ApiError, NodeApi, fresh
 from oncekeeper.raft.ledger.ledger import Ledger
+from oncekeeper.runs.names import belongs_to_run
 
 
 async def check_own(node: NodeApi, queues: frozenset[str], task_ids: Collection[TaskId]) -> None:
@@ -42,6 +43,24 @@ async def check_may_stop(node: NodeApi, queues: frozenset[str], task_id: TaskId,
             403, "the role of this token is worker; it may only stop a task that runs on a remote worker"
         )
     await check_own(node, queues, [task_id])
+
+
+def check_all_queues(queues: frozenset[str]) -> None:
+    """A run has the arguments and results of its steps, which may be in any queue."""
+    if queues:
+        only = f"this token is only for the queues {', '.join(sorted(queues))}"
+        raise ApiError(403, f"{only}, and a worker that runs workflows needs one for all queues", "call")
+
+
+async def check_may_close(node: NodeApi, queues: frozenset[str], task_id: TaskId) -> None:
+    """Raises ApiError 403 unless the task is one whose dead letter its run closes."""
+    check_all_queues(queues)
+    parked = await node.with_log(lambda log: [*parked_messages(parked_among(log, [task_id]))])
+    is_own = bool(parked) and all(batch.keys and belongs_to_run(batch.keys[0]) for batch in parked)
+    if not (is_own or node.ledger.describe(task_id).is_closed):
+        raise ApiError(
+            403, "the role of this token is worker; it may only close the dead letters of workflows"
+        )
 
 
 def _not_leased(ledger: Ledger, queues: frozenset[str], task_ids: Collection[TaskId]) -> list[TaskId]:

@@ -29,7 +29,7 @@ LINES: Sequence[Sequence[str]] = (
     ("chaos/harness", "node/agent", "node/code", "node/leader", "node/session"),
     ("chaos/workload", "node/effects", "node/operations", "node/peers.py"),
     ("node/views/cluster",),
-    ("node/views/search",),
+    ("node/views/runs", "node/views/search"),
     ("node/views/graph",),
     ("node/views/attention",),
     ("node/views/counts",),
@@ -105,6 +105,7 @@ PURE = (
     "oncekeeper/message/calls.py",
     "oncekeeper/message/value_forms.py",
     "oncekeeper/message/value_keys.py",
+    "oncekeeper/runs/names.py",
 )
 """Files that use no clock, no I/O and no randomness, so that the simulation can run them as they are."""
 

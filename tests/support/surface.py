@@ -26,6 +26,7 @@ MODULES = {
     "oncekeeper.checks": None,
     "oncekeeper.cli.program": ["run"],
     "oncekeeper.tables": None,
+    "oncekeeper.workflows": None,
     "oncekeeper.tracing": ["traced"],
     "oncekeeper.examples.traps": ["pause_if_told"],
     "oncekeeper.chaos.testing": None,

@@ -16,6 +16,7 @@ from oncekeeper.node.telemetry.activity import NodeStep
 from oncekeeper.node.views.task.state import ShownState
 from oncekeeper.node.views.task.task_facts import Facts, closing, expired_unpulled, lacks_check
 from oncekeeper.node.views.task.why import because, by_whom, first_line, out_of_reach, waits_for
+from oncekeeper.runs.names import run_of_step
 from oncekeeper.text.cutting import cut_bytes
 from oncekeeper.text.words import begun, counted, in_state, is_worker, named, span_text, with_and
 
@@ -176,7 +177,9 @@ def _dead(facts: Facts) -> Iterator[str]:
     if facts.handler.startswith(_OF_CELERY) and _INTERRUPTED.match(error):
         remedy = f"It was interrupted and may have taken effect, so find that out first. {remedy}"
     name = id_text(facts.id)
-    if facts.value is not None and facts.value.holds:
+    if run := run_of_step(facts.key):
+        yield f"It is a step of run {run}, which will get this failure."
+    elif facts.value is not None and facts.value.holds:
         yield f"{remedy}: `oncekeeper task retry {name}`. To go on without it: `oncekeeper task close {name}`."
     else:
         yield f"{remedy}: oncekeeper task retry {name}"
@@ -203,7 +206,8 @@ def _cancelled(facts: Facts) -> Iterator[str]:
     yield ""
     if at_ms or facts.standing.by:
         yield f"It was cancelled{_ago(facts, at_ms)}{by_whom(facts.standing.by)}."
-    yield f"To run it after all: oncekeeper task retry {id_text(facts.id)}"
+    if not run_of_step(facts.key):
+        yield f"To run it after all: oncekeeper task retry {id_text(facts.id)}"
 
 
 def _waiting(facts: Facts) -> Iterator[str]:

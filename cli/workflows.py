@@ -1,0 +1,242 @@
+"""`workflow list|show|send|cancel|retry|replay`."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Iterator
+from contextlib import suppress
+from enum import StrEnum
+from itertools import islice
+from pathlib import Path
+from typing import Annotated, Any
+
+import msgspec
+from typer import Argument, Option, Typer
+
+from oncekeeper.cli.api import Api, connect
+from oncekeeper.cli.options import AppDirOption, ClusterOption, JsonOption
+from oncekeeper.cli.output import (
+    DONE,
+    FAILED,
+    BadUsage,
+    CliError,
+    json_text,
+    note,
+    one_line,
+    print_json,
+    print_table,
+    printable,
+    tell,
+)
+from oncekeeper.dedup.ids import id_text, parse_id
+from oncekeeper.text.cutting import cut
+from oncekeeper.text.words import counted
+
+SHOWN_CHARS = 60  # of a value in a table
+CANCEL_S = 20.0
+
+workflow_app = Typer(no_args_is_help=True)
+RunArgument = Annotated[str, Argument(metavar="RUN", help="The id of a run, or its key.")]
+ListedState = StrEnum("ListedState", "OPEN PENDING RUNNING STOPPED FAILED SUCCEEDED CANCELLED")
+
+
+def run_named(api: Api, name: str) -> str:
+    """Returns the id of the run with this key, or else with this id. Raises CliError."""
+    found = [row["id"] for page in api.pages("/v1/runs", key=name) for row in page["runs"]] if name else []
+    if len(found) > 1:
+        raise CliError(f"several runs have the key {name!r}: give one of the ids {', '.join(found)}")
+    with suppress(ValueError):
+        return str(found[0]) if found else id_text(parse_id(name))
+    raise CliError(f"no run has the key {name!r}: it has not begun, or has ended weeks ago")
+
+
+@workflow_app.command("list")
+def list_runs(
+    text: Annotated[
+        list[str] | None,
+        Argument(metavar="[WORD]...", help="Parts of the key or the arguments, or order_id:7."),
+    ] = None,
+    workflow: Annotated[str | None, Option(help="As in shop.sign_up.")] = None,
+    state: Annotated[ListedState | None, Option(help="open: all that are not over.")] = None,
+    limit: Annotated[int, Option(min=1, help="The most runs to show.")] = 50,
+    cluster: ClusterOption = None,
+    json: JsonOption = False,
+) -> None:
+    """List the runs of workflows, or find some by key or argument."""
+    wanted = {"workflow": workflow, "state": state and state.value, "text": " ".join(text or ()) or None}
+    pages = connect(cluster).pages("/v1/runs", limit=min(limit + 1, 1000), **wanted)
+    rows = [*islice((row for page in pages for row in page["runs"]), limit + 1)]
+    if json:
+        print_json({"runs": rows[:limit], "has_more": len(rows) > limit})
+    elif not rows:
+        note("no run was found")
+    else:
+        columns = ("id", "workflow", "state", "key", "arguments", "started", "error")
+        print_table(columns, [[_short(row[name]) for name in columns] for row in rows[:limit]])
+        if len(rows) > limit:
+            note(f"there are more than {limit:,}: see --limit")
+
+
+@workflow_app.command("show")
+def show(
+    run: RunArgument,
+    limit: Annotated[
+        int, Option(min=0, max=1000, help="The most rows of the timeline: the last ones.")
+    ] = 100,
+    before: Annotated[int, Option(min=0, help="Only the rows before this number.")] = 0,
+    cluster: ClusterOption = None,
+    json: JsonOption = False,
+) -> None:
+    """Show what a run waits for, and its timeline."""
+    api = connect(cluster)
+    answer = api.get(f"/v1/runs/{run_named(api, run)}", limit=limit, before=before)
+    tell(answer, json, "\n".join(map(one_line, answer["summary"])) + "\n")
+    if json:
+        return
+    fields = {
+        name: answer[name]
+        for name in ("key", "arguments", "started", "parent", "restarts", "result", "values")
+    }
+    for name, value in fields.items():
+        if value or (name == "result" and value is not None):
+            is_json = name in ("arguments", "result", "values")
+            print(f"{name:<12} {one_line(cut(json_text(value) if is_json else str(value), 500))}")
+    if answer["timeline"]:
+        print()
+        print_table(
+            ("row#", "at", "what", "state", "detail", "task"), map(_timeline_cells, answer["timeline"])
+        )
+    if answer["trace"]:
+        print(f"\n{printable(answer['trace'])}")
+
+
+def _timeline_cells(row: dict[str, Any]) -> tuple[object, ...]:
+    what = row["name"] if row["kind"] == "run" else f"{row['kind']} {row['name']}".rstrip()
+    until = row["ended"] and row["kind"] in ("sleep", "receive") and f"until {row['ended'][:19]}Z"
+    values = " -> ".join(cut(each, SHOWN_CHARS) for each in (row["arguments"], row["value"]) if each)
+    detail = one_line(cut(row["error"], 2 * SHOWN_CHARS)) if row["error"] else until or values
+    return row["number"], f"{row['at'][:19]}Z", what, row["state"], detail, row["task"] or ""
+
+
+def _short(text: str | None) -> str | None:
+    return text and one_line(cut(text, SHOWN_CHARS))
+
+
+def _json_in(field: str, text: str) -> msgspec.Raw:
+    try:
+        return msgspec.json.decode(text.removeprefix("\ufeff"), type=msgspec.Raw)
+    except (msgspec.DecodeError, UnicodeError, RecursionError):
+        raise BadUsage(
+            f"{field}: {cut(text, SHOWN_CHARS)} is no JSON; a text needs quotes, as in '\"yes\"'"
+        ) from None
+
+
+@workflow_app.command("send")
+def send(
+    run: RunArgument,
+    name: Annotated[str, Argument(metavar="NAME", help="As in the workflow's receive().")],
+    value: Annotated[str, Argument(metavar="[JSON]", help="The message.", show_default=False)] = "null",
+    key: Annotated[
+        str | None, Option(help="Of several messages with one key, the run gets the first.")
+    ] = None,
+    cluster: ClusterOption = None,
+    json: JsonOption = False,
+) -> None:
+    """Send a message to a run."""
+    message, api = _json_in("the message", value), connect(cluster)
+    found = api.get(f"/v1/runs/{run_named(api, run)}", limit=0)
+    if found["is_over"]:
+        raise CliError(f"nothing was sent: {found['summary'][0]}")
+    body = {
+        "run": found["id"],
+        "name": name,
+        "value": message,
+        "key": uuid.uuid4().hex if key is None else key,
+    }
+    answer = api.post(f"/v1/workflows/{found['workflow']}/messages", body)
+    again = " before" * (answer["is_duplicate"] and key is not None)
+    tell(answer, json, f"the message {name!r} was sent to run {found['id']}{again}")
+
+
+@workflow_app.command("cancel")
+def cancel(
+    run: RunArgument,
+    force: Annotated[
+        bool, Option("--force", help="End it at once. Its function cannot undo its steps.")
+    ] = False,
+    cluster: ClusterOption = None,
+    json: JsonOption = False,
+) -> None:
+    """Cancel a run, with its children and the steps that have not started."""
+    api = connect(cluster)
+    answer = api.act(f"/v1/runs/{run_named(api, run)}/cancel", CANCEL_S, force=force)
+    how = (
+        "is cancelled"
+        if answer["state"] == "cancelled"
+        else "will get the cancellation, and may undo its steps"
+    )
+    tell(answer, json, f"run {answer['id']} {how}")
+
+
+@workflow_app.command("retry")
+def retry(
+    run: RunArgument,
+    result: Annotated[
+        str | None, Option(metavar="JSON", help="That of the step for whose lost result the run has stopped.")
+    ] = None,
+    cluster: ClusterOption = None,
+    json: JsonOption = False,
+) -> None:
+    """Let a failed run go on from its failed step, or a stopped one try its function again."""
+    body, api = {} if result is None else {"result": _json_in("--result", result)}, connect(cluster)
+    answer = api.act(f"/v1/runs/{run_named(api, run)}/retry", 0.0, **body)
+    how = "will try its function again" if answer["state"] == "stopped" else f"is {answer['state']}"
+    tell(answer, json, f"run {answer['id']} {how}")
+
+
+@workflow_app.command("replay")
+def replay(
+    app: Annotated[str, Argument(metavar="MODULE:APP", help="The application with the new code.")],
+    app_dir: AppDirOption = None,
+    workflow: Annotated[str | None, Option(help="Only the runs of this one.")] = None,
+    cluster: ClusterOption = None,
+    json: JsonOption = False,
+) -> int:
+    """Try new code on all open runs, before you deploy it. No step runs, and nothing is stored.
+
+    The exit code is 1 if a run would stop or fail."""
+    from oncekeeper.cli.preparing import app_named
+    from oncekeeper.loading import load_app
+    from oncekeeper.runs.rehearsal import history_in, misfit
+
+    api = connect(cluster)
+    app, app_dir = app_named(app, app_dir)
+    handlers = load_app(app, app_dir or Path.cwd()).handlers
+    count, misfits = 0, []
+    for page in api.pages("/v1/runs", state="open", workflow=workflow, any_order=1, limit=1000):
+        for row in page["runs"]:
+            count += 1
+            first = api.get(path := f"/v1/runs/{row['id']}/pages")
+            if why := misfit(handlers, history_in(row["id"], first["first"], _pages(api, path, first))):
+                misfits.append(
+                    {"id": row["id"], "workflow": row["workflow"], "key": row["key"], "error": why}
+                )
+                if not json:
+                    print(one_line(f"run {row['id']} ({row['key'] or row['workflow']}): {why}"), flush=True)
+    fit = (
+        f"{len(misfits):,} of {counted(count, 'open run')} cannot"
+        if misfits
+        else f"{counted(count, 'open run')} can"
+    )
+    tell(
+        {"replayed": count, "misfits": misfits},
+        json,
+        f"{fit} go on with this code" if count else "no run is open",
+    )
+    return FAILED if misfits else DONE
+
+
+def _pages(api: Api, path: str, answer: dict[str, Any]) -> Iterator[bytes]:
+    while answer["pages"]:
+        yield from (text.encode() for text in answer["pages"])
+        answer = api.get(path, first=answer["first"] + len(answer["pages"]))

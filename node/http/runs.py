@@ -1,0 +1,199 @@
+"""Shows the runs of workflows, sends them messages, and cancels and retries them."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+import msgspec
+from aiohttp import web
+from msgspec import Meta
+
+from oncekeeper.connection.discovery import WORKER
+from oncekeeper.dedup.ids import TaskId, id_text, keyed_id
+from oncekeeper.errors import InvalidTask
+from oncekeeper.message.times import wall_ms
+from oncekeeper.message.validation import check_key
+from oncekeeper.node.api import ApiError, NodeApi
+from oncekeeper.node.http.requests import JSON, QUEUES, ROLE, WHO, ActBody, After, Query, Text
+from oncekeeper.node.http.submit import Origin, submit_body
+from oncekeeper.node.http.tasks import WAIT_MS_MAX
+from oncekeeper.node.operations.steer_runs import RunSteering
+from oncekeeper.node.views.runs import following, listing, timeline
+from oncekeeper.node.views.runs.loading import history_of
+from oncekeeper.node.views.task.readers import WITHHELD
+from oncekeeper.node.views.task.texts import read_id
+from oncekeeper.runs.entries import NULL, RunState
+from oncekeeper.runs.history import VALUE_BYTES_MAX
+from oncekeeper.runs.names import MESSAGE, message_key
+
+
+class RunsQuery(Query):
+    workflow: Text = ""
+    state: Literal["", "open", "pending", "running", "stopped", "failed", "succeeded", "cancelled"] = ""
+    key: Annotated[str, Meta(max_length=1000)] = ""
+    text: Annotated[
+        Text, Meta(description="words of the key or the arguments; `order_id:7` names an argument")
+    ] = ""
+    after: After = ""
+    limit: Annotated[int, Meta(ge=1, le=1000)] = 50
+    any_order: Annotated[
+        bool, Meta(description="1: not the newest first, which is faster for many pages")
+    ] = False
+
+
+async def get_runs(node: NodeApi, query: RunsQuery) -> listing.RunListAnswer:
+    """Runs of workflows
+
+    The newest come first, except in a search. A run is listed while it is open, and for weeks after its end.
+    """
+    wanted = listing.WantedRuns(query.workflow, query.state, query.key, query.text)
+    queues = {each.queue for each in node.handlers.values() if each.starts_runs}
+    return await listing.list_runs(node, wanted, query.after, query.limit, query.any_order, queues)
+
+
+class RunQuery(Query):
+    before: Annotated[int, Meta(ge=0, description="only the rows with lower numbers")] = 0
+    limit: Annotated[int, Meta(ge=0, le=1000, description="of rows; these are the last ones")] = 200
+
+
+async def get_run(node: NodeApi, id: TaskId, query: RunQuery) -> timeline.RunAnswer:
+    """One run
+
+    The answer says what the run waits for, and has its timeline since its last restart.
+    """
+    return await timeline.run_page(node, id_text(id), wall_ms(), query.before, query.limit)
+
+
+class WaitQuery(Query):
+    wait_ms: Annotated[int, Meta(ge=0, le=WAIT_MS_MAX, description="wait so long for news")] = 0
+
+
+async def get_result(
+    node: NodeApi, id: TaskId, query: WaitQuery, request: web.Request
+) -> following.RunResultAnswer:
+    """The result of a run
+
+    404: the run has not begun yet, or has ended weeks ago. The role `submit` gets only the class of an error.
+    """
+    answer = await following.run_result(node, id_text(id), query.wait_ms)
+    if answer.error and (request[ROLE] == "submit" or (request[ROLE] == WORKER and request[QUEUES])):
+        answer.error = f"{answer.error_class} ({WITHHELD})" if answer.error_class else WITHHELD
+    return answer
+
+
+class StreamQuery(WaitQuery):
+    after: Annotated[
+        str, Meta(max_length=40, description="a `cursor` or `next`; without it, from the start")
+    ] = ""
+
+
+async def get_stream(node: NodeApi, id: TaskId, query: StreamQuery) -> following.StreamAnswer:
+    """The items that a run has emitted
+
+    Ask again with `next` as `after`, and you get each item once and in order. 404: the run has not begun yet.
+    """
+    return await following.run_stream(node, id_text(id), query.after, query.wait_ms)
+
+
+async def get_values(node: NodeApi, id: TaskId) -> following.ValuesAnswer:
+    """The values that a run has published"""
+    return following.values_of(await history_of(node, id_text(id)))
+
+
+class PagesQuery(Query):
+    first: Annotated[int, Meta(ge=-1, description="the number of a page; -1: that of the last restart")] = -1
+
+
+async def get_pages(node: NodeApi, id: TaskId, query: PagesQuery) -> following.PagesAnswer:
+    """The history of a run, as it is stored
+
+    `oncekeeper workflow replay` reads it. Other programs should use the timeline.
+    """
+    return await following.run_pages(node, id_text(id), query.first)
+
+
+class RunActAnswer(msgspec.Struct):
+    id: str
+    state: RunState
+
+
+class RunCancelBody(ActBody):
+    force: Annotated[bool, Meta(description="end it at once, without calling its function")] = False
+
+
+async def post_cancel(node: NodeApi, id: TaskId, body: RunCancelBody) -> RunActAnswer:
+    """Cancel a run
+
+    Its function gets an error, and may still undo its steps. So `state` may be `running`. Its children and its
+    steps that have not started are cancelled, too. Asking again is safe. 409: it has ended.
+    """
+    return RunActAnswer(
+        id_text(id), await RunSteering(node, wall_ms(), body.name()).cancel(id_text(id), body.force)
+    )
+
+
+class RunRetryBody(ActBody):
+    result: Annotated[msgspec.Raw, Meta(description="of the step for whose lost result it has stopped")] = (
+        msgspec.field(default_factory=msgspec.Raw)
+    )
+
+
+async def post_retry(node: NodeApi, id: TaskId, body: RunRetryBody) -> RunActAnswer:
+    """Let a failed or stopped run go on
+
+    A failed run goes on from its failed step. 409: the run is over, or is a child.
+    """
+    _check_size("result", body.result)
+    steering = RunSteering(node, wall_ms(), body.name())
+    return RunActAnswer(id_text(id), await steering.retry(id_text(id), body.result or None))
+
+
+class MessageBody(msgspec.Struct, forbid_unknown_fields=True):
+    name: Annotated[Text, Meta(min_length=1, description="as in the workflow's `receive`")]
+    value: msgspec.Raw = msgspec.field(default_factory=lambda: NULL)
+    run: Annotated[str | None, Meta(description="the id of the run")] = None
+    run_key: Annotated[
+        str | None, Meta(description="instead of `run`: the key with which it is submitted")
+    ] = None
+    key: Annotated[
+        str | None, Meta(description="of several messages with one key, the run gets the first")
+    ] = None
+
+
+class MessageAnswer(msgspec.Struct):
+    run: str
+    is_duplicate: bool
+
+
+async def post_message(node: NodeApi, request: web.Request, name: str, body: MessageBody) -> MessageAnswer:
+    """Send a message to a run
+
+    The message is stored durably before the answer. The run need not wait for it yet, or even have begun. Give it a
+    `key`, and you can safely send it again after 504. 404: there is no such workflow.
+    """
+    if (workflow := node.handlers.get(name)) is None or not workflow.starts_runs:
+        known = ", ".join(sorted(each for each, info in node.handlers.items() if info.starts_runs)) or "none"
+        raise ApiError(404, f"name: there is no workflow {name}; this cluster has: {known}", "name")
+    if (body.run is None) == (body.run_key is None):
+        raise ApiError(400, "run: give either `run` or `run_key`", "run")
+    _check_size("value", body.value)
+    for field, key in (("run_key", body.run_key), ("key", body.key)):
+        try:
+            check_key("-" if key is None else key)
+        except InvalidTask as error:
+            raise ApiError(400, f"{field}: {error.rule}", field) from None
+    run = id_text(
+        read_id(body.run, "run") if body.run is not None else keyed_id(workflow.queue, body.run_key or "")
+    )
+    task = {"handler": name + MESSAGE, "body": {"run": run, "name": body.name, "value": body.value}}
+    task |= {} if body.key is None else {"key": message_key(run, body.key)}
+    origin = Origin(request[WHO], request.remote, request.headers.get("User-Agent", ""))
+    answer = await submit_body(node, request.app, msgspec.json.encode(task), JSON, origin)
+    return MessageAnswer(run, bool(answer.duplicates))
+
+
+def _check_size(field: str, text: msgspec.Raw) -> None:
+    if len(text) > VALUE_BYTES_MAX:
+        raise ApiError(
+            413, f"{field}: has {len(text):,} bytes, and a workflow takes {VALUE_BYTES_MAX:,}", field
+        )

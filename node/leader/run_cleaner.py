@@ -1,0 +1,145 @@
+"""Deletes the histories of workflow runs that have ended long ago. Only the Raft leader does this.
+
+Nothing else deletes a history, so a run may be open for years. Four times a day the leader reads all summaries, and
+
+- deletes a run that has been over for as long as results are kept. The summary goes last, and while it is there,
+  no new run with the same key begins;
+- deletes the pages before a run's last restart once they are as old. Only its stream needs them;
+- ends a failed run that nobody can retry any more: a person has closed its dead letter, or its parent is over.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Collection
+from functools import partial
+from typing import TypeVar
+
+from attrs import define
+
+from oncekeeper.dedup.ids import keyed_id
+from oncekeeper.errors import LogUnusable
+from oncekeeper.log.port import TaskLog, UnknownAppend, Unsent
+from oncekeeper.log.run_port import HistoryRecord, SummaryCursor, runs_of
+from oncekeeper.node.leader.key_keeper import results_kept_ms
+from oncekeeper.node.operations.steer_runs import append_to
+from oncekeeper.node.ports import LogPart
+from oncekeeper.node.views.runs.loading import find_history
+from oncekeeper.raft.ledger.ledger import Ledger
+from oncekeeper.runs import entries as e
+from oncekeeper.runs.draft import Draft
+from oncekeeper.runs.history import page_id, summary_id
+from oncekeeper.runs.history_reader import lowest_page
+from oncekeeper.runs.names import letter_key
+
+T = TypeVar("T")
+
+_log = logging.getLogger("oncekeeper.node")
+
+FIRST_MS = 600_000
+"""The time from the start of the node, or from a pass that was not complete, to the next pass."""
+PASS_MS = 6 * 3_600_000
+STEP_MS = 100
+STEP_ROWS = 256
+_FAILURES = (LogUnusable, Unsent, UnknownAppend)
+
+
+@define(eq=False)
+class RunCleaner:
+    _ledger: Ledger
+    _log: LogPart
+    _wake: Callable[[Collection[int]], None]
+    _is_leader: Callable[[], bool]
+    _wall_ms: Callable[[], int]
+    _step_ms: int = STEP_MS
+
+    async def with_log(self, work: Callable[[TaskLog], T]) -> T:
+        return await self._log.run(work)
+
+    def wake(self, partitions: Collection[int]) -> None:
+        self._wake(partitions)
+
+    async def run(self) -> None:
+        wait_ms = FIRST_MS
+        while True:
+            await asyncio.sleep(wait_ms / 1000)
+            wait_ms = PASS_MS if self._is_leader() and await self.sweep() else FIRST_MS
+
+    async def sweep(self) -> bool:
+        """Makes one pass. Returns whether it was complete."""
+        cursor = SummaryCursor()
+        try:
+            while found := await self.with_log(partial(_summaries, cursor)):
+                if not self._is_leader():
+                    return False
+                await self._step([e.summary_in(each.text) for each in found])
+                cursor = SummaryCursor(found[-1].id)
+                await asyncio.sleep(self._step_ms / 1000)
+        except _FAILURES as error:
+            _log.warning("old runs of workflows were not all deleted: %s; trying again later", error)
+            return False
+        return True
+
+    async def _step(self, summaries: list[e.RunSummary]) -> None:
+        before_ms = self._wall_ms() - results_kept_ms(self._ledger)
+        for summary in summaries:
+            if (
+                summary.state == "failed"
+                and not summary.is_over
+                and await self._is_given_up(summary, before_ms)
+            ):
+                await self._end(summary)
+            elif summary.first_page or (summary.is_over and summary.at_ms < before_ms):
+                while await self.with_log(partial(_drop_some, summary, before_ms)):
+                    pass
+
+    async def _is_given_up(self, summary: e.RunSummary, before_ms: int) -> bool:
+        opened = summary.opened
+        if not summary.parent:
+            letter = keyed_id(opened.queue, letter_key(opened.run, opened.birth, summary.halt))
+            return self._ledger.describe(letter).is_closed
+        if summary.at_ms >= before_ms or (child := await find_history(self, opened.run)) is None:
+            return False
+        link = child.began.parent if child.began else None
+        assert link is not None
+        parent = await find_history(self, link.run)
+        return (
+            not parent
+            or parent.opened.birth != link.birth
+            or bool(parent.end)
+            or link.serial not in parent.steps
+        )
+
+    async def _end(self, summary: e.RunSummary) -> None:
+        def end(draft: Draft) -> None:
+            if (
+                halt := draft.history.halt
+            ) is not None and halt.serial == summary.halt:  # or else it was retried
+                draft.end(e.Conclusion("failed", e.NULL, halt.error, halt.error_class))
+
+        if (history := await find_history(self, summary.opened.run)) is not None:
+            await append_to(self, history, self._wall_ms(), end)
+
+
+def _summaries(after: SummaryCursor, log: TaskLog) -> list[HistoryRecord]:
+    return (
+        runs_of(log).summaries(after, STEP_ROWS, newest_first=False) if hasattr(log, "append_pages") else []
+    )
+
+
+def _drop_some(summary: e.RunSummary, before_ms: int, log: TaskLog) -> bool:
+    """Deletes the oldest pages that may go. Returns whether more may follow."""
+    runs, run, birth = runs_of(log), summary.opened.run, summary.opened.birth
+    is_whole = summary.is_over and summary.at_ms < before_ms
+    low, end = lowest_page(summary, runs.run_records), summary.pages if is_whole else summary.first_page
+    ids = [page_id(run, birth, number) for number in range(low, min(end, low + STEP_ROWS))]
+    if not is_whole:
+        young = {each.id for each in runs.run_records(ids) if each.at_ms >= before_ms}
+        del ids[next((at for at, each in enumerate(ids) if each in young), len(ids)) :]
+    if is_whole and low + len(ids) >= end:
+        runs.drop_run_records([*ids, summary_id(run)])
+        return False
+    if ids:
+        runs.drop_run_records(ids)
+    return len(ids) == STEP_ROWS

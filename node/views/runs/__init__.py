@@ -1,0 +1,1 @@
+"""Views of workflow runs. They read the histories in the task log, and need no code of the application."""

@@ -1,0 +1,65 @@
+"""Reads the summary or the whole history of one run. All functions raise LogUnusable."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Protocol, TypeVar
+
+from oncekeeper.log.port import TaskLog
+from oncekeeper.log.run_port import HistoryRecord, runs_of
+from oncekeeper.node.api import ApiError
+from oncekeeper.runs.entries import RunSummary, summary_in
+from oncekeeper.runs.history import RunHistory, summary_id
+from oncekeeper.runs.history_reader import HistoryReader
+
+T = TypeVar("T")
+
+
+class LogAtHand(Protocol):
+    """The part of a node that reaches the task log."""
+
+    async def with_log(self, work: Callable[[TaskLog], T]) -> T: ...
+
+
+def no_run(run: str) -> ApiError:
+    return ApiError(404, f"no run {run} is known: it has not begun, or has ended weeks ago", "id")
+
+
+async def records(node: LogAtHand, ids: Sequence[bytes]) -> list[HistoryRecord]:
+    return await node.with_log(lambda log: runs_of(log).run_records(ids))
+
+
+async def find_summary(node: LogAtHand, run: str) -> RunSummary | None:
+    return next((summary_in(each.text) for each in await records(node, [summary_id(run)])), None)
+
+
+async def summary_of(node: LogAtHand, run: str) -> RunSummary:
+    """Raises ApiError 404."""
+    if (summary := await find_summary(node, run)) is None:
+        raise no_run(run)
+    return summary
+
+
+async def find_history(node: LogAtHand, run: str) -> RunHistory | None:
+    history = await read_on(node, RunHistory(run))
+    return history if history.is_opened else None  # one that is being deleted lacks its first pages
+
+
+async def read_on(node: LogAtHand, history: RunHistory) -> RunHistory:
+    """Reads some pages at a time, because the node needs the log's thread, too."""
+    reader = HistoryReader(history.run, history)
+    while not await node.with_log(partial(_read_on, reader)):
+        pass
+    return reader.history
+
+
+async def history_of(node: LogAtHand, run: str) -> RunHistory:
+    """Raises ApiError 404."""
+    if (history := await find_history(node, run)) is None:
+        raise no_run(run)
+    return history
+
+
+def _read_on(reader: HistoryReader, log: TaskLog) -> bool:
+    return reader.read_on(runs_of(log).run_records)

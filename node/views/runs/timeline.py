@@ -1,0 +1,242 @@
+"""One run for people: what it waits for, and all that it has done since its last restart."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from itertools import islice
+from typing import Annotated, Any, Literal
+
+import msgspec
+from msgspec import Meta
+
+from oncekeeper.dedup.ids import TaskId, id_text
+from oncekeeper.node.api import LedgerAndLog
+from oncekeeper.node.views.runs.listing import shown_key
+from oncekeeper.node.views.runs.loading import history_of
+from oncekeeper.node.views.task.current_states import current_statuses
+from oncekeeper.node.views.task.texts import when
+from oncekeeper.runs import entries as e
+from oncekeeper.runs.history import RunHistory, RunStep
+from oncekeeper.text.cutting import cut_bytes
+from oncekeeper.text.words import counted, in_state, span_text, state_name
+
+VALUE_BYTES = 1_000
+ASKED_MAX = 50  # unfinished steps, whose tasks are looked up
+_NAMED_MAX = 3
+
+Text = Annotated[str | None, Meta(description="JSON, up to 1,000 bytes")]
+
+
+class TimelineRow(msgspec.Struct, kw_only=True):
+    number: int = 0
+    at: str | None = None
+    kind: Literal["step", "child", "submit", "sleep", "receive", "message", "value", "item", "run"]
+    name: str = ""
+    state: Annotated[str, Meta(description='for people, such as "succeeded" or "in doubt"')] = ""
+    ended: Annotated[str | None, Meta(description="of a sleep or a timeout: also a time to come")] = None
+    task: Annotated[str | None, Meta(description="the id of the step's task, or of the child run")] = None
+    arguments: Text = None
+    value: Text = None
+    error: str | None = None
+
+
+class RunAnswer(msgspec.Struct, kw_only=True):
+    id: str
+    workflow: str
+    queue: str
+    state: e.RunState
+    summary: Annotated[list[str], Meta(description="its state, and what it waits for")]
+    key: str | None
+    arguments: Any
+    started: str | None
+    parent: str | None
+    restarts: int
+    result: Any
+    error: str | None
+    trace: str | None
+    needs_result: Annotated[bool, Meta(description="it has stopped until a retry supplies a step's result")]
+    is_cancelling: bool
+    is_over: Annotated[bool, Meta(description="a failed run is not over while it can be retried")]
+    values: dict[str, Any]
+    timeline: Annotated[
+        list[TimelineRow], Meta(description="numbered from 1; `before` asks for earlier rows")
+    ]
+
+
+async def run_page(node: LedgerAndLog, run: str, now_ms: int, before: int = 0, limit: int = 200) -> RunAnswer:
+    """Raises ApiError 404."""
+    history = await history_of(node, run)
+    shown = [(at_ms, entry) for at_ms, entry in history.timeline if isinstance(entry, _SHOWN)]
+    end = min(before - 1, len(shown)) if before else len(shown)
+    start = max(0, end - limit)
+    labels = await _labels(node, history)
+    rows = _Rows(history, labels)
+    began, halt, outcome = history.began, history.halt, history.end and history.end.outcome
+    return RunAnswer(
+        id=run, workflow=history.opened.workflow, queue=history.opened.queue, state=history.state,
+        summary=[*_summary(history, labels, now_ms)], key=shown_key(began.key) if began else None,
+        arguments=began and began.body, started=when(history.opened.at_ms), restarts=history.rounds,
+        parent=began.parent.run if began and began.parent else None, result=outcome and outcome.result,
+        error=(outcome.error if outcome else halt.error if halt else "") or None,
+        trace=(halt and halt.trace) or None,
+        needs_result=bool(halt and halt.needs), is_cancelling=history.cancel is not None and history.end is None,
+        is_over=history.end is not None, values={name: each.value for name, each in history.values.items()},
+        timeline=[rows.row(number, *shown[number - 1]) for number in range(start + 1, end + 1)],
+    )  # fmt: skip
+
+
+async def _labels(node: LedgerAndLog, history: RunHistory) -> dict[int, str]:
+    """Returns the states of the tasks of the oldest unfinished steps. The ledger alone tells of those in doubt."""
+    ids: dict[int, TaskId] = {serial: history.id_of(step) for serial, step in history.pending.items()}
+    doubted = (serial for serial, each in ids.items() if node.ledger.describe(each).state == "suspect")
+    asked = [*islice(doubted, ASKED_MAX), *islice(ids, ASKED_MAX)]
+    found = await current_statuses(node, {ids[serial]: None for serial in asked})
+    labels = {serial: found[ids[serial]].label for serial in asked}
+    return {serial: "waiting" if label == "unknown" else label for serial, label in labels.items()}
+
+
+# --- the sentences ------------------------------------------------------------------------------------------------
+
+
+def _summary(history: RunHistory, labels: Mapping[int, str], now_ms: int) -> Iterator[str]:
+    run, halt = f"Run {history.run} ({history.opened.workflow})", history.halt
+    if history.end is not None:
+        outcome = history.end.outcome
+        yield f"{run} has succeeded." if outcome.state == "succeeded" else f"{run} is over: {outcome.error}."
+        if history.inbox_length:
+            yield f"It has never received {counted(history.inbox_length, 'message')} that it was sent."
+    elif history.began is None:
+        yield f"{run} has not begun. It has {counted(history.inbox_length, 'message')} already."
+    elif halt is not None:
+        yield f"{run} has {history.state}: {halt.error}"
+        if halt.is_failure and history.began.parent is not None:
+            yield f"Its parent, run {history.began.parent.run}, has got that failure."
+        elif halt.is_failure:
+            how = "from its failed step" if halt.redo else "after you have mended its code"
+            yield f"To let it go on {how}: oncekeeper workflow retry {history.run}"
+        elif not halt.needs:
+            yield "It has repeated nothing, and goes on by itself when its code fits again."
+    else:
+        yield f"{run} is running{f', and was cancelled by {history.cancel.by}' if history.cancel else ''}."
+        yield from [*_waits(history, labels, now_ms)] or ["It waits for a worker to call its function."]
+
+
+def _waits(history: RunHistory, labels: Mapping[int, str], now_ms: int) -> Iterator[str]:
+    serials = [serial for serial in labels if history.steps[serial].called.kind != "submit"][:_NAMED_MAX]
+    for serial in serials:
+        step = history.steps[serial]
+        task = id_text(history.id_of(step))
+        if step.called.kind == "child" and labels[serial] == "executed":
+            yield f"It waits for the child run {step.called.handler}: oncekeeper why {task}"
+        else:
+            state = in_state(labels[serial])
+            yield f"It waits for step {step.called.handler}, which is {state}: oncekeeper why {task}"
+    if serials and (more := len(history.pending) - len(serials)):
+        yield f"{counted(more, 'more step has', 'more steps have')} not ended."
+    for wait in (history.timed[serial] for serial in history.blocked[:_NAMED_MAX]):
+        left = f"in {span_text(wait.until_ms - now_ms)}" if wait.until_ms > now_ms else "which has come"
+        until = f"until {when(wait.until_ms)} ({left})"
+        if isinstance(wait, e.Slept):
+            yield f"It sleeps {until}."
+        else:
+            yield f"It waits for the message {wait.name!r}{f' {until}' if wait.until_ms else ''}."
+
+
+# --- the rows -----------------------------------------------------------------------------------------------------
+
+_SHOWN = (
+    e.Began | e.Restarted | e.Called | e.Slept | e.Receiving | e.Arrived | e.ValueSet | e.Emitted | e.Branched
+    | e.CancelAsked | e.Halted | e.Resumed | e.RunEnded
+)  # fmt: skip
+
+
+class _Rows:
+    def __init__(self, history: RunHistory, labels: Mapping[int, str]) -> None:
+        self._history = history
+        self._labels = labels
+        self._ended_ms: dict[int, int] = {}
+        self._took: dict[int | str, e.Took] = {}  # by serial, and by the task of the message
+        for at_ms, entry in history.timeline:
+            if isinstance(entry, e.Took):
+                self._took[entry.task] = entry
+                if entry.is_timeout or (entry.task and not entry.refusal):
+                    self._took[entry.serial], self._ended_ms[entry.serial] = entry, at_ms
+            elif isinstance(entry, e.Finished):
+                self._ended_ms[entry.serial] = at_ms
+
+    def row(self, number: int, at_ms: int, entry: e.Entry) -> TimelineRow:
+        row = self._row(entry)
+        row.number, row.at = number, when(at_ms)
+        return row
+
+    def _row(self, entry: e.Entry) -> TimelineRow:
+        history = self._history
+        match entry:
+            case e.Called():
+                return self._of_step(history.steps[entry.serial])
+            case e.Slept():
+                state = "over" if entry.until_ms <= history.clock_ms else self._unless_left(entry)
+                return TimelineRow(kind="sleep", state=state, ended=when(entry.until_ms))
+            case e.Receiving():
+                took, ended = (
+                    self._took.get(entry.serial),
+                    when(self._ended_ms.get(entry.serial, entry.until_ms)),
+                )
+                state = (
+                    self._unless_left(entry)
+                    if took is None
+                    else "timed out"
+                    if took.is_timeout
+                    else "received"
+                )
+                return TimelineRow(kind="receive", name=entry.name, state=state, ended=ended)
+            case e.Arrived():
+                took = self._took.get(entry.task)
+                state = "not received" if took is None else "skipped" if took.refusal else "received"
+                error = (took and took.refusal) or None
+                return TimelineRow(
+                    kind="message", name=entry.name, state=state, value=_text(entry.value), error=error
+                )
+            case e.ValueSet():
+                return TimelineRow(kind="value", name=entry.name, value=_text(entry.value))
+            case e.Emitted():
+                return TimelineRow(kind="item", name=str(entry.number), value=_text(entry.value))
+            case e.Began() | e.Restarted():
+                began, name = (entry, "began") if isinstance(entry, e.Began) else (entry.began, "restarted")
+                return TimelineRow(kind="run", name=name, arguments=_text(began.body))
+            case e.Halted():
+                return TimelineRow(
+                    kind="run", name="failed" if entry.is_failure else "stopped", error=entry.error
+                )
+            case e.RunEnded(outcome=outcome):
+                value = _text(outcome.result) if outcome.state == "succeeded" else None
+                return TimelineRow(kind="run", name="ended", state=outcome.state, value=value)
+            case e.Resumed():
+                return TimelineRow(kind="run", name=f"retried by {entry.by}" if entry.is_retry else "went on")
+            case e.CancelAsked():
+                return TimelineRow(kind="run", name=f"cancelled by {entry.by}")
+            case _:
+                assert isinstance(entry, e.Branched)
+                return TimelineRow(kind="run", name=f"took the branch {entry.name}")
+
+    def _unless_left(self, wait: e.Slept | e.Receiving) -> str:
+        return "waiting" if wait.serial in self._history.blocked else "left"
+
+    def _of_step(self, step: RunStep) -> TimelineRow:
+        called, task = step.called, id_text(self._history.id_of(step))
+        row = TimelineRow(kind=called.kind, name=called.handler, task=task, arguments=_text(called.body))
+        if called.kind == "submit":
+            row.state = "submitted"
+        elif step.finished is None:
+            label = self._labels.get(called.serial, "unfinished")
+            row.state = "running" if label == "executed" else state_name(label)
+        else:
+            outcome = step.finished.outcome
+            row.state = "result lost" if outcome.state == "lost" else outcome.state
+            row.ended, row.error = when(self._ended_ms[called.serial]), outcome.error or None
+            row.value = None if outcome.result == e.NULL else _text(outcome.result)
+        return row
+
+
+def _text(value: msgspec.Raw) -> str:
+    return cut_bytes(bytes(value), VALUE_BYTES)
