@@ -6,7 +6,8 @@ and docs/guides/testing.md explains them.
 """
 
 from oncekeeper.chaos.testing.crashpoints import CrashPoints
+from oncekeeper.chaos.testing.determinism import NotDeterministic
 from oncekeeper.chaos.testing.memory_cluster import InMemoryCluster
 from oncekeeper.chaos.testing.report import CrashReport, Finding
 
-__all__ = ["CrashPoints", "CrashReport", "Finding", "InMemoryCluster"]
+__all__ = ["CrashPoints", "CrashReport", "Finding", "InMemoryCluster", "NotDeterministic"]

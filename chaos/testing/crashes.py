@@ -5,13 +5,15 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from oncekeeper.chaos.testing.loops import HandlerLoop, call_as_a_worker
-from oncekeeper.chaos.testing.steps import Place, Walk
+from oncekeeper.chaos.testing.steps import END, START, OwnCode, Place, Walk
 from oncekeeper.context import CurrentTask
 from oncekeeper.errors import Interruption
 from oncekeeper.handlers import Handler
+from oncekeeper.runs.names import HALTED, MESSAGE, TURN
 from oncekeeper.worker.handlers import Calls
 
 
@@ -35,6 +37,9 @@ class CrashPlan:
 class Crashes:
     def __init__(self) -> None:
         self._plans: dict[str, list[CrashPlan]] = {}
+        self.on_place: Callable[[CurrentTask, Place], None] | None = None
+        """Is told of the start, the lines and the end of every task, and may raise WorkerDied."""
+        self._is_own = OwnCode(())
 
     def plan(self, handler: Handler, at: str | int, *, node: bool, times: int) -> None:
         if times < 1:
@@ -47,6 +52,8 @@ class Crashes:
 
     def run(self, task: CurrentTask, calls: Calls, arguments: Any, loop: HandlerLoop) -> object:
         plans = self._plans.get(calls.info.name)
+        if not plans and self.on_place is not None:
+            return self._walk(task, calls, arguments, loop, partial(self.on_place, task))
         if not plans:
             return call_as_a_worker(task, calls, arguments, None, loop)
         plan = plans[0]
@@ -64,6 +71,22 @@ class Crashes:
                 raise plan.death
 
         return call_as_a_worker(task, calls, arguments, Walk({plan.file}.__contains__, arrive), loop)
+
+    def _walk(
+        self,
+        task: CurrentTask,
+        calls: Calls,
+        arguments: Any,
+        loop: HandlerLoop,
+        arrive: Callable[[Place], None],
+    ) -> object:
+        arrive(START)
+        # The handlers of a workflow have no lines of the application, and to trace them takes long.
+        is_ours = calls.info.starts_runs or task.handler.endswith((TURN, MESSAGE, HALTED))
+        walk = None if is_ours else Walk(self._is_own, lambda place: None if place.call else arrive(place))
+        value = call_as_a_worker(task, calls, arguments, walk, loop)
+        arrive(END)
+        return value
 
 
 def _line(function: Callable[..., Any], at: str | int) -> int:

@@ -35,6 +35,7 @@ from oncekeeper.chaos.testing.children import ChildEnd, HungChild, die, run_in_c
 from oncekeeper.chaos.testing.loops import beside_the_loop, call_as_a_worker
 from oncekeeper.chaos.testing.oracles import Oracle, OracleError, oracle_of
 from oncekeeper.chaos.testing.report import NONE, ONCE, CrashReport, Finding, lie_about
+from oncekeeper.chaos.testing.run_crashes import RunCrashReport, Scenario, crash_everywhere
 from oncekeeper.chaos.testing.steps import END, START, OwnCode, Place, Walk, some_of
 from oncekeeper.chaos.testing.submits import (
     RETURNED,
@@ -119,6 +120,19 @@ class CrashPoints:
         walk = _Walked(self, task, arguments, oracle, setup, own, in_process)
         report = walk.report()
         if fail and report.lies:
+            raise AssertionError(str(report))
+        return report
+
+    def of_runs(self, scenario: Scenario, *, fail: bool = True) -> RunCrashReport:
+        """Kills a worker at each place of a scenario with workflows, and compares the outcomes.
+
+        ``scenario`` gets a new cluster in memory each time. It must first undo its effects, then submit runs and
+        send messages, and return what it sees in the end: results and effects. As with ``in_process``, a crash is
+        an exception. Raises AssertionError if an outcome differs from that without a crash, and ``fail`` is true.
+        """
+        __tracebackhide__ = True
+        report = crash_everywhere(scenario, 10 * self.places_max)
+        if fail and report.failures:
             raise AssertionError(str(report))
         return report
 

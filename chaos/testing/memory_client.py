@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
 import msgspec
 
 from oncekeeper.chaos.testing.facts import facts_of
+from oncekeeper.chaos.testing.memory_runs import RunUntil, ask_about_run
 from oncekeeper.chaos.testing.schedules import cancel, close, reschedule, retry
 from oncekeeper.chaos.testing.world import MemoryWorld
 from oncekeeper.client import Client
@@ -16,6 +17,7 @@ from oncekeeper.dedup.ids import Ids, TaskId, id_text
 from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.errors import InvalidTask, Refused, ResultLost, ResultTimeout, TaskCancelled, TaskFailed
 from oncekeeper.log.port import ReturnMark, TaskLog
+from oncekeeper.log.run_port import PageWrite
 from oncekeeper.message.envelope import TaskBatch, time_text
 from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.operations.first_tasks import open_task
@@ -60,8 +62,16 @@ class _FirstIds(FirstIds):
 
 
 class InMemoryClient(Client):
-    def __init__(self, world: MemoryWorld, run_until_settled: Callable[[TaskId, float | None], None]) -> None:
+    _runs_while_asked = True
+
+    def __init__(
+        self,
+        world: MemoryWorld,
+        run_until_settled: Callable[[TaskId, float | None], None],
+        run_until: RunUntil,
+    ) -> None:
         self._world = world
+        self._run_until = run_until
         self._run_until_settled = run_until_settled
         super().__init__(Cluster(directory=None, urls=("memory",), token=""))
 
@@ -87,6 +97,14 @@ class InMemoryClient(Client):
 
     def _append_once(self, batches: Sequence[TaskBatch], mark: ReturnMark) -> bool:
         return self._world.append_once(batches, mark)
+
+    def _append_pages(self, writes: Sequence[PageWrite]) -> list[bool]:
+        are_stored, appended = self._world.log.append_pages(writes)
+        self._world.tell_grown({each.partition for each in appended})
+        return are_stored
+
+    def _ask_about_run(self, method: str, run: str, what: str, given: Mapping[str, Any]) -> dict[str, Any]:
+        return ask_about_run(self._world, self._run_until, run, what, given)
 
     def with_log(self, act: Callable[[TaskLog], T]) -> T:
         return act(self._world.log)

@@ -14,9 +14,10 @@ import sys
 import uuid
 import warnings
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from datetime import datetime
 from functools import partial
+from itertools import count
 from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 from unittest import mock
@@ -24,6 +25,7 @@ from unittest import mock
 from oncekeeper.app import App
 from oncekeeper.chaos.testing.coordinator_driver import Marks
 from oncekeeper.chaos.testing.crashes import Crashes
+from oncekeeper.chaos.testing.determinism import DeterminismWatch
 from oncekeeper.chaos.testing.facts import Known, facts_of, id_of
 from oncekeeper.chaos.testing.loops import HandlerLoop, beside_the_loop
 from oncekeeper.chaos.testing.memory_client import InMemoryClient
@@ -41,6 +43,7 @@ from oncekeeper.node.views.task.state import FINAL, ledger_state
 from oncekeeper.node.views.task.task_facts import Facts
 from oncekeeper.node.views.task.why import story
 from oncekeeper.raft.ledger.commands import Advance, Heartbeat, PutQueue, Verdict
+from oncekeeper.runs.handlers import engine_of
 from oncekeeper.submitter import Submitter
 from oncekeeper.worker.handlers import calls_of_app
 from oncekeeper.worker.results import KeptResults
@@ -63,6 +66,7 @@ class InMemoryCluster:
 
     ``hooks``: call the functions of ``worker_start`` when an application is first used, and those of
     ``worker_stop`` at the end. ``start``: the time at which the clock begins. ``schedules``: whether they fire.
+    ``deterministic``: raise NotDeterministic if a workflow asks the clock, or does not fit its history.
     """
 
     def __init__(
@@ -73,6 +77,7 @@ class InMemoryCluster:
         hooks: bool = False,
         start: datetime | None = None,
         schedules: bool = True,
+        deterministic: bool = True,
     ) -> None:
         if nodes < 1:
             raise ValueError(f"nodes={nodes} must be at least 1")
@@ -81,7 +86,7 @@ class InMemoryCluster:
         epoch_ms = EPOCH_MS if start is None else round(start.timestamp() * 1000)
         self._world = MemoryWorld(partitions, self._members, epoch_ms)
         self._has_schedules = schedules
-        self.client = InMemoryClient(self._world, self.run_until_settled)
+        self.client = InMemoryClient(self._world, self.run_until_settled, self._run_for)
         self._clients: dict[App, Client | None] = {}  # the clients that the applications had before
         self._results = KeptResults(lambda: self.client, self._world.handlers)
         self._cluster_of_marks = f"test {uuid.uuid4().hex}"
@@ -90,6 +95,7 @@ class InMemoryCluster:
         self._has_hooks = hooks
         self._setup = ExitStack()
         self._schedules = MemoryScheduleFirer(self._world)
+        self._determinism = DeterminismWatch() if deterministic else None
         self._running = False
         for number in range(1, nodes + 1):
             self.start(f"n{number}")
@@ -147,7 +153,13 @@ class InMemoryCluster:
         # Replace the client of every application, because a handler may submit tasks of another application. No
         # task of a test may get into a real log.
         self._setup.enter_context(mock.patch.object(App, "client", property(client_of)))
-        self._setup.enter_context(as_a_worker(self._results)).cluster_of_marks = self._cluster_of_marks
+        host = self._setup.enter_context(as_a_worker(self._results))
+        host.cluster_of_marks = self._cluster_of_marks
+        engine = self._setup.enter_context(closing(engine_of(host)))
+        engine.short_max = 0  # so functions are replayed, as they are after a long sleep or a deploy
+        engine.new_birth = map(str, count(1)).__next__
+        if self._determinism is not None:
+            engine.watch, engine.on_stop = self._determinism.watch, self._determinism.on_stop
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -195,16 +207,18 @@ class InMemoryCluster:
                 member.commit()
         finally:
             self._running = False
+        if self._determinism is not None:
+            self._determinism.check()
 
     def _take_outbox(self, app: App) -> int:
         """Submits what was committed with ``submit_in``, as the workers of real nodes do. Returns the number of
         tasks."""
-        count = 0
+        total = 0
         if app.outbox is not None and not _is_djangos_real_one(app.outbox):
             app.outbox.create()
             while moved := app.outbox.move(self.client):
-                count += moved
-        return count
+                total += moved
+        return total
 
     def run_until_idle(self) -> None:
         """Moves the clock forwards until nothing can happen any more: retries run, and sessions of dead nodes
@@ -231,7 +245,13 @@ class InMemoryCluster:
         """Runs the cluster until this task is executed, dead or cancelled, or until nothing can happen any more."""
         task_id = id_of(task)
         until_ms = self.now_ms + (IDLE_MS_MAX if timeout_s is None else round(timeout_s * 1000))
-        self._run_until(lambda: ledger_state(self._world.ledger, task_id) in FINAL, until_ms)
+        if not (
+            self._running and ledger_state(self._world.ledger, task_id) in FINAL
+        ):  # a handler may ask, too
+            self._run_until(lambda: ledger_state(self._world.ledger, task_id) in FINAL, until_ms)
+
+    def _run_for(self, done: Callable[[], bool], most_ms: int) -> None:
+        self._run_until(done, self.now_ms + most_ms)
 
     def _run_until(self, done: Callable[[], bool], until_ms: int) -> None:
         self.run()

@@ -8,16 +8,14 @@ called, whether or not the test has an event loop of its own.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Sequence
-from typing import Any
+from collections.abc import Sequence
 
 from oncekeeper.chaos.testing.facts import facts_of
 from oncekeeper.chaos.testing.loops import beside_the_loop
-from oncekeeper.chaos.testing.world import MemoryWorld, WorldAsNode, at_once
+from oncekeeper.chaos.testing.world import MemoryWorld, WorldAsNode, at_once, refusing
 from oncekeeper.dedup.ids import TaskId
-from oncekeeper.errors import Refused, UnknownTask
+from oncekeeper.errors import Refused
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.node.api import ApiError
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.leader.schedule_firer import ScheduleFirer
 from oncekeeper.node.operations import cancel_and_retry
@@ -83,13 +81,13 @@ class MemoryScheduleFirer:
 
 def cancel(world: MemoryWorld, task_id: TaskId) -> None:
     """Cancels a task as a node does. Raises Refused if the task has started or ended."""
-    _ask(cancel_and_retry.cancel(WorldAsNode(world), task_id, "human:test", handlers=world.infos))
+    refusing(cancel_and_retry.cancel(WorldAsNode(world), task_id, "human:test", handlers=world.infos))
     world.tell_grown(set(range(world.log.partitions)))  # the log may have a task for on_cancelled now
 
 
 def retry(world: MemoryWorld, task_id: TaskId) -> None:
     """Lets a task run again as a node does. Raises Refused if the task is neither dead nor cancelled."""
-    _ask(cancel_and_retry.retry(WorldAsNode(world), task_id, "human:test"))
+    refusing(cancel_and_retry.retry(WorldAsNode(world), task_id, "human:test"))
 
 
 def close(world: MemoryWorld, task_id: TaskId, reason: str) -> None:
@@ -99,7 +97,7 @@ def close(world: MemoryWorld, task_id: TaskId, reason: str) -> None:
         for error in (await decide(WorldAsNode(world), [task_id], "human:test", reason)).values():
             raise error
 
-    _ask(work())
+    refusing(work())
 
 
 def rule(world: MemoryWorld, task_id: TaskId, verdict: Verdict, reason: str) -> None:
@@ -107,19 +105,10 @@ def rule(world: MemoryWorld, task_id: TaskId, verdict: Verdict, reason: str) -> 
     fence = world.ledger.describe(task_id).fence
 
     node, now_ms = WorldAsNode(world), world.wall_ms
-    outcomes = _ask(operations.rule(node, {task_id: fence}, verdict, "human:test", reason, now_ms=now_ms))
+    outcomes = refusing(operations.rule(node, {task_id: fence}, verdict, "human:test", reason, now_ms=now_ms))
     if outcomes[task_id] != operations.RULED:
         raise Refused(f"no suspect: it is {facts_of(world, task_id).state}", 409)
     world.tell_grown(set(range(world.log.partitions)))
-
-
-def _ask(operation: Coroutine[Any, Any, Any]) -> Any:
-    """Runs an operation. If it refuses, raises the error that a client would raise."""
-    try:
-        return at_once(operation)
-    except ApiError as error:
-        kind = UnknownTask if error.status == 404 else Refused
-        raise kind(error.message, error.status, error.field) from None
 
 
 def reschedule(world: MemoryWorld, task_id: TaskId, due_ms: int) -> bool:

@@ -4,14 +4,16 @@ handlers and history."""
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from typing import Any, Protocol, TypeVar
 
 from oncekeeper.dedup.ids import TaskId
+from oncekeeper.errors import Refused, UnknownTask
 from oncekeeper.handlers import Handler
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.port import ReturnMark, TaskLog
 from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.node.api import ApiError
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.waiting.dependents import ended_by
 from oncekeeper.node.history.model import Attempt, RecordedEvent, recorded
@@ -165,6 +167,13 @@ class WorldAsNode:
     async def with_log(self, work: Callable[[TaskLog], T]) -> T:
         return work(self._world.log)
 
+    @property
+    def handlers(self) -> Mapping[str, HandlerInfo]:
+        return self._world.infos
+
+    def wake(self, partitions: Collection[int]) -> None:
+        self._world.tell_grown({*partitions})
+
 
 def at_once(work: Coroutine[Any, Any, T]) -> T:
     """Runs a coroutine to its end. It may await nothing but ``sleep(0)``."""
@@ -174,3 +183,12 @@ def at_once(work: Coroutine[Any, Any, T]) -> T:
     except StopIteration as end:
         result: T = end.value
         return result
+
+
+def refusing(operation: Coroutine[Any, Any, T]) -> T:
+    """Runs an operation. If it refuses, raises the error that a client would raise."""
+    try:
+        return at_once(operation)
+    except ApiError as error:
+        kind = UnknownTask if error.status == 404 else Refused
+        raise kind(error.message, error.status, error.field) from None
