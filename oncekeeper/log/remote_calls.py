@@ -121,7 +121,7 @@ class SentPage(msgspec.Struct):
 class AppendPages(_Call, tag="append_pages"):
     """Stores pages of the histories of workflows, each with its tasks. The answer has `are_stored`."""
 
-    writes: Annotated[list[SentPage], Meta(max_length=ASKED_MAX)]
+    writes: Annotated[list[SentPage], Meta(max_length=ASKED_MAX)] = []
 
 
 class ReadRunRecords(_Call, tag="run_records"):

@@ -14,6 +14,8 @@ import { Overview } from "./overview";
 import { filled, isTyping, Shape, Trouble } from "./parts";
 import { People } from "./people";
 import { Queues } from "./queues";
+import { RunPage } from "./run";
+import { Runs } from "./runs";
 import { SchedulePage } from "./schedule";
 import { Schedules } from "./schedules";
 import * as shared from "./state";
@@ -26,6 +28,7 @@ import { Workers } from "./workers";
 const SCREENS = [
   { path: "", name: "Overview", key: "o", shape: "overview" },
   { path: "tasks", name: "Tasks", key: "t", shape: "waiting" },
+  { path: "workflows", name: "Workflows", key: "f", shape: "flow" },
   { path: "errors", name: "Errors", key: "e", shape: "dead" },
   { path: "suspects", name: "In doubt", key: "s", shape: "suspect" },
   { path: "queues", name: "Queues", key: "q", shape: "queue" },
@@ -41,7 +44,7 @@ const screens = () =>
   SCREENS.filter((screen) => (!screen.admin || shared.me.value?.is_admin) && (!screen.remote || shared.picture.value?.remote_workers));
 
 /** Pages that belong to a screen. */
-const PARTS: Record<string, string> = { task: "tasks", submit: "tasks", bulk: "activity", later: "schedules", schedule: "schedules" };
+const PARTS: Record<string, string> = { run: "workflows", task: "tasks", submit: "tasks", bulk: "activity", later: "schedules", schedule: "schedules" };
 
 const KEYS = [
   ["/", "search tasks"],
@@ -192,6 +195,8 @@ const PAGES: Record<string, (id: string) => JSX.Element> = {
   "": () => <Overview />,
   tasks: () => <Tasks />,
   task: (id) => <TaskPage id={id} key={id} />,
+  workflows: () => <Runs />,
+  run: (id) => <RunPage id={id} key={id} />,
   submit: () => <Submit />,
   suspects: () => <Suspects />,
   queues: () => <Queues />,

@@ -21,6 +21,7 @@ const SHAPES: Record<string, JSX.Element> = {
   charts: <path d="M3 13V9M6.3 13V3.5M9.7 13V7M13 13V5" />,
   again: <path d="M13 8a5 5 0 1 1-1.6-3.7M13 2.6v2.6h-2.6" />,
   person: <path d="M8 2.8a2.6 2.6 0 1 0 0 5.2 2.6 2.6 0 0 0 0-5.2M3 13.4c.4-2.4 2.4-3.8 5-3.8s4.6 1.4 5 3.8" />,
+  flow: <path d="M2.5 2.8h4.4v3.8H2.5zM9.1 9.4h4.4v3.8H9.1zM4.7 6.6v4.7h4.4" />,
   queue: <path d="M2.5 4.5h11M2.5 8h11M2.5 11.5h6" />,
   paused: <path d="M6 3.5v9M10 3.5v9" />,
   blocked: <path d="M4 7.4h8V13H4zM5.6 7.4V5.4a2.4 2.4 0 0 1 4.8 0v2" />,

@@ -10,6 +10,7 @@ import { Act, At, Card, Copy, Fact, Id, Json, Missing, shownState, StateOf, Trou
 import { write } from "./query";
 import { act, cannotAct, go, reason, search, soon, tell } from "./state";
 import type { Attempt, Handler, LeftOut, Task } from "./types";
+import { RunLink } from "./run";
 import { ShortAnswer, Story } from "./why";
 
 const AGAIN_MS = 2000;
@@ -146,6 +147,11 @@ function Facts({ task }: { task: Task }) {
       <Fact name="ID">
         <span class="mono">{task.id}</span> <Copy text={task.id} />
       </Fact>
+      {task.run && (
+        <Fact name="Run of a workflow">
+          <RunLink id={task.run} />
+        </Fact>
+      )}
       {task.key && <Fact name="Key">{task.key}</Fact>}
       {task.queue && (
         <Fact name="Queue">

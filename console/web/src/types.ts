@@ -210,6 +210,7 @@ export interface Task extends Gathered {
   node: string | null;
   held: boolean;
   submitted_by: string | null;
+  run?: string | null;
   priority?: number | null;
   running?: { claimed: string | null } | null;
   due: string | null;
