@@ -40,6 +40,7 @@ nav:
       - guides/guarantees.md
       - guides/checks.md
       - guides/transactions.md
+      - guides/workflows.md
       - guides/together.md
       - guides/per-customer.md
       - guides/flow.md
@@ -84,6 +85,7 @@ nav:
       - reference/checks.md
       - reference/outbox.md
       - reference/workflows.md
+      - reference/together.md
       - reference/per-customer.md
       - reference/queues.md
       - reference/timing.md
@@ -106,6 +108,7 @@ nav:
       - internals/pauses.md
       - internals/celery.md
       - internals/order.md
+      - internals/workflows.md
       - internals/diskless.md
       - internals/invariants.md
       - internals/simulation.md

@@ -60,6 +60,18 @@ def terminal(tmp_path: Path) -> Iterator[Terminal]:
         yield made
 
 
+SIGN_UP = """
+from oncekeeper import App, workflows
+
+app = App("shop")
+
+
+@app.workflow
+def sign_up(order_id: int) -> None:
+    workflows.sleep("3d")
+"""
+
+
 def follow(terminal: Terminal, example: str, expect: int = 0, **instead: str) -> list[str]:
     """Runs the commands of an example, with other words for some of theirs. Returns what each said."""
     lines = [
@@ -343,3 +355,20 @@ def test_a_drawn_application_is_run_again() -> None:
     words = [sys.executable, *line.split()[1:]]
     done = subprocess.run(words, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_the_commands_for_workflows(terminal: Terminal) -> None:
+    (terminal.folder / "shop.py").write_text(SIGN_UP)
+    terminal.run(UP.replace("letters", "shop"))
+    steering, (replay,) = map(commands_of, examples("guides/workflows.md", "console"))
+    submit, why, show, listing, send, cancel = steering
+    run = terminal.run(submit).strip()
+    eventually("the run sleeps", lambda: "It sleeps until" in terminal.run(why))
+    assert run in terminal.run(listing)
+    terminal.run(send)
+    eventually("it has the message", lambda: "not received" in terminal.run(show))
+    assert "1 open run can go on" in terminal.run(replay)
+    (terminal.folder / "shop.py").write_text(SIGN_UP.replace('sleep("3d")', 'receive("other")'))
+    assert "the code now waits for the message 'other' at shop.py:9" in terminal.run(replay, 1)
+    terminal.run(cancel)
+    eventually("it is cancelled", lambda: "it was cancelled by" in terminal.run(why))

@@ -1,0 +1,115 @@
+"""The Python examples of the guide to workflows run in a cluster in memory, and do what the text says."""
+
+import json
+import sys
+from types import ModuleType
+
+import pytest
+
+from oncekeeper import App, GiveUp
+from tests.support.docs import examples
+
+SIGN_UP, START, SAGA, ALBUM, EXPORT, BRANCH, TESTS = examples("guides/workflows.md", "python")
+PLAIN = "book_flight cancel_flight book_hotel cancel_hotel take_payment check_fraud pack"
+STEPS = {
+    "send_welcome(order_id: int) -> None": "None",
+    "refund(payment: str) -> None": "None",
+    "provision(order_id: int) -> str": "'provisioned'",
+    "resize(path: str) -> str": "'small-' + path",
+    "export_page(table: str, page: int) -> int": "5 * (page < 5)",
+} | {
+    f"{name}(number: int) -> None": "None"
+    for name in [
+        "book_flight",
+        "cancel_flight",
+        "book_hotel",
+        "cancel_hotel",
+        "take_payment",
+        "check_fraud",
+        "pack",
+    ]
+}
+
+
+class Bank:
+    def __init__(self):
+        self.payments = []
+
+    def pay(self, reference):
+        self.payments.append(reference)
+        return self.find(reference)
+
+    def find(self, reference):
+        return f"paid {reference}" if reference in self.payments else None
+
+
+class Page(ModuleType):
+    def __init__(self, folder):
+        super().__init__("page")
+        self.folder, self.app, self.bank, self.json = folder, App("shop"), Bank(), json
+        self.done, self.broken, self.note = [], "", self._note
+
+    def _note(self, name):
+        if name == self.broken:
+            raise GiveUp("refused")
+        self.done.append(name)
+
+    def define(self, *texts):
+        steps = "".join(
+            f"@app.task(on_doubt='rerun')\ndef {head}:\n    note({head.partition('(')[0]!r})\n    return {result}\n"
+            for head, result in STEPS.items()
+        )
+        (file := self.folder / "page.py").write_text("\n".join([steps, SIGN_UP, *texts]))
+        exec(compile(file.read_text(), file, "exec", dont_inherit=True), vars(self))
+
+
+@pytest.fixture
+def page(tmp_path, monkeypatch):
+    monkeypatch.setitem(sys.modules, "page", page := Page(tmp_path))
+    return page
+
+
+def test_the_sign_up(page, oncekeeper_cluster):
+    page.define(START)
+    assert (page.run.result(), page.bank.payments) == ("provisioned", ["order-7"])
+
+
+@pytest.mark.parametrize(
+    ("broken", "undone"), [("", []), ("take_payment", ["cancel_hotel", "cancel_flight"])]
+)
+def test_the_saga(page, oncekeeper_cluster, broken, undone):
+    page.define(SAGA)
+    page.broken = broken
+    assert page.book_trip.submit(1).result() == ("undone" if broken else "booked")
+    assert page.done == ["book_flight", "book_hotel", *(undone or ["take_payment"])]
+
+
+def test_steps_side_by_side_and_the_branch(page, oncekeeper_cluster):
+    page.define(ALBUM, BRANCH)
+    assert page.publish_album.submit(["a", "b"]).result() == ["small-a", "small-b"]
+    (run := page.ship.submit(1)).send("delivered")
+    run.result()
+    assert page.done[2:] == ["check_fraud", "pack"]
+
+
+def test_the_long_job(page, oncekeeper_cluster):
+    page.define(EXPORT.replace("1000", "2"))
+    run = page.export.submit("orders")
+    events = [*page.events(run.id)]
+    assert [json.loads(each.split("data: ")[1])["page"] for each in events] == [0, 1, 2, 3, 4]
+    assert [*page.events(run.id, events[2].split()[1])] == events[3:]
+    assert (run.result(), run.value("pages"), run.info()["restarts"]) == (5, 5, 2)
+
+
+def test_the_test_with_a_virtual_clock(page, oncekeeper_cluster):
+    page.define(TESTS)
+    page.test_no_approval_means_a_refund(oncekeeper_cluster)
+    assert page.done == ["send_welcome", "refund"]
+
+
+def test_the_test_with_crashes_finds_a_check_that_lies(page, oncekeeper_crash_points):
+    page.define(TESTS)
+    page.test_a_crash_anywhere_charges_once(oncekeeper_crash_points)
+    page.charge.handler.check_function = lambda order_id: False
+    with pytest.raises(AssertionError, match=r"shop.charge killed .*'provisioned', 2\)"):
+        page.test_a_crash_anywhere_charges_once(oncekeeper_crash_points)
