@@ -175,6 +175,8 @@ def cancel(
         if answer["state"] == "cancelled"
         else "will get the cancellation, and may undo its steps"
     )
+    if answer["state"] == "stopped":
+        how = "is stopped, and gets the cancellation when it goes on. To end it now, add --force"
     tell(answer, json, f"run {answer['id']} {how}")
 
 
@@ -190,8 +192,8 @@ def retry(
     """Let a failed run go on from its failed step, or a stopped one try its function again."""
     body, api = {} if result is None else {"result": _json_in("--result", result)}, connect(cluster)
     answer = api.act(f"/v1/runs/{run_named(api, run)}/retry", 0.0, **body)
-    how = "will try its function again" if answer["state"] == "stopped" else f"is {answer['state']}"
-    tell(answer, json, f"run {answer['id']} {how}")
+    how = "tries its function again; to see how that ends: oncekeeper why"
+    tell(answer, json, f"run {answer['id']} {how} {answer['id']}")
 
 
 @workflow_app.command("replay")
@@ -212,6 +214,9 @@ def replay(
     api = connect(cluster)
     app, app_dir = app_named(app, app_dir)
     handlers = load_app(app, app_dir or Path.cwd()).handlers
+    if workflow is not None and not (workflow in handlers and handlers[workflow].starts_runs):
+        known = ", ".join(sorted(name for name, each in handlers.items() if each.starts_runs)) or "none"
+        raise BadUsage(f"--workflow: {app} has no workflow {workflow}; it has: {known}")
     count, misfits = 0, []
     for page in api.pages("/v1/runs", state="open", workflow=workflow, any_order=1, limit=1000):
         for row in page["runs"]:

@@ -21,6 +21,7 @@ from oncekeeper.runs.function_call import FunctionCall
 from oncekeeper.runs.workflow import Workflow
 from oncekeeper.runs.workflow_run import MessageKind, StreamItem, WorkflowRun, check_name, converter, text_of
 from oncekeeper.submits import inherited
+from oncekeeper.submitter import Submitter
 
 __all__ = [
     "MessageKind",
@@ -181,10 +182,13 @@ def first(steps: Sequence[H], /, *, timeout: Duration | None = None) -> H | None
     return None if at is None else handles[at]
 
 
-def changed(name: str, /) -> bool:
+def changed(name: str, /, *, or_called: Submitter[..., Any] | Workflow[..., Any] | None = None) -> bool:
     """Returns False in a run that had passed this place before the call was there, and True in all others. So old
-    runs keep the old steps, and new ones take the new. A name gives the same answer until the run restarts."""
-    return _call("changed").replay.has_branched(check_name(name))
+    runs keep the old steps, and new ones take the new. A name gives the same answer until the run restarts.
+
+    ``or_called``: also return True in a run that has called this task here. That is for a step that was deployed
+    without a branch at first."""
+    return _call("changed").replay.has_branched(check_name(name), or_called.handler.name if or_called else "")
 
 
 # --- what others see --------------------------------------------------------------------------------------------

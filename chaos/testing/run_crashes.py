@@ -5,6 +5,7 @@ The places are the start and the end of every task, also of those that only move
 
 from __future__ import annotations
 
+import copy
 import os
 from collections import Counter
 from collections.abc import Callable
@@ -73,6 +74,6 @@ def _play(scenario: Scenario, kill_at: _Visit | None) -> tuple[object, list[_Vis
     with InMemoryCluster() as cluster:
         cluster._crashes.on_place = arrive
         try:
-            return scenario(cluster), places
+            return copy.deepcopy(scenario(cluster)), places  # the next play may change what it has returned
         except Exception as error:  # noqa: BLE001 - it is the outcome of this crash
             return error, places

@@ -420,11 +420,21 @@ async def post_cancel(node: NodeApi, request: web.Request, id: TaskId, body: Can
     """
     if request[ROLE] == WORKER:
         await check_may_stop(node, request[QUEUES], id, body.running)
+    elif any(each.starts_runs for each in node.handlers.values()) and await _is_open_run(node, id):
+        hint = f"it has begun a run of a workflow: oncekeeper workflow cancel {id_text(id)}"
+        raise ApiError(
+            409, f"too late to cancel: {hint}", outcome="too late", state="executed", id=id_text(id)
+        )
     if body.running:
         state = await cancel_and_retry.stop(node, id, body.name())
         return ActAnswer(id_text(id), "cancelled" if state == ShownState.CANCELLED else "stopped", state)
     await cancel_and_retry.cancel(node, id, body.name(), handlers=node.handlers)
     return ActAnswer(id_text(id), "cancelled", "cancelled")
+
+
+async def _is_open_run(node: NodeApi, task_id: TaskId) -> bool:
+    is_executed = node.ledger.describe(task_id).state == "executed"
+    return is_executed and (run := await find_summary(node, id_text(task_id))) is not None and not run.is_over
 
 
 async def post_retry(node: NodeApi, id: TaskId, body: ActBody) -> ActAnswer:

@@ -19,6 +19,7 @@ import msgspec
 from attrs import define
 
 from oncekeeper.dedup.ids import KEY_BYTES, Ids, TaskId, id_text, parse_id
+from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.log.port import Appended, TaskLog
 from oncekeeper.log.run_port import PageWrite, runs_of
 from oncekeeper.node.api import ApiError, LedgerAndLog, Unavailable, fresh
@@ -123,6 +124,8 @@ class RunSteering:
                     raise ApiError(409, "result: the run has not stopped for a step's result", "result")
                 draft.resume(by=self._by)
                 draft.add(e.Finished(halt.needs, e.Conclusion("succeeded", result), is_supplied=True))
+            elif halt is not None and halt.needs:
+                raise ApiError(409, f"result: is needed, because {halt.error}", "result")
             elif halt is None or not halt.is_failure:
                 draft.tell(events.WakeUp(repairs=halt is None))
             else:
@@ -143,14 +146,20 @@ def _refuse_failed_child(history: RunHistory, verb: str) -> None:
 
 
 def _steps_to_cancel(history: RunHistory) -> list[RunStep]:
-    """The steps that a function starts after its cancellation undo earlier ones, and must run."""
-    steps = [step for step in history.pending.values() if step.called.kind != "submit"]
+    """The steps that a function starts after its cancellation undo earlier ones, and must run. A step that
+    can be merged with other tasks may stand for these."""
+    steps = [step for step in history.pending.values() if step.called.kind != "submit" and not _merges(step)]
     if history.end is not None:
         return steps
     entries = [entry for _, entry in history.timeline]
     before = [*takewhile(lambda entry: not isinstance(entry, e.CancelAsked), entries)]
     serials = {entry.serial for entry in before if isinstance(entry, e.Called)}
     return [step for step in steps if step.called.serial in serials] if len(before) < len(entries) else []
+
+
+def _merges(step: RunStep) -> bool:
+    rule = parse_rule(step.called.per)
+    return rule is not None and rule.merges
 
 
 async def append_to(

@@ -179,16 +179,27 @@ class FunctionCall:
             self.replay.wait([step.called])
             self.replay.check_end("waits for its last steps")
         is_cancelled = (TaskCancelled, asyncio.CancelledError)
-        if history.cancel is not None and errors and all(isinstance(each, is_cancelled) for each in errors):
+        # A function that has returned may not know that the cancel has dropped one of its steps.
+        has_gap = error is None and any(
+            step.finished is not None and step.finished.by_cancel and serial not in self.steps.seen_failures
+            for serial, step in history.steps.items()
+        )
+        if history.cancel is not None and (
+            has_gap or (errors and all(isinstance(each, is_cancelled) for each in errors))
+        ):
             self._ending = e.Conclusion("cancelled", error=f"it was cancelled by {history.cancel.by}")
         elif error is not None and restart is None:
-            self._ending = self._failure(error)
+            self._ending = self._failure(
+                next((each for each in errors if isinstance(each, StepFailed)), errors[0])
+            )
         elif unseen := self._unseen_failures():
             self._ending = self._failure(
                 failure_of(history.steps[unseen[0]]), ", and it never asked for that result"
             )
         elif restart is not None:
-            self._ending = history.restart(restart.body, self.replay.has_got_cancel)
+            self._ending = history.restart(
+                restart.body, self.replay.knows_of_cancel and not self.replay.to_cancel
+            )
         else:
             self._ending = e.Conclusion("succeeded", msgspec.Raw(result))
 
@@ -210,10 +221,11 @@ class FunctionCall:
         redo = tuple(serial for serial in failed if _may_repeat(history.steps[serial].finished))
         if isinstance(error, StepFailed) and not redo:
             remark += " (a retry will not repeat that step, because the run has acted on its failure)"
+        kind = f"{type(error).__module__}.{type(error).__qualname__}"
         text = str(error) if isinstance(error, StepFailed | UnencodableResult) else one_line(error)
         return e.Halted(
             history.serial + 1, cut(encodable(text), ERROR_CHARS_MAX) + remark, is_failure=True,
-            error_class=f"{type(error).__module__}.{type(error).__qualname__}", trace=_trace(error),
+            error_class=error.error_class if isinstance(error, StepFailed) else kind, trace=_trace(error),
             position=min((seen[serial] for serial in redo if serial in seen), default=len(history.decisions)),
             redo=redo,
         )  # fmt: skip

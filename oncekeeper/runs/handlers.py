@@ -196,5 +196,5 @@ def _wait_for_start(client: Client, run: str) -> None:
         raise Retry(f"run {run} has messages, and has not begun yet", after=DAY_MS / 1000)
     raise GiveUp(
         f"messages were sent to a run that has not begun for a day, and whose task is {state}. "
-        "Submit it, or drop them: oncekeeper workflow cancel ID"
+        f"Submit it, or drop them: oncekeeper workflow cancel {run}"
     )

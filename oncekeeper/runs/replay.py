@@ -14,11 +14,12 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Sequence
-from itertools import islice
-from typing import NoReturn, TypeVar
+from collections.abc import Callable, Iterable, Sequence
+from itertools import takewhile
+from typing import Any, NoReturn, TypeVar
 
 from oncekeeper.errors import InvalidHandler, RunCancelled
+from oncekeeper.raised.reading import single
 from oncekeeper.runs import entries as e
 from oncekeeper.runs.draft import Draft
 from oncekeeper.runs.function_thread import FunctionThread
@@ -35,12 +36,6 @@ _OURS = (
 _EXAMPLES = _OURS[0] + "examples"
 
 
-class WaitCancelled(RunCancelled):
-    """The run's cancellation, with the wait that it has ended."""
-
-    serial = 0
-
-
 class RunReplay:
     """``main`` calls the function. All methods below ``go_on`` are for its thread."""
 
@@ -53,7 +48,12 @@ class RunReplay:
         self.waits: Sequence[e.Wait] = ()
         """What the paused function waits for. Empty if it only waits for a new page."""
         self.stop: e.Halted | None = None
-        self.has_got_cancel = history.had_got_cancel
+        self.knows_of_cancel, self.has_raised_cancel = history.had_got_cancel, False
+        self.to_cancel: dict[Any, None] = {}
+        self.strand: Callable[[], object] = lambda: None
+        self.strands: Callable[[], Iterable[object]] = lambda: [None]
+        """The one that runs, and all. A plain function is one *strand*, and an async one has one for each asyncio
+        task."""
         self.thread = FunctionThread(main)
         self._branches: dict[str, bool] = {}
 
@@ -80,14 +80,19 @@ class RunReplay:
         recorded = self._next()
         if recorded == e.GotCancel() or (recorded is None and self._is_cancel_due):
             self._cancel(0)
+        self.spare_if_undoing()
+        if self.strand() in self.to_cancel:
+            raise self.cancellation(self.strand())
         return self.decide(kind, fits, lambda: make(self.history.serial + 1))
 
-    def has_branched(self, name: str) -> bool:
-        """A run that had passed this place before the branch existed has other decisions here."""
+    def has_branched(self, name: str, step: str = "") -> bool:
+        """A run that had passed this place before the branch existed has other decisions here.
+        ``step``: the handler that only the new way calls here."""
         if name not in self._branches:
             recorded = self._next()
             marks = self.history.decisions[self.position : self._next_position()]
-            self._branches[name] = recorded is None or e.Branched(name) in marks
+            is_new = recorded is None or (isinstance(recorded, e.Called) and recorded.handler == step)
+            self._branches[name] = is_new or e.Branched(name) in marks
             if recorded is None and e.Branched(name) not in marks:
                 self._record(e.Branched(name))
         return self._branches[name]
@@ -133,21 +138,35 @@ class RunReplay:
 
     # --- waits --------------------------------------------------------------------------------------------------
 
-    def wait(self, waits: Sequence[e.Wait], most: int | None = None) -> list[e.Wait]:
-        """Returns those of the waits that are over, ``most`` at most, the earliest step first. Raises
-        WaitCancelled, but never while one of them is a step: the function must learn whether that took effect."""
+    def wait(self, waits: Sequence[e.Wait]) -> e.Wait:
+        """Lets the whole function wait, and returns the wait that is over; of several, the earliest step. Raises
+        RunCancelled, but never while one of them is a step: the function must learn whether that took effect."""
+        may_cancel = not any(isinstance(each, e.Called) for each in waits)
+        while True:
+            self.spare_if_undoing()
+            if may_cancel and self.strand() in self.to_cancel:
+                raise self.cancellation(self.strand())
+            if over := self.next_over(waits, may_cancel, most=1):
+                return over[0]
+
+    def next_over(self, waits: Sequence[e.Wait], may_cancel: bool, most: int | None = None) -> list[e.Wait]:
+        """Returns those of the waits that are over; none if the function has learnt of a cancellation instead."""
         while (recorded := self._next()) is None:
-            if ready := [*islice(sorted(filter(self._is_ready, waits), key=self._order), most)]:
+            if ready := sorted(filter(self._is_ready, waits), key=self._order)[:most]:
+                # A failure comes alone, so that a retry can take back just that.
+                ready = [*takewhile(lambda each: not self._has_failed(each), ready)] or ready[:1]
                 if len(waits) > 1:
                     self._record(e.Woke(tuple(each.serial for each in ready)))
                 return ready
-            if self._is_cancel_due and not any(isinstance(each, e.Called) for each in waits):
+            if may_cancel and self._is_cancel_due:
                 self._cancel(waits[0].serial)
+                return []
             self.waits = waits
             self.thread.pause()
         by_serial = {each.serial: each for each in waits}
         if isinstance(recorded, e.GotCancel) and recorded.serial in by_serial:
             self._cancel(recorded.serial)
+            return []
         if len(waits) == 1 and (isinstance(waits[0], e.Receiving) or self._is_ready(waits[0])):
             return [*waits]
         if not isinstance(recorded, e.Woke) or not by_serial.keys() >= {*recorded.serials}:
@@ -163,6 +182,10 @@ class RunReplay:
             return True
         return 0 < wait.until_ms <= history.clock_ms
 
+    def _has_failed(self, wait: e.Wait) -> bool:
+        finished = self.history.steps[wait.serial].finished if isinstance(wait, e.Called) else None
+        return finished is not None and finished.outcome.state in ("failed", "cancelled")
+
     def _order(self, wait: e.Wait) -> tuple[int, int]:
         if isinstance(wait, e.Called):
             return 0, self.history.steps[wait.serial].order
@@ -171,19 +194,32 @@ class RunReplay:
 
     @property
     def _is_cancel_due(self) -> bool:
-        return self.history.cancel is not None and not self.has_got_cancel
+        return self.history.cancel is not None and not self.knows_of_cancel
 
-    def _cancel(self, serial: int) -> NoReturn:
+    def _cancel(self, serial: int) -> None:
         self.decide(e.GotCancel, lambda _: True, lambda: e.GotCancel(serial))
-        raise self.cancellation(serial)
+        self.learn_of_cancel()
 
-    def cancellation(self, serial: int = 0) -> WaitCancelled:
-        """Returns the error to raise in the function, which gets no further one."""
-        self.has_got_cancel = True
+    def learn_of_cancel(self) -> None:
+        """From here on, each strand that exists now will get the cancellation once."""
+        if not self.knows_of_cancel:
+            self.knows_of_cancel = True
+            self.to_cancel = dict.fromkeys(self.strands())
+
+    def cancellation(self, strand: object) -> RunCancelled:
+        """Returns the error to raise in this strand, which gets no further one."""
+        self.to_cancel.pop(strand, None)
+        self.has_raised_cancel = True
         by = self.history.cancel.by if self.history.cancel else ""
-        error = WaitCancelled(f"run {self.history.run} was cancelled by {by}")
-        error.serial = serial
-        return error
+        return RunCancelled(f"run {self.history.run} was cancelled by {by}")
+
+    def spare_if_undoing(self) -> None:
+        """A strand that handles the cancellation of another one has got it, too."""
+        error = sys.exception() if self.to_cancel else None
+        while error is not None and not any(isinstance(each, RunCancelled) for each in single(error)):
+            error = error.__context__
+        if error is not None:
+            self.to_cancel.pop(self.strand(), None)
 
     # --- stopping -----------------------------------------------------------------------------------------------
 

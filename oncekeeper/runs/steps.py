@@ -126,7 +126,7 @@ class RunSteps:
         """Returns the position of the step that has ended first; None if the timeout was earlier."""
         waits: list[e.Wait] = [self._awaited(each).called for each in task_ids]
         timer = [] if timeout_ms is None else [self._sleep_for(timeout_ms)]
-        (over,) = self._replay.wait([*waits, *timer], most=1)
+        over = self._replay.wait([*waits, *timer])
         return next((at for at, each in enumerate(waits) if each is over), None)
 
     def result(self, task_id: TaskId, timeout_s: float | None = None) -> Any:
@@ -134,7 +134,7 @@ class RunSteps:
         if timeout_s is not None and self.first([task_id], round(timeout_s * 1000)) is None:
             raise self._timeout(step, timeout_s)
         self._replay.wait([step.called])
-        return self._result_of(task_id)
+        return self._result_of(task_id, self._replay.position)
 
     async def result_async(self, task_id: TaskId, timeout_s: float | None = None) -> Any:
         import asyncio  # not at the top: most workflows are not async
@@ -145,9 +145,10 @@ class RunSteps:
                 await self._until(step.called)
         except TimeoutError:
             raise self._timeout(step, timeout_s) from None
-        while step.finished is None:  # a retry has started the step again, and has kept the end of that wait
-            await self._until(step.called)
-        return self._result_of(task_id)
+        # After a retry the step ends at another time, so the end of this wait must be taken back, too.
+        position = self._replay.position
+        is_own = self._replay.history.decisions[position - 1] == e.Woke((step.called.serial,))
+        return self._result_of(task_id, position - is_own)
 
     @staticmethod
     def _timeout(step: RunStep, timeout_s: float | None) -> ResultTimeout:
@@ -155,15 +156,18 @@ class RunSteps:
             f"step {step.called.handler} has not ended within {timeout_s} seconds, and goes on"
         )
 
-    def _result_of(self, task_id: TaskId) -> Any:
+    def _result_of(self, task_id: TaskId, position: int) -> Any:
         step, handler = self._started[task_id]
         assert step.finished is not None
         outcome = step.finished.outcome
         if outcome.state == "lost":
             raise ResultLost(outcome.error)
         if outcome.state != "succeeded":
-            self.seen_failures.setdefault(step.called.serial, self._replay.position)
-            raise self._replay.cancellation() if step.finished.by_cancel else failure_of(step)
+            self.seen_failures.setdefault(step.called.serial, position)
+            if not step.finished.by_cancel:
+                raise failure_of(step)
+            self._replay.learn_of_cancel()
+            raise self._replay.cancellation(self._replay.strand())
         result = msgspec.json.decode(outcome.result)
         if step.finished.is_supplied and (refusal := handler.signature.returns.refusal(result)):
             raise ResultLost(f"the one that was supplied does not fit its type: {refusal}")

@@ -81,8 +81,8 @@ class Workflow(RunStarter[P, R]):
         return self.handler.name
 
     def options(self, **options: Unpack[SubmitOptions]) -> RunStarter[P, R]:
-        """Returns a starter with other options, which are those of ``Task.options``. With ``key``, there is one run
-        for that key, and ``run(key=…)`` finds it."""
+        """Returns a starter with other options, which are those of ``Task.options`` but ``queue``. With ``key``,
+        there is one run for that key, and ``run(key=…)`` finds it."""
         if options.get("queue") not in (None, self.handler.queue):
             raise InvalidTask("queue", "is the same for all runs: give it to @app.workflow", self.name)
         return RunStarter(cast("_StartTask[P, R]", self._submitter).options(**options))
@@ -107,24 +107,30 @@ class Workflow(RunStarter[P, R]):
             raise InvalidHandler(f"only a run of {self.name} can call its restart()")
         call.restart(self.handler.signature.body_of(args, kwargs))
 
+    def _caller(self) -> FunctionCall:
+        """Outside of a run, the function would call its steps in this process, where no check protects them."""
+        call: FunctionCall | None = inherited.workflow.get()
+        if call is None:
+            raise InvalidHandler(
+                f"{self.name} is a workflow, and only another one can call it: use its submit()"
+            )
+        return call
+
     def __repr__(self) -> str:
         return f"<Workflow {self.name}>"
 
 
 class SyncWorkflow(Workflow[P, R]):
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Inside a workflow, runs a child and returns its result. Elsewhere, calls the function itself."""
-        if inherited.workflow.get() is not None:
-            return self.submit(*args, **kwargs).result()
-        return self.handler.function(*args, **kwargs)  # type: ignore[no-any-return]
+        """Inside a workflow, runs a child and returns its result."""
+        self._caller()
+        return self.submit(*args, **kwargs).result()
 
 
 class AsyncWorkflow(Workflow[P, R]):
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
-        if (call := inherited.workflow.get()) is not None:
-            call.check_may_await(self.name)
-            return self.submit(*args, **kwargs).result_async()
-        return self.handler.function(*args, **kwargs)  # type: ignore[no-any-return]
+        self._caller().check_may_await(self.name)
+        return self.submit(*args, **kwargs).result_async()
 
 
 class _LateClient:

@@ -12,15 +12,28 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextvars import Context
+from itertools import count
 from typing import Any, NoReturn, TypeVar
 
-from oncekeeper.errors import InvalidHandler
+from oncekeeper.errors import InvalidHandler, RunCancelled
 from oncekeeper.runs import entries as e
-from oncekeeper.runs.replay import RunReplay, WaitCancelled
+from oncekeeper.runs.replay import RunReplay
 
 T = TypeVar("T")
 
 _CLEAN_UP_CALLS = 100_000
+_TIMER_S_MAX = 100 * 366 * 86_400
+
+
+class _NumberedTask(asyncio.Task[T]):
+    """Has the same place in a set at each replay, for example in what ``asyncio.wait`` returns."""
+
+    def __init__(self, number: int, coroutine: Coroutine[Any, Any, T], **options: Any) -> None:
+        self._number = number
+        super().__init__(coroutine, **options)
+
+    def __hash__(self) -> int:
+        return self._number
 
 
 class _Loop:
@@ -36,7 +49,7 @@ class _Loop:
         return True
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """asyncio reports errors that nobody has asked for. A failed step among them fails the run instead."""
+        """asyncio reports errors that nobody has asked for. They fail the run instead."""
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
         """The next wait leaves it out."""
@@ -60,36 +73,49 @@ class WorkflowLoop(_Loop):
         self._futures: dict[asyncio.Future[None], e.Wait] = {}
         self._timers: dict[int, tuple[e.Slept, asyncio.TimerHandle]] = {}
         self._tasks: dict[asyncio.Task[Any], None] = {}  # in their order, which a set would not keep
+        self._failed: list[Any] = []  # tasks
+        self._numbers = count()
         self._time = 0.0
+        replay.strand, replay.strands = asyncio.current_task, self._tasks.keys
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Returns what the coroutine returns. As ``asyncio.run`` does, it cancels the tasks that are left."""
         asyncio._set_running_loop(self._as_loop)
         try:
             main = self.create_task(coroutine)
-            self._run_until(main.done, main)
+            self._run_until(main.done)
+            is_missed = main in self._replay.to_cancel
+            self._replay.to_cancel.clear()
+            self._replay.knows_of_cancel &= not is_missed  # so it comes again after a restart
             for task in [*self._tasks]:
                 task.cancel()
-            self._run_until(lambda: not self._tasks, main)
-            return main.result()
+            self._run_until(lambda: not self._tasks)
+            result = main.result()
+            for task in self._failed:
+                if task._log_traceback and not isinstance(task.exception(), RunCancelled):
+                    task.result()  # raises the error that nobody has asked for
+            if is_missed and self._replay.has_raised_cancel:  # others have got it, and left their work undone
+                raise self._replay.cancellation(main)
+            return result
         finally:
             self._unwind()
+            self._replay.strand = lambda: None
             asyncio._set_running_loop(None)
 
-    def _run_until(self, is_done: Callable[[], bool], main: asyncio.Task[Any]) -> None:
+    def _run_until(self, is_done: Callable[[], bool]) -> None:
         while not is_done():
             if self._replay.thread.is_abandoned:  # a task has caught that
                 self._replay.thread.unwind()
             if self._calls:
                 self._call_next()
             else:
-                self._wait(main)
+                self._wait()
 
     def _call_next(self) -> None:
         if not (call := self._calls.popleft()).cancelled():
             call._run()
 
-    def _wait(self, main: asyncio.Task[Any]) -> None:
+    def _wait(self) -> None:
         self._futures = {future: wait for future, wait in self._futures.items() if not future.done()}
         self._timers = {serial: timer for serial, timer in self._timers.items() if not timer[1].cancelled()}
         waiters: dict[int, list[asyncio.Future[None]]] = {}
@@ -99,16 +125,11 @@ class WorkflowLoop(_Loop):
             wait.serial: wait
             for wait in (*self._futures.values(), *(own for own, _ in self._timers.values()))
         }
+        if self._replay.to_cancel and self._cancel_one([*waits.values()]):
+            return
         if not waits:
             raise InvalidHandler("its coroutines wait for each other, and for no step, time or message")
-        try:
-            over = self._replay.wait([*waits.values()])
-        except WaitCancelled as error:
-            if error.serial in waiters:
-                waiters[error.serial][0].set_exception(error)
-            else:  # asyncio's own sleep cannot raise our error
-                main.cancel()
-            return
+        over = self._replay.next_over([*waits.values()], may_cancel=True)
         for wait in over:
             for future in waiters.get(wait.serial, ()):
                 future.set_result(None)
@@ -116,6 +137,24 @@ class WorkflowLoop(_Loop):
                 timer = self._timers.pop(wait.serial)[1]
                 self._time = max(self._time, timer.when())
                 self._calls.append(timer)
+
+    def _cancel_one(self, waits: list[e.Wait]) -> bool:
+        """Raises the run's cancellation in a task that waits. Returns False if none can get it now.
+
+        A task that waits for a step must learn its end first. One that waits for something of asyncio may wait for
+        other tasks, so it comes after them, and after all steps."""
+        to_cancel = self._replay.to_cancel
+        is_quiet = (
+            not any(isinstance(each, e.Called) for each in waits) and self._tasks.keys() <= to_cancel.keys()
+        )
+        for task in reversed(to_cancel):
+            future = task._fut_waiter
+            wait = self._futures.get(future)
+            is_free = not isinstance(wait, e.Called) if wait else is_quiet or not waits
+            if is_free and type(future) is asyncio.Future:
+                future.set_exception(self._replay.cancellation(task))
+                return True
+        return False
 
     def _unwind(self) -> None:
         """Ends the coroutines of an abandoned function here, and not in whichever thread collects them."""
@@ -140,15 +179,23 @@ class WorkflowLoop(_Loop):
         return asyncio.Future(loop=self._as_loop)
 
     def create_task(self, coroutine: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:
-        task = asyncio.Task(coroutine, loop=self._as_loop, **options)
+        self._replay.spare_if_undoing()
+        task = _NumberedTask(next(self._numbers), coroutine, loop=self._as_loop, **options)
         self._tasks[task] = None
-        task.add_done_callback(self._tasks.pop)
+        task.add_done_callback(self._ended)
         return task
+
+    def _ended(self, task: asyncio.Task[Any]) -> None:
+        del self._tasks[task]
+        if _has_raised(task):
+            self._failed.append(task)
 
     def call_soon(
         self, call: Callable[..., Any], *args: Any, context: Context | None = None
     ) -> asyncio.Handle:
-        self._calls.append(handle := asyncio.Handle(call, args, self._as_loop, context))
+        handle = asyncio.Handle(call, args, self._as_loop, context)
+        # An error travels first. If it ends the run, no other coroutine starts a step that a retry could not place.
+        (self._calls.appendleft if args and _has_raised(args[0]) else self._calls.append)(handle)
         return handle
 
     def call_later(
@@ -160,6 +207,11 @@ class WorkflowLoop(_Loop):
         self, when: float, call: Callable[..., Any], *args: Any, context: Context | None = None
     ) -> asyncio.TimerHandle:
         timer = asyncio.TimerHandle(when, call, args, self._as_loop, context)
-        slept = self._sleep_for(max(0, round(1000 * (when - self._time))))
+        slept = self._sleep_for(round(1000 * min(max(0, when - self._time), _TIMER_S_MAX)))
         self._timers[slept.serial] = slept, timer
         return timer
+
+
+def _has_raised(future: object) -> bool:
+    """``future.exception()`` would count as asking for the error."""
+    return isinstance(future, asyncio.Future) and future._exception is not None

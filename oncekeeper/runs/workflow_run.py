@@ -48,7 +48,11 @@ _OF_TASK: dict[str, RunState] = {"dead": "failed", "cancelled": "cancelled"}
 class MessageKind(Generic[T]):
     """The name of a message together with its type. With it, a type checker compares ``send`` and ``receive``."""
 
-    def __init__(self, name: str, kind: type[T]) -> None:
+    @overload
+    def __init__(self, name: str, kind: type[T]) -> None: ...
+    @overload
+    def __init__(self: MessageKind[Any], name: str, kind: Any) -> None: ...
+    def __init__(self, name: str, kind: Any) -> None:
         self.name = check_name(name)
         self.kind = kind
 

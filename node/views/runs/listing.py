@@ -74,9 +74,12 @@ async def list_runs(
 ) -> RunListAnswer:
     """``queues``: those of the workflows that the node knows. With them, a key needs no search."""
     if wanted.key and queues:
+        # A run that has not begun does not know its key.
         found = await records(node, [summary_id(id_text(keyed_id(queue, wanted.key))) for queue in queues])
         summaries = (summary_in(each.text) for each in found)
-        return RunListAnswer([_row(each) for each in summaries if wanted.has(each)], None)
+        return RunListAnswer(
+            [_row(each) for each in summaries if wanted._replace(key=each.key).has(each)], None
+        )
     if (parts := _CURSOR.fullmatch(after)) is None and after:
         raise ApiError(400, "after: must be the `next` of an earlier answer", "after")
     cursor = SummaryCursor(bytes.fromhex(parts[2]), int(parts[1])) if parts else SummaryCursor()

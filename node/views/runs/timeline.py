@@ -112,8 +112,12 @@ def _summary(history: RunHistory, labels: Mapping[int, str], now_ms: int) -> Ite
         if halt.is_failure and history.began.parent is not None:
             yield f"Its parent, run {history.began.parent.run}, has got that failure."
         elif halt.is_failure:
-            how = "from its failed step" if halt.redo else "after you have mended its code"
+            how = "from its failed step" if halt.redo else "after you have changed its code"
             yield f"To let it go on {how}: oncekeeper workflow retry {history.run}"
+            yield f"To give it up: oncekeeper workflow cancel {history.run}"
+        elif history.cancel is not None:
+            yield "It gets its cancellation when it goes on."
+            yield f"To end it now: oncekeeper workflow cancel {history.run} --force"
         elif not halt.needs:
             yield "It has repeated nothing, and goes on by itself when its code fits again."
     else:
@@ -133,6 +137,8 @@ def _waits(history: RunHistory, labels: Mapping[int, str], now_ms: int) -> Itera
             yield f"It waits for step {step.called.handler}, which is {state}: oncekeeper why {task}"
     if serials and (more := len(history.pending) - len(serials)):
         yield f"{counted(more, 'more step has', 'more steps have')} not ended."
+    for name in islice((name for name, some in history.inbox.items() if some), _NAMED_MAX):
+        yield f"It has not received {counted(len(history.inbox[name]), 'message')} {name!r} yet."
     for wait in (history.timed[serial] for serial in history.blocked[:_NAMED_MAX]):
         left = f"in {span_text(wait.until_ms - now_ms)}" if wait.until_ms > now_ms else "which has come"
         until = f"until {when(wait.until_ms)} ({left})"

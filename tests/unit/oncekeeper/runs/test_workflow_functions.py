@@ -7,7 +7,16 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from oncekeeper import App, GiveUp, InvalidTask, ResultTimeout, StepFailed, TaskFailed, workflows
+from oncekeeper import (
+    App,
+    GiveUp,
+    InvalidHandler,
+    InvalidTask,
+    ResultTimeout,
+    StepFailed,
+    TaskFailed,
+    workflows,
+)
 from oncekeeper.workflows import MessageKind, receive, receive_async, sleep
 
 
@@ -299,6 +308,11 @@ def test_a_workflow_cannot_do_what_a_replay_would_repeat(app, note, done):
         threaded.submit().result()
     assert done == ["x"]
     assert "must not use other threads" in errors[0]
+
+
+def test_a_program_cannot_call_a_workflow(sign_up):
+    with pytest.raises(InvalidHandler, match=r"use its submit\(\)"):
+        sign_up(7)
 
 
 def test_values_past_the_limit_are_refused(app, sign_up):

@@ -158,6 +158,8 @@ def test_a_lost_result_stops_the_run_until_it_is_supplied(oncekeeper_cluster, sh
     oncekeeper_cluster.run_until_idle()
     assert (run.status(), run.info()["needs_result"]) == ("stopped", True)
     assert "--result JSON" in next(iter(oncekeeper_cluster.dead_letters().values()))
+    with pytest.raises(Refused, match="result: is needed"):
+        run.retry()
     run.retry(result=5)
     oncekeeper_cluster.run()
     assert "does not fit its type" in run.info()["error"]
@@ -223,6 +225,120 @@ def test_asyncio_sleep_is_cancelled_too(oncekeeper_cluster, shop):
         run.result(timeout=1)
 
 
+async def _listener():
+    background = asyncio.create_task(workflows.receive_async("x"))
+    await asyncio.sleep(1e6)
+    return background
+
+
+async def _pump():
+    queue = asyncio.Queue()
+
+    async def pump():
+        queue.put_nowait(await workflows.receive_async("x"))
+
+    return asyncio.create_task(pump()), await queue.get()
+
+
+async def _group():
+    async with asyncio.TaskGroup() as group:
+        group.create_task(workflows.receive_async("a"))
+        group.create_task(asyncio.sleep(1e6))
+
+
+def _two():
+    return [
+        asyncio.create_task(workflows.receive_async("a")),
+        asyncio.create_task(workflows.sleep_async("9d")),
+    ]
+
+
+WAITS = {
+    "listener": lambda _: _listener(),
+    "pump": lambda _: _pump(),
+    "group": lambda _: _group(),
+    "wait": lambda _: asyncio.wait(_two(), return_when="FIRST_COMPLETED"),
+    "gather": lambda _: asyncio.gather(*_two()),
+    "gather all": lambda _: asyncio.gather(*_two(), return_exceptions=True),
+    "steps": lambda do: asyncio.gather(
+        *(do.options(delay="9d").submit(each).result_async() for each in "ab"), return_exceptions=True
+    ),
+}
+
+
+@pytest.mark.parametrize("waits", WAITS)
+def test_a_cancel_reaches_the_main_coroutine_whatever_it_waits_for(oncekeeper_cluster, shop, waits):
+    @shop.app.workflow
+    async def flow() -> None:
+        try:
+            await WAITS[waits](shop.do)
+            await shop.do.submit("charge").result_async()
+        except* RunCancelled:
+            await asyncio.gather(*(shop.do.submit(each).result_async() for each in ("undo", "undo")))
+            await shop.do.submit("tell").result_async()
+            raise
+
+    run = flow.submit()
+    oncekeeper_cluster.advance("1m")
+    run.cancel()
+    with pytest.raises(RunCancelled):
+        run.result(timeout=1)
+    assert shop.done == ["undo", "undo", "tell"]
+
+
+def test_a_run_whose_step_was_dropped_by_a_cancel_has_not_succeeded(oncekeeper_cluster, shop):
+    run = shop.workflow(lambda: shop.do.options(delay="1d").submit("a") and None).submit()
+    oncekeeper_cluster.run()
+    run.cancel()
+    with pytest.raises(RunCancelled):
+        run.result()
+
+
+def test_a_cancel_spares_a_step_that_stands_for_the_task_of_another(oncekeeper_cluster, shop):
+    @shop.app.task(per="account", debounce="30s")
+    def sync(account: int) -> int:
+        return account
+
+    flow = shop.workflow(lambda: sync(1))
+    one, other = flow.submit(), flow.submit()
+    oncekeeper_cluster.advance(1)
+    one.cancel()
+    assert other.result() == 1
+
+
+@pytest.mark.parametrize("broken", ["a", "b", "b2", "d"])
+def test_a_retry_lets_coroutines_go_on_side_by_side(shop, broken):
+    @shop.app.workflow
+    async def flow() -> list[str]:
+        room = asyncio.Semaphore(2)
+
+        async def two(text):
+            async with room:
+                return [await shop.do.submit(each).result_async() for each in (text, text + "2")][-1]
+
+        return await asyncio.gather(*map(two, "abcd"))
+
+    shop.broken, run = {broken}, flow.submit()
+    with pytest.raises(TaskFailed, match=f"{broken} is broken"):
+        run.result()
+    shop.broken = set()
+    run.retry()
+    assert run.result() == ["A2", "B2", "C2", "D2"]
+    assert sorted(shop.done) == [text + end for text in "abcd" for end in ("", "2")]
+
+
+def test_a_failure_in_a_task_that_nobody_awaits_fails_the_run(shop):
+    @shop.app.workflow
+    async def flow() -> None:
+        background = asyncio.create_task(shop.do.submit("a").result_async())
+        await asyncio.sleep(60)
+        assert background.done()
+
+    shop.broken = {"a"}
+    with pytest.raises(TaskFailed, match="a is broken"):
+        flow.submit().result()
+
+
 # --- changed code -------------------------------------------------------------------------------------------------
 
 
@@ -268,6 +384,22 @@ def test_a_branch_lets_old_runs_keep_their_steps(oncekeeper_cluster, shop):
     assert old.result() == [False, "Z"]
     shop.code = lambda: (shop.do("new"), _old(shop))
     assert new.result() == ["NEW", "Z"]
+
+
+@LENIENT
+def test_a_step_that_was_deployed_without_a_branch_can_get_one_later(oncekeeper_cluster, shop):
+    @shop.app.task(on_doubt="rerun")
+    def fraud() -> bool:
+        return True
+
+    flow = shop.workflow(lambda: _old(shop))
+    old = flow.submit()
+    oncekeeper_cluster.run()
+    shop.code = lambda: (fraud(), _old(shop))
+    new = flow.submit()
+    oncekeeper_cluster.advance("1h")
+    shop.code = lambda: (changed("fraud", or_called=fraud) and fraud(), _old(shop))
+    assert (old.result(), new.result()) == ([False, "Z"], [True, "Z"])
 
 
 @LENIENT
