@@ -10,13 +10,14 @@ from oncekeeper.dedup.ids import Ids, keyed_id
 from oncekeeper.log.embedded.copying import add_new_tasks, copy_database
 from oncekeeper.log.embedded.log import open_log
 from oncekeeper.log.port import ParkedTask, ReturnMark, TaskResult
+from oncekeeper.log.run_port import PageWrite
 from oncekeeper.raft.consensus.reduced import keep_only
 from oncekeeper.raft.members import Member, Members, decode_change
 from oncekeeper.raft.messages import NO_OP, TOKEN_END, command
 from oncekeeper.raft.storage.copying import copy_store
 from oncekeeper.raft.storage.journal import RaftJournal
 from oncekeeper.raft.storage.snapshot_store import SnapshotStore
-from tests.support.log_suite import keyed, run
+from tests.support.log_suite import keyed, page_of, run, summary_of
 
 CLUSTER = "ab" * 16
 
@@ -68,6 +69,25 @@ def test_the_copy_of_a_log_gets_later_marks_also_if_their_writers_had_to_wait(tm
     add_new_tasks(live.file, tmp_path / "copy.db")
     copy = open_log(tmp_path / "copy.db", cluster_id=CLUSTER)
     assert [each.id for each in copy.kept_results(Ids(keys=(first.id, second.id)))] == [first.id, second.id]
+    copy.close()
+    live.close()
+
+
+def test_the_copy_of_a_log_gets_the_later_pages_of_a_run_with_their_tasks(tmp_path: Path) -> None:
+    live = open_log(tmp_path / "live.db", create=True, cluster_id=CLUSTER)
+    writes = [
+        PageWrite(page_of(at, b"page"), summary_of("7", b"%d" % at, at + 1), [run(at + 1, 1)])
+        for at in (0, 1)
+    ]
+    live.append_pages(writes[:1])
+    copy_database(live.file, tmp_path / "copy.db")
+    live.keep_results([TaskResult(1, "shop.pay", b"1")])
+    live.append_pages(writes[1:])
+    add_new_tasks(live.file, tmp_path / "copy.db")
+    copy = open_log(tmp_path / "copy.db", cluster_id=CLUSTER)
+    records = [writes[0].page, writes[1].page, writes[1].summary]
+    assert set(copy.run_records([each.id for each in records])) == set(records)
+    assert (len(copy.find(2)), len(copy.kept_results(Ids(((1, 1),))))) == (1, 1)
     copy.close()
     live.close()
 

@@ -29,10 +29,12 @@ from oncekeeper.log.port import (
     TaskLog,
     TaskResult,
 )
+from oncekeeper.log.run_port import HistoryRecord, PageWrite, SummaryCursor, runs_of
 from oncekeeper.log.sifting import has_needles, sift
 from oncekeeper.message.envelope import BATCH_TASKS_MAX, TaskBatch
 from oncekeeper.message.value_keys import partition_of_value, value_keys
 from oncekeeper.message.wire import encode_task
+from oncekeeper.runs.history import page_id, summary_id
 
 NOW_MS = 1_800_000_000_000
 
@@ -532,3 +534,44 @@ def test_sifting_backwards_finds_each_task_with_the_needles_once(log: TaskLog) -
                 assert sifted.below < before
                 before = sifted.below
         assert sorted(found) == [each for each in (*range(1, 41), *range(44, 84)) if each % 4 in rests]
+
+
+def page_of(number: int, text: bytes) -> HistoryRecord:
+    return HistoryRecord(page_id("7", "birth", number), text, NOW_MS)
+
+
+def summary_of(name: str, text: bytes, pages: int, at_ms: int = NOW_MS) -> HistoryRecord:
+    return HistoryRecord(summary_id(name), text, at_ms, pages)
+
+
+def test_the_first_writer_of_a_page_wins_and_only_its_tasks_are_stored(log: TaskLog) -> None:
+    runs, first = runs_of(log), PageWrite(page_of(0, b"first"), summary_of("7", b"one", 1), [run(1, 1)])
+    assert runs.run_records([first.page.id]) == runs.summaries(SummaryCursor(), 9, False) == []
+    assert runs.append_pages([first])[0] == [True]
+    late = PageWrite(page_of(0, b"late"), summary_of("7", b"late", 1), [run(2, 1)])
+    assert runs.append_pages([late, PageWrite(None, None, [run(3, 1)])])[0] == [False, True]
+    assert runs.run_records([summary_id("7")]) == [first.summary]
+    assert runs.append_pages([PageWrite(page_of(1, b"next"), summary_of("7", b"two", 2))])[0] == [True]
+    asked = [first.page.id, page_of(1, b"").id, page_of(2, b"").id, summary_id("7")]
+    assert sorted(each.text for each in runs.run_records(asked)) == [b"first", b"next", b"two"]
+    assert [bool(log.find(number)) for number in (1, 2, 3)] == [True, False, True]
+
+
+def test_histories_outlast_results_and_are_listed_until_they_are_dropped(log: TaskLog) -> None:
+    runs, summaries = runs_of(log), [summary_of(str(at), b"%d" % at, 1, NOW_MS + at // 2) for at in range(5)]
+    runs.append_pages([PageWrite(page_of(at, b"page"), each) for at, each in enumerate(summaries)])
+    log.keep_results([TaskResult(1, "shop.a", b"1")])
+    if hasattr(log, "drop_results"):
+        log.drop_results(1 << 60)
+    assert log.parked("dead", 0, 9) == []
+    for newest_first, order in ((True, lambda each: (-each.at_ms, each.id)), (False, lambda each: each.id)):
+        listed, cursor = [], SummaryCursor()
+        while some := runs.summaries(cursor, 2, newest_first):
+            listed, cursor = listed + some, SummaryCursor(some[-1].id, some[-1].at_ms)
+        assert listed == sorted(summaries, key=order)
+    runs.drop_run_records([page_of(0, b"").id, summaries[0].id])
+    assert len(runs.summaries(SummaryCursor(), 9, False)) == 4
+    assert runs.append_pages([PageWrite(page_of(0, b"again")), PageWrite(page_of(1, b"again"))])[0] == [
+        True,
+        False,
+    ]

@@ -54,6 +54,7 @@ def screens(shop: Shop) -> dict[str, str]:
         **{f"list-{state}": f"tasks?q=state%3A{state}" for state in STATES},
         **{f"task-{name}": f"task/{task}" for name, task in shop.tasks.items()},
         "workers": "workers",
+        "workflows": "workflows",
         "charts": "charts",
         "charts-week": "charts?period=week&queue=payments",
         "search-found": "tasks?q=4711",

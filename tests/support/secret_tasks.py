@@ -14,7 +14,7 @@ from tests.support.cli_shop import oncekeeper
 from tests.support.places import place_options, remote_workers
 
 APP = """
-from oncekeeper import App, InDoubt
+from oncekeeper import App, InDoubt, workflows
 
 app = App("secret", retries=0)
 
@@ -37,6 +37,12 @@ def doubt(text: str) -> None:
 @doubt.check
 def ask(text: str) -> bool:
     raise OSError(f"nobody knows {text}")
+
+
+@app.workflow
+def flow(text: str) -> str:
+    workflows.emit(echo(text))
+    return workflows.receive("go")
 """
 MARKER = "xq7-marker-zk3"
 
@@ -80,7 +86,7 @@ def no_file_shows_a_task(
         call("schedule", "put", "often", "--handler", "secret.echo", "--every", "1s", "--body", BODY)
         first, failed = submit("echo"), submit("fail")
         submit("echo", "--key", MARKER)
-        delayed = submit("echo", "--delay", "1h")
+        delayed, run = submit("echo", "--delay", "1h"), submit("flow", "--key", f"run {MARKER}")
         doubt = submit("doubt")
         eventually("the failed check leaves the task to a person", lambda: shown(doubt)["held"])
         assert f"nobody knows {MARKER}" in shown(doubt)["aside"]["reason"]
@@ -100,6 +106,9 @@ def no_file_shows_a_task(
         call(*up)
         call("task", "reschedule", delayed, "--delay", "0s")
         ended(delayed, "executed")
+        call("workflow", "send", run, "go", f'"{MARKER}"')
+        eventually("the run has ended", lambda: call("workflow", "show", run)["result"] == MARKER)
+        assert [each["id"] for each in call("workflow", "list", MARKER)["runs"]] == [run]
         for task in (first, delayed, later):
             told = shown(task)
             assert told["attempts"][-1]["result"] == MARKER

@@ -8,7 +8,7 @@ from pathlib import Path
 from mypy import api
 
 SNIPPET = """
-from oncekeeper import App, checks
+from oncekeeper import App, checks, workflows
 
 app = App("shop")
 
@@ -49,12 +49,35 @@ async def use() -> None:
     fetch.submit(5)               # error
     plain.submit(n="x")           # error
 
+PAID = workflows.MessageKind("paid", int)
+
+@app.workflow
+def sign_up(order_id: int) -> float:
+    reveal_type(workflows.receive(PAID))
+    reveal_type(workflows.receive("name", str, timeout="1d"))
+    reveal_type(workflows.first([charge.submit(1)]).result())
+    sign_up.restart("1")          # error
+
+@app.workflow(queue="slow")
+async def crawl(url: str) -> bytes:
+    reveal_type(sign_up(1))
+    return await fetch(url)
+
+async def steer() -> None:
+    reveal_type(sign_up.options(key="k").submit(1).result())
+    reveal_type(await crawl.run(key="k").result_async())
+    sign_up.run(key="k").send(PAID, 1)
+    sign_up.run(key="k").send(PAID, "1")  # error
+    sign_up.submit("1")           # error
+    app.workflow(retries=3)       # error
+
 @charge.check                     # error
 def wrong(order: str) -> bool:
     return True
 """
 
 REVEALED = ["str", "Handle[str]", "str", "Handle[str]", "str", "str", "bytes", "bytes", "bool | None"]
+REVEALED += ["int", "str | None", "str", "float", "float", "bytes"]
 
 
 def test_submit_is_checked_against_the_function(tmp_path: Path) -> None:

@@ -1,0 +1,20 @@
+"""Drawn workflows on real nodes under faults. tests/kafka/test_kafka_workflows.py has the same on Kafka."""
+
+import pytest
+
+from tests.support.drawn_on_nodes import faults_on_nodes
+from tests.support.postgres import running_postgres
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    ("log", "kind"),
+    [("embedded", "nodes"), ("postgresql", "nodes"), ("postgresql", "remote"), ("postgresql", "diskless")],
+)
+def test_results_and_effects_are_those_of_plain_python(tmp_path, monkeypatch, log, kind):
+    with running_postgres() as port:
+        url = f"postgresql://postgres@127.0.0.1:{port}/postgres" if log == "postgresql" else log
+        faults, effects = faults_on_nodes(tmp_path, monkeypatch, url, kind, runs=160, strikes=8)
+    print(f"{effects[1]} effects happened once")
+    assert (faults, effects.keys()) == ([], {1})

@@ -1,0 +1,155 @@
+"""Workflows on a real node: its routes and roles, a worker that dies in a step, and the console."""
+
+import ssl
+
+import httpx
+import pytest
+from playwright.sync_api import expect
+
+from oncekeeper import RunCancelled, TaskFailed
+from oncekeeper.chaos.harness.waiting import eventually
+from oncekeeper.connection.discovery import find_cluster
+from tests.support.browser import PATIENCE_MS, chromium
+from tests.support.cli_shop import oncekeeper
+from tests.support.lifelike import ODD, Shop
+from tests.support.places import PLACES, cluster_up, imported_app
+from tests.support.screens import sign_in, visit
+
+APP = """
+import os
+from pathlib import Path
+
+from oncekeeper import App, Found, GiveUp, workflows
+
+app = App("flows")
+HERE = Path(__file__).parent
+
+
+@app.task(on_doubt="check")
+def charge(order: str, dies: bool) -> int:
+    if order.startswith("declined") and not (HERE / "mended").exists():
+        raise GiveUp(f"card of {order} is declined")
+    with (HERE / f"paid-{order[:20]}").open("a") as file:
+        file.write("paid")
+    if dies:
+        os.kill(os.getpid(), 9)
+    return 42
+
+
+@charge.check
+def was_charged(order: str, dies: bool):
+    return (HERE / f"paid-{order[:20]}").exists() and Found(42)
+
+
+@app.workflow
+def sign_up(order: str, dies: bool = False) -> list:
+    workflows.emit(payment := charge(order, dies))
+    workflows.publish("stage", "paid")
+    workflows.sleep(0.05)
+    return [payment, workflows.receive("approval", timeout="1d")]
+"""
+
+
+@pytest.fixture(scope="module", params=PLACES)
+def place(request, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("flows")
+    with (
+        imported_app(folder, "flows", APP) as flows,
+        cluster_up(folder, "flows:app", "--nodes", "1", "--console", workers=int(request.param)),
+    ):
+        yield folder, flows
+
+
+def ask(folder, role, path, body=None):
+    """Returns the status and the answer that a token of this role gets."""
+    cluster = find_cluster(str(folder / "oncekeeper-data"))
+    headers = {"Authorization": f"Bearer {oncekeeper(folder, 'token', role)['token']}"}
+    trusted = ssl.create_default_context(cafile=cluster.ca)
+    answer = httpx.request(
+        "GET" if body is None else "POST", cluster.urls[0] + path, json=body, headers=headers, verify=trusted
+    )
+    return answer.status_code, answer.json()
+
+
+def test_a_step_that_dies_after_its_effect_has_it_once_and_a_webhook_ends_the_run(place):
+    folder, flows = place
+    run = flows.sign_up.options(key="dies").submit("dies", dies=True)
+    assert next(run.stream()).value == 42
+    message = {"run_key": "dies", "name": "approval", "value": {"by": "support"}, "key": "event-1"}
+    for is_duplicate in (False, True):
+        sent = ask(folder, "submit", "/v1/workflows/flows.sign_up/messages", message)
+        assert sent == (200, {"run": run.id, "is_duplicate": is_duplicate})
+    assert run.result(timeout=60) == [42, {"by": "support"}]
+    assert (run.value("stage"), (folder / "paid-dies").read_text()) == ("paid", "paid")
+    waited = oncekeeper(
+        folder, "submit", "flows.sign_up", "--key", "dies", "--body", '{"order":"dies","dies":true}', "--wait"
+    )
+    assert waited["results"][0]["result"] == [42, {"by": "support"}]
+
+
+def test_a_failed_run_tells_submitters_no_arguments_and_goes_on_after_a_retry(place):
+    folder, flows = place
+    run = flows.sign_up.options(key="failing").submit("declined-7")
+    with pytest.raises(TaskFailed, match="card of declined-7 is declined"):
+        run.result(timeout=60)
+    status, answer = ask(folder, "submit", f"/v1/runs/{run.id}/result")
+    assert (status, answer["state"], "declined-7" in answer["error"]) == (200, "failed", False)
+    for path, body in (("", None), ("/pages", None), ("/retry", {}), ("/cancel", {})):
+        assert ask(folder, "submit", f"/v1/runs/{run.id}{path}", body)[0] == 403
+    dead = lambda: [row["handler"] for row in oncekeeper(folder, "task", "list", "--state", "dead")["tasks"]]  # noqa: E731
+    eventually("only the run has a dead letter", lambda: dead() == ["flows.sign_up:halted"])
+    (folder / "mended").touch()
+    assert oncekeeper(folder, "workflow", "retry", "failing")["state"] == "running"
+    eventually("it waits", lambda: "'approval'" in oncekeeper(folder, "why", "failing")["summary"][-1])
+    eventually("its letter is closed", lambda: not dead())
+    assert "workflow cancel" in oncekeeper(folder, "task", "cancel", run.id, expect=1)["error"]
+    assert (
+        "has no workflow"
+        in oncekeeper(folder, "workflow", "replay", "flows:app", "--workflow", "x", expect=2)["error"]
+    )
+    run.cancel()
+    with pytest.raises(RunCancelled):
+        run.result(timeout=60)
+    assert (folder / "paid-declined-7").read_text() == "paid"
+
+
+@pytest.mark.parametrize(
+    ("name", "body", "status", "field"),
+    [
+        ("flows.charge", {"run": "1", "name": "a"}, 404, "name"),
+        ("flows.sign_up", {"name": "a"}, 400, "run"),
+        ("flows.sign_up", {"run": "order-7", "name": "a"}, 400, "run"),
+        ("flows.sign_up", {"run_key": "", "name": "a"}, 400, "run_key"),
+        ("flows.sign_up", {"run_key": "k", "name": "a\x1b"}, 400, "name"),
+        ("flows.sign_up", {"run_key": "k", "name": "a", "value": "x" * (2 << 20)}, 413, "value"),
+    ],
+    ids=range(6),
+)
+def test_a_wrong_message_is_refused_with_its_field(place, name, body, status, field):
+    got, answer = ask(place[0], "submit", f"/v1/workflows/{name}/messages", body)
+    assert (got, answer["field"]) == (status, field)
+
+
+@pytest.mark.nightly
+def test_the_console_finds_a_run_and_shows_its_timeline(place, tmp_path):
+    folder, flows = place
+    run, complaints = flows.sign_up.options(key="shown").submit(ODD), []
+    eventually("it waits", lambda: run.status() == "running" and "approval" in run.info()["summary"][-1])
+    with chromium() as browse, browse(complaints) as page:
+        sign_in(page, Shop(folder, {}))
+        visit(page, "workflows")
+        page.screenshot(path=tmp_path / "list.png")
+        page.get_by_label("Key or argument").fill("donaudampf")
+        page.keyboard.press("Enter")
+        expect(page.locator("tbody tr")).to_have_count(1, timeout=PATIENCE_MS)
+        page.get_by_role("link", name="shown").click()
+        expect(page.locator("main")).to_contain_text(
+            "It waits for the message 'approval'", timeout=PATIENCE_MS
+        )
+        assert ODD[:30] in page.locator("tbody").inner_text()
+        page.screenshot(path=tmp_path / "run.png")
+        page.set_viewport_size({"width": 360, "height": 900})
+        assert not page.evaluate("document.documentElement.scrollWidth > innerWidth")
+        page.get_by_role("button", name="Cancel").click()
+        expect(page.locator(".head .state")).to_have_text("cancelled", timeout=PATIENCE_MS)
+    assert complaints == []

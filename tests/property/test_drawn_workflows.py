@@ -1,0 +1,176 @@
+"""Drawn workflows do in a troubled cluster in memory what they do as plain Python; and planted bugs are found."""
+
+import inspect
+import random
+import sys
+import textwrap
+from concurrent.futures import Future
+from contextlib import closing
+
+import pytest
+from msgspec.structs import replace
+
+from oncekeeper.chaos.testing import InMemoryCluster
+from oncekeeper.chaos.testing.crashes import NodeDied, WorkerDied
+from oncekeeper.chaos.testing.memory_client import InMemoryClient
+from oncekeeper.chaos.testing.world import WorldAsNode, at_once
+from oncekeeper.log.port import UnknownAppend, Unsent
+from oncekeeper.node.views.runs.loading import find_history
+from oncekeeper.runs import events
+from oncekeeper.runs.draft import Draft
+from oncekeeper.runs.function_call import FunctionCall
+from oncekeeper.runs.history import RunHistory
+from oncekeeper.runs.replay import RunReplay
+from oncekeeper.runs.run_engine import RunEngine
+from oncekeeper.runs.run_job import LetterRan, RunJob
+from oncekeeper.worker.attempt_runner import hosts
+from tests.support import drawn_workflows as drawn
+
+pytestmark = pytest.mark.filterwarnings(
+    "ignore:coroutine .* was never awaited"
+)  # in a function that is dropped
+RUNS = 10
+DAY_S = 86_400
+
+
+class Trouble:
+    """Kills workers and nodes, spoils writes, and lets another worker write first."""
+
+    def __init__(self, cluster, seed, monkeypatch):
+        self.cluster, self.chance, self.is_on = cluster, random.Random(seed), True
+        self.engine, self.rival = hosts[-1].runs, RunEngine(lambda: cluster.client)
+        self.engine.short_max = self.chance.choice((0, 2, 512))
+        self.turns, self.is_rivalling, self.is_atomic = [], False, seed % 2 == 0
+        self.write, take = cluster.client._append_pages, self.engine.take
+        cluster._crashes.on_place = self.kill
+        cluster.client._append_pages = self.append
+        self.engine.take = lambda turn: (self.turns.append(turn), take(turn))
+        monkeypatch.setattr(InMemoryClient, "has_marks", self.is_atomic)
+
+    def happens(self, share):
+        return self.is_on and self.chance.random() < share
+
+    def kill(self, task, place):
+        if self.happens(0.02):
+            raise NodeDied if self.happens(0.2) else WorkerDied
+
+    def append(self, writes):
+        if self.is_rivalling:
+            return self.write(writes)
+        if self.happens(0.2):
+            self.let_rival_write()
+        if self.happens(0.03):
+            raise Unsent("the log is down")
+        if self.happens(0.06):
+            if (
+                not self.is_atomic
+            ):  # as on Kafka: the page, its summary, the tasks with keys, and then the others
+                (write,), parts = writes, self.chance.randrange(3)
+                keyed = [each for each in write.batches if each.keys and parts == 2]
+                writes = [replace(write, summary=write.summary if parts else None, batches=keyed)]
+            self.write(writes)
+            raise UnknownAppend("the answer is lost")
+        return self.write(writes)
+
+    def let_rival_write(self):
+        """Its turn is an earlier one that comes again, or that of a step which has just ended."""
+        world, last = self.cluster._world, self.turns[-1]
+        turns = [
+            each for each in self.turns if each.run == last.run and not isinstance(each.event, LetterRan)
+        ]
+        history = at_once(find_history(WorldAsNode(world), last.run))
+        ended = [
+            replace(last, event=events.StepEnded(serial, step.tries), step=history.id_of(step), outcome=None)
+            for serial, step in (history.pending.items() if history else ())
+            if world.ledger.describe(history.id_of(step)).state == "executed"
+        ]
+        self.is_rivalling = True
+        self.rival._serve([[replace(self.chance.choice(ended or turns or [last]), attempt=2, done=Future())]])
+        self.is_rivalling = False
+
+    def close(self):
+        self.rival._evict(everything=True)
+
+
+def faults_of(seed, day_s, folder, monkeypatch):
+    (folder := folder / str(seed)).mkdir()
+    monkeypatch.setenv(drawn.FOLDER, str(folder))
+    monkeypatch.setitem(drawn.CODE, "version", "first")
+    with (
+        InMemoryCluster(deterministic=False) as cluster,
+        closing(Trouble(cluster, seed, monkeypatch)) as trouble,
+    ):
+        trials = [drawn.Trial(RUNS * seed + number, day_s) for number in range(RUNS)]
+        chance, calm = trouble.chance, 0
+        for turn in range(400):
+            if not (unfinished := [each for each in trials if not each.is_over]) or calm > 12:
+                break
+            trouble.is_on = turn < 25
+            for trial in unfinished:
+                trial.tend()
+                is_stuck = trial.run.status() == "stopped" and turn not in range(10, 14)
+                if (trial.is_over or is_stuck) and (faults := trial.faults()):
+                    return faults
+            if turn in (4, 9):
+                drawn.CODE["version"] = "misfit" if turn == 9 else "second"
+                for engine in (trouble.engine, trouble.rival):  # new code comes with new processes
+                    engine._evict(everything=True)
+            elif trouble.happens(0.15):
+                cluster.pause()
+            before = len(trouble.turns)
+            cluster.advance(
+                100 if turn == 9 else chance.choice((1, day_s, 3 * day_s)) if turn < 25 else 9 * day_s
+            )
+            calm = calm + 1 if len(trouble.turns) == before else 0
+            if turn == 9:
+                drawn.CODE["version"] = "second"
+            cluster.resume()
+            for node in (name for name, is_alive in cluster.nodes.items() if not is_alive):
+                cluster.start(node)
+            cluster.advance(600 if turn in range(9, 13) else 60)
+            cluster._world.log.drop_results(cluster.wall_ms - 35 * DAY_S * 1000)
+        cluster.advance(600)
+        left = cluster.dead_letters() | cluster.in_doubt()
+        return [fault for each in trials for fault in each.faults()] + [*left.values()]
+
+
+@pytest.mark.parametrize(
+    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(2, 120))]
+)
+def test_results_and_effects_are_those_of_plain_python(seed, tmp_path, monkeypatch):
+    assert faults_of(seed, DAY_S if seed % 4 == 1 else 600, tmp_path, monkeypatch) == []
+
+
+NEW_TRY = "for step in history.pending.values(): step.tries += 1"
+PLANTS = {
+    "a message that comes again counts again": (RunJob._tell, "if message.task not in history.messages", "if True"),
+    "a half stored write is not mended": (RunJob.next_write, "if self._must_repair:", "if False:"),
+    "a writer that comes second writes anyway": (RunJob._catch_up, "may_swap(self._draft.entries, theirs)", "True"),
+    "the first of several steps is not recorded": (RunReplay.next_over, "if len(waits) > 1:", "if False:"),
+    "other code is taken for the old": (RunReplay.decide, " or not fits(recorded)", ""),
+    "a restart drops waiting messages": (RunHistory._restart, "in entry.inbox", "in ()"),
+    "chance is drawn again": (FunctionCall.recorded, "decode(decision.value)", "decode(e.encode(make()))"),
+    "an alarm rings too early": (RunHistory._arrive, "clock_ms, entry.at_ms)", "clock_ms, 2 * entry.at_ms)"),
+    "a step that is submitted again is new": (Draft.repair, "= self.history\n", f"= self.history\n    {NEW_TRY}\n"),
+}  # fmt: skip
+
+
+def plant(monkeypatch, method, right, wrong):
+    source, module = textwrap.dedent(inspect.getsource(method)), sys.modules[method.__module__]
+    assert source.count(right) == 1
+    made = {}
+    exec("from __future__ import annotations\n" + source.replace(right, wrong), vars(module), made)
+    monkeypatch.setattr(
+        getattr(module, method.__qualname__.split(".")[0]), method.__name__, made[method.__name__]
+    )
+
+
+QUICK = "a half stored write is not mended", "an alarm rings too early"
+
+
+@pytest.mark.parametrize(
+    "name", [name if name in QUICK else pytest.param(name, marks=pytest.mark.nightly) for name in PLANTS]
+)
+def test_a_planted_bug_is_found(name, tmp_path, monkeypatch):
+    plant(monkeypatch, *PLANTS[name])
+    assert any(faults_of(seed, 600, tmp_path, monkeypatch) for seed in range(1, 40, 2))
