@@ -121,7 +121,7 @@ def faults_of(seed, day_s, folder, monkeypatch):
             cluster.advance(
                 100 if turn == 9 else chance.choice((1, day_s, 3 * day_s)) if turn < 25 else 9 * day_s
             )
-            calm = calm + 1 if len(trouble.turns) == before else 0
+            calm = calm + 1 if len(trouble.turns) == before and not trouble.is_on else 0
             if turn == 9:
                 drawn.CODE["version"] = "second"
             cluster.resume()
