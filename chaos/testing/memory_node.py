@@ -176,7 +176,7 @@ class MemoryNode(CoordinatorDriver[MemoryWorld]):
             beside_the_loop(partial(prepare_marks, self.world.handlers[work.handler]))
             self.world.prepared.add(work.handler)
         claimed_ms = self.world.started_ms.get(mark) if checking else None
-        task = replace(CurrentTask(task_id, *task_fields(work)), claimed_ms=claimed_ms)
+        task = replace(CurrentTask(task_id, *task_fields(work, at)), claimed_ms=claimed_ms)
         if checking:
             try:
                 return Part(at, 1, _CHECKED[check_as_a_worker(calls, self._loop, task, arguments)])

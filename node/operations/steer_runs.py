@@ -153,7 +153,7 @@ def _steps_to_cancel(history: RunHistory) -> list[RunStep]:
         return steps
     entries = [entry for _, entry in history.timeline]
     before = [*takewhile(lambda entry: not isinstance(entry, e.CancelAsked), entries)]
-    serials = {entry.serial for entry in before if isinstance(entry, e.Called)}
+    serials = {entry.serial for entry in before if isinstance(entry, e.Called) and not entry.is_undo}
     return [step for step in steps if step.called.serial in serials] if len(before) < len(entries) else []
 
 

@@ -92,6 +92,8 @@ class Called(_Entry, frozen=True):
     then: str = ""
     priority: int | None = None
     per: str = ""
+    is_undo: bool = False
+    """It was started while an error was handled, so a cancel leaves it alone."""
 
 
 class Slept(_Entry, frozen=True):

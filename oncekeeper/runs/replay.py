@@ -14,11 +14,12 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Iterable, Sequence
+from asyncio import CancelledError
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import takewhile
 from typing import Any, NoReturn, TypeVar
 
-from oncekeeper.errors import InvalidHandler, RunCancelled
+from oncekeeper.errors import InvalidHandler, RunCancelled, TaskFailed
 from oncekeeper.raised.reading import single
 from oncekeeper.runs import entries as e
 from oncekeeper.runs.draft import Draft
@@ -77,12 +78,10 @@ class RunReplay:
 
     def begin(self, kind: type[D], fits: Callable[[D], bool], make: Callable[[int], D]) -> D:
         """Does ``decide`` for a step, a sleep or a receive. ``make`` gets its serial. Raises RunCancelled."""
-        recorded = self._next()
-        if recorded == e.GotCancel() or (recorded is None and self._is_cancel_due):
+        recorded, may_cancel = self._next(), not (kind is e.Called and is_undoing())
+        if recorded == e.GotCancel() or (recorded is None and may_cancel and self._is_cancel_due):
             self._cancel(0)
-        self.spare_if_undoing()
-        if self.strand() in self.to_cancel:
-            raise self.cancellation(self.strand())
+        self.check_cancel(may_cancel)
         return self.decide(kind, fits, lambda: make(self.history.serial + 1))
 
     def has_branched(self, name: str, step: str = "") -> bool:
@@ -143,9 +142,7 @@ class RunReplay:
         RunCancelled, but never while one of them is a step: the function must learn whether that took effect."""
         may_cancel = not any(isinstance(each, e.Called) for each in waits)
         while True:
-            self.spare_if_undoing()
-            if may_cancel and self.strand() in self.to_cancel:
-                raise self.cancellation(self.strand())
+            self.check_cancel(may_cancel)
             if over := self.next_over(waits, may_cancel, most=1):
                 return over[0]
 
@@ -213,13 +210,14 @@ class RunReplay:
         by = self.history.cancel.by if self.history.cancel else ""
         return RunCancelled(f"run {self.history.run} was cancelled by {by}")
 
-    def spare_if_undoing(self) -> None:
-        """A strand that handles the cancellation of another one has got it, too."""
-        error = sys.exception() if self.to_cancel else None
-        while error is not None and not any(isinstance(each, RunCancelled) for each in single(error)):
-            error = error.__context__
-        if error is not None:
-            self.to_cancel.pop(self.strand(), None)
+    def check_cancel(self, may_cancel: bool) -> None:
+        """Raises RunCancelled if it is this strand's turn. One that handles that of another strand has got it,
+        too."""
+        if self.to_cancel and (strand := self.strand()) in self.to_cancel:
+            if any(isinstance(each, RunCancelled) for each in _handled()):
+                del self.to_cancel[strand]
+            elif may_cancel:
+                raise self.cancellation(strand)
 
     # --- stopping -----------------------------------------------------------------------------------------------
 
@@ -233,6 +231,25 @@ class RunReplay:
             f"its code does not fit its history: the code now {now}{place}, "
             f"but at that point the history says that it {describe(recorded)}"
         )
+
+
+def is_undoing() -> bool:
+    """Whether the function is in the ``except`` or ``finally`` of a failed step or a cancellation. A cancel must
+    not keep it from undoing its steps."""
+    for error in _handled():
+        if isinstance(error, TimeoutError):  # asyncio makes that of a CancelledError
+            return False
+        if isinstance(error, TaskFailed | CancelledError):
+            return True
+    return False
+
+
+def _handled() -> Iterator[BaseException]:
+    """Yields the error that is being handled, and those that were when it was raised."""
+    error = sys.exception()
+    while error is not None:
+        yield from single(error)
+        error = error.__context__
 
 
 def describe(decision: e.Decision) -> str:

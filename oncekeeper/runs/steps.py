@@ -24,7 +24,7 @@ from oncekeeper.handlers import Handler
 from oncekeeper.message.validation import check_key
 from oncekeeper.runs import entries as e
 from oncekeeper.runs.history import VALUE_BYTES_MAX, RunStep
-from oncekeeper.runs.replay import RunReplay
+from oncekeeper.runs.replay import RunReplay, is_undoing
 from oncekeeper.submits.options import Options
 
 
@@ -104,6 +104,7 @@ class RunSteps:
             return e.Called(
                 serial, kind, handler.name, options.queue or handler.queue, msgspec.Raw(body),
                 returns_nothing(handler), key, options.ttr_ms, due_ms, options.then, options.priority, handler.per,
+                is_undoing(),
             )  # fmt: skip
 
         step = replay.history.steps[replay.begin(e.Called, fits, make).serial]

@@ -17,7 +17,7 @@ from typing import Any, NoReturn, TypeVar
 
 from oncekeeper.errors import InvalidHandler, RunCancelled
 from oncekeeper.runs import entries as e
-from oncekeeper.runs.replay import RunReplay
+from oncekeeper.runs.replay import RunReplay, is_undoing
 
 T = TypeVar("T")
 
@@ -34,6 +34,11 @@ class _NumberedTask(asyncio.Task[T]):
 
     def __hash__(self) -> int:
         return self._number
+
+    def cancel(self, msg: Any = None) -> bool:
+        return not self.done() and super().cancel(
+            msg
+        )  # that would also hide an error that nobody has asked for
 
 
 class _Loop:
@@ -86,14 +91,12 @@ class WorkflowLoop(_Loop):
             self._run_until(main.done)
             is_missed = main in self._replay.to_cancel
             self._replay.to_cancel.clear()
-            self._replay.knows_of_cancel &= not is_missed  # so it comes again after a restart
             for task in [*self._tasks]:
                 task.cancel()
             self._run_until(lambda: not self._tasks)
+            self._replay.knows_of_cancel &= not is_missed  # so it comes again after a restart
             result = main.result()
-            for task in self._failed:
-                if task._log_traceback and not isinstance(task.exception(), RunCancelled):
-                    task.result()  # raises the error that nobody has asked for
+            self._raise_unasked()
             if is_missed and self._replay.has_raised_cancel:  # others have got it, and left their work undone
                 raise self._replay.cancellation(main)
             return result
@@ -101,6 +104,12 @@ class WorkflowLoop(_Loop):
             self._unwind()
             self._replay.strand = lambda: None
             asyncio._set_running_loop(None)
+
+    def _raise_unasked(self) -> None:
+        """Raises the first error of a task that nobody has awaited."""
+        for task in self._failed:
+            if task._log_traceback and not isinstance(task.exception(), RunCancelled):
+                task.result()
 
     def _run_until(self, is_done: Callable[[], bool]) -> None:
         while not is_done():
@@ -128,6 +137,7 @@ class WorkflowLoop(_Loop):
         if self._replay.to_cancel and self._cancel_one([*waits.values()]):
             return
         if not waits:
+            self._raise_unasked()
             raise InvalidHandler("its coroutines wait for each other, and for no step, time or message")
         over = self._replay.next_over([*waits.values()], may_cancel=True)
         for wait in over:
@@ -179,7 +189,11 @@ class WorkflowLoop(_Loop):
         return asyncio.Future(loop=self._as_loop)
 
     def create_task(self, coroutine: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:
-        self._replay.spare_if_undoing()
+        try:
+            self._replay.check_cancel(may_cancel=not is_undoing())  # or else the new task would not get it
+        except RunCancelled:
+            coroutine.close()
+            raise
         task = _NumberedTask(next(self._numbers), coroutine, loop=self._as_loop, **options)
         self._tasks[task] = None
         task.add_done_callback(self._ended)

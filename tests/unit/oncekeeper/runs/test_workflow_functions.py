@@ -216,6 +216,20 @@ def test_children_return_and_fail_like_steps(app, note):
     assert parent.submit().result() == ["A", "shop.child", "C"]
 
 
+@pytest.mark.oncekeeper(partitions=1)
+def test_children_that_begin_together_each_answer_their_own_step(app):
+    @app.workflow
+    def child(number: int) -> int:
+        sleep(100 - number)
+        return number
+
+    @app.workflow
+    def parent() -> list[int]:
+        return [each.result() for each in child.submit_many([(number,) for number in range(10)])]
+
+    assert parent.submit().result() == [*range(10)]
+
+
 def test_an_async_workflow_uses_asyncio(app):
     @app.task(on_doubt="rerun")
     async def double(number: int) -> int:

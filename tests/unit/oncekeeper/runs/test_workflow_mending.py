@@ -21,6 +21,7 @@ from oncekeeper import (
     workflows,
 )
 from oncekeeper.chaos.testing import NotDeterministic
+from oncekeeper.chaos.testing.memory_runs import ask_about_run
 from oncekeeper.chaos.testing.world import WorldAsNode, at_once
 from oncekeeper.log.run_port import SummaryCursor
 from oncekeeper.node.leader.run_cleaner import RunCleaner
@@ -286,6 +287,71 @@ def test_a_cancel_reaches_the_main_coroutine_whatever_it_waits_for(oncekeeper_cl
     assert shop.done == ["undo", "undo", "tell"]
 
 
+def _cancels(cluster, shop):
+    """Returns a step during which its run is cancelled."""
+
+    @shop.app.task(on_doubt="rerun")
+    def cancels(run: str, fails: bool = False) -> None:
+        ask_about_run(cluster._world, None, run, "cancel", {"force": False})
+        if fails:
+            raise GiveUp("it fails")
+
+    return cancels
+
+
+def test_a_cancel_does_not_keep_a_saga_from_undoing_a_failure(oncekeeper_cluster, shop):
+    cancels = _cancels(oncekeeper_cluster, shop)
+
+    def saga():
+        try:
+            cancels(workflows.run_id(), fails=True)
+        except StepFailed:
+            shop.do.options(delay="1h").submit("undo").result()
+        shop.do("goes on")
+
+    run = shop.workflow(saga).submit()
+    oncekeeper_cluster.run()
+    run.cancel()
+    with pytest.raises(RunCancelled):
+        run.result()
+    assert shop.done == ["undo"]
+
+
+def test_a_cancel_ends_a_loop_that_starts_its_steps_in_new_tasks(oncekeeper_cluster, shop):
+    cancels = _cancels(oncekeeper_cluster, shop)
+
+    async def do(text):
+        await (shop.do.submit(text) if text else cancels.submit(workflows.run_id())).result_async()
+
+    @shop.app.workflow
+    async def flow() -> None:
+        for text in ("a", "", "b", "c"):
+            await asyncio.gather(do(text), return_exceptions=True)
+
+    with pytest.raises(RunCancelled):
+        flow.submit().result()
+    assert shop.done == ["a"]
+
+
+def test_each_branch_of_a_cancelled_run_undoes_its_own_steps(oncekeeper_cluster, shop):
+    async def branch(text):
+        try:
+            await workflows.sleep_async("9d")
+        finally:
+            await shop.do.submit(text).result_async()
+
+    @shop.app.workflow
+    async def flow() -> None:
+        await asyncio.gather(branch("a"), branch("b"), branch("c"))
+
+    run = flow.submit()
+    oncekeeper_cluster.run()
+    run.cancel()
+    with pytest.raises(RunCancelled):
+        run.result()
+    assert sorted(shop.done) == ["a", "b", "c"]
+
+
 def test_a_run_whose_step_was_dropped_by_a_cancel_has_not_succeeded(oncekeeper_cluster, shop):
     run = shop.workflow(lambda: shop.do.options(delay="1d").submit("a") and None).submit()
     oncekeeper_cluster.run()
@@ -332,7 +398,7 @@ def test_a_failure_in_a_task_that_nobody_awaits_fails_the_run(shop):
     async def flow() -> None:
         background = asyncio.create_task(shop.do.submit("a").result_async())
         await asyncio.sleep(60)
-        assert background.done()
+        background.cancel()
 
     shop.broken = {"a"}
     with pytest.raises(TaskFailed, match="a is broken"):
