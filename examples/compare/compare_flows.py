@@ -63,7 +63,7 @@ def running(system: str, url: str, place: Path) -> Iterator[dict[str, str]]:
 
 def compare(url: str, place: Path, dbos: str, rounds: int) -> None:
     found: dict[tuple[str, str], list[float]] = defaultdict(list)
-    for case in ["short"] * rounds + ["long"] * (rounds > 1):
+    for case in ["short"] * rounds + ["long"]:
         for system in SYSTEMS:
             with running(system, url, place) as env:
                 words = [dbos if system == "DBOS" else sys.executable, HERE / "flows.py", case]

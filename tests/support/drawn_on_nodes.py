@@ -55,8 +55,11 @@ def faults_on_nodes(folder, monkeypatch, log_url, kind, runs, strikes):
                     _strike(cluster, chance, is_deploy=bool(version))
                     eventually("the cluster has healed", is_whole, seconds=120)
                 for victim in _victims(cluster):  # none may keep the code that does not fit
-                    cluster.strike(victim, "stop")
-                    eventually("the cluster has healed", is_whole, seconds=120)
+                    while True:  # a strike at a remote worker may hit only its gateway
+                        cluster.strike(victim, "stop")
+                        eventually("the cluster has healed", is_whole, seconds=120)
+                        if victim in cluster.names or victim not in _victims(cluster):
+                            break
                 with suppress(NotInTime):  # the faults say which runs have not ended
                     eventually("all runs have ended", tend, seconds=180)
                 faults = [fault for each in trials for fault in each.faults()]
