@@ -81,7 +81,7 @@ def sleep(url: str, place: Path, count: int) -> None:
         for first in range(0, count, AT_ONCE):
             numbers = range(first, first + AT_ONCE)
             client.submit_many(
-                "flows.sleeper", [{"number": each} for each in numbers], keys=map(str, numbers)
+                "flows.sleeper", [{"number": each} for each in numbers], keys=[*map(str, numbers)]
             )
             while client.request("GET", "/v1/status")["tasks"]["executed"] < first:
                 time.sleep(0.2)

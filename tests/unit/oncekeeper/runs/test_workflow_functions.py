@@ -17,6 +17,7 @@ from oncekeeper import (
     TaskFailed,
     workflows,
 )
+from oncekeeper.runs import history_reader
 from oncekeeper.workflows import MessageKind, receive, receive_async, sleep
 
 
@@ -176,6 +177,18 @@ def test_steps_side_by_side_and_the_first_of_them(app, note):
         ]
 
     assert fan.submit().result() == ["QUICK", "None", "SLOW", "A", "B"]
+
+
+def test_a_long_history_is_not_read_again_for_each_step(oncekeeper_cluster, app, note, monkeypatch):
+    @app.workflow
+    def fan() -> int:
+        return len([each.result() for each in note.submit_many([(str(number),) for number in range(120)])])
+
+    read, decode = [], history_reader.entries_in
+    monkeypatch.setattr(history_reader, "entries_in", lambda text: read.append(text) or decode(text))
+    assert fan.submit().result() == 120
+    oncekeeper_cluster.run_until_idle()
+    assert len(read) < 120
 
 
 def test_a_failure_that_nobody_asks_for_fails_the_run(app, note):
