@@ -7,6 +7,7 @@ import { go, place } from "./state";
 import { type Column, Table } from "./table";
 
 const AGAIN_MS = 3000;
+const SLOW_MS = 500; // the log sorts all runs for the list, so a slow one is not refreshed by itself
 const ROWS = 50;
 const PAGES_MAX = 25; // of one search, before a person asks for more
 const STATES = ["open", "running", "stopped", "failed", "succeeded", "cancelled"];
@@ -73,7 +74,14 @@ export function Runs() {
   const text = place.value.query.get("q") ?? "";
   const state = place.value.query.get("state") ?? "";
   const [times, setTimes] = useState(1);
-  const asked = useAsked(() => find(text, state, times), `${text} ${state} ${times}`, text || state ? 0 : AGAIN_MS);
+  const [isSlow, setSlow] = useState(false);
+  const ask = async () => {
+    const began = performance.now();
+    const found = await find(text, state, times);
+    if (performance.now() - began > SLOW_MS) setSlow(true);
+    return found;
+  };
+  const asked = useAsked(ask, `${text} ${state} ${times}`, text || state || isSlow ? 0 : AGAIN_MS);
   const look = (event: SubmitEvent) => {
     setTimes(1);
     go(`workflows?${new URLSearchParams(Object.entries(filled(event)).filter(([, value]) => value))}`);
