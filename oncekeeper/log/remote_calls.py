@@ -102,7 +102,7 @@ class FindRunning(_Call, tag="running"):
     celery_id: str
 
 
-class SentRecord(msgspec.Struct, array_like=True):
+class SentRecord(msgspec.Struct):
     """As in oncekeeper/log/run_port.py."""
 
     id: Annotated[bytes, Meta(min_length=16, max_length=16)]

@@ -168,7 +168,12 @@ class RunJob:
             )
             if isinstance(event, e.Arrived):
                 draft.tell(events.Unstarted(), delay_ms=DAY_MS)
-        if not history.is_opened or turn.birth not in ("", history.opened.birth):
+        # Anybody may submit a turn, but cannot guess the birth. Only these senders do not know it either.
+        is_child = history.began is not None and history.began.parent is not None
+        is_from_outside = isinstance(event, e.Began | e.Arrived) or (
+            is_child and isinstance(event, events.Again)
+        )
+        if not history.is_opened or not (is_from_outside or turn.birth == history.opened.birth):
             return  # its run has ended, and was deleted
         if history.opened.workflow != turn.workflow.name:
             turn.error = GiveUp(f"run {self.run} belongs to the workflow {history.opened.workflow}")

@@ -25,6 +25,9 @@ from oncekeeper.raft.ledger.commands import (
     Verdict,
 )
 from oncekeeper.raft.ledger.versions import NEWEST
+from oncekeeper.runs.draft import Draft
+from oncekeeper.runs.entries import NULL, Began, Emitted, Opened, Slept
+from oncekeeper.runs.history import RunHistory
 from tests.support.http_node import Caller, FakeDeploys, FakeNode, handler, one
 
 DOCUMENT = document(ROUTES, "0.1.0")
@@ -143,6 +146,10 @@ async def test_what_is_answered_fits_what_is_documented(node: FakeNode, call: Ca
         "pause_schedule": ("/v1/schedules/tick/pause", None),
         "resume_schedule": ("/v1/schedules/tick/resume", None),
         "fire_schedule": ("/v1/schedules/tick/fire", None),
+        "run": ("/v1/runs/2", None),
+        **{f"run_{name}": (f"/v1/runs/2/{name}", None) for name in ("result", "stream", "values", "pages")},
+        **{f"{name}_run": (f"/v1/runs/2/{name}", {}) for name in ("cancel", "retry")},
+        "send": ("/v1/workflows/shop.flow/messages", {"run": "2", "name": "go"}),
     }
     await call.post("/v1/tasks", {"tasks": [{"handler": "shop.charge", "body": {}}] * 4})
     await call.post("/v1/tasks", {"handler": "shop.charge", "body": {}, "due": DUE})
@@ -154,6 +161,13 @@ async def test_what_is_answered_fits_what_is_documented(node: FakeNode, call: Ca
     node.stuck = {3}
     node.deploys = FakeDeploys()
     node.handlers = {**node.handlers, "shop.pulled": handler("shop.pulled", kind="pulled")}
+    node.handlers |= {
+        name: handler(name, starts_runs=name == "shop.flow") for name in ("shop.flow", "shop.flow:message")
+    }
+    draft = Draft(RunHistory("2"), 1, lambda: one(1))
+    for entry in (Opened("2", "b", "shop.flow", "default", 1), Began(NULL), Slept(1, 2), Emitted(1, NULL)):
+        draft.add(entry)
+    node.log.append_pages([draft.write()])
 
     def of_n2(method: str, path: str) -> Any:
         if path != "/v1/delays/changed":

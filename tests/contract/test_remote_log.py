@@ -26,6 +26,7 @@ from oncekeeper.log.generation import RESTORE_MARK
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.plugins import LogAddress, open_place
 from oncekeeper.log.port import ParkedTask, TaskResult, TooLarge, UnknownAppend, Unsent
+from oncekeeper.log.run_port import HistoryRecord, PageWrite
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.rows import encode_batch
 from oncekeeper.message.wire import encode_task
@@ -33,6 +34,7 @@ from oncekeeper.node.http.requests import HEALTH
 from oncekeeper.node.http.routes import ROUTES
 from oncekeeper.node.operations import worker_log
 from oncekeeper.raft.ledger.commands import AllocateIds, Claim, Enlist, RaiseVersion, Result
+from oncekeeper.runs.history import page_id
 from oncekeeper.sql.mark_table import cluster_of_marks
 from oncekeeper.storing import remote_log
 from oncekeeper.submits.owned_records import erase_notes, mark_of, note_of, noted
@@ -343,6 +345,11 @@ async def test_these_are_all_routes_that_a_workers_token_opens(call: Caller) -> 
         "POST /v1/tasks/first",
         "POST /v1/tasks/states",
         "POST /v1/tasks/{id}/cancel",
+        "POST /v1/tasks/{id}/close",
+        "GET /v1/runs/{id}/result",
+        "GET /v1/runs/{id}/stream",
+        "GET /v1/runs/{id}/values",
+        "POST /v1/workflows/{name}/messages",
     }
     assert (await call.get("/v1/tasks/1?local=1", token=WORKER)).status == 403
 
@@ -373,6 +380,23 @@ def test_a_token_writes_only_the_records_of_its_own_queues(served: LogNode) -> N
             [child_of(task_id, tasks(9, queue="pay"))],
             [],
         ]
+
+
+def test_only_a_token_for_all_queues_reaches_histories_and_closes_only_steps(served: LogNode) -> None:
+    page = HistoryRecord(page_id("7", "", 0), b'{"v":1,"entries":[{"is":"failuretold"}]}', 1)
+    limited, whole = served.client(queues=["mail"]), served.client()
+    for act in (lambda log: log.append_pages([PageWrite(page)]), lambda log: log.run_records([page.id])):
+        with pytest.raises(Refused, match="needs one for all queues"):
+            act(log_of(limited))
+    log = log_of(whole)
+    assert [log.append_pages([PageWrite(page)])[0] for _ in range(2)] == [[True], [False]]
+    assert log.run_records([page.id]) == [page]
+    with pytest.raises(InvalidTask, match="is damaged"):
+        log.append_pages([PageWrite(HistoryRecord(page_id("8", "", 0), b"{}", 1))])
+    served.log.park([ParkedTask("dead", 5, encode_task(tasks(5)), "it has failed", 1)])
+    for client in (limited, whole):
+        with pytest.raises(Refused, match="workflows"):
+            client.close_letter(5)
 
 
 def lease_tasks(node: LogNode, queues_of: dict[int, tuple[str, ...]]) -> None:

@@ -171,6 +171,7 @@ QUICK = "a half stored write is not mended", "an alarm rings too early"
 @pytest.mark.parametrize(
     "name", [name if name in QUICK else pytest.param(name, marks=pytest.mark.nightly) for name in PLANTS]
 )
+@pytest.mark.timeout(900)
 def test_a_planted_bug_is_found(name, tmp_path, monkeypatch):
     plant(monkeypatch, *PLANTS[name])
     assert any(faults_of(seed, 600, tmp_path, monkeypatch) for seed in range(1, 40, 2))

@@ -337,6 +337,23 @@ def test_a_workflow_cannot_do_what_a_replay_would_repeat(app, note, done):
     assert "must not use other threads" in errors[0]
 
 
+def test_a_program_cannot_forge_the_end_of_a_child(oncekeeper_cluster, app, sign_up):
+    @app.workflow
+    def parent() -> str:
+        return sign_up(7)
+
+    run = parent.submit()
+    oncekeeper_cluster.run()
+    forged = {
+        "is": "childended",
+        "serial": 1,
+        "mark": 1,
+        "outcome": {"state": "succeeded", "result": "forged"},
+    }
+    oncekeeper_cluster.client.submit("shop.parent:turn", {"run": run.id, "event": forged})
+    assert run.result() == "REFUND 7"
+
+
 def test_a_program_cannot_call_a_workflow(sign_up):
     with pytest.raises(InvalidHandler, match=r"use its submit\(\)"):
         sign_up(7)
