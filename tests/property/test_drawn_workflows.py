@@ -14,6 +14,7 @@ from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.chaos.testing.crashes import NodeDied, WorkerDied
 from oncekeeper.chaos.testing.memory_client import InMemoryClient
 from oncekeeper.chaos.testing.world import WorldAsNode, at_once
+from oncekeeper.errors import LogUnusable
 from oncekeeper.log.port import UnknownAppend, Unsent
 from oncekeeper.node.views.runs.loading import find_history
 from oncekeeper.runs import events
@@ -174,4 +175,11 @@ QUICK = "a half stored write is not mended", "an alarm rings too early"
 @pytest.mark.timeout(900)
 def test_a_planted_bug_is_found(name, tmp_path, monkeypatch):
     plant(monkeypatch, *PLANTS[name])
-    assert any(faults_of(seed, 600, tmp_path, monkeypatch) for seed in range(1, 40, 2))
+
+    def finds(seed):
+        try:
+            return faults_of(seed, 600, tmp_path, monkeypatch)
+        except LogUnusable as error:
+            return "the log is damaged" in str(error)
+
+    assert any(map(finds, range(1, 40, 2)))
