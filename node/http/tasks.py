@@ -37,6 +37,7 @@ from oncekeeper.node.views.task.task_facts import Facts, LogEntryRef, closing
 from oncekeeper.node.views.task.task_logs import LogsAnswer, task_logs
 from oncekeeper.node.views.task.texts import read_id, when
 from oncekeeper.node.views.task.value_of_task import ShownValue
+from oncekeeper.runs.entries import RunSummary
 from oncekeeper.runs.names import run_in
 from oncekeeper.task_info import error_class
 from oncekeeper.text.cutting import cut_bytes
@@ -213,17 +214,20 @@ async def get_why(node: NodeApi, id: TaskId, query: WhyQuery) -> TaskAnswer:
     """
     facts = await gather(node, id)
     answer = msgspec.structs.replace(view(facts), story=why.story(facts))
-    if (
-        answer.state == ShownState.EXECUTED
-        and (info := node.handlers.get(answer.handler or ""))
-        and info.starts_runs
-    ):
+    if await _run_begun_by(node, id) is not None:
         answer.run = answer.id
     if query.value_bytes:
         answer.body, answer.body_left_out = _within(answer.body, query.value_bytes)
         for row in answer.attempts:
             row.result, row.result_left_out = _within(row.result, query.value_bytes)
     return answer
+
+
+async def _run_begun_by(node: NodeApi, task_id: TaskId) -> RunSummary | None:
+    """Asks the log, because a run may be open for longer than any node remembers the handler of its task."""
+    has_workflows = any(each.starts_runs for each in node.handlers.values())
+    may_have_begun = has_workflows and node.ledger.describe(task_id).state == "executed"
+    return await find_summary(node, id_text(task_id)) if may_have_begun else None
 
 
 def _within(value: msgspec.Raw | None, bytes_max: int) -> tuple[msgspec.Raw | None, LeftOut | UnsetType]:
@@ -380,8 +384,7 @@ async def get_result(node: NodeApi, id: TaskId, query: ResultQuery, request: web
                 answer.note = f"it took effect, and {await shown(found.error)}"
         elif found.body is not None:
             answer.result = msgspec.Raw(found.body)
-        has_workflows = any(each.starts_runs for each in node.handlers.values())
-        if answer.result is None and has_workflows and await find_summary(node, asked) is not None:
+        if answer.result is None and await _run_begun_by(node, id) is not None:
             answer.starts_run = True
     elif state == ShownState.DEAD:
         answer.error = await shown(await results.last_error(node, id))
@@ -420,7 +423,7 @@ async def post_cancel(node: NodeApi, request: web.Request, id: TaskId, body: Can
     """
     if request[ROLE] == WORKER:
         await check_may_stop(node, request[QUEUES], id, body.running)
-    elif any(each.starts_runs for each in node.handlers.values()) and await _is_open_run(node, id):
+    elif (run := await _run_begun_by(node, id)) is not None and not run.is_over:
         hint = f"it has begun a run of a workflow: oncekeeper workflow cancel {id_text(id)}"
         raise ApiError(
             409, f"too late to cancel: {hint}", outcome="too late", state="executed", id=id_text(id)
@@ -430,11 +433,6 @@ async def post_cancel(node: NodeApi, request: web.Request, id: TaskId, body: Can
         return ActAnswer(id_text(id), "cancelled" if state == ShownState.CANCELLED else "stopped", state)
     await cancel_and_retry.cancel(node, id, body.name(), handlers=node.handlers)
     return ActAnswer(id_text(id), "cancelled", "cancelled")
-
-
-async def _is_open_run(node: NodeApi, task_id: TaskId) -> bool:
-    is_executed = node.ledger.describe(task_id).state == "executed"
-    return is_executed and (run := await find_summary(node, id_text(task_id))) is not None and not run.is_over
 
 
 async def post_retry(node: NodeApi, id: TaskId, body: ActBody) -> ActAnswer:

@@ -196,6 +196,8 @@ async def test_what_is_answered_fits_what_is_documented(node: FakeNode, call: Ca
         path, body = examples.get(route.name, (route.path, None))
         answer = await call.ask(route.method, path, **({} if body is None else {"json": body}))
         assert answer.status == 200, (route.path, answer.body)
+        if route.name == "why":  # nothing but the history says that this task has begun a run
+            assert answer.body["run"] == "2"
         if route.name == "metrics":
             continue
         response = DOCUMENT["paths"][route.path][route.method.lower()]["responses"]["200"]
