@@ -216,20 +216,9 @@ class CpuRunner:
         clock, boot = time.clock_gettime_ns, BOOT_CLOCK
         lease, cells = self._journal.lease, self._journal.cells
         decode, call, new_context, child = calls.decode, calls.run, self._context.copy, forked
-        (
-            handler,
-            fence,
-            attempt,
-            queue,
-            due_ms,
-            ttr_ms,
-            span,
-            before,
-            tracestate,
-            claimed_ms,
-            scheduled_ms,
-            _,
-        ) = task_fields(work)
+        handler, fence, attempt, queue, due_ms, ttr_ms, span, before, tracestate, claimed_ms, scheduled_ms = (
+            task_fields(work)[:-1]
+        )
         run_keys = work.run_keys
         spans = work.traceparents
         latest = work.start_by_ms * 1_000_000 or sys.maxsize

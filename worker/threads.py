@@ -427,20 +427,9 @@ class HandlerThreads:
         work, calls, entry, states, ids = batch.work, batch.calls, batch.entry << 32, batch.states, batch.ids
         is_check = work.mode is Mode.CHECK
         bodies, spans = work.bodies, work.traceparents
-        (
-            handler,
-            fence,
-            attempt,
-            queue,
-            due_ms,
-            ttr_ms,
-            span,
-            before,
-            tracestate,
-            claimed_ms,
-            scheduled_ms,
-            _,
-        ) = task_fields(work)
+        handler, fence, attempt, queue, due_ms, ttr_ms, span, before, tracestate, claimed_ms, scheduled_ms = (
+            task_fields(work)[:-1]
+        )
         run_keys = work.run_keys
         lease, cells = self._journal.lease, self._journal.cells
         latest = work.start_by_ms * 1_000_000 or sys.maxsize

@@ -245,10 +245,12 @@ class InMemoryCluster:
         """Runs the cluster until this task is executed, dead or cancelled, or until nothing can happen any more."""
         task_id = id_of(task)
         until_ms = self.now_ms + (IDLE_MS_MAX if timeout_s is None else round(timeout_s * 1000))
-        if not (
-            self._running and ledger_state(self._world.ledger, task_id) in FINAL
-        ):  # a handler may ask, too
-            self._run_until(lambda: ledger_state(self._world.ledger, task_id) in FINAL, until_ms)
+
+        def has_ended() -> bool:
+            return ledger_state(self._world.ledger, task_id) in FINAL
+
+        if not (self._running and has_ended()):  # a handler may ask about a task that has ended
+            self._run_until(has_ended, until_ms)
 
     def _run_for(self, done: Callable[[], bool], most_ms: int) -> None:
         self._run_until(done, self.now_ms + most_ms)

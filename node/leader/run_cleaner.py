@@ -113,9 +113,8 @@ class RunCleaner:
 
     async def _end(self, summary: e.RunSummary) -> None:
         def end(draft: Draft) -> None:
-            if (
-                halt := draft.history.halt
-            ) is not None and halt.serial == summary.halt:  # or else it was retried
+            halt = draft.history.halt
+            if halt is not None and halt.serial == summary.halt:  # or else it was retried
                 draft.end(e.Conclusion("failed", e.NULL, halt.error, halt.error_class))
 
         if (history := await find_history(self, summary.opened.run)) is not None:

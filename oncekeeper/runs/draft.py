@@ -19,7 +19,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from oncekeeper.dedup.ids import Ids, keyed_id
+from oncekeeper.dedup.ids import Ids, id_text, keyed_id
 from oncekeeper.log.run_port import HistoryRecord, PageWrite
 from oncekeeper.message.envelope import Header, TaskBatch
 from oncekeeper.runs import entries as e
@@ -148,7 +148,7 @@ class Draft:
         history, called = self.history, step.called
         ids = Ids((), (history.id_of(step),))
         if step.mark:
-            child = f"k{ids.keys[0].hex()}"
+            child = id_text(ids.keys[0])
             yield self._task(
                 Header(called.handler + TURN, called.queue), child, "", event=events.Again(step.mark)
             )

@@ -134,9 +134,8 @@ class RunEngine:
     def _finish(self, job: RunJob, now_ms: int) -> None:
         live, history = job.live, job.live.history
         halt, is_long = history.halt, len(history.decisions) >= LONG_DECISIONS
-        if is_long or (
-            history.state == "running" and history.pending
-        ):  # also after its end, turns may follow
+        # A long history is kept also after its end, because turns may still follow.
+        if is_long or (history.state == "running" and history.pending):
             live.used_ms = now_ms
             (self._long if is_long else self._short)[job.run] = live
         else:

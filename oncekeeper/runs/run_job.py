@@ -168,13 +168,13 @@ class RunJob:
             )
             if isinstance(event, e.Arrived):
                 draft.tell(events.Unstarted(), delay_ms=DAY_MS)
-        # Anybody may submit a turn, but cannot guess the birth. Only these senders do not know it either.
+        # The birth proves that the run has submitted the turn. A start, a message and a parent's retry lack it.
         is_child = history.began is not None and history.began.parent is not None
         is_from_outside = isinstance(event, e.Began | e.Arrived) or (
             is_child and isinstance(event, events.Again)
         )
         if not history.is_opened or not (is_from_outside or turn.birth == history.opened.birth):
-            return  # its run has ended, and was deleted
+            return  # its run was deleted, or has not submitted it
         if history.opened.workflow != turn.workflow.name:
             turn.error = GiveUp(f"run {self.run} belongs to the workflow {history.opened.workflow}")
             return

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import dis
 from collections.abc import Awaitable, Callable, Sequence
 from functools import cache
@@ -138,8 +139,6 @@ class RunSteps:
         return self._result_of(task_id, self._replay.position)
 
     async def result_async(self, task_id: TaskId, timeout_s: float | None = None) -> Any:
-        import asyncio  # not at the top: most workflows are not async
-
         step = self._awaited(task_id)
         try:
             async with asyncio.timeout(timeout_s):

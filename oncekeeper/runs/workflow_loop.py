@@ -36,9 +36,8 @@ class _NumberedTask(asyncio.Task[T]):
         return self._number
 
     def cancel(self, msg: Any = None) -> bool:
-        return not self.done() and super().cancel(
-            msg
-        )  # that would also hide an error that nobody has asked for
+        """On a task that has ended, asyncio would mark its error as seen."""
+        return not self.done() and super().cancel(msg)
 
 
 class _Loop:

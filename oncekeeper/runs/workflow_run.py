@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -137,9 +138,8 @@ class WorkflowRun(Generic[R]):
         if key is not None:
             check_key(key)
             check_key(key := message_key(self.id, key))
-        options = Options(
-            key, submit_now=inherited.workflow.get() is not None
-        )  # a run does not wait for its message
+        # In a workflow the message is no step, so the run does not wait for it.
+        options = Options(key, submit_now=inherited.workflow.get() is not None)
         return Submitter(self._messages.app, self._messages.handler, options)
 
     def _arguments(self, name: str | MessageKind[Any], value: object) -> dict[str, Any]:
@@ -333,8 +333,6 @@ class _Pauses:
         self._pause_s = _PAUSE_S / 10
 
     async def sleep(self, has_news: bool = False) -> None:
-        import asyncio  # not at the top: programs without an event loop would wait for its import
-
         self._pause_s = _PAUSE_S / 10 if has_news else min(self._pause_s * 1.5, _PAUSE_S * 5)
         await asyncio.sleep(self._pause_s)
 
