@@ -1,5 +1,6 @@
 """Workflows on a real node: its routes and roles, a worker that dies in a step, and the console."""
 
+import asyncio
 import ssl
 
 import httpx
@@ -19,13 +20,16 @@ APP = """
 import os
 from pathlib import Path
 
+import sqlalchemy
+
 from oncekeeper import App, Found, GiveUp, workflows
 
-app = App("flows")
 HERE = Path(__file__).parent
+engine = sqlalchemy.create_engine(f"sqlite:///{HERE}/shop.db")
+app = App("flows", outbox=engine)
 
 
-@app.task(on_doubt="check")
+@app.task(on_doubt="check", concurrency=1)
 def charge(order: str, dies: bool) -> int:
     if order.startswith("declined") and not (HERE / "mended").exists():
         raise GiveUp(f"card of {order} is declined")
@@ -85,6 +89,27 @@ def test_a_step_that_dies_after_its_effect_has_it_once_and_a_webhook_ends_the_ru
         folder, "submit", "flows.sign_up", "--key", "dies", "--body", '{"order":"dies","dies":true}', "--wait"
     )
     assert waited["results"][0]["result"] == [42, {"by": "support"}]
+
+
+def test_a_run_and_its_message_exist_only_if_their_transactions_commit(place):
+    folder, flows = place
+    flows.app.outbox.create()
+    with flows.engine.begin() as transaction:
+        run = flows.sign_up.options(key="in-transaction").submit_in(transaction, "committed")
+    for value in ("rolled back", "committed"):
+        with flows.engine.connect() as transaction, transaction.begin() as begun:
+            run.send_in(transaction, "approval", value)
+            if value == "rolled back":
+                begun.rollback()
+    eventually(
+        "a node has moved the run", lambda: oncekeeper(folder, "workflow", "list", "in-transaction")["runs"]
+    )
+
+    async def follow():
+        return [item.value async for item in run.stream_async()], await run.result_async(timeout=60)
+
+    assert asyncio.run(follow()) == ([42], [42, "committed"])
+    assert (folder / "paid-committed").read_text() == "paid"
 
 
 def test_a_failed_run_tells_submitters_no_arguments_and_goes_on_after_a_retry(place):

@@ -17,7 +17,7 @@ from oncekeeper import (
     TaskFailed,
     workflows,
 )
-from oncekeeper.runs import history_reader
+from oncekeeper.runs import history_reader, run_job
 from oncekeeper.workflows import MessageKind, receive, receive_async, sleep
 
 
@@ -352,6 +352,31 @@ def test_a_program_cannot_forge_the_end_of_a_child(oncekeeper_cluster, app, sign
     }
     oncekeeper_cluster.client.submit("shop.parent:turn", {"run": run.id, "event": forged})
     assert run.result() == "REFUND 7"
+
+
+def test_a_schedule_starts_runs_and_on_dead_hears_of_those_that_fail(oncekeeper_cluster, app, done):
+    @app.workflow(schedule="0 9 * * *")
+    def daily() -> None:
+        sleep("1h")
+        raise ValueError("no report")
+
+    @app.on_dead
+    def tell(letter) -> None:
+        done.append(letter.handler)
+
+    oncekeeper_cluster.use(app)
+    oncekeeper_cluster.advance("2d")
+    assert done == ["shop.daily:halted"] * 2
+
+
+def test_a_message_past_the_limit_becomes_a_dead_letter(oncekeeper_cluster, sign_up, monkeypatch):
+    monkeypatch.setattr(run_job, "INBOX_MAX", 2)
+    run = sign_up.submit(7)
+    for number in range(3):
+        run.send("other", number)
+    assert run.result() == "REFUND 7"
+    (reason,) = oncekeeper_cluster.dead_letters().values()
+    assert "has 2 messages" in reason
 
 
 def test_a_program_cannot_call_a_workflow(sign_up):

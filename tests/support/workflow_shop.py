@@ -1,0 +1,31 @@
+"""An application with one step that notes its effects, for tests of workflows in memory."""
+
+from oncekeeper import App, Found, GiveUp
+
+
+class Shop:
+    def __init__(self):
+        self.app, self.done, self.broken = App("shop"), [], set()
+
+        @self.app.task(on_doubt="check")
+        def do(text: str) -> str:
+            if text in self.broken:
+                raise GiveUp(f"{text} is broken")
+            self.done.append(text)
+            return text.upper()
+
+        @do.check
+        def was_done(text: str):
+            return text in self.done and ("mute" in text or Found(text.upper()))
+
+        self.do = do
+
+    def workflow(self, code):
+        """Returns a workflow that runs ``self.code``, which a test may replace as a deploy does."""
+        self.code = code
+
+        @self.app.workflow
+        def flow() -> object:
+            return self.code()
+
+        return flow

@@ -1,0 +1,104 @@
+"""Changes of the code while runs are open."""
+
+import pytest
+
+from oncekeeper.chaos.testing.world import WorldAsNode, at_once
+from oncekeeper.node.views.runs.loading import history_of
+from oncekeeper.runs import function_thread, replay
+from oncekeeper.runs.rehearsal import misfit
+from oncekeeper.workflows import changed, sleep
+from tests.support.workflow_shop import Shop
+
+LENIENT = pytest.mark.oncekeeper(deterministic=False)
+
+
+def _history(cluster, run):
+    return at_once(history_of(WorldAsNode(cluster._world), run.id))
+
+
+@pytest.fixture
+def shop(oncekeeper_cluster):
+    return Shop()
+
+
+def _old(shop):
+    shop.do("a")
+    sleep("1d")
+    return shop.do("z")
+
+
+CHANGES = {
+    "starts shop.do": lambda shop: shop.do("new") and _old(shop),
+    "sleeps": lambda shop: sleep("1d") or shop.do("z"),
+    "returns": lambda shop: shop.do("a"),
+    "raises ZeroDivisionError": lambda shop: 1 / 0,
+}
+
+
+@LENIENT
+@pytest.mark.parametrize("change", CHANGES)
+def test_code_that_does_not_fit_stops_the_run_until_it_fits_again(oncekeeper_cluster, shop, change):
+    run = shop.workflow(lambda: _old(shop)).submit()
+    oncekeeper_cluster.run()
+    shop.code = lambda: CHANGES[change](shop)
+    assert f"the code now {change}" in misfit(shop.app.handlers, _history(oncekeeper_cluster, run))
+    oncekeeper_cluster.advance("25h")
+    assert (run.status(), shop.done) == ("stopped", ["a"])
+    (reason,) = oncekeeper_cluster.dead_letters().values()
+    assert f"the code now {change}" in reason
+    shop.code = lambda: _old(shop)
+    assert misfit(shop.app.handlers, _history(oncekeeper_cluster, run)) == ""
+    assert shop.done == ["a"]
+    assert (run.result(timeout="11m"), shop.done) == ("Z", ["a", "z"])
+    oncekeeper_cluster.run_until_idle()
+    assert oncekeeper_cluster.dead_letters() == {}
+
+
+def test_a_branch_lets_old_runs_keep_their_steps(oncekeeper_cluster, shop):
+    flow = shop.workflow(lambda: _old(shop))
+    old = flow.submit()
+    oncekeeper_cluster.run()
+    shop.code = lambda: (changed("fraud check") and shop.do("new"), _old(shop))
+    new = flow.submit()
+    assert old.result() == [False, "Z"]
+    shop.code = lambda: (shop.do("new"), _old(shop))
+    assert new.result() == ["NEW", "Z"]
+
+
+@LENIENT
+def test_a_step_that_was_deployed_without_a_branch_can_get_one_later(oncekeeper_cluster, shop):
+    @shop.app.task(on_doubt="rerun")
+    def fraud() -> bool:
+        return True
+
+    flow = shop.workflow(lambda: _old(shop))
+    old = flow.submit()
+    oncekeeper_cluster.run()
+    shop.code = lambda: (fraud(), _old(shop))
+    new = flow.submit()
+    oncekeeper_cluster.advance("1h")
+    shop.code = lambda: (changed("fraud", or_called=fraud) and fraud(), _old(shop))
+    assert (old.result(), new.result()) == ([False, "Z"], [True, "Z"])
+
+
+@LENIENT
+def test_a_history_at_its_limit_stops_the_run(oncekeeper_cluster, shop, monkeypatch):
+    monkeypatch.setattr(replay, "DECISIONS_MAX", 3)
+    run = shop.workflow(lambda: [shop.do(each) for each in "abcd"]).submit()
+    oncekeeper_cluster.run()
+    assert "the limit of 3 decisions" in run.info()["error"]
+    assert shop.done == ["a", "b", "c"]
+
+
+@LENIENT
+def test_a_function_that_never_reaches_a_step_stops_its_own_run_only(oncekeeper_cluster, shop, monkeypatch):
+    @shop.app.workflow
+    def spins() -> None:
+        while True:
+            pass
+
+    monkeypatch.setattr(function_thread, "STUCK_S", 1)
+    flow = shop.workflow(lambda: shop.do("a"))
+    stuck, other = spins.submit(), flow.submit()
+    assert other.result() == "A"
+    assert "without reaching a step" in stuck.info()["error"]
