@@ -150,16 +150,21 @@ class WorkflowLoop(_Loop):
     def _cancel_one(self, waits: list[e.Wait]) -> bool:
         """Raises the run's cancellation in a task that waits. Returns False if none can get it now.
 
-        A task that waits for a step must learn its end first. One that waits for something of asyncio may wait for
-        other tasks, so it comes after them, and after all steps."""
-        to_cancel = self._replay.to_cancel
-        is_quiet = (
-            not any(isinstance(each, e.Called) for each in waits) and self._tasks.keys() <= to_cancel.keys()
-        )
+        A task that waits for a step must learn its end first. One that waits for a time or a message comes after
+        the steps that do not undo, because its error may end the tasks that wait for them. One that waits for
+        something else of asyncio may wait for other tasks, so it comes after them, and after all steps."""
+        to_cancel, steps = self._replay.to_cancel, [each for each in waits if isinstance(each, e.Called)]
+        is_settled = all(step.is_undo for step in steps)
+        is_quiet = not steps and self._tasks.keys() <= to_cancel.keys()
+        # The timer of asyncio.sleep has the sleeper's future among its arguments.
+        asleep = {id(each) for _, timer in self._timers.values() for each in timer._args or ()}
         for task in reversed(to_cancel):
             future = task._fut_waiter
             wait = self._futures.get(future)
-            is_free = not isinstance(wait, e.Called) if wait else is_quiet or not waits
+            if wait or id(future) in asleep:
+                is_free = is_settled and not isinstance(wait, e.Called)
+            else:
+                is_free = is_quiet or not waits
             if is_free and type(future) is asyncio.Future:
                 future.set_exception(self._replay.cancellation(task))
                 return True

@@ -254,3 +254,60 @@ def test_a_failure_in_a_task_that_nobody_awaits_fails_the_run(shop):
     shop.broken = {"a"}
     with pytest.raises(TaskFailed, match="a is broken"):
         flow.submit().result()
+
+
+async def _in_group(*branches):
+    async with asyncio.TaskGroup() as group:
+        for branch in branches:
+            group.create_task(branch)
+
+
+@pytest.mark.parametrize("together", [asyncio.gather, _in_group])
+@pytest.mark.parametrize("sleeps", [asyncio.sleep, workflows.sleep_async])
+@pytest.mark.parametrize("is_in_step", [False, True])
+def test_branches_that_sleep_or_await_a_step_all_get_the_cancel(
+    oncekeeper_cluster, shop, together, sleeps, is_in_step
+):
+    @shop.app.task(per="text", debounce="1h")  # a cancel spares it
+    def slow(text: str) -> None:
+        shop.done.append(text)
+
+    async def branch(text):
+        await (slow if is_in_step and text == "b" else shop.do).submit(text).result_async()
+        try:
+            await sleeps(1e6)
+        except RunCancelled:
+            await shop.do.submit(f"undo {text}").result_async()
+            raise
+
+    @shop.app.workflow
+    async def flow() -> None:
+        await together(*map(branch, "abc"))
+
+    run = flow.submit()
+    oncekeeper_cluster.advance("1m")
+    run.cancel()
+    with pytest.raises(RunCancelled):
+        run.result()
+    assert sorted(shop.done) == ["a", "b", "c", "undo a", "undo b", "undo c"]
+
+
+def test_a_gather_that_returns_errors_lets_each_branch_undo_to_its_end(oncekeeper_cluster, shop):
+    async def branch(text, undo_steps):
+        try:
+            await asyncio.sleep(1e6)
+        except RunCancelled:
+            for _ in range(undo_steps):
+                await shop.do.submit(text).result_async()
+            raise
+
+    @shop.app.workflow
+    async def flow() -> None:
+        await asyncio.gather(*map(branch, "abc", (3, 1, 0)), return_exceptions=True)
+
+    run = flow.submit()
+    oncekeeper_cluster.advance("1m")
+    run.cancel()
+    with pytest.raises(RunCancelled):
+        run.result()
+    assert sorted(shop.done) == ["a", "a", "a", "b"]
