@@ -101,7 +101,16 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     queues_of_places: tuple[tuple[TaskId, str], ...] = ()
 
 
-_FIELDS = {1: (18, 24), 2: (21, 24), 3: (21, 24), 4: (22, 24), 5: (22, 24), 6: (29, 24), 7: (33, 24)}
+_FIELDS = {
+    1: (18, 24),
+    2: (21, 24),
+    3: (21, 24),
+    4: (22, 24),
+    5: (22, 24),
+    6: (29, 24),
+    7: (33, 24),
+    8: (33, 24),
+}
 """How many fields of _Body, and how many of LedgerSettings, are written, by version of the ledger."""
 
 

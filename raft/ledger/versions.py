@@ -61,7 +61,7 @@ from oncekeeper.raft.ledger.commands import (
 )
 from oncekeeper.raft.ledger.state import LedgerState, check_number, reject
 
-NEWEST: Final = 7
+NEWEST: Final = 8
 """The highest version that this program knows.
 
 Version 3 has the same rules as version 2. From version 3 on, the members of the cluster may change: programs that
