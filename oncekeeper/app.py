@@ -346,7 +346,8 @@ class App:
                 raise InvalidHandler(
                     f"{name}: a workflow has no option {option}, which its steps may have: only {known}"
                 )
-            shared = {each: value for each in ("queue", "keep_types") if (value := self._defaults.get(each))}
+            inherits = ("queue", "keep_types", "strict")
+            shared = {each: value for each in inherits if (value := self._defaults.get(each))}
             try:
                 handler = WorkflowHandler(name, function, **(shared | given))
                 for each in (handler, *handler.own):

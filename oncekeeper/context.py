@@ -146,7 +146,15 @@ ATTEMPT = "_attempt"
 """The key of the RunningAttempt in the ``__dict__`` of a CurrentTask. It is not a field, so a task is still plain
 data that can be compared, encoded and pickled."""
 CALL = "_call"
-"""Another such key: a function that names arguments, and the task's arguments as the worker has decoded them."""
+"""Another such key: the Called of its handler, and the task's arguments as the worker has decoded them."""
+
+
+class Called(Protocol):
+    """What a running task knows of its handler."""
+
+    strict: bool
+
+    def by_name(self, arguments: Any) -> dict[str, Any]: ...
 
 
 class TasksBefore(msgspec.Struct, frozen=True):
@@ -230,8 +238,14 @@ class CurrentTask(msgspec.Struct, frozen=True, weakref=True, dict=True):
         the handler gets, so they show what it has changed in them."""
         if (call := self.__dict__.get(CALL)) is None:
             raise OncekeeperError("arguments has an answer only for a task that a worker has run")
-        by_name: Callable[[object], dict[str, Any]] = call[0]
-        return by_name(call[1])
+        called: Called = call[0]
+        return called.by_name(call[1])
+
+    @property
+    def strict(self) -> bool:
+        """Whether its handler has ``strict=True``. False for a task that no worker runs."""
+        call = self.__dict__.get(CALL)
+        return call is not None and bool(call[0].strict)
 
     def extend(self, duration: Duration) -> None:
         """Extends the time limit, so that it ends no earlier than `duration` from now (seconds, "5m", a

@@ -86,6 +86,7 @@ class Defaults(TypedDict, total=False):
     """Options that ``App`` takes for all its tasks, and ``App.task`` for one handler. ``App.task`` explains
     them."""
 
+    strict: bool | None
     time_limit: Duration | None
     retries: int | None
     retry_delay: Duration | None
@@ -136,6 +137,7 @@ class WorkflowOptions(TypedDict, total=False):
     rate: str | None
     expires: Duration | None
     keep_types: bool | None
+    strict: bool | None
 
 
 class Handler:
@@ -152,6 +154,7 @@ class Handler:
         name: str,
         function: Callable[..., Any],
         *,
+        strict: bool = False,
         kind: str | None = None,
         length: str = "short",
         time_limit: Duration | None = None,
@@ -188,6 +191,9 @@ class Handler:
             kind = kind or getattr(getattr(function, "foreign", None), "kind", None)
         _one_of("kind", kind or "io", KINDS)
         _one_of("length", length, LENGTHS)
+        if not isinstance(strict, bool):
+            raise ValueError(f"strict={strict!r} must be True or False")
+        self.strict = strict
         self.name = name
         self.function = function
         self.kind = kind or "io"
@@ -290,7 +296,7 @@ class Handler:
     @cached_property
     def signature(self) -> Signature:
         """Made at the first use, because type hints may name classes that are defined after the handler."""
-        return Signature(self.name, self.function, self.keep_types)
+        return Signature(self.name, self.function, self.keep_types, self.strict)
 
     @cached_property
     def per(self) -> str:

@@ -82,12 +82,13 @@ class AttemptRunner:
     def __init__(self, handler: Handler, run: Run, check: Check, writer: ResultWriter | None = None) -> None:
         self._writer = writer
         self._handler = handler
+        self.strict = handler.strict
         self._run = run
         self._check = check
         held = Holding.HELD if handler.on_doubt == "rerun" else Holding.NOTED
         self._holding = held if handler.owns_tasks else Holding.NONE
 
-    def _by_name(self, arguments: Any) -> dict[str, Any]:
+    def by_name(self, arguments: Any) -> dict[str, Any]:
         """``arguments`` are still a text if the handler is written in another language."""
         signature = self._handler.signature
         return signature.by_name(signature.decode(arguments) if isinstance(arguments, bytes) else arguments)
@@ -96,10 +97,10 @@ class AttemptRunner:
         """Returns the ``run`` of a handler that is not async. It runs for every task, so keep it short."""
         run, check, holding, keeps_all = self._run, self._check, self._holding, self._handler.keep_result
         keeps_for_runs = self._handler.keeps_for_runs
-        running, ended, by_name = Phase.RUNNING, Phase.ENDED, self._by_name
+        running, ended = Phase.RUNNING, Phase.ENDED
 
         def run_attempt(task: CurrentTask, arguments: Any) -> Any:
-            task.__dict__[CALL] = by_name, arguments
+            task.__dict__[CALL] = self, arguments
             if not hosts:  # this process is not a worker, so it cannot store results or submits
                 return run(task, arguments)
             attempt = task.__dict__[ATTEMPT] = RunningAttempt(hosts[-1], holding, running)
@@ -128,7 +129,7 @@ class AttemptRunner:
         return run_attempt
 
     async def run_async(self, task: CurrentTask, arguments: Any) -> Any:
-        task.__dict__[CALL] = self._by_name, arguments
+        task.__dict__[CALL] = self, arguments
         if not hosts:
             return await self._run(task, arguments)
         attempt, keeps = _attach(task, self._holding), self._handler.keeps_result_of(task)
@@ -192,7 +193,7 @@ class AttemptRunner:
         matters.
 
         ``after_error``: the handler has just raised in this process, so a later call may still answer True."""
-        task.__dict__[CALL] = self._by_name, arguments
+        task.__dict__[CALL] = self, arguments
         if not hosts:
             return self._check(task, arguments, wait)
         attempt, results = _attach(task, Holding.NONE), hosts[-1].results

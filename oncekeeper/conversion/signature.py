@@ -62,10 +62,15 @@ class _Given(dict[str, Any]):
 
 
 class Signature:
-    """The parameters of one handler. Raises InvalidHandler if tasks cannot call the function."""
+    """The parameters of one handler. Raises InvalidHandler if tasks cannot call the function.
 
-    def __init__(self, name: str, function: Callable[..., Any], keep_types: bool = False) -> None:
+    ``strict``: an argument that would arrive in another form is refused. Otherwise it gets one warning."""
+
+    def __init__(
+        self, name: str, function: Callable[..., Any], keep_types: bool = False, strict: bool = False
+    ) -> None:
         self._name = name
+        self._strict = strict
         hints = parameters.hints_of(name, function)
         declared = parameters.signature_of(function)
         # A handler in another language gets all arguments as JSON, the defaults too.
@@ -300,7 +305,7 @@ class Signature:
                 raise InvalidTask(name, change.rule)
             if change.harm is Harm.REBUILT and self._drifts(name, body, arrived):
                 raise InvalidTask(name, f"{change.rule}: its class changes it each time that it is built")
-            self._warn(name, value, change.rule)
+            self._warn_or_refuse(name, value, change.rule)
         return body
 
     def _encode(self, values: Mapping[str, Any]) -> bytes:
@@ -364,13 +369,17 @@ class Signature:
         except Exception:  # noqa: BLE001 - the class refuses what it has built itself
             return True
 
-    def _warn(self, name: str, value: object, rule: str) -> None:
-        if self._field(name) not in self._warned:
-            remedy = ". Declare the type" if "no type hint" in rule else ""
-            if remedy and self._field(name) in self._could_be_tagged and not are_equal(tag(value), value):
-                remedy += ", or the task with keep_types=True"
-            warnings.warn(f"{self._name}: {name}: {rule}{remedy}", stacklevel=users_level())
-            self._warned.add(self._field(name))
+    def _warn_or_refuse(self, name: str, value: object, rule: str) -> None:
+        field = self._field(name)
+        if field in self._warned:
+            return
+        remedy = ". Declare the type" if "no type hint" in rule else ""
+        if remedy and field in self._could_be_tagged and not are_equal(tag(value), value):
+            remedy += ", or the task with keep_types=True"
+        if self._strict:
+            raise InvalidTask(name, rule + remedy)
+        warnings.warn(f"{self._name}: {name}: {rule}{remedy}", stacklevel=users_level())
+        self._warned.add(field)
 
     def _refusal(self, field: str, rule: str, where: str) -> InvalidTask:
         for name, why in self._local.items():

@@ -18,7 +18,8 @@ from oncekeeper.conversion.values import ATOMS, Change, Harm, fields_by_name, ki
 _LOST = Change(
     Harm.FORM,
     "a time arrives with a fixed offset and without its zone, so days that are added to it may be an hour off. "
-    "Call astimezone() with the zone first; or use a ZoneInfo, keep_types=True and the hint Any",
+    "Submit it in UTC, and call astimezone() with the zone in the handler; or use a ZoneInfo, keep_types=True "
+    "and the hint Any",
 )
 
 

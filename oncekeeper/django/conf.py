@@ -16,7 +16,7 @@ from oncekeeper.errors import ApplicationError
 THREADS = 8
 """Each may hold a connection. PostgreSQL allows 100 by default, so three nodes leave most of them to the site."""
 POOL_SIZE = 4  # psycopg's default
-KEYS = ("NAME", "DATABASES", "THREADS", "INCLUDE", "TASK_DEFAULTS")
+KEYS = ("NAME", "STRICT", "DATABASES", "THREADS", "INCLUDE", "TASK_DEFAULTS")
 NOT_IN_PRODUCTION = (
     "DEBUG is False, so this may be a database in production, and `dev` would take its tasks away from "
     "the real nodes. Use the settings for development, or `manage.py oncekeeper cluster up`"
@@ -56,6 +56,10 @@ def read_settings() -> ProjectSettings:
         raise _wrong("THREADS", threads, "must be a whole number from 1 on")
     if not isinstance(defaults, Mapping):
         raise _wrong("TASK_DEFAULTS", defaults, 'must be a dict of options of tasks, such as {"retries": 3}')
+    if "STRICT" in given:
+        if not isinstance(given["STRICT"], bool):
+            raise _wrong("STRICT", given["STRICT"], "must be True or False")
+        defaults = {"strict": given["STRICT"], **defaults}
     return ProjectSettings(name, _databases(given), threads, _texts(given, "INCLUDE"), defaults)
 
 
