@@ -15,7 +15,7 @@ from oncekeeper.chaos.invariants.task_life import LifeStage
 from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.recording.events import History
 from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.raft.ledger.commands import Outcome, Result, Verdict
+from oncekeeper.raft.ledger.commands import TESTIMONY, Outcome, Result, Verdict
 
 STEPS_MAX = 200_000
 """The most steps of the search for one task. A limit is needed because the search can take exponential time."""
@@ -128,6 +128,11 @@ def _decided(task: _Task, decision: h.Decision) -> Iterator[_Task]:
                 yield from (_Task(LifeStage.WAITING, task.fence), _Task(LifeStage.DEAD, task.fence))
             else:
                 yield _Task(LifeStage.EXECUTED, task.fence) if verdict is Verdict.EXECUTED else task
+        case h.Ruled(verdict=Verdict.EXECUTED, by=by) if (
+            by == TESTIMONY
+        ):  # a late word about an earlier claim
+            if task.state in (LifeStage.WAITING, LifeStage.SUSPECT):
+                yield _Task(LifeStage.EXECUTED, task.fence)
         case h.Cancelled() if task.state in _MAY_START:
             yield _Task(LifeStage.CANCELLED, task.fence)
         case h.Revived() if task.state in (LifeStage.DEAD, LifeStage.CANCELLED):

@@ -20,7 +20,7 @@ def one_testimony_each(history: History) -> list[str]:
         if isinstance(each, h.Testified):
             words[each.id, each.fence].append(each.fact)
     for (task_id, fence), facts in words.items():
-        closing = [fact for fact in facts if fact not in (Fact.STARTED, Fact.UNKNOWN)]
+        closing = [fact for fact in facts if fact not in (Fact.STARTED, Fact.UNKNOWN, Fact.RAN_ON)]
         if len(closing) > 1 or (Fact.NEVER_STARTED in facts and len(closing) < len(facts)):
             wrong.append(f"{id_text(task_id)} under {fence}: testified {[fact.name for fact in facts]}")
     return wrong

@@ -5,6 +5,7 @@ So the model and the ledger check each other:
     new -> claimed -> executed | dead | waiting | suspect        suspect -> executed | waiting | dead
     new, waiting -> cancelled                                    dead, cancelled -> waiting (revived)
     new, waiting -> merged -> executed | cancelled               dead -> cancelled (closed)
+    waiting -> executed, if an attempt has finished that was resolved as "not executed"
 """
 
 from __future__ import annotations
@@ -19,9 +20,8 @@ from weakref import WeakKeyDictionary
 from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.recording.events import History
 from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.raft.ledger.commands import Fact, Result, Verdict
+from oncekeeper.raft.ledger.commands import TESTIMONY, Fact, Result, Verdict
 from oncekeeper.raft.ledger.state import LEASES_FROM
-from oncekeeper.raft.ledger.suspects import TESTIMONY
 
 
 class LifeStage(Enum):
@@ -80,6 +80,9 @@ class TaskLife:
     _dead_by_word: int = 0
     _word: Fact | None = None
     _is_revived: bool = False
+    _overruled: set[int] = field(
+        default_factory=set
+    )  # the fences that were resolved without their holder's word
 
     def at(self, index: int) -> list[Standing]:
         """Returns the task's state before the entry ``index``, and after each decision of that entry."""
@@ -97,6 +100,13 @@ class TaskLife:
                 if self.state is not LifeStage.CLAIMED or fence != self.fence:
                     self._bad(decision, "is no open claim")
                 self.state, self.suspected_at = LifeStage.SUSPECT, index
+            case h.Testified(fence=fence, fact=Fact.FINISHED | Fact.RAN_ON) if fence in self._overruled:
+                self._word = decision.fact
+            case h.Ruled(index, _, fence, Verdict.EXECUTED, by) if fence in self._overruled:
+                is_open = self.state in (LifeStage.WAITING, LifeStage.SUSPECT)
+                if not (is_open and by == TESTIMONY and self._word is Fact.FINISHED):
+                    self._bad(decision, "cannot be decided by a late word")
+                self._ruled(index, Verdict.EXECUTED, by)
             case h.Testified(_, _, fence, _, fact):
                 if self.state is not LifeStage.SUSPECT or fence != self.fence:
                     self._bad(decision, "is no suspect")
@@ -195,6 +205,8 @@ class TaskLife:
             self.state = LifeStage.WAITING
             self.reruns += 1
             self.rulings += by != TESTIMONY
+            if by != TESTIMONY:
+                self._overruled.add(self.fence)
             # A task that never started keeps the number of its attempt. After a failure or a ruling the number
             # grows.
             self.attempt += by != TESTIMONY or self._word is not Fact.NEVER_STARTED

@@ -34,6 +34,7 @@ from oncekeeper.raft.ledger.commands import (
 )
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.state import WorkerLease
+from oncekeeper.raft.ledger.versions import fact_in
 from oncekeeper.raft.messages import ENTRY_BYTES_MAX
 from oncekeeper.worker.remote_messages import Outcomes, Statement
 
@@ -79,7 +80,7 @@ class LeaseKeeper:
 
         It proves nothing about claims from before a recovery: the worker may have run and forgotten them."""
         oldest = await self._recovered_until()
-        runs = self._ledger.suspects_of(name)
+        runs = (*self._ledger.suspects_of(name), *self._ledger.overruled_under(statement.lease))
         suspects = [
             run for run in runs if run.suspect.session == statement.lease and run.suspect.fence > oldest
         ]
@@ -93,9 +94,12 @@ class LeaseKeeper:
             await self.ask(Testify(name, incarnation + 1, batch))
 
     def doubted(self, lease: WorkerLease) -> tuple[tuple[int, Ids], ...]:
-        """Returns the suspects of a live lease about which its worker has not testified, with their fences."""
+        """Returns the suspects of a live lease about which its worker has not testified, with their fences. The
+        worker's word also counts about those that were resolved without it."""
         runs = (run for run in self._ledger.suspects_of(lease.node) if run.suspect.session == lease.session)
-        return tuple((run.suspect.fence, run.ids) for run in runs if not run.suspect.testified)
+        unheard = (run for run in runs if not run.suspect.testified)
+        overruled = self._ledger.overruled_under(lease.session)
+        return tuple((run.suspect.fence, run.ids) for run in (*unheard, *overruled))
 
     def close_claims(self, number: int, outcomes: tuple[Outcomes, ...]) -> None:
         """Closes claims of a live lease by its worker's word. If that fails, the worker says it again.
@@ -109,7 +113,7 @@ class LeaseKeeper:
             facts.setdefault(one.fence, RunMap()).set(one.ids, _FACTS.get(one.fact, Fact.STARTED))
         claims = [(fence, ids) for ids, fence, _ in self._ledger.open_claims(number)]
         said = [
-            Testimony(fence, part, fact)
+            Testimony(fence, part, fact_in(self._ledger.version, fact))
             for fence, ids in (*claims, *self.doubted(lease))
             if fence in facts
             for part, _, fact in cut(ids, facts[fence].spans(ids))

@@ -15,12 +15,11 @@ from typing import TYPE_CHECKING
 from attrs import define
 
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.dedup.pasts import PASTS_SINCE
 from oncekeeper.dedup.runmap import RunMap
 from oncekeeper.dedup.suspects import SuspectRun
 from oncekeeper.node.pools.evidence import Evidence
 from oncekeeper.raft.ledger.commands import Fact, Testify, Testimony
-from oncekeeper.raft.ledger.versions import OLDER_FACTS
+from oncekeeper.raft.ledger.versions import fact_in
 
 # These imports load all of Raft. The in-memory cluster for users' tests needs only testimonies(), so they do not
 # run.
@@ -52,9 +51,8 @@ class Testifier:
 
         They prove nothing about claims up to the entry ``recovered_until``: the ledger was put back after it, so
         the task may have run under a later claim."""
-        suspects = [
-            run for run in self._ledger.suspects_of(self._node) if run.suspect.incarnation < incarnation
-        ]
+        lost = (*self._ledger.suspects_of(self._node), *self._ledger.overruled_of(self._node))
+        suspects = [run for run in lost if run.suspect.incarnation < incarnation]
         evidence = self._evidence
         known = evidence.incarnations()
         kept = [each for each in known if each != self._own_journals]
@@ -90,7 +88,6 @@ def testimonies(
     """Returns all testimonies about ``suspects``, in batches for Testify. ``evidence`` is by incarnation.
 
     ``version``: that of the ledger."""
-    older = OLDER_FACTS if version < PASTS_SINCE else {}
     facts_by_fence: dict[int, RunMap[Fact]] = {}
     for each in evidence.values():
         for one in each.facts:
@@ -104,7 +101,7 @@ def testimonies(
         at = 0
         for count, fact in facts_by_fence.get(run.suspect.fence, RunMap[Fact]()).spans(run.ids):
             told = fact or unnamed
-            said.append(Testimony(run.suspect.fence, run.ids.part(at, count), older.get(told, told)))
+            said.append(Testimony(run.suspect.fence, run.ids.part(at, count), fact_in(version, told)))
             at += count
     return list(_batches(_joined(said)))
 

@@ -45,6 +45,7 @@ from oncekeeper.raft.ledger.commands import (
     Suspected,
     Testified,
 )
+from oncekeeper.raft.ledger.late_words import hear_late
 from oncekeeper.raft.ledger.leases import LEASES_SINCE
 from oncekeeper.raft.ledger.limit_queue import TICKET_MS, LimitTicket, Waiter
 from oncekeeper.raft.ledger.limits import ANY_REVISION, NO_LIMIT, START_WITHIN_MS_MAX
@@ -243,8 +244,17 @@ def settle(state: LedgerState, command: Settle) -> Answered:
         reject(f"settlements: {total} ids are too many: command_ids_max={state.settings.command_ids_max}")
     spans: list[Span] = []
     for settlement in command.settlements:
+        if command.session in state.overruled.by_holder:
+            _settle_overruled(state, command.session, settlement)
         _settle_part(state, command.session, settlement, spans)
     return Answered(tuple(spans))
+
+
+def _settle_overruled(state: LedgerState, session: int, settlement: Settlement) -> None:
+    fact = _word_of(state, settlement).fact
+    # A plain DOUBT is no last word: a gateway sends it ahead of its worker's testimony.
+    if fact not in (Fact.STARTED, Fact.UNKNOWN):
+        hear_late(state, session, settlement.fence, settlement.ids, fact)
 
 
 def _settle_part(state: LedgerState, session: int, settlement: Settlement, spans: list[Span]) -> None:
@@ -312,8 +322,17 @@ def _doubt(state: LedgerState, settlement: Settlement, ids: Ids, count: int, cla
 
 
 def _fact_of_doubt(state: LedgerState, settlement: Settlement) -> Fact:
+    if settlement.lost is Lost.RAN_ON:
+        return Fact.RAN_ON
     is_unknown = settlement.lost is Lost.UNKNOWN and state.version >= PASTS_SINCE
     return Fact.UNKNOWN if is_unknown else Fact.STARTED
+
+
+def _word_of(state: LedgerState, settlement: Settlement) -> Word:
+    """Returns what a settlement says if it comes too late to close its claim."""
+    if settlement.result is Result.DOUBT:
+        return Word(_fact_of_doubt(state, settlement))
+    return _WORDS.get(settlement.result) or Word(Fact.FAILED, delay_ms=settlement.delay_ms)
 
 
 def _remember_doubt(state: LedgerState, settlement: Settlement, ids: Ids) -> None:
@@ -329,11 +348,8 @@ def _settle_late(
     if suspect.session != session:
         return Outcome.FENCED
     if settlement.result is Result.DOUBT:
-        word = Word(_fact_of_doubt(state, settlement))
         _remember_doubt(state, settlement, ids)
-    else:
-        word = _WORDS.get(settlement.result) or Word(Fact.FAILED, delay_ms=settlement.delay_ms)
-    taken = take_word(state, ids, count, suspect, suspect.incarnation, word)
+    taken = take_word(state, ids, count, suspect, suspect.incarnation, _word_of(state, settlement))
     if not taken:
         return Outcome.FENCED
     return Outcome.SETTLED if state.holder(session) else Outcome.LAPSED

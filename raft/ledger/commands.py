@@ -16,6 +16,8 @@ from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.raft.ledger.limits import Limit
 
+TESTIMONY = "testimony"  # the value of ``Resolved.by`` when testimony closed the suspect
+
 
 class Outcome(IntEnum):
     """The answer about one id. The numbers are part of the stored format: never change them."""
@@ -58,6 +60,9 @@ class Fact(IntEnum):
     FAILED = 4  # the handler raised an exception, which means that the task did not take effect
     GAVE_UP = 5  # as FAILED, and the handler said that another try would not help. Version 6
     UNKNOWN = 6  # the journal is lost or proves nothing, so the task may have started. Version 6
+    RAN_ON = (
+        7  # as STARTED, and it was killed long after its deadline, because its machine was frozen. Version 8
+    )
 
 
 class Lost(IntEnum):
@@ -66,6 +71,7 @@ class Lost(IntEnum):
     STARTED = 0  # the task had started, and nobody knows how it ended
     SHARED = 1  # its process died, and that process also ran other tasks
     UNKNOWN = 2  # nobody knows whether it has ever started
+    RAN_ON = 3  # as the fact of this name. Version 8
 
 
 class Verdict(IntEnum):
@@ -270,6 +276,19 @@ class Rule(msgspec.Struct, frozen=True, array_like=True, tag="R"):
     delay_ms: int = 0  # NOT_EXECUTED: until the next attempt. Version 6
     gave_up: bool = False  # NOT_EXECUTED: the handler said that another try would not help. Version 6
     failed: bool = False  # NOT_EXECUTED: the handler has failed, which uses up a retry. Version 6
+    may_repeat: bool = (
+        False  # NOT_EXECUTED: if the lost attempt finishes after all, that does no harm. Version 8
+    )
+
+
+class Dismiss(msgspec.Struct, frozen=True, array_like=True, tag="DM"):
+    """Records that a person has dealt with the late effects of these tasks (raft/ledger/late_words.py). Version 8.
+
+    SETTLED means that the effect is dismissed, now or before. NEW: the task has none."""
+
+    ids: Ids
+    by: str
+    reason: str = ""
 
 
 class Extend(msgspec.Struct, frozen=True, array_like=True, tag="Y"):
@@ -462,7 +481,7 @@ Command = (
     Join | Heartbeat | Leave | Advance | RaiseVersion | StartIds | AllocateIds | Claim | Settle | Testify | Rule
     | Cancel | Revive | Hold | PutQueue | PutClass | PutLimit | PutSchedule | DeleteSchedule | PauseSchedule | Fire
     | Launched | PutAccess | Lapse | Extend | Renew | Close | Enlist | Keep | Admit | ForgetLeads
-    | KeepKeys | Abandon | ChangeRule
+    | KeepKeys | Abandon | ChangeRule | Dismiss
 )  # fmt: skip
 """When you add a command here, add its version in raft/ledger/versions.py."""
 

@@ -36,6 +36,7 @@ from oncekeeper.raft.ledger.codec import CodecError, decode_proposal, open_snaps
 from oncekeeper.raft.ledger.commands import Answer, Effects, Proposal, Rejected
 from oncekeeper.raft.ledger.invariants import check_invariants
 from oncekeeper.raft.ledger.key_keeping import keep_keys
+from oncekeeper.raft.ledger.late_words import dismiss
 from oncekeeper.raft.ledger.leases import enlist, keep
 from oncekeeper.raft.ledger.reads import LedgerReads, TaskState
 from oncekeeper.raft.ledger.renewal import renew
@@ -87,6 +88,7 @@ _RULES: Final[Mapping[type, Callable[[LedgerState, Any], Answer]]] = {
     c.StartIds: ledger_registry.start_ids,
     c.Testify: ledger_suspects.testify,
     c.Rule: ledger_suspects.rule,
+    c.Dismiss: dismiss,
     c.Cancel: ledger_registry.cancel,
     c.Revive: ledger_registry.revive,
     c.Close: ledger_registry.close,
@@ -245,6 +247,7 @@ class Ledger(LedgerReads):
         state = self._state
         items = state.states.unended.runs + state.states.failed.entries + state.executed.keyed_count
         items += state.tokens.spans + len(state.leases)
+        items += state.overruled.entries + state.late_effects.runs
         items += len(state.values.permits) + state.values.starts.total
         if state.version >= FAILED_APART_SINCE:  # older programs must get the same checksum
             items += state.executed.range_containers * CONTAINER_ITEMS

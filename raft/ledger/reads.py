@@ -9,6 +9,7 @@ import msgspec
 
 from oncekeeper.dedup.claims import Closed, Dead, MergedTask, OpenClaim, Waiting, cut
 from oncekeeper.dedup.ids import Ids, TaskId
+from oncekeeper.dedup.overruled import LateEffect
 from oncekeeper.dedup.pasts import NO_PAST, Past
 from oncekeeper.dedup.suspects import Suspect, SuspectRun, ordered, page
 from oncekeeper.raft.ledger.commands import Heartbeat, Outcome, Span
@@ -292,6 +293,27 @@ class LedgerReads:
 
         Takes time for these suspects only."""
         return tuple(ordered(iter(self._left_by(node))))
+
+    def held_suspects(self) -> list[tuple[Ids, Suspect]]:
+        """Returns the suspects that wait for a person, in no special order."""
+        return [each for node in self._state.suspects for each in self._left_by(node) if each[1].held_by]
+
+    def overruled_of(self, node: str) -> tuple[SuspectRun, ...]:
+        """Returns the former suspects of this node about which its word would still count (dedup/overruled.py)."""
+        holders = self._state.overruled.holders_named(node)
+        return tuple(run for holder in holders for run in self.overruled_under(holder))
+
+    def overruled_under(self, holder: int) -> tuple[SuspectRun, ...]:
+        """The same for one session or lease."""
+        claims = self._state.overruled.by_holder.get(holder)
+        return tuple(SuspectRun(ids, claim.suspect) for ids, claim in claims.items()) if claims else ()
+
+    def late_effect(self, task_id: TaskId) -> LateEffect | None:
+        return self._state.late_effects.get(task_id)
+
+    def late_effects(self) -> list[tuple[Ids, LateEffect]]:
+        """Returns those that nobody has dismissed, in the order of their ids."""
+        return [each for each in self._state.late_effects.items() if not each[1].dismissed_by]
 
     def _left_by(self, node: str) -> list[tuple[Ids, Suspect]]:
         held = self._state.suspects.get(node)

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from oncekeeper.dedup.claims import Cancelled, Waiting
 from oncekeeper.dedup.ids import Ids, ids_of
 from oncekeeper.raft.ledger.key_keeping import shrink
+from oncekeeper.raft.ledger.late_words import retire_late
 from oncekeeper.raft.ledger.overlaps import note_ends
 from oncekeeper.raft.ledger.state import FAILED_APART_SINCE, LedgerState, TaskValue
 
@@ -33,6 +34,7 @@ def retire(state: LedgerState, before_ms: int) -> None:
         state.executed.retire(state.now_ms)
         state.values.retire(state.executed.generation_starts)
         _retire_waiting(state, step)
+        retire_late(state)
     if state.version >= FAILED_APART_SINCE:
         _retire_failed(state, step, FORGOTTEN_AT_ONCE)
     elif is_new_step:

@@ -33,6 +33,7 @@ from oncekeeper.dedup.claims import Held, OpenClaim
 from oncekeeper.dedup.executed import ExecutedSet
 from oncekeeper.dedup.failed import FailedMap
 from oncekeeper.dedup.ids import KEY_BYTES, RANGE_ID_MAX, Ids, TaskId
+from oncekeeper.dedup.overruled import LateEffect, Overruled, OverruledClaims
 from oncekeeper.dedup.pasts import Past
 from oncekeeper.dedup.runmap import batches
 from oncekeeper.dedup.views import in_pieces
@@ -99,6 +100,8 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     absent_leases: tuple[WorkerLease, ...] = ()
     key_keeping: KeyKeeping = KeyKeeping()
     queues_of_places: tuple[tuple[TaskId, str], ...] = ()
+    overruled: tuple[tuple[Ids, Overruled], ...] = ()
+    late_effects: tuple[tuple[Ids, LateEffect], ...] = ()
 
 
 _FIELDS = {
@@ -109,7 +112,7 @@ _FIELDS = {
     5: (22, 24),
     6: (29, 24),
     7: (33, 24),
-    8: (33, 24),
+    8: (35, 24),
 }
 """How many fields of _Body, and how many of LedgerSettings, are written, by version of the ledger."""
 
@@ -217,6 +220,8 @@ def freeze(state: LedgerState) -> FrozenState:
         codes=tuple(sorted(state.codes.items())),
         value_places=state.values.row(),
         queues_of_places=tuple(state.values.queues.items()),
+        overruled=tuple(state.overruled.rows()),
+        late_effects=tuple(state.late_effects.items()),
         overlaps=tuple(sorted(state.overlaps.items())),
         absent_sessions=tuple(each for each in absent if isinstance(each, Session)),
         absent_leases=tuple(each for each in absent if isinstance(each, WorkerLease)),
@@ -293,6 +298,9 @@ def state_from(data: ByteReader, bloom_seed: int, speaks: int) -> LedgerState:
     state.values.queues = dict(body.queues_of_places)
     for ids, by in body.stopped:
         state.stopped.set(ids, by)
+    state.overruled = OverruledClaims(body.overruled)
+    for ids, effect in body.late_effects:
+        state.late_effects.set(ids, effect)
     for ids, past in body.pasts:
         state.pasts.set(ids, past)
     for session in body.sessions:

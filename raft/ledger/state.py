@@ -32,6 +32,7 @@ from oncekeeper.dedup.claims import (
 )
 from oncekeeper.dedup.executed import ExecutedSet
 from oncekeeper.dedup.ids import KEY_BYTES, RANGE_ID_MAX, Ids, id_text
+from oncekeeper.dedup.overruled import LateEffect, OverruledClaims
 from oncekeeper.dedup.pasts import NO_PAST, PASTS_SINCE, Past
 from oncekeeper.dedup.runmap import RunMap
 from oncekeeper.dedup.suspects import Suspect
@@ -290,6 +291,8 @@ class LedgerState:
         """The running and suspect tasks that were cancelled, and by whom. A change that would let such a task run
         again makes it cancelled instead."""
         self.pasts: RunMap[Past] = RunMap()
+        self.overruled = OverruledClaims()
+        self.late_effects: RunMap[LateEffect] = RunMap()
         self.access: dict[str, Access] = {}
         self.schedules: dict[str, Schedule] = {}
         self.firings: dict[tuple[str, int], Firing] = {}

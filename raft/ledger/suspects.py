@@ -9,7 +9,7 @@
 Only the node that had the claim can testify, in the same incarnation or a later one. Each incarnation can testify
 once; a different testimony later is refused. A late settle of the lost session counts as the testimony of its
 incarnation. Only testimony and resolutions (``Rule``) free a suspect, so no task runs again merely because of a
-timeout.
+timeout. A word that comes after a resolution still counts (raft/ledger/late_words.py).
 
 The ledger does not know how many retries a handler allows, and must not call a task dead before its message is
 parked. So a task becomes waiting even after its last allowed failure. The node that claims it next learns of the
@@ -27,6 +27,7 @@ from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.pasts import PASTS_SINCE
 from oncekeeper.dedup.suspects import Suspect
 from oncekeeper.raft.ledger.commands import (
+    TESTIMONY,
     Answered,
     Fact,
     Freed,
@@ -40,6 +41,7 @@ from oncekeeper.raft.ledger.commands import (
     Testimony,
     Verdict,
 )
+from oncekeeper.raft.ledger.late_words import hear_late, overrule
 from oncekeeper.raft.ledger.state import (
     LedgerState,
     Session,
@@ -52,8 +54,7 @@ from oncekeeper.raft.ledger.state import (
     reject,
 )
 
-TESTIMONY = "testimony"  # the value of ``Resolved.by`` when testimony closed the suspect
-_OPEN = (Fact.STARTED, Fact.UNKNOWN)  # the facts that close no suspect
+_OPEN = (Fact.STARTED, Fact.UNKNOWN, Fact.RAN_ON)  # the facts that close no suspect
 
 
 class Word(NamedTuple):
@@ -111,7 +112,11 @@ def testify(state: LedgerState, command: Testify) -> Answered:
     if total > state.settings.command_ids_max:
         reject(f"testimonies: {total} ids are too many: command_ids_max={state.settings.command_ids_max}")
     spans: list[Span] = []
+    holders = state.overruled.holders_named(command.node)
     for testimony in command.testimonies:
+        # "Unknown" is no last word: a node says it of tasks that its own workers have yet to report.
+        for holder in holders if testimony.fact is not Fact.UNKNOWN else ():
+            hear_late(state, holder, testimony.fence, testimony.ids, testimony.fact)
         _testify_of(state, command, testimony, spans)
     return Answered(tuple(spans))
 
@@ -211,6 +216,7 @@ def _rule_suspect(state: LedgerState, command: Rule, ids: Ids, count: int, suspe
             _failed(state, ids, suspect, command.gave_up)
         else:
             state.remember(ids, lambda past: replace(past, lost=past.lost + 1))
+        overrule(state, ids, suspect, command.may_repeat)
         # Count the lost attempt, although no handler reported a failure: the attempt number counts possible starts.
         state.move(ids, count, suspect, Waiting(suspect.fence, suspect.attempt + 1, due_ms, "ruled", now))
         state.events.append(Freed(ids))

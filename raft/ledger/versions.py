@@ -37,12 +37,14 @@ from typing import Any, Final
 
 import msgspec
 
+from oncekeeper.dedup.overruled import OVERRULED_SINCE
 from oncekeeper.dedup.pasts import PASTS_SINCE
 from oncekeeper.raft.ledger.commands import (
     Abandon,
     Admit,
     ChangeRule,
     Close,
+    Dismiss,
     Done,
     Enlist,
     Extend,
@@ -51,11 +53,13 @@ from oncekeeper.raft.ledger.commands import (
     Keep,
     KeepKeys,
     Lapse,
+    Lost,
     Proposal,
     PutAccess,
     PutLimit,
     RaiseVersion,
     Renew,
+    Settle,
     StartIds,
     Testify,
 )
@@ -77,7 +81,8 @@ Claims outlast a pause of their holder (raft/ledger/absences.py), a firing names
 (raft/ledger/schedules.py), the places of an ordered or "unfinished" value take turns (``IN_TURNS_SINCE``), no
 task is merged into one that was stopped, or that has submitted it, and a place can get a new rule
 (raft/ledger/values.py). A late retry does not undo a later cancel (``SEEN_ENDS_SINCE``). A claim can name tasks
-that must be executed (``AFTER_SINCE``)."""
+that must be executed (``AFTER_SINCE``).
+From version 8 on, a holder's word counts also after its task was resolved (raft/ledger/late_words.py)."""
 
 NEW_COMMANDS: Final[Mapping[type, int]] = {
     StartIds: 2,
@@ -94,11 +99,16 @@ NEW_COMMANDS: Final[Mapping[type, int]] = {
     KeepKeys: 7,
     Abandon: 7,
     ChangeRule: 7,
+    Dismiss: 8,
 }
 """The commands that version 1 does not have, each with the version that introduced it."""
 
-OLDER_FACTS: Final[Mapping[Fact, Fact]] = {Fact.GAVE_UP: Fact.FAILED, Fact.UNKNOWN: Fact.STARTED}
-"""The facts that came with version 6, each with the one that stands for it in older versions."""
+_NEW_FACTS: Final[Mapping[Fact, tuple[int, Fact]]] = {
+    Fact.GAVE_UP: (PASTS_SINCE, Fact.FAILED),
+    Fact.UNKNOWN: (PASTS_SINCE, Fact.STARTED),
+    Fact.RAN_ON: (OVERRULED_SINCE, Fact.STARTED),
+}
+"""The facts that version 1 does not have: the version that introduced each, and what stands for it until then."""
 
 NEW_SETTINGS: Final[Mapping[int, Mapping[str, Any]]] = {}
 """The fields of LedgerSettings that get a new value when the ledger is raised to a version, by version."""
@@ -119,9 +129,18 @@ def is_readable(proposal: Proposal, version: int) -> bool:
     return all(_introduced(command) <= version for command in proposal.commands)
 
 
+def fact_in(version: int, fact: Fact) -> Fact:
+    """Returns the fact as this version of the ledger can take it."""
+    since, older = _NEW_FACTS.get(fact, (1, fact))
+    return fact if version >= since else older
+
+
 def _introduced(command: object) -> int:
-    if isinstance(command, Testify) and any(each.fact in OLDER_FACTS for each in command.testimonies):
-        return PASTS_SINCE
+    if isinstance(command, Testify):
+        facts = (each.fact for each in command.testimonies)
+        return max((_NEW_FACTS[fact][0] for fact in facts if fact in _NEW_FACTS), default=1)
+    if isinstance(command, Settle) and any(each.lost is Lost.RAN_ON for each in command.settlements):
+        return OVERRULED_SINCE
     return NEW_COMMANDS.get(type(command), 1)
 
 

@@ -341,6 +341,7 @@ def compare(ledger: Ledger, model: NaiveLedger) -> None:
         number["cancelled"],
         len(model.executed),
     )
+    assert {each for ids, _ in ledger.late_effects() for each in ids} == model.twice
     assert counts.held == sum(bool(one.held_by) for one in model.ids.values())
     assert {number: lease.node for number, lease in model.sessions.items()} == {
         number: session.node for number, session in ledger.sessions.items()

@@ -94,6 +94,8 @@ class Planned:
 @dataclass
 class NaiveLedger:
     version: int = 1
+    overruled: dict[tuple[int, TaskId], One] = field(default_factory=dict)  # by session and id
+    twice: set[TaskId] = field(default_factory=set)
     index: int = 0
     now_ms: int = 0
     timekeeper: str = ""
@@ -154,17 +156,21 @@ class NaiveLedger:
             case Claim():
                 return [self.claim(command, each) for each in command.ids]
             case Settle():
-                return [
-                    self.settle(command.session, settlement, each)
-                    for settlement in command.settlements
-                    for each in settlement.ids
-                ]
+                said = []
+                for settlement in command.settlements:
+                    if settlement.result is not Result.DOUBT:
+                        self.hear_late(command.session, settlement, settlement.result is Result.DONE)
+                    said += [self.settle(command.session, settlement, each) for each in settlement.ids]
+                return said
             case Testify():
-                return [
-                    self.testify(command, testimony, each)
-                    for testimony in command.testimonies
-                    for each in testimony.ids
-                ]
+                said = []
+                for testimony in command.testimonies:
+                    for session in {
+                        one.session for one in self.overruled.values() if one.node == command.node
+                    }:
+                        self.hear_late(session, testimony, testimony.fact is Fact.FINISHED)
+                    said += [self.testify(command, testimony, each) for each in testimony.ids]
+                return said
             case Rule():
                 return [self.rule(command, each) for each in command.ids]
             case Cancel():
@@ -406,6 +412,21 @@ class NaiveLedger:
             self.wait(each, one, one.attempt + 1, self.now_ms + delay_ms, "testimony")
         return True
 
+    def hear_late(self, session: int, word: Settlement | Testimony, has_finished: bool) -> None:
+        for each in word.ids:
+            lost, now = self.overruled.get((session, each)), self.ids.get(each)
+            if lost is None or lost.fence != word.fence:
+                continue
+            del self.overruled[session, each]
+            if not has_finished:
+                continue
+            self.events.append(("testified", each, lost.fence, lost.node, Fact.FINISHED))
+            if now and now.state in ("waiting", "suspect"):
+                self.events.append(("resolved", each, lost.fence, Verdict.EXECUTED, "testimony"))
+                self.finish(each)
+            if not now or now.state != "waiting":
+                self.twice.add(each)
+
     def testify(self, command: Testify, testimony: Testimony, each: TaskId) -> Said:
         one = self.ids.get(each)
         if one is None or one.state != "suspect":
@@ -432,6 +453,8 @@ class NaiveLedger:
             self.finish(each)
         elif command.verdict is Verdict.NOT_EXECUTED:
             self.wait(each, one, one.attempt + 1, self.now_ms, "ruled")
+            if self.version >= 8 and one.how in ("lapsed", "replaced"):
+                self.overruled[one.session, each] = one
         return Outcome.SETTLED, 0, 0
 
     def cancel(self, command: Cancel, each: TaskId) -> Said:

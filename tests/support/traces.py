@@ -305,7 +305,8 @@ class Story(World):
             case bool():
                 return (
                     ""
-                    if name in ("running", "gave_up", "failed", "runs_apart", "is_adopted", "compares")
+                    if name
+                    in ("running", "gave_up", "failed", "may_repeat", "runs_apart", "is_adopted", "compares")
                     and not value
                     else f"{name}={value}"
                 )

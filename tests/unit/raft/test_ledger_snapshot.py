@@ -55,6 +55,12 @@ def full() -> Driver:
 def test_a_restored_ledger_has_all_that_was_stored() -> None:
     driver = full()
     driver.raise_version(NEWEST)
+    frozen = driver.join("n5", timeout_ms=50)
+    fence = driver.claim(frozen, run_of(900, 2))
+    driver.pass_ms(50)
+    driver.do(Rule(run_of(900, 2), Verdict.NOT_EXECUTED, "check"))
+    driver.do(Cancel(run_of(900)))
+    driver.settle(frozen, fence, run_of(900), Result.DONE)
     silent = driver.join("n4", timeout_ms=50)
     lease = driver.do(Enlist("host/0", 0, 50, code=bytes(16), handlers=b"h")).session
     driver.apply(

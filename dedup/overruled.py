@@ -1,0 +1,78 @@
+"""What the ledger remembers of claims that were resolved as "not executed" while their holder was silent.
+
+Such a claim is *overruled*. Its holder may only have been frozen, and may still report that the task has finished
+(raft/ledger/late_words.py). Without this record, that report would look like the repetition of an old settlement.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+import msgspec
+
+from oncekeeper.dedup.claims import cut
+from oncekeeper.dedup.ids import Ids
+from oncekeeper.dedup.runmap import RunMap
+from oncekeeper.dedup.suspects import Suspect
+
+OVERRULED_SINCE: Final = 8
+"""The first version of the ledger that remembers overruled claims."""
+
+
+class Overruled(msgspec.Struct, frozen=True, array_like=True):
+    suspect: Suspect  # as it was when it was resolved
+    at_ms: int  # when that was (ledger time)
+    may_repeat: bool  # a second run of the task does no harm
+
+
+class LateEffect(msgspec.Struct, frozen=True, array_like=True):
+    """An overruled attempt has gone on after all, so its task may have taken effect twice."""
+
+    fence: int
+    node: str
+    attempt: int
+    has_finished: bool  # else it was killed too late, and nobody knows how far it came
+    at_ms: int  # when the ledger heard of it, or when it was dismissed (ledger time)
+    dismissed_by: str = ""
+    reason: str = ""  # why it was dismissed
+
+
+class OverruledClaims:
+    """The overruled claims, by the session or lease that held them."""
+
+    def __init__(self, rows: Iterable[tuple[Ids, Overruled]] = ()) -> None:
+        self.by_holder: dict[int, RunMap[Overruled]] = {}
+        self._nodes: dict[int, str] = {}
+        for ids, claim in rows:
+            self.add(ids, claim)
+
+    @property
+    def entries(self) -> int:
+        """How many runs and keys are stored."""
+        return sum(claims.runs for claims in self.by_holder.values())
+
+    def add(self, ids: Ids, claim: Overruled) -> None:
+        holder = claim.suspect.session
+        self.by_holder.setdefault(holder, RunMap()).set(ids, claim)
+        self._nodes[holder] = claim.suspect.node
+
+    def holders_named(self, node: str) -> list[int]:
+        return sorted(holder for holder, name in self._nodes.items() if name == node)
+
+    def find(self, holder: int, fence: int, ids: Ids) -> list[tuple[Ids, Overruled]]:
+        """Returns those of the ids whose claim with this holder and fence was overruled."""
+        claims = self.by_holder.get(holder)
+        parts = () if claims is None else cut(ids, claims.spans(ids))
+        return [(part, claim) for part, _, claim in parts if claim and claim.suspect.fence == fence]
+
+    def remove(self, ids: Ids, claim: Overruled) -> None:
+        holder = claim.suspect.session
+        self.by_holder[holder].remove(ids)
+        if not self.by_holder[holder]:
+            del self.by_holder[holder], self._nodes[holder]
+
+    def rows(self) -> Iterator[tuple[Ids, Overruled]]:
+        """Yields all claims, in an order that depends on them alone."""
+        for holder in sorted(self.by_holder):
+            yield from self.by_holder[holder].items()

@@ -1,0 +1,94 @@
+"""What follows if the holder of an overruled claim (dedup/overruled.py) reports that its task has gone on.
+
+A task is killed before it is in doubt, but not if its whole machine is frozen. Then it goes on for a moment when
+the machine wakes, perhaps long after a check or a person has said "not executed".
+
+    the task is now           it has finished                        it was killed too late
+    waiting                   executed                               a late effect
+    in doubt again            executed, and a late effect            a late effect
+    running, or has ended     a late effect                          a late effect
+
+A *late effect* stays in the ledger until a person dismisses it. None is noted for a task that may be repeated.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from oncekeeper.dedup.claims import Waiting, cut, merged
+from oncekeeper.dedup.ids import Ids
+from oncekeeper.dedup.overruled import OVERRULED_SINCE, LateEffect, Overruled
+from oncekeeper.dedup.suspects import Suspect
+from oncekeeper.raft.ledger.commands import (
+    TESTIMONY,
+    Answered,
+    Dismiss,
+    Fact,
+    Outcome,
+    Resolved,
+    Span,
+    Testified,
+    Verdict,
+)
+from oncekeeper.raft.ledger.state import LedgerState, check_name, check_text, put
+
+ENTRIES_MAX: Final = 65_536
+"""How many runs and keys of overruled claims are kept. The holders of most are dead, and never report."""
+_SILENT = ("lapsed", "replaced")  # the values of ``Suspect.why`` whose holder may still run the task
+
+
+def overrule(state: LedgerState, ids: Ids, suspect: Suspect, may_repeat: bool) -> None:
+    """Call it when a suspect is resolved as "not executed" without a word of its holder."""
+    if state.version >= OVERRULED_SINCE and suspect.why in _SILENT:
+        state.overruled.add(ids, Overruled(replace(suspect, held_reason=""), state.now_ms, may_repeat))
+
+
+def hear_late(state: LedgerState, holder: int, fence: int, ids: Ids, fact: Fact) -> None:
+    """Takes a holder's last word about those of the ids whose claim was overruled, and ignores all others."""
+    for part, claim in state.overruled.find(holder, fence, merged([ids])):
+        state.overruled.remove(part, claim)
+        if fact in (Fact.FINISHED, Fact.RAN_ON):
+            state.events.append(Testified(part, fence, claim.suspect.node, fact))
+            _went_on(state, part, claim, has_finished=fact is Fact.FINISHED)
+
+
+def _went_on(state: LedgerState, ids: Ids, claim: Overruled, has_finished: bool) -> None:
+    lost = claim.suspect
+    for part, count, value in state.parts(ids):
+        if has_finished and isinstance(value, Waiting | Suspect):
+            state.execute(part, count, value)
+            reason = f"{lost.node}: finished after all"
+            state.events.append(Resolved(part, lost.fence, Verdict.EXECUTED, TESTIMONY, reason))
+        is_once = has_finished and isinstance(value, Waiting)
+        if not (is_once or claim.may_repeat):
+            effect = LateEffect(lost.fence, lost.node, lost.attempt, has_finished, state.now_ms)
+            state.late_effects.set(part, effect)
+
+
+def dismiss(state: LedgerState, command: Dismiss) -> Answered:
+    state.check_ids("ids", command.ids)
+    check_name("by", command.by)
+    check_text("reason", command.reason)
+    spans: list[Span] = []
+    for part, count, effect in cut(command.ids, state.late_effects.spans(command.ids)):
+        if effect is not None and not effect.dismissed_by:
+            dismissed = replace(effect, at_ms=state.now_ms, dismissed_by=command.by, reason=command.reason)
+            state.late_effects.set(part, dismissed)
+        put(spans, count, Outcome.NEW if effect is None else Outcome.SETTLED)
+    return Answered(tuple(spans))
+
+
+def retire_late(state: LedgerState) -> None:
+    """Forgets old overruled claims and dismissed effects. If there are too many claims, those of tasks that may be
+    repeated go first, and then the oldest."""
+    before_ms = state.now_ms - state.settings.closed_retention_ms
+    for ids, effect in list(state.late_effects.items()):
+        if effect.dismissed_by and effect.at_ms < before_ms:
+            state.late_effects.remove(ids)
+    excess = state.overruled.entries - ENTRIES_MAX
+    for ids, claim in sorted(state.overruled.rows(), key=lambda row: (not row[1].may_repeat, row[1].at_ms)):
+        if excess > 0 or claim.at_ms < before_ms:
+            state.overruled.remove(ids, claim)
+            excess -= len(ids.runs) + len(ids.keys)
