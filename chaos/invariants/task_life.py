@@ -137,7 +137,9 @@ class TaskLife:
                     self._bad(decision, "is no dead letter")
                 self.state = LifeStage.CANCELLED
             case h.Merged():
-                if self.state not in (LifeStage.NEW, LifeStage.WAITING) or self.fences:
+                if self.state not in (LifeStage.NEW, LifeStage.WAITING) or (
+                    self.fences and not self._is_revived
+                ):
                     self._bad(decision, "had started or ended")
                 self.state = LifeStage.MERGED
             case h.MergeEnded(_, _, into, is_executed):

@@ -80,15 +80,18 @@ def _permitted(life: TaskLife, policy: str) -> int:
 
 
 def merged_tasks_end_with_the_task_that_stands_for_them(history: History) -> list[str]:
-    """2: a merged task is executed in the entry in which the other task is. It is cancelled only in an entry in
-    which the other one dies or is cancelled."""
+    """2: a merged task is executed in the entry in which the other task is, or at once if that one was executed
+    before. It is cancelled only in an entry in which the other one dies or is cancelled."""
     wrong = []
     known = lives(history)
+    merged = {(each.index, each.id) for each in history.decisions if isinstance(each, h.Merged)}
     for each in history.decisions:
         if not isinstance(each, h.MergeEnded):
             continue
         fits = (LifeStage.EXECUTED,) if each.is_executed else (LifeStage.DEAD, LifeStage.CANCELLED)
-        _, *standings = (known.get(each.into) or TaskLife(each.into)).at(each.index)
+        before, *standings = (known.get(each.into) or TaskLife(each.into)).at(each.index)
+        if (each.index, each.id) in merged:  # a debounced task may be merged into one that has ended long ago
+            standings.append(before)
         if not any(standing.state in fits for standing in standings):
             what = "executed" if each.is_executed else "cancelled"
             wrong.append(

@@ -9,8 +9,9 @@ It knows nothing of lines and places, and takes each task's value from the clien
   back the value.
 - Merges (21). A submit is merged only into a task of its value that will start after it. With
   ``unique="unfinished"`` that task may have started, unless it was told to stop, or its handler has made the
-  submit. With ``debounce`` its arguments are not older, and it does not start too early. A merged task ends as
-  that one does.
+  submit. With ``debounce`` its arguments are not older, and it does not start too early. A debounced task that
+  has waited or was retried never starts after a newer one, but is merged into it. A merged task ends as that one
+  does, and does not expire before its own time.
 
 Nobody outside sees when a task gets its turn, so the check takes the earliest moment that the guide allows.
 """
@@ -20,7 +21,7 @@ from __future__ import annotations
 import itertools
 import math
 from collections import defaultdict
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -28,11 +29,12 @@ from oncekeeper.chaos.invariants.task_life import TERMINAL, LifeStage
 from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.simulation.expected_limits import ExpectedLimits
 from oncekeeper.chaos.simulation.judge import Judge
-from oncekeeper.dedup.ids import TaskId, id_text
+from oncekeeper.dedup.ids import Ids, TaskId, id_text
 from oncekeeper.dedup.value_rules import ValueRule, parse_rule
 from oncekeeper.message.envelope import ENQUEUED, TaskBatch
 from oncekeeper.raft.ledger import commands as c
 from oncekeeper.raft.ledger.ledger import Ledger
+from oncekeeper.raft.ledger.value_table import EXPIRED
 from oncekeeper.raft.ledger.versions import NEWEST
 
 ORDER: Final = 20
@@ -74,6 +76,8 @@ class ValueTask:
     awaits_resume: bool = False
     latest_ms: float = math.inf
     acknowledged: float = math.inf
+    first_acknowledged: float = math.inf
+    """Unlike ``acknowledged``, a retry or an enqueue does not change it."""
     starts: list[int] = field(default_factory=list)
     has_effect: bool = False
     has_turn: bool = False
@@ -86,8 +90,14 @@ class ValueTask:
 
     @property
     def stands_alone(self) -> bool:
-        """Whether it is never merged, because a person has retried it, or a recovery has put it in doubt."""
+        """Whether it stands for no other task: a person has retried it, or a recovery has put it in doubt."""
         return self.was_retried or self.was_restored
+
+    @property
+    def may_be_late(self) -> bool:
+        """Whether it is debounced, and a newer task may have got its turn first."""
+        has_waited = self.batch.due_ms or self.batch.after or self.was_retried
+        return bool(self.rule.debounce_ms and has_waited)
 
     def was_submitted_before(self, other: ValueTask) -> bool:
         if not (self.is_marked and other.is_marked):
@@ -104,9 +114,12 @@ class ExpectedValues:
         limits: ExpectedLimits,
         latest_ms: Callable[[], int],
         slowest_ms: Callable[[], int],
+        expires_ms: Mapping[str, int],
     ) -> None:
         """``latest_ms`` returns the latest time that any node's clock has shown. ``slowest_ms`` returns what the
-        slowest one shows now, or 0 if clocks have jumped. Then the times of debounced tasks are not checked."""
+        slowest one shows now, or 0 if clocks have jumped. Then the times of debounced tasks are not checked.
+        ``expires_ms`` has each handler's ``expires``."""
+        self._expires_ms = expires_ms
         self._slowest_ms = slowest_ms
         self._judge = judge
         self._limits = limits
@@ -184,6 +197,7 @@ class ExpectedValues:
         now = next(self._moments)
         for task in map(self.tasks.__getitem__, batch.ids):
             task.latest_ms = now_ms
+            task.first_acknowledged = now
             if not task.has_left_line:
                 task.acknowledged = now
 
@@ -233,6 +247,8 @@ class ExpectedValues:
                 self._check_order(task, others)
             if task.rule.unique == "unfinished":
                 self._check_is_alone(task, started)
+            if task.rule.debounce_ms and task.has_newest_ledger and not task.was_restored:
+                self._check_is_newest(task, started)
             if task.rule.debounce_ms and not task.stands_alone and self._slowest_ms():
                 self._check_burst_is_over(task, line)
             self._limits.enter(task.scopes, *(each.id for each in started[-3:]), task_id)
@@ -274,6 +290,11 @@ class ExpectedValues:
             if other.has_turn and self.state(other) not in TERMINAL and not may_overlap:
                 self._violated(MERGES, task, "starts, although {} is unfinished", other)
 
+    def _check_is_newest(self, task: ValueTask, started: list[ValueTask]) -> None:
+        for other in started:
+            if self.state(other) is LifeStage.EXECUTED and self._has_older_arguments(task, other):
+                self._violated(MERGES, task, "starts after {}, whose arguments are newer", other)
+
     def _check_burst_is_over(self, task: ValueTask, line: list[ValueTask]) -> None:
         rule = task.rule
         burst = [each for each in line if each is task or self.state(each) is LifeStage.MERGED]
@@ -293,6 +314,13 @@ class ExpectedValues:
             for task in self.tasks.values():
                 if task.awaits_resume and task.batch.queue not in self.paused:
                     task.ready, task.awaits_resume = self._now(), False
+        for event in effects.events:
+            if (
+                type(event) is c.MergeEnded
+                and not event.is_executed
+                and ledger.describe(event.into).by == EXPIRED
+            ):
+                self._check_have_expired(event.ids)
         for command in effects.proposal.commands:
             if type(command) is c.Admit and command.rule.unique == "unfinished":
                 for permit in ledger.values.of(command.ids):
@@ -323,17 +351,27 @@ class ExpectedValues:
     def _cannot_stand_for(self, lead: ValueTask, task: ValueTask) -> str:
         rule, is_new = task.rule, lead.has_newest_ledger
         is_paused = lead.batch.queue in self.paused and task.batch.queue not in self.paused
+        is_late = task.may_be_late
         reasons = {
             "and its handler merges nothing": not rule.merges,
             "which has another value": lead.line != task.line,
-            "which had ended": bool(lead.ends) and lead.ends[0] < task.called,
-            "which has started": rule.unique != "unfinished" and bool(lead.starts),
+            "which had ended": bool(lead.ends) and lead.ends[0] < task.called and not is_late,
+            "which has started": rule.unique != "unfinished" and bool(lead.starts) and not is_late,
             "which was told to stop": lead.is_stopped,
             "whose handler has submitted it": is_new and task.parent == lead.id,
             "whose queue is paused": is_new and rule.unique == "waiting" and is_paused,
             "whose arguments are older": bool(rule.debounce_ms) and self._is_older(lead, task),
         }
         return next((why for why, is_so in reasons.items() if is_so), "")
+
+    def _check_have_expired(self, ids: Ids) -> None:
+        """These tasks were cancelled because the one that stood for them has expired."""
+        for task in filter(None, map(self.tasks.get, ids)):
+            # With "unfinished", a new task replaces one whose retry would come too late.
+            if not (task.has_newest_ledger and self._slowest_ms()) or task.rule.unique == "unfinished":
+                continue
+            if (left_ms := task.earliest_ms + self._expires_ms[task.batch.handler] - self._latest_ms()) > 0:
+                self._violated(MERGES, task, f"expires with another task, {left_ms} ms before its own time")
 
     def _check_needs_own_run(self, task: ValueTask) -> None:
         line = self._lines[task.line]
@@ -355,11 +393,18 @@ class ExpectedValues:
 
     def _is_older(self, task: ValueTask, other: ValueTask) -> bool:
         """Whether ``task`` surely has older arguments. Without marks, only the times of the submits tell that."""
+        if task.may_be_late or other.may_be_late:
+            has_new_rules = task.has_newest_ledger and other.has_newest_ledger
+            return has_new_rules and self._has_older_arguments(task, other)
         if task.is_marked and other.is_marked:
             return self.precedes(task, other)
-        if task.batch.due_ms or task.batch.after or other.batch.due_ms or other.batch.after:
-            return False
         return task.latest_ms < other.earliest_ms and bool(self._slowest_ms())
+
+    def _has_older_arguments(self, task: ValueTask, other: ValueTask) -> bool:
+        """Whether ``task`` was first submitted before the other, and the clocks agree. Only they can tell that if
+        one of the two was appended again."""
+        is_before = task.first_acknowledged < other.called.number and task.latest_ms < other.earliest_ms
+        return is_before and task.is_marked and other.is_marked and bool(self._slowest_ms())
 
     def needs_no_permit(self, task_id: TaskId) -> bool:
         task = self.tasks[task_id]

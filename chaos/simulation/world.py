@@ -261,7 +261,8 @@ class World:
         self.has_flows = False
         """Whether handlers submit tasks of other handlers, and clients wait for these flows."""
         self.limits = ExpectedLimits(self.judge, self.handlers)
-        self.values = ExpectedValues(self.judge, self.limits, self.latest_ms, self._slowest_ms)
+        expires_ms = {info.name: info.expires_ms for info in self.handlers}
+        self.values = ExpectedValues(self.judge, self.limits, self.latest_ms, self._slowest_ms, expires_ms)
         self.run_owner: Callable[[Work, TaskId, Callable[[], None] | None], None] | None = None
         """Calls the handlers, in runs in which handlers submit tasks (chaos/simulation/owners.py)."""
         self._watchers: dict[str, list[Callable[..., None]]] = {}

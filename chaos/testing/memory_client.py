@@ -46,12 +46,15 @@ class _FirstIds(FirstIds):
     def __init__(self, world: MemoryWorld) -> None:
         self._world = world
         self._stored: dict[bytes, TaskId] = {}  # by value
+        self._stored_ms: dict[bytes, int] = {}  # when the last task of each value was stored
 
     def find(self, handler: str, body: bytes, own: TaskId | None = None) -> TaskId | None:
         info, ledger = self._world.infos.get(handler), self._world.ledger
         if info is None or (rule := parse_rule(info.per)) is None or not rule.unique:
             return None
         (value,) = value_keys(rule, handler, [body])
+        if info.expires_ms:
+            return None if own is None else self._first_unless_expired(value, own, info.expires_ms)
         if own is not None:
             self._stored[value] = own
             return None
@@ -59,6 +62,15 @@ class _FirstIds(FirstIds):
             return first
         first = self._stored.get(value)
         return first if first is not None and ledger.describe(first).state == "new" else None
+
+    def _first_unless_expired(self, value: bytes, own: TaskId, expires_ms: int) -> TaskId | None:
+        """Each task with an expiry is stored, because it keeps the first one from expiring."""
+        has_expired = self._stored_ms.get(value, 0) + expires_ms < self._world.wall_ms
+        self._stored_ms[value] = self._world.wall_ms
+        if not has_expired and self._world.ledger.describe(first := self._stored[value]).state == "new":
+            return first
+        self._stored[value] = own
+        return None
 
 
 class InMemoryClient(Client):

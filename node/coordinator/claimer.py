@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from oncekeeper.dedup.claims import merged
-from oncekeeper.log.delay_port import WaitsFor
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.pasts import by_past
 from oncekeeper.node.coordinator.base.settlements import Closing
@@ -21,13 +20,16 @@ from oncekeeper.node.coordinator.in_flight import Claiming, Ticket
 from oncekeeper.node.coordinator.intake import Intake
 from oncekeeper.node.coordinator.state import CoordinatorState
 from oncekeeper.node.coordinator.waiting.admissions import Admitting
+from oncekeeper.node.coordinator.waiting.delays import expires_from_ms
 from oncekeeper.node.coordinator.working import STUCK_MS
 from oncekeeper.raft.ledger.claims import AFTER_SINCE
 from oncekeeper.raft.ledger.commands import (
+    Admit,
     Answered,
     Cancel,
     Claim,
     Command,
+    Expire,
     Outcome,
     PutClass,
     Result,
@@ -35,10 +37,11 @@ from oncekeeper.raft.ledger.commands import (
     Span,
 )
 from oncekeeper.raft.ledger.limits import Scopes
+from oncekeeper.raft.ledger.value_table import EXPIRED as EXPIRED
+from oncekeeper.raft.ledger.value_table import SUBMITS_SINCE
 
 CLAIMS_MAX = 1_000  # in one proposal; there is one for each remote worker
 EXPIRED_MAX = 256  # about so many in one proposal; a whole backlog at once would stall every node
-EXPIRED = "its expiry"  # shown to people in place of the name of who cancelled the task
 _Claims = dict[tuple[int, Scopes, bool, int, int | None, int], Claiming]
 
 
@@ -132,7 +135,10 @@ class Claimer:
             self._state.fleet.begin(self._state.now_ms)
             claims, expired = self._gather_claims()
             self._state.fleet.end()
-            for by, pieces in (*((EXPIRED, some) for some in expired), *self._dependents.take_cancels()):
+            for pieces in expired:
+                commands.append(self._expiry(pieces))
+                ticket.rulings.append(pieces)
+            for by, pieces in self._dependents.take_cancels():
                 commands.append(Cancel(gather_ids(pieces), by))
                 ticket.rulings.append(pieces)
             admits = (
@@ -144,7 +150,7 @@ class Claimer:
             if claims or not self.tickets:  # else the settlements wait for more: see below
                 claims += self._claims_of_next()
             ticket.admits = admits
-            commands += [each.command(self._state.wall_ms) for each in admits if each.goes_first]
+            commands += [self._admit(each) for each in admits if each.goes_first]
             for claiming in claims:
                 ids = gather_ids(claiming.pieces)
                 limited = claiming.scopes, revision, claiming.start_within_ms, claiming.lane, *claiming.turn
@@ -162,7 +168,7 @@ class Claimer:
                 )
                 ticket.claims.append(claiming)
             # After the claims, or a debounced task that is due could be replaced again and again.
-            commands += [each.command(self._state.wall_ms) for each in admits if not each.goes_first]
+            commands += [self._admit(each) for each in admits if not each.goes_first]
             declared = self._gate.declarations()
             ticket.declares = len(declared)
             commands += declared
@@ -188,6 +194,9 @@ class Claimer:
         )
         return True
 
+    def _admit(self, admitting: Admitting) -> Admit:
+        return admitting.command(self._state.wall_ms, self._expires_ms(admitting.pieces[0]))
+
     def _gather_claims(self) -> tuple[list[Claiming], list[list[TaskSlice]]]:
         """Takes from the lanes what may be claimed now, and what has expired.
 
@@ -195,7 +204,7 @@ class Claimer:
         answers would not be in the order of the pieces.
         """
         claims: _Claims = {}
-        expired: dict[bool, list[TaskSlice]] = {}
+        expired: dict[tuple[bool, int], list[TaskSlice]] = {}
         self._gate.begin(self._state.session, self._state.now_ms)
         if not self._lanes.counts:
             return [], []
@@ -203,7 +212,7 @@ class Claimer:
         enough: set[str] = set()
         for piece in self._lanes.claims(self._state.paused, self._gate, self._state.now_ms, enough):
             if self._has_expired(piece):
-                expired.setdefault(is_keyed(piece), []).append(piece)
+                expired.setdefault((is_keyed(piece), self._expires_ms(piece)), []).append(piece)
                 if (room := room - piece.count) <= 0:
                     enough.add(piece.batch.handler)
                 continue
@@ -265,14 +274,29 @@ class Claimer:
                 )
             claiming.pieces.append(part)
 
-    def _has_expired(self, piece: TaskSlice) -> bool:
+    def _expires_ms(self, piece: TaskSlice) -> int:
         info = self._lanes.info(piece)
-        if info is None or not info.expires_ms:
+        return 0 if info is None else info.expires_ms
+
+    def _has_expired(self, piece: TaskSlice) -> bool:
+        if not (expires_ms := self._expires_ms(piece)):
             return False
-        since_ms = max(piece.batch.submitted_ms, piece.batch.due_ms)
-        if piece.batch.due_ms and piece.row is not None and piece.row.reason is WaitsFor.TIME:
-            since_ms = max(since_ms, piece.row.due_ms)  # it may have been rescheduled
-        return 0 < since_ms < self._state.wall_ms - info.expires_ms
+        before_ms = self._state.wall_ms - expires_ms
+        if not 0 < expires_from_ms(piece) < before_ms:
+            return False
+        # A task that may stand for others is alone in its piece.
+        return not self._ledger.values.stands_for_newer(next(iter(piece.ids)), before_ms)
+
+    def _expiry(self, pieces: list[TaskSlice]) -> Expire | Cancel:
+        """Only the ledger knows whether a newer task was just merged into one of these."""
+        ids = gather_ids(pieces)
+        if self._ledger.version < SUBMITS_SINCE or not any(map(self._merges, pieces)):
+            return Cancel(ids, EXPIRED)
+        return Expire(ids, self._state.wall_ms - self._expires_ms(pieces[0]))
+
+    def _merges(self, piece: TaskSlice) -> bool:
+        rule = self._lanes.rule_of(piece)
+        return rule is not None and rule.merges
 
     # --- answers ------------------------------------------------------------------------------------------------
 

@@ -30,7 +30,9 @@ def is_unique(info: HandlerInfo | None) -> bool:
 
 
 def open_task(ledger: Ledger, info: HandlerInfo, body: bytes) -> TaskId | None:
-    """Returns the task into which this replica would merge a new task of a unique handler."""
+    """Returns the task that stands for a new task of a unique handler, if that need not be stored."""
+    if info.expires_ms:
+        return None  # the ledger must see the new task, so that the open one does not expire before it would
     rule = parse_rule(info.per)
     assert rule is not None
     permit = ledger.values.open_permit(value_keys(rule, info.name, [body])[0])

@@ -17,8 +17,8 @@ any node takes work or gives out an id:
    Then each handler's ``on_doubt`` decides. The session's incarnation is in no work journal, so nobody reports
    that the task never started.
 4. Tasks that were parked in the lost time are dead letters again, or wait for a person again. Ordered ones
-   hold back their values again. A dependent waits for a person, too, if the ledger may have lost the merge of a
-   task before it (lost_merges.py).
+   hold back their values again. If the ledger may have lost the merge of a task, its dependents wait for a person,
+   and later ones for each task that may stand for it (lost_merges.py).
 5. The ledger learns which tasks have ended in the lost time: those that the log's positions have passed, and that
    wait nowhere else. This is certain, because a node moves a position only after it has settled the tasks below it.
    If such a task has a second copy that waits, it is in doubt: it may have run at the first place.
@@ -45,7 +45,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
@@ -104,7 +104,7 @@ from oncekeeper.raft.ledger.commands import (
 )
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.limits import ANY_REVISION
-from oncekeeper.raft.ledger.value_table import VALUES_SINCE
+from oncekeeper.raft.ledger.value_table import SUBMITS_SINCE, VALUES_SINCE
 from oncekeeper.raft.messages import VERSION
 
 _log = logging.getLogger("oncekeeper.node")
@@ -244,7 +244,7 @@ class Recovery:
 
     async def _recover(self, lost: _LostTime, now_ms: int) -> None:
         committed = await self.log.run(lambda log: log.committed())
-        merges = LostMerges(self.ledger, self.log)
+        merges = LostMerges(self.ledger, self.log, self._found)
         passed = [
             each
             for number, end in committed.items()
@@ -255,9 +255,7 @@ class Recovery:
         await self._restore_parked(min(committed, default=0))
         for partition, offset in committed.items():
             await self._doubt_partition(partition, offset, lost)
-        async for tasks in merges.dependents(committed, now_ms):
-            await self.log.run(partial(_park, tasks))
-            await self._restore_page(tasks, tasks[0].reason)
+        await self._hold_dependents(merges, committed, now_ms)
         # Not the parked ones: a person may have freed one by now, and no node would read it once it is in doubt.
         copies = self._among((begun for _, begun in passed), is_found=True)
         await self._doubt(
@@ -284,6 +282,15 @@ class Recovery:
                 "later: oncekeeper access remove NAME",
                 names,
             )
+
+    async def _hold_dependents(self, merges: LostMerges, committed: Mapping[int, int], now_ms: int) -> None:
+        await merges.find(committed)
+        async for tasks in merges.dependents(committed, now_ms):
+            await self.log.run(partial(_park, tasks))
+            await self._restore_page(tasks, tasks[0].reason)
+        if self.ledger.version >= SUBMITS_SINCE:
+            async for note in merges.notes():
+                await self.proposer.propose((note,))
 
     async def _start_ids(self, at_ms: int, known: int) -> None:
         """``known``: how many ids the log knows to be given out. It counts if this machine's clock is behind."""

@@ -116,7 +116,10 @@ def ready(
     if (parts := _plain_parts(message)) is not None:
         args, kwargs, canvas = parts
         rest["canvas"] = {key: each for key, each in canvas.items() if each is not None}
-        if is_unawaited and not any(canvas.values()) and (due is None or due - datetime.now(UTC) < STEP):
+        # Only the worker sees Celery's ``expires``, so later calls would be lost with an expired first one.
+        may_expire = headers.get("expires") is not None and "debounce" not in values.options
+        is_near = due is None or due - datetime.now(UTC) < STEP
+        if is_unawaited and is_near and not may_expire and not any(canvas.values()):
             rest["may_merge"] = True
     elif values.rule:
         raise NotSupported(

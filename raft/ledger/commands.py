@@ -13,8 +13,10 @@ from enum import IntEnum
 import msgspec
 
 from oncekeeper.dedup.ids import Ids, TaskId
+from oncekeeper.dedup.submits import SubmitTimes
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.raft.ledger.limits import Limit
+from oncekeeper.raft.ledger.lost_leads import LostMerge
 
 TESTIMONY = "testimony"  # the value of ``Resolved.by`` when testimony closed the suspect
 
@@ -220,6 +222,29 @@ class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
     parents: tuple[TaskId, ...] = ()
     """For each task the one whose handler has submitted it, or 0. Empty if none has a parent. Version 7."""
     queue: str = ""  # only with unique="waiting". Version 7
+    submits: tuple[SubmitTimes, ...] = ()  # one for each task, if the rule merges. Version 8
+    expires_ms: int = 0  # the handler's ``expires``, if the rule merges. Version 8
+
+
+class Expire(msgspec.Struct, frozen=True, array_like=True, tag="EX"):
+    """Cancels tasks that have expired, except those that stand for a task which has not. Version 8."""
+
+    ids: Ids
+    before_ms: int  # a task has expired if its ``expires`` counts from before this time (epoch)
+
+
+class NoteStrays(msgspec.Struct, frozen=True, array_like=True, tag="NS"):
+    """Tasks of this order may stand outside of the partitions of their values for ``ms`` from now on; 0: a search
+    has found none. Version 8."""
+
+    order: str
+    ms: int
+
+
+class NoteLostMerges(msgspec.Struct, frozen=True, array_like=True, tag="LM"):
+    """A recovery tells into which tasks others may have been merged (raft/ledger/lost_leads.py). Version 8."""
+
+    merges: tuple[LostMerge, ...]
 
 
 class ChangeRule(msgspec.Struct, frozen=True, array_like=True, tag="CU"):
@@ -481,7 +506,7 @@ Command = (
     Join | Heartbeat | Leave | Advance | RaiseVersion | StartIds | AllocateIds | Claim | Settle | Testify | Rule
     | Cancel | Revive | Hold | PutQueue | PutClass | PutLimit | PutSchedule | DeleteSchedule | PauseSchedule | Fire
     | Launched | PutAccess | Lapse | Extend | Renew | Close | Enlist | Keep | Admit | ForgetLeads
-    | KeepKeys | Abandon | ChangeRule | Dismiss
+    | KeepKeys | Abandon | ChangeRule | Expire | NoteLostMerges | NoteStrays | Dismiss
 )  # fmt: skip
 """When you add a command here, add its version in raft/ledger/versions.py."""
 

@@ -169,6 +169,7 @@ def _check_permits(state: LedgerState) -> None:
         _require(not place.merge or state.merged.count_under(place.merge) > 0, f"{place} stands for nothing")
         _require(values.wait_ms(place) == built.wait_ms(place), f"the counts for {place} are wrong")
     _require(values.unclaimed == built.unclaimed, f"{values.unclaimed} must be {built.unclaimed}")
+    _require(values.submits.keys() <= values.permits.keys(), "the submit of a task without a permit is kept")
     _require(values.leads == built.leads, "the merges are listed wrongly")
     _require(values.starts.total == built.starts.total, "the starts of values are counted wrongly")
 

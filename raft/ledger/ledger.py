@@ -52,7 +52,14 @@ from oncekeeper.raft.ledger.state import (
 )
 from oncekeeper.raft.ledger.tokens import UINT64_MAX
 from oncekeeper.raft.ledger.value_table import VALUES_SINCE
-from oncekeeper.raft.ledger.values import admit, change_rule, forget_leads
+from oncekeeper.raft.ledger.values import (
+    admit,
+    change_rule,
+    expire,
+    forget_leads,
+    note_lost_merges,
+    note_strays,
+)
 from oncekeeper.raft.ledger.versions import NEWEST, NewerLedger, is_readable, raise_version
 
 __all__ = ["Counts", "Ledger", "LedgerCorrupt", "LedgerSettings", "NewerLedger", "Session", "TaskState"]
@@ -73,6 +80,9 @@ _RULES: Final[Mapping[type, Callable[[LedgerState, Any], Answer]]] = {
     c.Admit: admit,
     c.ForgetLeads: forget_leads,
     c.ChangeRule: change_rule,
+    c.NoteStrays: note_strays,
+    c.Expire: expire,
+    c.NoteLostMerges: note_lost_merges,
     c.Settle: ledger_claims.settle,
     c.Extend: ledger_claims.extend,
     c.Heartbeat: ledger_sessions.heartbeat,
@@ -249,6 +259,7 @@ class Ledger(LedgerReads):
         items += state.tokens.spans + len(state.leases)
         items += state.overruled.entries + state.late_effects.runs
         items += len(state.values.permits) + state.values.starts.total
+        items += len(state.values.last_runs) + len(state.values.lost_leads)
         if state.version >= FAILED_APART_SINCE:  # older programs must get the same checksum
             items += state.executed.range_containers * CONTAINER_ITEMS
         if items <= CHECKSUM_ITEMS_MAX:

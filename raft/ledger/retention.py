@@ -14,6 +14,7 @@ from oncekeeper.dedup.claims import Cancelled, Waiting
 from oncekeeper.dedup.ids import Ids, ids_of
 from oncekeeper.raft.ledger.key_keeping import shrink
 from oncekeeper.raft.ledger.late_words import retire_late
+from oncekeeper.raft.ledger.lost_leads import LostLeads, LostLeadsRow
 from oncekeeper.raft.ledger.overlaps import note_ends
 from oncekeeper.raft.ledger.state import FAILED_APART_SINCE, LedgerState, TaskValue
 
@@ -33,12 +34,20 @@ def retire(state: LedgerState, before_ms: int) -> None:
         note_ends(state)
         state.executed.retire(state.now_ms)
         state.values.retire(state.executed.generation_starts)
+        _retire_lost_leads(state)
         _retire_waiting(state, step)
         retire_late(state)
     if state.version >= FAILED_APART_SINCE:
         _retire_failed(state, step, FORGOTTEN_AT_ONCE)
     elif is_new_step:
         _retire_failed(state, step, state.states.failed.entries)
+
+
+def _retire_lost_leads(state: LedgerState) -> None:
+    """Forgets them no later than their ends could be forgotten. A dependent would wait for ever for such a lead."""
+    kept_ms = min(state.settings.keyed_retention_ms, state.settings.closed_retention_ms)
+    if state.values.lost_leads and state.values.lost_leads.noted_ms + kept_ms <= state.now_ms:
+        state.values.lost_leads = LostLeads(LostLeadsRow())
 
 
 def _retire_waiting(state: LedgerState, step: int) -> None:

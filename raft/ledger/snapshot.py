@@ -59,7 +59,7 @@ from oncekeeper.raft.ledger.state import (
     WorkerLease,
 )
 from oncekeeper.raft.ledger.tokens import ProposerRow
-from oncekeeper.raft.ledger.value_table import ValuesRow, ValueTable
+from oncekeeper.raft.ledger.value_table import AddedRow, ValuesRow, ValueTable
 
 
 class _Body(msgspec.Struct, frozen=True, array_like=True):
@@ -102,6 +102,7 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     queues_of_places: tuple[tuple[TaskId, str], ...] = ()
     overruled: tuple[tuple[Ids, Overruled], ...] = ()
     late_effects: tuple[tuple[Ids, LateEffect], ...] = ()
+    added_to_values: AddedRow = AddedRow()
 
 
 _FIELDS = {
@@ -112,7 +113,7 @@ _FIELDS = {
     5: (22, 24),
     6: (29, 24),
     7: (33, 24),
-    8: (35, 24),
+    8: (36, 24),
 }
 """How many fields of _Body, and how many of LedgerSettings, are written, by version of the ledger."""
 
@@ -219,6 +220,7 @@ def freeze(state: LedgerState) -> FrozenState:
         leases_given=state.leases_given,
         codes=tuple(sorted(state.codes.items())),
         value_places=state.values.row(),
+        added_to_values=state.values.added_row(),
         queues_of_places=tuple(state.values.queues.items()),
         overruled=tuple(state.overruled.rows()),
         late_effects=tuple(state.late_effects.items()),
@@ -294,7 +296,7 @@ def state_from(data: ByteReader, bloom_seed: int, speaks: int) -> LedgerState:
     state.states.failed = failed
     state.numbers.update(numbers)
     state.limits.load(body.limits, body.places)
-    state.values = ValueTable(body.value_places)
+    state.values = ValueTable(body.value_places, body.added_to_values)
     state.values.queues = dict(body.queues_of_places)
     for ids, by in body.stopped:
         state.stopped.set(ids, by)

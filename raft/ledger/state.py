@@ -49,7 +49,7 @@ from oncekeeper.raft.ledger.commands import (
 )
 from oncekeeper.raft.ledger.limits import LimitTable
 from oncekeeper.raft.ledger.tokens import Tokens
-from oncekeeper.raft.ledger.value_table import LEAD_FAILED, ValueTable
+from oncekeeper.raft.ledger.value_table import LEAD_FAILED, Permit, ValueTable
 
 TaskValue = task_states.TaskValue
 
@@ -359,16 +359,20 @@ class LedgerState:
         """Updates the places of tasks that have a new value (None: they were executed), and ends the tasks that
         were merged into them."""
         for lead in self.values.changed(ids, new):
-            for part, count, value in list(self.under(self.merged, lead.merge)):
-                self.events.append(MergeEnded(part, lead.id, lead.handler, new is None))
-                self.values.ended.set(part, lead.id)
-                if new is None:
-                    self.execute(part, count, value)
-                    self.values.spare(part, self.executed.generation_starts)
-                else:
-                    by = LEAD_FAILED + id_text(lead.id)
-                    self._move(part, count, value, Cancelled(0, by, self.now_ms))
-                    self.events.append(Deleted(part, by))
+            self.end_merged(lead, is_executed=new is None)
+
+    def end_merged(self, lead: Permit, is_executed: bool) -> None:
+        """Ends the tasks that were merged into one that has ended."""
+        for part, count, value in list(self.under(self.merged, lead.merge)):
+            self.events.append(MergeEnded(part, lead.id, lead.handler, is_executed))
+            self.values.ended.set(part, lead.id)
+            if is_executed:
+                self.execute(part, count, value)
+                self.values.spare(part, self.executed.generation_starts)
+            else:
+                by = LEAD_FAILED + id_text(lead.id)
+                self._move(part, count, value, Cancelled(value.fence, by, self.now_ms))
+                self.events.append(Deleted(part, by))
 
     def amend(self, ids: Ids, count: int, old: Suspect, new: Suspect) -> None:
         """Changes the evidence about suspects, or who holds them for a person. The fence stays the same."""

@@ -21,14 +21,20 @@ import msgspec
 from oncekeeper.dedup.claims import Dead, OpenClaim, Waiting
 from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.dedup.runmap import RunMap, in_spans
+from oncekeeper.dedup.submits import SubmitOrder, SubmitTimes
 from oncekeeper.dedup.suspects import Suspect
 from oncekeeper.dedup.value_rules import ValueRule
+from oncekeeper.raft.ledger.last_runs import LastRuns, LastRunsRow
+from oncekeeper.raft.ledger.lost_leads import LostLeads, LostLeadsRow
 from oncekeeper.raft.ledger.recent_starts import RecentStarts, StartGroup
 
 VALUES_SINCE = 6
 IN_TURNS_SINCE = 7
 """A value may have several permits although its tasks must not overlap: after a recovery, a stop, or when a handler
 has submitted its successor. From this version on, only the first can be claimed."""
+SUBMITS_SINCE = 8
+"""From this version on, the ledger knows when a unique or debounced task was submitted, and when it expires.
+It also keeps all else of ``AddedRow``."""
 UNCLAIMED_MAX = 32
 """How many tasks of one value may have a permit and wait for a worker. So one value cannot fill a node's lanes."""
 PERMITS_MAX = 1_048_576
@@ -39,6 +45,7 @@ CLOCKS_APART_MS = 5_000  # more than a step of ledger time
 FOR_EVER = -1
 LEAD_FAILED = "the failure of task "
 """With an id behind it: who has cancelled a merged task."""
+EXPIRED = "its expiry"  # shown to people in place of the name of who cancelled the task
 _where = attrgetter("partition", "handler")
 
 
@@ -88,8 +95,17 @@ class ValuesRow(msgspec.Struct, frozen=True, array_like=True):
     ended: tuple[tuple[Ids, TaskId], ...] = ()
 
 
+class AddedRow(msgspec.Struct, frozen=True, array_like=True):
+    """What version 8 has added to ``ValuesRow``."""
+
+    submits: tuple[tuple[TaskId, SubmitTimes], ...] = ()
+    last_runs: LastRunsRow = LastRunsRow()
+    lost_leads: LostLeadsRow = LostLeadsRow()
+    strays_until_ms: tuple[tuple[str, int], ...] = ()
+
+
 class ValueTable:
-    def __init__(self, row: ValuesRow = ValuesRow()) -> None:  # noqa: B008 - it is frozen
+    def __init__(self, row: ValuesRow = ValuesRow(), added: AddedRow = AddedRow()) -> None:  # noqa: B008 - frozen
         self.permits: dict[TaskId, Permit] = {}
         self._values: dict[bytes, _Value] = {}
         self.unclaimed: dict[tuple[int, str], int] = {}
@@ -98,6 +114,12 @@ class ValueTable:
         """By ``Permit.merge``."""
         self.queues: dict[TaskId, str] = {}
         """Of the open permits with ``unique="waiting"``. From version 7 on."""
+        self.submits = dict(added.submits)
+        """Of the permits whose rule merges. From version 8 on."""
+        self.last_runs = LastRuns(added.last_runs)
+        self.lost_leads = LostLeads(added.lost_leads)
+        self.strays_until_ms = dict(added.strays_until_ms)
+        """By order: until when its tasks may stand in any partition. An order is missing until the first search."""
         self.merges_given = row.merges_given
         self.spared = Counter(dict(row.spared))
         """How many ids of the executed set were merged, and never ran. Keys are counted by the start of their
@@ -115,6 +137,14 @@ class ValueTable:
         spared, ended = tuple(sorted(self.spared.items())), tuple(self.ended.items())
         return ValuesRow(tuple(self.permits.values()), self.starts.groups(), self.merges_given, spared, ended)
 
+    def added_row(self) -> AddedRow:
+        return AddedRow(
+            tuple(self.submits.items()),
+            self.last_runs.row(),
+            self.lost_leads.row(),
+            tuple(self.strays_until_ms.items()),
+        )
+
     # --- questions --------------------------------------------------------------------------------------------
 
     def holders(self, key: bytes) -> Iterable[Permit]:
@@ -129,6 +159,16 @@ class ValueTable:
         """Returns the permit of the task into which a new task of this value would be merged."""
         value = self._values.get(key)
         return None if value is None else value.open
+
+    def expires_from_ms(self, task_id: TaskId) -> int:
+        """Returns from when ``expires`` counts for the tasks that this one stands for; 0 if that is not known."""
+        submit = self.submits.get(task_id)
+        return 0 if submit is None else submit.expires_from_ms
+
+    def stands_for_newer(self, task_id: TaskId, since_ms: int) -> bool:
+        """Whether a task was merged into this one for which ``expires`` counts from this time or later."""
+        permit = self.permits.get(task_id)
+        return permit is not None and bool(permit.merge) and self.expires_from_ms(task_id) >= since_ms
 
     def free(self, key: bytes, rule: ValueRule, ending: int = 0) -> int:
         """Returns how many more tasks of the value may get a permit, once ``ending`` of its running ones have given
@@ -235,6 +275,7 @@ class ValueTable:
             if not permit.was_claimed:
                 self._count_unclaimed([permit], -1)
             del by_id[permit.id]
+            self.submits.pop(permit.id, None)
             freed.append(key := permit.key)
             if len((value := values.pop(key)).permits) > 1:
                 del value.permits[permit.id]
@@ -305,8 +346,19 @@ class ValueTable:
             for permit in permits:
                 self._values[permit.key].running -= permit.is_running
                 permit.is_running = False
+        if self.submits:
+            self._note_debounced(ended, is_executed=new is None)
         self.remove(ended)
         return [*filter(attrgetter("merge"), ended)]
+
+    def _note_debounced(self, ended: list[Permit], is_executed: bool) -> None:
+        for permit in ended:
+            if not permit.rule.debounce_ms or (submit := self.submits.get(permit.id)) is None:
+                continue
+            if is_executed:
+                self.last_runs.executed(permit.key, order_of(permit, submit))
+            else:
+                self.last_runs.expect(permit.key)  # a person may retry the task
 
     def _claim(self, permits: list[Permit]) -> None:
         self._count_unclaimed(filterfalse(attrgetter("was_claimed"), permits), -1)
@@ -318,6 +370,10 @@ class ValueTable:
             value.running += 1
             if permit.is_open and permit.rule.unique != "unfinished":
                 self.close(permit)  # this run may miss what a later submit is about
+
+
+def order_of(permit: Permit, submit: SubmitTimes) -> SubmitOrder:
+    return SubmitOrder(permit.id, submit.at_ms, permit.partition, None if submit.has_moved else permit.offset)
 
 
 def _keeps_permit(rule: ValueRule, new: object) -> bool:

@@ -7,10 +7,16 @@ partition asks for them in the order of the log. An ordered task keeps its permi
 one cannot overtake it. After a recovery from a backup, suspects and dead letters may lack their permits, and ask,
 too.
 
-**No submit is swallowed.** Only a task that was never claimed is merged, and only into an *open* one. A task stops
+**No submit is swallowed.** A new task is merged only into an *open* one. A task stops
 being open with its first claim, so its run begins after all submits that it stands for. ``unique="unfinished"`` is
 the exception that a user asks for: such a task is open until it has ended, is told to stop, or its handler has
 submitted a successor.
+
+**No submit expires early.** A task that stands for others expires only when the last of them would. An open task
+that has expired stands for no new one: it is cancelled when that one asks.
+
+**Older arguments never run last.** A debounced task may ask late, because it has waited or a person has retried it.
+Then it is merged into a newer task of its value, even if that one has started or was executed (last_runs.py).
 
 A merged task never runs. It is executed when the task that stands for it is executed. If that task dies or is
 cancelled, the merged one is cancelled. Either way the ledger keeps the link until the leader has copied it to the
@@ -26,24 +32,38 @@ from itertools import repeat
 
 from msgspec.structs import replace
 
-from oncekeeper.dedup.claims import Dead, MergedTask, Waiting
+from oncekeeper.dedup.claims import Cancelled, Dead, MergedTask, Waiting
 from oncekeeper.dedup.ids import KEY_BYTES, Ids, TaskId, ids_of
 from oncekeeper.dedup.runmap import in_spans
+from oncekeeper.dedup.submits import SubmitOrder, SubmitTimes
 from oncekeeper.dedup.suspects import Suspect
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.raft.ledger.commands import (
     Admit,
     Answered,
+    Cancel,
     ChangeRule,
+    Deleted,
     Done,
+    Expire,
     ForgetLeads,
+    NoteLostMerges,
+    NoteStrays,
     Outcome,
     Span,
     TasksMerged,
 )
+from oncekeeper.raft.ledger.queues import cancel
 from oncekeeper.raft.ledger.state import LedgerState, check_name, check_number, check_text, put, reject
 from oncekeeper.raft.ledger.suspects import standing
-from oncekeeper.raft.ledger.value_table import IN_TURNS_SINCE, Permit
+from oncekeeper.raft.ledger.value_table import (
+    CLOCKS_APART_MS,
+    EXPIRED,
+    IN_TURNS_SINCE,
+    SUBMITS_SINCE,
+    Permit,
+    order_of,
+)
 
 _KEY = re.compile(b".{%d}" % KEY_BYTES, re.DOTALL)
 
@@ -97,6 +117,42 @@ def forget_leads(state: LedgerState, command: ForgetLeads) -> Done:
     return Done()
 
 
+def expire(state: LedgerState, command: Expire) -> Done:
+    state.check_ids("ids", command.ids)
+    values = state.values
+    fresh = {
+        each.id for each in values.of(command.ids) if values.stands_for_newer(each.id, command.before_ms)
+    }
+    ids = ids_of(each for each in command.ids if each not in fresh) if fresh else command.ids
+    cancel(state, Cancel(ids, EXPIRED))
+    return Done()
+
+
+def note_lost_merges(state: LedgerState, command: NoteLostMerges) -> Done:
+    for each in command.merges:
+        state.check_ids("merges.ids", each.ids)
+        state.check_ids("merges.leads", each.leads)
+    lost_leads = state.values.lost_leads
+    for each in command.merges:
+        lost_leads.add(each)
+        # The tasks that were merged into one of these before the backup will count as executed with it.
+        for permit in state.values.of(each.ids):
+            for ids, _, _ in state.under(state.merged, permit.merge) if permit.merge else ():
+                lost_leads.add(replace(each, ids=ids))
+        lost_leads.noted_ms = state.now_ms
+    return Done()
+
+
+def note_strays(state: LedgerState, command: NoteStrays) -> Done:
+    check_text("order", command.order)
+    check_number("ms", command.ms, 0, state.settings.retry_delay_ms_max)
+    until_ms = state.values.strays_until_ms
+    if command.order not in until_ms and len(until_ms) >= state.settings.classes_max:
+        reject(f"order: {len(until_ms)} orders are known, as many as classes_max allows")
+    until_ms[command.order] = max(until_ms.get(command.order, 0), state.now_ms + command.ms)
+    return Done()
+
+
 def _check(state: LedgerState, command: Admit) -> None:
     total = state.check_ids("ids", command.ids)
     check_name("handler", command.handler)
@@ -106,6 +162,8 @@ def _check(state: LedgerState, command: Admit) -> None:
     times = total if command.rule.debounce_ms else 0
     if (len(command.keys), len(command.offsets), len(command.times_ms)) != (total * KEY_BYTES, total, times):
         reject("keys and offsets must have an entry for each id, and times_ms only with debounce")
+    if state.version >= SUBMITS_SINCE and len(command.submits) not in (0, total):
+        reject("submits must be empty, or have an entry for each id")
     numbers = (0, *command.offsets, *command.times_ms)
     for number in (min(numbers), max(numbers)):
         check_number("offsets and times_ms", number, 0, 2**62)
@@ -159,20 +217,87 @@ def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> 
     permit.was_claimed = isinstance(value, Suspect | Dead)  # it does not wait for a worker
     if rule.debounce_ms:
         permit.first_ms = permit.last_ms = command.times_ms[at]
+    submit = _submit_of(state, command, at, task_id)
+    if submit is not None and rule.debounce_ms and not permit.was_claimed:
+        if submit.passes:
+            values.last_runs.expect(key)
+        if _is_late(submit) and (outcome := _merge_into_newer(state, permit, submit)) is not None:
+            return outcome
     if rule.merges and _is_untouched(state, task_id):
         if (other := values.open_permit(key)) is None:
             permit.is_open = True
         elif _must_run_itself(state, command, at, other):
             values.close(other)
             permit.is_open = True
+        elif submit is not None and _expires_unrun(state, command, submit, other):
+            _cancel_expired(state, other.id)
+            permit.is_open = True
         elif state.entries + values.ended.runs < state.settings.entries_max // 2:
-            return _merge(state, permit, other)  # the other half of the entries is for claims
+            return _merge(state, permit, submit, other)  # the other half of the entries is for claims
     values.add([permit])
+    if submit is not None:
+        values.submits[task_id] = submit
     if permit.is_open and command.queue and state.version >= IN_TURNS_SINCE:
         values.queues[task_id] = command.queue
     if rule.debounce_ms and permit.was_claimed:
         values.put_before_newer(permit)  # a node asks for keyed tasks and for others in separate commands
     return Outcome.SETTLED
+
+
+def _submit_of(state: LedgerState, command: Admit, at: int, task_id: TaskId) -> SubmitTimes | None:
+    if state.version < SUBMITS_SINCE or not (command.submits and command.rule.merges):
+        return None
+    value = state.states.get(task_id)
+    if isinstance(value, Waiting) and value.how == "revived":
+        return replace(command.submits[at], has_moved=True)
+    return command.submits[at]
+
+
+def _is_late(submit: SubmitTimes) -> bool:
+    """Whether a newer task may have got its permit first. All other tasks ask in the order of their submits."""
+    return submit.has_waited or submit.has_moved
+
+
+def _merge_into_newer(state: LedgerState, late: Permit, submit: SubmitTimes) -> Outcome | None:
+    """Returns None if the ledger knows of no newer task that is executed, or has a permit."""
+    values = state.values
+    order = order_of(late, submit)
+    last = values.last_runs.of(late.key)
+    if last is not None and _is_outdated_by(order, last):
+        lead = replace(late, id=last.id)
+        _merge_into(state, late.id, lead)
+        del values.leads[lead.merge]
+        state.end_merged(lead, is_executed=True)
+        return Outcome.EXECUTED
+    for other in reversed([*values.holders(late.key)]):
+        known = values.submits.get(other.id) or SubmitTimes(other.last_ms, 0)
+        if order.is_before(order_of(other, known)):
+            _merge_into(state, late.id, other)
+            _keep_fresh(state, other, submit)
+            return Outcome.MERGED
+    return None
+
+
+def _is_outdated_by(task: SubmitOrder, run: SubmitOrder) -> bool:
+    # The run may be much older than the log. Offsets begin at 0 again when Kafka's topic is created again.
+    return task.is_before(run) and task.at_ms <= run.at_ms + CLOCKS_APART_MS
+
+
+def _expires_unrun(state: LedgerState, command: Admit, submit: SubmitTimes, other: Permit) -> bool:
+    """Whether the open task had expired when this one came, or expires before its retry is due."""
+    value = state.states.get(other.id)
+    from_ms = state.values.expires_from_ms(other.id)
+    if not (command.expires_ms and from_ms and command.rule.unique) or not isinstance(value, Waiting | None):
+        return False
+    wait_ms = 0 if value is None else max(0, value.due_ms - state.now_ms)
+    return from_ms + command.expires_ms < submit.expires_from_ms + wait_ms
+
+
+def _cancel_expired(state: LedgerState, task_id: TaskId) -> None:
+    ids = ids_of([task_id])
+    value = state.states.get(task_id)
+    state.move(ids, 1, value, Cancelled(0 if value is None else value.fence, EXPIRED, state.now_ms))
+    state.events.append(Deleted(ids, EXPIRED))
 
 
 def _must_run_itself(state: LedgerState, command: Admit, at: int, other: Permit) -> bool:
@@ -198,12 +323,17 @@ def _is_untouched(state: LedgerState, task_id: TaskId) -> bool:
     return value is None or (isinstance(value, Waiting) and value.how == "held")
 
 
-def _merge(state: LedgerState, new: Permit, old: Permit) -> Outcome:
+def _merge(state: LedgerState, new: Permit, submit: SubmitTimes | None, old: Permit) -> Outcome:
     values = state.values
     is_newer = new.offset > old.offset if new.partition == old.partition else new.last_ms >= old.last_ms
+    is_newer |= submit is not None and _is_late(submit)  # or ``_merge_into_newer`` would have taken it
     if not (new.rule.debounce_ms and is_newer):
         _merge_into(state, new.id, old)
+        _keep_fresh(state, old, submit)
         return Outcome.MERGED
+    if submit is not None:
+        values.submits[new.id] = submit
+        _keep_fresh(state, new, values.submits.get(old.id))
     values.remove([old])
     new.is_open, new.merge, new.since_ms = True, old.merge, old.since_ms
     new.first_ms, new.last_ms = min(old.first_ms, new.first_ms), max(old.last_ms, new.last_ms)
@@ -212,7 +342,17 @@ def _merge(state: LedgerState, new: Permit, old: Permit) -> Outcome:
     return Outcome.SETTLED
 
 
+def _keep_fresh(state: LedgerState, lead: Permit, merged: SubmitTimes | None) -> None:
+    """The lead must not expire before the task that was merged into it would."""
+    submits = state.values.submits
+    if merged is not None and merged.expires_from_ms > state.values.expires_from_ms(lead.id):
+        own = submits.get(lead.id) or SubmitTimes(lead.last_ms, 0)  # its permit is from before version 8
+        submits[lead.id] = replace(own, expires_from_ms=merged.expires_from_ms)
+
+
 def _merge_into(state: LedgerState, task_id: TaskId, lead: Permit, had_place: bool = False) -> None:
     ids = ids_of([task_id])
-    state.move(ids, 1, state.states.get(task_id), MergedTask(0, state.values.merge_number(lead)))
+    value = state.states.get(task_id)
+    fence = value.fence if value is not None and state.version >= SUBMITS_SINCE else 0
+    state.move(ids, 1, value, MergedTask(fence, state.values.merge_number(lead)))
     state.events.append(TasksMerged(ids, lead.id, had_place))

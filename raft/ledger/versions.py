@@ -47,6 +47,7 @@ from oncekeeper.raft.ledger.commands import (
     Dismiss,
     Done,
     Enlist,
+    Expire,
     Extend,
     Fact,
     ForgetLeads,
@@ -54,6 +55,8 @@ from oncekeeper.raft.ledger.commands import (
     KeepKeys,
     Lapse,
     Lost,
+    NoteLostMerges,
+    NoteStrays,
     Proposal,
     PutAccess,
     PutLimit,
@@ -82,7 +85,10 @@ Claims outlast a pause of their holder (raft/ledger/absences.py), a firing names
 task is merged into one that was stopped, or that has submitted it, and a place can get a new rule
 (raft/ledger/values.py). A late retry does not undo a later cancel (``SEEN_ENDS_SINCE``). A claim can name tasks
 that must be executed (``AFTER_SINCE``).
-From version 8 on, a holder's word counts also after its task was resolved (raft/ledger/late_words.py)."""
+From version 8 on, a holder's word counts also after its task was resolved (raft/ledger/late_words.py).
+Also from version 8 on, no task expires with an older one that stands for it, an older debounced task never runs
+last, a recovery can name the leads that it has lost, and nodes tell each other of tasks that lack their
+order (``SUBMITS_SINCE``)."""
 
 NEW_COMMANDS: Final[Mapping[type, int]] = {
     StartIds: 2,
@@ -99,6 +105,9 @@ NEW_COMMANDS: Final[Mapping[type, int]] = {
     KeepKeys: 7,
     Abandon: 7,
     ChangeRule: 7,
+    Expire: 8,
+    NoteLostMerges: 8,
+    NoteStrays: 8,
     Dismiss: 8,
 }
 """The commands that version 1 does not have, each with the version that introduced it."""

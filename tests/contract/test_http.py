@@ -18,7 +18,6 @@ from oncekeeper.dedup.ids import Ids
 from oncekeeper.log.delay_port import RUN, Deferral
 from oncekeeper.log.port import TaskResult
 from oncekeeper.node.cluster.config import Address
-from oncekeeper.node.coordinator.claimer import EXPIRED
 from oncekeeper.node.history.model import Attempt, Ending
 from oncekeeper.node.http.requests import HEALTH, Route
 from oncekeeper.node.http.routes import ROUTES
@@ -35,6 +34,7 @@ from oncekeeper.raft.ledger.commands import (
     Settlement,
     Verdict,
 )
+from oncekeeper.raft.ledger.value_table import EXPIRED
 from tests.support.http_node import NOW_MS, TOKEN, Caller, FakeNode, one, settled
 
 TASK = {"handler": "shop.charge", "body": {"order_id": 1}}

@@ -112,3 +112,15 @@ async def test_the_open_task_does_not_hide_a_wrong_body(node: FakeNode, call: Ca
     admit(node, (await call.post("/v1/ids", {"count": 1})).body["start"])
     node.wrong_body = (0, "color: unknown field")
     assert (await call.post("/v1/tasks", REFRESH)).status == 400
+
+
+async def test_a_unique_task_with_an_expiry_is_stored_although_an_open_one_waits(
+    node: FakeNode, call: Caller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(first_tasks, "WAIT_S", 0)
+    node.handlers["shop.refresh"] = handler("shop.refresh", per=UNIQUE.text, expires_ms=1_000)
+    (first,) = (await call.post("/v1/tasks", REFRESH)).body["ids"]
+    admit(node, int(first))
+    assert (await call.post("/v1/tasks/first", REFRESH)).body["id"] is None
+    await call.post("/v1/tasks", REFRESH)
+    assert len(rows_of(node)) == 2

@@ -152,8 +152,8 @@ PLANTED_IN_VALUES = [
     ("nobody hears that a rate has room", value_table, "self.freed += self.starts", "self.starts"),
     ("nobody hears that a claim has made room", value_table, ">= UNCLAIMED_MAX", "> UNCLAIMED_MAX"),
     ("the first step of time counts", recent_starts, "group.steps + 1, now_ms", "2, now_ms"),
-    ("merged tasks count as executed after a failure", ledger_state, "if new is None:", "if True:"),
-    ("a snapshot forgets the places", ledger_snapshot, "ValueTable(body.value_places)", "ValueTable()"),
+    ("merged tasks count as executed after a failure", ledger_state, "if is_executed:", "if True:"),
+    ("a snapshot forgets the places", ledger_snapshot, "(body.value_places, ", "(ValuesRow(), "),
     ("a snapshot forgets the starts", value_table, "RecentStarts(row.starts)", "RecentStarts(())"),
     ("a snapshot forgets how many merges there were", value_table, "= row.merges_given", "= 0"),
 ]  # fmt: skip

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgspec
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from oncekeeper.dedup.ids import Ids
+from oncekeeper.dedup.submits import SubmitTimes
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.raft.ledger import commands as words
 from oncekeeper.raft.ledger.codec import CodecError, decode_proposal, encode_proposal
@@ -49,6 +51,7 @@ from oncekeeper.raft.ledger.commands import (
     Verdict,
 )
 from oncekeeper.raft.ledger.ledger import Ledger
+from oncekeeper.raft.ledger.lost_leads import LostMerge
 from oncekeeper.raft.ledger.versions import NEWEST, is_readable
 from tests.support.ledger_model import RULES, VALUES
 from tests.support.searches import tries
@@ -95,7 +98,9 @@ def admissions(draw: st.DrawFn) -> Admit:
     some, rule = draw(few_ids), draw(rules)
     each = st.tuples(*[numbers] * len(some))
     values = b"".join(draw(st.sampled_from(VALUES)) for _ in some)
-    return Admit(some, "h", rule, values, draw(numbers), draw(each), draw(each) if rule.debounce_ms else ())
+    admit = Admit(some, "h", rule, values, draw(numbers), draw(each), draw(each) if rule.debounce_ms else ())
+    submits = st.tuples(*[st.builds(SubmitTimes, numbers, numbers, *[st.booleans()] * 3)] * len(some))
+    return msgspec.structs.replace(admit, submits=draw(submits), expires_ms=draw(numbers))
 
 
 commands: st.SearchStrategy[Command] = st.one_of(
@@ -121,6 +126,9 @@ commands: st.SearchStrategy[Command] = st.one_of(
     st.builds(Hold, ids, numbers),
     st.builds(Renew, ids),
     st.builds(ForgetLeads, ids),
+    st.builds(words.Expire, ids, numbers),
+    st.builds(words.NoteLostMerges, st.tuples(st.builds(LostMerge, keys, ids, ids))),
+    st.builds(words.NoteStrays, texts, numbers),
     st.builds(ChangeRule, few_ids, rules),
     st.builds(KeepKeys, st.text(), st.integers(-1, 1 << 39), st.tuples(st.text())),
     st.builds(Close, ids, st.text(max_size=5), st.text(max_size=5), st.booleans()),

@@ -81,6 +81,11 @@ _IN_LEDGER = (
         edit(values, "_must_run_itself", "other.was_claimed and", "False and"),
     ),
     _plant(
+        "older-arguments-run-last",
+        "a debounced task that has waited, or was retried, runs after a newer one",
+        edit(values, "_is_late", "submit.has_waited or submit.has_moved", "False"),
+    ),
+    _plant(
         "old-rule-stays",
         "tasks that have a permit keep their rule after a deploy",
         rule(values, "change_rule", "ChangeRule", "rule.is_like(permit.rule)", "False"),

@@ -8,6 +8,7 @@ in the ledger, then waits for the outbox, and then reads the lists. A task witho
 
 A merged task also has the children of its *lead*, which ran in its place. The ledger names the lead until the log
 does, so a walk asks the ledger first. The lead is no part of the flow: if it fails, so does the merged task.
+If a recovery has lost the link, each possible lead is a part of the flow.
 
 A failed task stays open, because a person may retry it. With ``if_fails="run"`` its lists are read, too: it may
 have submitted tasks at once before it failed.
@@ -107,6 +108,7 @@ class FlowWalk:
             else:
                 break
             self._executed += len(ended)
+            self._add(ledger.values.lost_leads.of(ended), self._open)
             if leads := ledger.leads_of(wanted):
                 wanted = _union((wanted, ids_of(leads)))
             self._take_in((yield wanted), inner)
@@ -114,7 +116,8 @@ class FlowWalk:
         return self._state(ledger)
 
     def _state(self, ledger: LedgerReads) -> FlowState:
-        ended, failed, rest = _by_end(ledger, self._plain)
+        plain = with_lost_leads(ledger, self._plain)
+        ended, failed, rest = _by_end(ledger, plain)
         return FlowState(
             last_of(self._open[-1] if self._open else rest),
             _union((*self._failed, failed)),
@@ -122,7 +125,7 @@ class FlowWalk:
             _union(self._inner_open),
             _union(self._inner_failed),
             self._executed + len(self._seen.others(ended)),
-            self._tasks + len(self._seen.others(self._plain)),
+            self._tasks + len(self._seen.others(plain)),
         )
 
     def _take_in(self, children: Children, inner: list[Ids]) -> None:
@@ -172,6 +175,12 @@ class Before(NamedTuple):
     @property
     def key(self) -> int:
         return 0 if self.awaited is None else key_of(self.awaited)
+
+
+def with_lost_leads(ledger: LedgerReads, ids: Ids) -> Ids:
+    """Adds the tasks into which these may have been merged before a recovery (raft/ledger/lost_leads.py)."""
+    leads = ledger.values.lost_leads.of(ids)
+    return _union((ids, leads)) if leads else ids
 
 
 def key_of(task_id: TaskId) -> int:

@@ -16,12 +16,15 @@ import msgspec
 from attrs import define, field
 
 from oncekeeper.dedup.ids import TaskId
+from oncekeeper.dedup.submits import SubmitTimes
 from oncekeeper.dedup.value_rules import ValueRule
+from oncekeeper.message.envelope import ENQUEUED
 from oncekeeper.message.parent_names import parent_anywhere
 from oncekeeper.node.coordinator.base.messages import LedgerReads
 from oncekeeper.node.coordinator.base.settings import ValueSettings
 from oncekeeper.node.coordinator.base.settlements import Closing
 from oncekeeper.node.coordinator.base.slices import TaskSlice, gather_ids, is_keyed
+from oncekeeper.node.coordinator.waiting.delays import expires_from_ms
 from oncekeeper.node.coordinator.waiting.value_cache import ValueCache
 from oncekeeper.node.coordinator.waiting.value_line import InLine, ValueLine, slices_of
 from oncekeeper.node.coordinator.waiting.value_lines import Turns, ValueLines
@@ -58,16 +61,32 @@ class Admitting(msgspec.Struct):
     def unclaimed(self) -> list[TaskSlice]:
         return [] if self.is_claimed else self.pieces
 
-    def command(self, wall_ms: int) -> Admit:
+    def command(self, wall_ms: int, expires_ms: int) -> Admit:
+        """``expires_ms``: the handler's."""
         pieces, offsets = self.pieces, tuple([offset for offset, _ in self.tasks])
         keys = b"".join([self.lines[offset].key for offset, _ in self.tasks])
         times: list[int] = []
         for piece in pieces if self.rule.debounce_ms else ():
             times += [min(wall_ms, max(piece.ready_ms, piece.batch.submitted_ms) or wall_ms)] * piece.count
         ids, parents = gather_ids(pieces), _parents(pieces) if self.rule.unique == "unfinished" else ()
-        return Admit(
+        admit = Admit(
             ids, self.handler, self.rule, keys, self.partition, offsets, tuple(times), parents, self.queue
         )
+        if not self.rule.merges:
+            return admit
+        return msgspec.structs.replace(admit, submits=tuple(self._submits(wall_ms)), expires_ms=expires_ms)
+
+    def _submits(self, wall_ms: int) -> Iterator[SubmitTimes]:
+        for offset, entry in self.tasks:
+            batch = entry.piece.batch
+            # A message may have no time, or one from a clock that is ahead.
+            yield SubmitTimes(
+                at_ms=min(wall_ms, batch.submitted_ms or wall_ms),
+                expires_from_ms=min(wall_ms, expires_from_ms(entry.piece) or wall_ms),
+                has_waited=bool(batch.due_ms or batch.after),
+                has_moved=batch.then == ENQUEUED,
+                passes=bool(self.lines[offset].passed),
+            )
 
 
 _Found = dict[object, Admitting]

@@ -102,6 +102,14 @@ def due_by_message(piece: TaskSlice) -> int:
     return piece.batch.due_ms if piece.row is None and is_delayed(piece.batch) else 0
 
 
+def expires_from_ms(piece: TaskSlice) -> int:
+    """Returns from when the handler's ``expires`` counts for these tasks; 0 if their message has no time."""
+    since_ms = max(piece.batch.submitted_ms, piece.batch.due_ms)
+    if piece.batch.due_ms and piece.row is not None and piece.row.reason is WaitsFor.TIME:
+        return max(since_ms, piece.row.due_ms)  # they may have been rescheduled
+    return since_ms
+
+
 def is_far(delay_ms: int) -> bool:
     """Whether the delay is long enough to hand the task on to the store."""
     return delay_ms > HAND_ON_MS

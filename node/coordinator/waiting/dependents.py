@@ -43,7 +43,7 @@ from oncekeeper.log.delay_port import (
     when_executed,
 )
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.node.coordinator.base.flow_walk import FAILED, Before, key_of
+from oncekeeper.node.coordinator.base.flow_walk import FAILED, Before, key_of, with_lost_leads
 from oncekeeper.node.coordinator.base.messages import FlowsWalked, LedgerReads
 from oncekeeper.node.coordinator.base.partitions import Partitions
 from oncekeeper.node.coordinator.base.slices import Mailbox, SliceState, TaskSlice, is_keyed
@@ -64,9 +64,13 @@ _NOT_WALKED = Before(0, None)  # no task has this id
 
 
 def look_before(ledger: LedgerReads, batch: TaskBatch) -> Before:
+    after = batch.after
+    # A recovery has left the dependents that it knew to a person, who may have let these start.
+    if ledger.values.lost_leads and not all(ledger.describe(each).fence for each in batch.ids):
+        after = with_lost_leads(ledger, after)
     still = failed = -1
     end = 0
-    for span in ledger.classify(batch.after):
+    for span in ledger.classify(after):
         end += span.count
         if span.outcome in (Outcome.DEAD, Outcome.CANCELLED):
             failed = end - 1
@@ -75,7 +79,7 @@ def look_before(ledger: LedgerReads, batch: TaskBatch) -> Before:
     waits_for_failed = failed >= 0 and batch.if_fails in ("", "wait")
     if failed >= 0 and batch.if_fails == "cancel":
         still = -1
-    return Before(_at(batch.after, failed if waits_for_failed else still), _at(batch.after, failed))
+    return Before(_at(after, failed if waits_for_failed else still), _at(after, failed))
 
 
 def failed_before(ledger: LedgerReads, batch: TaskBatch) -> Ids:
@@ -242,7 +246,8 @@ class Dependents:
             self.due.append(row)
         elif self._known < ROWS_MAX or has_order(piece.batch):
             rows = self._rows.setdefault(before.key, {})
-            is_plain = piece.batch.if_fails != "cancel" or len(piece.batch.after) == 1
+            is_single = len(with_lost_leads(self._ledger, piece.batch.after)) == 1
+            is_plain = piece.batch.if_fails != "cancel" or is_single
             is_only = is_plain and flow_of(piece.batch) is None
             self._known += row not in rows
             rows[row] = _Awaited(before.awaited, self._end_of(before.awaited), is_only)

@@ -19,7 +19,6 @@ from oncekeeper.log.port import LOADED_AT_ONCE, TaskLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import LedgerAndLog
 from oncekeeper.node.coordinator.base.flow_walk import Before, Flow, FlowState, FlowWalk, before_as_walked
-from oncekeeper.node.coordinator.claimer import EXPIRED
 from oncekeeper.node.coordinator.waiting.dependents import look_before
 from oncekeeper.node.coordinator.waiting.flows import flow_of
 from oncekeeper.node.views.task.state import (
@@ -33,6 +32,7 @@ from oncekeeper.node.views.task.state import (
 )
 from oncekeeper.node.views.task.task_facts import Awaited, DeadEnd
 from oncekeeper.raft.ledger.commands import Outcome
+from oncekeeper.raft.ledger.value_table import EXPIRED
 from oncekeeper.text.words import in_state
 
 BRIEF_S = 0.1

@@ -10,12 +10,12 @@ import re
 from collections.abc import Iterator
 
 from oncekeeper.dedup.ids import id_text
-from oncekeeper.node.coordinator.claimer import EXPIRED
 from oncekeeper.node.history.model import Attempt, Ending, EventKind
 from oncekeeper.node.telemetry.activity import NodeStep
 from oncekeeper.node.views.task.state import ShownState
 from oncekeeper.node.views.task.task_facts import Facts, closing, expired_unpulled, lacks_check
 from oncekeeper.node.views.task.why import because, by_whom, first_line, out_of_reach, waits_for
+from oncekeeper.raft.ledger.value_table import EXPIRED
 from oncekeeper.runs.names import run_of_step
 from oncekeeper.text.cutting import cut_bytes
 from oncekeeper.text.words import begun, counted, in_state, is_worker, named, span_text, with_and

@@ -103,6 +103,14 @@ def test_all_arguments_are_those_of_the_function_and_none_is_overlooked(
     assert values(task, sent) == [0, 0, 0, 1, 2, 3, 4, 5]
 
 
+def test_no_call_is_merged_into_a_unique_one_that_may_expire(app: Celery, sent: list[ReadyMessage]):
+    task = declare(app, post, unique="waiting", ignore_result=True)
+    task.apply_async(["a"], expires=5)
+    task.delay("a")
+    task.delay("a")
+    assert values(task, sent) == [0, 1, 1]
+
+
 def test_a_message_is_not_merged_if_something_may_wait_for_it(app: Celery, sent: list[ReadyMessage]):
     task = declare(app, post, per="account", debounce=5, ignore_result=True)
     task.delay("a")

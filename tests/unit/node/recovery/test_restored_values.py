@@ -7,15 +7,18 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from oncekeeper.dedup.ids import Ids
+from oncekeeper.dedup.ids import Ids, TaskId, ids_of
 from oncekeeper.dedup.value_rules import ValueRule
-from oncekeeper.log.children import child_of
+from oncekeeper.log.children import child_of, children_of
 from oncekeeper.log.delay_port import RUN, Deferral, when_executed
 from oncekeeper.log.port import ParkedTask
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.flows import with_flows
 from oncekeeper.message.value_keys import value_keys
 from oncekeeper.message.wire import decode_task, encode_task
+from oncekeeper.node.coordinator.base.flow_walk import FlowWalk, before_as_walked
+from oncekeeper.node.coordinator.waiting.dependents import look_before
+from oncekeeper.node.coordinator.waiting.flows import flow_of
 from oncekeeper.node.recovery.recovery import Recovery
 from oncekeeper.node.views.task.state import BROUGHT_BACK
 from oncekeeper.raft.ledger.commands import (
@@ -238,3 +241,83 @@ def test_a_stored_task_is_in_doubt_if_a_deploy_may_have_ended_its_wait(
     restored.recover()
     known = restored.driver.ledger.describe(FIRST)
     assert (known.state, known.held_by) == (state, "")
+
+
+def awaited_by_new_dependent(restored: Restored, after: Ids) -> TaskId | None:
+    ledger, dependent = restored.driver.ledger, task(DEPENDENT, after=after)
+    ledger.restore(ledger.snapshot())
+    if (flow := flow_of(dependent)) is None:
+        return look_before(ledger, dependent).awaited
+    steps = FlowWalk(flow).round(ledger, is_full=True)
+    try:
+        wanted = next(steps)
+        while True:
+            wanted = steps.send(children_of(wanted, restored.log))
+    except StopIteration as end:
+        return before_as_walked(end.value, "", dependent.ids).awaited
+
+
+def execute(restored: Restored, number: int) -> None:
+    driver = restored.driver
+    driver.do(Rule(run_of(number), Verdict.NOT_EXECUTED, "ann"))
+    session = driver.join(f"n{number}")
+    driver.settle(session, driver.claim(session, run_of(number)), run_of(number), Result.DONE)
+
+
+def flow(number: int) -> Ids:
+    return with_flows(run_of(number), run_of(number))
+
+
+@pytest.mark.parametrize("rule", [UNIQUE, DEBOUNCED])
+@pytest.mark.parametrize(
+    "after", [run_of(SECOND), flow(SECOND), flow(PARENT), with_flows(ids_of([1, SECOND]), run_of(1))]
+)
+def test_a_later_dependent_of_a_task_whose_merge_was_lost_waits_for_the_lead(restored, rule, after):
+    passed(restored, task(PARENT))
+    passed(restored, child_of(PARENT, task(SECOND, per=rule.text)))
+    restored.log.append([task(FIRST, per=rule.text), task(OTHER, per=rule.text, bodies=(b'{"v":2}',))])
+    restored.recover()
+    assert awaited_by_new_dependent(restored, after) == FIRST
+    execute(restored, FIRST)
+    assert awaited_by_new_dependent(restored, after) is None
+
+
+def test_so_does_that_of_a_task_whose_known_lead_was_replaced_in_the_lost_time(restored):
+    (key,) = value_keys(DEBOUNCED, "h", [b"{}"])
+    restored.driver.do(Admit(run_of(FIRST, 2), "h", DEBOUNCED, key * 2, 0, (1, 2), (1, 1)))
+    for number in (FIRST, SECOND):
+        passed(restored, task(number, per=DEBOUNCED.text))
+    restored.log.append([task(OTHER, per=DEBOUNCED.text)])
+    restored.recover()
+    assert awaited_by_new_dependent(restored, run_of(FIRST)) == OTHER
+
+
+def test_the_flow_of_a_task_whose_merge_was_lost_has_the_children_of_a_lead_that_has_ended(restored):
+    for number in (FIRST, SECOND):
+        passed(restored, task(number, per=UNIQUE.text))
+    passed(restored, child_of(FIRST, task(PARENT)))
+    restored.log.append([child_of(PARENT, task(OTHER))])
+    restored.recover()
+    awaited = [awaited_by_new_dependent(restored, after) for after in (run_of(SECOND), flow(SECOND))]
+    assert awaited == [None, OTHER]
+    execute(restored, OTHER)
+    assert awaited_by_new_dependent(restored, flow(SECOND)) is None
+
+
+@pytest.mark.parametrize("after", [run_of(SECOND), flow(SECOND)])
+def test_a_dependent_that_a_person_lets_run_does_not_wait_for_a_lead_that_waits_for_it(restored, after):
+    passed(restored, task(SECOND, per=UNIQUE.text))
+    restored.log.append([task(DEPENDENT, after=after), task(FIRST, per=UNIQUE.text, after=run_of(DEPENDENT))])
+    assert recovered_dependent(restored) == held_for(after, SECOND, FIRST)
+    restored.driver.do(Rule(run_of(DEPENDENT), Verdict.NOT_EXECUTED, "ann"))
+    assert awaited_by_new_dependent(restored, after) is None
+
+
+def test_lost_leads_are_forgotten_before_their_ends_are(restored):
+    passed(restored, task(SECOND, per=UNIQUE.text))
+    restored.log.append([task(FIRST, per=UNIQUE.text)])
+    restored.recover()
+    state = restored.driver.ledger._state
+    state.now_ms += state.settings.keyed_retention_ms
+    restored.driver.pass_ms(state.FORGET_STEP_MS + 1_000)
+    assert len(restored.driver.ledger.values.lost_leads) == 0

@@ -1,0 +1,38 @@
+"""``SubmitTimes``: what the ledger must know of a submit before it lets another task stand for it."""
+
+from __future__ import annotations
+
+import msgspec
+
+from oncekeeper.dedup.ids import TaskId
+
+
+class SubmitTimes(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The times are epoch times."""
+
+    at_ms: int
+    expires_from_ms: int
+    """From when the handler's ``expires`` counts. If the task stands for others, the latest time of all."""
+    has_waited: bool = False
+    """Whether the task had a delay or ``after``, so that later submits may have passed it."""
+    has_moved: bool = False
+    """Whether the task was appended to the log again, so that its offset does not tell when it was submitted."""
+    passes: bool = False
+    """Whether an earlier task of its value is still waiting for its time or for other tasks."""
+
+
+class SubmitOrder(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Tells which of two tasks of a value has the newer arguments."""
+
+    id: TaskId
+    at_ms: int
+    partition: int
+    offset: int | None  # None: the task has moved
+
+    def is_before(self, other: SubmitOrder) -> bool:
+        """The log decides if it can, because the clocks of two submitters may differ."""
+        if self.partition == other.partition and self.offset is not None and other.offset is not None:
+            return self.offset < other.offset
+        if self.at_ms == other.at_ms and isinstance(self.id, int) and isinstance(other.id, int):
+            return self.id < other.id
+        return self.at_ms < other.at_ms

@@ -1,0 +1,62 @@
+"""The last executed task of debounced values. A part of the ledger's state from version 8 on.
+
+A task may ask for its permit after a newer one was executed: it had a delay or ``after``, or a person has retried
+it. It must not run then, because its arguments would replace the newer ones.
+
+The ledger cannot remember all values. It remembers those for which such a task is *expected*, because one has
+failed or was passed, and those that have run most recently. The latter are for a task that was cancelled before it
+had a permit: the ledger has never seen its value.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import Any
+
+import msgspec
+
+from oncekeeper.dedup.submits import SubmitOrder
+
+EXPECTED_MAX = 131_072
+RECENT_MAX = 16_384
+
+
+class LastRunsRow(msgspec.Struct, frozen=True, array_like=True):
+    """``LastRuns`` as it stands in a snapshot."""
+
+    expected: tuple[tuple[bytes, SubmitOrder | None], ...] = ()
+    recent: tuple[tuple[bytes, SubmitOrder], ...] = ()
+
+
+class LastRuns:
+    def __init__(self, row: LastRunsRow) -> None:
+        # By the value's key. The value that is forgotten next comes first.
+        self._expected = OrderedDict(row.expected)
+        self._recent = OrderedDict(row.recent)
+
+    def row(self) -> LastRunsRow:
+        return LastRunsRow(tuple(self._expected.items()), tuple(self._recent.items()))
+
+    def __len__(self) -> int:
+        return len(self._expected) + len(self._recent)
+
+    def of(self, key: bytes) -> SubmitOrder | None:
+        return self._expected.get(key) or self._recent.get(key)
+
+    def expect(self, key: bytes) -> None:
+        """A task of this value may ask for a permit much later."""
+        self._expected[key] = self._recent.pop(key, None) or self._expected.get(key)
+        _keep_longest(self._expected, key, EXPECTED_MAX)
+
+    def executed(self, key: bytes, task: SubmitOrder) -> None:
+        if key in self._expected:
+            self._expected[key] = task
+        else:
+            self._recent[key] = task
+            _keep_longest(self._recent, key, RECENT_MAX)
+
+
+def _keep_longest(values: OrderedDict[bytes, Any], key: bytes, values_max: int) -> None:
+    values.move_to_end(key)
+    if len(values) > values_max:
+        values.popitem(last=False)

@@ -1,0 +1,56 @@
+"""The tasks that may stand for merged ones whose link a recovery has lost (node/recovery/lost_merges.py). A part of
+the ledger's state from version 8 on.
+
+Such a merged task counts as executed. So its dependents also wait for each of its possible leads.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from oncekeeper.dedup.claims import merged
+from oncekeeper.dedup.ids import NO_IDS, Ids
+from oncekeeper.dedup.runmap import RunMap
+
+
+class LostMerge(msgspec.Struct, frozen=True, array_like=True):
+    """Each of these tasks of one value may have been merged into one of the ``leads``."""
+
+    key: bytes  # of the value
+    ids: Ids
+    leads: Ids
+
+
+class LostLeadsRow(msgspec.Struct, frozen=True, array_like=True):
+    """``LostLeads`` as it stands in a snapshot."""
+
+    merges: tuple[LostMerge, ...] = ()
+    noted_ms: int = 0
+
+
+class LostLeads:
+    def __init__(self, row: LostLeadsRow) -> None:
+        self._by_value: dict[bytes, LostMerge] = {}
+        self._values: RunMap[bytes] = RunMap()
+        self.noted_ms = row.noted_ms  # ledger time of the last recovery that has added something
+        for each in row.merges:
+            self.add(each)
+
+    def row(self) -> LostLeadsRow:
+        return LostLeadsRow(tuple(self._by_value.values()), self.noted_ms)
+
+    def __len__(self) -> int:
+        return len(self._values)
+
+    def add(self, lost: LostMerge) -> None:
+        known = self._by_value.get(lost.key) or LostMerge(lost.key, NO_IDS, NO_IDS)
+        ids = merged([known.ids, lost.ids])
+        self._by_value[lost.key] = LostMerge(lost.key, ids, merged([known.leads, lost.leads]))
+        self._values.set(lost.ids, lost.key)
+
+    def of(self, ids: Ids) -> Ids:
+        """Returns the possible leads of these tasks."""
+        if not self._by_value:
+            return NO_IDS
+        keys = dict.fromkeys(key for _, key in self._values.spans(ids) if key is not None)
+        return merged([self._by_value[key].leads for key in keys]) if keys else NO_IDS
