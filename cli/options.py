@@ -15,14 +15,18 @@ from oncekeeper.text.units import duration_ms, size_bytes
 
 T = TypeVar("T")
 
+SECONDS_MAX = 1e9
+"""Over 30 years. It stands for all longer times, which clocks and timers could not count."""
+
 
 def seconds(given: str | float) -> float:
-    """The parser of options that take a duration: 90, 90s or 1m30s."""
+    """The parser of options that take a duration: 90, 90s or 1m30s. Returns a number that all of them can use."""
     try:
-        return duration_ms(given) / 1000
+        return min(duration_ms(given) / 1000, SECONDS_MAX)
     except ValueError as error:
         try:
-            return float(given)  # such as 1e3 or inf
+            # Scripts also write 1e3, or inf for "never". The shared reader refuses nan.
+            return duration_ms(min(float(given), SECONDS_MAX)) / 1000
         except ValueError:
             raise BadParameter(str(error)) from None
 

@@ -946,4 +946,7 @@ def test_the_command_creates_the_tables_that_the_metadata_has_and_trims_the_mark
             "INSERT INTO oncekeeper_effects VALUES ('c', '1', 5, '2001-01-01 00:00:00', false)"
         )
         count = sa.text("SELECT count(*) FROM oncekeeper_effects WHERE cluster = 'c'")
-        assert [(run([*trim, age]), db.scalar(count)) for age in ("30d", "31d")] == [(1, 1), (0, 0)]
+        assert [(run([*trim, age]), db.scalar(count)) for age in ("30d", "inf", "1e306", "-5", "31d")] == [
+            *[(1, 1)] * 4,
+            (0, 0),
+        ]

@@ -126,6 +126,17 @@ def test_each_option_for_a_size_or_a_duration_takes_units(parameters):
     }
 
 
+@pytest.mark.parametrize("text", ["nan", "-inf", "-1e400", "1e", "0x10"])
+def test_an_option_for_a_duration_refuses_what_is_no_time(text, capsys):
+    assert run(["tables", "shop:app", f"--trim={text}"]) == 2
+    assert "must be a duration" in capsys.readouterr().err
+
+
+def test_an_option_for_a_duration_gives_a_number_that_timers_can_count():
+    texts = ("1e3", "inf", "1e400", "1e306", "999999999999999w")
+    assert [options.seconds(each) for each in texts] == [1000, *[options.SECONDS_MAX] * 4]
+
+
 def test_each_list_of_ids_is_read_by_the_same_rules(parameters, capsys, monkeypatch, tmp_path):
     """Only the shared reader knows that 1,115 may be one id or two."""
     monkeypatch.setenv("ONCEKEEPER_CLUSTER", str(tmp_path))  # no cluster, so nothing can be sent
