@@ -7,6 +7,7 @@ database library.
 
 from oncekeeper.context import running_task
 from oncekeeper.message.formats import FORMATS_TABLE
+from oncekeeper.sql import drivers, statements
 from oncekeeper.sql.database import DIALECTS, Execute, UserDatabase, check_format
 from oncekeeper.sql.mark_table import MarkedRun, MarkTable, cluster_of_marks
 from oncekeeper.sql.outbox import DatabaseOutbox
@@ -15,6 +16,7 @@ from oncekeeper.sql.outbox_table import TABLE as OUTBOX_TABLE
 from oncekeeper.sql.outbox_table import insert_rows
 from oncekeeper.sql.row_client import RowClient
 from oncekeeper.sql.witness import Witness
+from oncekeeper.sql.writers import our_own, running, writer_here
 
 __all__ = [
     "DIALECTS",
@@ -30,7 +32,12 @@ __all__ = [
     "arguments_text",
     "check_format",
     "cluster_of_marks",
+    "drivers",
     "id_of_key",
     "insert_rows",
+    "our_own",
+    "running",
     "running_task",
+    "statements",
+    "writer_here",
 ]

@@ -11,7 +11,7 @@ from typing import Any
 
 from django.db import Error, connections, transaction
 
-from oncekeeper.databases import FORMATS_TABLE, OUTBOX_TABLE, Execute, check_format
+from oncekeeper.databases import FORMATS_TABLE, OUTBOX_TABLE, Execute, check_format, drivers, our_own
 from oncekeeper.django.conf import pool_size, vendor_of
 from oncekeeper.django.isolation import guard_database
 from oncekeeper.errors import OncekeeperError
@@ -36,7 +36,7 @@ class DjangoDatabase:
         return os.path.realpath(name) if is_file else None
 
     def execute(self, statement: str, *parameters: Mapping[str, Any]) -> Sequence[Sequence[Any]]:
-        with self.connection.cursor() as cursor:
+        with our_own(), self.connection.cursor() as cursor:
             if len(parameters) > 1:
                 cursor.executemany(_for_django(statement), parameters)
                 return ()
@@ -44,8 +44,13 @@ class DjangoDatabase:
             return cursor.fetchall() if cursor.description else ()
 
     def check_table(self, table: str) -> None:
-        """Raises OncekeeperError if one of our tables is missing, or has a newer format."""
+        """Raises OncekeeperError if one of our tables is missing, has a newer format, or cannot be written."""
         tables = self.connection.introspection.table_names()
+        if self.dialect == "sqlite" and drivers.sqlite_autocommit(self.connection.connection) is not None:
+            raise OncekeeperError(
+                f"the database {self.alias!r} sets sqlite3's autocommit, with which Django's transactions do not "
+                "commit: remove it from the OPTIONS"
+            )
         if table not in tables:
             raise OncekeeperError(
                 f"the table {table} is missing: run `manage.py migrate --database {self.alias}`"

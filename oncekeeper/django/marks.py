@@ -1,9 +1,10 @@
-"""The strategy of ``checks.django``. oncekeeper/sql/marks.py explains the marks.
+"""The strategy of ``checks.django``. oncekeeper/sql/recording.py explains the marks.
 
 Django commits each statement by itself, so a mark could not be a part of the handler's own transaction: there may
 be many, or none. Instead the whole handler runs in one ``atomic`` block, as a view does with ATOMIC_REQUESTS. The
 block begins with the mark. So a task that has one is not even started, and the check's own insert waits for a dead
 worker's transaction. The handler's submits are rows of the outbox in the same transaction.
+oncekeeper/django/django_run.py sees the writes that are not in it.
 
 Functions of ``on_commit`` run after the commit, and nothing can run them again. So the mark says "partial" until
 they have ended. If the worker dies before that, the check has no answer, and a person decides.
@@ -12,19 +13,19 @@ they have ended. If the worker dies before that, the check has no answer, and a 
 from __future__ import annotations
 
 import logging
-import re
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
-from functools import cached_property, partial
+from contextlib import contextmanager, suppress
+from functools import cached_property
 from typing import Any
 
 from django.db import Error, IntegrityError, OperationalError, connections, transaction
 
 from oncekeeper.context import CurrentTask
-from oncekeeper.databases import Execute, MarkedRun, MarkTable, Witness, cluster_of_marks
+from oncekeeper.databases import Execute, MarkedRun, MarkTable, Witness, cluster_of_marks, running
 from oncekeeper.django.conf import read_settings
 from oncekeeper.django.database import DjangoDatabase
+from oncekeeper.django.django_run import DjangoRun
 from oncekeeper.django.isolation import is_testing
 from oncekeeper.errors import InvalidHandler, SecondTransaction
 from oncekeeper.handlers import Found, Handler
@@ -36,9 +37,6 @@ CHECK_WAIT_MS = 10_000  # for a transaction that is still open; then the node as
 OUTAGE_S_MAX = 60.0
 """How long a task waits for a connection before it fails. Otherwise a short restart of the database would turn all
 waiting tasks into dead letters, as fast as the workers can take them."""
-_WRITE = re.compile(
-    r"\s*(WITH\b.*?[()]\s*)?(INSERT|UPDATE|DELETE|MERGE|REPLACE|TRUNCATE)\s+[^\s(]", re.IGNORECASE | re.DOTALL
-)
 
 _log = logging.getLogger("oncekeeper.checks")
 
@@ -55,7 +53,7 @@ class DjangoMarks:
             )
         self._using = using
         self._result = result
-        self._unguarded = {using, *((repeatable,) if isinstance(repeatable, str) else repeatable)}
+        self._repeatable = {repeatable} if isinstance(repeatable, str) else set(repeatable)
         self._witness = Witness()
 
     def verify(self, handler: Handler) -> None:
@@ -90,8 +88,9 @@ class DjangoMarks:
     @contextmanager
     def recording(self, task: CurrentTask) -> Iterator[None]:
         self._wait_for_database(task)
-        run, marks, execute = MarkedRun(task), self._marks, self._database.execute
-        connection = self._database.connection
+        marks, execute = self._marks, self._database.execute
+        run = DjangoRun(task, self._database, marks, self._repeatable)
+        connection = run.connection
         self._wait_longer()
         if self._witness.is_due(task):
             with suppress(Error):  # the task may run without a witness; then the check cannot tell
@@ -101,17 +100,19 @@ class DjangoMarks:
                 self._insert(run)
                 transaction.on_commit(run.committed, self._using)
                 ours = len(connection.run_on_commit)
-                with self._no_other_writes(task):
+                with running(run):
                     yield
-                has_more = len(connection.run_on_commit) > ours
-                self._before_commit(task, has_more)
+                run.look_at_transaction()
+                run.raise_refusal()
+                self._before_commit(run, has_more=len(connection.run_on_commit) > ours)
                 run.committing()
         except BaseException as error:
-            if not run.has_committed and not run.has_no_mark and self._is_refusal(error):
+            if run.is_committing and self._is_refusal(error):
                 run.refused()
-            run.explain(error)
+            run.end(error)
             raise
-        if has_more:
+        run.end(None)
+        if run.is_partial:
             try:
                 marks.set_partial(execute, task, False)
             except Error as error:  # all has happened, so the task must not fail
@@ -144,12 +145,12 @@ class DjangoMarks:
                 ) from error
             raise run.found(mark) from error
 
-    def _before_commit(self, task: CurrentTask, has_more: bool) -> None:
+    def _before_commit(self, run: DjangoRun, has_more: bool) -> None:
         """Raises if the transaction is broken. Otherwise it would be rolled back in silence, and the task would
         count as executed."""
         try:
             if has_more:
-                self._marks.set_partial(self._database.execute, task, True)
+                run.set_partial()
             else:
                 self._database.execute("SELECT 1")
         except Error as error:
@@ -171,21 +172,17 @@ class DjangoMarks:
             ((present_ms,),) = self._database.execute("PRAGMA busy_timeout")
             self._database.execute(f"PRAGMA busy_timeout = {max(present_ms, BUSY_TIMEOUT_MS)}")
 
-    def _no_other_writes(self, task: CurrentTask) -> ExitStack:
-        """A router may send a write to another database. The mark would not keep that from happening twice."""
-        guards = ExitStack()
-        for alias in connections.settings.keys() - self._unguarded:
-            guards.enter_context(connections[alias].execute_wrapper(partial(_refuse_write, task, alias)))
-        return guards
-
     def took_effect(self, task: CurrentTask, arguments: Mapping[str, Any]) -> bool | Found | None:
         """Returns whether the task has a mark; None if the database does not answer, or if the mark is partial.
-        Raises OncekeeperError, which also means "cannot tell", if the mark may have been lost."""
+        Raises OncekeeperError, which also means "cannot tell", if the mark may have been lost, or if the task has a
+        loose mark."""
         database = self._database
         try:
             with database.borrowed():
                 if (mark := self._marks.standing(database.execute, task)) is None:
                     if self._can_insert(task):
+                        if not self._marks.lacks_loose_marks(database.execute, task):
+                            return None
                         self._witness.vouch(database.execute, self._marks, task)
                         return False
                     mark = self._marks.standing(database.execute, task)
@@ -208,12 +205,3 @@ class DjangoMarks:
         except IntegrityError:
             return False
         return True
-
-
-def _refuse_write(task: CurrentTask, alias: str, execute: Callable[..., Any], sql: Any, *rest: Any) -> Any:
-    if _WRITE.match(str(sql)):
-        raise SecondTransaction(
-            f"task {task.id_text} writes to the database {alias!r}, which does not have its mark. Use "
-            f"checks.django({alias!r}), or checks.django(repeatable=[{alias!r}]) if that write may happen twice"
-        )
-    return execute(sql, *rest)

@@ -20,19 +20,21 @@ from sqlalchemy.util import await_only, greenlet_spawn
 from oncekeeper import tables
 from oncekeeper.errors import InvalidTask, SubmitFailed
 from oncekeeper.sql.database import Execute
+from oncekeeper.sql.drivers import commits_at_once
 from oncekeeper.sql.engines import (
     check_dialect,
-    commits_at_once,
     create_table,
     executor,
     inner,
     is_autocommit,
     opened,
     place_of,
+    real_transaction,
     with_own_pool,
 )
 from oncekeeper.sql.outbox import POLL_S, DatabaseOutbox
 from oncekeeper.sql.outbox_table import TABLE, insert_rows
+from oncekeeper.sql.writers import our_own
 from oncekeeper.submits.owned import Submit
 
 if TYPE_CHECKING:
@@ -66,11 +68,8 @@ class EngineOutbox(DatabaseOutbox):
     ) -> None:
         engine = inner(opened(database))
         check_dialect(engine, "submit_in")
-        # Our transactions need their own isolation level. With AUTOCOMMIT a row would be lost if the task cannot be
-        # stored.
         is_postgres = engine.dialect.name == "postgresql"
-        self._level = "READ COMMITTED" if is_postgres else "SERIALIZABLE"
-        self._engine: sa.Engine = engine.execution_options(isolation_level=self._level)
+        self._engine = engine
         self._place = place_of(engine.url)  # now, because a relative path says nothing after a chdir
         self._also_ours: set[str] = set()  # other addresses that lead to the same database
         self._has_table = False
@@ -149,7 +148,7 @@ class EngineOutbox(DatabaseOutbox):
     def _check(self, connection: sa.Connection) -> None:
         """Raises InvalidTask if this connection commits at once, or leads to a database that no node reads.
         Raises SubmitFailed if the table is missing."""
-        if is_autocommit(connection) or commits_at_once(connection.connection.driver_connection):
+        if is_autocommit(connection) or commits_at_once(connection.connection.dbapi_connection):
             raise _no_transaction("it is in AUTOCOMMIT mode")
         there, ours = place_of(connection.engine.url), self._place
         if there and ours and there != ours and there not in self._also_ours:
@@ -196,7 +195,7 @@ class EngineOutbox(DatabaseOutbox):
             apart.dispose()
 
     def _apart(self) -> sa.Engine:
-        return with_own_pool(self._engine).execution_options(isolation_level=self._level)
+        return with_own_pool(self._engine)
 
     def create(self) -> None:
         self._blocking(super().create)
@@ -230,12 +229,16 @@ class EngineOutbox(DatabaseOutbox):
     # --- UserDatabase -----------------------------------------------------------------------------------------
 
     def prepare(self) -> None:
-        with self._engine.connect() as connection:
+        with our_own(), self._engine.connect() as connection:
             create_table(connection, self.table)
 
     @contextmanager
     def transaction(self, writes: bool = True) -> Iterator[Execute]:
-        with self._engine.begin() if writes else self._engine.connect() as connection:
+        # With autocommit a row would be lost if its task cannot be stored. SQLAlchemy's option isolation_level
+        # would turn that off for the application, too, because it does not restore what it has not set.
+        with our_own(), self._engine.connect() as connection, real_transaction(connection, commits=writes):
+            if writes and self.dialect == "postgresql":
+                connection.exec_driver_sql("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
             yield executor(connection)
 
     def read(

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
@@ -14,12 +15,12 @@ from sqlalchemy.exc import DBAPIError
 from oncekeeper.errors import InvalidHandler
 from oncekeeper.log.postgresql.urls import is_postgres
 from oncekeeper.message.formats import FORMATS_TABLE
+from oncekeeper.sql import drivers
 from oncekeeper.sql.database import DIALECTS, Execute, check_format
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
 
-_IDLE = 0  # psycopg's and psycopg2's name for "no transaction has begun"
 _SERVERS = re.compile(r"([^@]*@|)([^@/?,]*,[^@/?]*)([/?][^@]*|)")  # user, several servers, the rest
 
 
@@ -86,7 +87,7 @@ def executor(connection: sa.Connection) -> Execute:
 def is_autocommit(target: sa.Engine | sa.Connection) -> bool:
     driver = target.connection.dbapi_connection if isinstance(target, sa.Connection) else None
     # SQLite's driver cannot tell yet, because an application's own listener may still send the BEGIN.
-    if target.dialect.name != "sqlite" and commits_at_once(driver):
+    if target.dialect.name != "sqlite" and driver is not None and drivers.commits_at_once(driver):
         return True
     level = target.get_execution_options().get("isolation_level")
     if level is None:
@@ -95,13 +96,35 @@ def is_autocommit(target: sa.Engine | sa.Connection) -> bool:
     return level == "AUTOCOMMIT"
 
 
-def commits_at_once(connection: Any) -> bool:
-    """Whether this connection of a database driver would commit the next statement at once."""
-    if hasattr(connection, "in_transaction") and hasattr(connection, "isolation_level"):  # SQLite
-        return bool(connection.isolation_level is None and not connection.in_transaction)
-    status = getattr(getattr(connection, "info", None), "transaction_status", _IDLE)
-    # With autocommit on, psycopg still has transactions: `with connection.transaction():`.
-    return getattr(connection, "autocommit", False) is True and status == _IDLE
+def begin(lent: Any) -> None:
+    if drivers.commits_at_once(lent.dbapi_connection):
+        drivers.run(lent.dbapi_connection, "BEGIN")
+
+
+@contextmanager
+def real_transaction(
+    connection: sa.Connection, begin: Callable[[Any], None] = begin, commits: bool = True
+) -> Iterator[None]:
+    """A transaction of ours, also if the driver has autocommit. ``begin`` gets the lent connection. It is called
+    after the application's listeners, which may send a BEGIN, as SQLAlchemy recommends for SQLite."""
+    how = "ROLLBACK"
+    lent = connection.connection
+    try:
+        with connection.begin() as transaction:
+            begin(lent)
+            yield
+            if not commits:
+                transaction.rollback()
+        how = "COMMIT" if commits else "ROLLBACK"
+    finally:
+        driver = lent.dbapi_connection
+        if driver is not None and drivers.in_transaction(driver):
+            drivers.end(driver, how)
+
+
+def is_in_memory(url: sa.URL) -> bool:
+    is_temporary = url.database in (None, "", ":memory:") or url.query.get("mode") == "memory"
+    return url.get_backend_name() == "sqlite" and is_temporary
 
 
 def place_of(url: sa.URL) -> str | None:

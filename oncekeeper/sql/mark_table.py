@@ -1,10 +1,13 @@
 """The table of marks, and what a run of a handler knows about its own mark.
 
-``checks.sql`` (oncekeeper/sql/marks.py, which explains the marks) and ``checks.django`` both use it."""
+``checks.sql`` (oncekeeper/sql/recording.py, which explains the marks) and ``checks.django`` both use it."""
 
 from __future__ import annotations
 
 import asyncio
+import hashlib
+import logging
+import os
 from collections.abc import Sequence
 from enum import Enum
 from typing import Any, NamedTuple
@@ -12,12 +15,18 @@ from typing import Any, NamedTuple
 from oncekeeper.connection.cluster_names import cluster_in_environment
 from oncekeeper.connection.discovery import find_cluster, opened
 from oncekeeper.context import CurrentTask, attempt_of
-from oncekeeper.errors import AlreadyExecuted, CommitUnknown, SecondTransaction
+from oncekeeper.errors import AlreadyExecuted, CommitUnknown, InDoubt, SecondTransaction
+from oncekeeper.raised.undecidable import Undecidable
+from oncekeeper.retries import GiveUp, Retry
 from oncekeeper.sql.database import Execute
+from oncekeeper.sql.outbox_look import first_line
 from oncekeeper.submits.owned import Submit, owned_by
 
 _NOW = {"postgresql": "clock_timestamp()", "sqlite": "datetime('now')"}
 _IS = "cluster = :cluster AND task_id = :task_id"
+_LOOSE = "something that may be a part of it has written to the database without its mark, such as a thread"
+
+_log = logging.getLogger("oncekeeper.checks")
 
 
 class StandingMark(NamedTuple):
@@ -52,6 +61,32 @@ class MarkTable(NamedTuple):
         row = {"cluster": kind, "task_id": key, "fence": number, "partial": False}
         execute(f"{self._insert} ON CONFLICT DO NOTHING", row)
 
+    def insert_loose(self, execute: Execute, task: CurrentTask) -> None:
+        """Inserts a loose mark (oncekeeper/sql/writers.py). Each has a key of its own, so that no transaction waits
+        for another one, or fails."""
+        name, lock = self._loose(task)
+        if self.dialect == "postgresql":
+            execute("SELECT 1 FROM pg_advisory_xact_lock_shared(:lock)", {"lock": lock})
+        row = {"cluster": name, "task_id": os.urandom(16).hex(), "fence": task.fence, "partial": False}
+        execute(self._insert, row)
+
+    def lacks_loose_marks(self, execute: Execute, task: CurrentTask) -> bool:
+        """Raises Undecidable if the task has one. Returns False if an open transaction has one. On SQLite the
+        caller must have waited for the write lock. ``execute`` must commit each statement."""
+        name, lock = self._loose(task)
+        is_free = "SELECT pg_try_advisory_xact_lock(:lock)"
+        if self.dialect == "postgresql" and not execute(is_free, {"lock": lock})[0][0]:
+            return False
+        if execute(f"SELECT 1 FROM {self.name} WHERE cluster = :name LIMIT 1", {"name": name}):
+            raise Undecidable(f"the task has no mark, but while it ran, {_LOOSE}")
+        return True
+
+    def _loose(self, task: CurrentTask) -> tuple[str, int]:
+        """Returns what the task's loose marks have in the column ``cluster``, and the number of their lock. Like
+        the witnesses, they begin with "+", so earlier releases ignore them."""
+        digest = hashlib.sha256("{cluster} {task_id}".format_map(self._key(task)).encode()).digest()
+        return f"+loose {digest[:16].hex()}", int.from_bytes(digest[:8], signed=True)
+
     @property
     def _insert(self) -> str:
         return (
@@ -74,9 +109,10 @@ class MarkTable(NamedTuple):
 
 class _Outcome(Enum):
     NONE = 1
-    UNKNOWN = 2  # the connection was lost during the commit
-    COMMITTED = 3  # by this run
-    FOUND = 4  # by an earlier run
+    COMMITTING = 2
+    UNKNOWN = 3  # the connection was lost during the commit
+    COMMITTED = 4  # by this run
+    FOUND = 5  # by an earlier run
 
 
 class MarkedRun:
@@ -86,7 +122,24 @@ class MarkedRun:
     def __init__(self, task: CurrentTask) -> None:
         self.task = task
         self.owned = owned_by(task)
+        self.is_strict = task.strict
+        self.has_ended = False
+        self.has_returned = False
+        self.has_loose_writes = False
+        """Whether something may have written for this run without its mark."""
+        self.has_loose_mark = False
+        """Whether a loose mark for that is known to be committed."""
         self._outcome = _Outcome.NONE
+        self._refusal: SecondTransaction | None = None
+
+    @property
+    def is_traced(self) -> bool:
+        """Whether the check will certainly not say "no effect"."""
+        return self.has_committed or self.has_loose_mark
+
+    @property
+    def is_committing(self) -> bool:
+        return self._outcome is _Outcome.COMMITTING
 
     @property
     def has_no_mark(self) -> bool:
@@ -98,6 +151,10 @@ class MarkedRun:
 
     def committing(self) -> None:
         """Call it before the commit. The outcome is unknown until ``committed`` or ``refused`` is called."""
+        self._outcome = _Outcome.COMMITTING
+
+    def lost(self) -> None:
+        """The connection was lost during the commit."""
         self._outcome = _Outcome.UNKNOWN
 
     def refused(self) -> None:
@@ -116,9 +173,31 @@ class MarkedRun:
         text = self.task.id_text
         return AlreadyExecuted(f"task {text} has taken effect before; this transaction was rolled back")
 
-    def explain(self, error: BaseException | None) -> None:
+    def refusal(self, why: str) -> SecondTransaction:
+        """Returns the error to raise for a write that cannot get the mark."""
+        self._refusal = SecondTransaction(f"task {self.task.id_text}: {why}")
+        return self._refusal
+
+    def tell_untraced(self, error: Exception) -> None:
+        """A loose mark could not be inserted."""
+        _log.warning(
+            "task %s may write without its mark, and that cannot be recorded, so a crash can repeat the write: %s",
+            self.task.id_text,
+            first_line(str(error)),
+        )
+
+    def raise_refusal(self) -> None:
+        """With strict, a refused write fails the task even if nobody sees the error, as in a pool."""
+        if self.is_strict and self._refusal is not None:
+            raise self._refusal
+
+    def end(self, error: BaseException | None) -> None:
         """Call it at the end of the run. The handler may have raised another error after it had caught ours. Then
         this raises ours again, because it says what became of the task."""
+        self.has_returned = error is None
+        self.has_ended = True
+        if error is None or (isinstance(error, Exception) and not isinstance(error, SecondTransaction)):
+            self.raise_refusal()
         if not isinstance(error, (Exception, asyncio.CancelledError)):
             return
         if isinstance(error, (AlreadyExecuted, SecondTransaction)):
@@ -126,7 +205,10 @@ class MarkedRun:
         text = self.task.id_text
         if self._outcome is _Outcome.FOUND:
             raise AlreadyExecuted(f"task {text} has taken effect before") from error
-        if self._outcome is _Outcome.UNKNOWN:
+        if self._outcome in (_Outcome.COMMITTING, _Outcome.UNKNOWN):
             raise CommitUnknown(
                 f"task {text}: the connection was lost in the COMMIT, so the effect may stand: {error}"
             ) from error
+        is_open = isinstance(error, Exception) and not isinstance(error, (InDoubt, Retry, GiveUp))
+        if self.is_strict and is_open and self.has_loose_writes and not self.has_committed:
+            raise InDoubt(f"task {text} raised {type(error).__name__}, and {_LOOSE}") from error

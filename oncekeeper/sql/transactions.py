@@ -22,11 +22,11 @@ from __future__ import annotations
 
 import asyncio
 import re
-import sys
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
+from importlib import import_module
 from types import FrameType
 from typing import Any
 
@@ -38,13 +38,13 @@ from sqlalchemy.util import await_only
 
 from oncekeeper.errors import SubmitFailed, UnknownSubmit
 from oncekeeper.host import fork_safety
+from oncekeeper.sql.statements import first_word
 from oncekeeper.submits import inherited
 from oncekeeper.submits.owned import OwnedTasks, Transaction, owned_here
 from oncekeeper.submits.together import block_held_by
 
 _KEY = "oncekeeper_transaction"
-_FIRST_WORD = re.compile(r"(?:\s|\(|--[^\n]*\n|/\*.*?\*/)*([A-Za-z]*)", re.DOTALL)
-_WRITES = ("INSERT", "UPDATE", "DELETE", "MERGE", "REPLACE")
+WRITES = ("INSERT", "UPDATE", "DELETE", "MERGE", "REPLACE")
 _SAVEPOINT = re.compile(r'\s*(?:WORK\s+|TRANSACTION\s+)?(?:TO\s+(?:SAVEPOINT\s+)?)?"?(\w*)', re.IGNORECASE)
 
 _here: Any = inherited.variable("oncekeeper_transactions", ())
@@ -134,11 +134,6 @@ def _driver_has_begun(lent: Any) -> bool:
     )
 
 
-def first_word(statement: str) -> str:
-    found = _FIRST_WORD.match(statement)
-    return found[1].upper() if found else ""
-
-
 def update_notes(owned: OwnedTasks) -> None:
     """Calls ``owned.update_notes`` if that is needed, without blocking an event loop."""
     if owned.has_stale_notes:
@@ -152,10 +147,16 @@ def take_from_block(owned: OwnedTasks) -> None:
 
 
 def _wait_for(owned: OwnedTasks, write: Callable[[], None]) -> None:
-    if owned.database.dialect.is_async:
+    # An async handler may also write through a plain engine, in a thread.
+    if owned.database.dialect.is_async and _may_await():
         await_only(asyncio.to_thread(write))
     else:
         write()
+
+
+def _may_await() -> bool:
+    """Whether SQLAlchemy runs this code for an event loop. Only async engines need the package greenlet."""
+    return import_module("greenlet").getcurrent().parent is not None
 
 
 def _owned_on(engine: sa.Engine) -> OwnedTasks | None:
@@ -167,8 +168,7 @@ def _owned_on(engine: sa.Engine) -> OwnedTasks | None:
 # --- connections ------------------------------------------------------------------------------------------------
 
 
-def watch(engine: sa.Engine, has_written: Callable[[Any], bool]) -> None:
-    """``has_written`` asks the database about the transaction of a lent connection."""
+def watch(engine: sa.Engine) -> None:
     if engine in _watched:
         return
     _watched.add(engine)
@@ -176,8 +176,6 @@ def watch(engine: sa.Engine, has_written: Callable[[Any], bool]) -> None:
 
     @event.listens_for(engine, "checkout")
     def on_checkout(driver: Any, record: Any, lent: Any) -> None:
-        # As for ``commit`` in oncekeeper/sql/marks.py.
-        lent.rollback = partial(_roll_back, weakref.ref(lent), has_written)
         if (ours := reference()) is not None and (owned := _owned_on(ours)) is not None:
             transaction_of(lent, owned).use()
 
@@ -207,7 +205,7 @@ def _before_execute(connection: sa.Connection, cursor: Any, statement: str, *_: 
     if (transaction := _on_use(connection)) is None:
         return
     word = first_word(statement)
-    if word in _WRITES:
+    if word in WRITES:
         transaction.has_written = True  # also if it fails, or finds no row
     elif word in ("SAVEPOINT", "ROLLBACK"):
         found = _SAVEPOINT.match(statement, statement.upper().index(word) + len(word))
@@ -238,27 +236,22 @@ def _open_on(lent: Any) -> _OfConnection | None:
     return found if found is not None and found.owned.is_open else None
 
 
-def _roll_back(reference: weakref.ref[Any], has_written: Callable[[Any], bool]) -> None:
-    lent = reference()
-    assert lent is not None, "its own method was called"
-    try:
-        if (transaction := _open_on(lent)) is not None:
-            may_stay = bool(transaction.submits) and (
-                transaction.is_incidental or _is_closing(sys._getframe(1))
-            )
-            if may_stay and not transaction.has_written:
-                try:
-                    transaction.has_written = has_written(lent)
-                except SQLAlchemyError:  # PostgreSQL refuses all statements after one has failed
-                    transaction.has_written = True
-            if transaction.has_written or not may_stay:
-                transaction.roll_back()
-            transaction.release()
-    finally:
-        lent.dbapi_connection.rollback()
+def rolling_back(lent: Any, is_closing: bool, has_written: Callable[[], bool]) -> None:
+    """Call it before the rollback of a lent connection. ``has_written`` asks the database about its transaction."""
+    if (transaction := _open_on(lent)) is None:
+        return
+    may_stay = bool(transaction.submits) and (transaction.is_incidental or is_closing)
+    if may_stay and not transaction.has_written:
+        try:
+            transaction.has_written = has_written()
+        except SQLAlchemyError:  # PostgreSQL refuses all statements after one has failed
+            transaction.has_written = True
+    if transaction.has_written or not may_stay:
+        transaction.roll_back()
+    transaction.release()
 
 
-def _is_closing(frame: FrameType | None) -> bool:
+def is_closing(frame: FrameType | None) -> bool:
     """Whether a method ``close`` of SQLAlchemy causes this rollback. Its events do not tell."""
     while frame is not None and frame.f_globals.get("__name__", "").startswith("sqlalchemy."):
         if frame.f_code.co_name == "close":

@@ -1,0 +1,161 @@
+"""One run of a handler with ``checks.sql``: commits its transaction together with its mark.
+
+We insert the mark as the last statement, so that the mark's lock is held only for a moment. Cluster and task id are
+the mark's primary key, so a task can have only one. There are four cases:
+
+- The mark is inserted and committed: the task took effect, and the check finds the mark.
+- The mark exists already: another run has committed, so this transaction is rolled back (AlreadyExecuted).
+- The process is killed before the commit: the database rolls back the effect and the mark.
+- The connection is lost during the commit: the outcome is unknown (CommitUnknown), and the check finds it out.
+
+We report each case to the running task, because the handler's submits must exist if and only if the effect does
+(oncekeeper/submits/owned.py). If the application has an outbox, we insert these submits into it in the same
+transaction.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Any, cast
+
+import sqlalchemy as sa
+from sqlalchemy import event
+from sqlalchemy.exc import IntegrityError, SQLAlchemyError
+from sqlalchemy.orm import Session, SessionTransaction
+
+from oncekeeper.context import CurrentTask
+from oncekeeper.sql import drivers, transactions
+from oncekeeper.sql.engines import executor
+from oncekeeper.sql.mark_store import MarkStore
+from oncekeeper.sql.mark_table import MarkedRun
+from oncekeeper.sql.writers import running, writer_here
+from oncekeeper.submits.owned import Submit
+
+PutOwned = Callable[[sa.Connection, list[Submit]], list[Submit]]
+
+
+class Recording(MarkedRun):
+    """``put_owned``: as in SqlMarks. ``unmarked`` returns the note for a run that has returned without a mark."""
+
+    def __init__(
+        self,
+        task: CurrentTask,
+        store: MarkStore,
+        put_owned: PutOwned | None,
+        unmarked: Callable[[CurrentTask], str],
+    ) -> None:
+        super().__init__(task)
+        self.store = store
+        self.note = ""
+        self.lock_holder: Any = None
+        """SQLite: the lent connection that holds the write lock."""
+        self.relies_on_autocommit = False
+        """SQLite: whether the handler has written in spite of autocommit, and has neither committed nor rolled
+        back."""
+        self.sessions: weakref.WeakSet[Session] = weakref.WeakSet()
+        self._put_owned = put_owned
+        self._unmarked = unmarked
+        self._is_prepared = not store.engine.dialect.is_async
+        self._running = ExitStack()
+
+    def __enter__(self) -> Recording:
+        self._running.enter_context(running(self))
+        self.owned.database = self.store.engine
+        self.owned.needs_keys = self._put_owned is not None
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        self._running.close()
+        self._close_sessions()
+        self.end(error)
+        if error is None and self.relies_on_autocommit:
+            raise self.refusal(
+                "the handler has written without a commit, and that was rolled back; checks.sql needs a "
+                "transaction for its mark, also if the driver has autocommit: use `with engine.begin()`"
+            )
+        if error is None and self.has_no_mark:
+            self.note = self._unmarked(self.task)
+
+    def _close_sessions(self) -> None:
+        """Closes sessions that the handler left open, such as a scoped_session. They still hold what the handler
+        did not commit. The next task of this thread would commit that under its own mark, and a retry of this task
+        would write it a second time."""
+        for session in self.sessions:
+            if session.in_transaction():
+                try:
+                    session.close()
+                except SQLAlchemyError:  # the connection is lost, so the database rolls back by itself
+                    session.invalidate()
+
+    def prepare(self, engine: sa.Engine) -> None:
+        """Call it at each use of the database, before the handler can hold a lock."""
+        if not self._is_prepared:
+            self.store.before_async_attempt(self.task, engine)
+            self._is_prepared = True
+
+    def commit(self, connection: sa.Connection) -> None:
+        """Commits a transaction that has written. ``connection`` must call no listeners."""
+        lent: Any = connection.connection
+        owned = self.owned
+        transaction = transactions.transaction_of(lent, owned)
+        transaction.has_written = True
+        try:
+            if self.is_strict and self.has_ended:
+                raise self.refusal("the handler has raised, so what it left running must not commit any more")
+            transactions.take_from_block(owned)
+            self.store.marks.insert(executor(connection), self.task)
+            submits = owned.committing(transaction)
+            transactions.update_notes(owned)
+            in_outbox = self._put_owned(connection, submits) if submits and self._put_owned else []
+        except BaseException as error:
+            # Roll back now. Otherwise the transaction holds its locks until the handler releases the connection.
+            if lent.is_valid:  # SQLAlchemy has discarded a connection that was lost
+                lent.rollback()
+            if isinstance(error, IntegrityError):
+                raise self._why_marked(connection) from error
+            raise
+        self.committing()
+        try:
+            drivers.end(lent.dbapi_connection, "COMMIT")
+        except BaseException as error:
+            dialect = connection.dialect
+            is_answer = isinstance(error, dialect.loaded_dbapi.Error)
+            if is_answer and not dialect.is_disconnect(cast(Any, error), lent.dbapi_connection, None):
+                self.refused()
+            else:
+                self.lost()
+                owned.commit_lost(transaction, submits)
+            raise
+        self.committed(submits, in_outbox)
+
+    def _why_marked(self, connection: sa.Connection) -> Exception:
+        """Returns the error to raise when the mark could not be inserted. Leaves no transaction open."""
+        lent: Any = connection.connection
+        marks = self.store.marks
+        # Another thread or asyncio task of this run may not yet have heard the answer to its commit.
+        if self.has_committed or self.is_committing:
+            # Note in the mark that the effect is partial. Otherwise the next attempt finds the mark, and half of
+            # the effect counts as all of it.
+            marks.set_partial(executor(connection), self.task, True)
+            drivers.end(lent.dbapi_connection, "COMMIT")
+        mark = marks.standing(executor(connection), self.task)
+        lent.rollback()
+        if mark is not None and mark.partial:
+            return self.refusal(
+                "the handler commits a second transaction, which was rolled back; one mark cannot tell of two: put "
+                "the effect into one transaction, or submit the rest as a task"
+            )
+        return self.found(mark)
+
+
+@event.listens_for(Session, "after_transaction_create")
+def _on_session_begin(session: Session, transaction: SessionTransaction) -> None:
+    writer = writer_here()
+    run = writer.run
+    # Not for async engines: an AsyncSession can only be closed on its event loop, and async handlers do not share
+    # the session of a thread.
+    is_closable = isinstance(run, Recording) and not run.store.engine.dialect.is_async
+    if is_closable and writer.is_handler and transaction.parent is None:
+        cast(Recording, run).sessions.add(session)
