@@ -13,15 +13,14 @@ from __future__ import annotations
 
 import hashlib
 import re
-import sysconfig
 from collections.abc import Container, Iterator
 from operator import attrgetter
-from types import TracebackType
 from typing import Any
 
 import msgspec
 
 from oncekeeper.message.decoding_errors import UNDECODABLE
+from oncekeeper.raised.reading import application_frames, frames, is_ours, module_of
 from oncekeeper.text.cutting import cut
 
 VERSION = "v1"
@@ -34,10 +33,6 @@ ARGUMENT_CHARS_MIN = 3  # shorter arguments are found in many texts by chance
 ARGUMENTS_MAX = 100
 BODY_BYTES_MAX = 64 * 1024  # larger bodies are not searched for arguments
 
-_LIBRARY = re.compile(
-    rf"<frozen |{re.escape(sysconfig.get_path('stdlib'))}[/\\]|.*[/\\](site|dist)-packages[/\\]"
-)
-_OURS = re.compile(r"oncekeeper\.(?!examples\.|chaos\.)")
 _TYPES = ("NoneType", "bool", "bytes", "dict", "float", "int", "list", "set", "str", "tuple")
 _KEY = re.compile(r"[A-Za-z_][A-Za-z_-]{0,29}\d{0,2}")  # "email", "Content-Type", "line2"; hardly a secret
 
@@ -80,13 +75,13 @@ def cause_of(error: BaseException, line: str, body: bytes = b"") -> Cause:
         return Cause(
             _digest("named", named), cut(named.encode(errors="backslashreplace").decode(), TITLE_CHARS_MAX)
         )
-    frames = _frames(error.__traceback__)
+    places = _places(error)
     # The handler's own frame counts only if the error was raised there. So handlers that fail in the same shared
     # function have the same cause.
-    title = masked(line, body, _names_in_code(error.__traceback__))
+    title = masked(line, body, _names_in_code(error))
     title = _with_request(title, line, _chain(error), body)
     types = (f"{type(each).__module__}.{type(each).__qualname__}" for each in _chain(error))
-    return Cause(_digest(*types, *(frames[1:] or frames), title), title, frames[-1] if frames else "")
+    return Cause(_digest(*types, *(places[1:] or places), title), title, places[-1] if places else "")
 
 
 def cause_of_text(line: str) -> Cause:
@@ -142,19 +137,16 @@ def _attributes(errors: list[BaseException], paths: tuple[str, ...]) -> Iterator
                 continue
 
 
-def _names_in_code(trace: TracebackType | None) -> set[str]:
+def _names_in_code(error: BaseException) -> set[str]:
     """Returns the names of attributes and modules, and the literal keys, of the functions in a traceback.
 
     Tuples of constants and longer texts are left out, because they may be data. The names of Python's own types are
     added, for errors such as "'NoneType' object has no attribute 'email'"."""
     names = set(_TYPES)
-    while trace is not None:
-        code = trace.tb_frame.f_code
-        if not _OURS.match(str(trace.tb_frame.f_globals.get("__name__", ""))):
-            names.update(
-                code.co_names, (one for one in code.co_consts if type(one) is str and _KEY.fullmatch(one))
-            )
-        trace = trace.tb_next
+    for code in (frame.f_code for frame in frames(error) if not is_ours(frame)):
+        names.update(
+            code.co_names, (one for one in code.co_consts if type(one) is str and _KEY.fullmatch(one))
+        )
     return names
 
 
@@ -191,19 +183,12 @@ def _chain(error: BaseException | None) -> list[BaseException]:
     return errors
 
 
-def _frames(trace: TracebackType | None) -> list[str]:
+def _places(error: BaseException) -> list[str]:
     """Returns the application's functions in a traceback, the innermost last. Line numbers are left out, because
     they change with every release."""
-    found: list[tuple[str, bool]] = []
-    while trace is not None:
-        code = trace.tb_frame.f_code
-        module = str(trace.tb_frame.f_globals.get("__name__", ""))
-        if not _OURS.match(module):
-            found.append((f"{module}.{code.co_qualname}", bool(_LIBRARY.match(code.co_filename))))
-        trace = trace.tb_next
-    # If there are library frames only, the application itself is installed as a library.
-    own = [name for name, is_library in found if not is_library] or [name for name, _ in found]
-    return own[-FRAMES_MAX:]
+    return [
+        f"{module_of(frame)}.{frame.f_code.co_qualname}" for frame in application_frames(error)[-FRAMES_MAX:]
+    ]
 
 
 def _digest(*parts: str) -> str:

@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
+import re
+import sysconfig
 from collections.abc import Iterator
+from types import FrameType, FunctionType, ModuleType
 from typing import Any
 
 from oncekeeper.errors import InvalidTask
 from oncekeeper.text.cutting import cut
 
 LINE_CHARS_MAX = 500
+
+_LIBRARY = re.compile(
+    rf"<frozen |{re.escape(sysconfig.get_path('stdlib'))}[/\\]|.*[/\\](site|dist)-packages[/\\]"
+)
+_OURS = re.compile(r"oncekeeper\.(?!examples\.|chaos\.(?!testing\.))")
 
 
 def is_a(error: object, *kinds: type) -> bool:
@@ -47,6 +55,41 @@ def chain(error: BaseException) -> Iterator[BaseException]:
             seen.add(id(each))
             yield each
             waiting += causes(each)
+
+
+def frames(error: BaseException) -> list[FrameType]:
+    """Returns the frames of the error's traceback: first the one that caught it, last the one that raised it."""
+    found = []
+    trace = field_of(BaseException, "__traceback__", error)
+    while trace is not None:
+        found.append(trace.tb_frame)
+        trace = trace.tb_next
+    return found
+
+
+def module_of(part: object) -> str:
+    """Returns the name of the module of a frame, a class or a function, or a module's own name; else ""."""
+    name = None
+    if type(part) is FrameType:
+        name = part.f_globals.get("__name__")
+    elif type(part) is FunctionType:
+        name = part.__module__
+    elif is_a(part, type):
+        name = field_of(type, "__module__", part)
+    elif is_a(part, ModuleType):
+        name = field_of(ModuleType, "__dict__", part).get("__name__")
+    return name if type(name) is str else ""
+
+
+def is_ours(frame: FrameType) -> bool:
+    return bool(_OURS.match(module_of(frame)))
+
+
+def application_frames(error: BaseException) -> list[FrameType]:
+    """Returns the ``frames`` of the application's own functions."""
+    foreign = [frame for frame in frames(error) if not is_ours(frame)]
+    # If there are library frames only, the application itself is installed as a library.
+    return [frame for frame in foreign if not _LIBRARY.match(frame.f_code.co_filename)] or foreign
 
 
 def one_line(error: BaseException) -> str:

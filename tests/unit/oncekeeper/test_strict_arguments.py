@@ -46,7 +46,7 @@ def test_each_way_to_submit_refuses_a_changed_argument_every_time(oncekeeper_clu
     pack, flow = taking(hint, got), taking(hint, got, "workflow", name="flow")
     oncekeeper_cluster.use(pack.app)
     for submit in (pack.submit, pack.submit, lambda each: pack.submit_many([(each,)]), flow.submit):
-        with pytest.raises(InvalidTask, match="given: .*arrives"):
+        with pytest.raises(InvalidTask, match=r"given: .*arrives"):
             submit(value)
     oncekeeper_cluster.run_until_idle()
     assert got == []
@@ -54,7 +54,7 @@ def test_each_way_to_submit_refuses_a_changed_argument_every_time(oncekeeper_clu
 
 @pytest.mark.parametrize(("hint", "value"), CHANGED)
 def test_a_handler_that_is_not_strict_gets_only_a_warning(oncekeeper_cluster, hint, value):
-    with pytest.warns(UserWarning, match="given: .*arrives"):
+    with pytest.warns(UserWarning, match=r"given: .*arrives"):
         handle = oncekeeper_cluster.submit(taking(hint, [], strict=False), value)
     handle.result()
     assert handle.status() == "executed"
