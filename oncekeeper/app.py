@@ -11,8 +11,8 @@ import functools
 import os
 import sys
 import warnings
-from collections.abc import Callable, Coroutine, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
 
@@ -29,6 +29,7 @@ from oncekeeper.errors import (
     InvalidHandler,
     InvalidTask,
     NoCluster,
+    OncekeeperError,
     UnknownTask,
 )
 from oncekeeper.handle import Handle
@@ -37,6 +38,7 @@ from oncekeeper.host.libraries import require
 from oncekeeper.letters import ON_CANCELLED, ON_DEAD, ON_HELD, Letter
 from oncekeeper.message.times import wall_ms
 from oncekeeper.message.validation import check_key, check_options
+from oncekeeper.retries import Retry
 from oncekeeper.submits import inherited
 from oncekeeper.submits.options import Options, SubmitOptions, check_queue, checked
 from oncekeeper.submits.together import Together
@@ -116,8 +118,9 @@ class Task(Submitter[P, R]):
     def check(self, function: Callable[P, C]) -> Callable[P, C]:
         """Decorator: declares ``function`` as the check, which tells whether a task took effect.
 
-        The cluster calls it with the task's arguments, after the worker that ran the task has ended. It returns
-        True, False, or None if it cannot tell. It may return ``Found(result)`` instead of True.
+        The cluster calls it with the task's arguments, after the handler has raised, or its worker has ended. It
+        returns True, False, or None if it cannot tell. It may return ``Found(result)`` instead of True. False
+        counts only after the handler's ``absent_after``.
         """
         if self.handler.check_function is not None or self.handler.strategy is not None:
             raise InvalidHandler(f"{self.name}: there is a check already")
@@ -186,8 +189,8 @@ class App:
     application, such as
     ["shop.mail", "shop.tasks.*"]. Nodes import them, so the App's own module does not have to.
 
-    The options from ``time_limit`` on are defaults for this application's handlers, and mean the same as in
-    ``task``.
+    The options from ``strict`` on are defaults for this application's handlers, and mean the same as in
+    ``task``. Write ``App("shop", strict=True)``, so that an unexpected error never repeats an effect.
     """
 
     def __init__(
@@ -268,10 +271,12 @@ class App:
         raised. The first retry comes after ``retry_delay``; the delay doubles each time, up to ``retry_delay_max``.
         ``retry_on``: retry only after these exceptions. ``give_up_on``: never retry after these exceptions.
         ``doubt_on``: after these exceptions the task is in doubt, unless its check can tell. "no_answer" means
-        the timeouts and resets of requests. ``absent_after``: how long such a request may still take effect
-        (10 seconds). Until then the check is asked again if it finds no effect. If you set it, it also holds after
-        a crash. ``on_doubt``: what happens with a task whose process died, so that it may or may not have taken
-        effect.
+        every error of a request that is not known to be safe. ``strict``: an exception that none of these options
+        names puts the task in doubt, unless it has a check or ``on_doubt="rerun"``; and an argument that would
+        arrive changed is refused. ``absent_after``: how long a request may still take effect after an error or a
+        crash. Until then the check is asked again if it finds no effect. It is 10 seconds, or 0 for a check that
+        is sure, such as ``checks.sql`` and ``checks.file``.
+        ``on_doubt``: what happens with a task in doubt, which may or may not have taken effect.
         "hold" (the default) keeps it until a person decides, so it never runs twice by itself. "rerun" runs it
         again: for effects that may happen twice. "skip" counts it as executed: for effects that may be lost.
         "check" asks the function decorated with ``.check``; a strategy such as ``checks.sql(engine)`` can be given
@@ -460,11 +465,15 @@ class App:
             return info.state == "cancelled" and not info.closed
 
         def tell(letter: Letter) -> None:
-            if name != ON_CANCELLED or was_cancelled(self.handle(letter.id).info()):
+            with _before_the_effect():
+                is_due = name != ON_CANCELLED or was_cancelled(self.handle(letter.id).info())
+            if is_due:
                 function(letter)
 
         async def tell_async(letter: Letter) -> None:
-            if name != ON_CANCELLED or was_cancelled(await self.handle(letter.id).info_async()):
+            with _before_the_effect():
+                is_due = name != ON_CANCELLED or was_cancelled(await self.handle(letter.id).info_async())
+            if is_due:
                 await function(letter)
 
         self.task(name=name)(tell_async if is_async(function) else tell)
@@ -605,6 +614,15 @@ class App:
 
     def __repr__(self) -> str:
         return f"<App {self.name}: {len(self.handlers)} handlers>"
+
+
+@contextmanager
+def _before_the_effect() -> Iterator[None]:
+    """If the nodes do not answer within this block, the task is tried again, also with ``strict``."""
+    try:
+        yield
+    except OncekeeperError as error:
+        raise Retry(str(error)) from error
 
 
 def _name_of(function: Callable[..., Any], name: str | None) -> str:

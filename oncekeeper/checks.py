@@ -111,6 +111,8 @@ class FileCheck:
     another name and then rename it. Otherwise a half-written file counts as the whole effect.
     """
 
+    absent_after = 0  # a handler that has ended writes no more files
+
     def __init__(self, path: str | Callable[..., str | os.PathLike[str]]) -> None:
         self._path = path
 
@@ -159,12 +161,12 @@ class HttpCheck:
     ) -> None:
         self._url = url
         self._found = found
-        self._absent_s = (
+        self.absent_after = (
             None if absent_after is None else _seconds("absent_after", absent_after, ABSENT_S_MAX)
         )
         self._headers = {"Cache-Control": "no-cache", **(headers or {})}
         self._timeout_s = _seconds("timeout", timeout, TIMEOUT_S_MAX)
-        self._absent_since: dict[tuple[TaskId, int], float] = {}  # by task and fence
+        self.absent_afterince: dict[tuple[TaskId, int], float] = {}  # by task and fence
 
     def recording(self, task: CurrentTask) -> AbstractContextManager[object]:
         return nullcontext()
@@ -180,12 +182,14 @@ class HttpCheck:
         is_there, age_s = self._ask(self.url(task, arguments))
         if is_there is not False:
             return is_there
-        if self._absent_s is None:
+        if self.absent_after is None:
             return None  # then a person decides
         run, now = (task.id, task.fence), time.monotonic()
-        if run not in self._absent_since and len(self._absent_since) >= ABSENT_TASKS_MAX:
-            self._absent_since.clear()  # harmless: the forgotten tasks only wait longer
-        return None if asked - age_s - self._absent_since.setdefault(run, now) < self._absent_s else False
+        if run not in self.absent_afterince and len(self.absent_afterince) >= ABSENT_TASKS_MAX:
+            self.absent_afterince.clear()  # harmless: the forgotten tasks only wait longer
+        return (
+            None if asked - age_s - self.absent_afterince.setdefault(run, now) < self.absent_after else False
+        )
 
     def _ask(self, url: str) -> tuple[bool | None, float]:
         """Returns what the service says, or None if its answer has no meaning; and how old the answer may be."""

@@ -27,6 +27,7 @@ from oncekeeper.errors import AlreadyExecuted, InDoubt
 from oncekeeper.foreign import Foreign, ForeignError, result_of
 from oncekeeper.foreign.endpoint_answers import ALREADY_DONE, FAILED, MARK, is_own
 from oncekeeper.message.envelope import BODY_BYTES_MAX
+from oncekeeper.raised.error_rule import no_effect
 from oncekeeper.retries import AFTER_MS_MAX, GiveUp, Retry, http_date
 from oncekeeper.text.cutting import cut_bytes
 from oncekeeper.text.text_files import BadText
@@ -53,7 +54,11 @@ BUSY = 503
 
 
 class EndpointError(ForeignError):
-    """The endpoint did not run the task, or answered that the task failed. The task is tried again."""
+    """The endpoint did not run the task, or answered that the task failed. The task is tried again, except
+    that a 500 counts like an unexpected error of a handler in Python."""
+
+    status = 0
+    """The status with which the endpoint answered a task; 0 if it did not."""
 
 
 class Endpoint(Foreign):
@@ -144,9 +149,9 @@ class Endpoint(Foreign):
             advice = (
                 " (the environment names a proxy, which is only used with proxy=True)" if is_unused else ""
             )
-            raise EndpointError(f"{self.url} cannot be reached: {_text(error)}{advice}") from None
+            raise no_effect(EndpointError(f"{self.url} cannot be reached: {_text(error)}{advice}")) from None
         except aiohttp.ClientHttpProxyError as error:
-            raise EndpointError(f"{self.url} cannot be reached: {_text(error)}") from None
+            raise no_effect(EndpointError(f"{self.url} cannot be reached: {_text(error)}")) from None
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             raise InDoubt(f"{self.url} got the task and did not answer: {_text(error)}") from None
         if foreign := self._foreign(task, status, headers, content):
@@ -166,7 +171,10 @@ class Endpoint(Foreign):
         if status >= 500 and status not in FAILED:
             # nginx answers 502 and 504, Envoy and Heroku 503, Cloudflare 520 and 524.
             raise InDoubt(f"{said} (a proxy says so if the endpoint got the task and did not answer)")
-        raise EndpointError(said)
+        failure = EndpointError(said)
+        failure.status = status
+        # A framework answers 500 for any exception, also for one after the effect.
+        raise failure if status == 500 else no_effect(failure)
 
     def _foreign(self, task: CurrentTask, status: int, headers: Mapping[str, str], content: bytes) -> str:
         """If the answer says how the task ended, but cannot be believed, returns why. Otherwise ""."""
@@ -229,7 +237,7 @@ class Endpoint(Foreign):
                 try:
                     proxy = (named := _proxy_for(self.url)) and _checked_proxy(named)
                 except ValueError as error:
-                    raise EndpointError(f"{self.url}: the environment's {error}") from None
+                    raise no_effect(EndpointError(f"{self.url}: the environment's {error}")) from None
             context: Any = True
             if self._ca:
                 import ssl
@@ -237,9 +245,8 @@ class Endpoint(Foreign):
                 try:
                     context = ssl.create_default_context(**authorities_in(self._ca))
                 except (OSError, BadText) as error:  # an SSLError, too, is an OSError
-                    raise EndpointError(
-                        f"ca={os.path.abspath(self._ca)} has no certificates to use: {error}"
-                    ) from None
+                    said = f"ca={os.path.abspath(self._ca)} has no certificates to use: {error}"
+                    raise no_effect(EndpointError(said)) from None
             # The worker decides how many tasks run at once, so the connections need no limit of their own.
             connector = aiohttp.TCPConnector(limit=0, keepalive_timeout=IDLE_S, ssl=context)
             self._session = aiohttp.ClientSession(

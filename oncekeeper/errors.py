@@ -203,8 +203,8 @@ class SecondTransaction(OncekeeperError):
 class InDoubt(OncekeeperError):
     """For handlers to raise: nobody knows whether the task took effect, so ``on_doubt`` decides.
 
-    Raise it if another service got a request and did not answer. Without a check, other errors say that the task
-    had no effect, unless ``doubt_on`` names them."""
+    Raise it if another service got a request and did not answer. With ``strict=True``, every error that the
+    handler does not expect means the same."""
 
 
 class CommitUnknown(InDoubt):

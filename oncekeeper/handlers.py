@@ -46,6 +46,7 @@ TIME_LIMIT_S = 30
 RETRIES_MAX = 1000
 RESULT_BYTES_MAX = BODY_BYTES_MAX
 MEMORY_BYTES_MIN, MEMORY_BYTES_MAX = 16 * 1000**2, 1024 * 1000**3
+ABSENT_AFTER_S = 10
 ABSENT_AFTER_MS_MAX = 3_600_000
 _DAY_MS = 86_400_000
 
@@ -63,7 +64,8 @@ Answer = bool | Found | Coroutine[Any, Any, bool | Found | None] | None
 class CheckStrategy(Protocol):
     """Finds out whether a task took effect. Give an instance of such a class as ``on_doubt``.
 
-    Both methods run in worker processes, possibly in several threads at the same time.
+    Both methods run in worker processes, possibly in several threads at the same time. An attribute
+    ``absent_after`` is the default of that option for its handlers: give it 0 if the first False is sure.
     """
 
     def recording(self, task: CurrentTask) -> AbstractContextManager[object]:
@@ -76,8 +78,8 @@ class CheckStrategy(Protocol):
         """Returns whether the task took effect, or None if that is unknown now. It may be async. ``arguments``: by
         name.
 
-        The handler has raised, or its process has ended. After False the task runs again, so return False only if
-        the effect can no longer appear later.
+        The handler has raised, or its process has ended. If the answer is still False
+        after the handler's ``absent_after``, the task runs again.
         """
         ...
 
@@ -213,10 +215,6 @@ class Handler:
             "retry_delay_max", retry_delay_max, self.retry_delay_ms, 30 * _DAY_MS
         )
         self.expires_ms = 0 if expires is None else _duration_ms("expires", expires, 1, 366 * _DAY_MS)
-        wait = 10 if absent_after is None else absent_after
-        absent_after_ms = _duration_ms("absent_after", wait, 0, ABSENT_AFTER_MS_MAX)
-        self.absent_ms = 0 if absent_after is None else absent_after_ms  # after a crash there is no default
-        self.errors = ErrorRule(name, retry_on, give_up_on, doubt_on, absent_after_ms)
         self.queue = queue
         self.schedule, self.tz, self.catch_up = _schedule(schedule, tz, catch_up)
         self.overlap = check_overlap(overlap, catch_up)
@@ -265,6 +263,21 @@ class Handler:
                 f"on_doubt={on_doubt!r} must be one of {', '.join(POLICIES)}, or a check strategy "
                 "with the methods recording and took_effect"
             )
+        if absent_after is None:
+            absent_after = getattr(self.strategy, "absent_after", None)
+        if absent_after is None:
+            absent_after = ABSENT_AFTER_S
+        absent_ms = _duration_ms("absent_after", absent_after, 0, ABSENT_AFTER_MS_MAX)
+        self.absent_ms = absent_ms if self.on_doubt == "check" else 0
+        self.errors = ErrorRule(
+            name,
+            on_doubt=self.on_doubt,
+            strict=strict,
+            retry_on=retry_on,
+            give_up_on=give_up_on,
+            doubt_on=doubt_on,
+            absent_after_ms=self.absent_ms,
+        )
         if kind == "pulled":
             self.length = "long"  # nodes claim only as many tasks as programs ask for
             if not self.ttr_ms:

@@ -11,6 +11,7 @@ from typing import Any
 from oncekeeper.context import CurrentTask
 from oncekeeper.errors import ApplicationError, InDoubt
 from oncekeeper.foreign import Embedded, ForeignError, result_of
+from oncekeeper.raised.error_rule import no_effect
 from oncekeeper.retries import GiveUp
 
 DONE, FAILED, REFUSED, DOUBT = range(4)
@@ -107,7 +108,7 @@ class NativeLibrary(Embedded):
             return result_of(text) if text else None
         said = text.decode("utf-8", "replace") or "the library gave no reason"
         if ended == FAILED:
-            raise ForeignError(said)
+            raise no_effect(ForeignError(said))
         if ended == REFUSED:
             raise GiveUp(said)
         raise InDoubt(

@@ -303,7 +303,7 @@ class AttemptRunner:
         a handler that asks for it is tried again after its commit."""
         if issubclass(type(error), (Interruption, asyncio.CancelledError, SecondTransaction)):
             return False
-        ended = ended_by(error, self._handler.errors.is_final)
+        ended = ended_by(error, self._handler.errors.outcome)
         if ended is not Ended.RAISED:
             return ended is Ended.INVALID
         is_wanted = issubclass(type(error), Retry)
@@ -370,7 +370,7 @@ def _tell_dropped(error: BaseException, tasks: str, handler: Handler) -> None:
             "for what they do",
             tasks,
         )
-    elif not issubclass(type(error), InDoubt):
+    elif not issubclass(type(error), InDoubt) and not handler.errors.is_in_doubt(error):
         # No advice on how to keep them: they may follow up on an effect that never happened.
         remark = f"dropped {tasks} that it had submitted, because they exist only if it succeeds"
         if not (

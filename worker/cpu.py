@@ -279,7 +279,7 @@ class CpuRunner:
             except BaseException as error:  # noqa: BLE001 - SystemExit too: a handler must not end its worker
                 if child:
                     end_child(error)
-                failure = failure_of(error, calls.is_final, body)
+                failure = failure_of(error, calls.outcome_of, body)
                 states[position] = STATE_BYTES[failure.ended]
                 cells[0] = 0
                 catch_up()

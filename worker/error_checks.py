@@ -16,7 +16,8 @@ from msgspec.structs import replace
 from oncekeeper.context import CurrentTask, attempt_of, enter
 from oncekeeper.errors import InDoubt
 from oncekeeper.handlers import Found
-from oncekeeper.raised.error_rule import ErrorRule, ask_apart, found_note
+from oncekeeper.raised.asking import ask_apart
+from oncekeeper.raised.error_rule import ErrorRule, found_note
 from oncekeeper.raised.reading import one_line
 from oncekeeper.worker.attempt_runner import NO_RESULT, Noted
 from oncekeeper.worker.failures import is_by_interruption, is_by_shortage
@@ -51,9 +52,6 @@ def with_error_checks(calls: Calls, check: Check) -> Calls:
             if _is_stopped(error) or not _is_open(errors, error):
                 raise
             enter(task)
-            if not calls.is_checked:
-                errors.decide(task, error, None)
-                raise
             answer: Found | bool | None = None
             for pause_s in errors.pauses_s(task, error):
                 await asyncio.sleep(pause_s)
@@ -79,8 +77,12 @@ def after_error(
     """Returns the task's result if it took effect, and None if ``error`` says how it ended. Raises InDoubt."""
     if calls.errors is None or not _is_open(calls.errors, error):
         return None
-    ask = partial(_ask, calls, task, body, check) if calls.is_checked else None
-    return _noted(calls.errors.decide(task, error, ask), error)
+    return _noted(calls.errors.decide(task, error, partial(_ask, calls, task, body, check)), error)
+
+
+def wait_ms(calls: Calls, error: BaseException) -> int:
+    """Returns for how long a worker goes on asking a check that finds no effect after this error."""
+    return calls.errors.wait_ms(error) if calls.errors is not None and _is_open(calls.errors, error) else 0
 
 
 def _is_stopped(error: BaseException) -> bool:

@@ -3,9 +3,9 @@
 An exception is an object of the application, so reading any of its attributes may raise. The functions here guard
 against that, and never raise.
 
-An error that arrives here says that the task had no effect: its check was asked (worker/error_checks.py). But
-some errors can strike at any line, also after the effect, and the worker itself causes them: TimeIsUp, and a lack
-of memory or threads. Such a task is in doubt.
+If the handler has a check, that was asked before (worker/error_checks.py). Some errors can strike at any line, also
+after the effect, and the worker itself causes them: TimeIsUp, and a lack of memory or threads. Such a task is in
+doubt. For other errors the handler's options decide (oncekeeper/raised/error_rule.py).
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from oncekeeper.errors import (
     SecondTransaction,
     TimeIsUp,
 )
+from oncekeeper.raised.error_rule import Outcome
 from oncekeeper.raised.reading import chain, encodable, field_of, is_a, one_line, text_of
 from oncekeeper.retries import AFTER_MS_MAX, GiveUp, Retry
 from oncekeeper.text.cutting import cut, cut_start
@@ -37,6 +38,7 @@ _REMARK = "_oncekeeper_remark"
 _OURS = (os.path.dirname(__file__), handlers.__file__)
 _NO_THREAD = "can't start new thread"  # the text of CPython's RuntimeError
 
+_ENDED = {Outcome.RETRY: Ended.RAISED, Outcome.FINAL: Ended.INVALID, Outcome.DOUBT: Ended.CRASHED}
 
 STATE_BYTES = {
     Ended.DONE: State.FINISHED,
@@ -57,8 +59,8 @@ class Failure(NamedTuple):
     again_ms: int = 0
 
 
-def failure_of(error: BaseException, is_final: Callable[[BaseException], bool], body: bytes) -> Failure:
-    """Returns how the task with this body ended. ``is_final``: as ``ErrorRule.is_final``."""
+def failure_of(error: BaseException, outcome_of: Callable[[BaseException], Outcome], body: bytes) -> Failure:
+    """Returns how the task with this body ended. ``outcome_of``: as ``ErrorRule.outcome``."""
     if is_a(error, AlreadyExecuted):
         return Failure(Ended.DONE)
     line = one_line(error)
@@ -67,7 +69,7 @@ def failure_of(error: BaseException, is_final: Callable[[BaseException], bool], 
     except BaseException:  # noqa: BLE001 - then the text alone names the cause
         cause = cause_of_text(line)
     return Failure(
-        ended_by(error, is_final), _with_remark(error, line), short_trace(error), cause, _again_ms(error)
+        ended_by(error, outcome_of), _with_remark(error, line), short_trace(error), cause, _again_ms(error)
     )
 
 
@@ -94,7 +96,7 @@ def _with_remark(error: BaseException, line: str) -> str:
     return cut(f"{line}. {remark}", ERROR_CHARS_MAX)
 
 
-def ended_by(error: BaseException, is_final: Callable[[BaseException], bool]) -> Ended:
+def ended_by(error: BaseException, outcome_of: Callable[[BaseException], Outcome]) -> Ended:
     if is_a(error, InDoubt):
         return Ended.CRASHED  # the task is in doubt, although the process has not crashed
     # The handler itself is wrong, so another try would end in the same way. Part of its effect may have been
@@ -105,9 +107,9 @@ def ended_by(error: BaseException, is_final: Callable[[BaseException], bool]) ->
     if not is_a(error, Retry, GiveUp) and is_by_shortage(error):
         return Ended.CRASHED
     try:
-        return Ended.INVALID if is_final(error) else Ended.RAISED
-    except BaseException:  # noqa: BLE001 - an error that cannot be examined is an ordinary failure
-        return Ended.RAISED
+        return _ENDED[outcome_of(error)]
+    except BaseException:  # noqa: BLE001 - an error that cannot be examined does not say that there was no effect
+        return Ended.CRASHED
 
 
 def is_by_shortage(error: BaseException) -> bool:

@@ -18,7 +18,7 @@ from oncekeeper.dedup.ids import MixedIds
 from oncekeeper.endpoint import Endpoint
 from oncekeeper.foreign import Embedded
 from oncekeeper.handlers import Handler, decisive
-from oncekeeper.raised.error_rule import ErrorRule
+from oncekeeper.raised.error_rule import ErrorRule, Outcome
 from oncekeeper.raised.reading import one_line
 from oncekeeper.worker.arguments_digest import digest_of
 from oncekeeper.worker.attempt_runner import NO_RESULT, AttemptRunner, Noted
@@ -34,14 +34,13 @@ class Calls(msgspec.Struct, frozen=True):
     run: Callable[[CurrentTask, Any], Any]  # gets what decode returned; returns an awaitable if info.is_async
     check: Callable[..., bool | None]  # as Handler.check; blocks
     encode: Callable[[object], bytes]
-    is_final: Callable[[BaseException], bool]  # as ErrorRule.is_final
+    outcome_of: Callable[[BaseException], Outcome]  # as ErrorRule.outcome
     check_waits: bool = True
     """Whether a task in doubt gets a check that may only run after this process has ended."""
     writer: ResultWriter | None = None
     """If set, ``run`` of a handler that is not async may return a HeldResult (worker/held_results.py)."""
     errors: ErrorRule | None = None
-    """None: an error of ``run`` says by itself how the task ended. Otherwise see worker/error_checks.py."""
-    is_checked: bool = False  # as Handler.is_checked_after_errors
+    """Set if the handler's check is asked when ``run`` has raised (worker/error_checks.py)."""
     are_equal: Callable[[bytes, bytes], bool] = operator.eq  # as Signature.are_equal
 
 
@@ -82,33 +81,28 @@ def calls_of(
     run, check = attempts.run_async if handler.is_async else attempts.for_plain(), attempts.check
     # An endpoint's task leaves nothing running in this process once its request is cancelled.
     check_waits = handler.on_doubt == "check" and not isinstance(code, Endpoint)
-    is_final, is_checked = partial(_is_final, handler), handler.is_checked_after_errors
-    errors = (
-        handler.errors if is_checked or (handler.errors.has_doubts and handler.strategy is None) else None
-    )
     return Calls(
         info,
         decode,
         run,
         check,
         handler.encode_result,
-        is_final,
+        partial(_outcome_of, handler),
         check_waits,
         writer,
-        errors,
-        is_checked,
+        handler.errors if handler.is_checked_after_errors else None,
         handler.signature.are_equal,
     )
 
 
-def _is_final(handler: Handler, error: BaseException) -> bool:
-    """Does ``ErrorRule.is_final``, and warns if the retry may repeat an effect that must not be repeated."""
-    if handler.errors.is_final(error):
-        return True
-    is_unchecked = handler.is_checked_after_errors and not handler.errors.leaves_open(error)
-    if handler.retries and (is_unchecked or handler.on_doubt in ("hold", "skip")):
-        handler.errors.warn_of_retry(error)
-    return False
+def _outcome_of(handler: Handler, error: BaseException) -> Outcome:
+    """Does ``ErrorRule.outcome``, and warns if a retry may repeat an effect that must not be repeated."""
+    outcome = handler.errors.outcome(error)
+    if outcome is Outcome.RETRY and handler.retries:
+        is_unasked = handler.is_checked_after_errors and not handler.errors.leaves_open(error)
+        if is_unasked or handler.on_doubt != "check":
+            handler.errors.advise_on_retry(error)
+    return outcome
 
 
 def _check_text(

@@ -399,7 +399,7 @@ class IoRunner:
     def _raised(self, batch: Batch, position: int, cell: int, started_ns: int, error: BaseException) -> End:
         now = time.clock_gettime_ns(BOOT_CLOCK)
         ended, line, trace, cause, again_ms = failure_of(
-            error, batch.calls.is_final, batch.work.bodies[position]
+            error, batch.calls.outcome_of, batch.work.bodies[position]
         )
         batch.states[position] = STATE_BYTES[ended]
         self._journal.cells[2 * cell] = 0

@@ -512,7 +512,7 @@ class HandlerThreads:
                     self._on_doubt(task, End(batch, position, now, clock(boot), Ended.TIMED_OUT))
                     now = clock(boot)
                     continue
-                how, note, trace, cause, again_ms = failure_of(error, calls.is_final, bodies[position])
+                how, note, trace, cause, again_ms = failure_of(error, calls.outcome_of, bodies[position])
                 if is_check:
                     how, note = done, note or one_line(error)
                 states[position] = STATE_BYTES.get(how, failed)

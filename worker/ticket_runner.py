@@ -41,7 +41,7 @@ def _run(calls: Calls, task: CurrentTask, body: bytes) -> Part:
     try:
         value = calls.run(task, calls.decode(body))
     except Exception as error:  # noqa: BLE001 - it is the task's end
-        ended, *told = failure_of(error, calls.is_final, body)
+        ended, *told = failure_of(error, calls.outcome_of, body)
         return Part(0, 1, ended, None, *told)  # type: ignore[arg-type]
     text, note = encode_result(calls, value)
     return Part(0, 1, Ended.DONE, None if text is None else (text,), note)

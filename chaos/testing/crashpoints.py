@@ -293,8 +293,8 @@ class _Walked:
                 if place == END:
                     _time_out()
             except Exception as error:  # noqa: BLE001 - it says what becomes of the task
-                ended = ended_by(error, self._handler.errors.is_final)
-                if not (self._calls.is_checked and self._handler.errors.leaves_open(error)):
+                ended = ended_by(error, self._handler.errors.outcome)
+                if not (self._handler.is_checked_after_errors and self._handler.errors.leaves_open(error)):
                     note(["ended", ended])  # otherwise the check decides, and it has told the truth
 
         ended = dict(self._process(work, "a run that gets a TimeoutError").notes).get("ended")
@@ -307,7 +307,7 @@ class _Walked:
         if effect not in (NONE, ONCE):
             how = "Retry or retry_on lets it run again unchecked" if ended == Ended.RAISED else "it goes on"
             lie = f"{how}, and then the effect stands: {effect}"
-        elif effect == ONCE and ended == Ended.INVALID and self._calls.is_checked:
+        elif effect == ONCE and ended == Ended.INVALID and self._handler.is_checked_after_errors:
             lie = "it gives up unchecked, and becomes a dead letter although the effect stands"
         return Finding(place=place, effect=effect, lie=lie)
 

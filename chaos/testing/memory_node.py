@@ -13,7 +13,7 @@ from oncekeeper.chaos.testing.crashes import Crashes, NodeDied, WorkerDied
 from oncekeeper.chaos.testing.loops import HandlerLoop, beside_the_loop, check_as_a_worker
 from oncekeeper.chaos.testing.world import STEP_MS_MAX, MemoryWorld
 from oncekeeper.context import CurrentTask
-from oncekeeper.dedup.ids import ids_of
+from oncekeeper.dedup.ids import TaskId, ids_of
 from oncekeeper.errors import TimeIsUp
 from oncekeeper.log.delay_port import WHEN_RESUMED_MS, when_admitted
 from oncekeeper.log.pages import EVER_MS
@@ -21,6 +21,7 @@ from oncekeeper.message.times import wall_ms
 from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
+from oncekeeper.node.coordinator.base.settlements import retry_delay_ms
 from oncekeeper.node.pools.evidence import Evidence
 from oncekeeper.node.session.assignment import owned_by
 from oncekeeper.node.session.testimony import testimonies
@@ -28,7 +29,8 @@ from oncekeeper.raft.ledger.commands import Fact, Join, Joined, Lapse, Testify, 
 from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.raised.reading import one_line
 from oncekeeper.sql.witness import prepare_marks
-from oncekeeper.worker.error_checks import after_error
+from oncekeeper.worker.attempt_runner import Noted
+from oncekeeper.worker.error_checks import after_error, wait_ms
 from oncekeeper.worker.failures import failure_of, short_trace
 from oncekeeper.worker.handlers import Calls, encode_result, task_fields
 from oncekeeper.worker.messages import Ended, Mode, Part, Report, Work
@@ -184,12 +186,14 @@ class MemoryNode(CoordinatorDriver[MemoryWorld]):
                 return Part(at, 1, Ended.UNSURE, None, one_line(error), short_trace(error))
         self.world.started_ms[mark] = wall_ms()
         self.marks[mark] = Fact.STARTED
-        self.world.starts[task_id] += 1
-        self._loop.begin_task()
+        body = work.bodies[at]
         try:
-            value = self._call(task, calls, arguments, work.bodies[at])
+            value = self._found_late(task_id, calls, body) or self._call(task, calls, arguments, body)
         except _FAILURES as error:
-            ended, line, trace, cause, again_ms = failure_of(error, calls.is_final, work.bodies[at])
+            ended, line, trace, cause, again_ms = failure_of(error, calls.outcome_of, body)
+            if ended is Ended.RAISED and (absent_ms := wait_ms(calls, error)):
+                self.world.unconfirmed[task_id] = task, error
+                again_ms = max(absent_ms, retry_delay_ms(ids_of([task_id]), work.attempt, calls.info))
             self.marks[mark] = _FACTS[ended]
             return Part(at, 1, ended, None, line, trace, cause, again_ms)
         self.marks[mark] = Fact.FINISHED
@@ -197,13 +201,25 @@ class MemoryNode(CoordinatorDriver[MemoryWorld]):
         return Part(at, 1, Ended.DONE, None if text is None else (text,), dropped)
 
     def _call(self, task: CurrentTask, calls: Calls, arguments: object, body: bytes) -> object:
+        self.world.starts[task.id] += 1
+        self._loop.begin_task()
         try:
             return self._crashes.run(task, calls, arguments, self._loop)
         except _FAILURES as error:
-            check = partial(check_as_a_worker, calls, self._loop)
-            if (noted := after_error(calls, task, body, error, check)) is None:
+            if (noted := self._ask(task, calls, body, error)) is None:
                 raise
             return noted
+
+    def _found_late(self, task_id: TaskId, calls: Calls, body: bytes) -> Noted | None:
+        """Asks the check once more before a retry. A worker goes on asking for ``absent_after`` while the task
+        runs, but here the clock stands still during a task. So the retry waits for that long instead."""
+        if (failed := self.world.unconfirmed.pop(task_id, None)) is None:
+            return None
+        task, error = failed
+        return self._ask(task, calls, body, error)
+
+    def _ask(self, task: CurrentTask, calls: Calls, body: bytes, error: BaseException) -> Noted | None:
+        return after_error(calls, task, body, error, partial(check_as_a_worker, calls, self._loop))
 
     @property
     def wake_times_ms(self) -> Iterator[int]:

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from typing import Any, Protocol, TypeVar
 
+from oncekeeper.context import CurrentTask
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.errors import Refused, UnknownTask
 from oncekeeper.handlers import Handler
@@ -77,6 +78,8 @@ class MemoryWorld:
         """The handlers whose table of marks was made since the test last had control."""
         self.started_ms: dict[tuple[int, TaskId], int] = {}
         """When each attempt began, by fence and task. It is the real time, which the user's database has."""
+        self.unconfirmed: dict[TaskId, tuple[CurrentTask, BaseException]] = {}
+        """The attempts that have raised, and whose check has said "no" before ``absent_after`` was over."""
         self._index = 0
         self._may_requeue = False
         while self.ledger.version < NEWEST:  # there are no nodes yet that could be too old

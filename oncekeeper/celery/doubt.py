@@ -41,6 +41,7 @@ def on_doubt_of(runner: TaskRunner) -> Any:
         )
         # Also for checks.sql: Celery's retry is a new task, which the mark does not stop.
         runner.ask = check.ask
+        check.absent_after = getattr(given, "absent_after", None)
         check.verify = getattr(given, "verify", None)
         check.with_marks = getattr(given, "with_marks", None)
         check.prepare_marks = getattr(given, "prepare_marks", None)
@@ -60,6 +61,7 @@ class CeleryCheck:
     def __init__(self, runner: TaskRunner, ask: Callable[[CurrentTask, Any, Any], Any]) -> None:
         self._runner = runner
         self._ask = ask
+        self.absent_after: float | None = None
         self.verify: Callable[[Any], None] | None = None
         """As in the user's strategy: it refuses a set-up that cannot work, when the application is loaded."""
         self.with_marks: Callable[[Any], None] | None = None

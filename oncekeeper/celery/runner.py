@@ -375,7 +375,7 @@ class TaskRunner:
                 attempt.sends.forget_retry()
                 return answer.result if isinstance(answer, Found) else None
             if isinstance(raised, Retry) and handler.on_doubt == "hold":
-                handler.errors.warn_of_retry(error)
+                handler.errors.advise_on_asked_retry(error)
             raise
 
     def _cuts_short(self, error: BaseException) -> bool:

@@ -45,6 +45,7 @@ class DjangoMarks:
     """Safe for threads."""
 
     judges_errors = True
+    absent_after = 0  # a late commit meets the mark of the next attempt
 
     def __init__(self, using: str, result: Callable[..., Any] | None, repeatable: Collection[str]) -> None:
         if not isinstance(using, str):

@@ -1,47 +1,72 @@
-"""Decides whether a task took effect although its handler has raised.
+"""Decides what becomes of a task whose handler has raised.
 
-A bank may take the money, and answer after the handler's timeout. So an error alone does not prove that there was
-no effect, and the handler's check is asked before the task is tried again or becomes a dead letter:
+A task runs again only on evidence that the attempt had no effect, or because its author has said so. The class of
+an error is no such evidence: an earlier request of the attempt may have gone through, or may still be on its way.
 
-    the error                  the check says yes    no        cannot tell    there is no check
-    Retry, GiveUp, retry_on    (it is not asked: the task has failed)
-    one of doubt_on            executed              failed    in doubt       in doubt
-    a request got no answer    executed              failed    in doubt       failed
-    any other                  executed              failed    failed         failed
+    the error                   with a check: yes    no        cannot tell    without a check
+    Retry, GiveUp, retry_on     (it is not asked: the task has failed)        failed
+    one of doubt_on             executed             failed    in doubt       in doubt
+    give_up_on                  executed             failed    in doubt       failed
+    marked by ``no_effect``     executed             failed    failed         failed
+    any other                   executed             failed    in doubt       in doubt if strict, else failed
 
-In the two middle rows the request may still be on its way, and then a check's "no" only means "not yet". So the
-check is asked until it says yes, or ``absent_after`` has passed. The task counts as running meanwhile. Therefore
-nothing starts that must not run beside its request, and a crash during the wait leaves it in doubt.
+A check's "no" may only mean "not yet". So the check is asked until it says yes, or ``absent_after`` has passed. The
+task counts as running meanwhile. Therefore nothing starts that must not run beside its request, and a crash during
+the wait leaves it in doubt.
 """
 
 from __future__ import annotations
 
 import logging
-import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future, wait
-from typing import TypeVar
+from concurrent.futures import wait
+from enum import Enum
+from typing import TypeVar, cast
 
-from oncekeeper.context import CurrentTask, attempt_of, enter
+from oncekeeper.context import CurrentTask, attempt_of
 from oncekeeper.errors import AlreadyExecuted, InDoubt, InvalidHandler, ResultLost, SecondTransaction
-from oncekeeper.raised.reading import chain, is_a, one_line, single
+from oncekeeper.raised.asking import answer_of, ask_apart
+from oncekeeper.raised.reading import chain, field_of, is_a, one_line, single
 from oncekeeper.raised.unanswered import is_unanswered
 from oncekeeper.retries import GiveUp, Retry
 
 T = TypeVar("T")
+E = TypeVar("E", bound=BaseException)
 Exceptions = type[BaseException] | tuple[type[BaseException], ...]
 
 NO_ANSWER = "no_answer"
 FIRST_PAUSE_S = 0.25  # it doubles
 POLL_S = 0.1  # a thread that waits gets TimeIsUp only when it runs Python code
+ADVICE = "oncekeeper_advice"
+"""An attribute of the log records that advise on a handler's options. The pytest plugin repeats them."""
 _DECIDED = (Retry, GiveUp, InDoubt, AlreadyExecuted, SecondTransaction, InvalidHandler)
+_NO_EFFECT = "_oncekeeper_no_effect"
 
 _log = logging.getLogger("oncekeeper.worker")
 
 
+class Outcome(Enum):
+    """What an error means once the check, if there is one, has found no effect."""
+
+    RETRY = 1  # if the task has a retry left
+    FINAL = 2
+    DOUBT = 3
+
+
 class CutShort(Exception):
-    """Stands for an error that may strike at any line. It counts as a request that got no answer."""
+    """Stands for an error that may strike at any line, so that the check is asked whatever its class is."""
+
+
+def no_effect(error: E) -> E:
+    """Marks an error as evidence that the attempt had no effect: a program in another language has said so, or has
+    never got the task. Returns the error."""
+    field_of(BaseException, "__dict__", error)[_NO_EFFECT] = True
+    return error
+
+
+def _is_evidence(error: BaseException) -> bool:
+    return _NO_EFFECT in field_of(BaseException, "__dict__", error)
 
 
 class ErrorRule:
@@ -50,43 +75,62 @@ class ErrorRule:
     def __init__(
         self,
         name: str,
+        *,
+        on_doubt: str,
+        strict: bool,
         retry_on: Exceptions,
         give_up_on: Exceptions,
         doubt_on: Exceptions | str,
         absent_after_ms: int,
     ) -> None:
         self._name = name
+        self._has_check = on_doubt == "check"
+        self._must_not_repeat = on_doubt in ("hold", "skip")
+        self._strict = strict
         self._retry_on = _exceptions("retry_on", retry_on)
         self._give_up_on = _exceptions("give_up_on", give_up_on)
         if isinstance(doubt_on, str) and doubt_on != NO_ANSWER:
             raise ValueError(f'doubt_on={doubt_on!r} must be "{NO_ANSWER}", or exception classes')
         self._doubts_unanswered = isinstance(doubt_on, str)
         self._doubt_on = () if isinstance(doubt_on, str) else _exceptions("doubt_on", doubt_on)
-        self.has_doubts = self._doubts_unanswered or bool(self._doubt_on)
-        self.absent_after_ms = absent_after_ms
+        self._absent_after_ms = absent_after_ms
         self._has_warned = False
 
     # --- what an error says -------------------------------------------------------------------------------------
 
+    def outcome(self, error: BaseException) -> Outcome:
+        if self.is_in_doubt(error):
+            return Outcome.DOUBT
+        return Outcome.FINAL if self.is_final(error) else Outcome.RETRY
+
+    def is_in_doubt(self, error: BaseException) -> bool:
+        """Whether the error leaves the task in doubt, because there is no check to ask."""
+        if self._has_check or is_a(error, *_DECIDED) or _is_evidence(error):
+            return False
+        if self._is_doubted(error):
+            return True
+        is_named = _are_all(error, Retry, GiveUp, *self._retry_on, *self._give_up_on)
+        return self._strict and self._must_not_repeat and not is_named
+
     def is_final(self, error: BaseException) -> bool:
         """Whether a task that has failed by ``error`` is not tried again, however many tries are left."""
-        if isinstance(error, (Retry, GiveUp)):
-            return isinstance(error, GiveUp)
+        if is_a(error, Retry, GiveUp):
+            return is_a(error, GiveUp)
         # An asyncio.TaskGroup raises the errors of its tasks in a group.
-        errors = [each for each in single(error) if not isinstance(each, Retry)]
-        if any(isinstance(each, self._give_up_on) for each in errors):
+        errors = [each for each in single(error) if not is_a(each, Retry)]
+        if any(is_a(each, *self._give_up_on) for each in errors):
             return True
         if self._retry_on:
-            return not all(isinstance(each, self._retry_on) for each in errors)
-        return any(isinstance(each, ResultLost) and each._is_for_good for each in errors)
+            return not all(is_a(each, *self._retry_on) for each in errors)
+        return any(is_a(each, ResultLost) and cast(ResultLost, each)._is_for_good for each in errors)
 
     def leaves_open(self, error: BaseException) -> bool:
-        """Whether the error does not say if the task took effect."""
+        """Whether the error does not say if the task took effect, so that a check has to."""
         if is_a(error, *_DECIDED):
             return False
-        return self.is_doubted(error) or not all(is_a(each, Retry, *self._retry_on) for each in single(error))
+        return not _are_all(error, Retry, *self._retry_on) or self._is_doubted(error)
 
-    def is_doubted(self, error: BaseException) -> bool:
+    def _is_doubted(self, error: BaseException) -> bool:
         """Whether ``doubt_on`` names the error, or one that led to it."""
         if self._doubts_unanswered:
             return is_unanswered(error)
@@ -98,21 +142,33 @@ class ErrorRule:
         """Returns a CutShort if ``cuts_short`` holds for the error or one that led to it, and else the error."""
         return CutShort(one_line(error)) if any(map(cuts_short, chain(error))) else error
 
-    def _may_be_on_its_way(self, error: BaseException) -> bool:
-        return is_a(error, CutShort) or is_unanswered(error) or self.is_doubted(error)
+    # --- advice -------------------------------------------------------------------------------------------------
 
-    def warn_of_retry(self, error: BaseException) -> None:
-        """Call it if a task that must not run twice is tried again, and no check was asked."""
-        if not self._has_warned and not is_a(error, Retry) and is_unanswered(error):
-            self._has_warned = True
-            _log.warning(
-                "%s is tried again after a request that got no answer (%s). If the request has arrived, the "
-                'task takes effect twice. Give the handler doubt_on="%s", or raise Retry if another try is '
-                "harmless. (Said once in each process.)",
-                self._name,
-                one_line(error),
-                NO_ANSWER,
+    def advise_on_retry(self, error: BaseException) -> None:
+        """Call it if the task is tried again, and no check was asked. Warns once if that may repeat an effect."""
+        if self._has_warned or is_a(error, Retry) or _is_evidence(error):
+            return
+        if _are_all(error, Retry, *self._retry_on):
+            self.advise_on_asked_retry(error)
+        elif self._must_not_repeat:
+            self._warn(
+                f"{self._name} raised {one_line(error)}, and is tried again. What it did before the error "
+                "happens again, so it may take effect twice. With App(..., strict=True) such a task is in doubt "
+                'instead. If a repeat does no harm, say so with on_doubt="rerun", or name the error in retry_on.'
             )
+
+    def advise_on_asked_retry(self, error: BaseException) -> None:
+        """Like ``advise_on_retry``, for a retry that the author has asked for, perhaps too broadly."""
+        if not self._has_warned and (self._must_not_repeat or self._has_check) and is_unanswered(error):
+            self._warn(
+                f"{self._name} is tried again after a request that got no answer ({one_line(error)}). If the "
+                f'request has arrived, the task takes effect twice. Give the handler doubt_on="{NO_ANSWER}", or '
+                'on_doubt="rerun" if a repeat does no harm.'
+            )
+
+    def _warn(self, advice: str) -> None:
+        self._has_warned = True
+        _log.warning("%s (Said once in each process.)", advice, extra={ADVICE: advice})
 
     # --- asking the check ---------------------------------------------------------------------------------------
 
@@ -122,12 +178,12 @@ class ErrorRule:
         if not self.leaves_open(error):
             return None
         if ask is None:
-            if self.is_doubted(error):
+            if self._is_doubted(error):
                 raise InDoubt(f"it raised an error of doubt_on: {one_line(error)}") from error
             return None
         host = attempt_of(task).host
         if host is None or host.steward is None:  # a test, whose time and database are those of this thread
-            return self.conclude(error, _answer_of(ask))
+            return self.conclude(error, answer_of(ask))
         answer = None
         for pause_s in self.pauses_s(task, error):
             until_s = time.monotonic() + pause_s
@@ -140,24 +196,31 @@ class ErrorRule:
                 break
         return self.conclude(error, answer)
 
+    def wait_ms(self, error: BaseException) -> int:
+        """Returns for how long after this error a check's "no" does not count."""
+        return 0 if _is_evidence(error) else self._absent_after_ms
+
     def pauses_s(self, task: CurrentTask, error: BaseException) -> Iterator[float]:
         """Yields how long to wait before each call of the check. Each call gets the task's whole time limit."""
-        until_s = time.monotonic() + (self.absent_after_ms / 1000 if self._may_be_on_its_way(error) else 0)
-        pause_s = 0.0
+        task.extend(task.ttr_ms / 1000)
+        yield 0
+        if not (wait_ms := self.wait_ms(error)):
+            return
+        # Count from the first answer, as checks.http does.
+        until_s = time.monotonic() + wait_ms / 1000
+        pause_s = FIRST_PAUSE_S
         while True:
             left_s = max(0.0, until_s - time.monotonic())
             task.extend(min(pause_s, left_s) + task.ttr_ms / 1000)
             yield min(pause_s, left_s)
             if left_s <= pause_s:  # only a call that began after the end counts: an earlier one may be slow
                 return
-            pause_s = max(FIRST_PAUSE_S, 2 * pause_s)
+            pause_s *= 2
 
     def conclude(self, error: BaseException, answer: T | None) -> T | None:
         """Takes the check's last answer. Returns and raises as ``decide``."""
-        if answer is None and self._may_be_on_its_way(error):
-            raise InDoubt(
-                f"a request got no answer, and the check cannot tell yet: {one_line(error)}"
-            ) from error
+        if answer is None and not _is_evidence(error):
+            raise InDoubt(f"its check cannot tell whether it took effect before {one_line(error)}") from error
         if answer:
             _log.warning("%s", found_note(error))
         return answer or None
@@ -167,40 +230,8 @@ def found_note(error: BaseException) -> str:
     return f"its check found its effect, although it raised {one_line(error)}"
 
 
-def ask_apart(task: CurrentTask, ask: Callable[[], T]) -> Future[T | None]:
-    """Calls the check on a new thread. The handler's own thread may still have an open transaction, and there the
-    check would find rows that are never committed."""
-    answer: Future[T | None] = Future()
-    answer.set_running_or_notify_cancel()
-    host = attempt_of(task).host
-    assert host is not None, "a worker runs the task"
-
-    def as_the_task() -> T | None:
-        enter(task)
-        return _answer_of(ask)
-
-    def run() -> None:
-        try:
-            answer.set_result(host.in_new_context(as_the_task))
-        except InDoubt as error:
-            answer.set_exception(error)
-        finally:
-            if not answer.done():  # the check has raised SystemExit, for example
-                answer.set_result(None)
-            host.at_thread_stop()
-
-    threading.Thread(target=run, name="check", daemon=True).start()
-    return answer
-
-
-def _answer_of(ask: Callable[[], T]) -> T | None:
-    try:
-        return ask()
-    except InDoubt:
-        raise
-    except Exception as error:  # noqa: BLE001 - a check that raises cannot tell
-        _log.warning("its check raised: %s", one_line(error))
-        return None
+def _are_all(error: BaseException, *kinds: type) -> bool:
+    return all(is_a(each, *kinds) for each in single(error))
 
 
 def _exceptions(field: str, given: Exceptions) -> tuple[type[BaseException], ...]:

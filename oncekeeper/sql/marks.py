@@ -36,6 +36,7 @@ class SqlMarks:
     """The CheckStrategy of ``checks.sql``. Safe for threads."""
 
     judges_errors = True
+    absent_after = 0  # a late commit meets the mark of the next attempt
 
     def __init__(
         self,

@@ -258,7 +258,7 @@ def run(handler: Handler, task: CurrentTask, order_id: int) -> Ended:
     except AlreadyExecuted:
         return Ended.DONE
     except Exception as error:
-        if ended_by(error, calls.is_final) is Ended.CRASHED:
+        if ended_by(error, calls.outcome_of) is Ended.CRASHED:
             return Ended.CRASHED
         raise
     return Ended.DONE

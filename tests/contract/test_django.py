@@ -195,6 +195,7 @@ FILE = {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}
             pytest.param(*each, marks=NIGHTLY)
             for each in [
                 ({"ONCEKEEPER": []}, "ONCEKEEPER must be a dict, not list"),
+                ({"ONCEKEEPER": {"STRICT": "yes"}}, "ONCEKEEPER[\"STRICT\"] = 'yes' must be True or False"),
                 ({"ONCEKEEPER": {"THREADS": "4"}}, "ONCEKEEPER[\"THREADS\"] = '4' must be a whole number"),
                 ({"ONCEKEEPER": {"DATABASES": "default"}}, "must be a list of texts"),
                 ({"ONCEKEEPER": {"DATABASES": ["x"]}}, "names 'x', which is not in DATABASES"),
@@ -212,6 +213,16 @@ FILE = {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}
 def test_a_set_up_that_would_fail_is_reported(tmp_path: Path, settings: dict[str, Any], said: str) -> None:
     project = DjangoProject.of_site(tmp_path, **settings)
     assert said in project.manage("check", "--fail-level", "WARNING", expect=1)
+
+
+def test_the_setting_makes_the_tasks_of_a_project_strict(tmp_path: Path) -> None:
+    project = DjangoProject.of_site(tmp_path, ONCEKEEPER={"STRICT": True})
+    said = project.script(
+        "from oncekeeper.django import task\n"
+        "def mail() -> None: ...\n"
+        "print(task(mail).handler.errors.outcome(KeyError()).name)"
+    )
+    assert said.strip() == "DOUBT"
 
 
 VISITS = """

@@ -55,18 +55,20 @@ def test_the_errors_of_each_library_tell_whether_a_request_may_have_arrived(post
             own.__cause__ = error
             return is_unanswered(own)
 
+    open_statuses = ("499", "500", "503", "504", "524")
     with late_bank() as bank, ExitStack() as sockets:
         closed = sockets.enter_context(socket.socket())
         closed.bind(("127.0.0.1", 0))
         full = sockets.enter_context(socket.create_server(("127.0.0.1", 0), backlog=0))
         sockets.enter_context(socket.create_connection(full.getsockname()))
         refused, unaccepted = (f"http://127.0.0.1:{each.getsockname()[1]}/" for each in (closed, full))
-        found = {how: means_doubt(bank.url(how)) for how in ("reset", "cut", "504", "402", "500")}
+        found = {how: means_doubt(bank.url(how)) for how in ("reset", "cut", "402", "429", *open_statuses)}
         found["late"] = means_doubt(bank.url("late"), read_s=0.1)
         found |= {"refused": means_doubt(refused), "unaccepted": means_doubt(unaccepted, 0.05)}
-        assert {how for how in found if found[how]} == {"late", "reset", "cut", "504"}
+        assert {how for how in found if found[how]} == {"late", "reset", "cut", *open_statuses}
         if not asyncio.iscoroutinefunction(post):
             assert means_doubt(bank.url("reset-first"), then=refused)
+            assert means_doubt(bank.url("reset-second"), then=bank.url("402-second"))
 
 
 async def test_each_kind_of_worker_asks_the_check_before_it_reports_a_failure(tmp_path):
@@ -77,6 +79,9 @@ async def test_each_kind_of_worker_asks_the_check_before_it_reports_a_failure(tm
         ("_hasty", "lost"): Ended.RAISED,
         ("_unsure", "reset"): Ended.CRASHED,
         ("_unchecked", "reset"): Ended.CRASHED,
+        ("_unsure", "402"): Ended.CRASHED,
+        ("_strict", "402"): Ended.CRASHED,
+        ("_hiding", "slow"): Ended.DONE,
     }
     with late_bank() as bank:
         async with bench(tmp_path, app=f"{late_app.__name__}:app") as it:
@@ -90,6 +95,10 @@ async def test_each_kind_of_worker_asks_the_check_before_it_reports_a_failure(tm
             ends = {case: (await it.ends(number, 1))[0] for case, number in numbers.items()}
             assert await it.states("late.book", body()) == [Ended.RAISED]
     assert {case: end.ended for case, end in ends.items()} == {case: expected[case[1:]] for case in ends}
+    for kind in ("threads", "async", "cpu"):
+        strict = ends[kind, "_strict", "402"]
+        assert "HTTP Error 402" in strict.trace
+        assert strict.cause.place.startswith("tests.support.late_")
     late = ends["cpu", "", "late"]
     assert late.results == (b'"found"',)
     assert late.error == "its check found its effect, although it raised TimeoutError: timed out"

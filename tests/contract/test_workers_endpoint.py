@@ -27,7 +27,7 @@ from tests.support.worker_pool import bench, body
 SECRET = "a secret of the tests"
 PORT = "ENDPOINT_TEST_PORT"
 
-app = App("shop", retries=0)
+app = App("shop", retries=0, absent_after=0)
 endpoint = Endpoint(f"http://127.0.0.1:{os.environ.get(PORT, '1')}/tasks", SECRET)
 
 
@@ -54,7 +54,22 @@ def marked(way: str) -> str: ...
 def believed(way: str) -> str: ...
 
 
-@app.task(name="trust")
+@app.task(ttr="1m")
+@endpoint.handler
+def held(way: str, cents: int = 5) -> str: ...
+
+
+@app.task(ttr="1m", strict=True)
+@endpoint.handler
+def careful(way: str) -> str: ...
+
+
+@app.task(ttr="1m", doubt_on="no_answer")
+@endpoint.handler
+def doubting(way: str) -> str: ...
+
+
+@app.task(name="trust", strict=True)
 @Endpoint("https://127.0.0.1:1/tasks", SECRET, ca="missing.pem").handler
 def trust(way: str) -> str: ...
 
@@ -132,7 +147,7 @@ async def test_each_answer_has_its_meaning(tmp_path: Path, monkeypatch: pytest.M
         return web.Response(status=status, text=text, headers=headers)
 
     async with serving(answer, monkeypatch) as seen, bench(tmp_path, app=f"{__name__}:app") as it:
-        parts = await it.run("shop.charge", *(body(way=way) for way in ANSWERS))
+        parts = await it.run("shop.held", *(body(way=way) for way in ANSWERS))
         ended = dict(zip(ANSWERS, parts, strict=True))
         assert {way: part.ended for way, part in ended.items()} == {
             way: each[2] for way, each in ANSWERS.items()
@@ -147,10 +162,15 @@ async def test_each_answer_has_its_meaning(tmp_path: Path, monkeypatch: pytest.M
         assert (first["mode"], first["task"], first["handler"], first["attempt"]) == (
             "run",
             "1",
-            "shop.charge",
+            "shop.held",
             1,
         )
         assert first["deadline"] > first["sent"]
+        # A 500 may come after the effect. The check of `charge` gets the same answer, so it cannot tell.
+        expected = [Ended.CRASHED if way == "failed" else each[2] for way, each in ANSWERS.items()]
+        for at, name in enumerate(("careful", "doubting", "charge"), 1):
+            parts = await it.run(f"shop.{name}", *(body(way=way) for way in ANSWERS), start=100 * at)
+            assert [part.ended for part in parts] == expected
 
 
 DONE, FAILED, DOUBT = Ended.DONE, Ended.RAISED, Ended.CRASHED
@@ -179,6 +199,8 @@ WHO_SAYS = {  # status, text, headers; how the task ends by default, with marks_
 async def test_an_answer_counts_only_if_the_endpoints_own_code_gave_it(tmp_path, monkeypatch):
     async def answer(request):
         status, text, headers, _ = WHO_SAYS[request["arguments"]["way"]]
+        if request["mode"] == "check" and int(request["task"]) < 1_000:  # after an error
+            status, text, headers = 200, '{"done": false}', {"Oncekeeper-Task": "{task}"}
         headers = {name: value.format(**request) for name, value in headers.items()}
         return web.Response(status=status, text=text, headers=headers)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from contextlib import suppress
 
 from oncekeeper import App, Found
 from tests.support import late_bank
@@ -31,6 +32,17 @@ async def charge_async(urls: list[str], thanks: str = "") -> str:
     return charged.result()
 
 
+def hide(urls: list[str], thanks: str = "") -> None:
+    """Like an SDK that tries again by itself, and raises only its last error."""
+    with suppress(TimeoutError):
+        charge(urls, thanks)
+    raise ConnectionRefusedError
+
+
+async def hide_async(urls: list[str], thanks: str = "") -> None:
+    await asyncio.to_thread(hide, urls, thanks)
+
+
 async def is_charged(urls: list[str], thanks: str = "") -> Found | bool:
     return await asyncio.to_thread(late_bank.is_charged, urls[0]) and Found("found")
 
@@ -42,9 +54,12 @@ for kind, options in KINDS.items():
     unsure = app.task(function, name=f"{kind}_unsure", on_doubt="check", absent_after=0.3, **options)
     unsure.check(lambda urls, thanks="": None)
     app.task(function, name=f"{kind}_unchecked", doubt_on="no_answer", **options)
+    app.task(function, name=f"{kind}_strict", strict=True, **options)
+    hiding = hide_async if kind == "async" else hide
+    app.task(hiding, name=f"{kind}_hiding", on_doubt="check", **options).check(is_charged)
 
 
-@app.task(on_doubt="check")
+@app.task(on_doubt="check", absent_after=0)
 def book() -> None:
     _uncommitted.row = True
     raise KeyError("before the commit")

@@ -56,7 +56,9 @@ class Bench:
                 for n in range(part.count):
                     assert part.at + n not in ends, f"position {part.at + n} was reported twice"
                     result = None if part.results is None else (part.results[n],)
-                    ends[part.at + n] = Part(part.at + n, 1, part.ended, result, part.error, part.trace)
+                    ends[part.at + n] = Part(
+                        part.at + n, 1, part.ended, result, part.error, part.trace, part.cause
+                    )
 
     def submit(
         self,

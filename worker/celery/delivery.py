@@ -182,9 +182,7 @@ class Delivery:
         )
 
     def _end_overdue(self, why: str) -> None:
-        """The task may have hung in a request that is still on its way. So its check waits for ``absent_after``."""
-        wait_ms = self._runner.declared.handler.errors.absent_after_ms
-        part = Part(0, 1, Ended.TIMED_OUT, None, why, cause=cause_of_text(why), again_ms=wait_ms)
+        part = Part(0, 1, Ended.TIMED_OUT, None, why, cause=cause_of_text(why))
         try:
             self._runner.note_overdue(task_of(self.handed.work))
         finally:

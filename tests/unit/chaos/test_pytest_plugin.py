@@ -56,6 +56,25 @@ def test_the_other_examples_of_the_document_pass(examples: pytest.Pytester) -> N
     run(examples, "test_receipt.py").assert_outcomes(passed=1)
 
 
+def test_a_passing_test_shows_the_advice_on_a_retry_and_does_not_fail_by_it(pytester):
+    pytester.makepyfile("""
+        from oncekeeper import App
+
+        @App("shop").task
+        def charge() -> None:
+            raise KeyError("paymnet_id")
+
+        def test_it(oncekeeper_cluster):
+            handle = oncekeeper_cluster.submit(charge)
+            oncekeeper_cluster.run_until_idle()
+            assert oncekeeper_cluster.runs(handle) == 6
+    """)
+    result = run(pytester, "-W", "error::UserWarning")
+    result.assert_outcomes(passed=1)
+    (advice,) = [line for line in result.outlines if "strict=True" in line]
+    assert advice.startswith("shop.charge raised KeyError: 'paymnet_id', and is tried again.")
+
+
 @pytest.mark.nightly
 def test_the_checks_of_the_shop_that_we_ship_tell_the_truth(
     pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch

@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+import re
+from contextlib import nullcontext, suppress
 from unittest import mock
 
 import pytest
 
-from oncekeeper import App, Found, GiveUp, InvalidHandler, Retry, SubmitFailed, current_task
+from oncekeeper import App, Found, GiveUp, InDoubt, InvalidHandler, Retry, SubmitFailed, checks, current_task
+from oncekeeper.foreign import ForeignError
 from oncekeeper.handlers import Handler
+from oncekeeper.raised.error_rule import no_effect
 from oncekeeper.worker.results import KeptResults
 from tests.support import late_app
 from tests.support.late_bank import late_bank
 
 NO_CHECK = object()
 TIMEOUT, OTHER = TimeoutError("late"), KeyError("status")
+NOT_RUN = no_effect(ForeignError("the library says that it has failed"))
+STRICT = {"strict": True}
 EXECUTED, RETRIED, DOUBT, DEAD = ["done"], ["retry", "done"], ["doubt"], ["dead"]
 
 
@@ -26,7 +31,7 @@ def shop(error, answer, **options):
     def thank(by: str) -> None:
         thanked.append(by)
 
-    @app.task(on_doubt="hold" if answer is NO_CHECK else "check", **options)
+    @app.task(**{"on_doubt": "hold" if answer is NO_CHECK else "check"} | options)
     def charge() -> str:
         thank.submit("handler")
         if current_task().attempt == 1:
@@ -53,7 +58,9 @@ def shop(error, answer, **options):
         (TIMEOUT, True, {"retry_on": OSError, "doubt_on": "no_answer"}, EXECUTED),
         (ExceptionGroup("both", [Retry(), TIMEOUT]), None, {}, DOUBT),
         (OTHER, True, {}, EXECUTED),
-        (OTHER, None, {}, RETRIED),
+        (OTHER, False, {}, RETRIED),
+        (OTHER, None, {}, DOUBT),
+        (OTHER, None, {"give_up_on": KeyError}, DOUBT),
         (OTHER, None, {"doubt_on": KeyError}, DOUBT),
         (Retry(), True, {}, RETRIED),
         (GiveUp(), True, {}, DEAD),
@@ -61,6 +68,26 @@ def shop(error, answer, **options):
         (TIMEOUT, NO_CHECK, {"doubt_on": "no_answer"}, DOUBT),
         (ConnectionRefusedError(), NO_CHECK, {"doubt_on": "no_answer"}, RETRIED),
         (OTHER, NO_CHECK, {"doubt_on": LookupError}, DOUBT),
+        (OTHER, NO_CHECK, {"doubt_on": "no_answer"}, RETRIED),
+        (OTHER, NO_CHECK, STRICT, DOUBT),
+        (SystemExit(), NO_CHECK, STRICT, DOUBT),
+        (OTHER, NO_CHECK, STRICT | {"retries": 0}, DOUBT),
+        (ConnectionRefusedError(), NO_CHECK, STRICT | {"doubt_on": "no_answer"}, DOUBT),
+        (Retry(), NO_CHECK, STRICT, RETRIED),
+        (GiveUp(), NO_CHECK, STRICT, DEAD),
+        (OTHER, NO_CHECK, STRICT | {"retry_on": KeyError}, RETRIED),
+        (OTHER, NO_CHECK, STRICT | {"retry_on": OSError}, DOUBT),
+        (OTHER, NO_CHECK, STRICT | {"give_up_on": KeyError}, DEAD),
+        (TIMEOUT, NO_CHECK, STRICT | {"retry_on": OSError, "doubt_on": "no_answer"}, DOUBT),
+        (ExceptionGroup("both", [Retry(), OTHER]), NO_CHECK, STRICT, DOUBT),
+        (ExceptionGroup("both", [TIMEOUT, OTHER]), NO_CHECK, STRICT | {"give_up_on": KeyError}, DOUBT),
+        (ExceptionGroup("both", [Retry(), OTHER]), NO_CHECK, STRICT | {"retry_on": KeyError}, RETRIED),
+        (OTHER, NO_CHECK, STRICT | {"on_doubt": "rerun"}, RETRIED),
+        (OTHER, True, STRICT, EXECUTED),
+        (NOT_RUN, NO_CHECK, STRICT, RETRIED),
+        (NOT_RUN, None, STRICT, RETRIED),
+        (NOT_RUN, True, STRICT, EXECUTED),
+        (OTHER, False, STRICT, RETRIED),
     ],
 )
 def test_the_error_and_the_check_decide_what_becomes_of_a_task_and_its_submits(
@@ -94,21 +121,45 @@ def test_a_task_is_not_tried_again_if_its_effect_is_found_and_its_submits_cannot
     assert (handle.status(), oncekeeper_cluster.runs(handle), thanked) == ("executed", 1, ["handler"])
 
 
+def test_a_strict_task_that_may_be_skipped_is_not_run_again_after_an_error(oncekeeper_cluster):
+    charge, _ = shop(OTHER, NO_CHECK, strict=True, on_doubt="skip")
+    handle = oncekeeper_cluster.submit(charge)
+    oncekeeper_cluster.run_until_idle()
+    assert (handle.status(), oncekeeper_cluster.runs(handle)) == ("executed", 1)
+
+
+def test_a_strict_task_keeps_its_error_and_its_submits_for_the_person_who_decides(oncekeeper_cluster):
+    charge, thanked = shop(KeyError("status"), NO_CHECK, strict=True)
+    handle = oncekeeper_cluster.submit(charge)
+    oncekeeper_cluster.run_until_idle()
+    (attempt,) = handle.info().attempts
+    assert attempt.error == "KeyError: 'status'"
+    assert "in charge\n    raise error" in attempt.traceback
+    oncekeeper_cluster.resolve(handle, executed=True)
+    oncekeeper_cluster.run_until_idle()
+    assert (handle.status(), thanked) == ("executed", ["handler"])
+
+
 @pytest.mark.parametrize(
-    ("error", "answer", "options", "warnings"),
+    ("error", "answer", "options", "advice"),
     [
-        (TIMEOUT, NO_CHECK, {}, 1),
-        (TIMEOUT, False, {"retry_on": OSError}, 1),
-        (TIMEOUT, False, {}, 0),
-        (OTHER, NO_CHECK, {}, 0),
+        (OTHER, NO_CHECK, {}, ["strict=True"]),
+        (TIMEOUT, NO_CHECK, {"on_doubt": "skip"}, ["strict=True"]),
+        (OTHER, NO_CHECK, {"doubt_on": "no_answer"}, ["strict=True"]),
+        (TIMEOUT, False, {"retry_on": OSError}, ["no_answer"]),
+        (TIMEOUT, NO_CHECK, STRICT | {"retry_on": OSError}, ["no_answer"]),
+        (TIMEOUT, False, {}, []),
+        (TIMEOUT, NO_CHECK, {"on_doubt": "rerun"}, []),
+        (OTHER, NO_CHECK, {"retry_on": KeyError}, []),
+        (Retry(), NO_CHECK, {}, []),
     ],
 )
-def test_an_unchecked_retry_after_a_timeout_gets_one_warning(
-    oncekeeper_cluster, caplog, error, answer, options, warnings
+def test_a_retry_that_may_repeat_an_effect_gets_one_warning(
+    oncekeeper_cluster, caplog, error, answer, options, advice
 ):
     charge, _ = shop(error, answer, **options)
     assert [oncekeeper_cluster.submit(charge).result() for _ in range(2)] == ["charged"] * 2
-    assert caplog.text.count('doubt_on="no_answer"') == warnings
+    assert re.findall("strict=True|no_answer", caplog.text) == advice
 
 
 @pytest.mark.parametrize("options", [{"doubt_on": "timeout"}, {"doubt_on": 5}, {"absent_after": "2h"}])
@@ -171,20 +222,70 @@ def test_crash_points_find_a_handler_that_takes_a_timeout_for_no_effect(
     assert lie in str(report)
 
 
-@pytest.mark.parametrize("node", [False, True])
-@pytest.mark.parametrize("at", ["start", "end"])
-def test_a_request_that_arrives_after_the_crash_of_its_task_is_not_repeated(oncekeeper_cluster, at, node):
+@pytest.mark.parametrize("way", ["start", "end", "node at start", "node at end", "error", "InDoubt"])
+@pytest.mark.parametrize(
+    ("options", "late_ms"),
+    [({}, 9_000), ({"absent_after": "20m"}, 19 * 60_000)],  # longer than a check that cannot tell is asked
+)
+def test_a_request_that_arrives_late_is_not_repeated_whatever_led_to_the_doubt(
+    oncekeeper_cluster, way, options, late_ms
+):
     app, booked_ms = App("shop"), []
 
-    @app.task(on_doubt="check", absent_after="20m")  # longer than a check that cannot tell is asked
+    @app.task(on_doubt="check", **options)
     def charge() -> None:
-        booked_ms.append(oncekeeper_cluster.now_ms + 19 * 60_000)
+        booked_ms.append(oncekeeper_cluster.now_ms + late_ms)
+        if error := {"error": ConnectionRefusedError, "InDoubt": InDoubt}.get(way):
+            raise error
 
     charge.check(lambda: any(each <= oncekeeper_cluster.now_ms for each in booked_ms))
-    oncekeeper_cluster.crash(charge, at=at, node=node)
+    oncekeeper_cluster.use(app)
+    if way.endswith(("start", "end")):
+        oncekeeper_cluster.crash(charge, at=way.split()[-1], node=way.startswith("node"))
     handle = charge.submit()
     oncekeeper_cluster.run_until_idle()
     for name in [name for name, runs in oncekeeper_cluster.nodes.items() if not runs]:
         oncekeeper_cluster.start(name)
     oncekeeper_cluster.run_until_idle()
     assert (handle.status(), len(booked_ms)) == ("executed", 1)
+
+
+class SureCheck:
+    absent_after = 0
+
+    def recording(self, task):
+        return nullcontext()
+
+    def took_effect(self, task, arguments):
+        return False
+
+
+@pytest.mark.parametrize("way", ["crash", "error"])
+@pytest.mark.parametrize(
+    ("options", "waits"),
+    [
+        (lambda: {"on_doubt": checks.file("/nowhere")}, False),
+        (lambda: {"on_doubt": checks.sql("sqlite:///shop.db")}, False),
+        (lambda: {"on_doubt": SureCheck()}, False),
+        (lambda: {"on_doubt": "check", "absent_after": 0}, False),
+        (lambda: {"on_doubt": "check"}, True),
+        (lambda: {"on_doubt": checks.file("/nowhere"), "absent_after": "1m"}, True),
+    ],
+)
+def test_only_a_check_that_is_not_sure_waits(oncekeeper_cluster, monkeypatch, tmp_path, way, options, waits):
+    monkeypatch.chdir(tmp_path)
+
+    @App("shop").task(**options())
+    def charge() -> None:
+        if way == "error" and current_task().attempt == 1:
+            raise OTHER
+
+    if charge.handler.strategy is None:
+        charge.check(lambda: False)
+    if way == "crash":
+        oncekeeper_cluster.crash(charge, at="start")
+    handle = oncekeeper_cluster.submit(charge)
+    oncekeeper_cluster.advance(9)
+    assert (handle.status() != "executed") is waits
+    oncekeeper_cluster.run_until_idle()
+    assert handle.status() == "executed"

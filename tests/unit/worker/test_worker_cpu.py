@@ -15,6 +15,7 @@ from oncekeeper.context import CurrentTask, TaskProgress
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.errors import AlreadyExecuted, CommitUnknown, SecondTransaction
 from oncekeeper.node.pools.slot import Handed, Slot
+from oncekeeper.raised.error_rule import Outcome
 from oncekeeper.worker import cpu
 from oncekeeper.worker.cpu import CpuRunner
 from oncekeeper.worker.frames import BrokenFrame, Frames, Job, Progressed, Stop, encode
@@ -46,8 +47,8 @@ WANTED = {
 }
 
 
-def never(error: BaseException) -> bool:
-    return False
+def retry(error: BaseException) -> Outcome:
+    return Outcome.RETRY
 
 
 class Scripted:
@@ -59,7 +60,7 @@ class Scripted:
         self.worker = WorkerJournal(str(directory / "one"))
         self.ran: list[tuple[int | bytes, int]] = []  # id, and the state byte while it ran
         self.reports: list[Report] = []
-        calls = Calls(INFO, self.decode, self.act, lambda task, arguments: None, self.encode, never)
+        calls = Calls(INFO, self.decode, self.act, lambda task, arguments: None, self.encode, retry)
         self.runner = CpuRunner({"t.act": calls}, Context(), self.worker, self.reports.append)
 
     def run(self, bodies: list[bytes]) -> list[int]:
@@ -187,7 +188,7 @@ def test_a_task_that_has_ended_gets_no_time_at_the_cost_of_the_next(tmp_path: Pa
         begun.append(it.worker.cells[0])
 
     it.runner = CpuRunner(
-        {"t.act": Calls(INFO, bytes, extend, lambda task, arguments: None, it.encode, never)},
+        {"t.act": Calls(INFO, bytes, extend, lambda task, arguments: None, it.encode, retry)},
         Context(), it.worker, it.reports.append,
     )  # fmt: skip
     it.run([b"", b""])
@@ -215,7 +216,7 @@ def test_a_result_that_cannot_be_encoded_is_dropped_with_the_reason() -> None:
     def refuse(value: object) -> bytes:
         raise TypeError("no\nJSON")
 
-    calls = Calls(INFO, bytes, lambda task, arguments: None, lambda task, arguments: None, refuse, never)
+    calls = Calls(INFO, bytes, lambda task, arguments: None, lambda task, arguments: None, refuse, retry)
     assert encode_result(calls, object()) == (None, "the result was dropped: TypeError: no JSON")
 
 

@@ -12,6 +12,7 @@ from threading import Event
 from oncekeeper.context import CurrentTask
 from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.errors import TimeIsUp
+from oncekeeper.raised.error_rule import Outcome
 from oncekeeper.worker.ends import Batch, End
 from oncekeeper.worker.frames import Job
 from oncekeeper.worker.handlers import Calls
@@ -24,8 +25,8 @@ INFO = HandlerInfo("t.act", "io", "short", False, 60_000, 0, 0, 0, "hold", "defa
 DEADLINE_S = 60
 
 
-def never(error: BaseException) -> bool:
-    return False
+def retry(error: BaseException) -> Outcome:
+    return Outcome.RETRY
 
 
 class Threads:
@@ -39,7 +40,7 @@ class Threads:
         self.is_spinning = False
         self.caught: list[TaskId] = []
         self.ended: deque[End] = deque()
-        self.calls = Calls(INFO, bytes, self.act, lambda task, arguments: None, lambda value: b"", never)
+        self.calls = Calls(INFO, bytes, self.act, lambda task, arguments: None, lambda value: b"", retry)
         self.threads = HandlerThreads(
             Context(),
             self.worker,
