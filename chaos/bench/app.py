@@ -9,7 +9,7 @@ from pathlib import Path
 from oncekeeper import App
 from oncekeeper.chaos.bench.effect_files import EFFECTS, NUMBER, START, STARTS, append, home
 
-app = App("bench")
+app = App("bench", absent_after=0)
 
 
 @app.task(kind="cpu", on_doubt="rerun")

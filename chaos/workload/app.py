@@ -1,7 +1,7 @@
 """The default application of the fault suite. The only effect of its handlers is a record in the sink.
 
 So the sink has exactly the tasks that took effect. The checks of the handlers look into the sink, so they are
-sound.
+sound, and their first answer is sure.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from oncekeeper.chaos.workload.sink import EFFECT, START, Sink
 from oncekeeper.chaos.workload.traps import AFTER, BEFORE, HOME, befall
 
 home = Path(os.environ.get(HOME, "chaos-home"))
-app = App("chaos")
+app = App("chaos", absent_after=0)
 sink = Sink(home / "effects")
 
 

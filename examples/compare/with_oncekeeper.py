@@ -6,7 +6,7 @@ import tasks
 
 from oncekeeper import App
 
-app = App("compare", on_doubt="rerun")
+app = App("compare", absent_after=0, on_doubt="rerun")
 noop = app.task(tasks.noop)
 blocking = app.task(tasks.blocking)
 slow = app.task(queue="slow", time_limit="5m")(tasks.slow)

@@ -84,9 +84,10 @@ def _same_failure(error: BaseException) -> list[BaseException]:
     found = [error]
     while True:
         inner = field_of(BaseException, "__cause__", error)
-        if inner is None and (inner := field_of(BaseException, "__context__", error)) is not None:
-            catcher = [package_of(module_of(frame)) for frame in frames(inner)[:1]]
-            inner = inner if catcher == [package_of(module_of(type(error)))] else None
+        context = field_of(BaseException, "__context__", error)
+        if inner is None and context is not None:
+            catcher = [package_of(module_of(frame)) for frame in frames(context)[:1]]
+            inner = context if catcher == [package_of(module_of(type(error)))] else None
         if inner is None or any(inner is each for each in found):
             return found
         found.append(error := inner)

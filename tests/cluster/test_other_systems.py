@@ -26,7 +26,7 @@ from pathlib import Path
 
 from oncekeeper import App, current_task
 
-app = App("shop")
+app = App("shop", absent_after=0)
 
 
 def note(file, line):

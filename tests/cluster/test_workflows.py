@@ -26,7 +26,7 @@ from oncekeeper import App, Found, GiveUp, workflows
 
 HERE = Path(__file__).parent
 engine = sqlalchemy.create_engine(f"sqlite:///{HERE}/shop.db")
-app = App("flows", outbox=engine)
+app = App("flows", absent_after=0, outbox=engine)
 
 
 @app.task(on_doubt="check", concurrency=1)

@@ -23,7 +23,7 @@ from tests.support.recorder import lines, wait_for_file
 from tests.support.worker_pool import bench, body, ended_workers, is_running
 
 APP = f"{__name__}:app"
-app = App("limits", ttr=60)
+app = App("limits", absent_after=0, ttr=60)
 leaked: list[bytes] = []
 
 

@@ -22,7 +22,7 @@ from recorder import record
 from oncekeeper.worker import threads
 
 threads.IDLE_S = 0.3
-app = App("t", ttr="none", threads=lambda: THREADS, on_doubt="rerun")
+app = App("t", absent_after=0, ttr="none", threads=lambda: THREADS, on_doubt="rerun")
 mine = threading.local()
 BARRIER = threading.Barrier(50)
 

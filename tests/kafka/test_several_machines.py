@@ -28,7 +28,7 @@ from pathlib import Path
 
 from oncekeeper import App, current_task
 
-app = App("stamps")
+app = App("stamps", absent_after=0)
 DONE = Path(__file__).with_name("done")
 
 

@@ -81,7 +81,7 @@ def celery_of(home: Path) -> Celery:
 
     task(name="held")(step)
     task(name="late", acks_late=True)(step)
-    task(name="checked", on_doubt=was_written)(step)
+    task(name="checked", on_doubt=was_written, absent_after=0)(step)
     task(name="unsure", on_doubt=lambda *_, name: None)(step)
     task(name="odd name/ü", rate_limit="100/s")(step)
 
@@ -187,7 +187,7 @@ def celery_of(home: Path) -> Celery:
             raise SystemExit(1) if how == "exits" else TimeoutError("timed out")
         wait_for(name)
 
-    @task(on_doubt=lambda name: was_written(name=name))
+    @task(on_doubt=lambda name: was_written(name=name), absent_after=0)
     def delegate(name: str) -> None:
         """Its effect is that of a program which has left its session and its environment."""
         script = f"echo {name}-began $PPID $$ >> effects; until [ -e 'go {name}' ]; do sleep 0.05; done"

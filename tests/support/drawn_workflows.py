@@ -16,7 +16,7 @@ from pathlib import Path
 from oncekeeper import App, Found, GiveUp, Retry, StepFailed, current_task, workflows
 from oncekeeper.submits import inherited
 
-app = App("drawn")
+app = App("drawn", absent_after=0)
 FOLDER = "DRAWN_FOLDER"
 _version = Path(__file__).with_name("version")
 CODE = {"version": _version.read_text() if _version.exists() else "first"}

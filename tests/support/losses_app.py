@@ -8,7 +8,7 @@ import os
 from oncekeeper import App, GiveUp
 from tests.support.recorder import record, wait_for_file
 
-app = App("losses", ttr=600, retry_delay=0.1)
+app = App("losses", absent_after=0, ttr=600, retry_delay=0.1)
 
 
 def wait(name: str) -> None:

@@ -19,7 +19,7 @@ HOME = home()
 if os.path.exists(os.environ.get("ONCE_TEST_BROKEN", "")):
     raise ImportError("the disk with the code is gone")
 
-app = App("real")
+app = App("real", absent_after=0)
 app.queue("apart")
 sink = Sink(HOME / "effects")
 

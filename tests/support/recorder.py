@@ -41,10 +41,10 @@ def write_module(folder: Path, name: str, source: str) -> dict[str, object]:
 
 
 def checked_by(check, app, **defaults):
-    """Returns a decorator like ``app.task(...)``, for handlers that all have this check."""
+    """Returns a decorator like ``app.task(...)``, for handlers that all have this check, which is sure."""
 
     def declare(options, function):
-        task = app.task(on_doubt="check", **defaults | options)(function)
+        task = app.task(on_doubt="check", absent_after=0, **defaults | options)(function)
         task.check(check)
         return task
 

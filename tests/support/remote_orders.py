@@ -9,7 +9,7 @@ import time
 from oncekeeper import App, current_task
 from tests.support.recorder import lines, record
 
-app = App("orders")
+app = App("orders", absent_after=0)
 
 
 @app.task(queue="orders", on_doubt="rerun", keep_result=True)

@@ -16,7 +16,7 @@ from tests.support.places import place_options, remote_workers
 APP = """
 from oncekeeper import App, InDoubt, workflows
 
-app = App("secret", retries=0)
+app = App("secret", absent_after=0, retries=0)
 
 
 @app.task(keep_result=True)

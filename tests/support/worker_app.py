@@ -26,7 +26,7 @@ from oncekeeper.worker.messages import Ended, Part, Report
 from tests.support.hostile_deeds import ASYNC_DEEDS
 from tests.support.recorder import lines, record
 
-app = App("bad")
+app = App("bad", absent_after=0)
 if "ONCE_TEST_UVLOOP" in os.environ:
     asyncio.set_event_loop_policy(uvloop.EventLoopPolicy())
 leaked: list[bytes] = []
