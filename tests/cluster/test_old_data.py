@@ -18,11 +18,11 @@ import pytest
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.console.store import Note, Store, View
 from oncekeeper.node.cluster.spawning import child_environment
-from tests.support import old_rules
+from tests.support import old_rules, old_runs
 from tests.support.cli_shop import command, oncekeeper, show_task, whole_answer
 from tests.support.old_data import QUESTIONS, differences, give_free_ports, set_clock
 from tests.support.places import up_and_down
-from tests.support.releases import LAST, SECOND
+from tests.support.releases import LAST, SECOND, THIRD
 
 OLD_DATA = Path(__file__).resolve().parents[1] / "data" / "written-by-107214b.tar.xz"
 WRITTEN = datetime(2026, 12, 17, 9, tzinfo=UTC)
@@ -64,7 +64,7 @@ def test_an_old_data_directory_opens_and_its_tasks_are_what_they_were(
         assert show_task(tmp_path, IN_DOUBT)["state"] == "executed"
 
 
-@pytest.fixture(params=[pytest.param(SECOND, marks=pytest.mark.nightly), LAST])
+@pytest.fixture(params=[*(pytest.param(each, marks=pytest.mark.nightly) for each in (SECOND, THIRD)), LAST])
 def told(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict:
     """Unpacks what tests/support/old_data.py let a release write. Returns what that release said of it."""
     shutil.unpack_archive(OLD_DATA.with_name(f"written-by-{request.param}.tar.xz"), tmp_path)
@@ -72,6 +72,8 @@ def told(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mon
     told["clock"] = set_clock(tmp_path, monkeypatch, told["written_s"] + 60)
     if "rules" in told:
         monkeypatch.setenv("ONCEKEEPER_QUEUES", old_rules.NODES_SERVE["ONCEKEEPER_QUEUES"])
+    for name, value in old_runs.SETTINGS.items() if "runs" in told else ():
+        monkeypatch.setenv(name, value)
     monkeypatch.setenv("SHOP_KEYS", (tmp_path / "task.keys").read_text())
     monkeypatch.setenv("ONCEKEEPER_DEPLOY_KEYS", told["deploy_keys"])
     return told
@@ -87,7 +89,7 @@ def test_all_that_a_release_stored_is_what_it_was_and_its_tasks_go_on(tmp_path: 
     oncekeeper(tmp_path, "cluster", "restored", "--nothing-ran")
     with up_and_down(tmp_path):
         counts = told["status"]["tasks"]
-        counts["executed"] += 2  # the rows in the outbox
+        counts["executed"] += 3 if "runs" in told else 2  # the rows in the outbox
         eventually(f"the tasks are {counts}", lambda: oncekeeper(tmp_path, "status")["tasks"] == counts)
         for question in QUESTIONS[1:]:
             assert differences(told[question], whole_answer(tmp_path, *question.split())) == []
@@ -100,6 +102,9 @@ def test_all_that_a_release_stored_is_what_it_was_and_its_tasks_go_on(tmp_path: 
             for name, then in old_rules.lasting(told["rules"]).items():
                 assert differences(then, show_task(tmp_path, then["id"]), name) == []
             old_rules.go_on(tmp_path, told["rules"], told["clock"], told["written_s"])
+        if "runs" in told:
+            assert (tmp_path / "outbox.done").exists()
+            old_runs.go_on(tmp_path, told["runs"], told["clock"], told["written_s"])
 
         oncekeeper(tmp_path, "submit", "shop.send", "--body", '{"to": "ann"}', "--key", "ann")
         oncekeeper(tmp_path, "queue", "resume", "paused")

@@ -15,7 +15,16 @@ from pathlib import Path
 import pytest
 
 from tests.support.programs import ROOT, run_program
-from tests.support.releases import FIRST, LAST, RELEASES, SECOND, TODAY, Installation, build_wheel, check_out
+from tests.support.releases import (
+    FIRST,
+    LAST,
+    RELEASES,
+    TODAY,
+    Installation,
+    build_wheel,
+    check_out,
+    has_runs,
+)
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
 
@@ -56,9 +65,17 @@ def user(tmp_path: Path, wheel: Path) -> Installation:
 
 
 def programs(release: str, folder: Path) -> dict[str, list[str]]:
-    """Returns the blocks of Python in the documents of a release, by the name of their page."""
-    pages = sorted(check_out(release, folder / "pages", "README.md", "docs").rglob("*.md"))
-    return {page.stem: re.findall(r"^```python\n(.*?)^```", page.read_text(), re.S | re.M) for page in pages}
+    """Returns the blocks of Python in the documents of a release, by the path of their page."""
+    root = check_out(release, folder / "pages", "README.md", "docs")
+    return {
+        str(page.relative_to(root)): re.findall(r"^```python\n(.*?)^```", page.read_text(), re.S | re.M)
+        for page in sorted(root.rglob("*.md"))
+    }
+
+
+def programs_of_page(release: str, name: str, folder: Path) -> list[str]:
+    """Returns the blocks of the first page with this name. Pages have moved between folders."""
+    return next(blocks for page, blocks in programs(release, folder).items() if Path(page).stem == name)
 
 
 @pytest.mark.parametrize("release", RELEASES)
@@ -74,9 +91,9 @@ def test_each_block_of_the_documents_that_ran_with_its_own_release_still_runs(
     assert {block: error for block, error in today.items() if block not in then} == {}
 
 
-@pytest.mark.parametrize(("release", "page"), [(FIRST, "README"), (SECOND, "tutorial"), (LAST, "tutorial")])
-def test_the_first_programs_of_a_user_run_on_a_node(tmp_path, user, release, page) -> None:
-    letters, sending = programs(release, tmp_path)[page]
+@pytest.mark.parametrize("release", RELEASES)
+def test_the_first_programs_of_a_user_run_on_a_node(tmp_path, user, release) -> None:
+    letters, sending = programs_of_page(release, "README" if release == FIRST else "tutorial", tmp_path)
     (user.project / "letters.py").write_text(letters)
     (user.project / "sending.py").write_text(sending)
     user.says("cluster", "up", "--app", "letters:app", "--nodes", "1", "--detach")
@@ -97,7 +114,13 @@ def test_the_first_programs_of_a_user_run_on_a_node(tmp_path, user, release, pag
 @pytest.mark.parametrize("release", RELEASES)
 def test_the_page_on_testing_finds_its_planted_fault_and_no_other(tmp_path, user, release) -> None:
     files = ("shop", "test_receipt", "test_mended", "test_cluster")
-    for name, block in zip(files, programs(release, tmp_path)["testing"], strict=True):
+    blocks = programs_of_page(release, "testing", tmp_path)
+    if has_runs(release):  # Its page mends the check in place, and ends with tests of the example.
+        shop, conftest, cluster, receipt, mended_check = blocks[:5]
+        (user.project / "conftest.py").write_text(conftest)
+        (user.project / "mended.py").write_text(shop.partition("@send_receipt.check")[0] + mended_check)
+        blocks = [shop, receipt, receipt.replace("from shop", "from mended"), cluster]
+    for name, block in zip(files, blocks, strict=True):
         (user.project / f"{name}.py").write_text(block)
     command = [user.python, "-m", "pytest", "-q", "-rA"]
     said = run_program(command, cwd=user.project, env=user.environment, expect=None).stdout
@@ -118,7 +141,7 @@ def test_the_indexer_of_the_first_release_indexes_each_file_once_while_nodes_are
     assert verdict == {"files": 100, "rows": 100, "equal": True, **nothing}
 
 
-@pytest.mark.parametrize("release", [SECOND, LAST])
+@pytest.mark.parametrize("release", [*RELEASES][1:])
 @pytest.mark.parametrize("example", TESTS_OF_EXAMPLES)
 def test_an_example_of_a_release_passes_the_tests_of_its_successor(
     tmp_path: Path, example: str, release: str
@@ -131,7 +154,9 @@ def test_an_example_of_a_release_passes_the_tests_of_its_successor(
     shutil.rmtree(tree / place)
     shutil.copytree(old, tree / place)
     command = [sys.executable, "-m", "pytest", "-q", "-m", "", *TESTS_OF_EXAMPLES[example]]
-    if example == "shop":  # today's tests need migrations, which the shops up to 0.2.0 lack
+    if example == "shop" and not has_runs(
+        release
+    ):  # today's tests need migrations, which the shops up to 0.2.0 lack
         check_out("f5bdbb83", tree, "tests/cluster/test_example_shop.py")
         command += ["-k", "test_each_order_is_charged_once"]
     run_program(command, cwd=tree)

@@ -24,7 +24,17 @@ from oncekeeper.raft.ledger.versions import NEWEST
 from tests.support.postgres import running_postgres
 from tests.support.programs import ROOT
 from tests.support.real_postgres import log_url
-from tests.support.releases import FIRST, LAST, RELEASES, SECOND, TODAY, Installation, build_wheel, has_rules
+from tests.support.releases import (
+    FIRST,
+    LAST,
+    RELEASES,
+    SECOND,
+    TODAY,
+    Installation,
+    build_wheel,
+    has_rules,
+    has_runs,
+)
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
 
@@ -49,6 +59,8 @@ class Shop(Installation):
             (self.project / "first-release").touch()
         if has_rules(release):
             (self.project / "with-order").touch()
+        if has_runs(release):
+            (self.project / "with-runs").touch()
         self.says("cluster", "up", "--app", "upgraded_app:app", "--detach", *flags)
         self.start_program("former")
         eventually(
@@ -108,8 +120,12 @@ class Shop(Installation):
         self.says("wait", "--idle", "--timeout", "120")
         effects = Counter(self.lines("effects"))
         assert {"lost": expected - effects, "too many": effects - expected} == {"lost": {}, "too many": {}}
-        tasks = self.ask("status")["tasks"]
-        assert {state: count for state, count in tasks.items() if count} == {"executed": len(expected)}
+        tasks = {state: count for state, count in self.ask("status")["tasks"].items() if count}
+        if (self.project / "with-runs").exists():  # their turns are tasks without effects
+            assert self.ask("workflow", "list", "--state", "open")["runs"] == []
+            assert tasks.keys() == {"executed"}
+        else:
+            assert tasks == {"executed": len(expected)}
 
     def check_order(self, program: str) -> None:
         submitted, effects = (

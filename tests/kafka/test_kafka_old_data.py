@@ -9,7 +9,7 @@ import pytest
 from oncekeeper.chaos.local_kafka.broker import Kafka
 from tests.support.kafka_broker import delete_topics
 from tests.support.old_services import go_on, prefix_of, put_into_kafka
-from tests.support.releases import FIRST, LAST, SECOND
+from tests.support.releases import FIRST, LAST, SECOND, THIRD
 
 EFFECTS = ["ann", "dead", "delayed", "paused", "suspect", "waiting", "waiting-without-id", "without-id"]
 
@@ -19,6 +19,7 @@ EFFECTS = ["ann", "dead", "delayed", "paused", "suspect", "waiting", "waiting-wi
     [
         pytest.param(FIRST, [], marks=pytest.mark.nightly),
         pytest.param(SECOND, ["sent-to-ann"], marks=pytest.mark.nightly),
+        pytest.param(THIRD, ["sent-to-ann"], marks=pytest.mark.nightly),
         (LAST, ["sent-to-ann"]),
     ],
 )

@@ -18,7 +18,7 @@ import pytest
 from oncekeeper.chaos.harness.shim import Shim
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.node.cluster.free_ports import free_ports
-from tests.support import old_rules
+from tests.support import old_rules, old_runs
 from tests.support.programs import ROOT
 from tests.support.releases import Installation, build_wheel
 
@@ -59,9 +59,9 @@ def fail() -> None:
 def crash() -> None:
     os._exit(1)
 """
-APP += old_rules.APP
+APP += old_rules.APP + old_runs.APP
 SUBMIT = """
-import json
+import json, time
 from shop import *
 done = send.options(key="ann").submit("ann")
 done.result(timeout=60)
@@ -75,8 +75,10 @@ tasks = {
     "delayed": send.options(delay="300d").submit("dora"),
     "cancelled": send.options(delay="300d").submit("nobody"),
     "dead": fail.submit(),
-    "suspect": crash.submit(),
 }
+while tasks["dead"].status() != "dead":  # otherwise the crash could put it in doubt, too
+    time.sleep(0.1)
+tasks["suspect"] = crash.submit()
 tasks["cancelled"].cancel()
 print(json.dumps({name: str(handle.id) for name, handle in tasks.items()}))
 """
@@ -86,6 +88,7 @@ from oncekeeper.console.store import BulkJob, Note, Store, View
 with engine.begin() as transaction:
     first = send.submit_in(transaction, "emil")
     send.options(after=first).submit_in(transaction, "fay")
+    in_turn.submit_in(transaction, "outbox")
 store = Store(Path("oncekeeper-data/console.db"))
 store.put_view(View("mine", "state:dead", "ann"))
 store.put_note("cause", Note("known", "ann", 7))
@@ -108,7 +111,7 @@ def write(shop: Installation) -> None:
     shop.says("keys", "new", "task.keys")
     (public,) = (word for word in shop.says("certs", "deployer").split() if word.endswith("="))
     shop.environment |= {"ONCEKEEPER_JOURNAL_ENTRIES_MAX": "200", "ONCEKEEPER_DEPLOY_KEYS": public}
-    shop.environment |= old_rules.NODES_SERVE
+    shop.environment |= old_runs.SETTINGS
     shop.environment["SHOP_KEYS"] = (shop.project / "task.keys").read_text()  # a path would not move
     # Without TLS, because certificates end.
     shop.says(*"cluster up --app shop:app --nodes 1 --detach --no-tls --keys env:SHOP_KEYS".split())  # noqa: SIM905
@@ -122,7 +125,7 @@ def write(shop: Installation) -> None:
         eventually(
             "both end", lambda: [shop.ask("status")["tasks"][each] for each in ("dead", "suspect")] == [1, 1]
         )
-        told = {"rules": old_rules.write(shop)}
+        told = {"rules": old_rules.write(shop), "runs": old_runs.write(shop)}
         told |= {question: shop.ask(*question.split()) for question in QUESTIONS}
         told |= {"tasks": {name: shop.ask("task", "show", each) for name, each in tasks.items()}}
         shop.says("backup", "create", "backup")

@@ -135,7 +135,7 @@ COMPARED = ("id", "state", "handler", "queue", "body", "due", "priority", "attem
 
 
 @contextmanager
-def _running(words: list[Any], folder: Path, environment: Mapping[str, str], end: int) -> Iterator[None]:
+def running(words: list[Any], folder: Path, environment: Mapping[str, str], end: int) -> Iterator[None]:
     worker = subprocess.Popen(words, cwd=folder, env=environment, start_new_session=True)
     try:
         yield
@@ -149,7 +149,7 @@ def write(shop: Installation) -> dict[str, Any]:
     program = shop.python.with_name("oncekeeper")
     shop.says("access", "add", "far", "--role", "worker", "--queues", "far")
     shop.says("schedule", "put", "may", "--handler", "shop.last", "--cron", "0 0 1 5 *", "--overlap", "skip")
-    with _running([program, *WORKER], shop.project, shop.environment, signal.SIGKILL):
+    with running([program, *WORKER], shop.project, shop.environment, signal.SIGKILL):
         tasks = json.loads(shop.run(shop.python, "-c", SUBMIT))
         eventually("the worker's task hangs", (shop.project / "hangs").exists)
 
@@ -193,7 +193,7 @@ def go_on(folder: Path, tasks: Mapping[str, Any], clock: Shim, written_s: float)
     clock.tell(
         wall_ns=int((written_s + 1800) * 1e9) - time.time_ns()
     )  # Delays end, but the hour of the rate does not.
-    with _running(command(*WORKER), folder, child_environment(), signal.SIGTERM):
+    with running(command(*WORKER), folder, child_environment(), signal.SIGTERM):
         eventually(f"the effects are {EFFECTS}", lambda: len(effects.read_text().split()) >= len(EFFECTS), 90)
     for name in ("merged", "replaced"):
         eventually(

@@ -24,7 +24,7 @@ from confluent_kafka import Consumer, Producer, TopicCollection, TopicPartition
 from confluent_kafka.admin import ConfigResource  # type: ignore[attr-defined]
 
 from oncekeeper.chaos.harness.waiting import eventually
-from tests.support import old_rules
+from tests.support import old_rules, old_runs
 from tests.support.cli_shop import oncekeeper, show_task
 from tests.support.kafka_broker import (
     ANSWER_S,
@@ -40,7 +40,7 @@ from tests.support.old_data import differences, give_free_ports, set_clock
 from tests.support.places import up_and_down
 from tests.support.postgres import running_postgres
 from tests.support.programs import ROOT, tool
-from tests.support.releases import FIRST, Installation, build_wheel, has_rules
+from tests.support.releases import FIRST, Installation, build_wheel, has_rules, has_runs
 
 APP = """
 import os
@@ -136,18 +136,24 @@ def write(shop: Installation, release: str, server: str, stack: ExitStack) -> No
     if has_rules(release):
         app += old_rules.APP
         shop.environment |= old_rules.NODES_SERVE
+    if has_runs(release):
+        app += old_runs.APP
+        shop.environment |= old_runs.SETTINGS
     (shop.project / "shop.py").write_text(app)
     if server == "kafka":
         kafka = started(shop.project.with_name("kafka"))
         stack.callback(kafka.kill)
         log = ["--log", f"kafka://{kafka.bootstrap()}/{prefix_of(release)}"]
     else:
-        url = shop.environment["SHOP_DATABASE"] = _url(stack.enter_context(running_postgres()))
+        url = shop.environment["SHOP_DATABASE"] = url_of(stack.enter_context(running_postgres()))
         log = ["--log", url, "--history", url]
 
     def send_without_id(to: bytes) -> None:
         if server == "kafka":
             produce(kafka.bootstrap(), f"{prefix_of(release)}.q.default", [WITHOUT_ID % to], 0)
+
+    def send_to_steps(message: bytes) -> None:
+        produce(kafka.bootstrap(), f"{prefix_of(release)}.q.steps", [message], 0)
 
     # Without TLS, because certificates end.
     shop.says("cluster", "up", "--app=shop:app", "--nodes=1", "--partitions=2", "--detach", "--no-tls", *log)
@@ -168,6 +174,8 @@ def write(shop: Installation, release: str, server: str, stack: ExitStack) -> No
         told["counts"] = shop.ask("status")["tasks"]
         if has_rules(release):
             told["rules"] = old_rules.write(shop)
+        if has_runs(release):
+            told["runs"] = old_runs.write(shop, send_to_steps if server == "kafka" else None)
     finally:
         shop.says("cluster", "down")
     shop.run(shop.python, "-c", WHILE_DOWN)
@@ -176,7 +184,7 @@ def write(shop: Installation, release: str, server: str, stack: ExitStack) -> No
         content = _kafka_content(kafka.bootstrap(), prefix_of(release))
         (shop.project / "kafka.json").write_text(json.dumps(content, indent=1))
     else:
-        (shop.project / "postgresql.sql").write_text(_dump(url))
+        (shop.project / "postgresql.sql").write_text(dump(url))
     (shop.project / "told.json").write_text(json.dumps(told | {"written_s": int(time.time())}, indent=1))
     shutil.rmtree(shop.project / "__pycache__", ignore_errors=True)
 
@@ -190,14 +198,14 @@ def _shown(shop: Installation, task_id: str) -> Any:
         return {"id": task_id}
 
 
-def _url(port: int) -> str:
+def url_of(port: int) -> str:
     return f"postgresql://postgres@127.0.0.1:{port}/postgres"
 
 
-def _dump(url: str) -> str:
+def dump(url: str) -> str:
     programs = tool("get-postgres")
-    dump = subprocess.check_output([f"{programs}/pg_dump", "--inserts", "--no-owner", url], text=True)
-    return re.sub(r"(?m)^(\\(un)?restrict|SET transaction_timeout) .*\n", "", dump)  # not SQL of each version
+    text = subprocess.check_output([f"{programs}/pg_dump", "--inserts", "--no-owner", url], text=True)
+    return re.sub(r"(?m)^(\\(un)?restrict|SET transaction_timeout) .*\n", "", text)  # not SQL of each version
 
 
 def _kafka_content(bootstrap: str, prefix: str) -> dict[str, Any]:
@@ -250,11 +258,11 @@ def _bytes(text: str | None) -> bytes | None:
 def put_into_postgres(folder: Path, release: str, port: int, monkeypatch: pytest.MonkeyPatch) -> str:
     """Unpacks the archive into the folder, and into the server's database. Returns the URL."""
     shutil.unpack_archive(archive(release, "postgresql"), folder)
-    with psycopg.connect(_url(port)) as connection:
+    with psycopg.connect(url_of(port)) as connection:
         connection.execute((folder / "postgresql.sql").read_bytes())
-    _change_cluster(folder, r"postgresql://postgres@127\.0\.0\.1:\d+/postgres", _url(port))
-    monkeypatch.setenv("SHOP_DATABASE", _url(port))
-    return _url(port)
+    _change_cluster(folder, r"postgresql://postgres@127\.0\.0\.1:\d+/postgres", url_of(port))
+    monkeypatch.setenv("SHOP_DATABASE", url_of(port))
+    return url_of(port)
 
 
 def put_into_kafka(folder: Path, release: str, bootstrap: str) -> None:
@@ -311,6 +319,9 @@ def go_on(folder: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     rules = told.get("rules", {})
     for name, value in old_rules.NODES_SERVE.items() if rules else ():
         monkeypatch.setenv(name, value)
+    runs = told.get("runs", {})
+    for name, value in old_runs.SETTINGS.items() if runs else ():
+        monkeypatch.setenv(name, value)
     oncekeeper(folder, "cluster", "restored", "--nothing-ran")
     with up_and_down(folder):
         for name, then in tasks.items():
@@ -319,24 +330,31 @@ def go_on(folder: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
         for name, then in old_rules.lasting(rules).items() if rules else ():
             until_same(folder, then["id"], then, name)
 
-        (folder / "mended").touch()
-        oncekeeper(folder, "submit", "shop.send", "--body", '{"to": "ann"}', "--key", "ann")
-        oncekeeper(folder, "submit", "shop.charge", "--body", '{"order": 10}')
-        oncekeeper(folder, "queue", "resume", "paused")
-        oncekeeper(folder, "task", "retry", tasks["dead"]["id"])
-        oncekeeper(
-            folder, "suspect", "rule", tasks["suspect"]["id"], "--not-executed", "--reason", "it crashed"
-        )
-        for name in tasks.keys() & {"delayed", "after"}:
-            oncekeeper(folder, "task", "reschedule", tasks[name]["id"], "--at", tasks["dead"]["submitted"])
+        release_tasks(folder, tasks)
         waited = 3 if (folder / "postgresql.sql").exists() else 2  # submitted while the cluster was down
         executed = sum(told["counts"].values()) - 1 + waited + 1
         ended = dict.fromkeys(told["counts"], 0) | {"executed": executed, "cancelled": 1}
         if rules:
             old_rules.go_on(folder, rules, clock, told["written_s"])
             ended = {state: count + old_rules.ENDED.get(state, 0) for state, count in ended.items()}
+        if runs:
+            ended = {state: count + runs["added"][state] for state, count in ended.items()}
         eventually(f"the tasks are {ended}", lambda: oncekeeper(folder, "status")["tasks"] == ended)
+        if runs:
+            old_runs.go_on(folder, runs, clock, told["written_s"])
     return sorted((folder / "effects.txt").read_text().split())
+
+
+def release_tasks(folder: Path, tasks: dict[str, Any]) -> None:
+    """Lets the tasks of ``SUBMIT`` run, and submits a key that the release has executed."""
+    (folder / "mended").touch()
+    oncekeeper(folder, "submit", "shop.send", "--body", '{"to": "ann"}', "--key", "ann")
+    oncekeeper(folder, "submit", "shop.charge", "--body", '{"order": 10}')
+    oncekeeper(folder, "queue", "resume", "paused")
+    oncekeeper(folder, "task", "retry", tasks["dead"]["id"])
+    oncekeeper(folder, "suspect", "rule", tasks["suspect"]["id"], "--not-executed", "--reason", "it crashed")
+    for name in tasks.keys() & {"delayed", "after"}:
+        oncekeeper(folder, "task", "reschedule", tasks[name]["id"], "--at", tasks["dead"]["submitted"])
 
 
 def until_same(folder: Path, task_id: str, then: dict[str, Any], name: str) -> None:

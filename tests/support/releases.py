@@ -15,15 +15,21 @@ import pytest
 
 from tests.support.programs import ROOT, run_program
 
-RELEASES = {"107214b7": "0.1.0", "ea6472ef": "0.1.1", "f5bdbb83": "0.2.0"}
+RELEASES = {"107214b7": "0.1.0", "ea6472ef": "0.1.1", "f5bdbb83": "0.2.0", "0f46459c": "0.3.0"}
 """The commit and the version of each release, the oldest first. The second one calls itself 0.1.0, too."""
-FIRST, SECOND, *_, LAST = RELEASES
+FIRST, SECOND, THIRD, *_ = RELEASES
+*_, LAST = RELEASES
 TODAY = "today"
 
 
 def has_rules(release: str) -> bool:
     """Whether it has the rules for each value, and all else that tests/support/old_rules.py stores."""
     return release not in (FIRST, SECOND)
+
+
+def has_runs(release: str) -> bool:
+    """Whether it has workflows and containers, and all else that tests/support/old_runs.py stores."""
+    return release not in (FIRST, SECOND, THIRD)
 
 
 def check_out(release: str, folder: Path, *paths: str) -> Path:

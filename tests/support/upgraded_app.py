@@ -21,6 +21,7 @@ HAS_ALL = not (HERE / "first-release").exists()
 URGENT = {"priority": 5} if hasattr(oncekeeper, "TaskInfo") else {}  # nodes of every release must run these
 ENDLESS = {"ttr": "none"} if hasattr(App, "thread_stop") else {}  # new workers tell it to old nodes, too
 ORDERED = {"per": "account", "ordered": True} if (HERE / "with-order").exists() else {}
+HAS_RUNS = (HERE / "with-runs").exists()
 engine = create_engine(f"sqlite:///{HERE / 'shop.db'}", connect_args={"timeout": 60})
 app = App("shop", **({"outbox": engine} if HAS_ALL else {}), **ENDLESS)
 
@@ -87,6 +88,15 @@ def was_booked(name: str, account: str) -> bool:
     return has_effect(name)
 
 
+if HAS_RUNS:
+
+    @app.workflow
+    def trip(name: str) -> None:
+        plain(f"{name}-step")
+        oncekeeper.workflows.sleep("10s")  # so that another release goes on with it
+        plain(f"{name}-next-step")
+
+
 def submit_round(name: str) -> list[str]:
     """Returns the effects that the tasks must have."""
     plain.submit_many([(f"{name}-{number}",) for number in range(5)])
@@ -110,6 +120,9 @@ def submit_round(name: str) -> list[str]:
         with engine.begin() as connection:
             plain.options(**URGENT).submit_in(connection, f"{name}-outbox")
         ends += ["chain-before", "chain", "outbox"]
+    if HAS_RUNS:
+        trip.submit(name)
+        ends += ["step", "next-step"]
     return [again, *(f"{name}-{end}" for end in ends)]
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from packaging.version import Version
 
 from oncekeeper.raft.ledger.versions import NEWEST
-from tests.support.releases import FIRST, RELEASES
+from tests.support.releases import FIRST, RELEASES, has_runs
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -42,6 +42,7 @@ def test_each_release_has_its_list_of_public_names_and_its_stored_data() -> None
         for release in RELEASES.keys() - {FIRST}
         for server in ("", "-in-kafka", "-in-postgresql")
     }
+    wanted |= {f"written-by-{release}-in-containers.tar.xz" for release in filter(has_runs, RELEASES)}
     assert wanted - {each.name for each in data.iterdir()} == set()
 
 

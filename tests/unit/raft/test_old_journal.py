@@ -27,18 +27,25 @@ AT_THE_END = {
     "n2": "e0444dec4952e6793f6e74aba89c64d1",
     "n3": "e0444dec4952e6793f6e74aba89c64d1",
 }
-OF_LEDGER_6 = {
+OF_RELEASES = {
     "f5bdbb83": "2570152fa3a0c6e9880b276efc59fec1",
     "f5bdbb83-in-kafka": "7d32383173a7b088fbaadbcc15008f0d",
     "f5bdbb83-in-postgresql": "926e6413bea8569fed1ba60638926e66",
+    "0f46459c": "1986f322a91cfc6ffd330b5ee10e624e",
+    "0f46459c-in-kafka": "93f132678375a9dd762116db224984fe",
+    "0f46459c-in-postgresql": "9b31bb387bcbf6343eb1b9c476fbf717",
 }
-"""The digest at the end of each archive's journal, as commit f5bdbb83 computed it."""
+"""The digest at the end of each archive's journal, as its release computed it."""
 AS_IF_LARGE = {
     "f5bdbb83": "5e3282f9378cb13e80a514ddbd7696f7",
     "f5bdbb83-in-kafka": "03ff8d6448943a2d05b53bd8fecda9d4",
     "f5bdbb83-in-postgresql": "a96c08131be89e582bd5bd936011f4c5",
+    "0f46459c": "68fd9df6563ebd9c7c484ecb43696c3a",
+    "0f46459c-in-kafka": "8de69ee595f6e75aacafcec4e08e799d",
+    "0f46459c-in-postgresql": "e5e1b1094ad68da65cd248dbdb9e7d35",
 }
-"""The checksum that this commit computed there, with CHECKSUM_ITEMS_MAX = 0."""
+"""The checksum that the release computed there, with CHECKSUM_ITEMS_MAX = 0."""
+VERSIONS = {"f5bdbb83": 6, "0f46459c": 7}
 
 
 @pytest.mark.parametrize("node", AT_THE_END)
@@ -52,8 +59,8 @@ def test_an_old_journal_replays_to_the_same_digests(tmp_path: Path, node: str) -
     assert found.ledger.digest().hex() == AT_THE_END[node]
 
 
-@pytest.mark.parametrize("archive", OF_LEDGER_6)
-def test_the_snapshot_and_the_journal_of_release_0_2_give_the_same_digest(
+@pytest.mark.parametrize("archive", OF_RELEASES)
+def test_the_snapshot_and_the_journal_of_a_release_give_the_same_digest(
     tmp_path: Path, archive: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shutil.unpack_archive(OLD_DATA.with_name(f"written-by-{archive}.tar.xz"), tmp_path)
@@ -70,6 +77,9 @@ def test_the_snapshot_and_the_journal_of_release_0_2_give_the_same_digest(
                 ledger.apply(index, command[TOKEN_END:])
     finally:
         journal._destroy()
-    assert (ledger.version, ledger.digest().hex()) == (6, OF_LEDGER_6[archive])
+    assert (ledger.version, ledger.digest().hex()) == (
+        VERSIONS[archive.partition("-")[0]],
+        OF_RELEASES[archive],
+    )
     monkeypatch.setattr("oncekeeper.raft.ledger.ledger.CHECKSUM_ITEMS_MAX", 0)
     assert ledger.checksum().hex() == AS_IF_LARGE[archive]
