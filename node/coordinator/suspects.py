@@ -26,9 +26,11 @@ has crashed, or if the task was lost more than once. After such a crash the chec
 
 from __future__ import annotations
 
+import itertools
+from collections import deque
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
-from enum import Enum
+from heapq import heapify, heappop, heappush
 
 import msgspec
 from attrs import define, field
@@ -48,20 +50,13 @@ from oncekeeper.raised.undecidable import is_undecidable
 from oncekeeper.worker.messages import Culprit, Ended, HandlerInfo, Mode, Part, Report
 
 
-class _Step(Enum):
-    WAITING = 1  # it waits for testimony, or for the next check
-    CHECKING = 2
-    PARKING = 3  # the log's store is writing it
-
-
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _Doubt:
     piece: TaskSlice
     fence: int
     attempt: int
     since_ms: int
     look_ms: int
-    step: _Step = _Step.WAITING
     tries: int = 0
     unsure_since_ms: int = 0
     reason: str = ""
@@ -78,11 +73,14 @@ class _Ruling:
     by: str
     reason: str
     delay_ms: int = 0
+    may_repeat: bool = False
 
 
 LOOK_MS = 50
 AWAY_LOOK_MS = 500  # for a late answer of the program that has pulled the task
 CHECK_AGAIN_MS, CHECK_AGAIN_MS_MAX = 500, 30_000  # the delay doubles
+LOOKS_MAX = 500  # of one poll; a bug may put thousands of tasks in doubt, and heartbeats must go on
+RULINGS_MAX = 1_000  # of one proposal, which has room for 4,096 commands
 
 
 @define(eq=False, slots=False)
@@ -93,9 +91,14 @@ class Suspects:
     _other_apps: OtherApps
 
     handlers: Mapping[str, HandlerInfo] = field(factory=dict, init=False)
-    _suspects: list[_Doubt] = field(factory=list, init=False)
+    _undecided: dict[_Doubt, None] = field(factory=dict, init=False)
+    """Each of them is in one of the next three."""
+    _waiting: list[tuple[int, int, _Doubt]] = field(factory=list, init=False)
+    """A heap of those that wait for testimony, or for the next check: by ``look_ms``, and then in turn."""
+    _parking: dict[TaskSlice, _Doubt] = field(factory=dict, init=False)
     _checking: dict[int, tuple[_Doubt, int]] = field(factory=dict, init=False)
-    _rulings: list[_Ruling] = field(factory=list, init=False)
+    _turns: Iterator[int] = field(factory=itertools.count, init=False)
+    _rulings: deque[_Ruling] = field(factory=deque, init=False)
     _submitted_ms: dict[int, int] = field(factory=dict, init=False)
     """For each fence in doubt, the earliest submit of its tasks. The claim came after that. A task's own time will
     not do: the log may have a second copy of it, which was submitted after the claim."""
@@ -110,23 +113,29 @@ class Suspects:
 
     def add(self, piece: TaskSlice, fence: int, now_ms: int) -> None:
         piece.enter(SliceState.IN_DOUBT)
-        if not (self._suspects or self._rulings):
+        if not (self._undecided or self._rulings):
             self._submitted_ms.clear()
         submitted_ms = piece.batch.submitted_ms
         self._submitted_ms[fence] = min(submitted_ms, self._submitted_ms.get(fence, submitted_ms))
-        self._suspects.append(_Doubt(piece, fence, 1, now_ms, now_ms))
+        self._wait(_Doubt(piece, fence, 1, now_ms, now_ms), now_ms)
+
+    def _wait(self, doubt: _Doubt, look_ms: int) -> None:
+        doubt.look_ms = look_ms
+        self._undecided[doubt] = None
+        heappush(self._waiting, (look_ms, next(self._turns), doubt))
 
     def drop(self, partitions: frozenset[int]) -> None:
         """These partitions are another node's now, and so are their suspects."""
-        self._suspects = [doubt for doubt in self._suspects if doubt.piece.partition not in partitions]
+        self._undecided = {each: None for each in self._undecided if each.piece.partition not in partitions}
+        self._parking = {piece: each for piece, each in self._parking.items() if each in self._undecided}
+        self._waiting = [entry for entry in self._waiting if entry[2] in self._undecided]
+        heapify(self._waiting)
 
     def pieces(self) -> list[TaskSlice]:
-        return [doubt.piece for doubt in self._suspects] + [ruling.piece for ruling in self._rulings]
+        return [doubt.piece for doubt in self._undecided] + [ruling.piece for ruling in self._rulings]
 
     def next_look_ms(self) -> int | None:
-        if not self._suspects:
-            return None
-        return min((d.look_ms for d in self._suspects if d.step is _Step.WAITING), default=None)
+        return self._waiting[0][0] if self._waiting else None
 
     # --- looking at the evidence ------------------------------------------------------------------------------
 
@@ -135,21 +144,17 @@ class Suspects:
 
         Without a session it decides nothing.
         """
-        if not self._suspects or not session:
-            return []
         effects: list[m.Effect] = []
-        kept: list[_Doubt] = []
-        for doubt in self._suspects:
-            if doubt.step is not _Step.WAITING or doubt.look_ms > now_ms:
-                kept.append(doubt)
-                continue
-            kept.extend(self._look_at(doubt, now_ms, effects))
-        self._suspects = kept
+        for _ in range(LOOKS_MAX if session else 0):
+            if not self._waiting or self._waiting[0][0] > now_ms:
+                break
+            _, _, doubt = heappop(self._waiting)
+            del self._undecided[doubt]
+            self._look_at(doubt, now_ms, effects)
         return effects
 
-    def _look_at(self, doubt: _Doubt, now_ms: int, effects: list[m.Effect]) -> list[_Doubt]:
-        """Returns the parts of a doubt that are still undecided. The ledger may have decided some of its tasks."""
-        remaining: list[_Doubt] = []
+    def _look_at(self, doubt: _Doubt, now_ms: int, effects: list[m.Effect]) -> None:
+        """Goes on with each part of a doubt. The ledger may have decided some of its tasks."""
         for part, suspect in divided(doubt.piece, self._ledger.suspicions(doubt.piece.ids)):
             if suspect is None or suspect.fence != doubt.fence:
                 self.returned.append(part)
@@ -157,9 +162,7 @@ class Suspects:
                 self.held.append(part)
             else:
                 for alike in self._alike(doubt, part, suspect):
-                    if self._decide(alike, suspect, now_ms, effects):
-                        remaining.append(alike)
-        return remaining
+                    self._decide(alike, suspect, now_ms, effects)
 
     def _alike(self, doubt: _Doubt, piece: TaskSlice, suspect: Suspect) -> Iterator[_Doubt]:
         """Yields a doubt for each part of the piece about which one decision can be made."""
@@ -173,36 +176,30 @@ class Suspects:
                 known.is_stopped, known.is_apart = by is not None, is_apart
                 yield known
 
-    def _split(self, doubt: _Doubt, piece: TaskSlice) -> _Doubt:
-        return replace(doubt, piece=piece, step=_Step.WAITING)
-
-    def _decide(self, doubt: _Doubt, suspect: Suspect, now_ms: int, effects: list[m.Effect]) -> bool:
-        """Decides about one suspect, if it can. Returns whether it is still undecided."""
+    def _decide(self, doubt: _Doubt, suspect: Suspect, now_ms: int, effects: list[m.Effect]) -> None:
+        """Decides about one suspect, or takes the next step towards that."""
         if not suspect.testified and now_ms - doubt.since_ms < self._settings.testimony_wait_ms:
-            doubt.look_ms = now_ms + LOOK_MS
-            return True
+            self._wait(doubt, now_ms + LOOK_MS)
+            return
         handler = doubt.piece.batch.handler
         if not handler:
             # This is a log entry that cannot be decoded. Holding it for a person would be a dead end, because it
             # could not be appended again.
             self._rule(doubt, Verdict.NOT_EXECUTED, "policy:undecodable", "what cannot be decoded never ran")
-            return False
+            return
         info = self.handlers.get(handler)
         if info is not None and (away_ms := self._away_ms(doubt, suspect, info)) > 0:
-            doubt.look_ms = now_ms + min(away_ms, AWAY_LOOK_MS)
-            return True
+            self._wait(doubt, now_ms + min(away_ms, AWAY_LOOK_MS))
+            return
         match info.on_doubt if info is not None else "unknown":
             case "rerun":
                 self._rule(doubt, Verdict.NOT_EXECUTED, "policy:rerun", "the handler may run more than once")
-                return False
             case "skip" if doubt.is_stopped:
                 # The ledger cancels such a task instead of letting it run again.
                 reason = "it was stopped before it ended, and may have had a part of its effect"
                 self._rule(doubt, Verdict.NOT_EXECUTED, "policy:skip", reason)
-                return False
             case "skip":
                 self._rule(doubt, Verdict.EXECUTED, "policy:skip", "the handler must not run twice")
-                return False
             case "check" if info is not None:
                 self._check(doubt, info, effects)
             case "hold":
@@ -213,10 +210,9 @@ class Suspects:
                     self._settings.keeps_journals or now_ms < doubt.since_ms + self._settings.check_wait_ms
                 )
                 if may_wait and (wait_ms := self._other_apps.wait_ms(handler, now_ms)):
-                    doubt.look_ms = now_ms + wait_ms
+                    self._wait(doubt, now_ms + wait_ms)
                 else:
                     self._park(doubt, f"handler={handler!r} is not registered any more")
-        return True
 
     def _away_ms(self, doubt: _Doubt, suspect: Suspect, info: HandlerInfo) -> int:
         """Returns how long a program that has pulled the task may still run it."""
@@ -227,7 +223,7 @@ class Suspects:
         return until_ms - self._ledger.now_ms
 
     def _check(self, doubt: _Doubt, info: HandlerInfo, effects: list[m.Effect]) -> None:
-        doubt.step = _Step.CHECKING
+        self._undecided[doubt] = None
         number = next(self._numbers)
         self._checking[number] = (doubt, doubt.piece.count)
         work = make_work(number, Mode.CHECK, doubt.piece, doubt.fence, doubt.attempt, info)
@@ -243,10 +239,12 @@ class Suspects:
             # The jitter is computed from the fence and not from the task, so that the tasks of one claim share a
             # command.
             delay_ms = retry_delay_ms(Ids(((doubt.fence, 1),)), past.lost + 1, info)
-        self._rulings.append(_Ruling(doubt.piece, doubt.fence, verdict, by, reason, delay_ms))
+        may_repeat = info is not None and info.on_doubt == "rerun"
+        self._rulings.append(_Ruling(doubt.piece, doubt.fence, verdict, by, reason, delay_ms, may_repeat))
 
     def _park(self, doubt: _Doubt, reason: str) -> None:
-        doubt.step = _Step.PARKING
+        self._undecided[doubt] = None
+        self._parking[doubt.piece] = doubt
         doubt.reason = reason
         self.to_park.append((doubt.piece, reason))
 
@@ -263,10 +261,9 @@ class Suspects:
             self._checking[report.number] = (doubt, at_end)
         else:
             del self._checking[report.number]
-            self._suspects = [other for other in self._suspects if other is not doubt]
+            self._undecided.pop(doubt, None)  # it is gone if its partition has moved
         for part in report.parts:
-            piece_doubt = self._split(doubt, doubt.piece.part(part.at, part.count))
-            self._checked(piece_doubt, part, now_ms)
+            self._checked(replace(doubt, piece=doubt.piece.part(part.at, part.count)), part, now_ms)
         return True
 
     def _checked(self, doubt: _Doubt, part: Part, now_ms: int) -> None:
@@ -275,28 +272,24 @@ class Suspects:
         match part.ended:
             case Ended.FALSE if doubt.look_ms < absent_from_ms:
                 # A request of the lost attempt may still have been on its way when the check began.
-                doubt.look_ms = absent_from_ms
-                self._suspects.append(doubt)
+                self._wait(doubt, absent_from_ms)
             case Ended.TRUE:
                 self._rule(doubt, Verdict.EXECUTED, "check", "the handler's check found its effect")
             case Ended.FALSE:
                 self._rule(doubt, Verdict.NOT_EXECUTED, "check", "the handler's check found no effect")
             case Ended.NOT_STARTED:
-                doubt.look_ms = now_ms + LOOK_MS
-                self._suspects.append(doubt)
+                self._wait(doubt, now_ms + LOOK_MS)
             case _ if part.culprit is Culprit.ANY_TASK and not doubt.is_apart:
                 # The check was lost with a shared process. It may have caused the crash, or may not have run yet.
                 # Run it again in a process of its own.
-                doubt.is_apart, doubt.look_ms = True, now_ms
-                self._suspects.append(doubt)
+                doubt.is_apart = True
+                self._wait(doubt, now_ms)
             case _ if is_undecidable(part.error):
-                self._suspects.append(doubt)
                 self._park(doubt, f"the check could not tell: {part.error}")
             case _:
                 self._unsure_check(doubt, part.error or "it answered None", now_ms)
 
     def _unsure_check(self, doubt: _Doubt, reason: str, now_ms: int) -> None:
-        self._suspects.append(doubt)
         if not doubt.tries:
             doubt.unsure_since_ms = now_ms
             self.unsure.append(m.CheckUnsure(doubt.piece.ids, doubt.piece.batch.handler, reason))
@@ -304,21 +297,20 @@ class Suspects:
         if left_ms <= 0:
             self._park(doubt, f"the check could not tell: {reason}")
             return
-        doubt.look_ms = now_ms + min(left_ms, CHECK_AGAIN_MS << min(doubt.tries, 16), CHECK_AGAIN_MS_MAX)
+        self._wait(doubt, now_ms + min(left_ms, CHECK_AGAIN_MS << min(doubt.tries, 16), CHECK_AGAIN_MS_MAX))
         doubt.tries += 1
 
     def parked(self, piece: TaskSlice) -> bool:
         """The log's store has parked the piece: proposes to hold it. Returns False if it is no suspect of ours."""
-        for doubt in self._suspects:
-            if doubt.piece is piece and doubt.step is _Step.PARKING:
-                piece.enter(SliceState.IN_DOUBT)
-                # The text of an error follows the colon. If the ledger must not store such texts, only the parked
-                # task keeps it.
-                told = doubt.reason if self._settings.tells_errors else doubt.reason.partition(":")[0]
-                self._rulings.append(_Ruling(piece, doubt.fence, Verdict.HELD, "policy:hold", told))
-                self._suspects = [other for other in self._suspects if other is not doubt]
-                return True
-        return False
+        if (doubt := self._parking.pop(piece, None)) is None:
+            return False
+        del self._undecided[doubt]
+        piece.enter(SliceState.IN_DOUBT)
+        # The text of an error follows the colon. If the ledger must not store such texts, only the parked task
+        # keeps it.
+        told = doubt.reason if self._settings.tells_errors else doubt.reason.partition(":")[0]
+        self._rulings.append(_Ruling(piece, doubt.fence, Verdict.HELD, "policy:hold", told))
+        return True
 
     @property
     def has_rulings(self) -> bool:
@@ -326,8 +318,8 @@ class Suspects:
 
     def rulings(self) -> Iterator[tuple[Rule, list[TaskSlice]]]:
         """Yields the rulings to propose, in one command for all that say the same."""
-        rulings, self._rulings = self._rulings, []
-        groups: dict[tuple[int, Verdict, str, str, int, bool], list[TaskSlice]] = {}
+        rulings = [self._rulings.popleft() for _ in range(min(RULINGS_MAX, len(self._rulings)))]
+        groups: dict[tuple[int, Verdict, str, str, int, bool, bool], list[TaskSlice]] = {}
         for ruling in rulings:
             alike = (
                 ruling.fence,
@@ -335,8 +327,12 @@ class Suspects:
                 ruling.by,
                 ruling.reason,
                 ruling.delay_ms,
+                ruling.may_repeat,
                 is_keyed(ruling.piece),
             )
             groups.setdefault(alike, []).append(ruling.piece)
-        for (fence, verdict, by, reason, delay_ms, _), pieces in groups.items():
-            yield Rule(gather_ids(pieces), verdict, by, reason, fence, delay_ms), pieces
+        for (fence, verdict, by, reason, delay_ms, may_repeat, _), pieces in groups.items():
+            yield (
+                Rule(gather_ids(pieces), verdict, by, reason, fence, delay_ms, may_repeat=may_repeat),
+                pieces,
+            )

@@ -103,7 +103,7 @@ PLANTS = (
             Suspects,
             "_decide",
             "self._check(doubt, info, effects)",
-            "self._rule(doubt, Verdict.NOT_EXECUTED, 'check', '')\n            return False",
+            "self._rule(doubt, Verdict.NOT_EXECUTED, 'check', '')",
         ),
     ),
     Plant(
