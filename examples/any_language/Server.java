@@ -69,7 +69,7 @@ public class Server {
                 answer = new Answer(403, "wrong signature");
             }
         } catch (Exception error) {
-            answer = new Answer(500, error.toString()); // no effect: tried again
+            answer = new Answer(500, error.toString()); // it is tried again if the check finds no effect
         }
         byte[] said = JSON.writeValueAsBytes(answer.said());
         request.getResponseHeaders().set("Content-Type", "application/json");

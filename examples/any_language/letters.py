@@ -4,7 +4,7 @@ import os
 
 from oncekeeper import App, Endpoint
 
-app = App("letters")
+app = App("letters", strict=True)
 post_office = Endpoint(
     os.environ["POST_OFFICE_URL"], secret=os.environ["POST_OFFICE_SECRET"], marks_answers=True
 )

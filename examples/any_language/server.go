@@ -63,7 +63,7 @@ func answer(r request) (int, any) {
 		return 422, "a letter needs an address" // another try would not help: a dead letter
 	}
 	if err := os.WriteFile(sent+".new", []byte("Dear "+r.Arguments.To+"\n"), 0o644); err != nil {
-		return 500, err.Error() // no effect: tried again
+		return 500, err.Error() // it is tried again if the check finds no effect
 	}
 	if err := os.Rename(sent+".new", sent); err != nil {
 		return 500, err.Error()

@@ -2,7 +2,7 @@
 
 from oncekeeper import App, JavaClass
 
-app = App("letters")
+app = App("letters", strict=True)
 post_office = JavaClass("PostOffice", "post.jar")
 
 

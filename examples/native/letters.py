@@ -2,7 +2,7 @@
 
 from oncekeeper import App, NativeLibrary
 
-app = App("letters")
+app = App("letters", strict=True)
 post_office = NativeLibrary("libpost.so")
 
 

@@ -2,7 +2,7 @@
 
 from oncekeeper import App
 
-app = App("letters")
+app = App("letters", strict=True)
 
 
 @app.task

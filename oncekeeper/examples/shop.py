@@ -31,7 +31,7 @@ from oncekeeper.examples.traps import pause_if_told
 HOME = Path(os.environ.get("SHOP_DIR", "shop-data")).absolute()
 SYNCHRONOUS = os.environ.get("SHOP_SYNCHRONOUS", "NORMAL")
 
-app = App("shop")
+app = App("shop", strict=True)
 
 money = MetaData()
 # No unique constraint: if an order were charged twice, we want to see both rows.

@@ -38,7 +38,7 @@ class Page(ModuleType):
     def __init__(self, cluster):
         super().__init__("page")
         self.cluster, self.errors, self.done, self.values = cluster, {}, [], []
-        self.app = App("shop")
+        self.app = App("shop", strict=True)
         self.app.middleware(self.record)
 
     def record(self, task):
@@ -91,13 +91,14 @@ def test_a_handler_is_called_and_submitted_and_a_key_makes_one_task(page):
 @pytest.mark.parametrize(
     ("example", "first", "states"),
     [
-        (RETRY, OSError(), ("executed", "executed")),
+        (RETRY, ConnectionRefusedError(), ("executed", "executed")),
+        (RETRY, KeyError(), ("suspect", "suspect")),
         (RETRY, "closed", ("delayed", "executed")),
         (RETRY, "unknown", ("dead", "dead")),
         (NO_ANSWER, httpx.ConnectError("refused"), ("executed", "executed")),
         (NO_ANSWER, httpx.ReadTimeout("no answer"), ("suspect", "suspect")),
     ],
-    ids=["error", "Retry", "GiveUp", "refused", "timeout"],
+    ids=["retry_on", "typo", "Retry", "GiveUp", "refused", "timeout"],
 )
 def test_the_first_answer_decides_whether_and_when_a_task_is_retried(page, example, first, states):
     answers = Mock(side_effect=[first, "ok"])
@@ -106,6 +107,13 @@ def test_the_first_answer_decides_whether_and_when_a_task_is_retried(page, examp
     for duration, state in zip(("59m", "2m"), states, strict=True):
         page.after(duration)
         assert handle.status() == state
+
+
+def test_every_error_is_retried_if_a_repeat_does_no_harm(page):
+    page.run(
+        RETRY + "refresh.submit('cup')", warehouse=Mock(stock=Mock(side_effect=[KeyError(), 3])), cache={}
+    )
+    assert (page.after(), page.cache) == (["refresh cup"], {"cup": 3})
 
 
 def test_a_task_extends_its_time_and_reports_its_progress(page):
@@ -153,7 +161,6 @@ def test_on_doubt_decides_after_a_crash(page, name, state, runs):
 def test_there_is_one_payment_and_one_receipt_after_a_crash_or_a_late_response(page, crash_at):
     pay = Mock(side_effect=None if crash_at else TimeoutError)
     page.run(PAYMENT, "send_receipt(order)", bank=Mock(charge=pay, has_payment=lambda reference: pay.called))
-    page.time = Mock()
     page.charge.submit(7)
     if crash_at:
         page.cluster.crash(page.charge, at=crash_at, node=True)

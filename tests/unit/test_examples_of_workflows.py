@@ -46,7 +46,7 @@ class Bank:
 class Page(ModuleType):
     def __init__(self, folder):
         super().__init__("page")
-        self.folder, self.app, self.bank, self.json = folder, App("shop"), Bank(), json
+        self.folder, self.app, self.bank, self.json = folder, App("shop", strict=True), Bank(), json
         self.done, self.broken, self.note = [], "", self._note
 
     def _note(self, name):

@@ -3,4 +3,4 @@
 from oncekeeper import App
 from shop.database import engine
 
-app = App("shop", include=["shop.tasks.*"], outbox=engine, on_doubt="rerun")
+app = App("shop", strict=True, include=["shop.tasks.*"], outbox=engine, on_doubt="rerun")
