@@ -483,8 +483,9 @@ class App:
         """Decorator: runs ``function`` around each task of this application.
 
         It gets the current task, and must have one ``yield``, at which the task runs. An error before the ``yield``
-        counts as if the handler had raised it, without having run. After the ``yield`` the outcome of the task is
-        final: an error there is only logged. The first middleware that was declared is the outermost.
+        fails the attempt, which is tried again also with ``strict``, because the handler has not run.
+        After the ``yield`` the outcome of the task is final: an error there is only logged. The first middleware
+        that was declared is the outermost.
         """
         check_middleware(function)
         self._middleware.append(function)

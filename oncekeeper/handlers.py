@@ -547,12 +547,15 @@ def _finished(value: object, wait: Callable[[Coroutine[Any, Any, Any]], Any] | N
     return wait(value)
 
 
-def decisive(group: BaseException) -> BaseException:
+def decisive(group: BaseException, rule: ErrorRule) -> BaseException:
     """Returns the error in a group that says how the task ended, or else the group.
 
     If one part of the handler is in doubt, so is the task, whatever the others say."""
     errors = tuple(single(group))
-    for kind in (TimeIsUp, InDoubt, SecondTransaction, AlreadyExecuted, GiveUp):
+    kinds = [TimeIsUp, InDoubt, SecondTransaction, AlreadyExecuted]
+    if not rule.is_in_doubt(group):
+        kinds.append(GiveUp)
+    for kind in kinds:
         for error in errors:
             if isinstance(error, kind):
                 return error

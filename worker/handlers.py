@@ -121,7 +121,7 @@ def _run(handler: Handler) -> Callable[[CurrentTask, Any], Any]:
             value = (delayed if task.due_ms else function)(*arguments.args, **arguments.kwargs)
             return value if value is None else has_run(value)
         except BaseExceptionGroup as group:
-            error = decisive(group)
+            error = decisive(group, handler.errors)
         raise error
 
     def recorded(task: CurrentTask, arguments: Any) -> Any:
@@ -130,7 +130,7 @@ def _run(handler: Handler) -> Callable[[CurrentTask, Any], Any]:
                 value = handler.run(arguments, task.due_ms)
             return Noted(value, running.note) if running.note else value
         except BaseExceptionGroup as group:
-            error = decisive(group)
+            error = decisive(group, handler.errors)
         raise error
 
     return plain if handler.strategy is None else recorded
@@ -143,7 +143,7 @@ def _run_async(handler: Handler) -> Callable[[CurrentTask, Any], Any]:
                 value = handler.has_run(await handler.run(arguments, task.due_ms))
             return Noted(value, running.note) if running.note else value
         except BaseExceptionGroup as group:
-            error = decisive(group)
+            error = decisive(group, handler.errors)
         raise error
 
     return run

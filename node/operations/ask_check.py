@@ -79,7 +79,10 @@ async def _ask(node: NodeApi, task_id: TaskId, fence: int, batch: TaskBatch | No
         key_places=key_places(batch.after),
         run_keys=run_keys_of(batch.keys, starts_runs=False),
     )
+    early_ms = standing.since_ms + node.handlers[batch.handler].absent_ms - node.ledger.now_ms
     part = await node.check(work)
+    if part.ended is Ended.FALSE and early_ms > 0:
+        return f"its check found no effect, but a request may still arrive for {early_ms / 1000:.0f} s"
     verdict = VERDICTS.get(part.ended)
     if verdict is None:
         return f"its check could not tell: {part.error or 'it answered None'}"

@@ -10,6 +10,7 @@ from types import TracebackType
 
 from oncekeeper.context import CurrentTask
 from oncekeeper.errors import AlreadyExecuted, Interruption, InvalidHandler
+from oncekeeper.raised.error_rule import no_effect
 from oncekeeper.submits.owned import end_owning
 
 Middleware = Callable[[CurrentTask], Generator[None, None, None]]
@@ -69,7 +70,7 @@ class Hooks:
                 self._leave(error)
                 raise error from None
             except BaseException as error:
-                self._leave(error)
+                self._leave(no_effect(error))
                 raise
             self._entered.append((each, steps))
 

@@ -59,8 +59,8 @@ class CutShort(Exception):
 
 
 def no_effect(error: E) -> E:
-    """Marks an error as evidence that the attempt had no effect: a program in another language has said so, or has
-    never got the task. Returns the error."""
+    """Marks an error as evidence that the attempt had no effect: the handler has not begun, or a program in
+    another language has said so. Returns the error."""
     field_of(BaseException, "__dict__", error)[_NO_EFFECT] = True
     return error
 

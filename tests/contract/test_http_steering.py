@@ -227,6 +227,17 @@ async def test_a_check_that_could_not_tell_is_asked_again(
     assert ("when ana asked it again" in story) == (state != "suspect")
 
 
+async def test_a_person_cannot_make_a_check_say_no_too_early(node: FakeNode, call: Caller) -> None:
+    node.handlers = {"shop.charge": handler("shop.charge", absent_ms=1_200_000)}
+    await call.post("/v1/tasks", TASK)
+    fence = node.settle(node.join(), one(1), Result.DOUBT)
+    node.apply(Rule(one(1), Verdict.HELD, "policy:hold", "the check could not tell", fence))
+    node.check_says = Part(0, 1, Ended.FALSE)
+    (said,) = (await call.post("/v1/suspects/check", {"ids": ["1"], "fences": [fence]})).body["outcomes"]
+    assert "a request may still arrive for 1200 s" in said["outcome"]
+    assert node.ledger.describe(1).state == "suspect"
+
+
 async def test_a_check_is_not_asked_about_another_claim_or_without_need(node: FakeNode, call: Caller) -> None:
     async def outcome(call: Caller, fence: int) -> str:
         answer = await call.post("/v1/suspects/check", {"ids": ["1"], "fences": [fence]})

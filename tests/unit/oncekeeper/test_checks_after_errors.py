@@ -82,6 +82,8 @@ def shop(error, answer, **options):
         (ExceptionGroup("both", [Retry(), OTHER]), NO_CHECK, STRICT, DOUBT),
         (ExceptionGroup("both", [TIMEOUT, OTHER]), NO_CHECK, STRICT | {"give_up_on": KeyError}, DOUBT),
         (ExceptionGroup("both", [Retry(), OTHER]), NO_CHECK, STRICT | {"retry_on": KeyError}, RETRIED),
+        (ExceptionGroup("both", [GiveUp(), OTHER]), NO_CHECK, STRICT, DOUBT),
+        (ExceptionGroup("both", [GiveUp(), Retry()]), NO_CHECK, STRICT, DEAD),
         (OTHER, NO_CHECK, STRICT | {"on_doubt": "rerun"}, RETRIED),
         (OTHER, True, STRICT, EXECUTED),
         (NOT_RUN, NO_CHECK, STRICT, RETRIED),
@@ -126,6 +128,47 @@ def test_a_strict_task_that_may_be_skipped_is_not_run_again_after_an_error(oncek
     handle = oncekeeper_cluster.submit(charge)
     oncekeeper_cluster.run_until_idle()
     assert (handle.status(), oncekeeper_cluster.runs(handle)) == ("executed", 1)
+
+
+def test_a_strict_task_is_tried_again_if_a_middleware_failed_before_its_handler_began(oncekeeper_cluster):
+    app, charges = App("shop", strict=True), []
+
+    @app.middleware
+    def connect(task):
+        if task.attempt == 1:
+            raise TimeoutError("the database is away")
+        yield
+
+    handle = oncekeeper_cluster.submit(app.task(lambda: charges.append(1), name="charge"))
+    oncekeeper_cluster.run_until_idle()
+    assert ([each.ending for each in handle.info().attempts], charges) == (RETRIED, [1])
+
+
+def test_a_step_that_raises_after_its_effect_holds_its_run_until_a_person_decides(oncekeeper_cluster):
+    app, effects = App("shop", strict=True), []
+
+    @app.task
+    def charge() -> None:
+        effects.append("charge")
+        raise OTHER
+
+    @app.task
+    def ship() -> None:
+        effects.append("ship")
+
+    @app.workflow
+    def sell() -> None:
+        charge()
+        ship()
+
+    oncekeeper_cluster.use(app)
+    run = sell.submit()
+    oncekeeper_cluster.run_until_idle()
+    (step,) = oncekeeper_cluster.in_doubt()
+    assert effects == ["charge"]
+    oncekeeper_cluster.resolve(step, executed=True)
+    run.result()
+    assert effects == ["charge", "ship"]
 
 
 def test_a_strict_task_keeps_its_error_and_its_submits_for_the_person_who_decides(oncekeeper_cluster):
