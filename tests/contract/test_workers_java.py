@@ -13,7 +13,7 @@ from tests.support.worker_pool import bench, body
 APPLICATION = """
 from oncekeeper import App, JavaClass, java_error
 
-app = App("shop")
+app = App("shop", absent_after=0)
 works = JavaClass("Works", "works.jar")
 
 

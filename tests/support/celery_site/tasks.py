@@ -27,7 +27,7 @@ def was_noted(text, seconds=0):
     return bool(query("SELECT 1 FROM notes WHERE text = %s", text))
 
 
-@shared_task(on_doubt=was_noted)
+@shared_task(on_doubt=was_noted, absent_after=0)
 def checked_note(text, seconds=0):
     query("INSERT INTO notes (text) VALUES (%s)", text)
     time.sleep(seconds)
