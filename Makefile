@@ -130,7 +130,7 @@ chaos: $(STAMP) get-toxiproxy ## the whole fault suite on three real nodes, with
 # tests/nightly/parts.py lists the parts. What has passed is remembered for the commit, in build/nightly.
 nightly: ## hours of long tests and searches; goes on where it stopped (PARTS='tests/kafka fuzz', PARTS=--list)
 	@tools/check-machine $(PYTHON)
-	@$(MAKE) -s -j 4 $(STAMP) $(PROGRAMS) get-compose get-haproxy get-oldest-kafka get-lowest get-sqlite get-pretalx
+	@$(MAKE) -s -j 4 $(STAMP) $(PROGRAMS) get-compose get-haproxy get-oldest-kafka get-lowest get-sqlite get-pretalx get-mariadb
 	@$(BIN)/python -m tests.nightly $(PARTS)
 
 bench: $(STAMP) ## measures speed; run it when nothing else runs

@@ -12,8 +12,8 @@ from oncekeeper.sql.database import DIALECTS, Execute, UserDatabase, check_forma
 from oncekeeper.sql.mark_table import MarkedRun, MarkTable, cluster_of_marks
 from oncekeeper.sql.outbox import DatabaseOutbox
 from oncekeeper.sql.outbox_rows import arguments_text, id_of_key
+from oncekeeper.sql.outbox_table import SILENT_S, OutboxTable, insert_rows
 from oncekeeper.sql.outbox_table import TABLE as OUTBOX_TABLE
-from oncekeeper.sql.outbox_table import insert_rows
 from oncekeeper.sql.row_client import RowClient
 from oncekeeper.sql.witness import Witness
 from oncekeeper.sql.writers import our_own, running, writer_here
@@ -22,10 +22,12 @@ __all__ = [
     "DIALECTS",
     "FORMATS_TABLE",
     "OUTBOX_TABLE",
+    "SILENT_S",
     "DatabaseOutbox",
     "Execute",
     "MarkTable",
     "MarkedRun",
+    "OutboxTable",
     "RowClient",
     "UserDatabase",
     "Witness",

@@ -21,8 +21,7 @@ from oncekeeper.django.backend_api import BaseTaskBackend, base, exceptions, nor
 from oncekeeper.django.backend_handlers import OPTIONS, check_known_to_workers, declare, declare_all, declared
 from oncekeeper.django.backend_keys import as_sent
 from oncekeeper.django.backend_results import as_enqueued, fill, new_result, refuse, whole_info
-from oncekeeper.django.isolation import is_testing
-from oncekeeper.django.outbox import is_for_this_test
+from oncekeeper.django.isolation import is_for_this_test, is_testing
 from oncekeeper.django.project import app
 from oncekeeper.errors import InvalidHandler, NoCluster, UnknownTask
 from oncekeeper.handlers import Answer, TaskOptions
@@ -149,7 +148,7 @@ def _rows(result_id: str) -> Iterator[Any]:
     """Yields the task's row, if it is in an outbox. The table has keys and no ids, but it is usually empty."""
     from oncekeeper.django.models import OutboxTask  # not at the top: Django may still be starting
 
-    for alias in app.settings.databases:
+    for alias in app.outbox.aliases():
         if not is_testing() or is_for_this_test(alias):
             ours = OutboxTask.objects.using(alias).filter(task_key__startswith=UNGUESSABLE)
             for queue, key in ours.values_list("queue", "task_key"):

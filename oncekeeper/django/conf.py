@@ -16,6 +16,7 @@ from oncekeeper.errors import ApplicationError
 THREADS = 8
 """Each may hold a connection. PostgreSQL allows 100 by default, so three nodes leave most of them to the site."""
 POOL_SIZE = 4  # psycopg's default
+OUTBOX_VENDORS = (*DIALECTS, "mysql")
 KEYS = ("NAME", "STRICT", "DATABASES", "THREADS", "INCLUDE", "TASK_DEFAULTS")
 NOT_IN_PRODUCTION = (
     "DEBUG is False, so this may be a database in production, and `dev` would take its tasks away from "
@@ -82,13 +83,13 @@ def _default_threads() -> int:
 
 def _databases(given: Mapping[str, Any]) -> tuple[str, ...]:
     if "DATABASES" not in given:
-        return (DEFAULT_DB_ALIAS,) if vendor_of(DEFAULT_DB_ALIAS) in DIALECTS else ()
+        return (DEFAULT_DB_ALIAS,) if vendor_of(DEFAULT_DB_ALIAS) in OUTBOX_VENDORS else ()
     aliases = _texts(given, "DATABASES")
     for alias in aliases:
         if alias not in connections.settings:
             raise _wrong("DATABASES", list(aliases), f"names {alias!r}, which is not in DATABASES")
-        if (vendor := vendor_of(alias)) not in DIALECTS:
-            rule = f"names a database of {vendor}, and the outbox needs {' or '.join(DIALECTS)}"
+        if (vendor := vendor_of(alias)) not in OUTBOX_VENDORS:
+            rule = f"names a database of {vendor}, and the outbox needs {' or '.join(OUTBOX_VENDORS)}"
             raise _wrong("DATABASES", list(aliases), rule)
     return tuple(dict.fromkeys(aliases))
 

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import logging
+import math
 import os
 import re
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from functools import lru_cache
@@ -11,10 +14,24 @@ from typing import Any
 
 from django.db import Error, connections, transaction
 
-from oncekeeper.databases import FORMATS_TABLE, OUTBOX_TABLE, Execute, check_format, drivers, our_own
+from oncekeeper.databases import (
+    FORMATS_TABLE,
+    OUTBOX_TABLE,
+    SILENT_S,
+    Execute,
+    check_format,
+    drivers,
+    our_own,
+)
 from oncekeeper.django.conf import pool_size, vendor_of
-from oncekeeper.django.isolation import guard_database
+from oncekeeper.django.isolation import guard_database, is_for_this_test, is_testing
+from oncekeeper.django.loops import in_djangos_thread
+from oncekeeper.django.mysql import lack_in_database
 from oncekeeper.errors import OncekeeperError
+
+LOOK_AGAIN_S = 2.0  # at a database of MySQL that has no outbox yet
+
+_log = logging.getLogger("oncekeeper.django")
 
 
 class DjangoDatabase:
@@ -23,6 +40,32 @@ class DjangoDatabase:
     def __init__(self, alias: str) -> None:
         self.alias = alias
         self.dialect = vendor_of(alias)
+        self._lack: str | None = None
+        """MySQL: why it had no outbox at the last look; "": it has one; None: nobody has looked."""
+        self._looked_s = -math.inf
+
+    def has_outbox(self, may_be_late: bool = True) -> bool:
+        """Whether submits go through this database. Only MySQL may be named without having one
+        (oncekeeper/django/mysql.py)."""
+        if self.dialect != "mysql":
+            return True
+        if is_testing() and not is_for_this_test(self.alias):
+            return False
+        if self._lack != "" and not (may_be_late and time.monotonic() < self._looked_s + LOOK_AGAIN_S):
+            in_djangos_thread(self._look)
+        return self._lack == ""
+
+    def _look(self) -> None:
+        with self.borrowed():
+            try:
+                lack = lack_in_database(self.connection)
+            except Error:
+                self._close()  # so that the next look gets a new connection
+                raise
+        if lack and lack != self._lack:
+            _log.warning("the database %r has no outbox, so a crash can lose a task: %s", self.alias, lack)
+        self._lack = lack
+        self._looked_s = time.monotonic()
 
     @property
     def connection(self) -> Any:
@@ -36,6 +79,8 @@ class DjangoDatabase:
         return os.path.realpath(name) if is_file else None
 
     def execute(self, statement: str, *parameters: Mapping[str, Any]) -> Sequence[Sequence[Any]]:
+        if self.dialect == "mysql":
+            statement = statement.replace('"', "`")
         with our_own(), self.connection.cursor() as cursor:
             if len(parameters) > 1:
                 cursor.executemany(_for_django(statement), parameters)
@@ -70,6 +115,8 @@ class DjangoDatabase:
         with self._kept(), transaction.atomic(self.alias) if writes else nullcontext():
             if writes and is_outermost and self.dialect == "postgresql":
                 self.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+            if writes and is_outermost and self.dialect == "mysql" and not is_testing():
+                self.execute(f"SET SESSION wait_timeout = {SILENT_S:.0f}")
             yield self.execute
 
     def read(

@@ -63,3 +63,9 @@ def guard_database(connection: Any) -> None:
             "`databases`), or pytest's mark django_db. If it is a database for tests, repeat its NAME in its "
             'setting "TEST"'
         )
+
+
+def is_for_this_test(alias: str) -> bool:
+    connection = connections[alias]
+    # A TestCase replaces the methods of the connections that it does not name in ``databases``.
+    return not is_real(connection) and not hasattr(connection.cursor, "wrapped")

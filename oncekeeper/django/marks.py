@@ -22,8 +22,8 @@ from typing import Any
 from django.db import Error, IntegrityError, OperationalError, connections, transaction
 
 from oncekeeper.context import CurrentTask
-from oncekeeper.databases import Execute, MarkedRun, MarkTable, Witness, cluster_of_marks, running
-from oncekeeper.django.conf import read_settings
+from oncekeeper.databases import DIALECTS, Execute, MarkedRun, MarkTable, Witness, cluster_of_marks, running
+from oncekeeper.django.conf import read_settings, vendor_of
 from oncekeeper.django.database import DjangoDatabase
 from oncekeeper.django.django_run import DjangoRun
 from oncekeeper.django.isolation import is_testing
@@ -62,7 +62,7 @@ class DjangoMarks:
             raise InvalidHandler(
                 f"{handler.name}: Django has no transactions in async code, so checks.django needs a plain function"
             )
-        if self._using not in read_settings().databases:
+        if self._using not in read_settings().databases or vendor_of(self._using) not in DIALECTS:
             raise InvalidHandler(
                 f"{handler.name}: checks.django needs the database {self._using!r} to be PostgreSQL or SQLite, and "
                 'to be named in ONCEKEEPER["DATABASES"]'

@@ -12,14 +12,14 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from asgiref.sync import sync_to_async
 from django.db import connections, transaction
 
-from oncekeeper.databases import DatabaseOutbox, RowClient, insert_rows, running_task
+from oncekeeper.databases import DatabaseOutbox, OutboxTable, RowClient, insert_rows, running_task
 from oncekeeper.django.database import DjangoDatabase
-from oncekeeper.django.isolation import is_real, is_testing
+from oncekeeper.django.isolation import is_for_this_test, is_testing
 from oncekeeper.django.loops import djangos_executor, in_djangos_thread
 from oncekeeper.errors import InvalidTask
 
@@ -45,7 +45,14 @@ class DjangoOutbox(DatabaseOutbox):
         is_inside = running_task() is not None and djangos_executor()
         if in_djangos_thread(self._open_transaction) if is_inside else self._open_transaction():
             return None if submit_now and (running_task() or not is_testing()) else _HERE
-        return _HERE if self.databases and running_task() is None else None
+        return _HERE if running_task() is None and self.aliases() else None
+
+    def aliases(self) -> list[str]:
+        """Returns the databases that have an outbox."""
+        return [alias for alias, each in self.databases.items() if each.has_outbox()]
+
+    def is_in_use(self, table: OutboxTable, may_be_late: bool = False) -> bool:
+        return cast(DjangoDatabase, table.database).has_outbox(may_be_late)
 
     def _open_transaction(self) -> Any:
         """Returns the connection whose transaction decides about a submit; None if there is none."""
@@ -55,8 +62,8 @@ class DjangoOutbox(DatabaseOutbox):
     def put(self, transaction: Any, rows: Sequence[Mapping[str, Any]]) -> None:
         if transaction is _HERE:
             in_djangos_thread(partial(self._put_here, rows))
-        elif (alias := getattr(transaction, "alias", None)) not in self.databases:
-            names = ", ".join(f'connections["{each}"]' for each in self.databases) or "none"
+        elif (alias := getattr(transaction, "alias", None)) not in self.aliases():
+            names = ", ".join(f'connections["{each}"]' for each in self.aliases()) or "none"
             rule = f'must be the connection of a database in ONCEKEEPER["DATABASES"] ({names})'
             raise InvalidTask("transaction", rule)
         elif not transaction.in_atomic_block and transaction.get_autocommit():
@@ -68,16 +75,16 @@ class DjangoOutbox(DatabaseOutbox):
     def _put_here(self, rows: Sequence[Mapping[str, Any]]) -> None:
         if (connection := self._open_transaction()) is None:
             self._put_now(rows)
-        elif connection.alias in self.databases:
+        elif connection.alias in self.aliases():
             self._insert(connection.alias, rows)
         else:
-            if not self.databases:
+            if not self.aliases():
                 self._client()  # raises NoCluster now, while the transaction can still be rolled back
             connection.on_commit(partial(self._put_now, rows))
 
     def _put_now(self, rows: Sequence[Mapping[str, Any]]) -> None:
-        if self.databases:
-            self._insert(next(iter(self.databases)), rows)
+        if aliases := self.aliases():
+            self._insert(aliases[0], rows)
         else:
             self.store(self._client(), rows)
 
@@ -104,7 +111,8 @@ class DjangoOutbox(DatabaseOutbox):
     def _in_reach(self) -> list[Any]:
         """Returns the tables, without those that the running test may not use."""
         pairs = zip(self._tables, self.databases, strict=True)
-        return [table for table, alias in pairs if not is_testing() or is_for_this_test(alias)]
+        usable = [table for table, alias in pairs if not is_testing() or is_for_this_test(alias)]
+        return [table for table in usable if self.is_in_use(table, may_be_late=True)]
 
 
 class _RowClient(RowClient):
@@ -123,12 +131,6 @@ class _RowClient(RowClient):
 
     def find_row(self, text: str) -> Any:
         return in_djangos_thread(partial(super().find_row, text), self._executor)
-
-
-def is_for_this_test(alias: str) -> bool:
-    connection = connections[alias]
-    # A TestCase replaces the methods of the connections that it does not name in ``databases``.
-    return not is_real(connection) and not hasattr(connection.cursor, "wrapped")
 
 
 def _has_begun(connection: Any) -> bool:

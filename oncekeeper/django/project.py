@@ -20,6 +20,8 @@ _log = logging.getLogger("oncekeeper.django")
 
 
 class ProjectApp(App):
+    outbox: DjangoOutbox
+
     def __init__(self) -> None:
         self.settings = given = read_settings()
         self._has_default_limit = not given.task_defaults.keys().isdisjoint(("time_limit", "ttr"))

@@ -12,6 +12,7 @@ from django.db import connections, router
 
 from oncekeeper.django.conf import ProjectSettings, pool_size, read_settings, vendor_of
 from oncekeeper.django.isolation import is_testing
+from oncekeeper.django.mysql import lack_in_database, lack_in_settings
 from oncekeeper.errors import ApplicationError
 
 NODES = 3  # as `cluster up` starts them
@@ -36,15 +37,18 @@ def check_set_up(**_: Any) -> list[Any]:
 def _of_databases(given: ProjectSettings) -> Iterator[Any]:
     models = list(apps.get_app_config("oncekeeper").get_models())
     if not given.databases:
-        yield checks.Warning(
-            f"Tasks have no outbox: it needs PostgreSQL or SQLite, and the database is {vendor_of('default')}, or "
-            'ONCEKEEPER["DATABASES"] is empty. A submit in a transaction is stored after the commit, and is lost '
-            "if the process dies in between.",
-            hint="Give each process that submits the variables of `oncekeeper cluster env --role submit`.",
-            id="oncekeeper.W001",
+        yield _no_outbox(
+            f"it needs PostgreSQL, MySQL or SQLite, and the database is {vendor_of('default')}, or "
+            'ONCEKEEPER["DATABASES"] is empty'
         )
     for alias in given.databases:
-        if not all(router.allow_migrate_model(alias, model) for model in models):
+        may_migrate = all(router.allow_migrate_model(alias, model) for model in models)
+        if vendor_of(alias) == "mysql":
+            by_router = "" if may_migrate else "a router keeps `migrate` from making its table"
+            if lack := by_router or lack_in_settings(connections.settings[alias]):
+                yield _no_outbox(f"the database {alias!r} cannot have one, because {lack}")
+            continue
+        if not may_migrate:
             yield checks.Error(
                 f"A router keeps `migrate` from making Oncekeeper's tables in the database {alias!r}.",
                 hint='Let allow_migrate return True for the label "oncekeeper", or change ONCEKEEPER["DATABASES"].',
@@ -66,6 +70,15 @@ def _of_databases(given: ProjectSettings) -> Iterator[Any]:
                 hint='Raise the pool\'s max_size, or lower ONCEKEEPER["THREADS"].',
                 id="oncekeeper.W003",
             )
+
+
+def _no_outbox(why: str) -> Any:
+    return checks.Warning(
+        f"Tasks have no outbox: {why}. A submit in a transaction is stored after the commit, and is lost if the "
+        "process dies in between.",
+        hint="Until then, give each process that submits the variables of `oncekeeper cluster env --role submit`.",
+        id="oncekeeper.W001",
+    )
 
 
 def _of_sqlite(connection: Any) -> Iterator[Any]:
@@ -93,10 +106,17 @@ def check_connections(databases: Sequence[str] | None = None, **_: Any) -> list[
 
 def _of_connections(databases: Sequence[str]) -> Iterator[Any]:
     try:
-        needed = NODES * (read_settings().threads + BESIDE_THREADS)
+        given = read_settings()
     except ApplicationError:
         return  # check_set_up reports it
+    needed = NODES * (given.threads + BESIDE_THREADS)
     for alias in databases:
+        is_asked = alias in given.databases and connections[alias].vendor == "mysql" and not is_testing()
+        is_new = is_asked and not lack_in_settings(
+            connections.settings[alias]
+        )  # check_set_up reports the others
+        if is_new and (lack := lack_in_database(connections[alias])):
+            yield _no_outbox(f"in the database {alias!r}, {lack}")
         if connections[alias].vendor == "postgresql":
             with connections[alias].cursor() as cursor:
                 cursor.execute("SHOW max_connections")

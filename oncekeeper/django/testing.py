@@ -13,8 +13,7 @@ from django.utils import timezone
 from oncekeeper.app import Task
 from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.databases import arguments_text
-from oncekeeper.django.isolation import is_testing
-from oncekeeper.django.outbox import is_for_this_test
+from oncekeeper.django.isolation import is_for_this_test, is_testing
 from oncekeeper.django.project import app
 from oncekeeper.errors import OncekeeperError, TaskFailed
 

@@ -1,7 +1,7 @@
 """What the outbox and the marks need of a user's database. SQLAlchemy and Django each implement it.
 
 The statements are plain SQL that PostgreSQL and SQLite both understand. They name their parameters as in ``:app``,
-and have no other colon and no percent sign."""
+and have no other colon and no percent sign. Double quotes are only around names."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class UserDatabase(Protocol):
 
     @property
     def dialect(self) -> str:
-        """One of "postgresql" and "sqlite"."""
+        """One of "postgresql" and "sqlite". An outbox may also be in "mysql"."""
         ...
 
     @property

@@ -119,6 +119,10 @@ class DatabaseOutbox:
         for table in self._tables:
             table.database.prepare()
 
+    def is_in_use(self, table: OutboxTable, may_be_late: bool = False) -> bool:
+        """Whether the table may have rows. ``may_be_late``: an answer of a moment ago will do."""
+        return True
+
     def move(self, client: Client) -> int:
         """Moves rows into the task log, and returns how many. Raises an error if a database or the cluster cannot
         be reached; then no row is lost."""
@@ -132,8 +136,29 @@ class DatabaseOutbox:
         prepared: set[OutboxTable] = set()
         while True:
             due = [table for table in self._tables if table.again_s <= time.monotonic()]
-            if not sum(_turn(table, client, prepared) for table in due):
+            if not sum(self._turn(table, client, prepared) for table in due):
                 pause()
+
+    def _turn(self, table: OutboxTable, client: Client, prepared: set[OutboxTable]) -> int:
+        """Moves some rows, and returns how many. After an error the table is left alone for a while."""
+        try:
+            if not self.is_in_use(table, may_be_late=True):
+                return 0
+            if table not in prepared:
+                table.database.prepare()
+                prepared.add(table)
+            moved = table.move(client)
+        except Exception as error:  # noqa: BLE001 - it is logged; without this thread, rows would wait for ever
+            prepared.discard(table)
+            table.again_s = time.monotonic() + AGAIN_S
+            if str(error) != table.trouble:
+                table.trouble = str(error)
+                _log.warning("tasks wait in the outbox: %s; trying again", first_line(table.trouble))
+            return 0
+        if table.trouble:
+            _log.info("tasks are taken from the outbox again")
+            table.trouble = ""
+        return moved
 
     # --- what people see --------------------------------------------------------------------------------------
 
@@ -141,30 +166,11 @@ class DatabaseOutbox:
         """Returns what waits in the tables, also of other applications. Call it in a thread of its own."""
         found: list[OutboxRows] = []
         try:
-            for table in self._tables:
+            used = [table for table in self._tables if self.is_in_use(table)]
+            for table in used:
                 found += table.oldest_rows()
-            numbers = tuple(table.numbers() for table in self._tables)
+            numbers = tuple(table.numbers() if table in used else None for table in self._tables)
         except Exception as error:  # noqa: BLE001 - whatever the driver raises, the node shows it
             return OutboxLook(trouble=first_line(str(error)), is_unknown=True)
         trouble = first_line(max((each.trouble for each in self._tables), default=""))
         return OutboxLook(tuple(found), trouble, numbers=numbers)
-
-
-def _turn(table: OutboxTable, client: Client, prepared: set[OutboxTable]) -> int:
-    """Moves some rows, and returns how many. After an error the table is left alone for a while."""
-    try:
-        if table not in prepared:
-            table.database.prepare()
-            prepared.add(table)
-        moved = table.move(client)
-    except Exception as error:  # noqa: BLE001 - it is logged; if this thread ended, the rows would wait for ever
-        prepared.discard(table)
-        table.again_s = time.monotonic() + AGAIN_S
-        if str(error) != table.trouble:
-            table.trouble = str(error)
-            _log.warning("tasks wait in the outbox: %s; trying again", first_line(table.trouble))
-        return 0
-    if table.trouble:
-        _log.info("tasks are taken from the outbox again")
-        table.trouble = ""
-    return moved

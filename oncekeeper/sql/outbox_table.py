@@ -31,7 +31,7 @@ TABLE = "oncekeeper_outbox"
 ROWS = 2_000  # moved in one transaction
 BODIES_BYTES = 8 << 20  # the most in one transaction, not counting its last row
 SILENT_S = 120.0
-"""PostgreSQL ends the transaction of a worker that is suspended for so long. Otherwise that transaction would keep
+"""The server ends the transaction of a worker that is suspended for so long. Otherwise that transaction would keep
 its rows locked against the other workers, and hold up VACUUM in the whole database. A worker that only waits for
 the task log gives up earlier."""
 OLD_SIZE_REFUSAL = " bytes, the most is 262144: pass a reference instead"
@@ -65,6 +65,8 @@ _BEGIN = f"""
 _EARLIER = f"SELECT {_ALL} FROM {TABLE} WHERE {_WANTED} AND number < :last AND task_key = ANY(:keys)"
 _PAGE = f"SELECT {_ALL} FROM {TABLE} WHERE {_WANTED} AND number >= :first ORDER BY number LIMIT 50"
 _DROP = f"DELETE FROM {TABLE} WHERE number = :number AND task_key = :task_key"
+_LOCK = f"SELECT number FROM {TABLE} WHERE number = :number FOR UPDATE SKIP LOCKED"
+_SIZES = f"SELECT number, octet_length(body) FROM {TABLE} WHERE {_WANTED} ORDER BY number LIMIT {ROWS}"
 _OLDEST = f"SELECT number, app, handler, task_key, refused FROM {TABLE} ORDER BY number LIMIT {LOOKED_AT}"
 _END = f"(SELECT number FROM {TABLE} WHERE {_WANTED} ORDER BY number {{}} LIMIT 1)"
 _ENDS = f"SELECT {_END.format('ASC')}, {_END.format('DESC')}"
@@ -96,6 +98,8 @@ class OutboxTable:
     def move(self, client: Client) -> int:
         if self.database.dialect == "sqlite":
             return self._move_without_lock(client)
+        if self.database.dialect == "mysql":
+            return self._move_from_the_first(client)
         with self.database.transaction() as execute:
             # A second worker skips the rows that the first has locked, and could store later ones before them. So
             # only the worker with this lock moves rows that have a rule, or whose handler may have one. The lock
@@ -130,8 +134,35 @@ class OutboxTable:
                 return 0
             refused = store_rows(client, rows, self._handlers)
             with self.database.transaction() as execute:
-                # SQLite uses a number again when its row is gone. So the number alone could be that of a new row.
-                execute(_DROP, *({"number": row.number, "task_key": row.task_key} for row in rows))
+                _drop(execute, rows)
+                _keep(execute, rows, refused)
+        return len(rows)
+
+    def _move_from_the_first(self, client: Client) -> int:
+        """Moves rows in MySQL, where a statement that locks a range would wait for the application's transactions.
+
+        Each worker stores the committed rows from the first one on, so none can overtake another. The lock on that
+        row only keeps several workers from doing the same work."""
+        with self.database.transaction(writes=False) as execute:
+            ((first, _),) = execute(_ENDS, self._wanted)
+        if first is None:
+            return 0
+        with self.database.transaction() as execute:
+            if not execute(_LOCK, {"number": first}):
+                return 0
+            # One query chooses the rows. With several, a transaction could commit in between, and lack its first
+            # rows.
+            numbers = []
+            size = 0
+            for number, its_size in execute(_SIZES, self._wanted):
+                if size < BODIES_BYTES:
+                    numbers.append(number)
+                size += its_size
+            chosen = f"{_WANTED} AND number IN ({', '.join(map(str, numbers)) or 'NULL'})"
+            found = execute(f"SELECT {_ALL} FROM {TABLE} WHERE {chosen} ORDER BY number", self._wanted)
+            if rows := [StoredRow(*row) for row in found]:
+                refused = store_rows(client, rows, self._handlers)
+                _drop(execute, rows)
                 _keep(execute, rows, refused)
         return len(rows)
 
@@ -179,6 +210,11 @@ class OutboxTable:
         rows = self.database.read(_ALIKE, {"key": key, "queue": queue, "handler": handler}, is_apart=True)
         reasons = [refused or "" for text, refused in rows if body in text]
         return ["" if OLD_SIZE_REFUSAL in each else each for each in reasons]
+
+
+def _drop(execute: Execute, rows: Sequence[StoredRow]) -> None:
+    # SQLite uses a number again when its row is gone. So the number alone could be that of a new row.
+    execute(_DROP, *({"number": row.number, "task_key": row.task_key} for row in rows))
 
 
 def _keep(execute: Execute, rows: Sequence[StoredRow], refused: Mapping[int, str]) -> None:

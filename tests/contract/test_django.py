@@ -322,7 +322,7 @@ with InMemoryCluster() as cluster:
 
 
 @NIGHTLY
-def test_without_an_outbox_as_on_mysql_a_task_is_stored_after_the_commit(tmp_path: Path) -> None:
+def test_without_an_outbox_a_task_is_stored_after_the_commit(tmp_path: Path) -> None:
     project = DjangoProject.of_site(
         tmp_path, INSTALLED_APPS=["oncekeeper.django"], ONCEKEEPER={"DATABASES": []}
     )
