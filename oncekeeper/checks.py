@@ -69,7 +69,8 @@ def sql(
     returned object. Rules:
 
     - A task has one writing transaction. A second one is rolled back, and raises SecondTransaction.
-    - It runs in the handler's own thread or asyncio task.
+    - With ``strict``, it may also run in a thread pool, or on another engine of the same database. A write that
+      cannot get the mark is refused, or a person decides after a crash.
     - Two-phase transactions and isolation_level="AUTOCOMMIT" are not possible.
 
     A handler that returns and wrote nothing on ``engine`` leaves no mark. ``oncekeeper why`` says so for the task,

@@ -197,7 +197,8 @@ class AlreadyExecuted(OncekeeperError):
 
 class SecondTransaction(OncekeeperError):
     """A handler with ``checks.sql`` tried to commit a second transaction. The check records one commit for
-    each task, so it could not tell whether both were committed."""
+    each task, so it could not tell whether both were committed. Also raised for other writes that cannot get the
+    task's mark."""
 
 
 class InDoubt(OncekeeperError):

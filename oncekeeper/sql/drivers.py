@@ -18,9 +18,9 @@ _BEGUN = 2  # psycopg2's STATUS_BEGIN
 
 
 def _own(driver: Any) -> Any:
-    """Returns the driver's own connection, which has the state."""
+    """Returns the driver's own connection, which has the state. None if aiosqlite has closed it."""
     found = getattr(driver, "driver_connection", driver)
-    return found._conn if type(found).__module__.startswith("aiosqlite") else found
+    return found._connection if type(found).__module__.startswith("aiosqlite") else found
 
 
 def in_transaction(driver: Any) -> bool:
@@ -30,6 +30,11 @@ def in_transaction(driver: Any) -> bool:
     if hasattr(own, "in_transaction"):  # SQLite
         return own.in_transaction is True
     return bool(getattr(getattr(own, "info", None), "transaction_status", _IDLE) != _IDLE)
+
+
+def total_changes(driver: Any) -> int | None:
+    """SQLite: how many rows the connection has ever changed; None if it is gone."""
+    return getattr(_own(driver), "total_changes", None)
 
 
 def has_autocommit(driver: Any) -> bool:

@@ -25,7 +25,6 @@ import sys
 import weakref
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from functools import cache, partial, wraps
 from typing import Any, NamedTuple
 
@@ -98,6 +97,7 @@ class LentConnection:
     def __init__(self, lent: Any, engine: sa.Engine) -> None:
         # weak: a strong reference would keep the connection from returning to the pool
         self._lent = weakref.ref(lent)
+        self._lent_driver = lent.dbapi_connection
         self._engine = engine
         self._is_sqlite = engine.dialect.name == "sqlite"
         self._changes: dict[str, int] = {}
@@ -120,7 +120,9 @@ class LentConnection:
 
     @property
     def _driver(self) -> Any:
-        return self.lent.dbapi_connection
+        # In ``engine.raw_connection().cursor()`` nothing refers to the proxy any more.
+        lent = self.lent
+        return self._lent_driver if lent is None else lent.dbapi_connection
 
     def _connection(self) -> sa.Connection:
         """Returns a connection that uses the open transaction, and calls no listeners of the application."""
@@ -169,14 +171,15 @@ class LentConnection:
         """Returns the runs whose loose marks are in the transaction now."""
         foreign = parties.foreign
         # Only PostgreSQL has functions that write. All other writes were seen as statements.
-        if foreign is not None and self._engine.dialect.name == "postgresql" and self._has_written():
+        is_asked = foreign is not None and foreign.is_strict and self._engine.dialect.name == "postgresql"
+        if foreign is not None and is_asked and self._can_commit_writes():
             try:
                 self._write_elsewhere(foreign, parties.needs_mark)
             except BaseException:
                 self.rollback()
                 raise
         runs = [each for each in parties.loose if not each.is_traced]
-        if not runs or not self._has_written():
+        if not runs or not self._can_commit_writes():
             return ()
         self._insert_loose_marks(runs)
         return runs
@@ -209,15 +212,24 @@ class LentConnection:
 
     def _has_written(self) -> bool:
         if self._is_sqlite:
-            return bool(self.lent.driver_connection.total_changes != self._changes[""])
+            return drivers.total_changes(self._driver) not in (None, self._changes[""])
         if not drivers.in_transaction(self._driver):
             return False
         return bool(self._connection().exec_driver_sql(POSTGRES_WROTE).scalar_one())
 
+    def _can_commit_writes(self) -> bool:
+        """Like ``_has_written``, but it does not raise for a transaction that has failed."""
+        try:
+            return self._has_written()
+        except SQLAlchemyError:
+            if not self.lent.is_valid:
+                raise
+            return False
+
     def _count_anew(self) -> None:
         self._has_sent_write = False
-        if self._is_sqlite and self.lent.is_valid:
-            self._changes = {"": self.lent.driver_connection.total_changes}
+        if self._is_sqlite:
+            self._changes = {"": drivers.total_changes(self._driver) or 0}
 
     # --- writes without the mark ------------------------------------------------------------------------------
 
@@ -299,8 +311,7 @@ class LentConnection:
             raise run.refusal(_AUTOCOMMIT)
         run.prepare(self._engine)  # the connection may be older than the task
         if run.is_strict and self._engine.dialect.driver == "asyncpg":
-            # SQLAlchemy begins only at its first statement. Before that, the driver's own COPY would commit at
-            # once.
+            # SQLAlchemy begins only at its first statement, so a COPY of the driver would commit at once.
             drivers.run(self._driver, "SHOW server_version")
 
     def before_statement(self, statement: str, is_raw: bool = False, is_script: bool = False) -> str:
@@ -323,7 +334,9 @@ class LentConnection:
         if self._is_sqlite:
             self._count_savepoint(statement)
             if run is not None and (run.is_strict or not is_raw):
-                self._lock(run, statement, also_to_read=parties.is_handler and not is_raw)
+                self._lock(
+                    run, statement, also_to_read=parties.is_handler and self._is_own(run) and not is_raw
+                )
         runs = [each for each in (parties.loose if run is None else [run]) if not each.is_traced]
         if commits:
             self._before_commit_as_sql(runs, statement)
@@ -338,9 +351,8 @@ class LentConnection:
 
     def _before_commit_as_sql(self, runs: Sequence[Recording], statement: str) -> None:
         is_open = drivers.in_transaction(self._driver)
-        with suppress(SQLAlchemyError):  # the transaction has failed, so it commits nothing
-            if runs and (statements.may_write(statement) or (is_open and self._has_written())):
-                self._insert_loose_marks(runs, is_alone=not is_open)
+        if runs and (statements.may_write(statement) or (is_open and self._can_commit_writes())):
+            self._insert_loose_marks(runs, is_alone=not is_open)
 
     def _commits_at_once(self, statement: str) -> bool:
         if self._is_sqlite and statements.first_word(statement) == "WITH":  # sqlite3 begins nothing for it
@@ -381,7 +393,8 @@ class LentConnection:
         """Corrects the count of changes. SQLite still counts writes that were rolled back to a savepoint, so add
         them to the count at the begin of the transaction."""
         if savepoint := _SAVEPOINT.match(statement):
-            name, now = savepoint[2], self.lent.driver_connection.total_changes
+            name = savepoint[2]
+            now = self.lent.driver_connection.total_changes
             if savepoint[1]:
                 self._changes[""] += now - self._changes.get(name, now)
             self._changes[name] = now

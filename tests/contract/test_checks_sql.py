@@ -293,6 +293,17 @@ def test_a_raw_connection_of_the_engine_is_marked_too(engine: sa.Engine) -> None
     assert (count(engine), took_effect(charge, task())) == (1, True)
 
 
+def test_a_raw_cursor_works_without_a_name_for_its_connection(engine: sa.Engine) -> None:
+    found = []
+
+    def read(order_id: int) -> None:
+        cursor = engine.raw_connection().cursor()
+        found.extend(cursor.execute("SELECT 7"))
+
+    perform(handler(engine, read), task())
+    assert found == [(7,)]
+
+
 def test_a_transaction_that_was_rolled_back_may_be_followed_by_one_that_commits(engine: sa.Engine) -> None:
     def try_twice(order_id: int) -> None:
         with engine.connect() as connection:

@@ -49,6 +49,7 @@ def classes_of(path: Path) -> list[ast.ClassDef]:
 def test_a_class_name_exists_once():
     files = [path for path in sources(ROOT) if path != ROOT / RECORDED_EVENTS]
     names = Counter(each.name for path in files for each in classes_of(path))
+    del names["Migration"]  # Django demands this name in each migration
     assert [name for name, count in names.items() if count > 1] == []
 
 
