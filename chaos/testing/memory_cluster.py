@@ -361,7 +361,12 @@ class InMemoryCluster:
 
     def in_doubt(self) -> dict[str, str]:
         """Returns the id and the reason of each task in doubt that waits for a person. Older name: ``suspects``."""
-        return self._parked("suspect")
+        raised = {
+            id_text(task_id): f", and it raised {attempt.error}" if attempt.trace else ""
+            for attempt in self._world.attempts
+            for task_id in attempt.ids
+        }
+        return {each: reason + raised.get(each, "") for each, reason in self._parked("suspect").items()}
 
     suspects = in_doubt
 

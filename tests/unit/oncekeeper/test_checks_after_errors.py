@@ -177,6 +177,7 @@ def test_a_strict_task_keeps_its_error_and_its_submits_for_the_person_who_decide
     oncekeeper_cluster.run_until_idle()
     (attempt,) = handle.info().attempts
     assert attempt.error == "KeyError: 'status'"
+    assert oncekeeper_cluster.in_doubt()[handle.id].endswith("and it raised KeyError: 'status'")
     assert "in charge\n    raise error" in attempt.traceback
     oncekeeper_cluster.resolve(handle, executed=True)
     oncekeeper_cluster.run_until_idle()
