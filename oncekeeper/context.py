@@ -156,6 +156,8 @@ class Called(Protocol):
 
     def by_name(self, arguments: Any) -> dict[str, Any]: ...
 
+    def leaves_open(self, error: BaseException) -> bool: ...
+
 
 class TasksBefore(msgspec.Struct, frozen=True):
     """The tasks that a task has waited for (``after``)."""
@@ -303,6 +305,13 @@ def attempt_of(task: CurrentTask) -> RunningAttempt:
     """Returns what the worker has attached to ``task``. Without a worker, that is an attempt which has ended."""
     attached: dict[str, RunningAttempt] = task.__dict__
     return attached.get(ATTEMPT) or attached.setdefault(ATTEMPT, RunningAttempt())
+
+
+def leaves_open(task: CurrentTask, error: BaseException) -> bool:
+    """Whether the handler's options leave open if a task that has raised this error took effect. False for a task
+    that no worker runs."""
+    call = task.__dict__.get(CALL)
+    return call is not None and bool(call[0].leaves_open(error))
 
 
 def current_task() -> CurrentTask:

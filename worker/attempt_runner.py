@@ -83,6 +83,7 @@ class AttemptRunner:
         self._writer = writer
         self._handler = handler
         self.strict = handler.strict
+        self.leaves_open = handler.errors.leaves_open
         self._run = run
         self._check = check
         held = Holding.HELD if handler.on_doubt == "rerun" else Holding.NOTED

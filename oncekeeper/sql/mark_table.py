@@ -14,10 +14,9 @@ from typing import Any, NamedTuple
 
 from oncekeeper.connection.cluster_names import cluster_in_environment
 from oncekeeper.connection.discovery import find_cluster, opened
-from oncekeeper.context import CurrentTask, attempt_of
+from oncekeeper.context import CurrentTask, attempt_of, leaves_open
 from oncekeeper.errors import AlreadyExecuted, CommitUnknown, InDoubt, SecondTransaction
 from oncekeeper.raised.undecidable import Undecidable
-from oncekeeper.retries import GiveUp, Retry
 from oncekeeper.sql.database import Execute
 from oncekeeper.sql.outbox_look import first_line
 from oncekeeper.submits.owned import Submit, owned_by
@@ -209,6 +208,6 @@ class MarkedRun:
             raise CommitUnknown(
                 f"task {text}: the connection was lost in the COMMIT, so the effect may stand: {error}"
             ) from error
-        is_open = isinstance(error, Exception) and not isinstance(error, (InDoubt, Retry, GiveUp))
-        if self.is_strict and is_open and self.has_loose_writes and not self.has_committed:
+        may_have_written = self.has_loose_writes and not self.has_committed
+        if may_have_written and isinstance(error, Exception) and leaves_open(self.task, error):
             raise InDoubt(f"task {text} raised {type(error).__name__}, and {_LOOSE}") from error

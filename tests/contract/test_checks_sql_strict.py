@@ -23,7 +23,7 @@ from oncekeeper.errors import OncekeeperError
 from oncekeeper.sql import statements
 from oncekeeper.sql.writers import our_own
 from tests.support.postgres import running_postgres
-from tests.support.unmarked_writes import INSERT, WAYS, Shop, Way, write
+from tests.support.unmarked_writes import INSERT, WAYS, Shop, Way, in_a_new_thread, write
 
 NIGHTLY = pytest.mark.nightly
 ON_POSTGRES = [pytest.param(each, marks=NIGHTLY) for each in ("psycopg", "psycopg2")]
@@ -55,7 +55,9 @@ def shop(url: str, tmp_path: Path) -> Iterator[Shop]:
     shop.close()
 
 
-def outcome(engine: Any, work: Any, strict: bool = True, then: str = "returns") -> tuple[str, str]:
+def outcome(
+    engine: Any, work: Any, strict: bool = True, then: str = "returns", **options: Any
+) -> tuple[str, str]:
     """Runs one task, whose first attempt ``then`` "returns", "raises" or "dies". Returns its state and story."""
     app = App("shop", strict=strict, retry_delay=0)
 
@@ -71,7 +73,7 @@ def outcome(engine: Any, work: Any, strict: bool = True, then: str = "returns") 
         await work()
         after()
 
-    task = app.task(on_doubt=checks.sql(engine))(
+    task = app.task(on_doubt=checks.sql(engine), **options)(
         charge_async if asyncio.iscoroutinefunction(work) else charge
     )
     with InMemoryCluster() as cluster:
@@ -93,9 +95,16 @@ def test_a_strict_handler_never_writes_twice(shop: Shop, way: Way, then: str) ->
 
 @everywhere
 @pytest.mark.parametrize("way", [each for each in WAYS if WAYS[each][1]], ids=lambda way: way.__name__)
-def test_without_strict_a_crash_does_not_repeat_the_write_either(shop: Shop, way: Way) -> None:
-    state, _ = outcome(shop.engine, lambda: way(shop), strict=False, then="dies")
+@pytest.mark.parametrize("then", ["dies", "raises"])
+def test_without_strict_a_handler_does_not_write_twice_either(shop: Shop, way: Way, then: str) -> None:
+    state, _ = outcome(shop.engine, lambda: way(shop), strict=False, then=then)
     assert (state, shop.rows()) == (WAYS[way][1], 1)
+
+
+@strict_or_not
+def test_an_error_of_retry_on_is_tried_again_in_spite_of_a_loose_mark(shop: Shop, strict: bool) -> None:
+    state, _ = outcome(shop.engine, lambda: in_a_new_thread(shop), strict, "raises", retry_on=KeyError)
+    assert (state, shop.rows()) == ("executed", 2)
 
 
 @everywhere
