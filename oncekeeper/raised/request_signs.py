@@ -61,11 +61,14 @@ def reply_of(carrier: Any) -> Reply | None:
     """Returns the HTTP status that an error or a response has, if any."""
     statuses = (int(each) for each in _values(carrier, _STATUS_PATHS) if is_a(each, int))
     status = next((each for each in statuses if 100 <= each < 600), 0)
+    all_headers = list(_values(carrier, _HEADER_PATHS)) if status else []
     with suppress(Exception):  # botocore keeps the response as a dict
-        status = status or int(carrier.response["ResponseMetadata"]["HTTPStatusCode"])
+        metadata = carrier.response["ResponseMetadata"]
+        status = status or int(metadata["HTTPStatusCode"])
+        all_headers.append(metadata["HTTPHeaders"])
     if not status:
         return None
-    for headers in _values(carrier, _HEADER_PATHS):
+    for headers in all_headers:
         with suppress(Exception):  # None, or a list
             return Reply(status, "retry-after" in (name.lower() for name in headers))
     return Reply(status, False)

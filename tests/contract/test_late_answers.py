@@ -9,27 +9,13 @@ from contextlib import ExitStack
 import aiohttp
 import httpx
 import pytest
-import requests
 
 from oncekeeper.raised.unanswered import is_unanswered
 from oncekeeper.worker.messages import Ended
 from tests.support import late_app
-from tests.support.late_bank import charge, late_bank
+from tests.support.clients import by_botocore, by_httpx, by_openai, by_requests, by_stripe, by_urllib
+from tests.support.late_bank import late_bank
 from tests.support.worker_pool import bench, body
-
-
-def by_urllib(url, connect_s, read_s):
-    charge(url, min(connect_s, read_s))
-
-
-def by_requests(url, connect_s, read_s):
-    with requests.Session() as session:
-        session.trust_env = False
-        session.post(url, timeout=(connect_s, read_s)).raise_for_status()
-
-
-def by_httpx(url, connect_s, read_s):
-    httpx.post(url, timeout=(connect_s, read_s), trust_env=False, verify=False).raise_for_status()
 
 
 async def by_async_httpx(url, connect_s, read_s):
@@ -43,7 +29,9 @@ async def by_aiohttp(url, connect_s, read_s):
         await (await session.post(url)).read()
 
 
-@pytest.mark.parametrize("post", [by_urllib, by_requests, by_httpx, by_async_httpx, by_aiohttp])
+@pytest.mark.parametrize(
+    "post", [by_urllib, by_requests, by_httpx, by_async_httpx, by_aiohttp, by_stripe, by_openai, by_botocore]
+)
 def test_the_errors_of_each_library_tell_whether_a_request_may_have_arrived(post):
     def means_doubt(url, connect_s=60, read_s=60, then=""):
         try:
@@ -62,10 +50,12 @@ def test_the_errors_of_each_library_tell_whether_a_request_may_have_arrived(post
         full = sockets.enter_context(socket.create_server(("127.0.0.1", 0), backlog=0))
         sockets.enter_context(socket.create_connection(full.getsockname()))
         refused, unaccepted = (f"http://127.0.0.1:{each.getsockname()[1]}/" for each in (closed, full))
-        found = {how: means_doubt(bank.url(how)) for how in ("reset", "cut", "402", "429", *open_statuses)}
+        hows = ("reset", "cut", "402", "429", "busy", *open_statuses)
+        found = {how: means_doubt(bank.url(how)) for how in hows}
         found["late"] = means_doubt(bank.url("late"), read_s=0.1)
         found |= {"refused": means_doubt(refused), "unaccepted": means_doubt(unaccepted, 0.05)}
-        assert {how for how in found if found[how]} == {"late", "reset", "cut", *open_statuses}
+        unanswered = {"late", "reset", "cut", *open_statuses}
+        assert found == {how: how in unanswered for how in found}
         if not asyncio.iscoroutinefunction(post):
             assert means_doubt(bank.url("reset-first"), then=refused)
             assert means_doubt(bank.url("reset-second"), then=bank.url("402-second"))

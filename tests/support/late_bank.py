@@ -7,6 +7,7 @@ The first word of an order's name says what happens to its first request. Later 
     reset    it is charged, and its connection is reset
     cut      it is charged, and gets half of an answer
     504      it is charged, and gets this status; so with other numbers
+    busy     it is not charged, and gets a 503 with Retry-After
     lost     it is not charged, and gets no answer
 """
 
@@ -30,9 +31,13 @@ def charge(url: str, timeout_s: float = TIMEOUT_S) -> None:
         answer.read()
 
 
-def is_charged(url: str) -> bool:
+def answer_to(url: str) -> bytes:
     with _open(url, timeout=60) as answer:
-        return answer.read() == b"yes"
+        return answer.read()
+
+
+def is_charged(url: str) -> bool:
+    return answer_to(url) == b"yes"
 
 
 class LateBank(ThreadingHTTPServer):
@@ -49,19 +54,22 @@ class LateBank(ThreadingHTTPServer):
 
     def charges(self, order: str) -> int:
         """How often the order is charged in the end."""
-        return max(0, self.requests[order] - order.startswith("lost"))
+        return max(0, self.requests[order] - order.startswith(("lost", "busy")))
 
 
 class _Counter(BaseHTTPRequestHandler):
     server: LateBank
 
     def do_POST(self) -> None:
-        order = self.path[1:]
+        self.rfile.read(int(self.headers["Content-Length"]))
+        order = self.path.split("/")[1]  # an SDK adds a path of its own
         with self.server.lock:
             self.server.requests[order] += 1
             how = order.partition("-")[0] if self.server.requests[order] == 1 else "200"
         if how.isdigit():
             self._answer(b"", int(how))
+        elif how == "busy":
+            self._answer(b'{"error": {}}', 503, asks_to_wait=True)
         elif how == "cut":
             self._answer(b"half", lacking=4)
         elif how == "reset":
@@ -78,8 +86,10 @@ class _Counter(BaseHTTPRequestHandler):
             is_on_its_way = order.startswith("slow") and bank.questions[order] <= 2
         self._answer(b"yes" if bank.charges(order) > is_on_its_way else b"no")
 
-    def _answer(self, text: bytes, status: int = 200, lacking: int = 0) -> None:
+    def _answer(self, text: bytes, status: int = 200, lacking: int = 0, asks_to_wait: bool = False) -> None:
         self.send_response(status)
+        if asks_to_wait:
+            self.send_header("Retry-After", "1")
         self.send_header("Content-Length", str(len(text) + lacking))
         self.end_headers()
         self.wfile.write(text)
