@@ -8,6 +8,8 @@ are the rules:
   schedule's present times.
 - It is never decided before its time, by the clock of the leader that decides it.
 - A time is left out only if it was missed (more than ``late_ms`` late by that clock), and catch_up says to skip it.
+- A schedule goes back only to a clock that is far behind it, and then it must.
+- A schedule whose code was away goes on where it was.
 - With overlap="skip", a firing makes no task if that of the last one has not ended, and otherwise it does.
 - A firing's task is appended to the log after the decision. It is the task that the schedule had at that moment,
   and its id belongs to no other firing.
@@ -20,7 +22,7 @@ The other checks make sure that the task then runs once, as for every task.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from oncekeeper.chaos.invariants.task_life import TERMINAL, TaskLife
@@ -35,6 +37,8 @@ SCHEDULES = 15
 """The number of the invariant for schedules (docs/internals/simulation.md)."""
 BACKLOG_MAX = 6
 """How many missed firings catch_up="all" makes up for in a simulated run."""
+LEAP_MS = 300_000
+"""A schedule waits for a clock that is behind it by no more than this."""
 Firing = tuple[str, int]
 
 
@@ -56,6 +60,7 @@ class Known:
     """The latest time that has fired or was left out."""
     fired: int = 0
     decided: set[int] = field(default_factory=set)
+    era: int = 0
     overlap: str = "allow"
     skipped: int = 0
     task_ms: int = 0
@@ -81,11 +86,14 @@ class ExpectedFirings:
         self._lives = lives
         self._late_ms = late_ms
         self.known: dict[str, Known] = {}
+        self._aside: dict[str, Known] = {}
+        """Schedules as they were when their code stopped running."""
         self.owed: dict[Firing, c.Timetable] = {}
         """Firings that were decided, but whose tasks are not in the log yet."""
         self._asked: dict[Firing, list[tuple[int, int]]] = {}
         """For each proposal of a firing: the leader's wall clock, and the schedule's ``begin_ms``."""
         self._by: set[str] = set()
+        self._can_leap = False
         self._texts: dict[str, Firing] = {}
         self._tasks: dict[Firing, c.Timetable] = {}
         self._ids: dict[Firing, TaskId] = {}
@@ -95,6 +103,7 @@ class ExpectedFirings:
             c.DeleteSchedule: self._delete,
             c.PauseSchedule: self._pause,
             c.Fire: self._fire,
+            c.MoveSchedule: self._move,
         }
 
     def _wrong(self, text: str, *ids: TaskId) -> None:
@@ -120,6 +129,7 @@ class ExpectedFirings:
 
     def on(self, effects: c.Effects, ledger: Ledger) -> None:
         """``ledger`` has just applied the entry."""
+        self._can_leap = ledger.version >= 8
         for command, answer in zip(effects.proposal.commands, effects.answers, strict=True):
             rule = self._rules.get(type(command))
             if rule is not None and isinstance(answer, c.Done):
@@ -130,19 +140,31 @@ class ExpectedFirings:
     def _put(self, command: c.PutSchedule, index: int, ledger: Ledger) -> None:
         self._by.add(command.by)
         overlap = command.overlap if ledger.version >= 6 else "allow"
-        known = self.known.get(command.name)
+        former = self._aside.pop(command.name, None)
+        known = self.known.get(command.name, former)
         if known is None:
             self.known[command.name] = Known(
                 command.timetable, command.owner, index, command.now_ms, overlap=overlap
             )
-        elif (known.timetable, known.overlap) != (command.timetable, overlap):
+        elif known is former or (known.timetable, known.overlap) != (command.timetable, overlap):
             if known.timetable.when != command.timetable.when:
+                if command.sets_aside:
+                    self._aside[command.name] = replace(known)
                 known.since_ms = max(known.since_ms, command.now_ms)
+                if former is not None and former.timetable.when == command.timetable.when:
+                    known.since_ms = former.since_ms
+                    self._record.reached.add("a schedule goes on after its code was away")
             known.timetable, known.overlap, known.revision = command.timetable, overlap, index
+            self.known[command.name] = known
 
     def _delete(self, command: c.DeleteSchedule, index: int, ledger: Ledger) -> None:
         self._by.add(command.by)
-        self.known.pop(command.name, None)
+        known = self.known.pop(command.name, None)
+        if known is not None and command.sets_aside:
+            self._aside[command.name] = known
+            return
+        if known is not None:
+            self._aside.pop(command.name, None)
         # The tasks of decided firings that are not in the log yet may still be appended, but need not.
         self.owed = {
             firing: timetable for firing, timetable in self.owed.items() if firing[0] != command.name
@@ -153,7 +175,24 @@ class ExpectedFirings:
         known = self.known[command.name]
         if known.paused and not command.paused:
             known.since_ms = max(known.since_ms, command.now_ms)
+        if known.paused != command.paused:
+            self._aside.pop(command.name, None)
         known.paused = command.paused
+
+    def _move(self, command: c.MoveSchedule, index: int, ledger: Ledger) -> None:
+        """No run lasts until a time comes that has fired too early. So ``decided`` still holds after a move."""
+        known = self.known[command.name]
+        if 0 < known.begin_ms - command.to_ms < LEAP_MS / 2:
+            self._wrong(f"schedule {command.name} goes back from {known.begin_ms} to {command.to_ms} only")
+        self._record.reached.add(
+            f"a schedule leaps {'back' if command.to_ms < known.begin_ms else 'forward'}"
+        )
+        self._aside.pop(command.name, None)
+        if known.passed_ms > command.to_ms:
+            known.passed_ms = 0
+            known.era += 1
+        known.since_ms = command.to_ms
+        known.revision = index
 
     def _fire(self, command: c.Fire, index: int, ledger: Ledger) -> None:
         name, at_ms = command.name, command.at_ms
@@ -238,7 +277,8 @@ class ExpectedFirings:
             reached.add(f"firing: {known.timetable.catch_up}")
             self.owed.setdefault(firing, known.timetable)
             self._tasks[firing] = known.timetable
-            self._texts[f"schedule {command.name} for {time_text(command.at_ms)}"] = firing
+            era = f", in era {known.era}" if known.era else ""
+            self._texts[f"schedule {command.name} for {time_text(command.at_ms)}{era}"] = firing
             # A deleted schedule of the same name may have had the same firing; it has the same task.
             if firing in self._ids:
                 del self.owed[firing]
@@ -274,9 +314,11 @@ class ExpectedFirings:
             self._wrong(f"{by} was acknowledged, and is not decided")
 
     def behind(self, name: str, wall_ms: int) -> bool:
-        """Whether the schedule has a time up to ``wall_ms`` that was not decided yet."""
+        """Whether the schedule has a time up to ``wall_ms`` that was not decided yet, or stands far ahead of it."""
         known = self.known.get(name)
-        return known is not None and not known.paused and bool(known.times(wall_ms))
+        if known is None or known.paused:
+            return False
+        return bool(known.times(wall_ms)) or (self._can_leap and known.begin_ms - wall_ms > LEAP_MS)
 
     def compare(self, node: str, ledger: Ledger) -> None:
         """Compares a node's ledger with what is known here, when everything has ended."""
@@ -314,5 +356,7 @@ def _short(command: Any) -> str:
             return f"{timetable.when} {timetable.handler} {timetable.catch_up} {overlap} by {by} at {now_ms}"
         case c.PauseSchedule(_, paused, by, now_ms):
             return f"{'paused' if paused else 'resumed'} by {by} at {now_ms}"
+        case c.MoveSchedule(_, _, from_ms, to_ms):
+            return f"from {from_ms} to {to_ms}"
         case _:
             return f"by {command.by}"

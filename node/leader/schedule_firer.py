@@ -8,8 +8,9 @@ appended twice, only one claim wins. The next leader appends the firings that we
 others.
 
 The clock is the leader's wall clock. The leader asks only whether a time has come, so no firing is early by this
-clock. If the clock is set back, the schedule waits until the clock has passed its last firing again, and nothing
-fires twice. If it is set forward, the firings in between are overdue.
+clock. If the clock is set forward, the firings in between are overdue. If it is set back a little, the schedule
+waits until the clock has passed its last firing again. If it leaps back, the schedule follows it
+(node/leader/schedule_clock.py).
 
 Firings of different queues are appended separately. On Kafka a queue has a topic of its own, and a topic
 that cannot be written must not stop the schedules of other queues. Meanwhile the schedules of that topic's queue do
@@ -46,8 +47,9 @@ from oncekeeper.dedup.firing_ids import firing_id
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.errors import InvalidSchedule, LogUnusable
 from oncekeeper.log.port import UnknownAppend, Unsent
-from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.envelope import TaskBatch, time_text
 from oncekeeper.message.firings import fired_by
+from oncekeeper.node.leader.schedule_clock import goes_on_after, most_agree
 from oncekeeper.raft.ledger.commands import (
     Answer,
     Command,
@@ -55,10 +57,12 @@ from oncekeeper.raft.ledger.commands import (
     Done,
     Fire,
     Launched,
+    MoveSchedule,
     PutSchedule,
     Rejected,
     Timetable,
 )
+from oncekeeper.raft.ledger.leaps import LEAPS_SINCE
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.overlaps import OVERLAPS_SINCE
 from oncekeeper.raft.ledger.state import Firing, Schedule
@@ -73,20 +77,21 @@ AGAIN_MS: Final = 50
 UNTRIED_MAX: Final = 30  # the most turns for which a queue is skipped after a failed write
 LOOK_MS: Final = 1_000  # how often the wall clock is looked at: it may jump
 SLICE: Final = 64  # schedules to compute before the event loop may serve Raft
+_BEHIND: Final = "clock of schedules"
 DECLARED: Final = "code"
 _OLD_LEDGER: Final = "overlap of schedules"
 
 
-def firing_task(firing: Firing, now_ms: int) -> TaskBatch:
+def firing_task(firing: Firing, era: int, now_ms: int) -> TaskBatch:
     timetable = firing.timetable
     return TaskBatch(
         queue=timetable.queue,
         handler=timetable.handler,
-        ids=Ids((), (firing_id(firing.name, firing.at_ms),)),
+        ids=Ids((), (firing_id(firing.name, firing.at_ms, era),)),
         bodies=(timetable.body,),
         ttr_ms=timetable.ttr_ms,
         submitted_ms=now_ms,
-        submitted_by=fired_by(firing.name, firing.at_ms),
+        submitted_by=fired_by(firing.name, firing.at_ms, era),
     )
 
 
@@ -100,7 +105,7 @@ class Due:
     missed: int = 0
 
     def commands(self, name: str, schedule: Schedule) -> list[Fire]:
-        revision, last_ms = schedule.revision, max(schedule.since_ms, schedule.fired_ms)
+        revision, last_ms = schedule.revision, schedule.last_ms
         if self.passed_ms:
             return [Fire(name, revision, self.passed_ms, False, self.missed, last_ms)]
         return [
@@ -115,7 +120,7 @@ def due(schedule: Schedule, timing: Timing, now_ms: int, late_ms: int) -> Due:
     It computes only the firings that will run. After a weekend's stop a cron line may have missed thousands, and
     going through all of them for each schedule would delay the leader's heartbeats.
     """
-    since_ms = max(schedule.since_ms, schedule.fired_ms)
+    since_ms = schedule.last_ms
     first_ms = timing.after(since_ms)
     if first_ms is None or first_ms > now_ms:
         return Due()
@@ -139,7 +144,7 @@ def next_firing_ms(schedule: Schedule, timing: Timing) -> int | None:
     or will never fire again."""
     if schedule.paused:
         return None
-    return timing.after(max(schedule.since_ms, schedule.fired_ms))
+    return timing.after(schedule.last_ms)
 
 
 def declared(handlers: Mapping[str, HandlerInfo]) -> dict[str, Timetable]:
@@ -308,6 +313,7 @@ class ScheduleFirer:
         finally:
             self._running = False
             self._next.clear()
+            self._notes.pop(_BEHIND, None)
             for queue in list(self._unwritable):
                 self._written(queue)
 
@@ -318,6 +324,7 @@ class ScheduleFirer:
         await self._launch()
         if self._is_stopping and not self._ledger.served_queues():
             return LOOK_MS
+        await self._follow_clock()
         while commands := await self._due():
             self._reached("before_fire")
             answers = await self._propose(tuple(commands))
@@ -358,15 +365,16 @@ class ScheduleFirer:
             queue = firings[0].timetable.queue
             firings = [firing for firing in firings if firing.timetable.queue == queue]
             now_ms = self._wall_ms()
+            eras = [(firing, self._ledger.schedule_clock(firing.name).era) for firing in firings]
             try:
-                await self._append([self._with_rule(firing_task(firing, now_ms)) for firing in firings])
+                await self._append([self._with_rule(firing_task(each, era, now_ms)) for each, era in eras])
             except (Unsent, UnknownAppend, LogUnusable) as error:
                 waits.add(queue)
                 self._failed(queue, error)
                 continue
             self._written(queue)
             self._reached("after_fire_append")
-            await self._propose(tuple(Launched(firing.name, firing.at_ms) for firing in firings))
+            await self._propose(tuple(Launched(each.name, each.at_ms, era) for each, era in eras))
             self._reached("after_launch")
 
     def _failed(self, queue: str, error: Exception) -> None:
@@ -379,6 +387,41 @@ class ScheduleFirer:
     def _written(self, queue: str) -> None:
         if self._unwritable.pop(queue, None) is not None:
             self._notes.pop(_note_of(queue), None)
+
+    async def _follow_clock(self) -> None:
+        """Moves the schedules that stand at a time of another clock."""
+        ledger, now_ms = self._ledger, self._wall_ms()
+        clocks = (ledger.clocks() | {self._node: now_ms}).values()
+        moves: list[MoveSchedule] = []
+        stopped: list[str] = []
+        for name, schedule in ledger.schedules.items():
+            to_ms = goes_on_after(schedule, ledger.schedule_clock(name), now_ms, ledger.now_ms)
+            if to_ms == schedule.last_ms or schedule.paused:
+                continue
+            if ledger.version >= LEAPS_SINCE and (to_ms > schedule.last_ms or most_agree(schedule, clocks)):
+                moves.append(MoveSchedule(name, schedule.revision, schedule.last_ms, to_ms))
+            else:
+                stopped.append(name)
+        self._note_stopped(stopped)
+        for at in range(0, len(moves), DECIDED_MAX):
+            some = tuple(moves[at : at + DECIDED_MAX])
+            for move, answer in zip(some, await self._propose(some), strict=True):
+                if isinstance(answer, Done):
+                    times = time_text(move.to_ms), time_text(move.from_ms)
+                    _log.warning(
+                        "schedule %s: the clock has leapt, so it goes on after %s, not %s", move.name, *times
+                    )
+
+    def _note_stopped(self, names: Sequence[str]) -> None:
+        self._notes.pop(_BEHIND, None)
+        if names:
+            cure = "Set the clocks of all nodes right"
+            if self._ledger.version < LEAPS_SINCE:
+                cure = "If this clock is right, finish the upgrade: oncekeeper cluster upgrade --finish"
+            others = f" and {len(names) - 1} more" if len(names) > 1 else ""
+            self._notes[_BEHIND] = (
+                f"this node's clock is far behind schedule {min(names)}{others}, so nothing of that fires. {cure}"
+            )
 
     async def _due(self) -> list[Fire]:
         """Returns the commands for the schedules that are due now, and updates ``_next``."""

@@ -18,8 +18,8 @@ every parked task that may run (node/leader/task_requeuer.py):
 The retry of a task with an order is answered only after the third step, so that no later submit can pass the task.
 
 The ledger forgets dead tasks after some weeks, and a ``Revive`` of a task that it does not know changes nothing.
-But the dead letter is still parked. So ``Cancel`` and ``Revive`` in one entry make the task known again, as one
-that a person has revived. A cancelled task that is forgotten stays cancelled.
+But the dead letter is still parked. So a second ``Revive`` says that the task is forgotten, which makes it known
+again. A cancelled task that is forgotten stays cancelled.
 
 When a person resolves a parked task in doubt as not executed, that replaces the second step.
 """
@@ -30,6 +30,8 @@ import asyncio
 import contextlib
 import functools
 from collections.abc import Callable, Mapping, Sequence
+
+from msgspec.structs import replace
 
 from oncekeeper.dedup.ids import TaskId, id_text, ids_of
 from oncekeeper.errors import InvalidTask, LogUnusable
@@ -63,6 +65,7 @@ from oncekeeper.node.views.task.merged_tasks import acting_for
 from oncekeeper.node.views.task.state import BROUGHT_BACK, FINAL, ledger_state
 from oncekeeper.raft.ledger.commands import Cancel, Outcome, Revive
 from oncekeeper.raft.ledger.state import STOPPED_SINCE
+from oncekeeper.raft.ledger.steering import STEERING_SINCE
 from oncekeeper.runs.names import run_of_step
 from oncekeeper.text.words import is_worker
 from oncekeeper.worker.messages import HandlerInfo
@@ -303,12 +306,13 @@ async def _revive_all(node: LedgerAndLog, task_ids: Sequence[TaskId], by: str, t
     refused: Refusals = {}
     copies: dict[TaskId, ParkedTask] = {}
     ordered: list[TaskId] = []
+    cancelled = {task_id for task_id in task_ids if node.ledger.describe(task_id).state == "cancelled"}
 
     def park(log: TaskLog, some: Sequence[TaskId]) -> None:
         passed = functools.cache(lambda: log.find_passed(some) if isinstance(log, ScannedLog) else {})
         for task_id in some:
             try:
-                batch, copy = _park(log, task_id, passed)
+                batch, copy = _park(log, task_id, passed, task_id in cancelled)
             except ApiError as error:
                 refused[task_id] = error
             else:
@@ -327,8 +331,10 @@ async def _revive_all(node: LedgerAndLog, task_ids: Sequence[TaskId], by: str, t
     unknown = [task_id for task_id, outcome in outcomes.items() if outcome is Outcome.NEW]
     forgotten = ids_of([task_id for task_id in unknown if await _forgotten(node, task_id)])
     if len(forgotten):
-        commands = Cancel(forgotten, by), Revive(forgotten, by)
-        _, answer = await propose_all(node, commands, "the retry", timeout_ms)
+        commands: tuple[Cancel | Revive, ...] = (Revive(forgotten, by, *seen, forgotten=True),)
+        if node.ledger.version < STEERING_SINCE:
+            commands = Cancel(forgotten, by), Revive(forgotten, by)
+        *_, answer = await propose_all(node, commands, "the retry", timeout_ms)
         outcomes |= outcomes_of(forgotten, answer)
     useless = []
     for task_id, outcome in outcomes.items():
@@ -389,7 +395,7 @@ def _unless_step(batch: TaskBatch) -> TaskBatch:
 
 
 def _park(
-    log: TaskLog, task_id: TaskId, passed: Callable[[], Mapping[TaskId, TaskBatch]]
+    log: TaskLog, task_id: TaskId, passed: Callable[[], Mapping[TaskId, TaskBatch]], is_cancelled: bool
 ) -> tuple[TaskBatch, ParkedTask | None]:
     """Parks the task's message in the log's store, unless it is there already. Runs in the log's thread.
 
@@ -401,9 +407,14 @@ def _park(
     for task in log.find_parked(ids_of([task_id])):
         if task.kind == "dead":
             try:
-                return _unless_step(decode_task(task.message)), None
+                parked = _unless_step(decode_task(task.message))
             except InvalidTask as error:
                 unusable = str(error)
+                continue
+            if is_cancelled:
+                # The leader may have appended this copy for an earlier retry, and be about to drop it.
+                log.park([replace(task, at_ms=max(task.at_ms + 1, wall_ms()))])
+            return parked, None
     copies = [each.batch for each in log.find(task_id)]
     if not isinstance(log, ScannedLog):
         copies = copies[-1:]  # an earlier task with this key was forgotten

@@ -20,7 +20,8 @@ This is checked before the fourth step: if the task is in its queue, the row is 
 that the task is not delayed.
 
 A task that was cancelled and retried is in the log twice, and each copy needs a row. So the reschedule first waits
-until the leader has appended the second copy (node/leader/task_requeuer.py).
+until the leader has appended the second copy (node/leader/task_requeuer.py). A former leader may append a third one
+at any time. So the fourth step also tells the ledger the new time (raft/ledger/steering.py).
 
 If the node crashes before the second step, the task starts up to HOLD_MS late. If it crashes later, the task is
 rescheduled. Every step may be repeated.
@@ -252,7 +253,7 @@ class Rescheduler:
 
         if self._has_unused_permit(task_id) or await self._with_log(is_in_line):
             return NotDelayed()
-        hold = _Hold(self._ledger, self._propose, task_id)
+        hold = _Hold(self._ledger, self._propose, task_id, due_ms)
         try:
             return await hold.take() or await self._under(hold, keep, task_id, due_ms)
         except Exception:
@@ -310,7 +311,7 @@ class Rescheduler:
                     or waits_for(log, task_id, due_ms, self._wall_ms())
                 )
             )
-            late = await hold.give_back()
+            late = await hold.give_back(is_moved=waits_for_it)
         except (Unavailable, Unsent, LogUnusable) as error:
             raise OutcomeUnknown(f"it was moved, and not everybody knows: {error}") from error
         if isinstance(late, TooLate) and late.outcome is not Outcome.CANCELLED:
@@ -340,10 +341,11 @@ class _Hold:
     """Keeps the ledger from granting a task. Each command holds for HOLD_MS of ledger time and is repeated until
     the reschedule ends. So if this node dies, the task is late by HOLD_MS at most."""
 
-    def __init__(self, ledger: Ledger, propose: Propose, task_id: TaskId) -> None:
+    def __init__(self, ledger: Ledger, propose: Propose, task_id: TaskId, due_ms: int) -> None:
         self._ledger = ledger
         self._propose = propose
         self._task_id = task_id
+        self._due_ms = max(1, due_ms)
         self._until_ms = 0
         self._ran_out = False
         self._ended = asyncio.Event()
@@ -359,12 +361,12 @@ class _Hold:
             self._renewing = asyncio.get_running_loop().create_task(self._renew())
         return late
 
-    async def give_back(self) -> TooLate | Overdue | None:
+    async def give_back(self, is_moved: bool = False) -> TooLate | Overdue | None:
         """Returns None if the task has not started and could not have started since ``take``."""
         self.stop()
         if self._renewing is not None:
             await self._renewing  # a renewal that is applied after the next command would hold the task again
-        return await self._ask(0) or (Overdue() if self._ran_out else None)
+        return await self._ask(0, is_moved=is_moved) or (Overdue() if self._ran_out else None)
 
     async def drop(self) -> None:
         """Takes the hold back after an error, if the ledger can be reached."""
@@ -385,13 +387,18 @@ class _Hold:
             with contextlib.suppress(Unavailable, OutcomeUnknown):  # if the hold runs out, _ask() notices it
                 await self._ask(HOLD_MS)
 
-    async def _ask(self, hold_ms: int, ends_retry_delay: bool = False) -> TooLate | None:
+    async def _ask(
+        self, hold_ms: int, ends_retry_delay: bool = False, is_moved: bool = False
+    ) -> TooLate | None:
         # This replica may be behind. So its clock before the command is at most the time at which the command is
         # applied, and its clock afterwards is at least that time.
         until_ms = self._ledger.now_ms + hold_ms
-        holds = (0, hold_ms) if ends_retry_delay else (hold_ms,)  # one proposal, so no claim comes between
         ids = ids_of([self._task_id])
-        *_, answer = await self._propose(tuple(Hold(ids, each) for each in holds), PROPOSE_MS)
+        hold = Hold(ids, hold_ms, self._due_ms if hold_ms or is_moved else 0)
+        holds = (
+            (Hold(ids, 0), hold) if ends_retry_delay else (hold,)
+        )  # one proposal, so no claim comes between
+        *_, answer = await self._propose(holds, PROPOSE_MS)
         if not isinstance(answer, Answered):
             raise Unavailable(f"the ledger refused to hold it: {answer!r}")
         outcome = answer.spans[0].outcome

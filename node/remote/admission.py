@@ -16,10 +16,10 @@ from oncekeeper.message.envelope import PRIORITY_MAX
 from oncekeeper.message.validation import check_options
 from oncekeeper.node.remote.catalog import decode_handlers, encode_code
 from oncekeeper.node.views.task.served_queues import unknown_queue, with_implied
+from oncekeeper.raft.ledger.code_versions import CODE_BYTES_MAX
 from oncekeeper.raft.ledger.commands import Enlist
 from oncekeeper.raft.ledger.leases import QUEUES_MAX
 from oncekeeper.raft.ledger.state import LedgerSettings
-from oncekeeper.raft.ledger.worker_codes import CODE_BYTES_MAX
 from oncekeeper.text.cutting import quoted
 from oncekeeper.worker.messages import HandlerInfo
 from oncekeeper.worker.remote_messages import OLDEST_PROTOCOL, PROTOCOL, Enlistment, Greeting

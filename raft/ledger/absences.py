@@ -90,5 +90,6 @@ def _unlist(state: LedgerState, holder: Holder) -> None:
     if isinstance(holder, Session):
         del state.sessions[holder.session], state.session_of[holder.node]
         state.heard.pop(holder.session, None)
+        state.clocks.pop(holder.session, None)
     else:
         del state.leases[holder.session], state.lease_of[holder.node]

@@ -187,7 +187,11 @@ def _claim_parts(state: LedgerState, command: Claim, budget: _Budget, spans: lis
             continue
         outcome, shown, detail = _claimable(state, command, value)
         if outcome is Outcome.GRANTED and isinstance(value, Waiting):
-            _grant(state, command, budget, (part, count), value, spans)
+            for some, number, early_ms in state.steering.early(part, count, state.wall_ms):
+                if early_ms:
+                    put(spans, number, Outcome.EARLY, 0, early_ms)
+                else:
+                    _grant(state, command, budget, (some, number), value, spans)
             continue
         put(spans, count, outcome, shown, detail)
 

@@ -346,6 +346,7 @@ class Revive(msgspec.Struct, frozen=True, array_like=True, tag="V"):
     """With ``seen_ms``: how far the proposer's replica was before it parked the messages. A task that was cancelled
     later stays cancelled. 0: no such condition. Version 7."""
     seen_ms: int = 0
+    forgotten: bool = False  # as in Close. Version 8
 
 
 class Close(msgspec.Struct, frozen=True, array_like=True, tag="CL"):
@@ -370,6 +371,9 @@ class Hold(msgspec.Struct, frozen=True, array_like=True, tag="O"):
 
     ids: Ids
     hold_ms: int
+    due_ms: int = 0
+    """The task's new time (epoch). With ``hold_ms`` 0 it is stored, and no copy of the task may start before it.
+    Otherwise it may be stored soon (raft/ledger/steering.py). Version 8."""
 
 
 class Renew(msgspec.Struct, frozen=True, array_like=True, tag="RN"):
@@ -456,6 +460,9 @@ class PutSchedule(msgspec.Struct, frozen=True, array_like=True, tag="P"):
     overlap: str = (
         "allow"  # "skip": a firing is left out while the task of the last one has not ended. Version 6
     )
+    seen_index: int = 0
+    """Stale if the application's schedules were changed after this entry; 0: no such condition. Version 8."""
+    sets_aside: bool = False  # whether the former timetable may come back, and go on where it was. Version 8
 
 
 class DeleteSchedule(msgspec.Struct, frozen=True, array_like=True, tag="D"):
@@ -466,6 +473,26 @@ class DeleteSchedule(msgspec.Struct, frozen=True, array_like=True, tag="D"):
     name: str
     owner: str
     by: str = ""
+    seen_index: int = 0  # as in PutSchedule
+    sets_aside: bool = False  # as in PutSchedule
+
+
+class Declare(msgspec.Struct, frozen=True, array_like=True, tag="DC"):
+    """Says which version of which application a node runs (raft/ledger/code_versions.py). Version 8."""
+
+    node: str
+    app: str
+    code: bytes  # a digest of the version; empty: the node has no application
+    handlers: bytes  # only nodes read them
+
+
+class MoveSchedule(msgspec.Struct, frozen=True, array_like=True, tag="MS"):
+    """Lets a schedule go on after ``to_ms``, because the clock has leapt (raft/ledger/leaps.py). Version 8."""
+
+    name: str
+    revision: int  # as in Fire
+    from_ms: int  # Stale unless this is the last time that was decided
+    to_ms: int
 
 
 class PauseSchedule(msgspec.Struct, frozen=True, array_like=True, tag="U"):
@@ -500,6 +527,7 @@ class Launched(msgspec.Struct, frozen=True, array_like=True, tag="N"):
 
     name: str
     at_ms: int
+    era: int = 0  # of the schedule, when the task got its id. Version 8
 
 
 Command = (
@@ -507,6 +535,7 @@ Command = (
     | Cancel | Revive | Hold | PutQueue | PutClass | PutLimit | PutSchedule | DeleteSchedule | PauseSchedule | Fire
     | Launched | PutAccess | Lapse | Extend | Renew | Close | Enlist | Keep | Admit | ForgetLeads
     | KeepKeys | Abandon | ChangeRule | Expire | NoteLostMerges | NoteStrays | Dismiss
+    | Declare | MoveSchedule
 )  # fmt: skip
 """When you add a command here, add its version in raft/ledger/versions.py."""
 
@@ -519,7 +548,7 @@ class Proposal(msgspec.Struct, frozen=True, array_like=True):
     proposer: int  # unsigned 64 bits, drawn at random at each start of a proposer
     sequence: int  # from 1, without gaps
     commands: tuple[Command, ...]
-    wall_ms: int = 0  # by the proposer's clock; 0 from older programs. No rule reads it, only the history
+    wall_ms: int = 0  # by the proposer's clock; 0 from older programs
 
 
 # --- answers --------------------------------------------------------------------------------------------------
@@ -560,7 +589,7 @@ class Done(msgspec.Struct, frozen=True, array_like=True, tag="d"):
 
 
 class Stale(msgspec.Struct, frozen=True, array_like=True, tag="f"):
-    """The schedule did not fire.
+    """The schedule did not fire, or was not changed.
 
     It has fired for this or a later time already, or it was deleted, paused or changed meanwhile."""
 

@@ -128,7 +128,10 @@ def _check_schedules(state: LedgerState) -> None:
     for name, schedule in state.schedules.items():
         _require(schedule.revision <= state.index, f"schedule {name} is from after index {state.index}")
         _require(schedule.fired_ms >= 0 and schedule.since_ms >= 0, f"schedule {name} has no times")
-    _require(state.overlaps.keys() <= state.schedules.keys(), "the overlap of a deleted schedule is kept")
+    names = state.schedules.keys() | state.set_aside.keys()
+    _require(state.overlaps.keys() <= names, "the overlap of a deleted schedule is kept")
+    _require(state.schedule_clocks.keys() <= names, "the clock of a deleted schedule is kept")
+    _require(set(state.code_of.values()) <= state.node_codes.keys(), "the code of a node is forgotten")
     _require(len(state.firings) <= state.settings.firings_max, "there are more firings than firings_max")
     for (name, at_ms), firing in state.firings.items():
         _require((name, at_ms) == (firing.name, firing.at_ms), f"{firing} is kept as another one")

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from oncekeeper.dedup.claims import Held
 from oncekeeper.raft.ledger.absences import absent_named, close, resume
+from oncekeeper.raft.ledger.code_versions import RANKS_SINCE, rank_of_worker
 from oncekeeper.raft.ledger.commands import Done, Enlist, Gone, Joined, Keep, LeaseOpened
 from oncekeeper.raft.ledger.state import (
     LEASES_FROM,
@@ -56,6 +57,9 @@ def enlist(state: LedgerState, command: Enlist) -> Joined | Gone:
     if live is None:
         _check_room(state)
     code = state.codes.get(command.code) or new_code(state, command)
+    if state.version >= RANKS_SINCE:
+        rank = rank_of_worker(state, command.code, command.source)
+        code = replace(code, rank=max(rank, code.rank) if command.code in state.codes else rank)
     if live is not None:
         close(state, live, "replaced")
     state.leases_given += 1

@@ -32,14 +32,17 @@ from oncekeeper.raft.ledger import sessions as ledger_sessions
 from oncekeeper.raft.ledger import suspects as ledger_suspects
 from oncekeeper.raft.ledger.absences import abandon
 from oncekeeper.raft.ledger.access import put_access
+from oncekeeper.raft.ledger.code_versions import declare
 from oncekeeper.raft.ledger.codec import CodecError, decode_proposal, open_snapshot
 from oncekeeper.raft.ledger.commands import Answer, Effects, Proposal, Rejected
 from oncekeeper.raft.ledger.invariants import check_invariants
 from oncekeeper.raft.ledger.key_keeping import keep_keys
 from oncekeeper.raft.ledger.late_words import dismiss
+from oncekeeper.raft.ledger.leaps import move_schedule
 from oncekeeper.raft.ledger.leases import enlist, keep
-from oncekeeper.raft.ledger.reads import LedgerReads, TaskState
+from oncekeeper.raft.ledger.reads import TaskState
 from oncekeeper.raft.ledger.renewal import renew
+from oncekeeper.raft.ledger.schedule_reads import ScheduleReads
 from oncekeeper.raft.ledger.snapshot import freeze, state_from
 from oncekeeper.raft.ledger.state import (
     FAILED_APART_SINCE,
@@ -112,6 +115,8 @@ _RULES: Final[Mapping[type, Callable[[LedgerState, Any], Answer]]] = {
     c.PutSchedule: ledger_schedules.put_schedule,
     c.DeleteSchedule: ledger_schedules.delete_schedule,
     c.PauseSchedule: ledger_schedules.pause_schedule,
+    c.Declare: declare,
+    c.MoveSchedule: move_schedule,
     c.Fire: ledger_schedules.fire,
     c.Launched: ledger_schedules.launched,
 }
@@ -119,7 +124,7 @@ _RULES: Final[Mapping[type, Callable[[LedgerState, Any], Answer]]] = {
 _UNREADABLE = Proposal(0, 0, ())
 
 
-class Ledger(LedgerReads):
+class Ledger(ScheduleReads):
     """One replica's ledger. Only one thread at a time may use it."""
 
     def __init__(self, bloom_seed: int, settings: LedgerSettings | None = None, speaks: int = NEWEST) -> None:
@@ -165,6 +170,7 @@ class Ledger(LedgerReads):
         known = state.tokens.recall(proposer, sequence, len(commands))
         if known is not None:
             return Effects(index, proposal, known, (), True)
+        state.wall_ms = proposal.wall_ms
         answers = tuple([self._answer(command) for command in commands])
         state.tokens.keep(proposer, sequence, answers, state.now_ms)
         if state.values.freed:

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from oncekeeper.dedup.claims import Cancelled, Dead
 from oncekeeper.dedup.firing_ids import firing_id
 from oncekeeper.dedup.ids import Ids
+from oncekeeper.raft.ledger.leaps import clock_of
 from oncekeeper.raft.ledger.state import LedgerState, Overlap
 
 OVERLAPS_SINCE: Final = 6
@@ -60,8 +61,9 @@ def leave_out(state: LedgerState, name: str, overlap: Overlap, at_ms: int) -> No
 
 
 def note_task(state: LedgerState, name: str, overlap: Overlap, at_ms: int) -> None:
+    task = firing_id(name, at_ms, clock_of(state, name).era)
     state.overlaps[name] = replace(
-        overlap, task=firing_id(name, at_ms), task_ms=at_ms, has_ended=False, in_a_row=0, held_since_ms=0
+        overlap, task=task, task_ms=at_ms, has_ended=False, in_a_row=0, held_since_ms=0
     )
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import msgspec
 
-from oncekeeper.dedup.claims import Cancelled, Closed, Dead, MergedTask, OpenClaim, Waiting
+from oncekeeper.dedup.claims import Cancelled, Closed, Dead, MergedTask, OpenClaim, Waiting, cut
 from oncekeeper.dedup.ids import RANGE_ID_MAX, Ids
 from oncekeeper.dedup.pasts import Past
 from oncekeeper.dedup.suspects import Suspect
@@ -34,6 +34,7 @@ from oncekeeper.raft.ledger.commands import (
     Span,
     StartIds,
 )
+from oncekeeper.raft.ledger.leaps import TIME_MS_MAX
 from oncekeeper.raft.ledger.limits import Limit
 from oncekeeper.raft.ledger.state import (
     SEEN_ENDS_SINCE,
@@ -47,6 +48,7 @@ from oncekeeper.raft.ledger.state import (
     put,
     reject,
 )
+from oncekeeper.raft.ledger.steering import STEERING_SINCE
 from oncekeeper.raft.ledger.value_table import IN_TURNS_SINCE
 
 KINDS = ("cpu", "io")
@@ -112,21 +114,37 @@ def revive(state: LedgerState, command: Revive) -> Answered:
     """Allows the dead and cancelled tasks among ``ids`` to run again, from attempt 1."""
     state.check_ids("ids", command.ids)
     check_text("by", command.by)
+    takes_forgotten = command.forgotten and state.version >= STEERING_SINCE
+    if takes_forgotten:
+        state.check_room("ids", command.ids)
     now = state.now_ms
     spans: list[Span] = []
+
+    def revive_part(ids: Ids, count: int, old: Dead | Cancelled | None) -> None:
+        state.move(ids, count, old, Waiting(old.fence if old else 0, 1, now, "revived", now))
+        state.remember(ids, lambda past: Past(runs_apart=past.runs_apart))
+        if state.version >= STEERING_SINCE:
+            state.steering.revived_ms = now
+        state.events.append(Freed(ids))
+        put(spans, count, Outcome.SETTLED)
+
     for part, count, value in state.parts(command.ids):
         if value is None:
-            for _, number, outcome in state.unknown(part):
-                put(spans, number, outcome)
+            for fresh, number, outcome in state.unknown(part):
+                if outcome is Outcome.NEW and takes_forgotten:
+                    revive_part(fresh, number, None)
+                else:
+                    put(spans, number, outcome)
         elif isinstance(value, MergedTask):
             put(spans, count, Outcome.MERGED)
         elif isinstance(value, Closed) or _was_cancelled_later(state, command, value):
             put(spans, count, Outcome.CANCELLED)
         elif isinstance(value, Dead | Cancelled):
-            state.move(part, count, value, Waiting(value.fence, 1, now, "revived", now))
-            state.remember(part, lambda past: Past(runs_apart=past.runs_apart))
-            state.events.append(Freed(part))
-            put(spans, count, Outcome.SETTLED)
+            for some, number, index in cut(part, state.steering.cancels.spans(part)):
+                if index is not None and 0 < command.seen_index < index:
+                    put(spans, number, Outcome.CANCELLED)
+                else:
+                    revive_part(some, number, value)
         elif isinstance(value, OpenClaim | Suspect):
             put(spans, count, Outcome.BUSY)
         else:
@@ -179,6 +197,8 @@ def hold(state: LedgerState, command: Hold) -> Answered:
     """Delays the tasks among ``ids`` that have not started or wait for a retry. ``hold_ms=0`` ends the delay."""
     state.check_ids("ids", command.ids)
     check_number("hold_ms", command.hold_ms, 0, HOLD_MS_MAX)
+    new_ms = command.due_ms if state.version >= STEERING_SINCE else 0
+    check_number("due_ms", new_ms, 0, TIME_MS_MAX)
     state.check_room("ids", command.ids)
     until_ms = state.now_ms + command.hold_ms
     spans: list[Span] = []
@@ -202,6 +222,8 @@ def hold(state: LedgerState, command: Hold) -> Answered:
                 state.move(part, count, value, msgspec.structs.replace(value, due_ms=due_ms))
                 if not command.hold_ms:
                     state.events.append(Freed(part))
+            if new_ms and value.how != "held":  # otherwise nothing has happened that could make another copy
+                state.steering.reschedule(part, new_ms, is_stored=not command.hold_ms)
             put(spans, count, Outcome.SETTLED)
     return Answered(tuple(spans))
 

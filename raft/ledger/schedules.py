@@ -1,9 +1,9 @@
 """Schedules, and their firings that were decided but may not be in the task log yet.
 
 A firing is identified by (schedule, time). ``Fire`` decides it, once: it moves the schedule's last time forward,
-which never goes back, and stores the firing together with its task. Then any leader may append that task to the
-task log, under an id that is computed from (schedule, time), and report ``Launched``. So another leader can repeat
-each step, and the task still runs once:
+which goes back only with a clock (raft/ledger/leaps.py), and stores the firing together with its task. Then any
+leader may append that task to the task log, under an id that is computed from (schedule, time), and report
+``Launched``. So another leader can repeat each step, and the task still runs once:
 
 - a leader that dies before ``Fire`` is decided has changed nothing;
 - a leader that dies after it leaves the firing in the ledger, where the next leader finds it;
@@ -13,6 +13,9 @@ each step, and the task still runs once:
 
 The ledger does not decide when a firing is due, because it has no wall clock and does not interpret timetables.
 It does decide whether a firing is left out because the last one's task has not ended (raft/ledger/overlaps.py).
+
+From version 8 on, a change or deletion may *set a schedule aside*, because the code that declares it may come back.
+If it is put again within ``ASIDE_MS``, it goes on where it was, and ``catch_up`` decides about the times since.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from oncekeeper.raft.ledger.code_versions import RANKS_SINCE
 from oncekeeper.raft.ledger.commands import (
     DeleteSchedule,
     Done,
@@ -32,6 +36,7 @@ from oncekeeper.raft.ledger.commands import (
     Stale,
     Timetable,
 )
+from oncekeeper.raft.ledger.leaps import LEAPS_SINCE, TIME_MS_MAX, clock_of, note_gap
 from oncekeeper.raft.ledger.overlaps import (
     OVERLAPS,
     OVERLAPS_SINCE,
@@ -44,6 +49,7 @@ from oncekeeper.raft.ledger.state import (
     Firing,
     LedgerState,
     Schedule,
+    SetAside,
     check_name,
     check_number,
     check_text,
@@ -53,36 +59,91 @@ from oncekeeper.raft.ledger.state import (
 CATCH_UPS: Final = ("none", "latest", "all")
 OWNERS: Final = ("code", "hand")
 WHEN_BYTES_MAX: Final = 256
-TIME_MS_MAX: Final = 2**47  # the year 6429; Python cannot show years above 9999
+ASIDE_MS: Final = 86_400_000
 AFTER_SINCE: Final = 7
 _MISSED_MAX: Final = 2**40
 _TTR_MS_MAX: Final = 2**40
 
 
-def put_schedule(state: LedgerState, command: PutSchedule) -> Done:
+def put_schedule(state: LedgerState, command: PutSchedule) -> Done | Stale:
     _check_timetable(state, command)
     name, timetable, now_ms = command.name, command.timetable, command.now_ms
     known = state.schedules.get(name)
-    if known is None:
-        if len(state.schedules) >= state.settings.schedules_max:
-            reject(f"name: {len(state.schedules)} schedules are known, as many as schedules_max allows")
-        state.schedules[name] = Schedule(timetable, command.owner, command.by, False, state.index, now_ms)
-        _put_overlap(state, command)
-        state.events.append(ScheduleChanged(name))
-        return Done()
-    _check_owner(name, known, command.owner)
-    if not _put_overlap(state, command) and known.timetable == timetable:
+    if known is not None:
+        _check_owner(name, known, command.owner)
+    elif len(state.schedules) >= state.settings.schedules_max:
+        reject(f"name: {len(state.schedules)} schedules are known, as many as schedules_max allows")
+    if not _begin_change(state, command):
+        return Stale()
+    former = _take_aside(state, name, command.owner)
+    is_new = known is None
+    known = known or former or Schedule(timetable, command.owner, command.by, False, state.index, now_ms)
+    state.schedules[name] = known
+    if not _put_overlap(state, command) and known.timetable == timetable and not is_new:
         return Done()
     since_ms = known.since_ms
-    if (known.timetable.when, known.timetable.zone) != (timetable.when, timetable.zone):
-        # The new timetable must not fire for times before it was made.
-        since_ms = max(since_ms, now_ms)
+    if not _has_times_of(known, timetable):
+        since_ms = max(since_ms, now_ms)  # a new timetable must not fire for times before it was made
+        if former is not None and _has_times_of(former, timetable):
+            since_ms = former.since_ms
+        _set_aside(state, command, known)
     # A changed schedule keeps the time of its last firing, so that it does not fire again for earlier times.
     state.schedules[name] = replace(
         known, timetable=timetable, by=command.by, revision=state.index, since_ms=since_ms
     )
     state.events.append(ScheduleChanged(name))
     return Done()
+
+
+def _has_times_of(schedule: Schedule, timetable: Timetable) -> bool:
+    return (schedule.timetable.when, schedule.timetable.zone) == (timetable.when, timetable.zone)
+
+
+def _begin_change(state: LedgerState, command: PutSchedule | DeleteSchedule) -> bool:
+    """Returns False if the command comes from a leader that has not seen the last change of another one."""
+    if state.version < RANKS_SINCE or not command.seen_index:
+        return True
+    if state.declared_index != state.index:
+        if command.seen_index < state.declared_index:
+            return False
+        state.declared_index = state.index
+        for name in [name for name, each in state.set_aside.items() if _is_over(state, each)]:
+            _take_aside(state, name, "")
+    return True
+
+
+def _set_aside(state: LedgerState, command: PutSchedule | DeleteSchedule, schedule: Schedule) -> bool:
+    """Keeps the schedule if the command asks for that. Returns whether it has."""
+    is_kept = command.sets_aside and state.version >= RANKS_SINCE
+    if is_kept:
+        state.set_aside[command.name] = SetAside(schedule, state.now_ms)
+    return is_kept
+
+
+def _is_over(state: LedgerState, aside: SetAside) -> bool:
+    return state.now_ms - aside.at_ms > ASIDE_MS
+
+
+def _take_aside(state: LedgerState, name: str, owner: str) -> Schedule | None:
+    """Removes what was set aside under this name. Returns it if this owner may go on with it."""
+    aside = state.set_aside.pop(name, None)
+    if aside is None:
+        return None
+    if aside.schedule.owner == owner and not _is_over(state, aside):
+        return aside.schedule
+    if name not in state.schedules:
+        _forget(state, name)
+    return None
+
+
+def _forget(state: LedgerState, name: str) -> None:
+    state.overlaps.pop(name, None)
+    state.schedule_clocks.pop(name, None)
+    state.set_aside.pop(name, None)
+    if state.version >= 2:
+        # Delete its firings too. If their queue cannot be written, they would stay here for ever.
+        for firing in [each for each in state.firings if each[0] == name]:
+            del state.firings[firing]
 
 
 def _put_overlap(state: LedgerState, command: PutSchedule) -> bool:
@@ -94,20 +155,22 @@ def _put_overlap(state: LedgerState, command: PutSchedule) -> bool:
     return True
 
 
-def delete_schedule(state: LedgerState, command: DeleteSchedule) -> Done:
+def delete_schedule(state: LedgerState, command: DeleteSchedule) -> Done | Stale:
     check_name("name", command.name)
     check_text("by", command.by)
     _check_owner_word(command.owner)
     known = state.schedules.get(command.name)
-    if known is not None:
-        _check_owner(command.name, known, command.owner)
-        del state.schedules[command.name]
-        state.overlaps.pop(command.name, None)
-        if state.version >= 2:
-            # Delete its firings too. If their queue cannot be written, they would stay here for ever.
-            for firing in [each for each in state.firings if each[0] == command.name]:
-                del state.firings[firing]
-        state.events.append(ScheduleChanged(command.name))
+    if known is None:
+        return Done()
+    _check_owner(command.name, known, command.owner)
+    if not _begin_change(state, command):
+        return Stale()
+    del state.schedules[command.name]
+    if not _set_aside(state, command, known):
+        _forget(state, command.name)
+    elif (overlap := state.overlaps.get(command.name)) is not None:
+        state.overlaps[command.name] = replace(overlap, in_a_row=0, held_since_ms=0)  # nothing is skipped now
+    state.events.append(ScheduleChanged(command.name))
     return Done()
 
 
@@ -118,6 +181,7 @@ def pause_schedule(state: LedgerState, command: PauseSchedule) -> Done:
     known = _known(state, command.name)
     if known.paused != command.paused:
         since_ms = known.since_ms if command.paused else max(known.since_ms, command.now_ms)
+        state.set_aside.pop(command.name, None)  # its former timetable must not catch up on the pause
         state.schedules[command.name] = replace(
             known, paused=command.paused, by=command.by, since_ms=since_ms
         )
@@ -133,7 +197,7 @@ def fire(state: LedgerState, command: Fire) -> Done | Stale:
     known = state.schedules.get(name)
     if known is None or known.paused or known.revision != command.revision:
         return Stale()
-    last_ms = max(known.fired_ms, known.since_ms)
+    last_ms = known.last_ms
     if at_ms <= last_ms or (state.version >= AFTER_SINCE and command.after_ms not in (0, last_ms)):
         return Stale()
     runs, overlap = command.runs, overlap_of(state, name)
@@ -148,6 +212,8 @@ def fire(state: LedgerState, command: Fire) -> Done | Stale:
         state.firings[name, at_ms] = Firing(name, at_ms, known.revision, known.timetable)
         if state.version >= OVERLAPS_SINCE:
             note_task(state, name, overlap, at_ms)
+    if command.missed:
+        note_gap(state, name, last_ms, at_ms)
     state.schedules[name] = replace(
         known, fired_ms=at_ms, fired=known.fired + runs, missed=known.missed + command.missed
     )
@@ -157,7 +223,8 @@ def fire(state: LedgerState, command: Fire) -> Done | Stale:
 
 def launched(state: LedgerState, command: Launched) -> Done:
     check_name("name", command.name)
-    state.firings.pop((command.name, command.at_ms), None)
+    if state.version < LEAPS_SINCE or command.era == clock_of(state, command.name).era:
+        state.firings.pop((command.name, command.at_ms), None)
     return Done()
 
 

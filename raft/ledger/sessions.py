@@ -117,6 +117,7 @@ def heartbeat(state: LedgerState, command: Heartbeat) -> Renewed | Gone:
     if command.session in state.absent:
         resume(state, session)
     state.heard[command.session] = command
+    state.clocks[command.session] = state.wall_ms
     expires_ms = _unused(state, session.session, state.now_ms + session.timeout_ms)
     state.sessions[command.session] = replace(session, expires_ms=expires_ms)
     return Renewed(state.now_ms)

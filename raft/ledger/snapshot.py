@@ -49,15 +49,19 @@ from oncekeeper.raft.ledger.state import (
     KeyKeeping,
     LedgerSettings,
     LedgerState,
+    NodeCode,
     NodeSeen,
     Overlap,
     QueueSetting,
     Schedule,
+    ScheduleClock,
     Session,
+    SetAside,
     TaskValue,
     WorkerCode,
     WorkerLease,
 )
+from oncekeeper.raft.ledger.steering import Steering, SteeringRow
 from oncekeeper.raft.ledger.tokens import ProposerRow
 from oncekeeper.raft.ledger.value_table import AddedRow, ValuesRow, ValueTable
 
@@ -103,6 +107,13 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     overruled: tuple[tuple[Ids, Overruled], ...] = ()
     late_effects: tuple[tuple[Ids, LateEffect], ...] = ()
     added_to_values: AddedRow = AddedRow()
+    steering: SteeringRow = SteeringRow()
+    node_codes: tuple[tuple[bytes, NodeCode], ...] = ()
+    code_of: tuple[tuple[str, bytes], ...] = ()
+    ranks: tuple[tuple[bytes, int], ...] = ()
+    schedule_clocks: tuple[tuple[str, ScheduleClock], ...] = ()
+    set_aside: tuple[tuple[str, SetAside], ...] = ()
+    declared_index: int = 0
 
 
 _FIELDS = {
@@ -113,7 +124,7 @@ _FIELDS = {
     5: (22, 24),
     6: (29, 24),
     7: (33, 24),
-    8: (36, 24),
+    8: (43, 24),
 }
 """How many fields of _Body, and how many of LedgerSettings, are written, by version of the ledger."""
 
@@ -227,6 +238,13 @@ def freeze(state: LedgerState) -> FrozenState:
         overlaps=tuple(sorted(state.overlaps.items())),
         absent_sessions=tuple(each for each in absent if isinstance(each, Session)),
         absent_leases=tuple(each for each in absent if isinstance(each, WorkerLease)),
+        steering=state.steering.row(),
+        node_codes=tuple(sorted(state.node_codes.items())),
+        code_of=tuple(sorted(state.code_of.items())),
+        ranks=tuple(sorted(state.ranks.items())),
+        schedule_clocks=tuple(sorted(state.schedule_clocks.items())),
+        set_aside=tuple(sorted(state.set_aside.items())),
+        declared_index=state.declared_index,
     )
     row = dict(zip(_Body.__struct_fields__[:body_fields], astuple(body), strict=False))
     row["settings"] = astuple(state.settings)[:setting_fields]
@@ -288,6 +306,13 @@ def state_from(data: ByteReader, bloom_seed: int, speaks: int) -> LedgerState:
     state.classes = dict(body.classes)
     state.schedules = dict(body.schedules)
     state.overlaps = dict(body.overlaps)
+    state.schedule_clocks = dict(body.schedule_clocks)
+    state.set_aside = dict(body.set_aside)
+    state.declared_index = body.declared_index
+    state.node_codes = dict(body.node_codes)
+    state.code_of = dict(body.code_of)
+    state.ranks = dict(body.ranks)
+    state.steering = Steering(body.steering)
     state.access = dict(body.access)
     state.firings = {(firing.name, firing.at_ms): firing for firing in body.firings}
     state.tokens.load(body.proposers)

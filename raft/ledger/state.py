@@ -48,6 +48,7 @@ from oncekeeper.raft.ledger.commands import (
     Timetable,
 )
 from oncekeeper.raft.ledger.limits import LimitTable
+from oncekeeper.raft.ledger.steering import Steering
 from oncekeeper.raft.ledger.tokens import Tokens
 from oncekeeper.raft.ledger.value_table import LEAD_FAILED, Permit, ValueTable
 
@@ -153,6 +154,14 @@ class WorkerCode(msgspec.Struct, frozen=True, array_like=True):
     rank: int  # higher for a code that came later
 
 
+class NodeCode(msgspec.Struct, frozen=True, array_like=True):
+    """A version of an application that nodes have declared. Version 8."""
+
+    app: str
+    handlers: bytes
+    rank: int  # as in WorkerCode
+
+
 class NodeSeen(msgspec.Struct, frozen=True, array_like=True):
     """The highest incarnation of a node, and when it joined last (ledger time)."""
 
@@ -193,9 +202,35 @@ class Schedule(msgspec.Struct, frozen=True, array_like=True):
     paused: bool
     revision: int  # grows with every change of the timetable
     since_ms: int  # firings that were due up to this time never happen
-    fired_ms: int = 0  # the latest due time that fired or was left out; only grows
+    fired_ms: int = 0  # the latest due time that fired or was left out; only a leap lowers it
     fired: int = 0  # how often it fired
     missed: int = 0  # how many firings catch_up left out
+
+    @property
+    def last_ms(self) -> int:
+        """The schedule fires only for later times."""
+        return max(self.since_ms, self.fired_ms)
+
+
+class SetAside(msgspec.Struct, frozen=True, array_like=True):
+    """A schedule as it was when the code that declares it stopped running. Version 8."""
+
+    schedule: Schedule
+    at_ms: int  # ledger time
+
+
+class Leap(msgspec.Struct, frozen=True, array_like=True):
+    """A schedule has left a time for a distant one (raft/ledger/leaps.py). Version 8."""
+
+    left_ms: int  # its last time before (epoch)
+    at_ms: int  # ledger time of the leap
+    missed_until_ms: int = 0  # no time between ``left_ms`` and this one has fired (epoch)
+    was_ahead: bool = False  # it went back to times that its clock had leapt over
+
+
+class ScheduleClock(msgspec.Struct, frozen=True, array_like=True):
+    era: int = 0  # how often the schedule has gone back behind a time that had fired
+    leaps: tuple[Leap, ...] = ()  # the oldest first
 
 
 class Overlap(msgspec.Struct, frozen=True, array_like=True):
@@ -261,6 +296,9 @@ class LedgerState:
         """The last heartbeat of each session since this program started.
 
         No rule may depend on it, because a replica that started from a snapshot knows fewer heartbeats."""
+        self.clocks: dict[int, int] = {}
+        """The wall clock of each session's node at its last heartbeat. No rule may depend on it either."""
+        self.wall_ms = 0  # of the proposal that is being applied
         self.settings = settings
         self.index = 0
         self.now_ms = 0
@@ -276,7 +314,11 @@ class LedgerState:
         """The silent sessions and leases that still hold claims (raft/ledger/absences.py)."""
         self.leases_given = 0
         self.codes: dict[bytes, WorkerCode] = {}
+        self.node_codes: dict[bytes, NodeCode] = {}
+        self.code_of: dict[str, bytes] = {}  # by the node's name
+        self.ranks: dict[bytes, int] = {}  # of the versions that nodes and remote workers have run
         self.states = TaskStates()
+        self.steering = Steering()
         self.executed = ExecutedSet(bloom_seed, settings.keyed_retention_ms)
         self.key_keeping = KeyKeeping()
         self.open: dict[int, Held] = {}
@@ -297,6 +339,9 @@ class LedgerState:
         self.schedules: dict[str, Schedule] = {}
         self.firings: dict[tuple[str, int], Firing] = {}
         self.overlaps: dict[str, Overlap] = {}  # by the schedule's name
+        self.schedule_clocks: dict[str, ScheduleClock] = {}
+        self.set_aside: dict[str, SetAside] = {}
+        self.declared_index = 0  # of the last entry in which the leader changed the application's schedules
         self.tokens = Tokens(
             settings.tokens_per_proposer,
             settings.token_spans_max,
@@ -352,6 +397,7 @@ class LedgerState:
         self.enter(ids, count, new)
         if old is not None:
             self._tidy(old)
+            self.steering.changed(ids, old, new, self.index, self.now_ms)
         if self.values.permits:
             self._follow(ids, new)
 
@@ -392,6 +438,7 @@ class LedgerState:
         if self.pasts:
             self.pasts.remove(ids)
         self._tidy(old)
+        self.steering.forget(ids)
         added = self.executed.add(ids, self.now_ms)
         if removed != count or added != count:
             raise LedgerCorrupt(
@@ -404,6 +451,7 @@ class LedgerState:
         """Makes ``ids``, which have the value ``old``, new again, because their retention is over."""
         self._leave(count, old)
         self.states.change(ids, old, None)
+        self.steering.forget(ids)
         if self.pasts:
             self.pasts.remove(ids)
 

@@ -44,6 +44,7 @@ from oncekeeper.raft.ledger.commands import (
     Admit,
     ChangeRule,
     Close,
+    Declare,
     Dismiss,
     Done,
     Enlist,
@@ -55,6 +56,7 @@ from oncekeeper.raft.ledger.commands import (
     KeepKeys,
     Lapse,
     Lost,
+    MoveSchedule,
     NoteLostMerges,
     NoteStrays,
     Proposal,
@@ -88,7 +90,9 @@ that must be executed (``AFTER_SINCE``).
 From version 8 on, a holder's word counts also after its task was resolved (raft/ledger/late_words.py).
 Also from version 8 on, no task expires with an older one that stands for it, an older debounced task never runs
 last, a recovery can name the leads that it has lost, and nodes tell each other of tasks that lack their
-order (``SUBMITS_SINCE``)."""
+order (``SUBMITS_SINCE``).
+A late retry or a late copy undoes no cancel and no reschedule (raft/ledger/steering.py). The application's versions
+have ranks (raft/ledger/code_versions.py), and schedules follow a clock that has leapt (raft/ledger/leaps.py)."""
 
 NEW_COMMANDS: Final[Mapping[type, int]] = {
     StartIds: 2,
@@ -109,6 +113,8 @@ NEW_COMMANDS: Final[Mapping[type, int]] = {
     NoteLostMerges: 8,
     NoteStrays: 8,
     Dismiss: 8,
+    Declare: 8,
+    MoveSchedule: 8,
 }
 """The commands that version 1 does not have, each with the version that introduced it."""
 

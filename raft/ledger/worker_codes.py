@@ -7,11 +7,11 @@ schedules.
 
 from __future__ import annotations
 
+from oncekeeper.raft.ledger.code_versions import CODE_BYTES_MAX
 from oncekeeper.raft.ledger.commands import Enlist
 from oncekeeper.raft.ledger.state import LedgerState, WorkerCode, check_number, reject
 
 CODES_MAX = 64
-CODE_BYTES_MAX = 1 << 20
 
 
 def new_code(state: LedgerState, command: Enlist) -> WorkerCode:

@@ -161,6 +161,11 @@ RUNS = {
     "hundreds of requests wait for peers that stall": (RunOptions(fault="crowd"), 2, {"crowd is answered"}),
     "many remote workers come and go": (RunOptions(workers=12), 2, {"LeaseOpened"}),
     "firing is cut short": (RunOptions(fault="firing is cut short"), 3, {"firing: all", "firing: latest"}),
+    "clocks leap under schedules": (
+        RunOptions(overlaps=True, fault="wall clock"),
+        4,
+        {"a schedule leaps back", "a schedule leaps forward"},
+    ),
     "schedules fire faster than their tasks end": (
         RunOptions(overlaps=True),
         2,

@@ -77,6 +77,7 @@ settlements = st.lists(
     st.builds(Settlement, numbers, ids, st.sampled_from(Result), numbers), max_size=3
 ).map(tuple)  # fmt: skip
 testimonies = st.lists(st.builds(words.Testimony, numbers, ids, st.sampled_from(Fact)), max_size=3).map(tuple)
+flags = st.booleans()
 owners = st.sampled_from(["code", "hand", ""])
 timetables = st.builds(
     Timetable,
@@ -122,8 +123,8 @@ commands: st.SearchStrategy[Command] = st.one_of(
     st.builds(words.Testify, texts, numbers, testimonies),
     st.builds(Rule, ids, st.sampled_from(Verdict), texts, texts, numbers),
     st.builds(Cancel, ids, texts),
-    st.builds(Revive, ids, texts, numbers, numbers),
-    st.builds(Hold, ids, numbers),
+    st.builds(Revive, ids, texts, numbers, numbers, flags),
+    st.builds(Hold, ids, numbers, numbers),
     st.builds(Renew, ids),
     st.builds(ForgetLeads, ids),
     st.builds(words.Expire, ids, numbers),
@@ -139,7 +140,13 @@ commands: st.SearchStrategy[Command] = st.one_of(
     st.builds(DeleteSchedule, texts, owners, texts),
     st.builds(PauseSchedule, texts, st.booleans(), texts, numbers),
     st.builds(Fire, texts, numbers, numbers, st.booleans(), numbers),
-    st.builds(Launched, texts, numbers),
+    st.builds(Launched, texts, numbers, numbers),
+    st.builds(
+        PutSchedule, st.just("t"), timetables, owners, texts, numbers, seen_index=numbers, sets_aside=flags
+    ),
+    st.builds(DeleteSchedule, st.just("t"), owners, texts, numbers, flags),
+    st.builds(words.MoveSchedule, st.just("t"), st.just(1), st.just(1), numbers),
+    st.builds(words.Declare, texts, texts, keys, keys),
 )
 proposals = st.builds(Proposal, numbers, numbers, st.lists(commands, max_size=4).map(tuple))
 

@@ -89,7 +89,9 @@ class World:
 
     def propose(self, commands: tuple[Command, ...]) -> tuple[Answer, ...]:
         self.index += 1
-        effects = self.ledger.apply_proposal(self.index, Proposal(1, next(self._sequence), commands))
+        effects = self.ledger.apply_proposal(
+            self.index, Proposal(1, next(self._sequence), commands, self.wall_ms)
+        )
         self.applied(effects)
         if any(isinstance(event, SessionOpened | SessionClosed) for event in effects.events):
             for node in list(self.nodes.values()):

@@ -13,7 +13,15 @@ from oncekeeper.log.memory import MemoryLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.leader.schedule_firer import ScheduleFirer, firing_id
 from oncekeeper.raft.ledger.codec import encode_proposal
-from oncekeeper.raft.ledger.commands import Answer, Command, Proposal, PutSchedule, Rejected, Timetable
+from oncekeeper.raft.ledger.commands import (
+    Answer,
+    Command,
+    Proposal,
+    PutSchedule,
+    RaiseVersion,
+    Rejected,
+    Timetable,
+)
 from oncekeeper.raft.ledger.ledger import Ledger
 
 START_MS = 1_800_000_000_000
@@ -26,7 +34,7 @@ class Killed(BaseException):
 class World:
     """What outlives a leader: the ledger, the log, and time."""
 
-    def __init__(self) -> None:
+    def __init__(self, version: int = 1) -> None:
         self.ledger = Ledger(1)
         self.log = MemoryLog(3, clock_ms=lambda: self.now_ms)
         self.now_ms = START_MS
@@ -36,9 +44,11 @@ class World:
         """Queues to which nothing can be appended."""
         self.leaders = 0
         self._sequence = itertools.count(1)
+        for each in range(2, version + 1):
+            self.apply(RaiseVersion(each, ()))
 
     def apply(self, *commands: Command) -> tuple[Answer, ...]:
-        payload = encode_proposal(Proposal(7, next(self._sequence), commands))
+        payload = encode_proposal(Proposal(7, next(self._sequence), commands, self.now_ms))
         answers = self.ledger.apply(self.ledger.applied_index + 1, payload).answers
         self.ledger.check_invariants()
         return answers

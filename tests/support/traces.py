@@ -52,7 +52,7 @@ LEFT_OUT = {
     "needs_place",
     "ticket", "number", "epoch", "tasks_max", "stored_ms", "ttr_ms", "bodies", "body", "message", "has_attempt",
     "count", "then", "timeout_ms", "speaks", "incarnation", "consumes", "now_ms", "revision", "owner", "catch_up",
-    "is_long", "computes", "start_by_ms", "scopes", "ready", "overlap",
+    "is_long", "computes", "start_by_ms", "scopes", "ready", "overlap", "sets_aside", "forgotten",
 }  # fmt: skip
 LEFT_OUT_OF_WORK = LEFT_OUT | {"queue", "weight", "after", "failed", "claimed_ms", "scheduled_ms"}
 DETAILS = {
@@ -235,7 +235,7 @@ class Story(World):
         self.nodes[node].feed(m.TaskStopped(task_id))
 
     def do_retry(self, task: str, by: str) -> None:
-        _park(self.log, int(task), dict)
+        _park(self.log, int(task), dict, is_cancelled=False)
         self.propose((c.Revive(self._ids(task), by),))
         self._requeue()
 

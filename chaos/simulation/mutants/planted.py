@@ -394,8 +394,8 @@ PLANTS = (
         edit(
             schedule_firer,
             "firing_task",
-            "firing_id(firing.name, firing.at_ms)",
-            "firing_id(firing.name, now_ms)",
+            "firing_id(firing.name, firing.at_ms, era)",
+            "firing_id(firing.name, now_ms, era)",
         ),
         CUT_FIRING,
     ),

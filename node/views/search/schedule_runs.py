@@ -74,13 +74,14 @@ async def runs_of(node: NodeApi, name: str) -> RunsAnswer:
     overlap = node.ledger.overlap(name)
     # In a thread, because it may have to go through many times.
     times = await asyncio.to_thread(_past_times, known, overlap, timing)
-    fired = {firing_id(name, at_ms): at_ms for at_ms in times}
+    era = node.ledger.schedule_clock(name).era
+    fired = {firing_id(name, at_ms, era): at_ms for at_ms in times}
     inquiry = Inquiry(node)
     recent = await _recent(inquiry, known.timetable.handler)
     others = await node.with_log(partial(_submitted, name, [each for each in recent if each not in fired]))
     candidates = {task_id: (at_ms, False) for task_id, at_ms in fired.items()} | others
     attempts = await inquiry.attempts(list(candidates))
-    on_the_way = {firing_id(*each) for each in node.ledger.firings if each[0] == name}
+    on_the_way = {firing_id(*each, era) for each in node.ledger.firings if each[0] == name}
     last: list[ScheduleRun] = []
     for task_id, (at_ms, by_hand) in sorted(candidates.items(), key=lambda each: -each[1][0]):
         status = (await current_statuses(node, {task_id: None}, scan=task_id not in on_the_way))[task_id]
@@ -100,7 +101,7 @@ async def runs_of(node: NodeApi, name: str) -> RunsAnswer:
         )  # fmt: skip
         if len(last) == LAST:
             break
-    since_ms = max(known.since_ms, known.fired_ms, wall_ms())
+    since_ms = max(known.last_ms, wall_ms())
     coming = next_times(timing, since_ms) if timing is not None and not known.paused else []
     return RunsAnswer(last, coming, sorted(inquiry.silent), faults_of(inquiry.silent))
 

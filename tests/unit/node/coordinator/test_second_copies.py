@@ -16,7 +16,8 @@ from oncekeeper.message.wire import encode_task
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.leader.task_requeuer import append_again
 from oncekeeper.node.operations.reschedule import Rescheduled
-from oncekeeper.raft.ledger.commands import Cancel, Revive
+from oncekeeper.raft.ledger.commands import Cancel, RaiseVersion, Revive
+from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.worker.messages import Mode
 from tests.support.coordinated import PARTITIONS, FakeNode, RescheduleCaller, World, handler
 
@@ -135,6 +136,51 @@ def test_a_reschedule_waits_for_the_copy_of_a_retried_task_and_moves_it_too() ->
     assert not world.effects
     work(world, DAY_MS)
     assert (world.effects, world.unsettled()) == ({task: 1}, 0)
+
+
+@pytest.mark.parametrize("kind", [World, ByQueue])
+@pytest.mark.parametrize("then", ["", "enqueue"])
+def test_a_copy_that_a_former_leader_appends_does_not_undo_a_reschedule(kind: type[World], then: str) -> None:
+    world = started(kind)
+    while world.ledger.version < NEWEST:
+        world.propose((RaiseVersion(world.ledger.version + 1, tuple(world.ledger.sessions)),))
+    due_ms = world.wall_ms + DAY_MS
+    task = submit(world, "a", due_ms=due_ms, then=then)
+    work(world)
+    world.propose((Cancel(ids_of([task]), "test"), Revive(ids_of([task]), "test")))
+    assert RescheduleCaller(world).reschedule(task, due_ms + DAY_MS) == Rescheduled()
+    world.log.append([world.log.find(task)[0].batch])
+    work(world)
+    work(world, DAY_MS)
+    assert not world.effects
+    work(world, DAY_MS + 100)
+    assert (world.effects, world.unsettled()) == ({task: 1}, 0)
+
+
+def test_a_retry_after_a_cancel_outlasts_the_sweep_of_an_earlier_retry(oncekeeper_cluster: Any) -> None:
+    app, ran = App("shop"), []
+
+    @app.task
+    def mail() -> None:
+        ran.append(1)
+
+    handle = oncekeeper_cluster.submit(mail.options(key="a", delay="1h"))
+    log = oncekeeper_cluster._world.log
+    handle.cancel()
+    oncekeeper_cluster.advance("1s")
+    task = keyed_id("default", "a")
+    swept = ParkedTask("dead", task, encode_task(log.find(task)[0].batch), "", 1)
+    log.park([swept])  # The leader has appended it for an earlier retry, and drops it at the worst moment.
+    propose = oncekeeper_cluster._world.propose
+
+    def after_the_drop(commands: Any) -> Any:
+        log.drop_parked([swept])
+        return propose(commands)
+
+    oncekeeper_cluster._world.propose = after_the_drop
+    handle.retry()
+    oncekeeper_cluster.advance("2h")
+    assert ran == [1]
 
 
 def test_a_row_is_deleted_if_the_node_hears_of_the_cancel_only_after_it_wrote_the_row() -> None:

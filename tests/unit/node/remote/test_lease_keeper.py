@@ -5,10 +5,10 @@ from unittest.mock import AsyncMock
 
 from oncekeeper.node.api import Unavailable
 from oncekeeper.node.remote.lease_keeper import LeaseKeeper
+from oncekeeper.raft.ledger.code_versions import CODE_BYTES_MAX
 from oncekeeper.raft.ledger.codec import encode_proposal
 from oncekeeper.raft.ledger.commands import Enlist, Proposal
 from oncekeeper.raft.ledger.versions import NEWEST
-from oncekeeper.raft.ledger.worker_codes import CODE_BYTES_MAX
 from oncekeeper.raft.proposals import PAYLOAD_BYTES_MAX
 from tests.support.ledger_driver import Driver
 

@@ -1,0 +1,70 @@
+"""Which of the application's versions is the newer one, and which node runs which. Version 8.
+
+A version that the ledger sees for the first time is the newest. It keeps that *rank* when its last node or remote
+worker has gone. So a node that restarts with old code in the middle of a deploy does not look like the next deploy.
+The leader decides by the ranks which schedules there are (node/leader/declared_schedules.py).
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from oncekeeper.raft.ledger.commands import Declare, Done
+from oncekeeper.raft.ledger.state import LedgerState, NodeCode, WorkerLease, check_name, check_number
+
+RANKS_SINCE: Final = 8
+RANKS_MAX: Final = 256
+"""So many versions are remembered after their nodes and workers have gone."""
+VERSION_BYTES: Final = 16
+CODE_BYTES_MAX: Final = 1 << 20
+
+
+def declare(state: LedgerState, command: Declare) -> Done:
+    check_name("node", command.node)
+    if not command.code:
+        state.code_of.pop(command.node, None)
+        return Done()
+    check_name("app", command.app)
+    check_number("the length of code", len(command.code), VERSION_BYTES, VERSION_BYTES)
+    check_number("the length of handlers", len(command.handlers), 1, CODE_BYTES_MAX)
+    # Each container has a new name. A node that comes back declares its code again.
+    running = running_nodes(state)
+    state.code_of = {node: code for node, code in state.code_of.items() if node in running}
+    state.code_of[command.node] = command.code
+    state.node_codes[command.code] = NodeCode(command.app, command.handlers, _rank(state, command.code))
+    # The newest version of an application stays, so that the leader can tell when it is missing.
+    by_rank = sorted(state.node_codes.items(), key=lambda each: each[1].rank)
+    newest = {code.app: digest for digest, code in by_rank if digest in state.ranks}
+    kept = {*state.code_of.values(), *newest.values()}
+    state.node_codes = {digest: code for digest, code in by_rank if digest in kept}
+    _forget_ranks(state)
+    return Done()
+
+
+def running_nodes(state: LedgerState) -> set[str]:
+    """Returns the nodes whose session is live or absent."""
+    absent = (each.node for each in state.absent.values() if not isinstance(each, WorkerLease))
+    return {*state.session_of, *absent}
+
+
+def rank_of_worker(state: LedgerState, code: bytes, source: str) -> int:
+    """Returns the rank of a remote worker's version, and remembers it."""
+    for lease in state.all_leases():  # it may be from before version 8
+        state.ranks.setdefault(lease.code + lease.source.encode(), state.codes[lease.code].rank)
+    rank = _rank(state, code + source.encode())
+    _forget_ranks(state)
+    return rank
+
+
+def _rank(state: LedgerState, version: bytes) -> int:
+    if version not in state.ranks:
+        known = (*state.ranks.values(), *(code.rank for code in state.codes.values()))
+        state.ranks[version] = max(known, default=0) + 1
+    return state.ranks[version]
+
+
+def _forget_ranks(state: LedgerState) -> None:
+    used = {*state.code_of.values(), *(lease.code + lease.source.encode() for lease in state.all_leases())}
+    unused = sorted(state.ranks.keys() - used, key=lambda version: (state.ranks[version], version))
+    for version in unused[:-RANKS_MAX]:
+        del state.ranks[version]

@@ -1,0 +1,59 @@
+"""Lets a schedule follow a clock that has leapt. Version 8.
+
+A schedule's last time only grows, so that no time fires twice. But after a clock was far ahead, that would stop the
+schedule. So the leader may move the last time (node/leader/schedule_clock.py decides where to). A move back begins
+a new *era* of the schedule, whose tasks have other ids: the times that have fired too early fire again when they
+come.
+
+The ledger remembers the last leaps of each schedule, with ledger time. By these the leader recognises a clock that
+it has had before.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from oncekeeper.raft.ledger.commands import Done, MoveSchedule, ScheduleChanged, Stale
+from oncekeeper.raft.ledger.state import Leap, LedgerState, ScheduleClock, check_name, check_number
+
+LEAPS_SINCE: Final = 8
+STEP_MS_MAX: Final = 5 * 60_000
+"""A clock that changes by more than this has leapt. After a smaller step back, a schedule waits."""
+LEAPS_MAX: Final = 16
+TIME_MS_MAX: Final = 2**47  # the year 6429; Python cannot show years above 9999
+
+
+def clock_of(state: LedgerState, name: str) -> ScheduleClock:
+    return state.schedule_clocks.get(name) or ScheduleClock()
+
+
+def note_gap(state: LedgerState, name: str, last_ms: int, at_ms: int) -> None:
+    """Notes that all times between these two were missed. The clock may have leapt, or the cluster was down."""
+    if state.version >= LEAPS_SINCE and at_ms - last_ms > STEP_MS_MAX:
+        _note(state, name, Leap(last_ms, state.now_ms, at_ms), clock_of(state, name).era)
+
+
+def move_schedule(state: LedgerState, command: MoveSchedule) -> Done | Stale:
+    check_name("name", command.name)
+    check_number("to_ms", command.to_ms, 1, TIME_MS_MAX)
+    name = command.name
+    known = state.schedules.get(name)
+    if known is None or known.revision != command.revision or known.last_ms != command.from_ms:
+        return Stale()
+    fires_again = known.fired_ms > command.to_ms
+    if fires_again and any(each == name for each, _ in state.firings):
+        return Stale()  # the task of a firing must get the same id from every leader
+    clock = clock_of(state, name)
+    was_ahead = any(gap.left_ms <= command.to_ms < gap.missed_until_ms for gap in clock.leaps[-1:])
+    _note(state, name, Leap(known.last_ms, state.now_ms, was_ahead=was_ahead), clock.era + fires_again)
+    fired_ms = 0 if fires_again else known.fired_ms
+    state.schedules[name] = replace(known, revision=state.index, since_ms=command.to_ms, fired_ms=fired_ms)
+    state.set_aside.pop(name, None)  # its times are those of the former clock
+    state.events.append(ScheduleChanged(name))
+    return Done()
+
+
+def _note(state: LedgerState, name: str, leap: Leap, era: int) -> None:
+    state.schedule_clocks[name] = ScheduleClock(era, (*clock_of(state, name).leaps, leap)[-LEAPS_MAX:])

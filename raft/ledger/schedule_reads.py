@@ -1,0 +1,40 @@
+"""Reads of the codes and clocks by which the leader keeps the schedules. They change nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from types import MappingProxyType
+
+from oncekeeper.raft.ledger.code_versions import running_nodes
+from oncekeeper.raft.ledger.leaps import clock_of
+from oncekeeper.raft.ledger.reads import LedgerReads
+from oncekeeper.raft.ledger.state import NodeCode, ScheduleClock
+
+
+class ScheduleReads(LedgerReads):
+    @property
+    def node_codes(self) -> Mapping[bytes, NodeCode]:
+        """The codes that nodes have declared last, and the newest one of each application, by digest."""
+        return MappingProxyType(self._state.node_codes)
+
+    def code_of(self, node: str) -> bytes | None:
+        return self._state.code_of.get(node)
+
+    def running_codes(self, asking: str) -> set[NodeCode]:
+        """Returns the codes of the nodes that have a session, and that of the node which asks."""
+        state = self._state
+        nodes = running_nodes(state) | {asking}
+        return {state.node_codes[code] for node, code in state.code_of.items() if node in nodes}
+
+    @property
+    def declared_index(self) -> int:
+        """The last entry in which the leader has changed the application's schedules."""
+        return self._state.declared_index
+
+    def clocks(self) -> dict[str, int | None]:
+        """Returns the wall clock of each node with a live session at its last heartbeat; None if it is unknown."""
+        state = self._state
+        return {each.node: state.clocks.get(number) or None for number, each in state.sessions.items()}
+
+    def schedule_clock(self, schedule: str) -> ScheduleClock:
+        return clock_of(self._state, schedule)

@@ -1,0 +1,77 @@
+"""What the ledger remembers so that something late cannot undo a person's cancel or reschedule. Version 8.
+
+A retry says how far its proposer's replica was. If the task was retried by somebody else and cancelled since, its
+parked message is used up, and it would wait for ever. A cancelled task has only its ledger time, which moves in
+steps. So a cancel in the same step as a retry also gets its index (``cancels``).
+
+A reschedule moves the rows of all copies that the log has of a task. But a leader that stood still may append
+another copy of a retried task at any time, with the old due time. So the ledger keeps the new time of such a task
+(``due_times``), and grants no claim before it, by the clock of the claiming node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+
+from oncekeeper.dedup.claims import Cancelled, Waiting, cut
+from oncekeeper.dedup.ids import Ids
+from oncekeeper.dedup.runmap import RunMap
+from oncekeeper.dedup.task_states import TaskValue
+
+STEERING_SINCE: Final = 8
+
+
+class SteeringRow(msgspec.Struct, frozen=True, array_like=True):
+    revived_ms: int = -1
+    cancels: tuple[tuple[Ids, int], ...] = ()
+    due_times: tuple[tuple[Ids, int], ...] = ()
+
+
+class Steering:
+    def __init__(self, row: SteeringRow | None = None) -> None:
+        row = row or SteeringRow()
+        self.revived_ms = row.revived_ms
+        """Ledger time of the last retry of any task."""
+        self.cancels = _map_of(row.cancels)
+        """For some cancelled tasks, the index of the entry that has cancelled them."""
+        self.due_times = _map_of(row.due_times)
+        """For some waiting tasks, the time (epoch) before which they must not start."""
+
+    def row(self) -> SteeringRow:
+        return SteeringRow(self.revived_ms, tuple(self.cancels.items()), tuple(self.due_times.items()))
+
+    def changed(self, ids: Ids, old: TaskValue, new: TaskValue, index: int, now_ms: int) -> None:
+        """Call it when ids that had a value get another one."""
+        if not (isinstance(old, Waiting) and isinstance(new, Waiting)):
+            self.forget(ids)
+        if isinstance(new, Cancelled) and now_ms == self.revived_ms:
+            self.cancels.set(ids, index)
+
+    def forget(self, ids: Ids) -> None:
+        if self.cancels:
+            self.cancels.remove(ids)
+        if self.due_times:
+            self.due_times.remove(ids)
+
+    def reschedule(self, ids: Ids, due_ms: int, is_stored: bool) -> None:
+        """A reschedule may end at any step. So until its time is stored, the earlier of both times counts."""
+        for part, _, former_ms in cut(ids, self.due_times.spans(ids)):
+            if is_stored or (former_ms is not None and due_ms < former_ms):
+                self.due_times.set(part, due_ms)
+
+    def early(self, ids: Ids, count: int, wall_ms: int) -> Iterable[tuple[Ids, int, int]]:
+        """Returns the ids in parts, each with its count and by how many milliseconds a claim would be early."""
+        if not (self.due_times and wall_ms):
+            return ((ids, count, 0),)
+        parts = cut(ids, self.due_times.spans(ids))
+        return [(part, number, max(0, (due_ms or 0) - wall_ms)) for part, number, due_ms in parts]
+
+
+def _map_of(items: Iterable[tuple[Ids, int]]) -> RunMap[int]:
+    found: RunMap[int] = RunMap()
+    for ids, number in items:
+        found.set(ids, number)
+    return found

@@ -1,0 +1,109 @@
+"""Nothing that arrives late undoes a cancel or a reschedule."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from oncekeeper.dedup.ids import Ids, ids_of
+from oncekeeper.raft.ledger import commands as c
+from oncekeeper.raft.ledger.commands import Outcome
+from tests.support.scheduled import World
+from tests.support.searches import tries
+
+ONE, TWO = ids_of([1]), Ids(((1, 2),))
+
+
+def cancelled(version=8):
+    world = World(version)
+    world.apply(c.AllocateIds(9), c.Cancel(TWO))
+    return world
+
+
+def retry(world, ids=ONE, **options):
+    return c.Revive(ids, "ann", world.ledger.applied_index, world.ledger.now_ms, **options)
+
+
+def said(world, command):
+    (answer,) = world.apply(command)
+    return [span.outcome for span in answer.spans for _ in range(span.count)]
+
+
+@pytest.mark.parametrize(("version", "outcome"), [(7, Outcome.SETTLED), (8, Outcome.CANCELLED)])
+def test_a_late_retry_does_not_pass_a_retry_and_a_cancel_in_the_same_moment(version, outcome):
+    world = cancelled(version)
+    late = retry(world, TWO)
+    world.apply(retry(world))
+    world.apply(c.Cancel(ONE))
+    world.apply(c.Advance("n1", 500))
+    world.ledger.restore(world.ledger.snapshot())
+    assert said(world, late) == [outcome, Outcome.SETTLED]
+
+
+def test_a_late_retry_of_a_forgotten_dead_letter_does_not_pass_a_cancel():
+    world, forgotten = cancelled(), ids_of([7])
+    late = retry(world, forgotten, forgotten=True)
+    assert (said(world, late), world.ledger.describe(7).why) == ([Outcome.SETTLED], "revived")
+    world.apply(c.Cancel(forgotten))
+    assert said(world, late) == [Outcome.CANCELLED]
+
+
+@pytest.mark.parametrize("seed", range(tries(40)))
+def test_a_retry_counts_if_it_saw_the_last_cancel_and_never_after_another_retry(seed):
+    draw, world = random.Random(seed), cancelled()
+    on_the_way, revived_at, cancelled_at = [], 0, 0
+    for _ in range(60):
+        is_cancelled = world.ledger.describe(1).state == "cancelled"
+        match draw.randrange(7):
+            case 0:
+                world.apply(c.Advance("n1", 500))
+            case 1 | 2:
+                world.apply(c.Cancel(ONE))
+                cancelled_at = cancelled_at if is_cancelled else world.ledger.applied_index
+            case 3 | 4:
+                on_the_way.append(retry(world))
+            case _ if on_the_way and is_cancelled:
+                late = on_the_way.pop(draw.randrange(len(on_the_way)))
+                if said(world, late) == [Outcome.SETTLED]:
+                    assert late.seen_index >= revived_at
+                    revived_at = world.ledger.applied_index
+                else:
+                    assert late.seen_index < cancelled_at
+
+
+def rescheduled(version=8):
+    world = cancelled(version)
+    world.apply(retry(world, TWO), c.Hold(ONE, 5000, world.now_ms + 900), c.Hold(ONE, 0, world.now_ms + 900))
+    return world, world.apply(c.Join("n1", 1, 4000, speaks=version))[0].session
+
+
+def new_time(world):
+    return world.ledger._state.steering.due_times.get(1) or 0
+
+
+def test_no_copy_of_a_retried_task_is_granted_before_its_new_time():
+    world, session = rescheduled()
+    world.ledger.restore(world.ledger.snapshot())
+    early, granted = world.apply(c.Claim(session, TWO))[0].spans
+    assert (early, granted.outcome) == (c.Span(1, Outcome.EARLY, 0, 900), Outcome.GRANTED)
+    world.now_ms += 900
+    assert (said(world, c.Claim(session, ONE)), new_time(world)) == ([Outcome.GRANTED], 0)
+
+
+def test_version_7_keeps_no_time():
+    world, session = rescheduled(7)
+    assert said(world, c.Claim(session, ONE)) == [Outcome.GRANTED]
+
+
+@pytest.mark.parametrize(("new_ms", "kept_ms"), [(100, 100), (5000, 900)])
+def test_after_a_reschedule_that_was_cut_short_the_earlier_time_counts(new_ms, kept_ms):
+    world, _ = rescheduled()
+    world.apply(c.Hold(ONE, 5000, world.now_ms + new_ms), c.Hold(ONE, 0))
+    assert new_time(world) == world.now_ms + kept_ms
+
+
+def test_a_cancel_ends_the_new_time():
+    world, _ = rescheduled()
+    world.apply(c.Cancel(ONE))
+    assert new_time(world) == 0
