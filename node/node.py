@@ -15,13 +15,16 @@ from typing import Any
 from oncekeeper.node.api import Unavailable
 from oncekeeper.node.cluster.supervisor import EXIT_BAD_CONFIG
 from oncekeeper.node.effects.retrying_log import RetryingLog
+from oncekeeper.node.leader.schedule_declarer import LoadedCode, ScheduleDeclarer
 from oncekeeper.node.pools.events import (
     WorkerStartError,
 )
-from oncekeeper.node.ports import HttpPart
+from oncekeeper.node.ports import HttpPart, Parts
 from oncekeeper.node.recovery.copied import OldCopy
 from oncekeeper.node.recovery.recovery import Recovery
+from oncekeeper.node.remote.newest_handlers import newest_handlers
 from oncekeeper.node.wiring import Wiring
+from oncekeeper.raft.ledger.commands import Answer, Command
 from oncekeeper.raft.replica import Replica
 
 _log = logging.getLogger("oncekeeper.node")
@@ -31,6 +34,25 @@ LEADERLESS_MS = 3_000
 
 
 class Node(Wiring):
+    def __init__(self, parts: Parts) -> None:
+        super().__init__(parts)
+        self._declarer = self.jobs.schedules.declarer = ScheduleDeclarer(
+            self.ledger,
+            node=self.config.node_id,
+            wall_ms=self.clock.wall_ms,
+            is_leader=self.jobs.leads,
+            own_code=self._loaded_code if self.config.app else None,
+            of_workers=lambda keeps_unused: newest_handlers(self.ledger, keeps_unused),
+            propose=self._answers_to,
+            notes=self.notes,
+        )
+
+    def _loaded_code(self) -> LoadedCode | None:
+        return LoadedCode(self.pools.handlers, self.pools.source) if self._has_newest_code else None
+
+    async def _answers_to(self, commands: tuple[Command, ...]) -> tuple[Answer, ...]:
+        return (await self.proposer.propose(commands)).answers
+
     def callback_failed(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """The event loop's exception handler.
 
@@ -96,6 +118,7 @@ class Node(Wiring):
         if self.config.app and self._has_newest_code:
             self.jobs.schedules.declare(self.runners.handlers)
         self.jobs.start()
+        self._spawn(self._declarer.run())
         self._spawn(self._committer.run())
         self._spawn(self._reach.run())
         self._spawn(self._tick())

@@ -1,4 +1,4 @@
-"""A short digest of the application's source, by which people tell old remote workers from new ones."""
+"""A short digest of the application's source, by which people and schedules tell its versions apart."""
 
 from __future__ import annotations
 

@@ -19,6 +19,7 @@ import oncekeeper.node.coordinator.waiting.delays
 import oncekeeper.node.coordinator.waiting.dependents
 import oncekeeper.node.effects.proposer
 import oncekeeper.node.leader.merge_lister
+import oncekeeper.node.leader.schedule_declarer
 import oncekeeper.node.leader.schedule_firer
 import oncekeeper.node.leader.task_requeuer
 import oncekeeper.node.leader.version_raiser
@@ -142,6 +143,7 @@ def patched(seed: int, options: RunOptions) -> Iterator[None]:
         (oncekeeper.raft.stored.rows, "RECOVERY_LEAD_MS", 4_000),
         (oncekeeper.node.leader.version_raiser, "LOOK_MS", 200),
         (oncekeeper.node.leader.merge_lister, "PASS_S", 0.05),
+        (oncekeeper.node.leader.schedule_declarer, "LOOK_MS", 300),
         (oncekeeper.node.leader.schedule_firer, "BACKLOG_MAX", BACKLOG_MAX),
         (oncekeeper.node.session.ledger_comparison, "EVERY_MS", 1_000),
         (Node, "_fatal", _fatal),

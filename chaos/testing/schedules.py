@@ -17,6 +17,7 @@ from oncekeeper.dedup.ids import TaskId
 from oncekeeper.errors import Refused
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.leader.declared_schedules import changes, declared
 from oncekeeper.node.leader.schedule_firer import ScheduleFirer
 from oncekeeper.node.operations import cancel_and_retry
 from oncekeeper.node.operations import rule as operations
@@ -50,8 +51,10 @@ class MemoryScheduleFirer:
         )
 
     def declare(self) -> None:
-        """Tells the schedule driver about all handlers, because those of a new application may have schedules."""
-        self._driver.declare(self._world.infos)
+        """Puts the schedules of all handlers into the ledger, because a new application may have some."""
+        world = self._world
+        if found := changes(world.ledger, declared(world.infos), "node test", world.wall_ms):
+            world.propose(tuple(found))
 
     def turn(self) -> None:
         """Fires all schedules that are due."""

@@ -23,8 +23,7 @@ latest ``BACKLOG_MAX``). After a shorter gap, such as the death of a leader, all
 Nothing fires while the whole cluster stops. Its nodes may wait an hour for their last tasks, and start no others.
 The firings of that time would all run after the next start, whatever ``catch_up`` says.
 
-The ledger itself leaves out the firings that would overlap (raft/ledger/overlaps.py). A ledger below version 6
-cannot, so the application's schedules fire as with overlap="allow" until it is raised, and a note says so.
+The ledger itself leaves out the firings that would overlap (raft/ledger/overlaps.py).
 
 The firing is in the ledger before its task is appended, because the schedule may have changed while the leader was
 suspended.
@@ -50,21 +49,17 @@ from oncekeeper.log.port import UnknownAppend, Unsent
 from oncekeeper.message.envelope import TaskBatch, time_text
 from oncekeeper.message.firings import fired_by
 from oncekeeper.node.leader.schedule_clock import goes_on_after, most_agree
+from oncekeeper.node.leader.schedule_declarer import ScheduleDeclarer
 from oncekeeper.raft.ledger.commands import (
     Answer,
     Command,
-    DeleteSchedule,
     Done,
     Fire,
     Launched,
     MoveSchedule,
-    PutSchedule,
-    Rejected,
-    Timetable,
 )
 from oncekeeper.raft.ledger.leaps import LEAPS_SINCE
 from oncekeeper.raft.ledger.ledger import Ledger
-from oncekeeper.raft.ledger.overlaps import OVERLAPS_SINCE
 from oncekeeper.raft.ledger.state import Firing, Schedule
 from oncekeeper.schedules import Timing, parse
 from oncekeeper.worker.messages import HandlerInfo
@@ -78,8 +73,6 @@ UNTRIED_MAX: Final = 30  # the most turns for which a queue is skipped after a f
 LOOK_MS: Final = 1_000  # how often the wall clock is looked at: it may jump
 SLICE: Final = 64  # schedules to compute before the event loop may serve Raft
 _BEHIND: Final = "clock of schedules"
-DECLARED: Final = "code"
-_OLD_LEDGER: Final = "overlap of schedules"
 
 
 def firing_task(firing: Firing, era: int, now_ms: int) -> TaskBatch:
@@ -147,34 +140,6 @@ def next_firing_ms(schedule: Schedule, timing: Timing) -> int | None:
     return timing.after(schedule.last_ms)
 
 
-def declared(handlers: Mapping[str, HandlerInfo]) -> dict[str, Timetable]:
-    """Returns the schedules that the application's code declares, each under its handler's name."""
-    return {
-        name: Timetable(info.schedule, info.tz, name, info.queue, b"{}", 0, info.catch_up)
-        for name, info in handlers.items()
-        if info.schedule
-    }
-
-
-def declarations(
-    ledger: Ledger, handlers: Mapping[str, HandlerInfo], by: str, now_ms: int
-) -> list[PutSchedule | DeleteSchedule]:
-    """Returns the commands that put the application's schedules into the ledger. Schedules that people have made
-    stay."""
-    wanted = declared(handlers)
-    changes: list[PutSchedule | DeleteSchedule] = []
-    for name, timetable in wanted.items():
-        known = ledger.schedules.get(name)
-        overlap = handlers[name].overlap if ledger.version >= OVERLAPS_SINCE else "allow"
-        is_same = known is not None and (known.timetable, known.owner) == (timetable, DECLARED)
-        if not is_same or ledger.overlap(name).rule != overlap:
-            changes.append(PutSchedule(name, timetable, DECLARED, by, now_ms, overlap))
-    for name, known in ledger.schedules.items():
-        if known.owner == DECLARED and name not in wanted:
-            changes.append(DeleteSchedule(name, DECLARED, by))
-    return changes
-
-
 @dataclass(slots=True)
 class _Pause:
     """For how many turns a queue is skipped after a failed write. The number doubles with each failure."""
@@ -220,14 +185,12 @@ class ScheduleFirer:
     _reached: Callable[[str], None] = lambda step: None
     _handlers: Callable[[], Mapping[str, HandlerInfo]] = dict
 
+    declarer: ScheduleDeclarer | None = field(default=None, init=False)
     _running = False
     _woken: asyncio.Event = field(factory=asyncio.Event, init=False)
     _next: dict[str, tuple[Schedule, int | None]] = field(factory=dict, init=False)
     _unwritable: dict[str, _Pause] = field(factory=dict, init=False)
     """Queues whose last firings could not be written."""
-    _skipping: dict[str, Timetable] = field(factory=dict, init=False)
-    """The declared schedules with overlap="skip" that wait for the ledger's version."""
-    _awaits_version = False
     _is_stopping = False
 
     # --- start and stop --------------------------------------------------------------------------------------
@@ -248,49 +211,9 @@ class ScheduleFirer:
         return task if info is None else replace(task, per=info.per)
 
     def declare(self, handlers: Mapping[str, HandlerInfo]) -> None:
-        """Puts the application's schedules into the ledger. Each node does this when it starts, so the code that
-        was started last decides."""
-        changes = declarations(self._ledger, handlers, f"node {self._node}", self._wall_ms())
-        if changes:
-            self._spawn(self._put(changes))
-        if self._ledger.version < OVERLAPS_SINCE or self._awaits_version:
-            self._defer_skipping(handlers)
-
-    def _defer_skipping(self, handlers: Mapping[str, HandlerInfo]) -> None:
-        self._skipping = {
-            name: each for name, each in declared(handlers).items() if handlers[name].overlap == "skip"
-        }
-        self._notes.pop(_OLD_LEDGER, None)
-        if self._skipping:
-            self._notes[_OLD_LEDGER] = (
-                f'overlap="skip" of {", ".join(sorted(self._skipping))} has no effect until the upgrade is '
-                "finished: oncekeeper cluster upgrade --finish"
-            )
-            if not self._awaits_version:
-                self._awaits_version = True
-                self._spawn(self._skip_when_possible())
-
-    async def _skip_when_possible(self) -> None:
-        while self._ledger.version < OVERLAPS_SINCE:
-            await asyncio.sleep(LOOK_MS / 1000)
-        self._awaits_version = False
-        self._notes.pop(_OLD_LEDGER, None)
-        known, by = self._ledger.schedules, f"node {self._node}"
-        # A node that started later may have changed or deleted a schedule. Its code decides.
-        await self._put(
-            [
-                PutSchedule(name, timetable, DECLARED, by, self._wall_ms(), "skip")
-                for name, timetable in self._skipping.items()
-                if name in known and known[name].timetable == timetable
-            ]
-        )
-
-    async def _put(self, changes: Sequence[PutSchedule | DeleteSchedule]) -> None:
-        for at in range(0, len(changes), DECIDED_MAX):
-            some = changes[at : at + DECIDED_MAX]
-            for change, answer in zip(some, await self._propose(tuple(some)), strict=True):
-                if isinstance(answer, Rejected):
-                    self._note(change.name, f"schedule {change.name} of the application: {answer.reason}")
+        """Call it at the start, and after a change of this node's handlers or those of remote workers."""
+        if self.declarer is not None:
+            self.declarer.handlers_changed(handlers)
 
     @property
     def _has_work(self) -> bool:
@@ -324,6 +247,8 @@ class ScheduleFirer:
         await self._launch()
         if self._is_stopping and not self._ledger.served_queues():
             return LOOK_MS
+        if self.declarer is not None:
+            await self.declarer.turn()  # so that nothing fires that the code has just removed
         await self._follow_clock()
         while commands := await self._due():
             self._reached("before_fire")

@@ -30,7 +30,7 @@ from oncekeeper.raft.ledger.state import Schedule
 
 BY_HAND = "hand"
 """The owner of a schedule that people put. The application owns those that it declares
-(node/leader/schedule_firer.py)."""
+(node/leader/schedule_declarer.py)."""
 
 
 Revision = Annotated[

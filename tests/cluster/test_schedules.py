@@ -39,7 +39,7 @@ def test_each_time_takes_effect_once_though_the_leader_is_killed(tmp_path: Path)
 
 
 @pytest.mark.nightly
-def test_the_schedules_of_the_code_are_those_of_the_code_that_started_last(tmp_path: Path) -> None:
+def test_the_schedules_of_the_code_follow_each_deploy(tmp_path: Path) -> None:
     with RealCluster(tmp_path, nodes=1) as cluster:
 
         def deploy(schedule: str) -> None:

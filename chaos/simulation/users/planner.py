@@ -18,7 +18,7 @@ from oncekeeper.chaos.simulation.workload import CATCH_UPS, EVERY_MS, HASTY_MS, 
 from oncekeeper.message.envelope import batches_of
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, fresh
-from oncekeeper.node.leader.schedule_firer import DECLARED
+from oncekeeper.node.leader.declared_schedules import DECLARED
 from oncekeeper.node.local_api import LocalNodeApi
 from oncekeeper.node.operations.change_schedules import BY_HAND, change, task_by_hand
 from oncekeeper.raft.ledger import commands as c

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import random
 
-import msgspec
 import pytest
 
 from oncekeeper.message.rows import decode_batch, encode_batch
@@ -13,15 +12,11 @@ from oncekeeper.message.wire import decode_task, encode_task
 from oncekeeper.node.leader.schedule_firer import (
     BACKLOG_MAX,
     UNTRIED_MAX,
-    declarations,
-    declared,
     due,
     firing_id,
 )
-from oncekeeper.raft.ledger.commands import DeleteSchedule, Fire, Join, PauseSchedule, RaiseVersion, Stale
+from oncekeeper.raft.ledger.commands import Fire, Join, PauseSchedule, RaiseVersion, Stale
 from oncekeeper.schedules import Cron, parse
-from oncekeeper.worker.messages import HandlerInfo
-from tests.support.http_node import handler
 from tests.support.scheduled import START_MS, Killed, Leader, World
 from tests.support.searches import tries
 
@@ -307,62 +302,6 @@ def test_a_schedule_that_this_machine_cannot_read_stands_still_and_says_so_and_o
     assert "'Mars/Base' is no known time zone" in leader.notes["schedule lost"]
 
 
-# --- the application's own ------------------------------------------------------------------------------------
-
-
-def declaring(**whens: str) -> dict[str, HandlerInfo]:
-    return {f"shop.{name}": handler(f"shop.{name}", schedule=when) for name, when in whens.items()}
-
-
-def declare(world: World, handlers: dict[str, HandlerInfo]) -> Leader:
-    leader = Leader(world)
-
-    async def started() -> None:
-        leader.driver.declare(handlers)
-        await asyncio.gather(*leader.spawned)
-
-    asyncio.run(started())
-    return leader
-
-
-def test_the_code_that_started_last_says_which_schedules_there_are() -> None:
-    world = World()
-    world.put("by.hand", "every 1h")
-    declare(world, declaring(a="every 1s", b="0 9 * * *", plain=""))
-    assert {name: s.owner for name, s in world.ledger.schedules.items()} == {
-        "by.hand": "hand",
-        "shop.a": "code",
-        "shop.b": "code",
-    }
-    before = world.ledger.schedules["shop.a"]
-    declare(world, declaring(a="every 1s", b="0 10 * * *"))
-    assert world.ledger.schedules["shop.a"] == before
-    assert world.ledger.schedules["shop.b"].timetable.when == "0 10 * * *"
-    declare(world, declaring(b="0 10 * * *"))
-    assert world.ledger.schedules.keys() == {"by.hand", "shop.b"}
-    index = world.ledger.applied_index
-    declare(world, declaring(b="0 10 * * *"))
-    assert world.ledger.applied_index == index, "nothing has changed, and nobody is asked"
-
-
-def test_a_name_that_was_taken_by_hand_is_not_taken_over_and_the_node_says_so() -> None:
-    world = World()
-    world.put("shop.a", "every 1h")
-    leader = declare(world, declaring(a="every 1s"))
-    assert world.ledger.schedules["shop.a"].timetable.when == "every 1h"
-    assert "owned by people, by hand" in leader.notes["schedule shop.a"]
-
-
-def test_a_declared_schedule_runs_its_handler_in_its_queue_without_arguments() -> None:
-    info = handler("shop.a", schedule="0 9 * * *", tz="Europe/Berlin", catch_up="all", queue="mail")
-    (timetable,) = declared({"shop.a": info}).values()
-    assert (timetable.handler, timetable.queue, timetable.body) == ("shop.a", "mail", b"{}")
-    assert (parse(timetable.when, timetable.zone), timetable.catch_up) == (
-        parse("0 9 * * *", "Europe/Berlin"),
-        "all",
-    )
-
-
 # --- its life on a node ---------------------------------------------------------------------------------------
 
 
@@ -398,29 +337,3 @@ def test_a_node_works_while_it_leads_and_there_are_schedules() -> None:
 
     asyncio.run(life())
     assert world.fired("tick", SECOND) == times(1, 2)
-
-
-def test_a_declared_overlap_waits_for_version_6_and_a_note_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("oncekeeper.node.leader.schedule_firer.LOOK_MS", 1)
-    world = World()
-    leader = Leader(world)
-    infos = {
-        name: msgspec.structs.replace(handler(name), schedule="every 1s", overlap="skip")
-        for name in ("a", "b")
-    }
-
-    async def upgrade() -> None:
-        leader.driver.declare(infos)
-        await leader.spawned[0]
-        assert list(leader.notes.values()) == [
-            'overlap="skip" of a, b has no effect until the upgrade is finished: '
-            "oncekeeper cluster upgrade --finish"
-        ]
-        world.put("b", "every 2s", owner="code")  # by a node with later code
-        for version in range(2, 7):
-            world.apply(RaiseVersion(version, ()))
-        await asyncio.gather(*leader.spawned)
-
-    asyncio.run(upgrade())
-    assert ([world.ledger.overlap(name).rule for name in infos], leader.notes) == (["skip", "allow"], {})
-    assert declarations(world.ledger, {"a": infos["a"]}, "", 1) == [DeleteSchedule("b", "code")]
