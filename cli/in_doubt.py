@@ -1,13 +1,16 @@
-"""`in-doubt list|resolve|check`: shows tasks that may have taken effect, and lets a person or a check decide."""
+"""`in-doubt list|resolve|check`: shows tasks that may have taken effect, and lets a person or a check decide.
+`in-doubt twice|dismiss` are for those that may have taken effect twice."""
 
 from __future__ import annotations
 
 import shlex
+from functools import partial
+from itertools import islice
 from typing import Annotated, Any, cast
 
 from typer import Argument, Option, Typer
 
-from oncekeeper.cli import completion
+from oncekeeper.cli import completion, doubt_causes
 from oncekeeper.cli.api import Api, connect, user_name
 from oncekeeper.cli.finding import tasks_to_change
 from oncekeeper.cli.options import ClusterOption, JsonOption
@@ -20,26 +23,43 @@ from oncekeeper.cli.output import (
     one_line,
     print_json,
     print_table,
+    tell,
 )
+from oncekeeper.cli.task_page import trace_lines
+from oncekeeper.cli.tasks import MANY_S, change_many
 from oncekeeper.text.words import counted, in_state, span_text
 
 RESOLVE_MAX = 1_000  # tasks resolved by one request
 CHECK_MAX = 100  # checks asked by one request
 CHECK_S = 8.0
+MISSED_SHOWN = 100
+TRACES_SHOWN = 5
 
 in_doubt_app = Typer(no_args_is_help=True)
 AllOption = Annotated[bool, Option("--all", help="All tasks that wait for a person now.")]
+CauseOption = Annotated[str | None, Option(help="The tasks with this cause (`oncekeeper attention`).")]
+HandlerOption = Annotated[
+    str | None, Option(help="Only the tasks of this handler.", autocompletion=completion.handlers)
+]
 
 
 @in_doubt_app.command("list")
 def list_tasks(
     limit: Annotated[int, Option(help="Show at most this many.")] = 100,
     after: Annotated[str | None, Option(help="Continue a list: the `next` of its previous page.")] = None,
+    cause: CauseOption = None,
+    handler: HandlerOption = None,
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> None:
     """List the tasks in doubt, with what is known of each."""
-    answer = connect(cluster).get("/v1/suspects", limit=limit, after=after)
+    api = connect(cluster)
+    ask = partial(api.get, "/v1/suspects", cause=cause, handler=handler)
+    answer = ask(limit=limit, after=after)
+    # A node looks only at some tasks for each page, so with a filter a page may be short.
+    while (cause or handler) and answer["next"] and (room := limit - len(answer["suspects"])) > 0:
+        more = ask(limit=room, after=answer["next"])
+        answer = more | {"suspects": answer["suspects"] + more["suspects"]}
     if json:
         print_json(answer)
         return
@@ -48,8 +68,20 @@ def list_tasks(
     note(
         f"{counted(answer['total'], 'task')} in doubt; {counted(answer['held'], 'waits', 'wait')} for a person"
     )
+    _show_traces(api, answer["suspects"])
     if answer["next"]:
         note(f"there are more: --after {shlex.quote(answer['next'])}")
+
+
+def _show_traces(api: Api, rows: list[dict[str, Any]]) -> None:
+    """Shows the traceback of one task for each of the first causes."""
+    examples: dict[str | None, str] = {}
+    for row in rows:
+        if row["why"] == "doubt":
+            examples.setdefault(row.get("cause"), row["id"])
+    for task_id in islice(examples.values(), TRACES_SHOWN):
+        if lines := trace_lines(api.get(f"/v1/tasks/{task_id}")):
+            note("\n".join(["", f"task {task_id}, {lines[1]}", *lines[2:]]))
 
 
 def _cells(row: dict[str, Any]) -> tuple[object, ...]:
@@ -82,30 +114,53 @@ def resolve(
     ] = None,
     reason: Annotated[str, Option(help="How you know; it is kept with the task.")] = "",
     by: Annotated[str | None, Option(help="Who says so; by default your user name.")] = None,
+    cause: CauseOption = None,
+    handler: HandlerOption = None,
+    yes: Annotated[bool, Option("--yes", help="With --cause: do not ask.")] = False,
+    dry_run: Annotated[bool, Option("--dry-run", help="With --cause: only show the tasks.")] = False,
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> int:
-    """Decide whether tasks in doubt took effect. You cannot undo this."""
-    if executed == not_executed:
+    """Decide whether tasks in doubt took effect. You cannot undo this.
+
+    With --cause, it first shows the tasks, and asks for what you have left out."""
+    verdict = "executed" if executed else "not_executed" if not_executed else ""
+    if bool(ids) + all_of_them + bool(cause) != 1:
+        raise BadUsage("name the tasks, or say --all or --cause")
+    if (handler or yes or dry_run) and not cause:
+        raise BadUsage("--handler, --yes and --dry-run go with --cause")
+    may_lack = dry_run or (bool(cause) and not yes and doubt_causes.can_ask())
+    if (executed and not_executed) or not (verdict or may_lack):
         raise BadUsage("say either --executed or --not-executed")
-    if bool(ids) == all_of_them:
-        raise BadUsage("name the tasks, or say --all")
-    if not reason:
+    if not (reason or may_lack):
         raise BadUsage("reason is missing: --reason says how you know, for whoever asks why later")
     wanted = tasks_to_change(ids or [], cluster)
     if fence is not None and (ids == ["-"] or len(wanted) != 1):
         raise BadUsage("fence is of one claim: name one ID with --fence")
     api = connect(cluster)
     outcomes: list[dict[str, Any]] = []
-    if all_of_them:
+    if cause:
+        fences = doubt_causes.show_cause(api, cause, handler)
+        if dry_run:
+            would = doubt_causes.VERDICTS.get(verdict, "be resolved")
+            listed = {"ids": list(fences), "fences": list(fences.values())}
+            tell(listed, json, f"{counted(len(fences), 'task')} would {would}")
+            return DONE
+        verdict = verdict or doubt_causes.ask_verdict()
+        reason = reason or doubt_causes.ask_reason()
+        note(doubt_causes.plan_text(len(fences), verdict))
+        if not yes:
+            doubt_causes.confirm()
+    elif all_of_them:
         fences = _held_tasks(api)
     elif fence is not None:
         fences = {wanted[0]: fence}
     else:
         fences = _present_fences(api, wanted, outcomes)
-    verdict = "executed" if executed else "not_executed"
     who = by or user_name()
-    outcomes += _ask_of(api, "/v1/suspects/rule", fences, RESOLVE_MAX, by=who, verdict=verdict, reason=reason)
+    outcomes += _ask_of(
+        api, "/v1/suspects/rule", fences, RESOLVE_MAX, MANY_S, by=who, verdict=verdict, reason=reason
+    )
     missed = [each for each in outcomes if each["outcome"] != "ruled"]
     ruled = len(outcomes) - len(missed)
     if json:
@@ -113,8 +168,10 @@ def resolve(
         print_json({**error, "ruled": ruled, "outcomes": outcomes})
     else:
         print(f"resolved {counted(ruled, 'task')}: {verdict.replace('_', ' ')}")
-        for each in missed:
+        for each in missed[:MISSED_SHOWN]:
             note(f"{each['id']}: {_outcome_text(each['outcome'])}")
+        if len(missed) > MISSED_SHOWN:
+            note(f"… and {len(missed) - MISSED_SHOWN:,} more that were not resolved")
     return FAILED if missed else DONE
 
 
@@ -150,6 +207,42 @@ def check(
             print(one_line(f"{each['id']}: {_outcome_text(each['outcome'])}"))
         note(f"resolved: {len(outcomes) - open_ones}, still in doubt: {open_ones}")
     return FAILED if open_ones else DONE
+
+
+@in_doubt_app.command("twice")
+def twice(
+    limit: Annotated[int, Option(help="Show at most this many.")] = 100,
+    cluster: ClusterOption = None,
+    json: JsonOption = False,
+) -> None:
+    """List the tasks that may have taken effect twice, because an attempt went on after a freeze."""
+    answer = connect(cluster).get("/v1/late-effects", limit=limit)
+    if json:
+        print_json(answer)
+        return
+    rows = []
+    for row in answer["tasks"]:
+        end = "it finished" if row["finished"] else "it ran on, without a clear end"
+        rows.append((row["id"], row["attempt"], row["node"], end, f"{span_text(row['since_ms_ago'])} ago"))
+    if rows:
+        print_table(("id", "attempt", "node", "how it ended", "reported"), rows)
+    note(f"{counted(answer['total'], 'task')} may have taken effect twice")
+    if rows:
+        note(
+            "when you have looked at one (oncekeeper task show ID): oncekeeper in-doubt dismiss ID --reason TEXT"
+        )
+
+
+@in_doubt_app.command("dismiss")
+def dismiss(
+    ids: Annotated[list[str], Argument(metavar="ID...", help="The tasks; - reads ids from standard input.")],
+    reason: Annotated[str, Option(help="What you have found or done. `why` shows it.")] = "",
+    cluster: ClusterOption = None,
+    json: JsonOption = False,
+) -> int:
+    """Dismiss the warning that tasks may have taken effect twice. This changes nothing else."""
+    wanted = tasks_to_change(ids, cluster)
+    return change_many(connect(cluster), "/v1/late-effects/dismiss", wanted, "dismissed", json, reason=reason)
 
 
 def _outcome_text(outcome: str) -> str:

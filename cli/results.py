@@ -77,7 +77,7 @@ def _result(api: Api, task_id: str, deadline: float, tells: bool) -> dict[str, A
             continue
         heard = time.monotonic()
         if task["held"]:
-            return answer | {"state": task["state"]}
+            return answer | {"state": task["state"], "doubt": task.get("doubt") or task.get("error")}
         state = f"{task.get('state_name')} {task['attempt']}"
         if tells and task.get("state_name") in TOLD and state != told:
             note(one_line(" ".join(task["summary"])))
@@ -103,5 +103,9 @@ def _problem(answer: dict[str, Any]) -> str:
         return f"run {task_id} has failed: {answer['error']}"
     if state == "dead":
         return f"task {task_id} is a dead letter: {answer['error']}"
+    if doubt := answer.get("doubt"):
+        return (
+            f"task {task_id} is in doubt: {doubt.rstrip('.')}. A person must decide: oncekeeper why {task_id}"
+        )
     still = "still " * (state in ("waiting", "delayed", "running"))
     return f"task {task_id} is {still}{in_state(state)}: oncekeeper why {task_id}"

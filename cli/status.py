@@ -162,15 +162,18 @@ def errors(
         error = row["title"]
         if row.get("example") not in (None, error):
             error += f"\nfor example: {one_line(row['example'])}"
-        rows.append((row["cause"], row["failed"], dead, row["last"], ", ".join(row["handlers"]), error))
+        counts = row["failed"], dead, row.get("in_doubt")  # nodes of earlier releases lack the last one
+        rows.append((row["cause"], *counts, row["last"], ", ".join(row["handlers"]), error))
     if rows:
-        print_table(("cause", "failed#", "dead letters#", "last", "handlers", "error"), rows)
+        print_table(("cause", "failed#", "dead letters#", "in doubt#", "last", "handlers", "error"), rows)
     else:
         print(f"no task has failed in the last {counted(hours, 'hour')}")
     if answer["unreachable"]:
         note(f"{silence_text(answer)}: failures there may be missing")
     if any(row["dead"] for row in answer["errors"]):
         note("retry the dead letters of a cause: oncekeeper task retry --cause CAUSE")
+    if any(row.get("in_doubt") for row in answer["errors"]):
+        note("resolve the tasks in doubt of a cause: oncekeeper in-doubt resolve --cause CAUSE")
 
 
 def status(

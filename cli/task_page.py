@@ -42,11 +42,21 @@ def print_page(api: Api, task: dict[str, Any]) -> None:
     if rows:
         print()
         print_table(("attempt#", "node", "started", "waited#", "took#", "outcome", "error"), rows)
-    failed = next((each for each in reversed(attempts) if each["trace"]), None)
-    if failed is not None and task["state"] != "executed":
-        print(
-            f"\nattempt {failed['attempt']}:\n{textwrap.indent(printable(failed['trace']).rstrip(), '    ')}"
-        )
+    for line in trace_lines(task) if task["state"] != "executed" else ():
+        print(printable(line))
+
+
+def trace_lines(task: dict[str, Any]) -> list[str]:
+    """Returns the lines that show the last traceback of a task; none if it has none."""
+    failed = next((each for each in reversed(task.get("attempts", ())) if each["trace"]), None)
+    # The traceback of an earlier attempt would mislead a person who decides about a later one.
+    if failed is None or (task["state"] == "suspect" and failed["fence"] != task["fence"]):
+        return []
+    return [
+        "",
+        f"attempt {failed['attempt']}:",
+        *textwrap.indent(failed["trace"].rstrip(), "    ").split("\n"),
+    ]
 
 
 def _fields(api: Api, task: dict[str, Any]) -> Iterator[tuple[str, str | None]]:

@@ -30,7 +30,7 @@ from oncekeeper.cli.output import (
 )
 from oncekeeper.cli.submit import due_text, duration_ms
 from oncekeeper.cli.task_graph import ask_graph, graph_lines
-from oncekeeper.cli.task_page import print_page
+from oncekeeper.cli.task_page import print_page, trace_lines
 from oncekeeper.cli.workflows import run_named
 from oncekeeper.dedup.ids import parse_id
 from oncekeeper.text.cutting import cut
@@ -201,9 +201,14 @@ def _change_by_cause(
     if dry_run:
         tell({"ids": ids}, json, f"{counted(len(ids), 'dead letter')} would {would}")
         return DONE
+    return change_many(api, f"/v1/tasks/{verb}", ids, did, json, **more)
+
+
+def change_many(api: Api, path: str, ids: list[str], did: str, json: bool, **more: object) -> int:
+    """Posts the tasks in pieces, tells what came of it, and returns the exit code."""
     done, refused = 0, []
     for at in range(0, len(ids), MANY):
-        answer = api.act(f"/v1/tasks/{verb}", MANY_S, ids=ids[at : at + MANY], **more)
+        answer = api.act(path, MANY_S, ids=ids[at : at + MANY], **more)
         done += answer["done"]
         refused += answer["refused"]
     tell({"done": done, "refused": refused}, json, f"{counted(done, 'task')} {did}")
@@ -402,6 +407,8 @@ def why(
     lines = answer.get("summary") or answer["story"]  # nodes of earlier releases give no summary
     if verbose and answer.get("summary"):
         lines = [*lines, "", *answer["story"]]
+    if answer.get("state") == "suspect":  # the traceback shows how far the handler came
+        lines = [*lines, *trace_lines(answer)]
     tell(answer, json, "\n".join(map(one_line, lines)))
     if not json:
         note_changed_code(api)

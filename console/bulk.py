@@ -1,4 +1,5 @@
-"""Retries, cancels or closes all tasks that a search finds. A *job* collects their ids, then sends them in pieces.
+"""Retries, cancels, closes or resolves all tasks that a search finds. A *job* collects their ids, then sends them
+in pieces. Of tasks in doubt it keeps "ID FENCE", so that it resolves only the claims that the person was shown.
 
 The node carries out a piece with one ledger command, and repeating it is safe. So a job that was interrupted,
 because no node answered or because the console restarted, continues with the same piece. If only
@@ -23,6 +24,7 @@ from oncekeeper.console.node_client import Answer, NodeClient, error_of
 from oncekeeper.console.store import Activity, BulkJob, FoundTask, Store
 from oncekeeper.message.decoding_errors import UNDECODABLE
 from oncekeeper.message.times import wall_ms
+from oncekeeper.node.views.attention.needs import DoubtCause
 from oncekeeper.worker.causes import masked
 
 PIECE = 1000  # tasks of one request
@@ -54,6 +56,25 @@ class FoundTasks(msgspec.Struct):
     tasks: list[FoundTask]
     next: str | None
     unreachable: list[str]
+
+
+class FoundDoubts(msgspec.Struct):
+    causes: list[DoubtCause]
+    ids: list[str]
+    fences: list[int]
+    example: str
+    unreachable: list[str]
+
+
+class TaskOutcome(msgspec.Struct):
+    id: str
+    outcome: str
+
+
+class TaskOutcomes(msgspec.Struct):
+    """What a node answers to a resolution, also if it has resolved no task."""
+
+    outcomes: list[TaskOutcome]
 
 
 class Failed(Exception):
@@ -105,7 +126,7 @@ class BulkJobs:
                 del self._jobs[old.id]
         self._store.add_job(job)
         self._jobs[job.id] = job
-        self._begin(job, self._search)
+        self._begin(job, self._search_doubts if job.act == "resolve" else self._search)
 
     def start(self, job: BulkJob, by: str, rate: int, reason: str = "") -> bool:
         """Starts a job that is ready or stopped; otherwise returns False. ``by``: the person who starts it."""
@@ -133,7 +154,7 @@ class BulkJobs:
 
     async def states(self, job: BulkJob) -> dict[str, int]:
         """Counts the present states of the tasks that the job has handled, up to FOLLOWED_MAX of them."""
-        ids = self._store.ids(job.id)[: min(job.handled, FOLLOWED_MAX)]
+        ids = [each.partition(" ")[0] for each in self._store.ids(job.id)[: min(job.handled, FOLLOWED_MAX)]]
         counts: Counter[str] = Counter()
         for at in range(0, len(ids), PIECE):
             answer = await self._nodes.ask("POST", "/v1/tasks/states", encode({"ids": ids[at : at + PIECE]}))
@@ -186,6 +207,22 @@ class BulkJobs:
         job.state = "ready"
         self._store.put_job(job, list(ids))
 
+    async def _search_doubts(self, job: BulkJob) -> None:
+        path = f"/v1/suspects/causes?{urlencode({'cause': job.find['cause']})}"
+        found = _read(await self._patiently(job, "GET", path), FoundDoubts)
+        for cause in found.causes:
+            job.title = cause.title
+            job.handlers = cause.handlers
+            job.more = cause.count > len(found.ids)
+            only = next(iter(cause.handlers)) if len(cause.handlers) == 1 else None
+            job.first = [FoundTask(cause.task, only, found.example)]
+        job.matches = len(found.ids)
+        job.missing = found.unreachable
+        job.state = "ready"
+        self._store.put_job(
+            job, [f"{each} {fence}" for each, fence in zip(found.ids, found.fences, strict=True)]
+        )
+
     async def _act(self, job: BulkJob) -> None:
         ids = self._store.ids(job.id)
         piece = max(1, min(PIECE, job.rate // PIECES_A_SECOND)) if job.rate else PIECE
@@ -198,9 +235,7 @@ class BulkJobs:
             self._end(job, "done")
 
     async def _piece(self, job: BulkJob, ids: list[str]) -> None:
-        body = encode({"ids": ids, "by": job.by, **({"reason": job.reason} if job.act == "close" else {})})
-        answer = await self._patiently(job, "POST", f"/v1/tasks/{job.act}", body)
-        outcome = _read(answer, BulkOutcome)
+        answer, outcome = await (self._resolve if job.act == "resolve" else self._change)(job, ids)
         lost = LOST if answer.is_second or job.id in self._interrupted else ""
         self._interrupted.discard(job.id)
         job.handled += len(ids)
@@ -210,6 +245,20 @@ class BulkJobs:
             job.refused[reason] = job.refused.get(reason, 0) + 1
             job.examples.setdefault(reason, one.id)
         self._store.put_job(job)
+
+    async def _change(self, job: BulkJob, ids: list[str]) -> tuple[Answer, BulkOutcome]:
+        body = encode({"ids": ids, "by": job.by, **({"reason": job.reason} if job.act == "close" else {})})
+        answer = await self._patiently(job, "POST", f"/v1/tasks/{job.act}", body)
+        return answer, _read(answer, BulkOutcome)
+
+    async def _resolve(self, job: BulkJob, claims: list[str]) -> tuple[Answer, BulkOutcome]:
+        fences = {task: int(fence) for task, fence in map(str.split, claims)}
+        verdict = {"verdict": job.verdict, "by": job.by, "reason": job.reason}
+        body = encode({"ids": list(fences), "fences": list(fences.values()), **verdict})
+        answer = await self._patiently(job, "POST", "/v1/suspects/rule", body)
+        outcomes = _read(answer, TaskOutcomes, good=(200, 409)).outcomes
+        refused = [Refusal(each.id, each.outcome) for each in outcomes if each.outcome != "ruled"]
+        return answer, BulkOutcome(len(outcomes) - len(refused), refused)
 
     async def _patiently(self, job: BulkJob, method: str, path: str, body: bytes | None = None) -> Answer:
         """Asks again until a node answers, or the job is stopped. Meanwhile ``job.trouble`` says what is wrong."""
@@ -226,8 +275,8 @@ class BulkJobs:
             await asyncio.sleep(AGAIN_S)
 
 
-def _read(answer: Answer, kind: type[T]) -> T:
-    if answer.status != 200:
+def _read(answer: Answer, kind: type[T], good: tuple[int, ...] = (200,)) -> T:
+    if answer.status not in good:
         raise Failed(error_of(answer))
     try:
         return msgspec.json.decode(answer.body, type=kind)

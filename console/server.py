@@ -66,6 +66,7 @@ READS = (
     "/v1/schedules/{name}",
     "/v1/schedules/{name}/runs",
     "/v1/suspects",
+    "/v1/suspects/causes",
     "/v1/tasks",
     "/v1/tasks/{id}/graph",
     "/v1/tasks/{id}/logs",
@@ -73,6 +74,7 @@ READS = (
     "/v1/workers",
 )
 ACTS = (
+    "/v1/late-effects/dismiss",
     "/v1/partitions/skip",
     "/v1/queues/{queue}/limits",
     "/v1/queues/{queue}/pause",
@@ -402,7 +404,9 @@ def _activity_of(name: str, path: str, body: dict[str, Any], answer: Answer) -> 
         if field in body:
             target += f" {msgspec.json.decode(body[field])}"
     outcome = "" if answer.status == 200 else error_of(answer)
-    return Activity(wall_ms(), name, act, target, count if kind in ("tasks", "suspects") else 0, outcome)
+    return Activity(
+        wall_ms(), name, act, target, count if kind in ("tasks", "suspects", "late-effects") else 0, outcome
+    )
 
 
 def _refusal(error: SignInFailed) -> web.Response:

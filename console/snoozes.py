@@ -16,7 +16,7 @@ from oncekeeper.console.store import Activity, Store
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.views.attention.needs import Need, can_be_gone, name_of
 
-NEVER = ("quorum", "partition", "suspects", "stuck")
+NEVER = ("quorum", "partition", "suspects", "twice", "stuck")
 """Kinds of needs that cannot be snoozed, because tasks are lost or stand still until a person acts."""
 
 

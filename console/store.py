@@ -65,13 +65,14 @@ class BulkJob(msgspec.Struct, kw_only=True):
     """An action on all tasks that a search finds. Its tasks are fixed before the action begins."""
 
     id: int = 0
-    act: Literal["retry", "cancel", "close"]
+    act: Literal["retry", "cancel", "close", "resolve"]
     title: str = ""  # what the tasks have in common, for people
     line: str  # the search as a person writes it
     find: dict[str, str]  # the same search, as parameters of GET /v1/tasks
     by: str  # who made it, and then who started it
     made_ms: int
-    reason: str = ""  # why dead letters are closed
+    reason: str = ""  # why dead letters are closed, or how the person knows the verdict
+    verdict: str = ""  # of tasks in doubt: "executed" or "not_executed". The first start fixes it
     rate: int = 0  # tasks a second; 0: as fast as the cluster takes them
     state: Literal["looking", "ready", "running", "stopped", "done", "failed"] = "looking"
     matches: int = 0

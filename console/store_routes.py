@@ -21,7 +21,7 @@ SIGN_INS_SHOWN = 20  # and as many that were refused
 VIEWS_MAX = 100
 FIND = frozenset({"state", "handler", "queue", "text", "key", "error", "cause", "since", "until"})
 """The parameters that a job's search may have: those of GET /v1/tasks, except the ones for paging."""
-STATES = {"retry": ("dead",), "close": ("dead",), "cancel": ("waiting", "delayed")}
+STATES = {"retry": ("dead",), "close": ("dead",), "cancel": ("waiting", "delayed"), "resolve": ("suspect",)}
 """The states that a job may search for. The nodes would refuse the action for tasks in other states. Cancelled
 tasks could be retried, but a search finds only the newest of them."""
 
@@ -29,7 +29,7 @@ Line = Annotated[str, Meta(max_length=1000)]
 
 
 class NewJob(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
-    act: Literal["retry", "cancel", "close"]
+    act: Literal["retry", "cancel", "close", "resolve"]
     title: Line = ""
     line: Line
     find: dict[str, str]
@@ -38,6 +38,7 @@ class NewJob(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
 class Start(msgspec.Struct, forbid_unknown_fields=True):
     rate: Annotated[int, Meta(ge=0, le=1_000_000)] = 0
     reason: Annotated[str, Meta(max_length=500)] = ""
+    verdict: Literal["", "executed", "not_executed"] = ""
 
 
 class NewView(msgspec.Struct, forbid_unknown_fields=True):
@@ -80,6 +81,8 @@ class StoreRoutes:
             )
         if asked.find.get("state") not in STATES[asked.act]:
             raise RequestRefused(400, f"find.state: must be {' or '.join(STATES[asked.act])}", "find")
+        if asked.act == "resolve" and (asked.find.keys() != {"state", "cause"} or not asked.find["cause"]):
+            raise RequestRefused(400, "find: must name one cause of tasks in doubt, and nothing else", "find")
         job = BulkJob(**msgspec.structs.asdict(asked), by=request[PERSON].name, made_ms=wall_ms())
         self.jobs.search(job)
         return reply(JobAnswer(job, {}))
@@ -91,6 +94,10 @@ class StoreRoutes:
     async def _start(self, request: web.Request) -> web.Response:
         job = self._job(request)
         asked = await decode(request, Start)
+        if job.act == "resolve" and job.state == "ready":
+            if not (asked.verdict and asked.reason.strip()):
+                raise RequestRefused(400, "Say whether the tasks took effect, and how you know.", "verdict")
+            job.verdict = asked.verdict
         if not self.jobs.start(job, request[PERSON].name, asked.rate, asked.reason):
             raise RequestRefused(409, f"It cannot start: it is {job.state}.")
         return reply(JobAnswer(job, {}))

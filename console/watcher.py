@@ -23,19 +23,19 @@ from oncekeeper.message.times import wall_ms
 from oncekeeper.node.views.attention.needs import (
     CAUSE_HOURS,
     Causes,
+    DoubtCause,
+    DoubtCauses,
     KnownCause,
     Need,
     Queues,
     Status,
-    SuspectList,
-    SuspectSummary,
     needs,
 )
 
 POLL_S = 1.0
 IDLE_POLL_S = 3.0
 POINTS_MAX = 120
-HELD_MAX = 100
+DOUBTS_S = 10.0  # how old the causes of doubt may be while the number of their tasks stays the same
 
 _log = logging.getLogger("oncekeeper.console")
 S = TypeVar("S", bound=msgspec.Struct)
@@ -90,6 +90,8 @@ class Watcher:
         self._dead_seen = 0, 2  # dead letters, and how often we have polled since their number changed
         self._caused: tuple[KnownCause, ...] = ()
         self._uncaused = ""  # why the causes could not be read
+        self._doubts: tuple[DoubtCause, ...] = ()
+        self._doubts_s = 0.0  # when they were read
 
     @contextmanager
     def watched(self) -> Iterator[None]:
@@ -136,15 +138,13 @@ class Watcher:
         status = _convert(raw, Status)
         raw_queues = await self._ask("/v1/queues")
         queues = _convert(raw_queues, Queues).queues
-        suspects: tuple[SuspectSummary, ...] = ()
-        if status.held:
-            suspects = _convert(await self._ask(f"/v1/suspects?limit={HELD_MAX}"), SuspectList).suspects
+        doubts = await self._doubt_causes(status.held)
         causes = await self._causes(status.tasks.get("dead", 0))
         point = self._point(status)
         if point is not None:
             self.points.append(point)
         found, aside = self._snoozes.part(
-            needs(status, suspects, causes, queues), status.fresh, do_all_answer=not status.unreachable
+            needs(status, doubts, causes, queues), status.fresh, do_all_answer=not status.unreachable
         )
         return Picture(
             at_ms=wall_ms(),
@@ -189,6 +189,17 @@ class Watcher:
                     _log.warning("the causes of dead tasks are unknown: %s", error)
             self._dead_seen = dead, polls
         return self._caused if dead else ()
+
+    async def _doubt_causes(self, held: int) -> tuple[DoubtCause, ...]:
+        is_same = held == sum(each.count for each in self._doubts)
+        if not is_same or time.monotonic() > self._doubts_s + DOUBTS_S:
+            self._doubts = ()
+            self._doubts_s = time.monotonic()
+            # Nodes of earlier releases lack the route. Then all tasks in doubt share one entry.
+            with suppress(NoAnswer):
+                if held:
+                    self._doubts = _convert(await self._ask("/v1/suspects/causes"), DoubtCauses).causes
+        return self._doubts
 
     def _point(self, status: Status) -> Point | None:
         now, executed = time.monotonic(), status.tasks.get("executed", 0)

@@ -32,7 +32,7 @@ class LateEffect(msgspec.Struct, frozen=True, array_like=True):
     fence: int
     node: str
     attempt: int
-    has_finished: bool  # else it was killed too late, and nobody knows how far it came
+    has_finished: bool  # else it has only run on, and nobody knows how far it came
     at_ms: int  # when the ledger heard of it, or when it was dismissed (ledger time)
     dismissed_by: str = ""
     reason: str = ""  # why it was dismissed

@@ -43,6 +43,7 @@ from oncekeeper.raft.ledger.commands import (
     Suspected,
     TasksMerged,
     ValuesFreed,
+    Verdict,
 )
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.state import LEASES_FROM
@@ -115,6 +116,8 @@ class LedgerEvents:
                     self._replica.want_news()  # in economy, a node learns late of other nodes' entries
             case Deleted(ids):
                 asyncio.get_running_loop().call_soon(self._performer.feed, m.TasksCancelled(ids))
+            case Resolved(verdict=Verdict.HELD):
+                self._performer.soon()
             case Freed(ids) | Resolved(ids):
                 self._performer.soon()
                 self._jobs.requeue(ids)

@@ -12,6 +12,10 @@ LIFE_AT = 168
 """The end of the node's lease (CLOCK_BOOTTIME, ns). 0: there is none, so nothing runs, and nothing is killed."""
 REAPED_AT = 184
 """The reaper stores 1 here before it kills a worker at its deadline, so the node does not take that for a crash."""
+RAN_ON_AT = 185
+"""The reaper stores 1 here if the worker has outlived a deadline by OVERDUE_NS, as on a frozen machine."""
+OVERDUE_NS = 1_000_000_000
+"""The ledger's deadline is later than the worker's by more than this (node/session/session.py)."""
 ENTRIES_AT = 12288
 ENTRY = struct.Struct("<QIIIIII")  # fence, mode, data_at, runs, keys, count, crc; it follows the commit word
 ENTRY_BYTES = 64
@@ -24,6 +28,11 @@ ID_BYTES = 16  # of a run, and of a key
 POLL_NS = 100_000_000
 """How often to look while there is no lease. The node does not announce a new one, which lasts longer than this."""
 _FINISHED = 2  # the states below it are those of tasks that run, or may start
+
+
+def is_overdue(journal: memoryview, now_ns: int) -> bool:
+    """Whether a task is unfinished so long after its deadline that it may be in doubt already."""
+    return not time_left_ns(journal, now_ns - OVERDUE_NS)
 
 
 def time_left_ns(journal: memoryview, now_ns: int) -> int:

@@ -63,7 +63,10 @@ def calls_of(
     """``has_steps``: the application has workflows, so the handler's results may have to be kept often."""
     told = msgspec.convert(handler, HandlerInfo, from_attributes=True)
     takes, plain_types = digest_of(handler.function), handler.signature.plain_types()
-    info = msgspec.structs.replace(told, queues=queues, app=app, takes=takes, plain_types=plain_types)
+    stops_repeats = getattr(handler.strategy, "stops_repeats", False) is True
+    info = msgspec.structs.replace(
+        told, queues=queues, app=app, takes=takes, plain_types=plain_types, stops_repeats=stops_repeats
+    )
     decode: Callable[[bytes], Any] = handler.decode if handler.starts_runs else handler.signature.decode
     check: Callable[..., bool | None] = handler.check
     run = _run_async(handler) if handler.is_async else _run(handler)

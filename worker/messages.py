@@ -67,6 +67,9 @@ class HandlerInfo(msgspec.Struct, frozen=True, array_like=True):
     absent_ms: int = 0  # how long a task must be in doubt before its check's "no effect" counts
     plain_types: str = ""  # as in oncekeeper/message/plain_types.py; only for the worker's own node
     starts_runs: bool = False  # whether it is a workflow
+    stops_repeats: bool = (
+        False  # its check strategy rolls back a second attempt that goes on beside the first
+    )
 
     def __post_init__(self) -> None:
         if self.per and parse_rule(self.per) is None:
@@ -221,6 +224,7 @@ class Part(msgspec.Struct, frozen=True, array_like=True):
     """RAISED: the handler asked for another try after this time; 0: it did not.
     TIMED_OUT: a program elsewhere may still run the task for so long."""
     culprit: Culprit = Culprit.ITSELF  # CRASHED, TIMED_OUT, UNSURE; set by the node
+    ran_on: bool = False  # CRASHED, TIMED_OUT: it still ran long after its deadline; set by the node
 
 
 class Report(msgspec.Struct, frozen=True):

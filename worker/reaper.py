@@ -32,7 +32,7 @@ from functools import partial
 
 from oncekeeper.host.systems import BOOT_CLOCK, IS_LINUX, LOOK_S, USER_SIGNAL, kill_marked, wait_for_lock
 from oncekeeper.worker import strays
-from oncekeeper.worker.deadlines import POLL_NS, REAPED_AT, time_left_ns
+from oncekeeper.worker.deadlines import POLL_NS, RAN_ON_AT, REAPED_AT, is_overdue, time_left_ns
 
 PR_SET_PDEATHSIG = 1  # linux/prctl.h
 PR_SET_DUMPABLE = 4
@@ -87,9 +87,12 @@ def fork_worker(journal: str, node: int, output: int, while_alive: int) -> None:
     unreaped = [worker]
     kill = partial(_kill, reaper, unreaped)
     _outlive_all(node, kill)
-    check_deadline = partial(_kill_at_deadline, memoryview(mmap.mmap(lock, 0)), kill)
+    shared = memoryview(mmap.mmap(lock, 0))
+    check_deadline = partial(_kill_at_deadline, shared, kill)
     if IS_LINUX:
         _guard(worker, check_deadline)
+        if not shared[REAPED_AT]:  # after a freeze, the node may have killed the worker before we woke up
+            _note_overdue(shared)
         unreaped.clear()  # once it is reaped, another process may get its pid
         status = _reap(worker)
     else:
@@ -142,9 +145,18 @@ def _kill_at_deadline(journal: memoryview, kill: Callable[[], None]) -> int:
     """Kills the worker if one of its tasks has reached its deadline. Returns the time at which to look again."""
     now_ns = time.clock_gettime_ns(BOOT_CLOCK)
     if not (left_ns := time_left_ns(journal, now_ns)):
-        journal[REAPED_AT] = 1
         kill()
+        if not journal[
+            REAPED_AT
+        ]:  # the worker runs nothing after the first kill, however long it takes to end
+            _note_overdue(journal)
+        journal[REAPED_AT] = 1
     return now_ns + (left_ns or POLL_NS)
+
+
+def _note_overdue(journal: memoryview) -> None:
+    if is_overdue(journal, time.clock_gettime_ns(BOOT_CLOCK)):
+        journal[RAN_ON_AT] = 1
 
 
 def _guard(worker: int, check_deadline: Callable[[], int]) -> None:

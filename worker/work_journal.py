@@ -43,7 +43,15 @@ from oncekeeper.worker.deadlines import ENTRIES_AT as ENTRIES_AT
 from oncekeeper.worker.deadlines import ENTRY as ENTRY
 from oncekeeper.worker.deadlines import ENTRY_BYTES as ENTRY_BYTES
 from oncekeeper.worker.deadlines import ENTRY_COUNT as ENTRY_COUNT
-from oncekeeper.worker.deadlines import GRACE_IN_ENTRY, LIFE_AT, REAPED_AT, UNBOUND, time_left_ns
+from oncekeeper.worker.deadlines import (
+    GRACE_IN_ENTRY,
+    LIFE_AT,
+    RAN_ON_AT,
+    REAPED_AT,
+    UNBOUND,
+    is_overdue,
+    time_left_ns,
+)
 from oncekeeper.worker.messages import Mode
 
 MAGIC = b"OKWORK\r\n"
@@ -230,11 +238,20 @@ class Journal:
     @property
     def was_reaped(self) -> bool:
         """Whether the reaper has killed the slot's process at a deadline."""
-        return bool(self._words[REAPED_AT // 8])
+        return bool(self._view[REAPED_AT])
+
+    @property
+    def ran_on(self) -> bool:
+        """Whether the slot's process has lived long after a deadline. Ask it when the process has ended."""
+        return bool(self._view[RAN_ON_AT])
+
+    def is_overdue(self, now_ns: int) -> bool:
+        """The same for a process whose reports are still read. Its reaper may not have woken up yet."""
+        return self.ran_on if self.was_reaped else is_overdue(self._view, now_ns)
 
     def reset(self) -> None:
         """Clears the cells. Call it before another process takes the slot over."""
-        self._words[REAPED_AT // 8] = 0
+        self._view[REAPED_AT] = self._view[RAN_ON_AT] = 0
         for position in range(0, len(self.cells), 2):
             if self.cells[position]:
                 self.cells[position] = 0

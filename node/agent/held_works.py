@@ -208,7 +208,7 @@ class HeldWorks:
 def _fact_of(part: Part) -> Fact:
     if part.ended is Ended.INVALID and part.cause is None:
         return Fact.NEVER_STARTED  # its arguments were refused, and may fit another worker's code
-    return _FACTS.get(part.ended, Fact.STARTED)
+    return _FACTS.get(part.ended, Fact.RAN_ON if part.ran_on else Fact.STARTED)
 
 
 def _one_by_one(held: _Held, report: Report) -> Iterator[tuple[Follower, Report]]:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import msgspec
 
+from oncekeeper.dedup.overruled import OVERRULED_SINCE
 from oncekeeper.dedup.pasts import PASTS_SINCE, Past
 from oncekeeper.message.envelope import BODY_BYTES_MAX, SMALL_BODY_BYTES
 from oncekeeper.node.coordinator.base import messages as m
@@ -171,6 +172,7 @@ class Dispatcher:
             return
         self._state.fleet.forget(closing.piece.ids)
         past = past_of(self._ledger, closing.piece) if self._ledger.version >= PASTS_SINCE else None
+        closing.ran_on &= self._ledger.version >= OVERRULED_SINCE
         for each in closings_of(closing, ended, info, past):
             if each.result is Result.DEAD:
                 self._dead(each, each.error)

@@ -239,7 +239,7 @@ class Suspects:
             # The jitter is computed from the fence and not from the task, so that the tasks of one claim share a
             # command.
             delay_ms = retry_delay_ms(Ids(((doubt.fence, 1),)), past.lost + 1, info)
-        may_repeat = info is not None and info.on_doubt == "rerun"
+        may_repeat = info is not None and (info.on_doubt == "rerun" or info.stops_repeats)
         self._rulings.append(_Ruling(doubt.piece, doubt.fence, verdict, by, reason, delay_ms, may_repeat))
 
     def _park(self, doubt: _Doubt, reason: str) -> None:

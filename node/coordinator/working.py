@@ -150,6 +150,7 @@ class Working:
                     grace_ms=running.work.grace_ms,
                     delay_ms=part.again_ms,
                     culprit=part.culprit,
+                    ran_on=part.ran_on,
                 ),
                 part.ended,
             )

@@ -17,7 +17,6 @@ from typing import Any, assert_never
 from attrs import define, field
 
 from oncekeeper.dedup.claims import cut
-from oncekeeper.log.port import ParkedTask
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.chaos_hooks import CrashPoint
 from oncekeeper.node.coordinator.base import messages as m
@@ -26,6 +25,7 @@ from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.effects.delay_effects import DelayEffects
 from oncekeeper.node.effects.flow_reader import FlowReader
 from oncekeeper.node.effects.log_reader import LogReader
+from oncekeeper.node.effects.parker import Parker
 from oncekeeper.node.effects.proposer import Proposer
 from oncekeeper.node.effects.retrying_log import RetryingLog
 from oncekeeper.node.pools.pools import WorkerPools
@@ -96,6 +96,9 @@ class Performer:
     _due_ms: int | None = field(default=None, init=False)  # a timer for an earlier time is kept
     _tick_soon = False
 
+    def __attrs_post_init__(self) -> None:
+        self._parker = Parker(self._log, self._wake, self._spawn, self.feed)
+
     def feed(self, *events: m.Event) -> None:
         """Gives events to the coordinator, and performs its effects.
         Events that these cause are handled in turn."""
@@ -147,11 +150,11 @@ class Performer:
             case m.Read():
                 # Read in a later turn of the event loop, so that Raft is served between two reads.
                 asyncio.get_running_loop().call_soon(self._reading.perform, effect)
-            case m.Park(ticket, tasks, handler, has_attempt, notices):
+            case m.Park(_, tasks, handler, has_attempt):
                 if not has_attempt:
                     self._outcome_logger.park(tasks, handler)
                     self._counts.parked(tasks, handler)
-                self._spawn(self._park(ticket, tasks, notices))
+                self._parker.park(effect)
             case m.Confirm(ticket):
                 self._spawn(self._confirm(ticket))
             case m.Defer() | m.MoveDelayed() | m.EnqueueDue():
@@ -214,13 +217,6 @@ class Performer:
                 if granted:
                     await self._proposer.propose((Settle(claim.lease or claim.session, granted),))
         return tuple(_NOT_NOW if isinstance(command, Claim) else answer for command, answer in pairs)
-
-    async def _park(self, ticket: int, tasks: tuple[ParkedTask, ...], notices: tuple[TaskBatch, ...]) -> None:
-        await self._log.run(lambda log: log.park(tasks))
-        if notices:
-            appended = await self._log.run(lambda log: log.append(notices))
-            self._wake({each.partition for each in appended})
-        self.feed(m.WasParked(ticket))
 
     async def _forward(self, ticket: int, tasks: tuple[tuple[int, TaskBatch], ...]) -> None:
         await self._log.run(lambda log: log.append_to(tasks))

@@ -17,7 +17,7 @@ from __future__ import annotations
 import logging
 import secrets
 import sqlite3
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from itertools import accumulate
 from pathlib import Path
@@ -34,12 +34,14 @@ from oncekeeper.node.history.model import (
     Attempt,
     CauseHour,
     Cursor,
+    DoubtedAttempts,
     Ending,
     EventKind,
     OutputLine,
     RecordedEvent,
     TaskFilter,
     TaskOutput,
+    doubted_attempts,
 )
 from oncekeeper.node.history.sealed_texts import HEAD_CHARS, NO_RESULT, SealedTexts, heads
 from oncekeeper.worker.causes import Cause, cause_of_text
@@ -492,6 +494,19 @@ class HistoryFile:
             CauseHour(Cause(cause, self._texts.show(title), place), *rest)
             for cause, title, place, *rest in rows
         ]
+
+    def doubts(self, fences: Collection[int]) -> list[DoubtedAttempts]:
+        rows = self._db.execute(
+            "SELECT cause, (SELECT title FROM causes WHERE id = cause), handler, fence, ids FROM attempts"
+            f" WHERE ending = {Ending.DOUBT} AND fence >= ? AND +cause <> ''",
+            (min(fences, default=ROW_MAX),),
+        )
+        wanted = (
+            (cause, title, handler, fence, _decode_ids(ids))
+            for cause, title, handler, fence, ids in rows
+            if fence in fences
+        )
+        return doubted_attempts(wanted, self._texts.show)
 
     def read_sums(self, period: sums.Period, now_ms: int, queue: str, handler: str) -> sums.LocalSums:
         with self._db:

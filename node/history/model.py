@@ -6,7 +6,7 @@ The history is for people and for results. Only the ledger decides whether a tas
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from enum import Enum, IntEnum
 
 import msgspec
@@ -176,6 +176,27 @@ class CauseHour(msgspec.Struct, frozen=True):
     gave_up: int  # those among them with an ending of GAVE_UP
     first_ms: int
     last_ms: int
+
+
+class DoubtedAttempts(msgspec.Struct, frozen=True):
+    """Attempts of one handler that ended in doubt for the same cause."""
+
+    cause: Cause
+    handler: str
+    claims: list[tuple[int, Ids]]  # each with its fence
+
+
+def doubted_attempts(
+    rows: Iterable[tuple[str, str | None, str, int, Ids]], show: Callable[[str], str]
+) -> list[DoubtedAttempts]:
+    """Groups rows of (id of the cause, its stored title, handler, fence, ids). ``show`` decrypts a title."""
+    found: dict[tuple[str, str], DoubtedAttempts] = {}
+    for cause, title, handler, fence, ids in rows:
+        if (cause, handler) not in found:
+            # A title is deleted with the last hour of its cause, which may be before its last row.
+            found[cause, handler] = DoubtedAttempts(Cause(cause, show(title or cause)), handler, [])
+        found[cause, handler].claims.append((fence, ids))
+    return list(found.values())
 
 
 class NoCursor(ValueError):

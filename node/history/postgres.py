@@ -12,7 +12,7 @@ import asyncio
 import re
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
@@ -41,6 +41,7 @@ from oncekeeper.node.history.model import (
     GAVE_UP,
     Attempt,
     CauseHour,
+    DoubtedAttempts,
     Ending,
     EventKind,
     Finished,
@@ -50,6 +51,7 @@ from oncekeeper.node.history.model import (
     RecordedEvent,
     SearchTooLong,
     TaskFilter,
+    doubted_attempts,
     page_of,
 )
 from oncekeeper.node.history.sealed_texts import HEAD_CHARS, NO_RESULT, PREFIX, SealedTexts, heads
@@ -358,6 +360,17 @@ class HistoryDatabase:
             CauseHour(Cause(cause, self._texts.show(title or cause), place or ""), *rest)
             for title, place, cause, *rest in rows
         ]
+
+    def doubts(self, fences: Collection[int]) -> list[DoubtedAttempts]:
+        """Returns the attempts under these fences that ended in doubt. Raises SearchTooLong."""
+        rows = self._rows(
+            "SELECT cause, title, handler, fence, first, count, keys FROM attempts"
+            " LEFT JOIN causes ON causes.id = cause"
+            " WHERE cause IS NOT NULL AND ending = 'doubt' AND fence IN (SELECT unnest(%s::int8[]))",
+            [list(fences)],
+        )
+        found = ((cause, title, handler, fence, _ids(*ids)) for cause, title, handler, fence, *ids in rows)
+        return doubted_attempts(found, self._texts.show)
 
     def _select(self, where: Sequence[str], values: Sequence[Any], rows: int) -> list[tuple[int, Attempt]]:
         found = self._rows(

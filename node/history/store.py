@@ -18,7 +18,7 @@ from __future__ import annotations
 import logging
 import sqlite3
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from operator import attrgetter
 from pathlib import Path
@@ -33,11 +33,14 @@ from oncekeeper.node.history.model import (
     Attempt,
     CauseHour,
     Cursor,
+    DoubtedAttempts,
+    Ending,
     EventKind,
     Page,
     RecordedEvent,
     TaskFilter,
     TaskOutput,
+    doubted_attempts,
     page_of,
 )
 from oncekeeper.node.history.sums import LocalSums, Period
@@ -359,6 +362,17 @@ class HistoryStore:
         """Returns the failures that are in the file, by cause, handler and hour."""
         with self._reader() as file:
             return file.cause_hours(since_ms)
+
+    def doubts(self, fences: Collection[int]) -> list[DoubtedAttempts]:
+        """Returns the attempts under these fences that ended in doubt. Some may be there twice."""
+        fresh, _ = self._unwritten_rows()
+        unwritten = (
+            (each.cause.id, each.cause.title, each.handler, each.fence, each.ids)
+            for _, each in fresh
+            if each.ending is Ending.DOUBT and each.cause is not None and each.fence in fences
+        )
+        with self._reader() as file:
+            return file.doubts(fences) + doubted_attempts(unwritten, str)
 
     def sums(self, period: Period, now_ms: int, queue: str = "", handler: str = "") -> LocalSums:
         """Returns the sums of the attempts that are in the file."""

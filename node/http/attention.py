@@ -9,18 +9,18 @@ from oncekeeper.node.api import NodeApi
 from oncekeeper.node.http.errors import ErrorsQuery, get_errors
 from oncekeeper.node.http.requests import LocalQuery
 from oncekeeper.node.http.status import get_status
-from oncekeeper.node.http.suspects import SuspectsQuery, get_suspects
+from oncekeeper.node.views.attention.doubt_causes import doubt_groups, summaries_of
 from oncekeeper.node.views.attention.needs import (
     CAUSE_HOURS,
-    COMMANDS,
     Causes,
     Need,
     Queues,
     Status,
-    SuspectList,
+    command_of,
     needs,
 )
 from oncekeeper.node.views.counts.queues import list_queues
+from oncekeeper.node.views.task.inquiry import Inquiry
 
 
 class NeedRow(Need, frozen=True):
@@ -39,16 +39,13 @@ async def get_attention(node: NodeApi) -> AttentionAnswer:
     """
     status = msgspec.convert(await get_status(node, LocalQuery()), Status, from_attributes=True)
     queues = msgspec.convert(await list_queues(node, counts=False), Queues, from_attributes=True).queues
-    suspects, causes = SuspectList(), Causes()
-    if status.held:
-        suspects = msgspec.convert(
-            await get_suspects(node, SuspectsQuery(limit=1000)), SuspectList, from_attributes=True
-        )
+    doubts = await summaries_of(await doubt_groups(Inquiry(node)), node.ledger.now_ms)
+    causes = Causes()
     if status.tasks["dead"]:
         found = await get_errors(node, ErrorsQuery(hours=CAUSE_HOURS))
         causes = msgspec.convert(found, Causes, from_attributes=True)
     rows = [
-        NeedRow(**asdict(need), command=COMMANDS[need.kind].format(search=need.search))
-        for need in needs(status, suspects.suspects, causes.errors, queues)
+        NeedRow(**asdict(need), command=command_of(need))
+        for need in needs(status, doubts, causes.errors, queues)
     ]
     return AttentionAnswer(rows)

@@ -26,6 +26,7 @@ class SuspectsQuery(Query):
     after: After = ""
     queue: Annotated[Text, Meta(description="only this queue")] = ""
     handler: Annotated[Text, Meta(description="only this handler")] = ""
+    cause: Annotated[Text, Meta(description="only this cause of /v1/suspects/causes")] = ""
 
 
 async def get_suspects(node: NodeApi, query: SuspectsQuery) -> SuspectsAnswer:

@@ -30,6 +30,7 @@ from oncekeeper.node.views.task.attempts import doubt_of, last_failure
 from oncekeeper.node.views.task.histories import TaskHistory, local_history
 from oncekeeper.node.views.task.limits_of_task import TaskLimit
 from oncekeeper.node.views.task.lookup import gather
+from oncekeeper.node.views.task.merged_tasks import acting_for
 from oncekeeper.node.views.task.readers import error_for, is_of_queues, is_open_to_submitters, shown_error
 from oncekeeper.node.views.task.state import FINAL, ShownState, ledger_state
 from oncekeeper.node.views.task.summary import summary
@@ -149,6 +150,9 @@ class TaskAnswer(msgspec.Struct, kw_only=True):
     ] = None
     value: ShownValue | None = None
     run: Annotated[str | None, Meta(description="the run of a workflow that it begins, or works for")] = None
+    twice: Annotated[bool, Meta(description="it may have taken effect twice, and that is not dismissed")] = (
+        False
+    )
     story: list[str] | UnsetType = UNSET
     body_left_out: LeftOut | UnsetType = UNSET
 
@@ -238,7 +242,7 @@ def _within(value: msgspec.Raw | None, bytes_max: int) -> tuple[msgspec.Raw | No
 
 _OF_THE_RUN = (
     "state", "attempt", "fence", "node", "due_in_ms", "held", "attempts", "progress", "running", "error", "doubt",
-    "limits", "closed", "value",
+    "limits", "closed", "value", "twice",
 )  # fmt: skip
 """The fields that a merged task takes from its lead."""
 
@@ -283,6 +287,7 @@ def _own_view(facts: Facts) -> TaskAnswer:
         waited_ms=_waited_ms(facts, waits_until_ms, facts.attempts),
         closed=closed and ClosedRow(closed.by, when(closed.at_ms), closed.reason),
         run=run_in(facts.key, facts.submitted_by) or None,
+        twice=facts.late_effect is not None and not facts.late_effect.dismissed_by,
     )  # fmt: skip
 
 
@@ -352,6 +357,7 @@ class ResultAnswer(msgspec.Struct):
     unreachable: tuple[str, ...] | UnsetType = UNSET
     unserved: bool | UnsetType = UNSET
     starts_run: bool | UnsetType = UNSET
+    held: bool | UnsetType = UNSET
 
 
 async def get_result(node: NodeApi, id: TaskId, query: ResultQuery, request: web.Request) -> ResultAnswer:
@@ -361,6 +367,7 @@ async def get_result(node: NodeApi, id: TaskId, query: ResultQuery, request: web
     returned; an executed task without a known result was settled by evidence, or its history is lost
     (`note`). `error` is why it is a dead letter. A merged task has the answer of the task that stands for it.
     `unserved` says that the task neither runs nor can start, because no node takes tasks, as when all stop.
+    `held` says that it is in doubt, and waits for a person.
     `starts_run`: the task has only begun a run of a workflow, whose result is at `/v1/runs/{id}/result`.
 
     The role `submit` gets the error without the task's arguments. A worker gets only the class of the error if
@@ -373,6 +380,8 @@ async def get_result(node: NodeApi, id: TaskId, query: ResultQuery, request: web
         with suppress(ApiError):  # if the lead is forgotten, the task's own state is all that is known
             state, id = await results.wait_until_ended(node, lead, query.wait_ms), lead
     answer = ResultAnswer(asked, state, done=state in FINAL)
+    if state == ShownState.IN_DOUBT and node.ledger.describe(acting_for(node.ledger, id)).held_by:
+        answer.held = True
     if not answer.done and await results.is_unserved(node, id):
         answer.unserved = True
     elif state == ShownState.EXECUTED:

@@ -126,8 +126,8 @@ class LeaderJobs:
 
     def requeue(self, ids: Ids) -> None:
         """If this node leads, appends these tasks to the log again, as far as they are parked and may run."""
-        if self.leads():
-            self._spawn(self._requeuer.those(ids))
+        if self.leads() and self._requeuer.note(ids):
+            self._spawn(self._requeuer.noted())
 
     async def _propose(self, commands: tuple[Command, ...]) -> tuple[Answer, ...]:
         return (await self._proposer.propose(commands)).answers

@@ -22,12 +22,14 @@ until then.
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
-from attrs import define
+from attrs import define, field
 
+from oncekeeper.dedup.claims import merged
 from oncekeeper.dedup.ids import NO_IDS, Ids, ids_of
 from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.errors import InvalidTask
@@ -66,6 +68,9 @@ class TaskRequeuer:
     _barrier: Callable[[], Awaitable[bool]]
     _wake: Callable[[set[int]], None]
 
+    _noted: deque[Ids] = field(factory=deque, init=False)
+    _is_looking: bool = field(default=False, init=False)
+
     async def run(self) -> None:
         while True:
             await asyncio.sleep(SWEEP_MS / 1000)
@@ -76,6 +81,24 @@ class TaskRequeuer:
         """Looks at all parked tasks."""
         async for tasks in pages(self._log.run, ParkedCursor(PAGE)):
             await self._sweep(tasks)
+
+    def note(self, ids: Ids) -> bool:
+        """Notes tasks that the ledger may have freed. Returns whether the caller must start ``noted``."""
+        self._noted.append(ids)
+        must_start = not self._is_looking
+        self._is_looking = True
+        return must_start
+
+    async def noted(self) -> None:
+        """Looks at the noted tasks, many at a time. A person may resolve thousands, each with its own event."""
+        while self._noted:
+            parts = [self._noted.popleft()]
+            count = len(parts[0])
+            while self._noted and count + len(self._noted[0]) <= BY_ID_MAX:
+                parts.append(self._noted.popleft())
+                count += len(parts[-1])
+            await self.those(merged(parts))
+        self._is_looking = False
 
     async def those(self, ids: Ids) -> None:
         """Looks at these tasks, because the ledger may have freed them."""

@@ -129,7 +129,8 @@ async def _store_noted(
     node: LedgerAndLog, fences: Mapping[TaskId, int], timeout_ms: int, now_ms: int
 ) -> None:
     """Stores what the handlers of these tasks had submitted before their workers died."""
-    submitted = await node.with_log(partial(_noted, fences=fences))
+    submitted: dict[TaskId, list[TaskBatch]] = {}
+    await piecewise(node, list(fences), lambda log, some: submitted.update(_noted(log, some, fences)))
     if not submitted:
         return
     # Store them only if the ledger will accept the resolution. If the task may run again, its next attempt would
@@ -148,10 +149,12 @@ async def _store_noted(
     await node.with_log(store)
 
 
-def _noted(log: TaskLog, fences: Mapping[TaskId, int]) -> dict[TaskId, list[TaskBatch]]:
+def _noted(
+    log: TaskLog, ids: Sequence[TaskId], fences: Mapping[TaskId, int]
+) -> dict[TaskId, list[TaskBatch]]:
     if not isinstance(log, OnceLog):
         return {}
-    found = {task_id: noted(log, task_id, fence) for task_id, fence in fences.items()}
+    found = {task_id: noted(log, task_id, fences[task_id]) for task_id in ids}
     return {task_id: batches for task_id, batches in found.items() if batches}
 
 

@@ -48,6 +48,17 @@ GATHER_US_MAX = 10_000  # how long the reports of isolated tasks may wait for mo
 REFUSED_MAX = 100
 
 
+def _with_overdue(slot: Slot, report: Report) -> Report:
+    """Marks the tasks that have raised themselves into doubt after a freeze, before their process was killed."""
+    if not any(part.ended is Ended.CRASHED for part in report.parts):
+        return report
+    ran_on = slot.journal.is_overdue(time.clock_gettime_ns(BOOT_CLOCK))
+    parts = (
+        msgspec.structs.replace(part, ran_on=ran_on and part.ended is Ended.CRASHED) for part in report.parts
+    )
+    return msgspec.structs.replace(report, parts=tuple(parts))
+
+
 @define(eq=False)
 class ReportReceiver:
     _supervisor: WorkerSupervisor
@@ -84,6 +95,7 @@ class ReportReceiver:
             if self._settings.program:
                 report = readable(report)
                 wrong = wrong or self._refusal(slot, handed, report)
+            report = _with_overdue(slot, report)
             taken = self._take(slot, handed, report)
             if len(taken) < len(report.parts):
                 wrong = wrong or f"work {report.number}: parts overlap or lie outside of it"
@@ -146,7 +158,10 @@ class ReportReceiver:
             if part.ended is not Ended.NOT_STARTED:
                 ran += part.count
             if part.ended in (Ended.CRASHED, Ended.TIMED_OUT):
-                self._supervisor.doubts.keep(handed, part)
+                # A bug may raise in more tasks than the journal of doubts has room for. They need no copy: their
+                # record stays until the ledger knows that they have started, and then it refuses "never started".
+                if part.cause is None:
+                    self._supervisor.doubts.keep(handed, part)
                 self._run_times.timed_out(handed, part, time.clock_gettime_ns(BOOT_CLOCK))
             if part.ended is Ended.NOT_STARTED or handed.work.mode is not Mode.RUN:
                 # Without a record the evidence is "never handed over". That is as good as "not started".

@@ -353,7 +353,8 @@ class Slot:
                     ended = Ended.INVALID
                 # Without a cause, INVALID would say that the handler was never called.
                 cause = cause_of_text(error) if ended is Ended.INVALID else None
-                yield Part(at, position - at, ended, None, error, cause=cause, culprit=culprit)
+                ran_on = self.journal.ran_on and ended in (Ended.CRASHED, Ended.TIMED_OUT)
+                yield Part(at, position - at, ended, None, error, cause=cause, culprit=culprit, ran_on=ran_on)
             at = position
 
 

@@ -2,7 +2,8 @@
 ``log_executed`` also about those that were executed.
 
 Each such task has a line of its own. When thousands fail at once, the first ones of each handler have a line, and
-another line counts the rest at the end of the second.
+another line counts the rest at the end of the second. One bug puts all tasks of its handler in doubt, so these are
+counted for longer.
 """
 
 from __future__ import annotations
@@ -21,8 +22,10 @@ from oncekeeper.text.cutting import cut_bytes
 
 LINES_PER_S_MAX = 10  # of one handler, and one kind
 COUNT_AFTER_S = 1.0
+COUNT_DOUBTS_AFTER_S = 15.0
 RESULT_BYTES_MAX = 500
 
+RAISED = "raised an error, and is in doubt whether it took effect"
 EXECUTED, FAILED, DEAD, UNSURE, HELD = (
     "executed",
     "failed, and will run again",
@@ -36,7 +39,7 @@ MERGED, BEHIND, HOLDING = (
     "holds back the later tasks of its value",
 )
 """Only for `oncekeeper dev`: see value_logger.py."""
-_KINDS = {Ending.DONE: EXECUTED, Ending.RETRY: FAILED, Ending.DEAD: DEAD}
+_KINDS = {Ending.DONE: EXECUTED, Ending.RETRY: FAILED, Ending.DEAD: DEAD, Ending.DOUBT: RAISED}
 _DONE = Ending.DONE
 _LEVELS = dict.fromkeys((EXECUTED, MERGED, BEHIND, HOLDING), logging.INFO)
 """All other kinds are warnings, and quote an error."""
@@ -61,6 +64,8 @@ class OutcomeLogger:
         for attempt in attempts:
             # Nearly all attempts end with DONE. The first comparison saves the look-up for them.
             if (attempt.ending is not _DONE or tells_executed) and (kind := _KINDS.get(attempt.ending)):
+                if kind == RAISED and not attempt.trace:
+                    continue  # its process was lost or killed, and the pools have logged that
                 why = attempt.error
                 if kind == EXECUTED and attempt.started_ms:
                     why = f"it took {attempt.ended_ms - attempt.started_ms} ms"
@@ -86,14 +91,15 @@ class OutcomeLogger:
         trace: str = "",
         results: tuple[bytes, ...] | None = None,
     ) -> None:
-        """Logs a line for each task, as far as this second has room for them."""
+        """Logs a line for each task, as far as there is room for them."""
         level = _LEVELS.get(kind, logging.WARNING)
         if not _log.isEnabledFor(level):
             return
         if not self._tells_errors and kind not in _LEVELS:
             why, trace = "its error is encrypted; `oncekeeper task show` has it", ""
-        if not self._counts:
-            asyncio.get_running_loop().call_later(COUNT_AFTER_S, self._count_others)
+        if (kind, handler) not in self._counts:
+            after_s = COUNT_DOUBTS_AFTER_S if kind in (RAISED, HELD) else COUNT_AFTER_S
+            asyncio.get_running_loop().call_later(after_s, self._count_others, kind, handler)
         room = max(0, LINES_PER_S_MAX - self._counts[kind, handler])
         self._counts[kind, handler] += len(ids)
         for at, task_id in enumerate(islice(ids, room)):
@@ -103,10 +109,9 @@ class OutcomeLogger:
             about = {"task": task, "handler": handler, "attempt": attempt, "exception": trace}
             _log.log(level, "task %s %s%s", task, kind, text and f": {text}", extra={"about": about})
 
-    def _count_others(self) -> None:
-        for (kind, handler), count in self._counts.items():
-            if count > LINES_PER_S_MAX:
-                rest, about = count - LINES_PER_S_MAX, {"handler": handler}
-                level = _LEVELS.get(kind, logging.WARNING)
-                _log.log(level, "%d more tasks of %s: %s", rest, handler, kind, extra={"about": about})
-        self._counts.clear()
+    def _count_others(self, kind: str, handler: str) -> None:
+        if (rest := self._counts.pop((kind, handler)) - LINES_PER_S_MAX) > 0:
+            level = _LEVELS.get(kind, logging.WARNING)
+            _log.log(
+                level, "%d more tasks of %s: %s", rest, handler, kind, extra={"about": {"handler": handler}}
+            )

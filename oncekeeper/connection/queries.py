@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Generator, Iterator, Mapping
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
     from oncekeeper.connection.discovery import Cluster
 
 _WAIT_S = 20.0  # how long a node may wait for the result before it answers
+_FIRST_WAIT_S = 1.0  # the first waits are shorter, so that the caller soon learns of a task in doubt
 _HANDLER_WAIT_S = 2.0  # the same for a handler, which must learn soon that the cluster stops
 # How long ``result`` tries to reach a cluster that does not answer, as during an election.
 _UNREACHABLE_S = 10.0
@@ -175,9 +177,10 @@ class TaskQueries:
         silent_until, state = now + _UNREACHABLE_S, "unknown"
         warn_at = quiet_until = now + _QUIET_S
         recorded_until = deadline
+        doubt = ""  # why the task waits for a person
         while True:
             asked = time.monotonic()
-            wait_s = max(0.0, min(hold_s, deadline - asked))
+            wait_s = max(0.0, min(hold_s, deadline - asked, _FIRST_WAIT_S + asked - now))
             try:
                 answer = self.request(
                     "GET",
@@ -215,6 +218,16 @@ class TaskQueries:
             if holds_up and answer.get("unserved"):
                 # Any other error would say that the handler had no effect, and only the handler knows that.
                 raise InDoubt(f"it waited for task {text}, which cannot start because the cluster stops")
+            if not answer.get("held"):
+                doubt = ""
+            elif not doubt:
+                doubt = self._doubt_of(task_id)
+                _log.warning(
+                    "task %s is in doubt: %s. It waits for a person, and so does result(): oncekeeper why %s",
+                    text,
+                    doubt,
+                    text,
+                )
             if state != "executed" and handler and time.monotonic() >= quiet_until:
                 _log.warning(
                     "%s waits for task %s, which is %s. If all workers did so, none would be left for that task. "
@@ -225,12 +238,20 @@ class TaskQueries:
                 )
                 handler = ""
             if state != "executed" and time.monotonic() >= deadline:
-                raise ResultTimeout(
-                    f"task {text} is {state} after {timeout_s} seconds; to see why: oncekeeper why {text}"
-                )
+                how = f"{state} after {timeout_s} seconds{doubt and f' ({doubt})'}"
+                raise ResultTimeout(f"task {text} is {how}; to see why: oncekeeper why {text}")
             if time.monotonic() - asked < wait_s / 2 or state == "executed" or not hold_s:
                 # Pause, because the node answered at once, or because the node that has the result is restarting.
                 yield
+
+    def _doubt_of(self, task_id: TaskId) -> str:
+        """Returns why a task is in doubt, as far as this program may read that."""
+        task: dict[str, Any] = {}
+        with suppress(ClusterUnreachable):  # the wait goes on without the reason
+            task = self.task(task_id)
+        return str(task.get("doubt") or task.get("error") or "it may or may not have taken effect").rstrip(
+            "."
+        )
 
     async def result_async(self, task_id: TaskId, timeout_s: float | None = None) -> Any:
         """Like ``result``, without blocking the event loop."""

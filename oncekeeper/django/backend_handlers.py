@@ -181,6 +181,7 @@ class _WithOwnArguments:
         self._signature = inspect.Signature(parameters[task.takes_context :])
         self.judges_errors = getattr(strategy, "judges_errors", False)
         self.absent_after = getattr(strategy, "absent_after", None)
+        self.stops_repeats = getattr(strategy, "stops_repeats", False)
         self.with_marks = getattr(strategy, "with_marks", None)
         self.verify = getattr(strategy, "verify", None)
         self.prepare_marks = getattr(strategy, "prepare_marks", None)

@@ -46,6 +46,7 @@ class DjangoMarks:
 
     judges_errors = True
     absent_after = 0  # a late commit meets the mark of the next attempt
+    stops_repeats = True
 
     def __init__(self, using: str, result: Callable[..., Any] | None, repeatable: Collection[str]) -> None:
         if not isinstance(using, str):

@@ -37,6 +37,7 @@ class SqlMarks:
 
     judges_errors = True
     absent_after = 0  # a late commit meets the mark of the next attempt
+    stops_repeats = True
 
     def __init__(
         self,

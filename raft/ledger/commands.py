@@ -63,7 +63,7 @@ class Fact(IntEnum):
     GAVE_UP = 5  # as FAILED, and the handler said that another try would not help. Version 6
     UNKNOWN = 6  # the journal is lost or proves nothing, so the task may have started. Version 6
     RAN_ON = (
-        7  # as STARTED, and it was killed long after its deadline, because its machine was frozen. Version 8
+        7  # as STARTED, and it still ran long after its deadline, because its machine was frozen. Version 8
     )
 
 

@@ -3,7 +3,7 @@
 A task is killed before it is in doubt, but not if its whole machine is frozen. Then it goes on for a moment when
 the machine wakes, perhaps long after a check or a person has said "not executed".
 
-    the task is now           it has finished                        it was killed too late
+    the task is now           it has finished                        it ran on, without a clear end
     waiting                   executed                               a late effect
     in doubt again            executed, and a late effect            a late effect
     running, or has ended     a late effect                          a late effect

@@ -298,6 +298,9 @@ class LedgerReads:
         """Returns the suspects that wait for a person, in no special order."""
         return [each for node in self._state.suspects for each in self._left_by(node) if each[1].held_by]
 
+    def suspect_fences(self) -> set[int]:
+        return {fence for held in self._state.suspects.values() for fence in held.numbers()}
+
     def overruled_of(self, node: str) -> tuple[SuspectRun, ...]:
         """Returns the former suspects of this node about which its word would still count (dedup/overruled.py)."""
         holders = self._state.overruled.holders_named(node)

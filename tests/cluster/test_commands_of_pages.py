@@ -238,12 +238,12 @@ def test_the_console_prints_links_and_access_keys_work(terminal: Terminal) -> No
 
 def test_monitoring_shows_what_needs_a_person_and_what_to_scrape(terminal: Terminal) -> None:
     attention, metrics = examples("operate/monitoring.md", "console")
-    code = "from oncekeeper import App, InDoubt\napp = App('letters')\n"
-    (terminal.folder / "letters.py").write_text(f"{code}@app.task\ndef ring_doorbell(): raise InDoubt('?')")
+    code = "from oncekeeper import App\napp = App('letters', strict=True)\n"
+    (terminal.folder / "letters.py").write_text(f"{code}@app.task\ndef ring_doorbell(): {{}}['bell']")
     terminal.run(UP)
     terminal.run("oncekeeper submit letters.ring_doorbell --body {} --count 3")
     eventually("the tasks wait for a person", lambda: terminal.ask("status")["held"] == 3)
-    since = r" \(for .*\)"
+    since = r" \(for .*\)| v1:\w+"
     assert re.sub(since, "", output(attention)) in re.sub(since, "", follow(terminal, attention)[0])
     follow(terminal, metrics)
     (job,) = yaml.safe_load((terminal.folder / "oncekeeper.yml").read_text())["scrape_configs"]

@@ -329,3 +329,29 @@ def test_if_the_cluster_encrypts_the_file_shows_no_text_of_tasks(tmp_path: Path)
     assert jobs == []
     assert all("add it there" in str(text) for text in texts)
     without.close()
+
+
+async def test_the_tasks_in_doubt_of_a_cause_are_resolved_under_the_fences_that_were_shown():
+    cluster, rulings = Cluster(0), []
+    cause = {"cause": "v1:aa", "title": "KeyError", "count": 2, "handlers": {"shop.charge": 2}}
+    found = {"causes": [cause | {"since_ms_ago": 5, "task": "1"}], "ids": ["1", "2"], "fences": [7, 8]}
+
+    def rule(asked):
+        rulings.append(json.loads(asked.body))
+        return 200, {"outcomes": [{"id": "1", "outcome": "ruled"}, {"id": "2", "outcome": "lost again"}]}
+
+    cluster.answers["GET /v1/suspects/causes"] = 200, found | {"example": "KeyError: 1", "unreachable": []}
+    cluster.answers["POST /v1/suspects/rule"] = rule
+    asked = {"act": "resolve", "line": "", "find": {"state": "suspect", "cause": "v1:aa"}}
+    async with browsing(cluster) as browser:
+        assert (await post(browser, "/v1/bulk", asked | {"find": {"state": "suspect"}}))[0] == 400
+        await post(browser, "/v1/bulk", asked)
+        ready = (await job_in(browser, 1, "ready"))["job"]
+        assert (ready["title"], ready["matches"]) == ("KeyError", 2)
+        assert (await post(browser, "/v1/bulk/1/start", {"reason": "a typo"}))[0] == 400
+        await post(browser, "/v1/bulk/1/start", {"reason": "a typo", "verdict": "not_executed"})
+        done = (await job_in(browser, 1, "done"))["job"]
+    assert (done["done"], done["refused"]) == (1, {"lost again": 1})
+    assert rulings == [
+        {"ids": ["1", "2"], "fences": [7, 8], "verdict": "not_executed", "by": "ann", "reason": "a typo"}
+    ]

@@ -274,7 +274,7 @@ async def test_what_needs_a_person_comes_with_the_command_that_helps(node: FakeN
     await call.post("/v1/queues/mail/pause", {"by": "ana"})
     needs = (await call.get("/v1/attention")).body["needs"]
     assert [(need["kind"], need["command"]) for need in needs] == [
-        ("suspects", "oncekeeper in-doubt list"),
+        ("suspects", f"oncekeeper in-doubt resolve --cause {needs[0]['search']}"),
         ("queue", "oncekeeper queue resume mail"),
     ]
     assert needs[0]["detail"] == "shop.charge"

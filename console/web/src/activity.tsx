@@ -26,7 +26,7 @@ const ACTIONS: Record<string, string> = {
   "take back": "unsnooze",
 };
 const action = (entry: Entry) => ACTIONS[entry.what] ?? entry.what;
-const target = (entry: Entry) => entry.target.replace(/^suspect(s?)( \S+)?$/, "task$1$2 in doubt");
+const target = (entry: Entry) => entry.target.replace(/^suspect(s?)( \S+)?$/, "task$1$2 in doubt").replace(/^late-effect (\S+)$/, "warning about task $1");
 const JOB_STATES: Partial<Record<Job["state"], string>> = { looking: "searching", ready: "not confirmed" };
 const COLUMNS: Column<Entry>[] = [
   { name: "Time", by: (entry) => entry.at_ms },

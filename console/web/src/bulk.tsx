@@ -5,15 +5,18 @@ import { get, post } from "./api";
 import { FOR_GOOD, ReasonInput } from "./close";
 import { number, tasks } from "./format";
 import { Act, At, Card, Id, Missing, Shape, Trouble, useAsked, wordFor } from "./parts";
-import { params, parse } from "./query";
+import { params, parse, write } from "./query";
 import { act, go, picture, reason, search, tell } from "./state";
-import type { Job, Many, State } from "./types";
+import type { Job, Many, State, Verdict } from "./types";
 
 const AGAIN_MS = 1000;
 const HINT = "Shows the matching tasks first. Nothing changes until you confirm.";
 const RATES = [0, 1, 10, 100, 1000];
 const TYPED_FROM = 1000; // for more tasks than these, a person types how many they are
-const SAID: Record<Many, { button: string; will: string; did: [string, string] }> = {
+const SAID: Record<Many | Verdict, { button: string; will: string; did: [string, string] }> = {
+  resolve: { button: "Resolve", will: "be resolved", did: ["was resolved", "were resolved"] },
+  executed: { button: "Resolve", will: "count as executed", did: ["counts as executed", "count as executed"] },
+  not_executed: { button: "Resolve", will: "run again", did: ["was allowed to run again", "were allowed to run again"] },
   retry: { button: "Retry", will: "run again", did: ["was retried", "were retried"] },
   cancel: { button: "Cancel", will: "be cancelled", did: ["was cancelled", "were cancelled"] },
   close: { button: "Close", will: "be closed", did: ["was closed", "were closed"] },
@@ -49,6 +52,14 @@ export function CloseAll({ line, title }: { line: string; title: string }) {
   );
 }
 
+export function ResolveAll({ cause, kind }: { cause: string; kind?: "main" }) {
+  return (
+    <Act kind={kind} onClick={() => look("resolve", write({ state: "suspect", cause }), "")} hint={HINT}>
+      Resolve all…
+    </Act>
+  );
+}
+
 /** What can be done to all tasks that this search finds, not only to those on the page. */
 export function ForAll({ line }: { line: string }) {
   const { state } = params(parse(line));
@@ -72,7 +83,7 @@ export function Bulk({ id }: { id: string }) {
   const asked = useAsked(() => get<Answer>(`v1/bulk/${id}`), id, AGAIN_MS);
   if (!asked.value) return asked.error ? <Trouble text={asked.error} /> : <div class="loading" />;
   const { job, states } = asked.value;
-  const said = SAID[job.act];
+  const said = SAID[job.verdict || job.act];
   const path = `v1/bulk/${job.id}`;
   const change = async (to: "start" | "stop", done: string, body = {}) => {
     if (await act(`${path}/${to}`, done, body)) asked.again();
@@ -80,6 +91,11 @@ export function Bulk({ id }: { id: string }) {
   const left = job.matches - job.handled;
   const isOpen = job.state === "ready" || job.state === "stopped";
   const isMeant = left <= TYPED_FROM || typed.replace(/\D/g, "") === String(left);
+  const unmeant = !isMeant && `To confirm, type the number of tasks: ${number(left)}.`;
+  const needsVerdict = job.act === "resolve" && job.state === "ready" && left > 0;
+  const resolve = (verdict: Verdict) =>
+    change("start", `${tasks(left)} will ${SAID[verdict].will}`, { rate, reason: why.trim(), verdict });
+  const list = job.act === "resolve" ? `suspects?cause=${params(parse(job.line)).cause}` : search(job.line);
   return (
     <article class="bulk">
       <header class="head">
@@ -98,6 +114,7 @@ export function Bulk({ id }: { id: string }) {
                 </select>
               </label>
               {job.act === "close" && <ReasonInput value={why} set={setWhy} />}
+              {needsVerdict && <ReasonInput value={why} set={setWhy} hint="How do you know?" />}
               {left > TYPED_FROM && (
                 <input
                   aria-label="How many tasks?"
@@ -108,13 +125,11 @@ export function Bulk({ id }: { id: string }) {
                   onInput={(event) => type(event.currentTarget.value)}
                 />
               )}
-              <Act
-                kind="main"
-                not={!isMeant && `To confirm, type the number of tasks: ${number(left)}.`}
-                onClick={() => change("start", `${tasks(left)} will ${said.will}`, { rate, reason: why.trim() })}
-              >
-                {said.button} {tasks(left)}
-              </Act>
+              {!needsVerdict && (
+                <Act kind="main" not={unmeant} onClick={() => change("start", `${tasks(left)} will ${said.will}`, { rate, reason: why.trim() })}>
+                  {said.button} {tasks(left)}
+                </Act>
+              )}
             </>
           )}
           {(job.state === "running" || job.state === "looking") && (
@@ -123,12 +138,13 @@ export function Bulk({ id }: { id: string }) {
         </div>
       </header>
       <p class="soft">
-        <a class="link" href={`#/${search(job.line)}`}>{job.title || job.line}</a> · {job.by}, <At at={new Date(job.made_ms).toISOString()} />
+        <a class="link" href={`#/${list}`}>{job.title || job.line}</a> · {job.by}, <At at={new Date(job.made_ms).toISOString()} />
       </p>
       {job.act === "close" && isOpen && <p>{FOR_GOOD}</p>}
       <Trouble text={asked.error || job.trouble} />
       <Missing of={{ unreachable: job.missing }} what="Matching tasks" />
       {job.more && <Trouble text="More tasks match than one bulk action can take. Repeat it afterwards." />}
+      {needsVerdict && <Verdicts count={left} not={(!why.trim() && "Say how you know first.") || unmeant} resolve={resolve} />}
       {job.state === "running" && (
         <div class="progress">
           <progress value={job.handled} max={job.matches} aria-label="Progress" />
@@ -145,8 +161,27 @@ export function Bulk({ id }: { id: string }) {
   );
 }
 
+function Verdicts({ count, not, resolve }: { count: number; not: string | false; resolve: (verdict: Verdict) => void }) {
+  return (
+    <Card title="Did they take effect? You cannot undo your answer.">
+      <div class="verdicts">
+        <Act not={not} onClick={() => resolve("executed")}>
+          <Shape of="executed" />
+          <b>They took effect</b>
+          <span>{tasks(count)} will count as executed, and never run again</span>
+        </Act>
+        <Act not={not} onClick={() => resolve("not_executed")}>
+          <Shape of="again" />
+          <b>They did not</b>
+          <span>{tasks(count)} will run again</span>
+        </Act>
+      </div>
+    </Card>
+  );
+}
+
 function heading(job: Job): string {
-  const said = SAID[job.act];
+  const said = SAID[job.verdict || job.act];
   switch (job.state) {
     case "looking":
       return `Searching: ${tasks(job.matches)} so far`;
@@ -202,7 +237,7 @@ function First({ job }: { job: Job }) {
   const handlers = Object.entries(job.handlers).map(([name, count]) => `${number(count)} × ${name || "unknown handler"}`);
   return (
     <Card
-      title={job.matches > job.first.length ? `The first ${job.first.length}` : "These tasks"}
+      title={job.matches <= job.first.length ? "These tasks" : job.first.length > 1 ? `The first ${job.first.length}` : "For example"}
       side={<span class="soft">{handlers.join(" · ")}</span>}
     >
       <table class="rows">

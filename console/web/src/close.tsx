@@ -7,12 +7,12 @@ import { many, reason as reasonOf, tell } from "./state";
 export const FOR_GOOD =
   "Closed dead letters count as cancelled, and cannot be retried. Tasks that are blocked by “after” will never run. The next task of an ordered value starts.";
 
-export function ReasonInput({ value, set }: { value: string; set: (text: string) => void }) {
+export function ReasonInput({ value, set, hint = "Reason (optional)" }: { value: string; set: (text: string) => void; hint?: string }) {
   return (
     <input
       class="reason"
       aria-label="Reason"
-      placeholder="Reason (optional)"
+      placeholder={hint}
       maxLength={500}
       autocomplete="off"
       value={value}

@@ -1,6 +1,6 @@
 // Why tasks failed: a thousand failures of one cause are one line.
 import { get } from "./api";
-import { CloseAll, RetryAll } from "./bulk";
+import { CloseAll, ResolveAll, RetryAll } from "./bulk";
 import { epoch, number } from "./format";
 import { EditNote, NoteOn, type Notes, useNotes } from "./notes";
 import { Ago, Empty, Missing, Shape, Trouble, useAsked } from "./parts";
@@ -76,6 +76,7 @@ function Row({ cause, notes }: { cause: Cause; notes: Notes }) {
         <span class="soft">
           {cause.handlers.join(", ")}
           {cause.place && !cause.handlers.includes(cause.place) && ` · in ${cause.place}`}
+          {Boolean(cause.in_doubt) && ` · ${number(cause.in_doubt ?? 0)} in doubt`}
         </span>
         <NoteOn cause={cause.cause} notes={notes} />
       </td>
@@ -101,6 +102,7 @@ function Row({ cause, notes }: { cause: Cause; notes: Notes }) {
       </td>
       <td class="right acts">
         <EditNote cause={cause.cause} title={cause.title} notes={notes} />
+        {Boolean(cause.in_doubt) && <ResolveAll cause={cause.cause} />}
         {cause.dead > 0 && <RetryAll line={line} title={cause.title} />}
         {cause.dead > 0 && <CloseAll line={line} title={cause.title} />}
       </td>

@@ -1,5 +1,5 @@
 import { post, part } from "./api";
-import { RetryAll } from "./bulk";
+import { ResolveAll, RetryAll } from "./bulk";
 import { Pace } from "./charts";
 import { counted, countOf, fromNow, number, span } from "./format";
 import { NoteOn, useNotes } from "./notes";
@@ -16,11 +16,12 @@ const WAIT_MS = 10_000; // the oldest task has waited for longer than is usual
 const PACE_MS = 120_000;
 const PACE_MS_MIN = 15_000;
 const MANY = 100; // of fewer tasks, nobody asks when they are gone
-const MUST_ACT: Need["kind"][] = ["quorum", "partition", "suspects", "stuck"];
+const MUST_ACT: Need["kind"][] = ["quorum", "partition", "suspects", "twice", "stuck"];
 const SHAPE: Record<Need["kind"], string> = {
   quorum: "node",
   partition: "note",
   suspects: "suspect",
+  twice: "suspect",
   stuck: "paused",
   outbox: "note",
   cause: "dead",
@@ -122,14 +123,14 @@ function NeedList({ needs, seen, isAside = false }: { needs: Need[]; seen: Pictu
   return (
     <ul class="card">
       {needs.map((need) => (
-        <li key={need.kind + need.title} class={need.kind}>
+        <li key={need.kind + need.title + need.search} class={need.kind}>
           <Shape of={SHAPE[need.kind]} />
           <div>
             <strong title={need.title}>{need.title}</strong>
             <span class="soft">
               <Sentence text={need.detail} />
             </span>
-            {need.kind === "cause" && <NoteOn cause={need.search} notes={notes} />}
+            {["cause", "suspects"].includes(need.kind) && <NoteOn cause={need.search} notes={notes} />}
           </div>
           <span class="since">{since(need, seen)}</span>
           <span class="acts">
@@ -173,7 +174,14 @@ function Go({ to, kind = "", children = "View" }: { to: string; kind?: string; c
 function help(need: Need) {
   switch (need.kind) {
     case "suspects":
-      return <Go to="suspects" kind="main">Resolve</Go>;
+      if (!need.search) return <Go to="suspects" kind="main">Resolve</Go>;
+      if (need.count === 1) return <Go to={`suspects?cause=${need.search}`} kind="main">Resolve</Go>;
+      return (
+        <>
+          <Go to={`suspects?cause=${need.search}`} />
+          <ResolveAll cause={need.search} kind="main" />
+        </>
+      );
     case "cause":
     case "dead": {
       const line = write({ state: "dead", cause: need.search });
@@ -188,6 +196,7 @@ function help(need: Need) {
         </>
       );
     }
+    case "twice":
     case "stuck":
     case "schedule":
       return <Go to={`task/${need.search}`} />;

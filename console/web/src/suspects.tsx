@@ -2,12 +2,13 @@
 import { signal } from "@preact/signals";
 import { useEffect, useRef, useState } from "preact/hooks";
 import { get, post } from "./api";
+import { ResolveAll } from "./bulk";
 import { number, shortId, span, tasks } from "./format";
 import { TaskLogs } from "./logs";
 import { Act, Id, json, Missing, Shape, Trouble, useAsked, useKeys } from "./parts";
 import { me, place, reason, soon, tell } from "./state";
-import { Body, getTask } from "./task";
-import type { Suspect, Task } from "./types";
+import { Body, Failure, getTask } from "./task";
+import type { DoubtCause, Suspect, Task } from "./types";
 import { ShortAnswer, Story } from "./why";
 
 const AGAIN_MS = 2000;
@@ -25,14 +26,35 @@ interface Page {
 const resolved = signal<Set<string>>(new Set());
 const nameOf = (one: Suspect) => `${one.id}@${one.fence}`;
 
+/** The first tasks of a cause, or of all. A node looks only at some tasks for each answer, so it may take several. */
+async function firstPage(cause: string): Promise<Page> {
+  let page = await get<Page>("v1/suspects", { limit: PAGE, ...(cause && { cause }) });
+  while (cause && page.next && !page.suspects.length) page = await get<Page>("v1/suspects", { limit: PAGE, cause, after: page.next });
+  return page;
+}
+
+/** Adds the task that a person came for, if thousands of others stand before it. */
+async function withTask(page: Page, id: string | null): Promise<Page> {
+  if (!page.next || !id || !/^(\d+|k[0-9a-f]{32})$/.test(id) || page.suspects.some((one) => one.id === id)) return page;
+  const isKeyed = id.startsWith("k");
+  const before = BigInt(isKeyed ? `0x${id.slice(1)}` : id) - 1n;
+  if (before < 1n) return page;
+  const after = isKeyed ? `k${before.toString(16).padStart(32, "0")}` : String(before);
+  const found = (await get<Page>("v1/suspects", { limit: 1, after })).suspects.filter((one) => one.id === id);
+  return { ...page, suspects: [...found, ...page.suspects] };
+}
+
 export function Suspects() {
-  const asked = useAsked(() => get<Page>("v1/suspects", { limit: PAGE }), "suspects", AGAIN_MS);
+  const cause = place.value.query.get("cause") ?? "";
+  const named = place.value.query.get("id");
+  const asked = useAsked(async () => withTask(await firstPage(cause), named), `suspects ${cause} ${named}`, AGAIN_MS);
+  // Nodes of earlier releases know no causes. Then the page has only the list.
+  const causes = useAsked(() => get<{ causes: DoubtCause[] }>("v1/suspects/causes"), "causes", AGAIN_MS).value?.causes ?? [];
   const [chosen, choose] = useState<string[]>([]);
   const page = asked.value;
   const open = page?.suspects.filter((one) => !resolved.value.has(nameOf(one))) ?? [];
   const held = open.filter((one) => one.held);
   const asking = open.filter((one) => !one.held);
-  const named = place.value.query.get("id");
   // A person who came to resolve one task must not find another one in its place.
   const isAbsent = named && !held.some((one) => one.id === named) && ![...resolved.value].some((name) => name.startsWith(`${named}@`));
   const first = isAbsent ? undefined : (held.find((one) => one.id === named) ?? held[0]);
@@ -46,16 +68,18 @@ export function Suspects() {
   };
   useKeys({ j: () => step(1), k: () => step(-1) });
   if (!page) return asked.error ? <Trouble text={asked.error} /> : <div class="loading" />;
-  const unlisted = page.next ? page.held - page.suspects.filter((one) => one.held).length : 0;
+  const all = cause ? (causes.find((one) => one.cause === cause)?.count ?? 0) : page.held;
+  const unlisted = page.next ? Math.max(0, all - page.suspects.filter((one) => one.held).length) : 0;
+  const isList = !cause && !unlisted && causes.every((one) => one.count === 1);
   const count = held.length + unlisted;
-  if (!open.length && !page.next) {
+  if (!open.length && !page.next && !(cause && page.total)) {
     return (
       <section class="calm">
         <h1>
           <Shape of="executed" />
           No task is in doubt
         </h1>
-        <p>A task is in doubt if nobody knows whether it took effect: its worker or node died, or its handler raised InDoubt.</p>
+        <p>A task is in doubt if nobody knows whether it took effect: its handler raised an error, or its worker or node was lost.</p>
       </section>
     );
   }
@@ -63,6 +87,7 @@ export function Suspects() {
     <>
       <Trouble text={asked.error} />
       <h1>{count ? `${tasks(count)} in doubt need${count === 1 ? "s" : ""} your decision` : "No task needs your decision"}</h1>
+      {!isList && causes.length > 0 && <Causes causes={causes} chosen={cause} />}
       {unlisted > 0 && <p class="soft">{number(unlisted)} of them are not listed yet. They appear when you have resolved these.</p>}
       {isAbsent && !on.length && (
         <p>
@@ -76,7 +101,7 @@ export function Suspects() {
               <header>
                 <div>
                   <strong>{members[0]?.handler ?? "Unknown handler"}</strong>
-                  <span class="soft">{members[0]?.doubt ?? `on node ${members[0]?.node}`}</span>
+                  <span class="soft">{titleOf(members, causes)}</span>
                 </div>
                 {members.length > 1 && (
                   <button type="button" class="act small" onClick={() => choose(members.map(nameOf))}>
@@ -120,18 +145,55 @@ export function Suspects() {
   );
 }
 
+function Causes({ causes, chosen }: { causes: DoubtCause[]; chosen: string }) {
+  return (
+    <ul class="card causes">
+      {causes.map((one) => (
+        <li key={one.cause} aria-current={one.cause === chosen}>
+          <div>
+            <a class="link" href={`#/suspects?cause=${one.cause}`}>
+              {one.title}
+            </a>
+            <span class="soft">{Object.keys(one.handlers).filter(Boolean).join(", ")}</span>
+          </div>
+          <span>{tasks(one.count)}</span>
+          <ResolveAll cause={one.cause} />
+        </li>
+      ))}
+    </ul>
+  );
+}
+
+/** The error of these tasks. If they differ in it, the title of their cause. */
+function titleOf(members: Suspect[], causes: DoubtCause[]): string {
+  const first = members[0] as Suspect;
+  const title = members.some((one) => one.doubt !== first.doubt) && causes.find((one) => one.cause === first.cause)?.title;
+  return title || (first.doubt ?? `on node ${first.node}`);
+}
+
 const BRIEF_CHARS = 60;
 const briefs = new Map<string, Promise<string>>();
 
 /** What people know a task by: its arguments. Its id takes the place until they are there. */
 function Brief({ id }: { id: string }) {
   const [text, setText] = useState("");
+  const element = useRef<HTMLSpanElement>(null);
   useEffect(() => {
-    const known = briefs.get(id) ?? getTask(id).then(inShort);
-    briefs.set(id, known);
-    known.then(setText, () => briefs.delete(id));
+    // Each takes a request to all nodes, so only those are loaded that the person can see.
+    const watcher = new IntersectionObserver((entries) => {
+      if (!entries.some((entry) => entry.isIntersecting)) return;
+      const known = briefs.get(id) ?? getTask(id).then(inShort);
+      briefs.set(id, known);
+      known.then(setText, () => briefs.delete(id));
+    });
+    if (element.current) watcher.observe(element.current);
+    return () => watcher.disconnect();
   }, [id]);
-  return <span class="brief">{text || `Task ${shortId(id)}`}</span>;
+  return (
+    <span class="brief" ref={element}>
+      {text || `Task ${shortId(id)}`}
+    </span>
+  );
 }
 
 function inShort({ body, body_left_out }: Task): string {
@@ -144,8 +206,9 @@ function inShort({ body, body_left_out }: Task): string {
 function groups(held: Suspect[]): [string, Suspect[]][] {
   const found = new Map<string, Suspect[]>();
   for (const one of held) {
-    const name = `${one.handler} ${one.doubt ?? one.node}`;
-    found.set(name, [...(found.get(name) ?? []), one]);
+    const name = `${one.handler} ${one.cause ?? one.doubt ?? one.node}`;
+    if (!found.has(name)) found.set(name, []);
+    found.get(name)?.push(one);
   }
   return [...found];
 }
@@ -156,6 +219,7 @@ function Resolution({ on }: { on: Suspect[] }) {
   const one = on[0] as Suspect;
   const claims = { ids: on.map((each) => each.id), fences: on.map((each) => each.fence) };
   const asked = useAsked(() => getTask(one.id), one.id, AGAIN_MS);
+  const raised = asked.value?.attempts.find((each) => each.fence === one.fence && each.trace);
 
   const resolve = (verdict: "executed" | "not_executed") => {
     const why = box.current?.value.trim() ?? "";
@@ -217,6 +281,7 @@ function Resolution({ on }: { on: Suspect[] }) {
           <Missing of={asked.value} what="Evidence" />
           <ShortAnswer task={asked.value} />
           <Body task={asked.value} />
+          {raised && <Failure attempt={raised} />}
         </>
       )}
       <label>

@@ -96,6 +96,12 @@ function Actions({ task, again }: { task: Task; again: () => void }) {
       again();
       return STOPPED[state] ?? `The task's state is now: ${WORDS[state]}`;
     });
+  const dismiss = () =>
+    soon("The warning will be dismissed", async () => {
+      await post("v1/late-effects/dismiss", { ids: [id] });
+      again();
+      return "The warning is dismissed";
+    });
   const canRetry = ["dead", "cancelled"].includes(task.state) && !task.closed;
   const canCancel = ["waiting", "delayed"].includes(task.state);
   useKeys({
@@ -107,6 +113,11 @@ function Actions({ task, again }: { task: Task; again: () => void }) {
       {task.state === "suspect" && task.held && (
         <Act kind="main" onClick={() => go(`suspects?id=${id}`)}>
           Resolve
+        </Act>
+      )}
+      {task.twice && (
+        <Act kind="main" onClick={dismiss} hint="Says that you have looked whether it took effect twice. Nothing else changes.">
+          Dismiss the warning
         </Act>
       )}
       {canRetry && (
@@ -202,7 +213,7 @@ function Facts({ task }: { task: Task }) {
   );
 }
 
-function Failure({ attempt }: { attempt: Attempt }) {
+export function Failure({ attempt }: { attempt: Attempt }) {
   const notes = useNotes();
   return (
     <section class="card failure">

@@ -73,7 +73,7 @@ export interface Handler {
 }
 
 export interface Need {
-  kind: "quorum" | "partition" | "suspects" | "stuck" | "outbox" | "cause" | "dead" | "late" | "schedule" | "node" | "note" | "queue";
+  kind: "quorum" | "partition" | "suspects" | "twice" | "stuck" | "outbox" | "cause" | "dead" | "late" | "schedule" | "node" | "note" | "queue";
   title: string;
   detail: string;
   count: number;
@@ -91,15 +91,18 @@ export interface Cause {
   failed: number;
   dead: number;
   dead_more: boolean;
+  in_doubt?: number; // tasks that wait for a person
   last: string;
 }
 
-export type Many = "retry" | "cancel" | "close";
+export type Many = "retry" | "cancel" | "close" | "resolve";
+export type Verdict = "executed" | "not_executed";
 
 /** An act on all tasks that a search finds. The console's server carries it out. */
 export interface Job {
   id: number;
   act: Many;
+  verdict: Verdict | ""; // of tasks in doubt, once the job has started
   title: string;
   line: string;
   by: string;
@@ -196,6 +199,7 @@ export interface LeftOut {
 }
 
 export interface Task extends Gathered {
+  twice?: boolean; // it may have taken effect twice, and nobody has dismissed that
   closed?: { by: string; at: string | null; reason: string } | null;
   id: string;
   state: State;
@@ -236,6 +240,15 @@ export interface Suspect {
   handler: string | null;
   has_check: boolean;
   doubt?: string; // why it is in doubt
+  cause?: string;
+}
+
+/** The tasks that wait for a person for the same cause. */
+export interface DoubtCause {
+  cause: string;
+  title: string;
+  count: number;
+  handlers: Record<string, number>;
 }
 
 export interface Schedule {

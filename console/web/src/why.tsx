@@ -3,8 +3,8 @@ import { Details } from "./parts";
 import { Sentence } from "./sentence";
 import type { Task } from "./types";
 
-/** The page has buttons to resolve a task, and a bar for the progress. */
-const SHOWN_OTHERWISE = /^Its progress is |: oncekeeper (in-doubt resolve|suspect rule) /;
+/** The page has buttons to resolve a task and to dismiss a warning, and a bar for the progress. */
+const SHOWN_OTHERWISE = /^Its progress is |: oncekeeper (in-doubt (resolve|dismiss)|suspect rule) /;
 
 export function ShortAnswer({ task }: { task: Task }) {
   // A node of an earlier release has only the story, which ends with the present state.

@@ -41,6 +41,7 @@ class Closing:
     result: Result = Result.DONE
     delay_ms: int = 0  # how long a task that is tried again waits; before ended(): what the handler asked for
     culprit: Culprit = Culprit.ITSELF
+    ran_on: bool = False  # as in ``Part``
     doubt: Lost = Lost.STARTED
 
     def ended(self, result: Result, delay_ms: int = 0) -> Closing:
@@ -164,6 +165,8 @@ def closings_of(closing: Closing, ended: Ended, info: HandlerInfo, past: Past | 
         case _:
             # Also with "rerun": the ruling that lets the task run again uses up no retry.
             doubt = Lost.SHARED if closing.culprit is Culprit.ANY_TASK else Lost.STARTED
+            if closing.ran_on:
+                doubt = Lost.RAN_ON
             yield closing.doubted(doubt, closing.delay_ms if ended is Ended.TIMED_OUT else 0)
 
 

@@ -180,6 +180,10 @@ class FairQueues:
         """How many tasks wait, without those of the queues ``but``."""
         return sum([queue.tasks for queue in self._queues.values() if queue.name not in but])
 
+    def handlers(self) -> set[str]:
+        """Returns the handlers of which tasks wait."""
+        return {handler for queue in self._queues.values() for handler, _ in queue.streams}
+
     def pieces(self) -> list[TaskSlice]:
         return [
             piece

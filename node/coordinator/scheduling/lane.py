@@ -39,6 +39,7 @@ RUN_US_UNKNOWN = 10_000.0  # a first guess, replaced by the first report
 AHEAD_US = 1_000_000  # while tasks take longer than this, long tasks are claimed only for free places
 ISOLATED_WORK_US = 10_000  # running time of one Work of isolated tasks
 ISOLATED_TASKS_MAX = 32
+SHARED_SLOTS_MIN = 8  # a smaller pool cannot afford a slot that stays idle for a handler under a limit
 
 
 class HandlerFlow:
@@ -154,7 +155,17 @@ class Lane:
                 short += flow.outstanding
         if self.name == IO and long > ready > 0 and self.length(name) == SHORT:
             return 1 - short  # the room has shrunk, but a short task still gets a thread (worker/threads.py)
-        return ready - long - short
+        idle = ready - long - short
+        is_its_only_slot = idle == 1 and not self.handler(name).outstanding
+        if ready >= SHARED_SLOTS_MIN and not is_its_only_slot and self._starves_another(name):
+            return (
+                idle - 1
+            )  # else the oldest tasks would take each idle slot, until their whole backlog has run
+        return idle
+
+    def _starves_another(self, name: str) -> bool:
+        """Whether tasks of another handler wait, and that handler has none at the workers."""
+        return any(other != name and not self.handler(other).outstanding for other in self.waiting.handlers())
 
     def _would_wait(self, name: str) -> bool:
         """Whether a task that is claimed ahead may wait for long. Under ``concurrency``, it would meanwhile take up

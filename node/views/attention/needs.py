@@ -14,6 +14,8 @@ from oncekeeper.node.telemetry.stall import NO_LEDGER, OF_OUTBOX, SILENT_CONTAIN
 from oncekeeper.text.words import counted
 
 NAMES_MAX = 4
+DOUBT_CAUSES_MAX = 20
+"""Further causes of doubt share one entry."""
 CAUSE_HOURS = 7 * 24
 """How many hours back the nodes are asked for causes. Older dead letters are only counted."""
 LATE_MS = 600_000
@@ -50,6 +52,15 @@ class AbsentHolder(msgspec.Struct, frozen=True):
     left_ms: int
 
 
+class LateEffects(msgspec.Struct, frozen=True):
+    """So many tasks may have taken effect twice. The ledger has known of the first for ``for_ms``."""
+
+    tasks: int
+    task: str  # one of them
+    for_ms: int
+    nodes: tuple[str, ...]  # where their attempts went on
+
+
 class Status(msgspec.Struct, frozen=True):
     """What the console reads of ``GET /v1/status``."""
 
@@ -66,17 +77,24 @@ class Status(msgspec.Struct, frozen=True):
     held_schedules: tuple[HeldSchedule, ...] = ()
     absent: tuple[AbsentHolder, ...] = ()
     diskless: bool = False
+    late_effects: LateEffects | None = None
 
 
-class SuspectSummary(msgspec.Struct, frozen=True):
-    id: str
+class DoubtCause(msgspec.Struct, frozen=True):
+    """The tasks that wait for a person for the same cause."""
+
+    cause: str
+    title: str
+    count: int
+    handlers: dict[str, int]  # how many tasks each has; "": the handler is not known
     since_ms_ago: int
-    held: bool
-    handler: str | None = None
+    task: str  # one of them
 
 
-class SuspectList(msgspec.Struct, frozen=True):
-    suspects: tuple[SuspectSummary, ...] = ()
+class DoubtCauses(msgspec.Struct, frozen=True):
+    """What is read of ``GET /v1/suspects/causes``."""
+
+    causes: tuple[DoubtCause, ...] = ()
 
 
 class KnownCause(msgspec.Struct, frozen=True):
@@ -121,13 +139,15 @@ class Need(msgspec.Struct, frozen=True):
 
 
 COUNTED = ("suspects", "cause", "dead")  # their titles have a number, which changes
-SPREAD = ("partition", "cause", "dead", "late", "note", "stuck", "outbox")
+SPREAD = ("partition", "suspects", "cause", "dead", "late", "note", "stuck", "outbox")
 """For these kinds of needs, each node knows only a part."""
 _MEASURED = re.compile(r"\d+\.\d+")  # in a node's note, such as "9.3 GB are free"
 
 
 def name_of(need: Need) -> str:
     """Returns a name for the need that stays the same as long as the need lasts."""
+    if need.kind == "twice":
+        return need.kind  # its ``search`` is one of its tasks, and changes
     if need.kind in COUNTED:
         return f"{need.kind} {need.search}"
     return f"{need.kind} {_MEASURED.sub('…', need.title) if need.kind == 'note' else need.title}"
@@ -142,7 +162,8 @@ def can_be_gone(name: str, is_fresh: bool, do_all_answer: bool) -> bool:
 COMMANDS = {
     "quorum": "oncekeeper nodes",
     "partition": "oncekeeper queue skip {search}",
-    "suspects": "oncekeeper in-doubt list",
+    "suspects": "oncekeeper in-doubt resolve --cause {search}",
+    "twice": "oncekeeper in-doubt twice",
     "stuck": "oncekeeper why {search}",
     "outbox": "SELECT * FROM oncekeeper_outbox ORDER BY number",
     "cause": "oncekeeper task list --state dead --cause {search}",
@@ -155,12 +176,19 @@ COMMANDS = {
 }
 """The command that helps, or that shows more, for each kind of need."""
 
+
+def command_of(need: Need) -> str:
+    if need.kind == "suspects" and not need.search:
+        return "oncekeeper in-doubt list"
+    return COMMANDS[need.kind].format(search=need.search)
+
+
 _TELLS_OF = {"elsewhere": NoteTopic.HANDLER, "log": NoteTopic.KEY}
 """A node reports these causes of stalls at once, in a note with this topic."""
 
 
 def needs(
-    status: Status, suspects: Sequence[SuspectSummary], causes: Sequence[KnownCause], queues: Sequence[Queue]
+    status: Status, doubts: Sequence[DoubtCause], causes: Sequence[KnownCause], queues: Sequence[Queue]
 ) -> Iterator[Need]:
     """Yields what needs a person, the most harmful first."""
     if not status.fresh and status.diskless:
@@ -194,16 +222,8 @@ def needs(
         if status.diskless:
             detail = "They wait for a container that is ready, and is not stopping."
         yield Need("note", "No node takes tasks", detail)
-    if status.held:
-        held = [suspect for suspect in suspects if suspect.held]
-        handlers = sorted({suspect.handler for suspect in held if suspect.handler})
-        yield Need(
-            "suspects",
-            f"{counted(status.held, 'task is', 'tasks are')} in doubt, and a person must decide",
-            _names(handlers),
-            status.held,
-            max((suspect.since_ms_ago for suspect in held), default=None),
-        )
+    yield from _of_late_effects(status)
+    yield from _of_doubts(status, doubts)
     yield from _of_absent(status)
     yield from _of_stuck(status)
     yield from _of_dead(status, causes)
@@ -239,6 +259,29 @@ def needs(
             yield Need(
                 "queue", f"Queue {queue.queue} is paused", by, 1, queue.since_ms_ago, search=queue.queue
             )
+
+
+def _of_late_effects(status: Status) -> Iterator[Need]:
+    if (late := status.late_effects) is not None:
+        title = f"{counted(late.tasks, 'task')} may have taken effect twice"
+        detail = f"An attempt on {_names(late.nodes)} went on after it had been resolved as not executed."
+        yield Need("twice", title, detail, late.tasks, late.for_ms, late.task)
+
+
+def _of_doubts(status: Status, doubts: Sequence[DoubtCause]) -> Iterator[Need]:
+    def title(count: int, more: str = "") -> str:
+        return f"{counted(count, f'{more}task is', f'{more}tasks are')} in doubt, and a person must decide"
+
+    for each in doubts[:DOUBT_CAUSES_MAX]:
+        handlers = _names([name for name in each.handlers if name])
+        text = f"{title(each.count)}: {each.title}"
+        yield Need("suspects", text, handlers, each.count, each.since_ms_ago, each.cause)
+    # The status is a moment older than the causes, so a mere difference of their counts means nothing.
+    others = status.held - sum(each.count for each in doubts[:DOUBT_CAUSES_MAX])
+    if others > 0 and len(doubts) > DOUBT_CAUSES_MAX:
+        yield Need("suspects", title(others, "more "), "They have other causes.", others)
+    elif others > 0 and not doubts:
+        yield Need("suspects", title(others), "", others)
 
 
 def _of_absent(status: Status) -> Iterator[Need]:

@@ -43,7 +43,8 @@ from oncekeeper.node.api import (
 )
 from oncekeeper.node.telemetry.stall import Stall, by_cause
 from oncekeeper.node.views.attention.absent_holders import absent_holders
-from oncekeeper.node.views.attention.needs import AbsentHolder, HeldSchedule
+from oncekeeper.node.views.attention.late_effects import late_effects
+from oncekeeper.node.views.attention.needs import AbsentHolder, HeldSchedule, LateEffects
 from oncekeeper.node.views.cluster.clocks import clock_notes
 from oncekeeper.node.views.cluster.disks import status_with_disks
 from oncekeeper.node.views.cluster.node_rows import NodeRow, node_row
@@ -128,6 +129,8 @@ class StatusAnswer(msgspec.Struct, kw_only=True):
     """They leave out firings, because their last task has not ended."""
     absent: list[AbsentHolder] = []
     """Nodes and remote workers that are out of reach, and whose tasks may still run."""
+    late_effects: LateEffects | None = None
+    """The tasks that may have taken effect twice. Null if there are none."""
 
 
 async def own_report(node: NodeApi) -> LocalStatus:
@@ -211,7 +214,7 @@ async def cluster_status(node: NodeApi) -> StatusAnswer:
         paused=whole.paused, dependent=whole.dependent, estimated=is_estimated, faults=faults_of(silent),
         merged=counts.merged + counts.spared,
         remote_workers=summary_of(worker_rows(node, reports)) if has_remote_workers(node) else None,
-        absent=absent_holders(node.ledger),
+        absent=absent_holders(node.ledger), late_effects=late_effects(node.ledger),
         held_schedules=[
             HeldSchedule(name, id_text(each.task), each.in_a_row, node.ledger.now_ms - each.held_since_ms)
             for name, each in node.ledger.held_schedules().items()

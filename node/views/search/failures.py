@@ -13,6 +13,8 @@ from msgspec import Meta
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import Faults, MissingAnswer, NodeApi, ask_all, faults_of
 from oncekeeper.node.history.model import GAVE_UP, CauseHour, HistoryAway, Page, SearchTooLong, TaskFilter
+from oncekeeper.node.views.attention.doubt_causes import doubt_groups
+from oncekeeper.node.views.task.inquiry import Inquiry
 from oncekeeper.node.views.task.shared_history import DATABASE, shared_history
 from oncekeeper.node.views.task.state import is_dead_since
 from oncekeeper.node.views.task.texts import when
@@ -54,6 +56,7 @@ class CauseRow(msgspec.Struct, kw_only=True):
     dead_more: Annotated[bool, Meta(description="there may be more; not all were looked at")] = False
     dead_since: Annotated[str | None, Meta(description="when the first of them gave up")] = None
     dead_handlers: Annotated[list[str], Meta(description="the handlers of these tasks")] = []
+    in_doubt: Annotated[int, Meta(description="tasks that wait for a person")] = 0
     first: str | None = None
     last: str | None = None
 
@@ -85,6 +88,9 @@ async def failures(node: NodeApi, hours: int, limit: int) -> ErrorsAnswer:
     if sum(row.dead for row in rows) >= node.ledger.counts().dead:
         for row in rows:
             row.dead_more = False
+    in_doubt = {group.cause.id: len(group.tasks) for group in await doubt_groups(Inquiry(node))}
+    for row in rows:
+        row.in_doubt = in_doubt.get(row.cause, 0)
     return ErrorsAnswer(rows[:limit], sorted(silent), faults_of(silent))
 
 

@@ -16,7 +16,7 @@ from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import Faults, NodeApi, faults_of
 from oncekeeper.node.views.search.wanted_tasks import WantedTasks
-from oncekeeper.node.views.task.attempts import doubt_of
+from oncekeeper.node.views.task.attempts import cause_of_doubt, doubt_of
 from oncekeeper.node.views.task.inquiry import Inquiry
 from oncekeeper.node.views.task.texts import read_id
 
@@ -40,6 +40,7 @@ class SuspectRow(msgspec.Struct, kw_only=True):
     queue: str | None = None
     has_check: Annotated[bool, Meta(description="whether /v1/suspects/check can ask again")] = False
     doubt: Annotated[str, Meta(description="why it is unknown whether the task took effect")] = ""
+    cause: Annotated[str, Meta(description="of the doubt, as in /v1/suspects/causes")] = ""
     lacks_worker: Annotated[str, Meta(description="why no remote worker can ask its check now")] = ""
 
 
@@ -65,7 +66,9 @@ async def list_suspects(node: NodeApi, wanted: WantedTasks) -> SuspectsAnswer:
 
 async def find_suspects(inquiry: Inquiry, wanted: WantedTasks) -> tuple[list[SuspectRow], str | None]:
     """Returns a page in the order of the ids, and where the next one begins."""
-    is_filtered = wanted.queue or wanted.handler or wanted.error or wanted.since or wanted.until
+    is_filtered = (
+        wanted.queue or wanted.handler or wanted.error or wanted.cause or wanted.since or wanted.until
+    )
     node, now_ms = inquiry.node, wall_ms()
     rows, following = suspects_page(node, max(wanted.limit, LOOKED_AT if is_filtered else 0), wanted.after)
     standings = {row.id: node.ledger.describe(parse_id(row.id)) for row in rows}
@@ -77,7 +80,10 @@ async def find_suspects(inquiry: Inquiry, wanted: WantedTasks) -> tuple[list[Sus
     ]
     attempts = await inquiry.attempts([parse_id(row.id) for row in rows if row.why == "doubt"])
     for row in rows:
-        row.doubt = doubt_of(standings[row.id], attempts.get(parse_id(row.id), ()))
+        own = [each for each in attempts.get(parse_id(row.id), ()) if each.fence == row.fence]
+        row.doubt = doubt_of(standings[row.id], own)
+        row.cause = cause_of_doubt(row.why, next((each.cause for each in own if each.cause), None)).id
+    rows = [row for row in rows if wanted.cause in ("", row.cause)]
     rows = [row for row in rows if wanted.fits_error(row.doubt, row.reason or "")]
     return rows[: wanted.limit], rows[wanted.limit - 1].id if len(rows) > wanted.limit else following
 

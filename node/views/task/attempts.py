@@ -12,7 +12,8 @@ from oncekeeper.node.api import MissingAnswer, NodeApi, ask_all
 from oncekeeper.node.history.model import Attempt
 from oncekeeper.node.views.task.shared_history import read_shared
 from oncekeeper.raft.ledger.ledger import TaskState
-from oncekeeper.text.words import is_worker, named
+from oncekeeper.text.words import named
+from oncekeeper.worker.causes import Cause, cause_of_text
 
 ASKED_MAX = 200
 """Ids of one request. They must fit into its first line."""
@@ -22,6 +23,8 @@ _LOST = {
     "replaced": "{} was restarted while it had the task",
     "left": "{} stopped while it had the task, or the cluster was restored",
 }
+_LOST_CAUSES = {why: cause_of_text(text.format("a node or remote worker")) for why, text in _LOST.items()}
+_UNRECORDED = cause_of_text("the error is not known, because its history is lost or out of reach")
 
 
 class AttemptsAnswer(msgspec.Struct):
@@ -71,5 +74,9 @@ def doubt_of(standing: TaskState, attempts: Iterable[Attempt]) -> str:
     if standing.why in _LOST:
         return _LOST[standing.why].format(named(standing.node))
     errors = (attempt.error for attempt in attempts if attempt.fence == standing.fence and attempt.error)
-    process = "process" if is_worker(standing.node) else "worker"
-    return next(errors, f"its {process} on {named(standing.node)} was lost, or its handler raised InDoubt")
+    return next(errors, f"its attempt on {named(standing.node)} had no clear end, and its error is not known")
+
+
+def cause_of_doubt(why: str, recorded: Cause | None) -> Cause:
+    """Returns the cause of a task in doubt. ``why``: as the ledger has it. ``recorded``: that of its attempt."""
+    return _LOST_CAUSES.get(why) or recorded or _UNRECORDED

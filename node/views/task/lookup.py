@@ -127,6 +127,7 @@ async def basic_facts(
         state=status.state,
         reason=status.reason,
         standing=standing,
+        late_effect=ledger.late_effect(task_id),
         due_ms=status.due_ms,
         due_in_ms=max(0, due_in_ms) if status.state is ShownState.DELAYED else 0,
         queues=frozenset([*(each.queue for each in copies), *(each.queue for each in history.attempts)]),

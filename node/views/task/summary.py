@@ -14,7 +14,15 @@ from oncekeeper.node.history.model import Attempt, Ending, EventKind
 from oncekeeper.node.telemetry.activity import NodeStep
 from oncekeeper.node.views.task.state import ShownState
 from oncekeeper.node.views.task.task_facts import Facts, closing, expired_unpulled, lacks_check
-from oncekeeper.node.views.task.why import because, by_whom, first_line, out_of_reach, waits_for
+from oncekeeper.node.views.task.why import (
+    because,
+    by_whom,
+    first_line,
+    has_raised,
+    late_effect,
+    out_of_reach,
+    waits_for,
+)
 from oncekeeper.raft.ledger.value_table import EXPIRED
 from oncekeeper.runs.names import run_of_step
 from oncekeeper.text.cutting import cut_bytes
@@ -69,6 +77,7 @@ def summary(facts: Facts) -> list[str]:
             more, *lines = _waiting(facts)
         case _:
             more, lines = "", ["Its message is no longer kept, and no node knows how it ended."]
+    lines = [*late_effect(facts), *lines]
     handler = facts.handler or next((attempt.handler for attempt in facts.attempts), "")
     name = f"Task {id_text(facts.id)}{f' ({handler})' if handler else ''}"
     lines = [f"{name} is {in_state(facts.label)}{more}.", *filter(None, lines)][:3]
@@ -142,13 +151,16 @@ def _in_doubt(facts: Facts) -> Iterator[str]:
     if any(each.kind is EventKind.SUSPECTED and first < each.index <= last for each in facts.events[-3:]):
         cause = "The cluster was restored, and does not know whether the task ran before that."
     elif lost is not None and lost.fence == now.fence and lost.error:
-        cause = f"Attempt {lost.attempt} on {named(lost.node)} has no clear end: {first_line(lost.error)}."
+        how = "raised an error" if has_raised(lost) else "has no clear end"
+        cause = f"Attempt {lost.attempt} on {named(lost.node)} {how}: {first_line(lost.error)}."
     else:
         cause = begun(_LOST.get(now.why, "Its attempt on {} has no clear end.").format(named(now.node)))
     if not now.held_by:
         yield cause
         if lacks_check(facts):
             yield f"{facts.lacks_worker}, so nobody can ask its check. {_start_worker(facts)}"
+        elif facts.on_doubt == "hold" and now.why == "doubt":
+            yield "A person has to decide."
         elif facts.on_doubt == "hold" and is_worker(now.node):
             yield "If the worker cannot tell how it ended, a person has to decide."
         else:
@@ -272,7 +284,7 @@ def _failure(facts: Facts) -> str:
     failed = _last(facts, Ending.RETRY, Ending.DEAD, Ending.DOUBT)
     if failed is None:
         return ""
-    how = "had no clear end" if failed.ending is Ending.DOUBT else "failed"
+    how = "had no clear end" if failed.ending is Ending.DOUBT and not has_raised(failed) else "failed"
     return f"Attempt {failed.attempt} {how}{_ago(facts, failed.ended_ms)}: {first_line(failed.error)}."
 
 

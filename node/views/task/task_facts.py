@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import msgspec
 
 from oncekeeper.dedup.ids import TaskId
+from oncekeeper.dedup.overruled import LateEffect
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.history.model import Attempt, RecordedEvent
 from oncekeeper.node.telemetry.activity import TaskActivity
@@ -63,6 +64,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     is_diskless: bool = False
     awaited_recovery: str = ""  # sentences, while no task starts because of it
     standing: TaskState  # in the ledger
+    late_effect: LateEffect | None = None
     batch: TaskBatch | None = None  # the message, as a single task
     due_in_ms: int = 0  # if the state is "delayed"
     handler: str = ""

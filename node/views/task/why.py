@@ -32,7 +32,7 @@ _SUSPECTED = {
     "lapsed": "its session lapsed (the node was lost, or cut off from the majority)",
     "replaced": "it was restarted before it had settled the task",
     "left": "it stopped before it had settled the task, or the cluster was restored",
-    "doubt": "its worker process ended in the middle of the task, or the handler said that it is in doubt",
+    "doubt": "its attempt had no clear end",
 }
 _SUSPECTED_OF_CONTAINER = _SUSPECTED | {
     "lapsed": "its session lapsed (the container was killed, paused, or cut off from the database)",
@@ -61,7 +61,7 @@ def story(facts: Facts) -> list[str]:
     """Returns sentences in the order in which things happened. The last ones tell the present state."""
     if facts.lead is not None:
         return [*_submission(facts), *_merging(facts, id_text(facts.lead.id)), *story(facts.lead)]
-    told = [*_submission(facts), *_unrecorded(facts), *_history(facts), *_now(facts)]
+    told = [*_submission(facts), *_unrecorded(facts), *_history(facts), *_now(facts), *late_effect(facts)]
     if facts.value is not None and facts.value.holds:
         told.append(facts.value.holds)
     if facts.state in (ShownState.WAITING, ShownState.DELAYED, ShownState.RUNNING, ShownState.IN_DOUBT):
@@ -154,12 +154,15 @@ def _history(facts: Facts) -> Iterable[str]:
     events = sorted(facts.events, key=lambda event: (event.index, event.number))
     attempts = sorted(facts.attempts, key=lambda attempt: (attempt.fence, attempt.ended_ms))
     told: dict[int, str] = {}  # by fence: why the attempt was lost, if it was never seen to start
+    raised = {attempt.fence for attempt in attempts if has_raised(attempt)}
     for event in events:
         # A fence is the Raft index of its claim, so attempts with a lower fence began before this decision.
         while attempts and attempts[0].fence <= event.index:
             attempt = attempts.pop(0)
             told[attempt.fence] = "" if attempt.started_ms else first_line(attempt.error)
             yield from _attempt(attempt)
+        if event.fence in raised and event.kind in (EventKind.SUSPECTED, EventKind.TESTIFIED):
+            continue  # no claim was lost, and the sentence about the attempt says all
         if event.kind is EventKind.SUSPECTED and facts.recovery[0] < event.index <= facts.recovery[1]:
             yield _doubted_by_recovery(event, facts.recovery[0], facts.standing)
         elif (
@@ -182,6 +185,11 @@ def _doubted_by_recovery(event: RecordedEvent, last_before: int, now: TaskState)
     )
 
 
+def has_raised(attempt: Attempt) -> bool:
+    """Whether an error of the handler has put the task in doubt. Only such an attempt has a traceback."""
+    return attempt.ending is Ending.DOUBT and bool(attempt.trace)
+
+
 def _attempt(a: Attempt) -> Iterable[str]:
     claimed = _at(a.claimed_ms)
     yield f"{begun(named(a.node))} claimed it{claimed} with fence {a.fence}, for attempt {a.attempt}."
@@ -200,6 +208,9 @@ def _attempt(a: Attempt) -> Iterable[str]:
             yield f"{started}{joint} failed{took}: {first_line(a.error)}. Another attempt was allowed."
         case Ending.DEAD:
             yield f"{started}{joint} failed for good{took}: {first_line(a.error)}. It became a dead letter."
+        case Ending.DOUBT if has_raised(a):
+            error = first_line(a.error)
+            yield f"{started}{joint} raised an error{took}: {error}. Whether it took effect was in doubt."
         case Ending.DOUBT:
             when = took or _at(a.ended_ms)
             yield f"{started}{joint} was lost{when}: {first_line(a.error)}. Whether it took effect was in doubt."
@@ -243,6 +254,7 @@ def _testimony(event: RecordedEvent, at: str) -> str:
     saw = {
         "never started": "that it had never started there",
         "started": "that it had started there, and not how it ended",
+        "ran on": "that it had run on there after a freeze, and not how it ended",
         "finished": "that it had finished there",
         "failed": "that it had failed there",
         "gave up": "that it had failed there, and that another try would not help",
@@ -385,6 +397,23 @@ def _known(state: str) -> str:
     if state == ShownState.UNKNOWN:
         return "not known: it was never submitted, or is forgotten"
     return in_state(state)
+
+
+def late_effect(facts: Facts) -> list[str]:
+    """Returns the sentences for a task that may have taken effect twice; none for any other task."""
+    if (late := facts.late_effect) is None:
+        return []
+    end = "finished" if late.has_finished else "ran on"
+    what = (
+        f"It may have taken effect twice: attempt {late.attempt} {end} on {named(late.node)}, "
+        "although it had been resolved as not executed."
+    )
+    if late.dismissed_by:
+        return [f"{what} This was dismissed{by_whom(late.dismissed_by)}{because(late.reason)}."]
+    return [
+        what,
+        f"Find out whether it did, then run: oncekeeper in-doubt dismiss {id_text(facts.id)} --reason TEXT",
+    ]
 
 
 def _suspect(facts: Facts) -> Iterable[str]:

@@ -14,12 +14,12 @@ from oncekeeper.console.snoozes import Snoozes
 from oncekeeper.console.store import Store
 from oncekeeper.console.watcher import Watcher
 from oncekeeper.node.views.attention.needs import (
+    DoubtCause,
     KnownCause,
     Need,
     NodeSummary,
     Queue,
     Status,
-    SuspectSummary,
     name_of,
     needs,
 )
@@ -131,14 +131,14 @@ def test_needs_are_sorted_by_the_harm_that_they_can_do() -> None:
             ),
             unreachable=("n3",),
         ),
-        [SuspectSummary("k1", 900, held=True, handler="letters.ring"), SuspectSummary("k2", 5, held=False)],
+        [DoubtCause("v1:bb", "KeyError: 'bell'", 2, {"letters.ring": 2}, 900, "k1")],
         [KnownCause("v1:aa", "refused by <address>", ("shop.charge",), 12, "2026-12-17T14:00:00Z")],
         [Queue("mail", paused=True, by="ann", since_ms_ago=60_000)],
     )
     assert [(need.kind, need.count, need.since, need.search) for need in found] == [
         ("quorum", 1, None, ""),
         ("partition", 1, None, "3"),
-        ("suspects", 2, 900, ""),
+        ("suspects", 2, 900, "v1:bb"),
         ("cause", 12, "2026-12-17T14:00:00Z", "v1:aa"),
         ("node", 1, None, ""),
         ("note", 1, None, ""),

@@ -433,3 +433,19 @@ def test_slots_are_idle_only_if_no_task_has_them_except_short_ones_that_are_clai
     for name, length, count in (("long", LONG, 2), ("short", SHORT, 1), ("ahead", SHORT, 500)):
         one.handler(name).length, one.handler(name).outstanding = length, count
     assert [one.idle_slots("new", ready, "ahead".__eq__) for ready in (3, 8)] == [0, 5]
+
+
+def test_a_backlog_leaves_an_idle_slot_to_a_handler_that_has_none():
+    one = lane_of(16, flood=SHORT, other=SHORT)
+    for name in ("flood", "other"):
+        one.waiting.push(piece("default", 1000, name), name, now_ms=0)
+
+    def idle(name):
+        return one.idle_slots(name, 16, lambda _: False)
+
+    assert idle("flood") == 15
+    one.handler("flood").outstanding = 15
+    assert (idle("flood"), idle("other")) == (0, 1)
+    one.handler("flood").outstanding = 0
+    one.handler("other").outstanding = 1
+    assert idle("flood") == 15

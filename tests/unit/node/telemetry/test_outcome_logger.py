@@ -6,6 +6,7 @@ import asyncio
 import logging
 
 import pytest
+from msgspec.structs import replace
 
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.log.port import ParkedTask
@@ -55,3 +56,18 @@ async def test_the_log_of_a_cluster_with_keys_has_no_texts_of_errors(
         "task 1 became a dead letter: its error is encrypted; `oncekeeper task show` has it"
     )
     assert "no such card" not in str(vars(record))
+
+
+async def test_an_error_that_puts_thousands_in_doubt_is_a_few_tracebacks_and_a_number(caplog, monkeypatch):
+    monkeypatch.setattr(outcome_logger, "COUNT_DOUBTS_AFTER_S", 0.0)
+    killed = attempt(9000, 1, Ending.DOUBT)
+    raised = [replace(attempt(n, 1, Ending.DOUBT), trace="Traceback") for n in range(1, 3001)]
+    OutcomeLogger().ended([killed, *raised])
+    while "more tasks" not in caplog.text:
+        await asyncio.sleep(0)
+    told = "raised an error, and is in doubt whether it took effect"
+    assert caplog.messages == [
+        *(f"task {n} {told}: ValueError: no such card" for n in range(1, 11)),
+        f"2990 more tasks of shop.charge: {told}",
+    ]
+    assert vars(caplog.records[0])["about"]["exception"] == "Traceback"

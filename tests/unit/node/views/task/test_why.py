@@ -131,8 +131,8 @@ CASES: dict[str, tuple[Facts, list[str]]] = {
             "Node n2 claimed it at 2026-05-28 20:26:40.010 UTC with fence 311, for attempt 1.",
             "It started at 2026-05-28 20:26:40.012 UTC and was lost, after 35 ms: the worker process died"
             " (signal 9). Whether it took effect was in doubt.",
-            "The claim of node n2 (fence 311) was lost at 2026-05-28 20:26:45.000 UTC: its worker process"
-            " ended in the middle of the task, or the handler said that it is in doubt. That put it in doubt.",
+            "The claim of node n2 (fence 311) was lost at 2026-05-28 20:26:45.000 UTC: its attempt"
+            " had no clear end. That put it in doubt.",
             "The owner of its partition left it for a person to decide at 2026-05-28 20:26:45.000 UTC (the"
             " check could not tell).",
             "It is in doubt, and a person has to decide (the check could not tell): it waits for `oncekeeper"

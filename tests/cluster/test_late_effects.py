@@ -1,0 +1,127 @@
+"""A whole node, container or remote worker is frozen beyond its grace period, and its handlers go on afterwards."""
+
+import json
+import signal
+from contextlib import contextmanager
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from oncekeeper import Client
+from oncekeeper.chaos.harness.container_processes import ContainerProcesses
+from oncekeeper.chaos.harness.process_trees import family, freeze, signal_all
+from oncekeeper.chaos.harness.waiting import eventually
+from tests.support.cli_shop import ask_nodes
+from tests.support.places import SHORT_GRACES
+from tests.support.postgres import running_server
+from tests.support.remote_cluster import APP, RemoteCluster, remote_cluster
+
+pytestmark = pytest.mark.nightly
+
+
+@contextmanager
+def on_nodes(folder):
+    """Each of these yields the cluster, its address, a function that returns a holder's pid, and one that starts
+    another holder."""
+    with remote_cluster(folder, coordinate_only=False, **SHORT_GRACES) as shop:
+        yield shop, str(shop.nodes.cluster.dir), shop.nodes.pid, lambda: None
+
+
+@contextmanager
+def on_remote_workers(folder):
+    with remote_cluster(folder, nodes=1, worker_lease_ms=6_000, **SHORT_GRACES) as shop:
+        shop.start_worker("frozen")
+        pid = shop.workers.processes["frozen"].pid
+        yield shop, str(shop.nodes.cluster.dir), lambda _: pid, lambda: shop.start_worker("other")
+
+
+@contextmanager
+def in_containers(folder):
+    with running_server() as server:
+        url = f"postgres://postgres@127.0.0.1:{server.port}/postgres"
+        variables = {"ONCE_TEST_HOME": str(folder)}
+        with ContainerProcesses(url, APP, Path(__file__).parents[2], folder, variables) as boxes:
+            for name in "ab":
+                boxes.start(name, settings=SHORT_GRACES)
+            boxes.wait_up()
+            pids = {boxes.node_of(name): boxes.processes[name].pid for name in "ab"}
+            with Client(url) as client:
+                shop = RemoteCluster(SimpleNamespace(client=client, workers=None, home=folder))
+                yield shop, url, pids.get, lambda: None
+
+
+@pytest.mark.parametrize(("place", "count"), [(on_nodes, 12), (on_remote_workers, 4), (in_containers, 12)])
+def test_an_effect_after_a_freeze_decides_its_task_or_is_shown_as_a_second_one(place, count, tmp_path):
+    """There are ``count`` tasks of each kind, so that one holder has some of each."""
+    all_checked = range(
+        100, 100 + count
+    )  # they run again after their check, and the frozen attempt finishes, too
+    all_killed = range(200, 200 + count)  # the same, but the frozen attempt only runs on
+    all_resolved = range(300, 300 + count)  # a person resolves them, and their queue is paused
+    all_held = range(400, 400 + count)  # they stay in doubt
+    with place(tmp_path) as (shop, address, pid_of, start_other):
+
+        def command(*words):
+            code, out, error = ask_nodes(*words, "--cluster", address)
+            assert code == 0, out + error
+            return json.loads(out)
+
+        def states(numbers):
+            return {shop.task(number)["state"] for number in numbers}
+
+        def ids(numbers):
+            return sorted(shop.handles[number].id for number in numbers)
+
+        shop.start_gated([*all_checked, *all_killed])
+        shop.submit("unchecked", all_resolved, queue="mail")
+        shop.start_gated(all_held, "unchecked")
+        shop.wait_for("start", all_resolved)
+        holders = {number: shop.task(number)["node"] for number in shop.handles}
+        groups = all_checked, all_killed, all_resolved, all_held
+        common = set.intersection(*({holders[number] for number in group} for group in groups))
+        victim = max(common)  # the client asks the first node first
+        checked, killed, resolved, held = ([n for n in group if holders[n] == victim] for group in groups)
+        command("queue", "pause", "mail")
+
+        frozen = freeze(pid_of(victim))
+        try:
+            start_other()
+            eventually(
+                "the others wait", lambda: all(shop.task(number)["held"] for number in resolved + held)
+            )
+            shop.open(shop.handles)
+            eventually("the checked ones have run again", lambda: states(checked + killed) == {"executed"})
+            command(
+                "in-doubt", "resolve", *ids(resolved), "--not-executed", "--reason", "nothing at the bank"
+            )
+            for number in killed:
+                (shop.home / f"open-{number}").unlink()
+            # Which process wakes first is chance. Here the handlers do.
+            signal_all([pid for pid in frozen if family(pid) == [pid]], signal.SIGCONT)
+            shop.wait_for("end", checked, times=2)
+            shop.wait_for("end", resolved + held)
+            shop.wait_for("beat", killed, times=1 + max(map(shop.noted("beat", killed).count, killed)))
+        finally:
+            signal_all(frozen, signal.SIGCONT)
+
+        def listed():
+            return {row["id"]: row["finished"] for row in command("in-doubt", "twice")["tasks"]}
+
+        expected = dict.fromkeys(ids(checked), True) | dict.fromkeys(ids(killed), False)
+        eventually("all late effects are listed", lambda: listed() == expected)
+        eventually("the late word decides the others", lambda: states(resolved + held) == {"executed"})
+        command("queue", "resume", "mail")
+        needs = [(need["title"], need["command"]) for need in command("attention")["needs"]]
+        assert (f"{len(expected)} tasks may have taken effect twice", "oncekeeper in-doubt twice") in needs
+        one = ids(checked)[0]
+        assert command("why", one)["summary"][1].startswith(
+            "It may have taken effect twice: attempt 1 finished"
+        )
+
+        assert command("in-doubt", "dismiss", *expected, "--reason", "refunded")["done"] == len(expected)
+        assert "twice" not in [need["kind"] for need in command("attention")["needs"]]
+        assert command("why", one)["summary"][1].endswith(": refunded.")
+        eventually("nothing is left to do", lambda: command("status")["idle"])
+        counts = {number: len(by) for number, by in shop.effects(shop.handles).items()}
+        assert counts == {number: 2 if number in checked else 1 for number in shop.handles}
