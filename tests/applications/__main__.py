@@ -15,7 +15,8 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
 
-from tests.applications.plan import WORLDS, World, draw
+from tests.applications.drawing import draw
+from tests.applications.plan import WORLDS, World
 from tests.applications.source import text_of
 
 ROOT = Path(__file__).parents[2]
@@ -113,7 +114,8 @@ def run(given: argparse.Namespace) -> int:
                 print(failure)
             print(
                 f"--world {world.name} --seed {seeds[0]} --apps {count}: {len(wrong)} wrong; "
-                f"{outcome.effects} effects, {outcome.node_faults} faults of nodes, "
+                f"{outcome.effects} effects, {outcome.errors} errors, {outcome.rulings} rulings of a person, "
+                f"{outcome.node_faults} faults of nodes, "
                 f"{outcome.crashes} workers crashed; {outcome.audited.total()} tasks audited; "
                 f"{time.monotonic() - began:.0f} s so far",
                 flush=True,

@@ -10,12 +10,13 @@ import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from tests.applications.facts import ENDED, Facts
+from tests.applications.facts import ENDED, Facts, Run
 from tests.applications.model import Verdict
 from tests.applications.plan import DAY_S, Application, Job, jobs_before
+from tests.applications.raising import shares_thread_writes
 
-ERRORS = {"raised": "ValueError", "doubted": "InDoubt"}
-"""By how a run has ended: a word of its error."""
+ERRORS = ("ValueError", "InDoubt")
+"""The errors for which lists are searched."""
 
 
 @dataclass(frozen=True)
@@ -27,7 +28,7 @@ class Audited:
     waits_for: str = ""
     """Of a waiting task: "queue", "tasks", or "failed" if one of those tasks is dead or cancelled."""
     errors: tuple[str, ...] = ()
-    """For each run, its word of ERRORS; empty if it had none."""
+    """For each run, its error if that is one of ERRORS; else empty."""
     is_recorded: bool = True
     """Whether the histories surely have all its runs, with their errors, and no other attempts."""
     is_forgettable: bool = False
@@ -91,14 +92,20 @@ def audit(
                     continue
                 is_forgettable = any(run.began < at for run in runs for at in facts.kills)
                 is_plain = job.worker != "pulled" and not (facts.kills or facts.dead or facts.has_lapses)
-                # After a commit with checks.sql, the task is executed whatever the handler raises.
-                is_recorded = is_plain and not (job.on_doubt == "sql" and job.mishap_is_late)
-                errors = tuple(ERRORS.get(run.how, "") for run in runs)
+                is_recorded = is_plain and not any(_is_retold(job, run, facts) for run in runs)
+                errors = tuple(run.error if run.error in ERRORS else "" for run in runs)
                 head = task_id, state, queue, f"drawn.{job.name}"
                 seen_at = facts.seen_at.get(task_id, math.inf)
                 yield Audited(
                     *head, waits_for, errors, is_recorded, is_forgettable, queue in paused, seen_at=seen_at
                 )
+
+
+def _is_retold(job: Job, run: Run, facts: Facts) -> bool:
+    """Whether the history has the answer of a check in place of the run's error: it has found the effect, or could
+    not tell."""
+    is_open = bool(run.parts) or None in run.looks or shares_thread_writes(job, run, facts)
+    return job.has_check and run.how != "returned" and is_open
 
 
 def _of_killed_owners(app: Application, facts: Facts) -> Iterator[Job]:

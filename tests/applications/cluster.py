@@ -35,6 +35,7 @@ SETTINGS = {
     "session_timeout_ms": 20_000,  # a busy machine shall cost no node its session
     "testimony_wait_ms": 90_000,  # each killed node comes back in time, so a task that never started is in no doubt
     "stall_ms": 6_000,
+    "check_wait_ms": 15_000,  # some checks never tell
     "cpu_workers": 1,
     "isolated_workers": 1,
 }

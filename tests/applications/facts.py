@@ -10,6 +10,7 @@ from typing import Any
 ENDED = ("executed", "dead", "cancelled")
 OF_CUTS = ("OperationalError", "LogUnusable", "SubmitFailed", "UnknownSubmit")
 REPEATS_S = 4  # a node answers "unknown" after five seconds at the earliest
+BY_HAND = "person"  # in place of a run's token
 LOOK_S = 0.05  # the pause between two looks at the processes
 
 
@@ -26,9 +27,16 @@ class Run:
     """returned, raised, gave up, doubted, crashed, stopped, was cut from the database, or failed with an
     ``error`` that was not planned. Empty: it still runs, or has died with its process."""
     error: str = ""
+    """Of a run that has raised: the error's class, or "request" if its client has raised."""
     results: dict[str, list[str | None]] = field(default_factory=dict)
     on: str = ""
     """The name of its node, or of its remote worker."""
+    parts: list[int] = field(default_factory=list)
+    """The parts of the effect that it has brought about. An SDK that retries by itself may repeat one."""
+    answer: str = ""
+    """What the partner did with its last request."""
+    looks: list[bool | None] = field(default_factory=list)
+    """What the check has answered between its start and that of the next run."""
 
 
 @dataclass(frozen=True)
@@ -50,6 +58,14 @@ class Task:
     """What people did with it: lines with ``act``, ``answer``, and the time at which they ``asked``."""
     asked: float = 0
     """A time before its first submit. Only tasks with a rule have one."""
+    is_completed_by_hand: bool = False
+    """Whether a person has found a part of its effect, and has added the rest."""
+
+    def note_effect(self, token: str, at: float, part: int = 0) -> None:
+        self.effects[token] = at
+        for run in self.runs:
+            if run.token == token:
+                run.parts.append(part)
 
 
 class Facts:
@@ -83,6 +99,8 @@ class Facts:
         self.crashes: list[Crash] = []
         self.suspected: dict[Crash, str] = {}
         """Why the claim of a crashed run became a suspect: "doubt" if its node has reported the crash."""
+        self.with_own_threads: list[Run] = []
+        """The runs that have written rows on a thread that they had started."""
         self.lines: defaultdict[str, list[dict[str, Any]]] = defaultdict(list)
 
     def lived_s(self, pid: int, since: float) -> float:
@@ -118,15 +136,24 @@ class Facts:
             head = line["token"], line["id"], line["by"], line["pid"]
             task.runs.append(Run(*head, line["at"], line["at"], on=line.get("on", "")))
             self.alive.setdefault(line["pid"], 0)
+        elif what == "look":
+            for run in task.runs[-1:]:
+                run.looks.append(line["found"])
+        elif line.get("token") == BY_HAND:
+            task.is_completed_by_hand = True
         elif "token" in line:
             self._take_of_run(task, next(run for run in task.runs if run.token == line["token"]), line)
 
     def _take_of_run(self, task: Task, run: Run, line: dict[str, Any]) -> None:
-        if not run.how:
+        if not run.how and line["what"] not in ("request", "booked"):  # the partner may outlive the run
             run.last = line["at"]
         match line["what"]:
-            case "effect":
-                task.effects[run.token] = line["at"]
+            case "effect" | "booked":
+                task.note_effect(run.token, line["at"], line.get("part", 0))
+            case "order" | "request":
+                run.answer = line["answer"]
+            case "own thread":
+                self.with_own_threads.append(run)
             case "end":
                 run.how, run.error = line["how"], line.get("error", "")
                 if self.is_cut and run.error.startswith(OF_CUTS):

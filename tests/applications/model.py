@@ -10,8 +10,9 @@ in the order of the submits. For each task it decides, from what became of the t
 
 values.py judges what holds between the tasks of one value.
 
-It forgives a second run or a lost effect only if ``on_doubt`` allows that and the run *was in doubt*: it said so,
-or its process died while it ran or just afterwards.
+It forgives a second effect or a lost one only if the author has allowed that: for an error (raising.py), or with
+``on_doubt`` if the run *was in doubt*. It was if it said so, if its error left that open, or if its process
+died while it ran or just afterwards.
 """
 
 from __future__ import annotations
@@ -19,9 +20,9 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
-from itertools import pairwise
+from itertools import combinations, pairwise
 
-from tests.applications import values
+from tests.applications import raising, values
 from tests.applications.facts import ENDED, Facts, Run, Task
 from tests.applications.plan import DAY_S, HARMLESS, Application, Job, Step
 
@@ -94,6 +95,8 @@ class _Model:
     def __init__(self, app: Application, facts: Facts) -> None:
         self.app, self.facts, self.verdict = app, facts, Verdict()
         self.known: dict[str, list[_Known]] = {}
+        self.jobs = {run.token: job for job in app.jobs() for task in self._tasks(job) for run in task.runs}
+        """The job of each run, by its token."""
         self.has_losses = bool(facts.dead or facts.kills or facts.has_lapses)
         """Then a task may have been in doubt without a line of its own, because it had hardly started."""
         if facts.finished.get(app.seed):
@@ -118,7 +121,11 @@ class _Model:
 
     def _may_strike(self) -> bool:
         def is_held(task: _Known) -> bool:
-            return task.state == "suspect" and (task.job.on_doubt == "hold" or task.job.act == "stop")
+            job = task.job
+            needs_person = job.on_doubt == "hold" or job.act == "stop" or job.writes_without_mark
+            return task.state == "suspect" and (
+                needs_person or job.check_flaw == "never tells" or job.parts > 1
+            )
 
         def is_over(job: Job) -> bool:
             return any(task.state in ENDED or is_held(task) for task in self.known[job.name])
@@ -136,12 +143,22 @@ class _Model:
     def _is_in_doubt(self, run: Run) -> bool:
         if run.how in ("doubted", "crashed", "stopped", "was cut"):
             return True
+        job = self.jobs[run.token]
+        if raising.leaves_doubt(job, run):
+            return True
+        if run.how == "raised" and raising.shares_thread_writes(job, run, self.facts):
+            return True
         if (lost := self.facts.lost_workers.get(run.on)) is not None:
             was_down = any(run.last - SETTLED_AFTER_KILL_S < at < lost for at in self.facts.kills)
             if lost < run.last + (SETTLED_AFTER_KILL_S if was_down else SETTLED_S):
                 return True
         noted_s = NOTED_S.get(run.how, math.inf)
         return run.pid in self.facts.dead and self.facts.lived_s(run.pid, run.last) < noted_s
+
+    def _may_count_as_failed(self, task: Task, run: Run) -> bool:
+        """Whether the author has allowed that the effect of this run is overlooked, and so perhaps repeated."""
+        job = self.jobs[run.token]
+        return raising.may_be_repeated(job, run, task) or (job.on_doubt == "rerun" and self._is_in_doubt(run))
 
     # --- which tasks exist --------------------------------------------------------------------------------------
 
@@ -183,9 +200,13 @@ class _Model:
         if not runs:
             return None
         run = runs[-1]
+        # If that run has counted as failed, a person may have found its effect when a later one was in doubt.
+        is_overlooked = raising.may_be_repeated(owner, run, seen)
+        run = seen.runs[-1] if is_overlooked else run
         is_executed = any(task.state == "executed" for task in self.known[owner.name])
         is_open = (
             not is_executed
+            or is_overlooked
             or (owner.on_doubt == "skip" and self._is_in_doubt(run))
             or (step.place == "after" and owner.on_doubt == "sql" and self._is_in_doubt(run))
         )
@@ -252,24 +273,33 @@ class _Model:
             # checks.sql refuses the commit of a run after the one that took effect.
             if run.how == "failed" and not (effects and run.error.startswith("AlreadyExecuted")):
                 yield f"failed with {run.error}"
+            if run.error == "request" and not run.answer:
+                yield "has a request that failed before it was sent"
+            # Stripe's SDK has idempotency keys for its own retries.
+            is_sdks_repeat = job.partner and job.partner.own_retries and job.partner.client != "stripe"
+            if len(set(run.parts)) < len(run.parts) and not is_sdks_repeat:
+                yield "took effect twice in one run"
         if unknown := effects.keys() - {run.token for run in runs}:
             yield f"has an effect that was {', '.join(unknown)}"
         if len({run.id for run in runs}) > 1:
             yield "exists twice, under two ids"
+        twice = [
+            (run.token, later.token)
+            for run, later in combinations([run for run in runs if run.token in effects], 2)
+            if not self._may_count_as_failed(task.seen, run)
+        ]
+        if twice:
+            yield "took effect twice"
         for run, following in pairwise(runs):
             in_doubt = self._is_in_doubt(run)
             is_revived = any(at < following.began for at in task.revivals)
             if following.began < run.last:
                 yield "ran twice at the same time"
-            if (
-                run.token in effects
-                and following.token in effects
-                and not (job.on_doubt == "rerun" and in_doubt)
-            ):
-                yield "took effect twice"
+            if (run.token, following.token) in twice:
+                pass  # that says more than why it ran again
             elif run.how == "returned" and not in_doubt:
                 yield "ran again after it had returned"
-            elif run.how == "gave up" and not in_doubt and not is_revived:
+            elif raising.is_final(job, run) and not in_doubt and not is_revived:
                 yield "ran again after it had given up"
             elif any(run.began < at < following.began for at in task.did("rule", "not_executed")):
                 pass  # a person has allowed it
@@ -277,10 +307,12 @@ class _Model:
                 at < following.began for at in task.answered("cancel", "stopping")
             ):
                 yield "ran again after it was stopped"
-            elif run.how in ("", "crashed", "doubted") and job.on_doubt in ("hold", "skip"):
+            elif job.on_doubt in ("hold", "skip") and (
+                run.how in ("", "crashed", "doubted") or raising.leaves_doubt(job, run)
+            ):
                 yield f"ran again in spite of on_doubt={job.on_doubt!r}"
-        if len(effects) > 1 and job.on_doubt != "rerun":
-            yield "took effect twice"
+            elif job.on_doubt == "check" and raising.needs_evidence(job, run) and False not in run.looks:
+                yield "ran again although its check had not said that it had no effect"
         failures = sum(run.how == "raised" and not self._is_in_doubt(run) for run in runs)
         if failures > (job.retries + 1) * (1 + len(task.revivals)):
             yield f"failed {failures} times, with retries={job.retries}"
@@ -298,6 +330,8 @@ class _Model:
 
     def _has_result(self, task: _Known) -> bool:
         if task.state != "executed" or not task.seen.effects or task.revivals:
+            return False
+        if task.did("rule", "executed"):  # a person gives no result
             return False
         run = next(run for run in reversed(task.seen.runs) if run.token in task.seen.effects)
         return task.job.on_doubt in ("rerun", "check") or (
@@ -320,7 +354,8 @@ class _Model:
         if not task.did("rule", "executed", "not_executed"):
             return
         job = task.job
-        if job.on_doubt != "hold" and (job.on_doubt, job.act) != ("skip", "stop"):
+        is_expected = job.on_doubt == "hold" or (job.on_doubt, job.act) == ("skip", "stop")
+        if not is_expected and not raising.check_cannot_tell(job, task.seen, self.facts):
             yield f"needed a person, with on_doubt={job.on_doubt!r}"
         if not self.has_losses and not any(map(self._is_in_doubt, task.seen.runs)):
             yield "needed a person, although nothing was in doubt"
@@ -342,9 +377,12 @@ class _Model:
                 task.did("cancel", "stopping") or any(run.how == "stopped" for run in runs)
             ):
                 yield "counts as executed, but was stopped before its effect"
+            elif 0 < len({part for run in runs for part in run.parts}) < job.parts and not (
+                task.seen.is_completed_by_hand or (job.on_doubt == "skip" and may_be_lost)
+            ):
+                yield "counts as executed, but a part of its effect is missing"
         elif task.state in ENDED:
-            lost = [run for run in runs if run.token in effects and self._is_in_doubt(run)]
-            if effects and not (job.on_doubt == "rerun" and lost):
+            if self._has_counted_effect(task):
                 yield f"took effect, but is {task.state}"
             if task.state == "dead" and task.did("close", "done"):
                 yield "was closed, and is still a dead letter"
@@ -361,7 +399,7 @@ class _Model:
                 yield "is cancelled, and nobody cancelled it"
         else:
             reason, awaited = "nothing", self._awaited(job, before, failed)
-            if is_cancelled or (effects and job.on_doubt != "rerun"):
+            if is_cancelled or self._has_counted_effect(task):
                 pass
             elif self._due(task, since)[1] > since + DAY_S / 2:
                 reason = "time"
@@ -374,6 +412,10 @@ class _Model:
             ids = tuple(other.id for other in (awaited if reason == "tasks" else before))
             self.verdict.waits.append(Wait(job.name, task.n, task.id, reason, ids))
 
+    def _has_counted_effect(self, task: _Known) -> bool:
+        runs = (run for run in task.seen.runs if run.token in task.seen.effects)
+        return not all(self._may_count_as_failed(task.seen, run) for run in runs)
+
     def _awaited(self, job: Job, before: list[_Known], failed: list[_Known]) -> list[_Known]:
         if failed and job.if_fails == "cancel":
             return []
@@ -383,7 +425,7 @@ class _Model:
 
     def _judge_death(self, task: _Known) -> Iterator[str]:
         runs = task.seen.runs
-        if runs and runs[-1].how == "gave up":
+        if runs and raising.is_final(task.job, runs[-1]):
             if any(at > runs[-1].last for at in task.did("retry", "done")):
                 yield "did not run after a person's retry"
             return

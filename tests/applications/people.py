@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 import uuid
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from types import ModuleType
 from typing import Any
@@ -13,8 +13,10 @@ from typing import Any
 from oncekeeper import GiveUp, Handle, InDoubt
 from oncekeeper.errors import ClusterUnreachable, Refused, UnknownTask
 from tests.applications.cluster import Cluster, NoAnswer
-from tests.applications.facts import ENDED, Facts
+from tests.applications.facts import BY_HAND, ENDED, Facts
 from tests.applications.model import Wait
+from tests.applications.partner import Partner
+from tests.applications.plan import Job
 from tests.applications.witness import Witness, pulled
 
 AGAIN_S = 0.25
@@ -162,8 +164,16 @@ def _run_pulled(
                     return
 
 
-def rule_on_held(cluster: Cluster, witness: Witness, facts: Facts, look: Callable[[], None]) -> None:
-    """Does what a careful person does: looks for the effect of each task that is held, and tells the cluster.
+def rule_on_held(
+    cluster: Cluster,
+    witness: Witness,
+    partner: Partner,
+    jobs: Mapping[str, Job],
+    facts: Facts,
+    look: Callable[[], None],
+) -> None:
+    """Does what a careful person does: looks for the effect of each task that is held, and tells the cluster. The
+    person waits until the partner has dealt with its requests, and completes an effect that is half done.
 
     ``look`` brings the facts up to date."""
     held = [row for row in cluster.request("GET", "/v1/suspects?limit=1000")["suspects"] if row["held"]]
@@ -172,9 +182,18 @@ def rule_on_held(cluster: Cluster, witness: Witness, facts: Facts, look: Callabl
     for row in held:
         job = (row["handler"] or "").partition(".")[2]
         n = next((ids.index(row["id"]) for ids in facts.ids[job].values() if row["id"] in ids), None)
-        if n is None or (job, n) in _working:
+        if n is None or (job, n) in _working or partner.is_busy(job, n):
             continue
-        verdict = "executed" if facts.tasks[job, n].effects else "not_executed"
+        if jobs[job].partner:
+            done = set(partner.books(job, n))
+        else:
+            done = {part for run in facts.tasks[job, n].runs for part in run.parts}
+        for part in set(range(jobs[job].parts)) - done if done else ():
+            if jobs[job].partner:
+                partner.book(job, n, BY_HAND, part)
+            else:
+                witness.write("effect", job, n, token=BY_HAND, part=part)
+        verdict = "executed" if done else "not_executed"
         witness.write("act", job, n, act="rule", answer=verdict, asked=time.time(), reason=row["reason"])
         with suppress(Refused):  # a late answer has decided meanwhile
             body = {"ids": [row["id"]], "fences": [row["fence"]], "verdict": verdict}

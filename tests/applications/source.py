@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator
 
 from tests.applications import extras
@@ -19,16 +20,18 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
 
-from oncekeeper import App, GiveUp, InDoubt, checks
+from oncekeeper import App, GiveUp, InDoubt, Retry, checks
 from tests.applications.witness import FAILS_AT_COMMIT, WORKER_VARIABLE, Undo, Witness, deployed, in_pool, in_thread
+from tests.applications.witness import Busy, Declined, Unsure
+from tests.support.clients import by_botocore, by_httpx, by_openai, by_requests, by_stripe, by_urllib
 
-outside = Witness(Path(__file__).parent)
+outside = Witness(Path(__file__).parent, *{partner_urls!r})
 engine = create_engine({url!r}, pool_size=5, max_overflow=0, pool_timeout=120)
 async_engine = create_async_engine({url!r}, pool_size=3, max_overflow=0, pool_timeout=120)
 sessions, async_sessions = sessionmaker(engine), async_sessionmaker(async_engine)
 marks, async_marks = checks.sql(engine), checks.sql(async_engine)
 cluster = None if WORKER_VARIABLE in os.environ else {cluster}
-app = App("drawn", cluster=cluster, outbox={outbox}, ttr="5m", retry_delay="50ms")
+app = App("drawn", cluster=cluster, outbox={outbox}, strict={strict}, ttr="5m", retry_delay="50ms")
 """
 
 MISHAPS = {
@@ -36,6 +39,8 @@ MISHAPS = {
     "always raise": ["run.fail(ValueError)"],
     "give up": ["if run.number == 1:", "    run.fail(GiveUp)"],
     "doubt": ["if run.number == 1:", "    run.fail(InDoubt)"],
+    "crash in request": ["if run.number == 1:", "    run.during_request(run.crash)"],
+    "kill node in request": ["if run.number == 1:", "    run.during_request(run.have_node_killed)"],
     "crash": ["if run.number == 1:", "    run.crash()"],
     "poison": [f"if run.number <= {POISON_CRASHES}:", "    run.crash()"],
     "kill node": ["if run.number == 1:", "    run.have_node_killed()"],
@@ -66,9 +71,13 @@ PERS = {
 }
 
 
-def module_text(apps: Iterable[Application], world: World, url: str) -> str:
+def module_text(
+    apps: Iterable[Application], world: World, url: str, partner_urls: tuple[str, ...] = ()
+) -> str:
     head = HEAD.format(
         url=url,
+        partner_urls=partner_urls,
+        strict=world.is_strict,
         cluster=repr(url) if world.log == "diskless" else 'outside.folder / "data"',
         outbox="engine" if world.has_outbox else None,
     )
@@ -78,7 +87,7 @@ def module_text(apps: Iterable[Application], world: World, url: str) -> str:
 
 
 def text_of(app: Application) -> str:
-    parts = [_handler(job) for job in reversed(app.jobs())]
+    parts = [_handler(job, app.world) for job in reversed(app.jobs())]
     if limits := _limits(app.queue_concurrency, app.queue_rate):
         parts.insert(0, [f'app.queue("{app.queue}", {", ".join(limits)})'])
     return "\n\n".join("\n".join(lines) + "\n" for lines in [*parts, _program(app)])
@@ -110,7 +119,7 @@ def _program(app: Application) -> list[str]:
     return [f"def program{app.seed}(user):{when}", *_indented(body)]
 
 
-def _handler(job: Job) -> Iterator[str]:
+def _handler(job: Job, world: World) -> Iterator[str]:
     is_async = job.worker == "async"
     on_doubt = f'"{job.on_doubt}"' if job.on_doubt != "sql" else "async_marks" if is_async else "marks"
     options = [f"on_doubt={on_doubt}", *WORKERS.get(job.worker, [])]
@@ -121,6 +130,12 @@ def _handler(job: Job) -> Iterator[str]:
         (f"retries={job.retries}", job.retries != 5),
         (f"expires={job.expires_s}", job.expires_s),
         ("keep_result=True", job.keeps_result),
+        (f"strict={job.is_strict}", job.is_strict != world.is_strict),
+        ('doubt_on="no_answer"', job.doubt_on == "no_answer"),
+        ("doubt_on=Unsure", job.doubt_on == "Unsure"),
+        (f"retry_on={job.retry_on}", job.retry_on),
+        ("give_up_on=Declined", job.error == "Declined"),
+        (f"absent_after={job.absent_after_s}", job.on_doubt == "check" and job.absent_after_s is not None),
     ):
         options += [option] if is_set else []
     parameters = "n: int, by: str" + (f", {PERS[job.rule.per][1]}" if job.rule else "")
@@ -130,7 +145,9 @@ def _handler(job: Job) -> Iterator[str]:
     yield from _indented(_indented(_body(job)))
     if job.on_doubt == "check" and job.worker != "pulled":
         yield from ("", "", f"@{job.name}.check", f"def {job.name}_check({parameters}):")
-        yield f'    return outside.look_for_effect("{job.name}", n)'
+        more = f", parts={job.parts}" * (job.parts > 1) + ", at_partner=True" * bool(job.partner)
+        more += f', flaw="{job.check_flaw}"' * bool(job.check_flaw)
+        yield f'    return outside.look_for_effect("{job.name}", n{more})'
 
 
 def _rule(job: Job) -> list[str]:
@@ -171,14 +188,17 @@ def _body(job: Job) -> Iterator[str]:
         ]
 
     mishap = [
-        f"    {blocking(line.strip())}" if ".have_" in line else line for line in MISHAPS.get(job.mishap, [])
+        f"    {blocking(line.strip())}" if line.startswith("    run.have_") else line
+        for line in MISHAPS.get(job.mishap, [])
     ]
+    if job.error:
+        mishap = [re.sub(r"fail\(\w+", f"fail({job.error}", line) for line in mishap]
     if job.act == "stop":
         mishap = [
             "if run.number == 1:",
             f"    {'await ' * is_async}run.wait_to_be_stopped{'_async' * is_async}()",
         ]
-    early, late = ([], mishap) if job.mishap_is_late else (mishap, [])
+    early, between, late = (mishap * (job.mishap_place == place) for place in ("before", "between", "after"))
     if job.worker != "pulled":
         yield from (blocking(f"run.read_results({each.name})") for each in job.after if each.keeps_result)
     if job.sleep_s:
@@ -189,13 +209,32 @@ def _body(job: Job) -> Iterator[str]:
         yield f"    run.is_followed_by({job.name}.submit({_arguments(job, 'n + 1', 'by', is_async)}))"
     if job.on_doubt == "sql":
         by = "token" if job.rollback else "run.token"
-        yield from _transaction(job, steps("with", by), early, by)
+        yield from _on_its_thread(job, _transaction(job, steps("with", by), early, by))
     else:
-        yield from (*steps("with"), *early, "run.effect()")
+        effects = [_effect(job, part) for part in range(job.parts)]
+        if job.partner or job.effect_thread:
+            effects = list(map(blocking, effects))
+        yield from (*steps("with"), *early, effects[0], *between, *effects[1:])
     yield from (*late, *steps("after"))
     if job.mishap == "crash later":
         yield from ("if run.number == 1:", f"    run.crash_later(calls={job.crash_calls})")
     yield "return run.token"
+
+
+def _effect(job: Job, part: int) -> str:
+    call = f"run.effect({part})"
+    if partner := job.partner:
+        more = f", first_answers={partner.answers}" * (bool(partner.answers) and part == partner.part)
+        more += f", own_retries={partner.own_retries}" * bool(partner.own_retries)
+        call = f"run.order({part}, by_{partner.client}{more})"
+    return f"run.in_{job.effect_thread}(lambda: {call})" if job.effect_thread else call
+
+
+def _on_its_thread(job: Job, transaction: list[str]) -> list[str]:
+    if not job.effect_thread:
+        return transaction
+    call = "run.in_pool(write)" if job.effect_thread == "pool" else "run.in_thread(write, writes_rows=True)"
+    return ["def write():", *_indented(transaction), call]
 
 
 def _transaction(job: Job, submits: list[str], mishap: list[str], token: str) -> list[str]:

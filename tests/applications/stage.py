@@ -25,11 +25,13 @@ import psycopg
 
 from tests.applications.audit import audit
 from tests.applications.cluster import NODES_USER, Cluster, NoAnswer, RemoteCluster
+from tests.applications.drawing import draw
 from tests.applications.extras import HANDLERS, Extras
 from tests.applications.facts import ENDED, LOOK_S, Facts
 from tests.applications.model import Verdict, Wait, judge
+from tests.applications.partner import running_partner
 from tests.applications.people import Over, User, cancel_stuck, close_holders, pull, rule_on_held
-from tests.applications.plan import FORGETS_S, Application, World, draw
+from tests.applications.plan import FORGETS_S, Application, World
 from tests.applications.shown import COMPLAINTS_MAX, wrongly_shown
 from tests.applications.source import PULLED_TTR_S, module_text, text_of
 from tests.applications.unseen import shown_by_attention, unseen
@@ -68,6 +70,10 @@ class Failure:
 class Outcome:
     failures: list[Failure]
     effects: int
+    errors: int
+    """How many runs have raised."""
+    rulings: int
+    """How many tasks a person has resolved."""
     node_faults: int
     crashes: int
     wrongly_shown: list[str]
@@ -126,6 +132,7 @@ class _Stage:
         self, apps: list[Application], folder: Path, url: str, log_url: str, searches: int, stack: ExitStack
     ) -> None:
         self.apps, self.world = apps, apps[0].world
+        self.jobs = {job.name: job for app in apps for job in app.jobs()}
         self.facts, self.witness = Facts(), Witness(folder)
         self.over = threading.Event()
         self.trouble: BaseException | None = None
@@ -143,8 +150,10 @@ class _Stage:
 
         folder.mkdir(parents=True)
         (folder / "tests").symlink_to(Path(__file__).parents[1])
+        self.partner = stack.enter_context(running_partner(self.witness))
         path = folder / f"{MODULE}.py"
-        path.write_text(module_text(apps, self.world, url.replace("postgresql:", "postgresql+psycopg:")))
+        engine_url = url.replace("postgresql:", "postgresql+psycopg:")
+        path.write_text(module_text(apps, self.world, engine_url, self.partner.urls))
         self.witness.path.touch()
         self.file = stack.enter_context(self.witness.path.open("rb"))
         self.rest = b""
@@ -199,9 +208,20 @@ class _Stage:
                 elif not self.goes_on.is_set():
                     self._intermission()
                 elif (failures := self._turn()) is not None and self._compare("at the end"):
-                    effects = sum(len(task.effects) for task in list(self.facts.tasks.values()))
-                    faults = len(self.facts.kills), len(self.facts.crashes)
-                    return Outcome(failures, effects, *faults, self.wrongly_shown, self.audited)
+                    return self._outcome(failures)
+
+    def _outcome(self, failures: list[Failure]) -> Outcome:
+        tasks = list(self.facts.tasks.values())
+        return Outcome(
+            failures,
+            effects=sum(len(task.effects) for task in tasks),
+            errors=sum(run.how == "raised" for task in tasks for run in task.runs),
+            rulings=sum(any(each["act"] == "rule" for each in task.acts) for task in tasks),
+            node_faults=len(self.facts.kills),
+            crashes=len(self.facts.crashes),
+            wrongly_shown=self.wrongly_shown,
+            audited=self.audited,
+        )
 
     def _deploy(self) -> None:
         """Restarts the next node with the new code, once half of the programs have begun."""
@@ -270,7 +290,8 @@ class _Stage:
         with self.lock:
             self._read_lines()
             for job, n, token, at in rows:
-                self.facts.tasks[job, n].effects[token] = at
+                if token not in self.facts.tasks[job, n].effects:
+                    self.facts.tasks[job, n].note_effect(token, at)
 
     def _ask_states(self) -> None:
         """A ledger that forgets calls old tasks "waiting" again. So the first end that was seen counts there."""
@@ -299,8 +320,9 @@ class _Stage:
             self.facts.seen_at |= dict.fromkeys(changed, self.news_at)
 
     def _is_whole(self) -> bool:
-        """The time in which a node is away is no quiet time, because its tasks go on when it is back."""
-        if not (is_whole := self.cluster.is_whole()):
+        """The time in which a node is away is no quiet time, because its tasks go on when it is back. Nor is
+        the time in which the partner may still book a request."""
+        if not (is_whole := self.cluster.is_whole() and not self.partner.is_busy()):
             self.news_at = time.time()
         return is_whole
 
@@ -374,7 +396,7 @@ class _Stage:
 
     def _turn(self) -> list[Failure] | None:
         """Returns the failures if all has come to rest."""
-        rule_on_held(self.cluster, self.witness, self.facts, self._look)
+        rule_on_held(self.cluster, self.witness, self.partner, self.jobs, self.facts, self._look)
         self._look()
         self._ask_states()
         quiet_s = time.time() - self.news_at

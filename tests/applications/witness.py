@@ -1,7 +1,7 @@
 """What drawn applications call to write down what they do, and to bring about their mishaps.
 
 All processes append to one file, a line of JSON with each write. The nodes know nothing of this file, nor of
-the table ``effects``, which has the effects of handlers with ``checks.sql``.
+the table ``effects``, which has the effects of handlers with ``checks.sql``. The partner writes to the file, too.
 """
 
 from __future__ import annotations
@@ -21,6 +21,8 @@ from typing import Any, NoReturn, TypeVar
 from sqlalchemy import TextClause, text
 
 from oncekeeper import Found, GiveUp, Handle, InDoubt, current_task
+from tests.applications.plan import SILENT
+from tests.support.late_bank import answer_to
 
 T = TypeVar("T")
 
@@ -32,15 +34,30 @@ TABLES = """
     CREATE TABLE pairs (token float UNIQUE DEFERRABLE INITIALLY DEFERRED)"""
 FAILS_AT_COMMIT = text("INSERT INTO pairs SELECT r FROM random() r, generate_series(1, 2)")
 PULLED_WORK_S = 8  # how long a program goes on with a task whose node was killed
+HASTY_S = 0.5  # the timeout of a request that is planned to get no answer
+PATIENT_S = 120
 
 pulled: ContextVar[tuple[str, str, int]] = ContextVar("pulled")
 """In a program that has pulled a task: the task's id, and the name and pid of the node."""
 
 _pool = ThreadPoolExecutor(4)  # all handlers of a process share it
+_effects_pool = ThreadPoolExecutor(16)  # its calls may wait for those of the other pool
 
 
 class Undo(Exception):
     """Ends a block or a transaction, and is caught outside of it."""
+
+
+class Busy(Exception):
+    """For ``retry_on``."""
+
+
+class Declined(Exception):
+    """For ``give_up_on``."""
+
+
+class Unsure(Exception):
+    """For ``doubt_on``."""
 
 
 def deployed(old: T, new: T) -> T:
@@ -67,8 +84,10 @@ def in_thread(call: Callable[[], T]) -> T:
 
 
 class Witness:
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, partner_url: str = "", closed_url: str = "") -> None:
         self.folder = folder
+        self.partner_url = partner_url
+        self.closed_url = closed_url
         self.path = folder / "seen.jsonl"
 
     def write(self, what: str, job: str, n: int, **more: object) -> None:
@@ -99,9 +118,22 @@ class Witness:
     def run(self, job: str, n: int, by: str) -> Run:
         return Run(self, job, n, by)
 
-    def look_for_effect(self, job: str, n: int) -> Found | bool:
-        effects = self.find("effect", job, n)
-        return Found(effects[0]["token"]) if effects else False
+    def look_for_effect(
+        self, job: str, n: int, parts: int = 1, at_partner: bool = False, flaw: str = ""
+    ) -> Found | bool | None:
+        """A check as a newcomer writes it: it looks once. It cannot tell if it finds only a part of the effect."""
+        if flaw == "never tells" or (flaw and not self.find("look", job, n)):
+            self.write("look", job, n, found=None)
+            if flaw == "raises once":
+                raise KeyError("as planned")
+            return None
+        if at_partner:
+            tokens = json.loads(answer_to(f"{self.partner_url}/{job}/{n}"))
+        else:
+            tokens = {line["part"]: line["token"] for line in self.find("effect", job, n)}
+        found = {0: False, parts: True}.get(len(tokens))
+        self.write("look", job, n, found=found)
+        return Found(next(iter(tokens.values()))) if found else found
 
 
 class Run:
@@ -112,6 +144,8 @@ class Run:
         self.token = os.urandom(4).hex()
         self.submitted = witness.submitted
         self._planned: BaseException | None = None
+        self._planned_name = ""
+        self._silence_s = HASTY_S
 
     def _write(self, what: str, **more: object) -> None:
         self._witness.write(what, self._job, self._n, token=self.token, **more)
@@ -129,8 +163,9 @@ class Run:
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if error is None:
             self._write("end", how="returned")
-        elif error is self._planned:
-            self._write("end", how={GiveUp: "gave up", InDoubt: "doubted"}.get(type(error), "raised"))
+        elif type(error) is type(self._planned):  # asyncio makes a copy of a thread's TimeoutError
+            how = {GiveUp: "gave up", InDoubt: "doubted"}.get(type(error), "raised")
+            self._write("end", how=how, error=self._planned_name, text=repr(error)[:80])
         else:
             how = "failed" if isinstance(error, Exception) else "stopped"
             self._write("end", how=how, error=repr(error)[:300])
@@ -140,8 +175,46 @@ class Run:
         """1 in the first run of a task. It does not rely on the attempts that the cluster counts."""
         return len(self._witness.find("start", self._job, self._n))
 
-    def effect(self) -> None:
-        self._write("effect")
+    def effect(self, part: int) -> None:
+        self._write("effect", part=part)
+
+    def order(
+        self, part: int, client: Callable[..., None], first_answers: tuple[str, ...] = (), **options: int
+    ) -> None:
+        """Has the partner book a part of the effect. ``first_answers``: what it does in the first run."""
+        answers = first_answers if self.number == 1 else ()
+        is_down = "down" in answers
+        self._write("order", part=part, answer="down" if is_down else "")
+        url = self._witness.closed_url if is_down else self._witness.partner_url
+        url += f"/{self._job}/{self._n}/{self.token}/{part}/{'-'.join(answers) or 'ok'}"
+        try:
+            client(
+                url, PATIENT_S, PATIENT_S if set(SILENT).isdisjoint(answers) else self._silence_s, **options
+            )
+        except Exception as error:
+            if answers:
+                self._planned = error
+                self._planned_name = "request"
+            raise
+
+    def during_request(self, fault: Callable[[], object]) -> None:
+        """Brings about a fault as soon as the partner has got a request, for whose answer the handler waits."""
+        self._silence_s = PATIENT_S
+
+        def wait() -> None:
+            while not self._witness.find("request", self._job, self._n):
+                time.sleep(0.05)
+            fault()
+
+        threading.Thread(target=wait, daemon=True).start()
+
+    def in_pool(self, call: Callable[[], T]) -> T:
+        return _effects_pool.submit(call).result()
+
+    def in_thread(self, call: Callable[[], T], writes_rows: bool = False) -> T:
+        if writes_rows:
+            self._write("own thread")
+        return in_thread(call)
 
     def is_followed_by(self, successor: Handle[Any]) -> None:
         self._write("successor", id=successor.id)
@@ -159,6 +232,7 @@ class Run:
 
     def fail(self, kind: type[Exception]) -> NoReturn:
         self._planned = kind("as planned")
+        self._planned_name = kind.__name__
         raise self._planned
 
     def crash(self) -> NoReturn:

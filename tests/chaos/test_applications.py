@@ -1,15 +1,17 @@
 """Applications that are drawn from seeds do on real nodes what the docs promise, nothing waits unseen, and
-all counts and lists are true."""
+all counts and lists are true. They find the bugs that are planted for them."""
 
 from __future__ import annotations
 
+import itertools
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from tests.applications.counts import STATES
-from tests.applications.plan import WORLDS
+from tests.applications.drawing import draw
+from tests.applications.plan import WORLDS, Application, Job
 from tests.applications.shown import SIMPLEST
 from tests.applications.stage import ROUND_S_MAX, play
 from tests.support.postgres import running_postgres
@@ -41,3 +43,64 @@ def test_drawn_applications_have_the_effects_that_the_model_expects(
     assert outcome.audited.keys() >= {*STATES, "queue", "tasks"}
     assert outcome.effects > len(seeds)
     assert (outcome.node_faults > 0, outcome.crashes > 0) == (WORLDS[world].kills,) * 2
+
+
+def raises_after_its_effect(job: Job) -> bool:
+    is_plain = job.is_strict and job.on_doubt == "hold" and not job.doubt_on
+    return is_plain and (job.mishap, job.mishap_place) == ("raise", "after")
+
+
+def dies_while_its_request_is_at_the_partner(job: Job) -> bool:
+    return job.on_doubt == "check" and job.mishap == "crash in request" and job.worker in ("cpu", "isolated")
+
+
+def gets_a_504_through_an_sdk(job: Job) -> bool:
+    is_careful = job.on_doubt in ("hold", "skip") and job.doubt_on == "no_answer" and not job.is_strict
+    is_of_sdk = job.partner is not None and job.partner.client in ("stripe", "botocore")
+    return is_careful and is_of_sdk and job.partner.answers == ("booked504",) and not job.partner.own_retries
+
+
+PRONE = {
+    "strict-ignores-errors": raises_after_its_effect,
+    "no-wait-after-a-crash": dies_while_its_request_is_at_the_partner,
+    "list-of-unsafe-errors": gets_a_504_through_an_sdk,
+}
+
+
+def victims_of(plant: str, app: Application) -> list[Job]:
+    """Returns the jobs that are prone to this bug, surely start, and may be tried again."""
+    jobs = (job for step in app.steps if not step.is_undone for job in step.jobs)
+    free = (job for job in jobs if not (job.after or job.delay_s or job.expires_s or job.act))
+    return [job for job in free if job.retries and not job.retry_on and PRONE[plant](job)]
+
+
+def prone_applications(plant: str) -> list[Application]:
+    apps = (draw(seed, WORLDS["kills"]) for seed in itertools.count())
+    return list(itertools.islice((app for app in apps if victims_of(plant, app)), 2))
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(ROUND_S_MAX + 120)
+@pytest.mark.parametrize("plant", PRONE)
+def test_a_planted_guess_is_found_as_a_second_effect(plant: str, tmp_path: Path) -> None:
+    seeds = [app.seed for app in prone_applications(plant)]
+    with running_postgres() as port:
+        outcome = play(seeds, replace(WORLDS["kills"], plant=plant), tmp_path / "cluster", port)
+
+    twice = {
+        text.split()[0].partition("[")[0]
+        for failure in outcome.failures
+        for text in failure.wrong
+        if text.endswith(" took effect twice")
+    }
+    assert twice & {job.name for failure in outcome.failures for job in victims_of(plant, failure.app)}
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(ROUND_S_MAX + 120)
+def test_the_same_applications_are_right_without_the_planted_guesses(tmp_path: Path) -> None:
+    seeds = sorted({app.seed for plant in PRONE for app in prone_applications(plant)})
+    with running_postgres() as port:
+        outcome = play(seeds, WORLDS["kills"], tmp_path / "cluster", port)
+
+    assert not outcome.failures, "\n".join(map(str, outcome.failures))

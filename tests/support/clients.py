@@ -68,6 +68,7 @@ def by_stripe(url, connect_s, read_s, own_retries=0):
 
 
 def by_openai(url, connect_s, read_s, own_retries=0):
+    _imported("httpx")  # the SDK looks into this module if it is there, also while another thread loads it
     openai = _imported("openai")
     with openai.OpenAI(
         api_key=MADE_UP,

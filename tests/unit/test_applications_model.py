@@ -9,10 +9,21 @@ from typing import Any
 import pytest
 
 from tests.applications import facts as facts_module
-from tests.applications import model, plan, values
+from tests.applications import model, plan, raising, values
+from tests.applications.drawing import draw
 from tests.applications.facts import Facts
 from tests.applications.model import Verdict, Wait, judge
-from tests.applications.plan import DAY_S, WORLDS, Application, Job, Step, draw
+from tests.applications.plan import (
+    BOOKED,
+    DAY_S,
+    NOT_BOOKED,
+    REFUSALS,
+    WORLDS,
+    Application,
+    Job,
+    Requests,
+    Step,
+)
 from tests.applications.source import module_text
 
 
@@ -20,7 +31,8 @@ def judged(jobs: list[Job], story: str, **states: str) -> Verdict:
     """The program submits ``jobs``. ``story`` has events with commas between them, one in each second:
 
     "a1 returned": run 1 of the job a takes effect and returns; other endings have no effect, unless "+" follows.
-    "a1 submits b", "a cancel done". A task's id is its job's name, and its state is "executed" if none is given.
+    "a1 raised+ Busy" names the error, and "a1 raised 504" what the partner did. "a1 submits b", "a cancel done",
+    "a look no". A task's id is its job's name, and its state is "executed" if none is given.
     """
     facts = Facts()
     facts.began[0] = 0
@@ -30,7 +42,9 @@ def judged(jobs: list[Job], story: str, **states: str) -> Verdict:
     for at, event in enumerate(filter(None, story.split(", ")), 1):
         who, what, *rest = event.split()
         line: dict[str, Any] = {"job": who[0], "n": 0, "at": at}
-        if len(who) == 1:
+        if what == "look":
+            facts.take(line | {"what": "look", "found": {"yes": True, "no": False}.get(rest[0])})
+        elif len(who) == 1:
             facts.take(line | {"what": "act", "act": what, "answer": rest[0], "asked": at})
         elif what == "submits":
             by.setdefault(rest[0], who)
@@ -39,12 +53,21 @@ def judged(jobs: list[Job], story: str, **states: str) -> Verdict:
             facts.take(line | {"what": "start", "token": who, "by": by[who[0]], "id": who[0], "pid": 1})
             if what == "returned" or what.endswith("+"):
                 facts.take(line | {"what": "effect", "token": who})
-            facts.take(line | {"what": "end", "token": who, "how": what.rstrip("+").replace("-", " ")})
+            error = rest[0] if rest else ""
+            if error in (*BOOKED, *NOT_BOOKED, *REFUSALS):
+                facts.take(line | {"what": "request", "token": who, "answer": error})
+                error = "request"
+            how = what.rstrip("+").replace("-", " ")
+            facts.take(line | {"what": "end", "token": who, "how": how, "error": error})
     facts.states = dict.fromkeys(by, "executed") | states
     return judge(Application(0, WORLDS["calm"], [Step("plain", jobs)]), facts)
 
 
 A = Job("a")
+STRICT = Job("a", is_strict=True)
+CHECKED = Job("a", on_doubt="check")
+CAREFUL = Job("a", doubt_on="no_answer")
+IN_POOL = Job("a", on_doubt="sql", effect_thread="pool")
 PARENT = Job("a", steps=[Step("plain", [Job("b")])])
 
 
@@ -59,6 +82,21 @@ PARENT = Job("a", steps=[Step("plain", [Job("b")])])
         ([Job("a", on_doubt="rerun")], "a1 doubted+, a2 returned", {}),
         ([Job("a", on_doubt="skip")], "a1 doubted", {}),
         ([Job("a", retries=1)], "a1 raised, a2 raised", {"a": "dead"}),
+        ([A], "a1 raised+, a2 returned", {}),
+        ([Job("a", retries=0)], "a1 raised+", {"a": "dead"}),
+        ([Job("a", on_doubt="rerun", is_strict=True)], "a1 raised+, a2 returned", {}),
+        ([STRICT], "a1 raised+, a rule executed", {}),
+        ([STRICT], "a1 raised Retry, a2 returned", {}),
+        ([STRICT], "a1 raised Declined", {"a": "dead"}),
+        ([CAREFUL], "a1 raised 429, a2 returned", {}),
+        ([CAREFUL], "a1 raised 504, a rule not_executed, a2 returned", {}),
+        ([CHECKED], "a1 raised, a look unsure, a look no, a2 returned", {}),
+        (
+            [Job("a", on_doubt="check", check_flaw="never tells")],
+            "a1 raised+, a look unsure, a rule executed",
+            {},
+        ),
+        ([IN_POOL], "a1 raised+, a rule executed", {}),
         ([PARENT], "a1 raised, a2 submits b, a2 returned, b1 returned", {}),
         ([A, Job("b", after=[A], if_fails="cancel")], "a1 gave-up", {"a": "dead", "b": "cancelled"}),
     ],
@@ -75,6 +113,38 @@ def test_what_the_docs_promise_is_accepted(jobs: list[Job], story: str, states: 
         ([A], "a1 returned, a2 returned", {}, "a took effect twice"),
         ([Job("a", on_doubt="rerun")], "a1 returned, a2 returned", {}, "a took effect twice"),
         ([Job("a", on_doubt="check")], "a1 doubted+, a2 returned", {}, "a took effect twice"),
+        ([STRICT], "a1 raised+, a2 returned", {}, "a took effect twice"),
+        ([CAREFUL], "a1 raised+ booked504, a2 returned", {}, "a took effect twice"),
+        ([Job("a", doubt_on="Unsure")], "a1 raised+ Unsure, a2 returned", {}, "a took effect twice"),
+        ([CHECKED], "a1 raised+, a look no, a2 returned", {}, "a took effect twice"),
+        ([IN_POOL], "a1 raised+, a2 returned", {}, "a took effect twice"),
+        ([STRICT], "a1 raised, a2 returned", {}, "a ran again in spite of on_doubt='hold'"),
+        ([Job("a", is_strict=True, retries=0)], "a1 raised+", {"a": "dead"}, "a took effect, but is dead"),
+        ([Job("a", parts=2)], "a1 returned", {}, "a counts as executed, but a part of its effect is missing"),
+        (
+            [CHECKED],
+            "a1 raised, a look unsure, a2 returned",
+            {},
+            "a ran again although its check had not said that it had no effect",
+        ),
+        (
+            [CAREFUL],
+            "a1 raised 429, a rule not_executed, a2 returned",
+            {},
+            "a needed a person, although nothing was in doubt",
+        ),
+        (
+            [Job("a", is_strict=True, retry_on="Busy")],
+            "a1 raised Busy, a rule not_executed, a2 returned",
+            {},
+            "a needed a person, although nothing was in doubt",
+        ),
+        (
+            [CHECKED],
+            "a1 doubted+, a look unsure, a rule executed",
+            {},
+            "a needed a person, with on_doubt='check'",
+        ),
         ([A], "", {}, "a counts as executed, but has no effect"),
         ([Job("a", on_doubt="skip")], "a1 raised", {}, "a counts as executed, but has no effect"),
         ([A], "a1 doubted, a2 returned", {}, "a ran again in spite of on_doubt='hold'"),
@@ -124,6 +194,7 @@ def test_a_crash_may_harm_neighbours_again_only_if_all_before_it_were_lost_with_
         line = {"job": "a", "n": 0, "at": pid, "token": f"a{pid}"}
         facts.take(line | {"what": "start", "by": "program", "id": "a", "pid": pid})
         facts.take(line | {"what": "crash", "fence": pid})
+        facts.take({"what": "look", "job": "a", "n": 0, "found": False, "at": pid})
     line = {"job": "z", "n": 0, "at": pid, "token": "z"}
     facts.take(line | {"what": "start", "by": "program", "id": "z", "pid": pid})
     facts.take(line | {"what": "effect"})
@@ -147,6 +218,28 @@ def test_a_task_may_be_in_doubt_without_a_run_if_a_node_has_lost_its_session(has
     assert judge(app, facts).wrong == ([] if has_lapses else ["a counts as executed, but has no effect"])
 
 
+@pytest.mark.parametrize(("booked_at", "wrong"), [(9, ["a took effect twice"]), (11, [])])
+def test_a_check_may_miss_only_a_request_that_is_booked_later_than_its_author_has_promised(
+    booked_at: float, wrong: list[str]
+) -> None:
+    facts = Facts()
+    facts.began[0] = 0
+    facts.states = {"a": "executed"}
+    for what, at, more in (
+        ("start", 0, {"token": "first"}),
+        ("end", 0, {"token": "first", "how": "doubted"}),
+        ("look", 1, {"found": False}),
+        ("start", 2, {"token": "second"}),
+        ("booked", 2, {"token": "second"}),
+        ("end", 2, {"token": "second", "how": "returned"}),
+        ("booked", booked_at, {"token": "first"}),
+    ):
+        facts.take({"what": what, "job": "a", "n": 0, "at": at, "by": "program", "id": "a", "pid": 1} | more)
+    job = Job("a", on_doubt="check", absent_after_s=10, partner=Requests("urllib"))
+
+    assert judge(Application(0, WORLDS["calm"], [Step("plain", [job])]), facts).wrong == wrong
+
+
 def test_each_task_that_has_not_ended_has_its_reason() -> None:
     jobs = [A, Job("b", after=[A]), Job("c", delay_s=DAY_S), Job("d")]
 
@@ -160,7 +253,7 @@ def test_each_task_that_has_not_ended_has_its_reason() -> None:
 
 
 def test_the_model_imports_nothing_of_the_product() -> None:
-    for module in (model, facts_module, plan, values):
+    for module in (model, facts_module, plan, raising, values):
         nodes = ast.walk(ast.parse(Path(str(module.__file__)).read_text()))
         assert "oncekeeper" not in "".join(
             ast.unparse(each) for each in nodes if isinstance(each, ast.Import | ast.ImportFrom)

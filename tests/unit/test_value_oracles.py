@@ -68,7 +68,7 @@ def test_a_successor_must_have_a_run_of_its_own() -> None:
     assert wrong == ["a[1] was merged into the task that submitted it"]
 
 
-def test_the_planted_bugs_of_the_outbox_still_fit_the_code() -> None:
+def test_the_planted_bugs_of_drawn_applications_still_fit_the_code() -> None:
     for put_in in PLANTS.values():
         with put_in():  # raises NoSuchText if the code that it edits has changed
             pass
