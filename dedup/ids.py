@@ -21,6 +21,8 @@ import msgspec
 
 RANGE_ID_MAX = 2**63 - 1
 KEY_BYTES = 16
+SERIAL_BYTES = 4
+"""A client that reaches no node makes random keyed ids. It counts them in so many bytes at their end."""
 _SHOWN_CHARS = 80  # how much of a wrong id an error shows
 ORDERED_PARTS_MAX = 1000
 """The most runs and keys that a task message may name in ``after``."""
@@ -85,6 +87,11 @@ def keyed_id(queue: str, key: str) -> bytes:
     # Put the length of the queue's name in front, so that ("ab", "c") and ("a", "bc") get different ids.
     text = len(name).to_bytes(4, "big") + name + key.encode()
     return hashlib.blake2b(text, digest_size=KEY_BYTES, person=b"oncekeeper-key").digest()
+
+
+def serial_of(task_id: TaskId) -> int:
+    """Returns a number that grows with the ids that a client gives out. It means nothing for an idempotency key."""
+    return task_id if isinstance(task_id, int) else int.from_bytes(task_id[-SERIAL_BYTES:], "big")
 
 
 def id_text(task_id: TaskId) -> str:

@@ -35,6 +35,7 @@ from oncekeeper.node.effects.performer import Performer
 from oncekeeper.node.effects.position_committer import PositionCommitter
 from oncekeeper.node.effects.proposer import Proposer
 from oncekeeper.node.effects.retrying_log import RetryingLog
+from oncekeeper.node.effects.stray_searcher import StraySearcher
 from oncekeeper.node.effects.wake_pacer import WakePacer
 from oncekeeper.node.history.entry_times import EntryTimes
 from oncekeeper.node.leader.jobs import LeaderJobs
@@ -240,6 +241,7 @@ class Wiring:
             flows=FlowReader(
                 FlowWalks(self.ledger), self.log, self.clock, self.runners.sure_look_at_outbox, self.notes
             ),
+            strays=StraySearcher(self.log, self.notes),
             crash=self.crash,
             counts=self.counts,
             outcome_logger=outcome_logger,

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import socket
+import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, TypeVar, Unpack, cast
@@ -204,7 +205,11 @@ class Client(TaskQueries):
 
         def store() -> Handle[Any]:
             header = chosen.header(handler, queue, per, self.wall_ms, (traceparent, tracestate))
-            return self._store_one(header, text, chosen)
+            handle = self._store_one(header, text, chosen)
+            if chosen.key is not None and not per and not self._declared_queue(handler):
+                # The handler may have an order. A key has no serial, so the next submit needs a later time.
+                time.sleep(0.001)
+            return handle
 
         return self._submit_unique(handler, text, store) if takes_first_id(per, chosen) else store()
 

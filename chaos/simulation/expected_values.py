@@ -6,7 +6,7 @@ It knows nothing of lines and places, and takes each task's value from the clien
 - Order (20). Of two tasks of a value, the one that was submitted first starts first, unless it is still waiting for
   its time or for other tasks when the other one gets its turn. A retry by a person, and the end of a delay with
   ``then="enqueue"``, count as a submit. Nothing starts between two attempts of a task, or while a dead letter holds
-  back the value.
+  back the value. For a task that lacks its rule, the clocks tell what was first.
 - Merges (21). A submit is merged only into a task of its value that will start after it. With
   ``unique="unfinished"`` that task may have started, unless it was told to stop, or its handler has made the
   submit. With ``debounce`` its arguments are not older, and it does not start too early. A debounced task that
@@ -143,7 +143,7 @@ class ExpectedValues:
 
     def precedes(self, task: ValueTask, other: ValueTask) -> bool:
         """Whether the task was submitted first, and its wait was surely over when the other got its turn."""
-        if not task.was_submitted_before(other):
+        if not (task.was_submitted_before(other) or self._precedes_stray(task, other)):
             return False
         parents = map(self.tasks.__getitem__, other.batch.after)
         turn = max([other.ready, *(each.ends[0] for each in parents if each.ends)])
@@ -156,6 +156,15 @@ class ExpectedValues:
             and (each.ends[-1] <= turn or each.ends[-1].latest_ms < due_ms)
             for each in map(self.tasks.__getitem__, task.batch.after)
         )
+
+    def _precedes_stray(self, task: ValueTask, other: ValueTask) -> bool:
+        """Whether the other task lacks the rule, and the clocks show that it was submitted later."""
+        for each in task, other:
+            is_plain = not (each.batch.due_ms or each.batch.after or each.stands_alone)
+            if not (is_plain and each.has_newest_ledger) or each.batch.handler in self.partly_declared:
+                return False
+        is_before = task.acknowledged < other.called.number and task.latest_ms < other.earliest_ms
+        return is_before and not other.is_marked and bool(self._slowest_ms())
 
     def holds_back(self, task: ValueTask) -> bool:
         """Whether the task is a dead letter for which the other tasks of its value must wait."""

@@ -18,6 +18,7 @@ from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.coordinator.waiting.delays import answer_of_store
 from oncekeeper.node.coordinator.waiting.flows import FlowWalks
+from oncekeeper.node.effects.stray_searcher import search_step
 from oncekeeper.node.history.model import Attempt
 from oncekeeper.raft.ledger.commands import Answer, Command, Fact
 from oncekeeper.raft.ledger.ledger import Ledger
@@ -109,6 +110,8 @@ class CoordinatorDriver(Generic[W]):
                 self._events.append(m.OthersAsked(dict.fromkeys(handlers, False)))
             case m.WalkFlows():
                 self.walk(effect)
+            case m.StraySearch():
+                self._events.append(search_step(effect, log))
             case m.Remember(attempts):
                 self.world.attempts.extend(attempts)
             case m.Defer() | m.MoveDelayed() | m.EnqueueDue():

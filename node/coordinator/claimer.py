@@ -86,7 +86,7 @@ class Claimer:
         """Whether there may be anything to propose. After most events there is not, and ``_propose`` is slow."""
         if self._lanes.counts or self._closings or self._learned or self._state.permit_watch.changes:
             return True
-        if self._state.lines.is_used and self._state.admissions.has_business:
+        if self._state.lines.is_used and (self._state.admissions.has_business or self._state.strays.notes):
             return True
         return self._gate.has_business or self._suspects.has_rulings or self._dependents.has_cancels
 
@@ -173,6 +173,7 @@ class Claimer:
             ticket.declares = len(declared)
             commands += declared
             commands += *self._learned, *self._state.permit_watch.changes.take()  # the answers do not matter
+            commands += self._state.strays.notes.take()
             self._learned = []
         if ticket.claims:
             self._next_claim_ms = self._state.now_ms + self._settings.next_claim_ms

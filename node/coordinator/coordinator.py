@@ -157,6 +157,8 @@ class Coordinator:
                 state.dependents.ended(ids)
             case m.FlowsWalked():
                 state.dependents.walked(event, state.now_ms)
+            case m.StraysSearched():
+                state.strays.searched(event, state.lines.wake_value)
             case m.TaskStopped(task_id):
                 state.stops.add(task_id)
             case m.OthersAsked(known):
@@ -218,6 +220,7 @@ class Coordinator:
         times.append(state.permit_watch.next_look_ms())
         if state.lines.is_used:
             times += state.line_loads.next_look_ms(), state.line_tails.next_look_ms()
+            times.append(state.strays.next_look_ms())
         return min([time for time in times if time is not None], default=None)
 
     def owns_any(self, partitions: frozenset[int]) -> bool:

@@ -75,6 +75,7 @@ class Intake:
         for piece in self._backlog.take_old(now_ms, self._state.wall_ms):
             self.line_up(piece)
         self._look_at_dependents()
+        self._state.strays.poll(now_ms, self._lines.wake_value)
         self._state.permit_watch.poll(now_ms, self._state.wall_ms)
         self.sort_now(self._state.permit_watch.found.take())
 
@@ -90,6 +91,7 @@ class Intake:
             return  # only the room of a pool has changed
         waiting = self._lanes.know(event.handlers)
         self._gate.declare(event.handlers)
+        self._state.strays.know(event.handlers, self._state.wall_ms)
         self._other_apps.forget_unfit()
         self._suspects.handlers = self._lanes.handlers
         for piece in waiting:

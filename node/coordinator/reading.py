@@ -180,6 +180,7 @@ class Reading:
             self._state.line_tails.poll()
             self._state.line_cache.examine()
             self._state.line_cache.evict_idle()
+            self._state.effects.extend(self._state.strays.searches())
             if is_open and room > 0:
                 self._state.effects.extend(self._loads.loads())
             is_behind = self._loads.is_behind

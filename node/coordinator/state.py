@@ -28,6 +28,7 @@ from oncekeeper.node.coordinator.waiting.dependents import Dependents
 from oncekeeper.node.coordinator.waiting.due_queue import DueQueue, DueSettings
 from oncekeeper.node.coordinator.waiting.forwarder import Forwarder
 from oncekeeper.node.coordinator.waiting.second_copies import SecondCopies
+from oncekeeper.node.coordinator.waiting.strays import Strays
 from oncekeeper.node.coordinator.waiting.value_cache import ValueCache
 from oncekeeper.node.coordinator.waiting.value_holders import ValueHolders
 from oncekeeper.node.coordinator.waiting.value_lines import ValueLines
@@ -72,8 +73,15 @@ class CoordinatorState:
         self.dependents = Dependents(ledger, self.partitions)
         due = DueQueue(DueSettings(), 0)
         self.delays = Delays(self.partitions, self.numbers, due, self.dependents, ledger)
+        self.strays = Strays(ledger, self.partitions)
         self.lines = ValueLines(
-            settings.values, ledger, self.partitions, self.dependents, self.delays, self.lanes.rule_of
+            settings.values,
+            ledger,
+            self.partitions,
+            self.dependents,
+            self.delays,
+            self.lanes.rule_of,
+            self.strays,
         )
         self.line_tails = ValueTails(settings.values, self.partitions, self.lines, self.delays)
         self.line_cache = ValueCache(settings.values, ledger, self.bodies, self.lines)

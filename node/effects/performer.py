@@ -28,6 +28,7 @@ from oncekeeper.node.effects.log_reader import LogReader
 from oncekeeper.node.effects.parker import Parker
 from oncekeeper.node.effects.proposer import Proposer
 from oncekeeper.node.effects.retrying_log import RetryingLog
+from oncekeeper.node.effects.stray_searcher import StraySearcher
 from oncekeeper.node.pools.pools import WorkerPools
 from oncekeeper.node.ports import Clock, GuardPart, RecordsPart
 from oncekeeper.node.telemetry.node_counts import NodeCounts
@@ -77,6 +78,7 @@ class Performer:
     _reading: LogReader
     _delays: DelayEffects
     _flows: FlowReader
+    _strays: StraySearcher
     _crash: CrashPoint
     _counts: NodeCounts
     _outcome_logger: OutcomeLogger
@@ -165,6 +167,8 @@ class Performer:
                 self._spawn(self._ask_others(handlers))
             case m.WalkFlows():
                 self._spawn(self._walk(effect))
+            case m.StraySearch():
+                self._spawn(self._search(effect))
             case m.Forward(ticket, tasks):
                 self._spawn(self._forward(ticket, tasks))
             case m.LoadDue() | m.LoadLines() if self._delays.may_lag(effect):
@@ -228,6 +232,9 @@ class Performer:
 
     async def _walk(self, effect: m.WalkFlows) -> None:
         self.feed(await self._flows.walk(effect))
+
+    async def _search(self, effect: m.StraySearch) -> None:
+        self.feed(await self._strays.step(effect))
 
     async def _confirm(self, ticket: int) -> None:
         while not await self._barrier():

@@ -7,13 +7,14 @@ keys. Submitting still works then, but the cluster needs more memory to remember
 
 from __future__ import annotations
 
+import itertools
 import os
 import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
 
-from oncekeeper.dedup.ids import KEY_BYTES, Ids
+from oncekeeper.dedup.ids import KEY_BYTES, SERIAL_BYTES, Ids
 from oncekeeper.errors import OncekeeperError
 
 RANGE_IDS_MIN = 64
@@ -40,6 +41,7 @@ class IdSource:
         self._fetch = fetch
         self._monotonic = monotonic
         self._random_bytes = random_bytes
+        self._serials = itertools.count()
         self._lock = threading.RLock()
         self._is_taking = False
         self._runs: list[tuple[int, int]] = []  # in the order in which they are given out
@@ -133,5 +135,8 @@ class IdSource:
         return Ids(tuple(taken))
 
     def _random(self, count: int) -> Ids:
-        source = self._random_bytes(KEY_BYTES * count)
-        return Ids(keys=tuple(source[at : at + KEY_BYTES] for at in range(0, len(source), KEY_BYTES)))
+        """The serials keep the order of tasks whose rule no node has told (node/coordinator/waiting/strays.py)."""
+        size = KEY_BYTES - SERIAL_BYTES
+        source = self._random_bytes(size * count)
+        serials = ((serial % 256**SERIAL_BYTES).to_bytes(SERIAL_BYTES, "big") for serial in self._serials)
+        return Ids(keys=tuple(source[at : at + size] + next(serials) for at in range(0, len(source), size)))

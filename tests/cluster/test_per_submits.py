@@ -16,6 +16,7 @@ from oncekeeper import Client, Handle
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import parse_id
 from oncekeeper.node.api import BARRIER_MS
+from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.submits import unique
 from tests.support.accounts_app import app, book, refresh, split
 from tests.support.real_cluster import RealCluster
@@ -98,3 +99,27 @@ def test_accounts_keep_their_order_and_a_unique_task_has_one_id(
         for account in range(6)
     }
     assert booked == {account: [*range(count)] for account, count in enumerate((11, 10, 10, 10, 11, 5))}
+
+
+def test_a_client_that_no_node_has_answered_keeps_the_order(tmp_path: Path) -> None:
+    with RealCluster(tmp_path, nodes=3, app="tests.support.accounts_app:app") as cluster:
+        (runs := cluster.home / "runs").touch()
+        cluster.up()
+        cluster.client.submit(book.name, {"number": 0, "account": 1}).result(60)
+        eventually(
+            "the ledger has its newest version",
+            lambda: cluster.api().get("/v1/node")["ledger_version"] == NEWEST,
+        )
+        nodes = list(cluster.processes)
+        cluster.stop(*nodes)
+        with Client(cluster.cluster.dir) as client:
+            bodies = [{"number": number, "account": 1} for number in range(61)]
+            for body in bodies[1:20]:
+                client.submit(book.name, body, queue="default")
+            client.submit_many(book.name, bodies[20:40], queue="default")
+            for body in bodies[40:60]:
+                client.submit(book.name, body, queue="default", key=str(body))
+            client.submit(book.name, bodies[60], queue="default", per=book.handler.per)
+        cluster.start(*nodes)
+        eventually("all have run", lambda: len(runs.read_text().splitlines()) == 61)
+    assert [int(line.split()[2]) for line in runs.read_text().splitlines()] == [*range(61)]

@@ -434,6 +434,8 @@ def test_a_task_whose_place_and_claim_were_both_refused_is_not_overtaken(monkeyp
     world = ValueWorld(1, {"app.book": ORDERED}, nodes=1)
     node = world.nodes["n1"]
     node.answer_all()
+    world.put("app.book", [8])  # so that the ledger knows the order
+    world.work(2)
     ids = world.put("app.book", [7, 7])
     while not node.asked:
         node.store_step()

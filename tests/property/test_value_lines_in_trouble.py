@@ -332,7 +332,8 @@ def test_a_new_owner_finds_the_tasks_that_take_all_room_for_places(monkeypatch, 
     node = world.start("n1")
     while node.late and not are_stored:  # it puts the tasks into lines before its replica has the places
         node.store_step()
-    asked = {task_id for each in node.asked for command in each.commands for task_id in command.ids}
+    admits = [command for each in node.asked for command in each.commands if type(command) is Admit]
+    asked = {task_id for admit in admits for task_id in admit.ids}
     for key in [key for key in sorted(keys, key=when_admitted) if asked.isdisjoint(keys[key].batch.ids)][-2:]:
         world.propose((Admit(keys[key].batch.ids, "app.book", ORDERED, key, 0, (keys[key].offset,), ()),))
     world.work(70)

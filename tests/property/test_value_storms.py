@@ -30,6 +30,7 @@ PLANTS = {
         "tail-overtaken",
         "reservation-ignored",
         "absent-task-overtaken",
+        "strays-not-awaited",
     )
 } | {
     "carried-rule-ignored": edit(Lanes, "rule_of", "if carried:", "if False:"),
@@ -88,7 +89,7 @@ def test_no_task_is_lost_if_a_node_stores_its_retry_while_its_replica_shows_it_a
 def one_value(kind):
     """Returns a calm storm with one node, the node, and a function that submits one task."""
     storm = next(each for each in map(Storm, range(0, 400, 2)) if (each.kind, len(each.names)) == (kind, 1))
-    storm.delayed = storm.dependent = storm.keyed = 0
+    storm.delayed = storm.dependent = storm.keyed = storm.strays = 0
     storm.partitions = storm.accounts = 1
     storm.calm_down()
 

@@ -113,6 +113,7 @@ class StormNode(FakeNode):
                     yield kind, step
 
     def do_only(self, *kinds):
+        kinds += ("StraySearch",)
         while step := next((step for kind, step in self.steps() if kind in kinds), None):
             step()
 
@@ -171,6 +172,8 @@ class StormNode(FakeNode):
             self.late.append((kind, lambda: self.answer(kind, self.look(effect))))
         elif isinstance(effect, m.Read):
             self.late.append((kind, lambda: self.answer(kind, self.read(effect))))
+        elif isinstance(effect, m.StraySearch):
+            self.late.append((kind, lambda: self.answer(kind, effect.step(self.world.log))))
         elif isinstance(effect, m.Confirm):
             self.late.append((kind, lambda: (self.apply_all(), self.feed(m.Confirmed(effect.ticket)))))
         else:
@@ -300,15 +303,23 @@ class Storm(World):
             (["Read"], ["assign", "apply"], ["assign", "Defer", "commit"], ["work", "propose"], STEPS)
         )
         self.unsure = draw.choice((0, 0.05, 0.3))
+        # Only the nodes of the newest code can give an order to the tasks of submitters that lack the rule.
+        has_strays = seed % 3 == 2 and "order" in self.kind and self.handlers is self.newer_handlers
+        self.strays = 0.5 * has_strays
+        if has_strays:
+            self.delayed = self.dependent = 0
         self.entries, self.story, self.dead_nodes = [], [], []
         self.tasks = {}  # each id with its batch of one, in the order of the submits
         self.line_of, self.submitted_after = {}, {}
+        self.strayed = {}  # the partition of each task without a rule
         self.open, self.cancelled, self.rejoined, self.revived = {}, set(), set(), set()
         self.move()
         for name in self.names:
             self.start(name)
         while self.ledger.version < NEWEST:
             self.raise_version()
+        for node in self.nodes.values() if has_strays else ():
+            node.apply_all()  # older versions of the ledger give them no order
 
     def new_log(self):
         return MemoryLog(PARTITIONS, lambda: self.wall_ms)
@@ -331,7 +342,7 @@ class Storm(World):
         return self.ledger.describe(task_id).state
 
     def rule(self, task_id):
-        return parse_rule(self.tasks[task_id].per)
+        return parse_rule(self.newer_handlers[self.tasks[task_id].handler].per)
 
     # --- users and faults -------------------------------------------------------------------------------------
 
@@ -354,6 +365,9 @@ class Storm(World):
             after = ids_of([parent])
             ended_at = self.ended_at.get(parent, len(self.entries))
             self.parents_ended.setdefault(parent, ended_at if self.state(parent) in ENDED else None)
+        is_stray = bool(self.strays) and (not self.tasks or draw.random() < self.strays)
+        if self.strays:
+            self.pass_time(1)  # the order between partitions goes by the clock
         batch = TaskBatch(
             handler=name,
             after=after,
@@ -361,7 +375,7 @@ class Storm(World):
             ids=ids,
             keys=keys,
             bodies=tuple(b'{"account":%d,"text":"%b"}' % (each, b"x" * self.padding) for each in accounts),
-            per=self.newer_handlers[name].per,
+            per="" if is_stray else self.newer_handlers[name].per,
             submitted_ms=self.wall_ms,
             priority=draw.choice((None, None, None, 0, 9)),
             due_ms=due_ms if draw.random() < self.delayed else 0,
@@ -374,6 +388,9 @@ class Storm(World):
 
     def append(self, batch):
         partition = self.line_of[next(iter(batch.ids))][0] % PARTITIONS
+        if not batch.per:
+            partition = self.strayed.setdefault(next(iter(batch.ids)), self.random.randrange(PARTITIONS))
+            self.strayed |= dict.fromkeys(batch.ids, partition)
         parts = [batch.part(at, 1) for at in range(len(batch))] if self.splits else [batch]
         for log in (self.log, *self.indexes.values()):
             places = log.append_to([(partition, part) for part in parts])

@@ -10,6 +10,7 @@ from oncekeeper.node.coordinator.claimer import Claimer
 from oncekeeper.node.coordinator.intake import Intake
 from oncekeeper.node.coordinator.scheduling.lanes import Lanes
 from oncekeeper.node.coordinator.waiting.admissions import Admitting
+from oncekeeper.node.coordinator.waiting.strays import Strays
 from oncekeeper.node.coordinator.waiting.value_line import ValueLine
 from oncekeeper.node.coordinator.waiting.value_lines import ValueLines
 from oncekeeper.node.coordinator.waiting.value_loads import ValueLoads
@@ -151,6 +152,11 @@ _IN_COORDINATOR = (
         "after a recovery, ordered tasks run in the order in which their doubts are decided",
         edit(Intake, "_suspects_with_turn", "not rule.keeps_order", "True"),
         {"values": True, "fault": "cluster restored"},
+    ),
+    _plant(
+        "strays-not-awaited",
+        "a task without its rule starts before an earlier one of its value in another partition",
+        edit(Strays, "_earlier", "min(firsts.values())", "own"),
     ),
     _plant(
         "rule-only-from-the-mark",

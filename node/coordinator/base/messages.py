@@ -23,6 +23,8 @@ from oncekeeper.node.coordinator.base.store_requests import FetchDue as FetchDue
 from oncekeeper.node.coordinator.base.store_requests import LinesLoaded as LinesLoaded
 from oncekeeper.node.coordinator.base.store_requests import LoadDue as LoadDue
 from oncekeeper.node.coordinator.base.store_requests import LoadLines as LoadLines
+from oncekeeper.node.coordinator.base.stray_search import StraySearch as StraySearch
+from oncekeeper.node.coordinator.base.stray_search import StraysSearched as StraysSearched
 from oncekeeper.node.history.model import Attempt
 from oncekeeper.raft.ledger import reads
 from oncekeeper.raft.ledger.commands import Answer, Command
@@ -267,7 +269,7 @@ Event = (
     | WasParked | Confirmed | Deferred | DelayedMoved | DueLoaded | DueFetched | DueEnqueued | LookedUp
     | DelaysChanged | TasksCancelled | TasksEnded | TaskStopped | OthersAsked | Forwarded | Tick | Drain
     | EconomyChanged | WorkerReached | OthersUse | Unfollowed | PermitsFreed | LinesLoaded | FlowsWalked
-    | WorkersReady
+    | WorkersReady | StraysSearched
 )  # fmt: skip
 
 
@@ -403,7 +405,7 @@ StoreRead = LoadDue | FetchDue | LookUp | LoadLines
 Effect = (
     Read | Propose | Dispatch | Park | Confirm | Remember | CheckUnsure | Release | WalkFlows
     | Defer | MoveDelayed | LoadDue | FetchDue | EnqueueDue | LookUp | AskOthers | Forward | TellLoad
-    | LoadLines | StartWorker
+    | LoadLines | StartWorker | StraySearch
 )  # fmt: skip
 
 

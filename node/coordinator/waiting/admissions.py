@@ -172,6 +172,8 @@ class Admissions:
                 lines.wake(line)
                 continue
             rule = head.rule
+            if rule.debounce_ms and lines.strays.has_other_lines(line.key):
+                count = 1  # another partition may have the next task
             tasks = lines.take(line, line.next_tasks(head, count if rule.merges or count < free else free))
             for task in tasks:
                 if task[1] is not entry:

@@ -30,6 +30,7 @@ from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice, is_ke
 from oncekeeper.node.coordinator.base.store_requests import ALL
 from oncekeeper.node.coordinator.waiting.delays import Delays
 from oncekeeper.node.coordinator.waiting.dependents import Dependents
+from oncekeeper.node.coordinator.waiting.strays import Strays
 from oncekeeper.node.coordinator.waiting.value_line import UNKNOWN, InLine, ValueLine, may_be_stale, slices_of
 from oncekeeper.node.coordinator.waiting.value_shelf import ValueShelf
 from oncekeeper.raft.ledger.commands import Outcome
@@ -74,6 +75,7 @@ class ValueLines:
     _dependents: Dependents
     _store: Delays
     _rule_of: Callable[[TaskSlice], ValueRule | None]
+    strays: Strays
 
     is_used = False  # whether this node has met a task with a rule
     tasks = 0  # that are present in the lines
@@ -109,6 +111,10 @@ class ValueLines:
         line.is_leaving, self.changed[line] = False, None
         return line
 
+    def wake_value(self, partition: int, key: bytes) -> None:
+        if partition in self.owned:
+            self.open(self.owned[partition], key)
+
     def wake(self, line: ValueLine) -> None:
         line.is_leaving = False
         self.changed[line] = None
@@ -120,6 +126,7 @@ class ValueLines:
         if not self._partitions.is_ours(piece):
             return []
         piece.enter(SliceState.IN_LINE)
+        self.strays.meet(piece.batch, rule)
         owned, permits = self.owned[piece.partition], [*map(self._ledger.values.permits.get, piece.ids)]
         # A task with an order whose wait in the store is over joins its line there, and is loaded in its turn.
         has_waited = piece.row is not None and piece.row.reason is not WaitsFor.VALUE
@@ -301,8 +308,11 @@ class ValueLines:
         values = self._ledger.values
         # A task that was passed may be waiting for the very one that ends.
         free = values.free(line.key, head.rule, 0 if line.passed else self.ending.get(line.key, 0))
+        offset = next(iter(line.tasks))
+        if free and self.strays.hold_back(line.key, head.piece, offset):
+            return 0
         # A former owner of the partition may have asked for the head since we put it into the line.
-        return free or head.piece.id_at(next(iter(line.tasks))) in values.permits
+        return free or head.piece.id_at(offset) in values.permits
 
     def may_replace(self, permit: Permit) -> bool:
         """Whether later tasks wait to replace this debounced one, and ``debounce_max`` still lets them."""

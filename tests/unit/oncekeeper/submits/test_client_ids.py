@@ -9,7 +9,7 @@ from queue import SimpleQueue
 import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually
-from oncekeeper.dedup.ids import KEY_BYTES, Ids
+from oncekeeper.dedup.ids import Ids, serial_of
 from oncekeeper.errors import ClusterUnreachable
 from oncekeeper.submits.id_source import RANGE_IDS_MAX, RANGE_IDS_MIN, IdSource
 
@@ -86,8 +86,8 @@ def test_without_a_node_ids_are_random_and_nodes_are_left_alone_for_a_while() ->
     ledger, clock = Ledger(), Clock()
     ledger.down = True
     ids = source(ledger, clock)
-    assert ids.take(2) == Ids(keys=(b"r" * KEY_BYTES,) * 2)
-    assert ids.take(1).keys
+    assert ids.take(2) == Ids(keys=(b"r" * 12 + b"\0\0\0\0", b"r" * 12 + b"\0\0\0\1"))
+    assert [*map(serial_of, ids.take(1))] == [2]
     assert len(ledger.asked) == 1
     ledger.down, clock.now = False, 1.5
     assert ids.take(1).runs

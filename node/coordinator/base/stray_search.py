@@ -1,0 +1,77 @@
+"""Reads the waiting tasks of some handlers from all partitions, page by page (waiting/strays.py; pure)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+import msgspec
+from msgspec.structs import replace
+
+from oncekeeper.log.delay_port import WHEN_RESUMED_MS, WaitRow
+from oncekeeper.log.pages import Entry, PageCursor, PartitionCursor, StoreCursor
+from oncekeeper.log.port import PAGE_BYTES, Fetched, LogByQueue, TaskLog
+
+PAGE_TASKS = 1_024  # the event loop finds the value of each
+PAGE_ROWS = 16
+
+
+class StraySearch(msgspec.Struct, frozen=True):
+    """An effect: call ``step``, and give the coordinator the result."""
+
+    queues: Mapping[str, str]
+    """The handlers whose tasks are wanted, each with its queue."""
+    ends: Mapping[int, int]
+    """How far earlier searches have read the partitions. After the first step: how far this one reads."""
+    with_store: bool
+    cursors: tuple[PageCursor[list[Entry]], ...] | None = None
+    """What is left to read; None before the first step."""
+
+    def step(self, log: TaskLog) -> StraysSearched:
+        """Raises LogUnusable."""
+        if self.cursors is None:
+            return StraysSearched(self._planned(log))
+        entries, following = self.cursors[0].read(log)
+        cursors = self.cursors[1:] if following is None else (following, *self.cursors[1:])
+        wanted = (item for item, _ in entries if item.batch.handler in self.queues)
+        return StraysSearched(
+            replace(self, cursors=cursors), tuple(part for item in wanted for part in _timed(item, log))
+        )
+
+    def skipped(self) -> StraysSearched:
+        """Answers a step that cannot be read, and leaves out the rest of its cursor."""
+        return StraysSearched(replace(self, cursors=(self.cursors or ())[1:]))
+
+    def _planned(self, log: TaskLog) -> StraySearch:
+        # A position passes a task only when it has a row. So the positions are read first, and the store last.
+        committed = log.committed()
+        ends = log.ends()
+        if isinstance(log, LogByQueue):
+            ends = {at: end for at, end in ends.items() if log.queue_of(at) in self.queues.values()}
+        cursors: list[PageCursor[list[Entry]]] = []
+        for partition, end in ends.items():
+            if (offset := self.ends.get(partition, committed.get(partition, 0))) < end:
+                cursors.append(PartitionCursor(partition, offset, PAGE_TASKS, PAGE_BYTES, end))
+        if self.with_store:
+            untimed = WaitRow(WHEN_RESUMED_MS, 0, 0)
+            cursors.append(StoreCursor(PAGE_ROWS, tuple(ends), untimed, with_bodies=True))
+        return replace(self, ends=ends, cursors=tuple(cursors))
+
+
+class StraysSearched(msgspec.Struct, frozen=True):
+    rest: StraySearch  # it is over if it has no cursors
+    found: tuple[Fetched, ...] = ()
+
+
+def _timed(item: Fetched, log: TaskLog) -> Iterator[Fetched]:
+    """Another Kafka producer may leave out the time of the submit. Then the time of each record counts."""
+    if item.batch.submitted_ms:
+        yield item
+        return
+    for offset in range(item.base, item.end):
+        records = log.read(item.partition, offset, 1, PAGE_BYTES)
+        stored_ms = sum(
+            each.stored_ms for each in records[:1] if type(each) is Fetched and each.base == offset
+        )
+        yield Fetched(
+            item.partition, offset, replace(item.batch.part(offset - item.base, 1), submitted_ms=stored_ms)
+        )

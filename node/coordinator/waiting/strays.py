@@ -1,0 +1,265 @@
+"""Keeps the order of a value whose tasks stand in several partitions (pure).
+
+A submitter chooses the partition by the handler's rule. A *stray* is a task whose submitter lacked the rule:
+another Kafka producer, a client that no node has answered, or older code. So it may stand anywhere, and its value
+has a line (value_line.py) in each such partition.
+
+While an order has strays, each node also reads the partitions of the others (base/stray_search.py), and lists the
+tasks that it finds (stray_index.py). The first task of a line may then ask for a permit only if a search has begun
+after it was read, and no line of its value has a first task that was submitted earlier. Only first tasks are
+compared, so one of them can always go on, whatever the submitters' clocks show.
+
+Reading everything costs time, so the ledger says until when an order may have strays (``NoteStrays``). A node that
+knows of one moves that time on. Nodes also search once for a new order, and once for the tasks from before their
+start, because nobody may have read those.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterator, Mapping
+from typing import NamedTuple
+
+from attrs import define, field
+
+from oncekeeper.dedup.ids import TaskId
+from oncekeeper.dedup.value_rules import ValueRule, parse_rule, rule_in_force
+from oncekeeper.log.port import Fetched
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.value_keys import value_keys
+from oncekeeper.node.coordinator.base.messages import LedgerReads
+from oncekeeper.node.coordinator.base.partitions import Partitions
+from oncekeeper.node.coordinator.base.slices import Mailbox, TaskSlice
+from oncekeeper.node.coordinator.base.stray_search import StraySearch, StraysSearched
+from oncekeeper.node.coordinator.waiting.stray_index import StrayIndex, needs_permit
+from oncekeeper.raft.ledger.commands import NoteStrays
+from oncekeeper.raft.ledger.value_table import SUBMITS_SINCE
+from oncekeeper.worker.messages import HandlerInfo
+
+NOTED_MS = 120_000
+"""How long nodes go on searching after the last stray. More may come: a client asks for new rules once a minute."""
+NOTE_AGAIN_MS = 1_000
+LOOK_MS = 50
+LOOK_VALUES = 256  # in one turn of the event loop
+RENEW_MS_MIN, RENEW_MS_MAX = 10_000, 600_000
+"""If a line has waited so long for a task that does not move, the index is made anew. That task may have left the
+partition in which it was found."""
+_Wake = Callable[[int, bytes], None]
+"""Is called with the partition and value of a line that may go on now."""
+
+
+class _Order(NamedTuple):
+    name: str
+    rule: str
+    queue: str
+
+
+class _HeldLine(NamedTuple):
+    awaited: TaskId
+    since_ms: int
+
+
+@define(eq=False, slots=False)
+class Strays:
+    _ledger: LedgerReads
+    _partitions: Partitions
+
+    notes: Mailbox[NoteStrays] = field(factory=Mailbox, init=False)
+    """For the next proposal. If they are lost, they are made again."""
+    _orders: dict[str, _Order] = field(factory=dict, init=False)  # by handler
+    _started_ms = 0  # epoch
+    _has_searched = False
+    _met_ms: dict[str, int] = field(factory=dict, init=False)
+    """For each order whose strays have entered a line lately: when the last one did."""
+    _held: OrderedDict[tuple[int, bytes], _HeldLine] = field(factory=OrderedDict, init=False)
+    """The lines that wait for a task of another line, by partition and value."""
+    _uncovered: dict[tuple[int, bytes], None] = field(factory=dict, init=False)
+    """Those that wait for a search."""
+    _index: StrayIndex | None = None
+    _ends: Mapping[int, int] = field(factory=dict, init=False)  # up to which the index has the partitions
+    _has_store = False  # whether the index has the store, too
+    _covered: dict[int, int] = field(factory=dict, init=False)
+    """The tasks below these offsets were in the log when the last search began that has ended."""
+    _covering: dict[int, int] | None = None  # the same for the search that is under way
+    _next_step: StraySearch | None = None
+    _wanted: dict[int, int] = field(factory=dict, init=False)
+    """How far the next search must cover each partition. A line may have a row that the reads have not come to."""
+    _is_outdated = False  # whether the index must be dropped when its search has ended
+    _now_ms = _look_ms = _note_ms = 0
+    _renew_ms = RENEW_MS_MIN
+
+    def know(self, handlers: Mapping[str, HandlerInfo], wall_ms: int) -> None:
+        orders = {
+            name: _Order(rule.ordered or name, info.per, info.queue)
+            for name, info in handlers.items()
+            if (rule := parse_rule(info.per)) is not None and rule.keeps_order
+        }
+        self._is_outdated |= orders != self._orders
+        self._orders = orders
+        self._started_ms = self._started_ms or wall_ms
+
+    def meet(self, batch: TaskBatch, rule: ValueRule) -> None:
+        """These tasks enter a line. ``rule``: the one that they obey."""
+        order = self._orders.get(batch.handler)
+        if order is None or batch.per == order.rule or self._ledger.version < SUBMITS_SINCE:
+            return
+        if _is_stray(batch, rule):
+            if order.name not in self._met_ms:
+                self._note_ms = 0  # the other nodes must learn it at once
+            self._met_ms[order.name] = self._now_ms
+
+    def _with_strays(self) -> list[str]:
+        """Returns the orders of which this node knows strays."""
+        return [*dict.fromkeys((*self._met_ms, *(self._index.strays if self._index else ())))]
+
+    def _may_have_strays(self, order: _Order) -> bool:
+        until_ms = self._ledger.values.strays_until_ms.get(order.name)
+        if until_ms is None or until_ms > self._ledger.now_ms or order.name in self._met_ms:
+            return True
+        return self._index is not None and order.name in self._index.strays
+
+    # --- lines ------------------------------------------------------------------------------------------------
+
+    def hold_back(self, key: bytes, piece: TaskSlice, offset: int) -> bool:
+        """Whether the first task of a line must wait for another partition. Its line is woken later."""
+        order = self._orders.get(piece.batch.handler)
+        if order is None or self._ledger.version < SUBMITS_SINCE:
+            return False
+        needs_store = self._may_have_strays(order)
+        if not needs_store and (self._has_searched or piece.batch.submitted_ms >= self._started_ms):
+            return False
+        if not (_has_turn_by_submit(piece.batch) and needs_permit(self._ledger, piece.id_at(offset))):
+            return False
+        partition = piece.partition
+        is_covered = self._covered.get(partition, 0) > offset and (self._has_store or not needs_store)
+        if not is_covered or self._is_outdated:
+            self._wanted[partition] = max(offset + 1, self._wanted.get(partition, 0))
+            self._uncovered[partition, key] = None
+            return True
+        awaited = self._earlier(key, partition, offset, piece.id_at(offset))
+        known = self._held.get((partition, key))
+        if awaited is not None and (known is None or known.awaited != awaited):
+            self._held[partition, key] = _HeldLine(awaited, self._now_ms)
+        return awaited is not None
+
+    def _earlier(self, key: bytes, partition: int, offset: int, task_id: TaskId) -> TaskId | None:
+        firsts = {} if self._index is None else self._index.firsts(key)
+        own = firsts.get(partition)
+        if own is None or own.offset > offset:
+            return None  # the search does not look for such a task, because it is in another queue
+        # The line may lack an earlier task of its own partition, which was put aside before it had a rule.
+        earliest = min(firsts.values()) if own.id == task_id else own
+        return None if earliest.id == task_id else earliest.id
+
+    def has_other_lines(self, key: bytes) -> bool:
+        return self._index is not None and len(self._index.firsts(key)) > 1
+
+    # --- searches ---------------------------------------------------------------------------------------------
+
+    def searches(self) -> Iterator[StraySearch]:
+        """Yields the next step, if one is needed. Only one is under way at a time."""
+        if self._wanted and self._covering is None:
+            if self._is_outdated:
+                self._drop_index()
+            self._index = self._index or StrayIndex(self._ledger)
+            self._covering = {
+                at: max(self._partitions.read_to(at), self._wanted.get(at, 0))
+                for at in self._partitions.all_epochs()
+            }
+            self._wanted = {}
+            with_store = not self._has_store and any(map(self._may_have_strays, self._orders.values()))
+            queues = {handler: order.queue for handler, order in self._orders.items()}
+            self._next_step = StraySearch(queues, self._ends, with_store)
+        if (step := self._next_step) is not None:
+            self._next_step = None
+            yield step
+
+    def searched(self, event: StraysSearched, wake: _Wake) -> None:
+        for item in event.found:
+            self._list(item)
+        if event.rest.cursors:
+            self._next_step = event.rest
+            return
+        self._ends = event.rest.ends
+        self._has_store |= event.rest.with_store
+        self._covered = self._covering or {}
+        self._covering = None
+        self._has_searched = True
+        self._note_ms = 0
+        for line in self._uncovered:
+            wake(*line)
+        self._uncovered.clear()
+
+    def _list(self, item: Fetched) -> None:
+        batch = item.batch
+        order = self._orders.get(batch.handler)
+        if order is None or self._index is None or not _has_turn_by_submit(batch):
+            return
+        rule = parse_rule(rule_in_force(order.rule, batch.per))
+        assert rule is not None
+        keys = value_keys(rule, batch.handler, batch.bodies)
+        self._index.add(item, keys, strayed_from=order.name if _is_stray(batch, rule) else "")
+
+    def _drop_index(self) -> None:
+        self._index = None
+        self._ends = {}
+        self._covered = {}
+        self._has_store = self._is_outdated = False
+
+    # --- time -------------------------------------------------------------------------------------------------
+
+    def next_look_ms(self) -> int | None:
+        return self._look_ms if self._held else None
+
+    def poll(self, now_ms: int, wake: _Wake) -> None:
+        self._now_ms = now_ms
+        if self._index is None and not self._met_ms and not self._held:
+            return
+        if now_ms >= self._note_ms:
+            self._note_ms = now_ms + NOTE_AGAIN_MS
+            self._tell_ledger()
+        if now_ms < self._look_ms:
+            return
+        self._look_ms = now_ms + LOOK_MS
+        self._look_at_held(wake)
+        if self._index is None or self._covering is not None:
+            return
+        if self._held or self._uncovered or any(map(self._may_have_strays, self._orders.values())):
+            self._index.tidy(LOOK_VALUES)
+        else:
+            self._drop_index()
+            self._renew_ms = RENEW_MS_MIN
+
+    def _tell_ledger(self) -> None:
+        until_ms = self._ledger.values.strays_until_ms
+        soon_ms = self._ledger.now_ms + NOTED_MS // 2
+        notes = {name: NOTED_MS for name in self._with_strays() if until_ms.get(name, 0) < soon_ms}
+        if self._has_store and not self._is_outdated:
+            notes = {order.name: 0 for order in self._orders.values() if order.name not in until_ms} | notes
+        self.notes[:] = [NoteStrays(name, ms) for name, ms in notes.items()]
+        self._met_ms = {name: ms for name, ms in self._met_ms.items() if ms + NOTED_MS // 2 > self._now_ms}
+
+    def _look_at_held(self, wake: _Wake) -> None:
+        for _ in range(min(LOOK_VALUES, len(self._held))):
+            line, held = self._held.popitem(last=False)
+            if not needs_permit(self._ledger, held.awaited):
+                wake(*line)
+            elif self._ledger.values.is_in_use(line[1]):
+                self._held[line] = _HeldLine(held.awaited, self._now_ms)
+            elif held.since_ms + self._renew_ms > self._now_ms:
+                self._held[line] = held
+            else:
+                if not self._is_outdated:
+                    self._renew_ms = min(2 * self._renew_ms, RENEW_MS_MAX)
+                self._is_outdated = True
+                wake(*line)
+
+
+def _is_stray(batch: TaskBatch, rule: ValueRule) -> bool:
+    carried = parse_rule(batch.per)
+    return carried is None or not carried.is_like(rule)
+
+
+def _has_turn_by_submit(batch: TaskBatch) -> bool:
+    """A task that waits for a time or for other tasks must not hold back another line meanwhile."""
+    return not (batch.due_ms or batch.after)

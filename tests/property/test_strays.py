@@ -1,0 +1,139 @@
+"""The nodes give an order to tasks whose submitter lacked the rule, and which stand in any partition."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from unittest.mock import patch
+
+import pytest
+from msgspec.structs import replace
+
+from oncekeeper.dedup.ids import ids_of
+from oncekeeper.dedup.value_rules import ValueRule
+from oncekeeper.node.coordinator.base.stray_search import StraySearch
+from oncekeeper.node.coordinator.waiting.strays import NOTED_MS
+from oncekeeper.raft.ledger.commands import Cancel, PutQueue
+from tests.property.test_value_lines import ORDERED, TIGHT, ValueWorld, never_fails
+from tests.support.searches import tries
+
+DEBOUNCED = ValueRule("account", debounce_ms=1, debounce_max_ms=1)
+
+
+def put_each(world, pers, value=7):
+    """Submits a task with each rule, a millisecond apart. No node is told."""
+    ids = []
+    with patch.object(world, "read"):
+        for per in pers:
+            world.now_ms += 1
+            ids += world.put("app.book", [value], per=per)
+    return ids
+
+
+def restart(world):
+    world.now_ms += 1
+    for name in list(world.nodes):
+        world.start(name)
+
+
+def searched_world(rule=ORDERED, **settings):
+    """Returns a world whose nodes have found no strays, and do not search any more."""
+    world = ValueWorld(1, {"app.book": rule}, **settings)
+    world.put("app.book", [1])
+    world.work(5)
+    return world
+
+
+@pytest.mark.parametrize("settings", [{}, {"values": TIGHT}])
+def test_tasks_without_the_rule_start_in_the_order_of_their_submits(monkeypatch, settings):
+    never_fails(monkeypatch)
+    world = searched_world(**settings)
+    ids = put_each(world, [""] * 20) + world.put("app.book", [7] * 300, per="")
+    world.check_end()
+    assert world.starts_of(7) == ids
+
+
+def test_so_do_those_with_and_without_it_that_were_submitted_while_the_nodes_were_down(monkeypatch):
+    never_fails(monkeypatch)
+    world = searched_world()
+    for node in world.nodes.values():
+        node.kill()
+    ids = put_each(world, ["", "", ORDERED.text, ORDERED.text, ""] * 3)
+    restart(world)
+    world.check_end()
+    assert world.starts_of(7) == ids
+
+
+@pytest.mark.parametrize("rule", [ORDERED, DEBOUNCED])
+def test_a_new_rule_orders_the_tasks_that_were_waiting_before_it(monkeypatch, rule):
+    never_fails(monkeypatch)
+    world = ValueWorld(1, {"app.book": SimpleNamespace(text="")})
+    world.propose((PutQueue("default", True),))
+    ids = put_each(world, [""] * 12)
+    world.work(3)
+    assert sum(world.log.delays.counts().values()) == 12
+    world.handlers["app.book"] = replace(world.handlers["app.book"], per=rule.text)
+    restart(world)
+    ids += put_each(world, [rule.text] * 3)
+    world.work(3)
+    world.propose((PutQueue("default", False),))
+    world.check_end()
+    starts = world.starts_of(7)
+    assert (starts, starts[-1]) == (ids if rule.ordered else sorted(starts), ids[-1])
+
+
+def test_a_task_without_a_time_has_that_of_the_log(monkeypatch):
+    never_fails(monkeypatch)
+    world = searched_world()
+    monkeypatch.setattr(world.log, "_clock_ms", lambda: world.wall_ms)
+    ids = []
+    for _ in range(9):
+        world.now_ms += 1
+        ids += world.submit_keys("app.book", [world.random.randbytes(16)])
+    world.value_of |= dict.fromkeys(ids, None)
+    world.read()
+    world.check_end()
+    assert world.starts_of(None) == ids
+
+
+def test_a_line_goes_on_when_the_task_of_another_partition_is_cancelled_before_its_turn(monkeypatch):
+    never_fails(monkeypatch)
+    world = searched_world()
+    world.propose((PutQueue("default", True),))
+    first, second = put_each(world, ["", ""])
+    world.work(3)
+    world.propose((Cancel(ids_of([first]), "ann"), PutQueue("default", False)))
+    world.work(3)
+    assert world.starts_of(7) == [second]
+
+
+@pytest.mark.parametrize("seed", range(tries(8)))
+def test_all_tasks_run_whatever_the_clocks_of_their_submitters_show(monkeypatch, seed):
+    never_fails(monkeypatch)
+    world = ValueWorld(seed, {"app.book": ORDERED}, values=TIGHT)
+    draw = world.random
+    for _ in range(40):
+        per = draw.choice(("", ORDERED.text))
+        due_ms = draw.choice((0, 0, 0, world.wall_ms + 300))
+        world.put(
+            "app.book", [draw.randrange(2)], per=per, submitted_ms=draw.randrange(1, 999), due_ms=due_ms
+        )
+        world.shake(3, 0.01)
+    world.check_end()
+    assert len(world.effects) == 40
+
+
+def test_nodes_do_not_search_while_all_submitters_know_the_rule(monkeypatch):
+    never_fails(monkeypatch)
+    world = searched_world(nodes=1)
+    with patch.object(StraySearch, "step", autospec=True, side_effect=StraySearch.step) as step:
+        for per, searches in (ORDERED.text, False), ("", True), (ORDERED.text, True):
+            step.reset_mock()
+            put_each(world, [per])
+            world.work(2)
+            assert step.called is searches
+        for _ in range(NOTED_MS // 500 + 1):
+            world.pass_time(500)
+        step.reset_mock()
+        put_each(world, [ORDERED.text])
+        world.work(2)
+    assert (step.called, len(world.starts_of(7))) == (False, 4)
