@@ -11,12 +11,14 @@ import pytest
 from oncekeeper.dedup.ids import Ids, ids_of, keyed_id
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.encryption.keyring import KeyMissing
-from oncekeeper.log.delay_port import RUN, Deferral, WaitsFor, when_admitted
+from oncekeeper.log import reservations
+from oncekeeper.log.delay_port import RUN, WHEN_ADMITTED_MS, Deferral, WaitsFor, when_admitted
 from oncekeeper.message.envelope import TIME_MS_MAX, TaskBatch
 from oncekeeper.message.value_keys import partition_of_value, value_keys
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.settings import ValueSettings
 from oncekeeper.node.coordinator.base.store_requests import ALL, LineWanted
+from oncekeeper.node.coordinator.waiting import value_lines
 from oncekeeper.node.coordinator.waiting.delays import answer_of_store
 from oncekeeper.node.coordinator.waiting.value_store import load_lines
 from oncekeeper.node.effects.delay_effects import DelayEffects, load_open_lines
@@ -404,3 +406,23 @@ def test_a_dead_letter_does_not_hold_back_another_value_with_the_same_number(
         world.start("n1")
     world.work(20)
     assert ([*map(world.starts_of, twins)], +world.effects) == ([held[:1], others], dict.fromkeys(others, 1))
+
+
+@pytest.mark.parametrize("others", [1, 6])
+@pytest.mark.parametrize("rule", [ValueRule("account", 0, 1, 3_600_000), ValueRule("account", 1)])
+def test_a_long_line_that_moves_slowly_hides_no_other_value_with_the_same_number(monkeypatch, rule, others):
+    never_fails(monkeypatch)
+    settings = ValueSettings(line_tasks=16, ready_max=1, admitted_max=1, sweep_rows=2, sweep_ms=600_000)
+    world = ValueWorld(1, {"app.book": rule}, nodes=1, values=settings)
+    monkeypatch.setattr(world.log, "append", lambda batches: world.log.append_to([(0, *batches)]))
+    for module in (reservations, value_lines):
+        monkeypatch.setattr(module, "when_admitted", lambda key: WHEN_ADMITTED_MS)
+    world.nodes["n1"].kill()
+    for values in [0] * 60, [0] * 60, [*range(1, 1 + others)]:
+        (found,) = world.log.find(world.put("app.book", values)[0])
+        (item,) = world.log.read(0, found.offset, 1, 1 << 20)
+        world.log.delays.defer([Deferral(0, item.base, WHEN_ADMITTED_MS, RUN, item.batch)])
+    world.log.commit(world.log.ends())
+    world.start("n1")
+    world.work(2 + 3 * others)
+    assert [len(world.starts_of(value)) for value in range(1, 1 + others)] == [1] * others

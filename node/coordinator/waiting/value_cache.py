@@ -16,7 +16,7 @@ from operator import attrgetter
 
 from attrs import define
 
-from oncekeeper.log.delay_port import key_of_no_value, shelf_of
+from oncekeeper.log.delay_port import shelf_of
 from oncekeeper.node.coordinator.base.body_room import BodyRoom
 from oncekeeper.node.coordinator.base.messages import LedgerReads
 from oncekeeper.node.coordinator.base.settings import ValueSettings
@@ -131,10 +131,8 @@ class ValueCache:
                 owned.blocked.add(line.key)
             if line.needs_sweep:  # only now: a sweep during the write could miss the line
                 shelf.is_due = True
-                shelf.searched.discard(line.number)
-        elif line.owes_search:
-            search = self._lines.open(owned, key_of_no_value(line.number))
-            self._lines.release(search, [0])
+            if line.number in shelf.long:
+                shelf.long[line.number][line.key] = None
 
     def shelf(self, partition: int, number: int) -> ValueShelf:
         shelves = self._lines.owned[partition].shelves

@@ -80,9 +80,6 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
     is_leaving: bool = False  # it is forgotten when the store has all its tasks
     needs_sweep: bool = False  # it leaves although it is not blocked, so no freed permit will open it again
     is_swept: bool = False
-    owes_search: bool = (
-        False  # a sweep has left its number's rows to it, but it had loaded some of them before
-    )
 
     def in_order(self) -> Iterable[tuple[int, InLine | None]]:
         if not self.is_sorted:

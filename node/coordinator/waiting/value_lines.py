@@ -63,6 +63,8 @@ class OwnedLines(msgspec.Struct, eq=False):
     log_end: int = 0  # the log has tasks up to here, as loads have shown
     finds_rows: bool = True  # for many lines of the last load
     sought: dict[TaskId, int] = {}  # see ``LoadLines.holders``
+    unread: deque[int] = msgspec.field(default_factory=deque)
+    """Long numbers (value_shelf.py) whose rows must be read once. The first is being read."""
     tail_tasks: int = 0
     tail_bytes: int = 0
 

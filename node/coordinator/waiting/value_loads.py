@@ -55,7 +55,11 @@ class ValueLoads:
     _crowded_sweep_ms = _absent_ms = 0
 
     def _running(self) -> list[OwnedLines]:
-        used = (each for each in self._lines.owned.values() if each.lines or each.shelves or each.sought)
+        used = (
+            each
+            for each in self._lines.owned.values()
+            if each.lines or each.shelves or each.sought or each.unread
+        )
         return [owned for owned in used if not self._partitions.is_paused(owned.partition)]
 
     def next_look_ms(self) -> int | None:
@@ -105,6 +109,11 @@ class ValueLoads:
     def loads(self) -> Iterator[LoadLines]:
         """Yields what to ask the store for now: one load at a time for each partition."""
         for owned in self._running():
+            if owned.unread and key_of_no_value(owned.unread[0]) not in owned.lines:
+                owned.unread.popleft()
+                if owned.unread:
+                    self._read_whole(owned)
+                    self._cache.examine()
             if owned.loading is not None or not (owned.wanted or owned.shelves or owned.sought):
                 continue
             rows_max, read_to = self._settings.sweep_rows, self._partitions.read_to(owned.partition)
@@ -182,7 +191,7 @@ class ValueLoads:
             )
         owned.loading, owned.missed = None, {}
         if event.load.sweep is not None:
-            self._swept(owned, owned.shelves[shelf_of(event.load.sweep[0])], event, found)
+            self._swept(owned, owned.shelves[shelf_of(event.load.sweep[0])], event)
 
     def _list_reservations(self, line: ValueLine, known_to: int, missed: int, event: LinesLoaded) -> None:
         """A task with a reservation counts as absent, unless it is known to be still waiting."""
@@ -204,24 +213,21 @@ class ValueLoads:
             min(cleared_to, missed),
         )
 
-    def _swept(
-        self, owned: OwnedLines, shelf: ValueShelf, event: LinesLoaded, found: list[TaskSlice]
-    ) -> None:
-        """The rest of a long line is loaded as its value goes on. If that value stands still, or the rule has
-        changed, a line of no value goes through all rows of the number, and so brings each task to its own line."""
-        rest = {number for number, end in event.swept.items() if end != ALL}
-        old_ms = self._ledger.now_ms - self._settings.idle_ms
-        for piece in [each for each in found if each.row and each.row.line in rest]:
-            for _, key, _ in self._lines.each(piece):
-                number = (line := self._lines.open(owned, key)).number
-                line.owes_search |= line.known_to > event.swept.get(number, ALL)
-                if number in shelf.searched or all(
-                    each.since_ms > old_ms for each in self._ledger.values.holders(key)
-                ):
-                    rest.discard(number)
-        for number in sorted(rest):
-            self._lines.open(owned, key_of_no_value(number))
-        shelf.searched |= rest
+    def _swept(self, owned: OwnedLines, shelf: ValueShelf, event: LinesLoaded) -> None:
+        for number, end in event.swept.items():
+            if number in shelf.long:
+                for key in shelf.long.pop(number):
+                    self._lines.open(owned, key).is_swept = True
+            elif end != ALL:
+                owned.unread.append(number)
+                if len(owned.unread) == 1:
+                    self._read_whole(owned)
+            if end != ALL:
+                shelf.long[number] = {}
         shelf.swept(len(event.swept), event.sweep_from, self._lines.now_ms, self._settings.sweep_ms)
         if not (shelf.lines or shelf.is_due):
             del owned.shelves[shelf.first]
+
+    def _read_whole(self, owned: OwnedLines) -> None:
+        """A line of no value loads all rows of its number, and so brings each task to its own line."""
+        self._lines.release(self._lines.open(owned, key_of_no_value(owned.unread[0])), [0])

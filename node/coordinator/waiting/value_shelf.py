@@ -3,6 +3,9 @@
 The lines of one handler, or of one order, have neighbouring numbers: a *shelf*. A *sweep* goes through a shelf by
 number, and loads the first tasks of each. That finds the lines of a former owner, and lets the lines take turns for
 which there was no room.
+
+A number may have rows of several values, because a rule has changed, or two keys begin alike. So each owner reads
+the rest of a long number once, and from then on remembers its values.
 """
 
 from __future__ import annotations
@@ -25,8 +28,8 @@ class ValueShelf(msgspec.Struct):
     lines: int = 0  # that the last sweep has found
     crowded: dict[str, bool] = {}
     """Handlers that had too many lines in memory, or (True) too large tasks. The sweep waits for them."""
-    searched: set[int] = set()
-    """Numbers of long lines whose rows were all loaded once, in case some are of another value."""
+    long: dict[int, dict[bytes, None]] = {}
+    """The numbers whose rows a sweep has not seen all of, each with its values that have left the memory."""
 
     def wants_sweep(self, now_ms: int) -> bool:
         return self.cursor is not None or self.is_due or now_ms >= self.round_ms
