@@ -37,8 +37,7 @@ from oncekeeper.raft.ledger.commands import (
     Span,
 )
 from oncekeeper.raft.ledger.limits import Scopes
-from oncekeeper.raft.ledger.value_table import EXPIRED as EXPIRED
-from oncekeeper.raft.ledger.value_table import SUBMITS_SINCE
+from oncekeeper.raft.ledger.value_table import EXPIRED, SUBMITS_SINCE
 
 CLAIMS_MAX = 1_000  # in one proposal; there is one for each remote worker
 EXPIRED_MAX = 256  # about so many in one proposal; a whole backlog at once would stall every node

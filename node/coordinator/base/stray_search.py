@@ -1,4 +1,4 @@
-"""Reads the waiting tasks of some handlers from all partitions, page by page (waiting/strays.py; pure)."""
+"""Reads the waiting tasks of some handlers from all partitions, page by page (pure)."""
 
 from __future__ import annotations
 

@@ -4,7 +4,7 @@ A submitter chooses the partition by the handler's rule. A *stray* is a task who
 another Kafka producer, a client that no node has answered, or older code. So it may stand anywhere, and its value
 has a line (value_line.py) in each such partition.
 
-While an order has strays, each node also reads the partitions of the others (base/stray_search.py), and lists the
+While an order has strays, each node also reads the partitions of the others (``StraySearch``), and lists the
 tasks that it finds (stray_index.py). The first task of a line may then ask for a permit only if a search has begun
 after it was read, and no line of its value has a first task that was submitted earlier. Only first tasks are
 compared, so one of them can always go on, whatever the submitters' clocks show.

@@ -87,6 +87,7 @@ async def _own_facts(node: NodeApi, task_id: TaskId) -> Facts:
         awaited_recovery=recovery_in(node.local_status().notes) if node.identity.diskless else "",
         is_pulled=info is not None and info.kind == "pulled",
         expires_ms=info.expires_ms if info is not None else 0,
+        expires_from_ms=node.ledger.values.expires_from_ms(task_id),
         runs_apart=node.ledger.pasts(ids_of([task_id]))[0][1].runs_apart,
         queue_unserved=bool(queue) and queue in unserved_queues(node, {queue}),
         lacks_worker=node.lacks_worker(queue, handler) if handler else "",

@@ -87,6 +87,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     lacks_handler: bool = False  # the application that runs now does not register it
     is_pulled: bool = False  # programs fetch the tasks of its handler
     expires_ms: int = 0  # the handler's ``expires``, as a duration
+    expires_from_ms: int = 0  # if newer tasks were merged into it: from when ``expires`` counts for them
     runs_apart: bool = False  # it was in a shared process that died
     queue_paused: bool = False
     queue_unserved: bool = False
@@ -122,6 +123,7 @@ def with_lead(facts: Facts, lead: Facts) -> Facts:
 def expired_unpulled(facts: Facts) -> str:
     """Returns two sentences if a pulled task has expired but still waits, else "". Only a claim cancels it."""
     since_ms = max(facts.submitted_ms, facts.due_ms, facts.batch.due_ms if facts.batch else 0)
+    since_ms = max(since_ms, facts.expires_from_ms)
     is_late = facts.expires_ms and 0 < since_ms < facts.now_ms - facts.expires_ms
     if not (facts.is_pulled and facts.state == ShownState.WAITING and is_late):
         return ""

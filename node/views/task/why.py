@@ -12,7 +12,6 @@ from collections.abc import Iterable
 
 from oncekeeper.dedup.ids import id_text
 from oncekeeper.message.envelope import time_text
-from oncekeeper.node.coordinator.claimer import EXPIRED
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent
 from oncekeeper.node.telemetry.activity import NodeStep
 from oncekeeper.node.views.task.state import ShownState
@@ -25,6 +24,7 @@ from oncekeeper.node.views.task.task_facts import (
     lacks_check,
 )
 from oncekeeper.raft.ledger.ledger import TaskState
+from oncekeeper.raft.ledger.value_table import EXPIRED
 from oncekeeper.text.cutting import cut
 from oncekeeper.text.words import begun, in_state, is_worker, named, span_text, with_and
 

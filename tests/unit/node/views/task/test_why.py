@@ -309,6 +309,14 @@ def test_a_pulled_task_that_has_expired_is_not_said_to_start() -> None:
             assert ("It has expired" in told, "It starts" in told) == (has_expired, not has_expired)
 
 
+def test_a_pulled_task_is_not_said_to_have_expired_while_it_stands_for_a_newer_one() -> None:
+    task = facts("waiting", TaskState("new", attempt=1), is_pulled=True)
+    task = msgspec.structs.replace(
+        task, submitted_ms=1000, now_ms=9000, expires_ms=5000, expires_from_ms=6000
+    )
+    assert "It has expired" not in " ".join(story(task))
+
+
 def test_attempts_whose_records_were_lost_with_their_node_are_told() -> None:
     gone = "did not succeed, and no node has a record of that: it was lost with a node, or is too old."
     waits = facts("delayed", TaskState("waiting", 311, attempt=3, why="retry"), due_in_ms=9000)
