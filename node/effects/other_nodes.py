@@ -81,4 +81,6 @@ class OtherNodes:
             return None
         if answer.status != 200:
             return None
+        if answer.body.get("app") and not answer.body["handlers"]:
+            return None  # it has just started, and its workers are still loading the application
         return {each["name"]: each.get("takes", "") for each in answer.body["handlers"]}

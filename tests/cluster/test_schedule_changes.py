@@ -127,7 +127,8 @@ def test_nodes_lose_no_firing_in_a_deploy(tmp_path: Path, monkeypatch: pytest.Mo
         monkeypatch.setenv("ONCEKEEPER_CLUSTER", str(tmp_path / "data"))
 
         def start(name: str, code: str) -> None:
-            cluster.stop(*{nodes[name]}.intersection(cluster.running()))
+            if nodes[name] in cluster.running():
+                cluster.stop(nodes[name])
             cluster.start(nodes[name], env={"CODE": code})
             cluster.wait_up()
 

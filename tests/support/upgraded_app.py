@@ -89,11 +89,12 @@ def was_booked(name: str, account: str) -> bool:
 
 
 if HAS_RUNS:
+    from oncekeeper import workflows
 
     @app.workflow
     def trip(name: str) -> None:
         plain(f"{name}-step")
-        oncekeeper.workflows.sleep("10s")  # so that another release goes on with it
+        workflows.sleep("10s")  # so that another release goes on with it
         plain(f"{name}-next-step")
 
 
