@@ -66,6 +66,11 @@ def save(doc: int, text: str) -> str:
 def refresh(page: int) -> None: ...
 
 
+@app.task(per="page", unique="waiting", expires=12, keep_result=True, on_doubt="rerun")
+def render(page: int, text: str) -> str:
+    return text
+
+
 @app.task(on_doubt="rerun")
 def report() -> list[str]:
     return current_task().after.results(save)
@@ -288,3 +293,25 @@ def test_the_search_of_a_value_finds_its_tasks_and_no_others(value: object) -> N
     batch = TaskBatch(handler="shown.book", ids=Ids(((1, 3),)), bodies=bodies)
     search = value_search(parse_rule(book.handler.per), bodies[0])
     assert list(Terms(search).positions(batch)) == [2, 0]
+
+
+@pytest.mark.parametrize(("waited_s", "text"), [(8, "old"), (14, "new")])
+def test_a_unique_submit_does_not_expire_with_an_older_one(
+    cluster: InMemoryCluster, waited_s: int, text: str
+):
+    cluster.pause()
+    render.submit(1, "old")
+    cluster.advance(waited_s)
+    fresh = render.submit(1, "new")
+    cluster.advance(8)
+    cluster.resume()
+    assert (fresh.result(), fresh.was_new is False) == (text, text == "old")
+
+
+def test_a_retried_dead_letter_shows_the_newer_task_that_ran_in_its_place(cluster: InMemoryCluster):
+    older = save.submit(1, "fail")
+    cluster.advance("2m")
+    newer = save.submit(1, "new")
+    assert (newer.result(), older.status()) == ("new", "dead")
+    older.retry()
+    assert (older.result(), older.info().merged_into, cluster.runs(older)) == ("new", newer.id, 1)
