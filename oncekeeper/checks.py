@@ -167,7 +167,7 @@ class HttpCheck:
         )
         self._headers = {"Cache-Control": "no-cache", **(headers or {})}
         self._timeout_s = _seconds("timeout", timeout, TIMEOUT_S_MAX)
-        self.absent_afterince: dict[tuple[TaskId, int], float] = {}  # by task and fence
+        self._absent_since: dict[tuple[TaskId, int], float] = {}  # by task and fence
 
     def recording(self, task: CurrentTask) -> AbstractContextManager[object]:
         return nullcontext()
@@ -186,11 +186,9 @@ class HttpCheck:
         if self.absent_after is None:
             return None  # then a person decides
         run, now = (task.id, task.fence), time.monotonic()
-        if run not in self.absent_afterince and len(self.absent_afterince) >= ABSENT_TASKS_MAX:
-            self.absent_afterince.clear()  # harmless: the forgotten tasks only wait longer
-        return (
-            None if asked - age_s - self.absent_afterince.setdefault(run, now) < self.absent_after else False
-        )
+        if run not in self._absent_since and len(self._absent_since) >= ABSENT_TASKS_MAX:
+            self._absent_since.clear()  # harmless: the forgotten tasks only wait longer
+        return None if asked - age_s - self._absent_since.setdefault(run, now) < self.absent_after else False
 
     def _ask(self, url: str) -> tuple[bool | None, float]:
         """Returns what the service says, or None if its answer has no meaning; and how old the answer may be."""

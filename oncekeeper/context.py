@@ -146,10 +146,10 @@ ATTEMPT = "_attempt"
 """The key of the RunningAttempt in the ``__dict__`` of a CurrentTask. It is not a field, so a task is still plain
 data that can be compared, encoded and pickled."""
 CALL = "_call"
-"""Another such key: the Called of its handler, and the task's arguments as the worker has decoded them."""
+"""Another such key: the CalledHandler of its handler, and the task's arguments as the worker has decoded them."""
 
 
-class Called(Protocol):
+class CalledHandler(Protocol):
     """What a running task knows of its handler."""
 
     strict: bool
@@ -240,7 +240,7 @@ class CurrentTask(msgspec.Struct, frozen=True, weakref=True, dict=True):
         the handler gets, so they show what it has changed in them."""
         if (call := self.__dict__.get(CALL)) is None:
             raise OncekeeperError("arguments has an answer only for a task that a worker has run")
-        called: Called = call[0]
+        called: CalledHandler = call[0]
         return called.by_name(call[1])
 
     @property

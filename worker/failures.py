@@ -24,7 +24,7 @@ from oncekeeper.errors import (
     SecondTransaction,
     TimeIsUp,
 )
-from oncekeeper.raised.error_rule import Outcome
+from oncekeeper.raised.error_rule import ErrorOutcome
 from oncekeeper.raised.reading import chain, encodable, field_of, is_a, one_line, text_of
 from oncekeeper.retries import AFTER_MS_MAX, GiveUp, Retry
 from oncekeeper.text.cutting import cut, cut_start
@@ -38,7 +38,11 @@ _REMARK = "_oncekeeper_remark"
 _OURS = (os.path.dirname(__file__), handlers.__file__)
 _NO_THREAD = "can't start new thread"  # the text of CPython's RuntimeError
 
-_ENDED = {Outcome.RETRY: Ended.RAISED, Outcome.FINAL: Ended.INVALID, Outcome.DOUBT: Ended.CRASHED}
+_ENDED = {
+    ErrorOutcome.RETRY: Ended.RAISED,
+    ErrorOutcome.FINAL: Ended.INVALID,
+    ErrorOutcome.DOUBT: Ended.CRASHED,
+}
 
 STATE_BYTES = {
     Ended.DONE: State.FINISHED,
@@ -59,7 +63,9 @@ class Failure(NamedTuple):
     again_ms: int = 0
 
 
-def failure_of(error: BaseException, outcome_of: Callable[[BaseException], Outcome], body: bytes) -> Failure:
+def failure_of(
+    error: BaseException, outcome_of: Callable[[BaseException], ErrorOutcome], body: bytes
+) -> Failure:
     """Returns how the task with this body ended. ``outcome_of``: as ``ErrorRule.outcome``."""
     if is_a(error, AlreadyExecuted):
         return Failure(Ended.DONE)
@@ -96,7 +102,7 @@ def _with_remark(error: BaseException, line: str) -> str:
     return cut(f"{line}. {remark}", ERROR_CHARS_MAX)
 
 
-def ended_by(error: BaseException, outcome_of: Callable[[BaseException], Outcome]) -> Ended:
+def ended_by(error: BaseException, outcome_of: Callable[[BaseException], ErrorOutcome]) -> Ended:
     if is_a(error, InDoubt):
         return Ended.CRASHED  # the task is in doubt, although the process has not crashed
     # The handler itself is wrong, so another try would end in the same way. Part of its effect may have been

@@ -18,7 +18,7 @@ from oncekeeper.dedup.ids import MixedIds
 from oncekeeper.endpoint import Endpoint
 from oncekeeper.foreign import Embedded
 from oncekeeper.handlers import Handler, decisive
-from oncekeeper.raised.error_rule import ErrorRule, Outcome
+from oncekeeper.raised.error_rule import ErrorOutcome, ErrorRule
 from oncekeeper.raised.reading import one_line
 from oncekeeper.worker.arguments_digest import digest_of
 from oncekeeper.worker.attempt_runner import NO_RESULT, AttemptRunner, Noted
@@ -34,7 +34,7 @@ class Calls(msgspec.Struct, frozen=True):
     run: Callable[[CurrentTask, Any], Any]  # gets what decode returned; returns an awaitable if info.is_async
     check: Callable[..., bool | None]  # as Handler.check; blocks
     encode: Callable[[object], bytes]
-    outcome_of: Callable[[BaseException], Outcome]  # as ErrorRule.outcome
+    outcome_of: Callable[[BaseException], ErrorOutcome]  # as ErrorRule.outcome
     check_waits: bool = True
     """Whether a task in doubt gets a check that may only run after this process has ended."""
     writer: ResultWriter | None = None
@@ -98,10 +98,10 @@ def calls_of(
     )
 
 
-def _outcome_of(handler: Handler, error: BaseException) -> Outcome:
+def _outcome_of(handler: Handler, error: BaseException) -> ErrorOutcome:
     """Does ``ErrorRule.outcome``, and warns if a retry may repeat an effect that must not be repeated."""
     outcome = handler.errors.outcome(error)
-    if outcome is Outcome.RETRY and handler.retries:
+    if outcome is ErrorOutcome.RETRY and handler.retries:
         is_unasked = handler.is_checked_after_errors and not handler.errors.leaves_open(error)
         if is_unasked or handler.on_doubt != "check":
             handler.errors.advise_on_retry(error)

@@ -24,7 +24,7 @@ from typing import Any, ClassVar
 
 from oncekeeper.context import CurrentTask
 from oncekeeper.errors import InDoubt
-from oncekeeper.raised.error_rule import Outcome
+from oncekeeper.raised.error_rule import ErrorOutcome
 from oncekeeper.raised.reading import one_line
 from oncekeeper.submits.owned_writes import OUTAGE_S
 from oncekeeper.worker.failures import Failure, failure_of, leave
@@ -54,7 +54,7 @@ class HeldResult(Unstored):
         """Returns how its task ended, if there is a note or an error."""
         if self.error is None:
             return Failure(Ended.DONE, self.note)
-        return failure_of(not_stored(self.error), lambda _: Outcome.DOUBT, b"")
+        return failure_of(not_stored(self.error), lambda _: ErrorOutcome.DOUBT, b"")
 
     @property
     def reported(self) -> bytes | None:

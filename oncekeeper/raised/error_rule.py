@@ -46,7 +46,7 @@ _NO_EFFECT = "_oncekeeper_no_effect"
 _log = logging.getLogger("oncekeeper.worker")
 
 
-class Outcome(Enum):
+class ErrorOutcome(Enum):
     """What an error means once the check, if there is one, has found no effect."""
 
     RETRY = 1  # if the task has a retry left
@@ -98,10 +98,10 @@ class ErrorRule:
 
     # --- what an error says -------------------------------------------------------------------------------------
 
-    def outcome(self, error: BaseException) -> Outcome:
+    def outcome(self, error: BaseException) -> ErrorOutcome:
         if self.is_in_doubt(error):
-            return Outcome.DOUBT
-        return Outcome.FINAL if self.is_final(error) else Outcome.RETRY
+            return ErrorOutcome.DOUBT
+        return ErrorOutcome.FINAL if self.is_final(error) else ErrorOutcome.RETRY
 
     def is_in_doubt(self, error: BaseException) -> bool:
         """Whether the error leaves the task in doubt, because there is no check to ask."""

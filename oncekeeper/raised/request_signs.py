@@ -39,7 +39,7 @@ _OF_NETWORKS = frozenset(
 )
 
 
-class Reply(NamedTuple):
+class ServerReply(NamedTuple):
     """What a server has answered to a request."""
 
     status: int
@@ -57,7 +57,7 @@ def application_of(error: BaseException) -> str:
     return package_of(module_of(found[0])) if found else ""
 
 
-def reply_of(carrier: Any) -> Reply | None:
+def reply_of(carrier: Any) -> ServerReply | None:
     """Returns the HTTP status that an error or a response has, if any."""
     statuses = (int(each) for each in _values(carrier, _STATUS_PATHS) if is_a(each, int))
     status = next((each for each in statuses if 100 <= each < 600), 0)
@@ -70,11 +70,11 @@ def reply_of(carrier: Any) -> Reply | None:
         return None
     for headers in all_headers:
         with suppress(Exception):  # None, or a list
-            return Reply(status, "retry-after" in (name.lower() for name in headers))
-    return Reply(status, False)
+            return ServerReply(status, "retry-after" in (name.lower() for name in headers))
+    return ServerReply(status, False)
 
 
-def replies_in(frame: FrameType) -> Iterator[Reply]:
+def replies_in(frame: FrameType) -> Iterator[ServerReply]:
     """Yields the responses that a function had in its variables when the error passed through it."""
     for value in list(frame.f_locals.values()):
         # Go by the name of its class, because reading an attribute of a lazy object could run a query.

@@ -14,7 +14,7 @@ from http import HTTPStatus
 
 from oncekeeper.raised import request_signs as signs
 from oncekeeper.raised.reading import chain, field_of, frames, module_of, single
-from oncekeeper.raised.request_signs import Reply, package_of
+from oncekeeper.raised.request_signs import ServerReply, package_of
 
 
 def _classes(**packages: str) -> frozenset[tuple[str, str]]:
@@ -104,7 +104,7 @@ def _is_safe(error: BaseException) -> bool | None:
     return False if signs.is_of_socket(error) or not names.isdisjoint(_CUT_SHORT) else None
 
 
-def _is_refusal(reply: Reply) -> bool:
+def _is_refusal(reply: ServerReply) -> bool:
     return reply.status in _REFUSED or (reply.status == HTTPStatus.SERVICE_UNAVAILABLE and reply.asks_to_wait)
 
 

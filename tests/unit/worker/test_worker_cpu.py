@@ -15,7 +15,7 @@ from oncekeeper.context import CurrentTask, TaskProgress
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.errors import AlreadyExecuted, CommitUnknown, SecondTransaction
 from oncekeeper.node.pools.slot import Handed, Slot
-from oncekeeper.raised.error_rule import Outcome
+from oncekeeper.raised.error_rule import ErrorOutcome
 from oncekeeper.worker import cpu
 from oncekeeper.worker.cpu import CpuRunner
 from oncekeeper.worker.frames import BrokenFrame, Frames, Job, Progressed, Stop, encode
@@ -47,8 +47,8 @@ WANTED = {
 }
 
 
-def retry(error: BaseException) -> Outcome:
-    return Outcome.RETRY
+def retry(error: BaseException) -> ErrorOutcome:
+    return ErrorOutcome.RETRY
 
 
 class Scripted:

@@ -12,7 +12,7 @@ from threading import Event
 from oncekeeper.context import CurrentTask
 from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.errors import TimeIsUp
-from oncekeeper.raised.error_rule import Outcome
+from oncekeeper.raised.error_rule import ErrorOutcome
 from oncekeeper.worker.ends import Batch, End
 from oncekeeper.worker.frames import Job
 from oncekeeper.worker.handlers import Calls
@@ -25,8 +25,8 @@ INFO = HandlerInfo("t.act", "io", "short", False, 60_000, 0, 0, 0, "hold", "defa
 DEADLINE_S = 60
 
 
-def retry(error: BaseException) -> Outcome:
-    return Outcome.RETRY
+def retry(error: BaseException) -> ErrorOutcome:
+    return ErrorOutcome.RETRY
 
 
 class Threads:
