@@ -201,7 +201,7 @@ class WorkerPools:
 
     @property
     def source(self) -> str:
-        """A digest of the application's source."""
+        """In a remote worker: a digest of the application's source."""
         return self._supervisor.source
 
     def rooms(self) -> dict[str, int]:

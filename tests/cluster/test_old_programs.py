@@ -159,6 +159,8 @@ def test_an_example_of_a_release_passes_the_tests_of_its_successor(
     ):  # today's tests need migrations, which the shops up to 0.2.0 lack
         check_out("f5bdbb83", tree, "tests/cluster/test_example_shop.py")
         command += ["-k", "test_each_order_is_charged_once"]
+    elif example == "shop":  # today's pages show today's shop
+        command += ["-k", "not test_the_pages_show"]
     run_program(command, cwd=tree)
 
 
