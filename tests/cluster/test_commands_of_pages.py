@@ -97,7 +97,7 @@ def read_until(process: subprocess.Popen[str], text: str) -> str:
 
 # --- the first steps --------------------------------------------------------------------------------------------
 
-(BEGIN, NODES, SUBMIT, REFUSED, POST, BOB, KILL, WHY, ONCE, DORA, RULE, LATER, DOWN) = examples(
+(BEGIN, NODES, SUBMIT, REFUSED, POST, BOB, KILL, WHY, ONCE, DORA, RULE, BUG, LATER, DOWN) = examples(
     "start/tutorial.md", "console"
 )
 
@@ -136,10 +136,17 @@ def test_the_tutorial_resolves_a_doubt_and_lets_tasks_run_later(terminal: Termin
     terminal.run(kill.replace("12453", pid))
     eventually("the task waits for a person", lambda: terminal.ask("status")["held"] == 1)
     assert follow(terminal, RULE)[1] == output(RULE).splitlines(keepends=True)[-1]
+    submit, attention, resolve = commands_of(BUG)
+    terminal.run(submit)
+    *told, resolved = re.sub(r" \(for .*\)", "", output(BUG)).splitlines(keepends=True)
+    eventually(
+        "one line has all", lambda: "".join(told) in re.sub(r" \(for .*\)", "", terminal.run(attention))
+    )
+    assert terminal.run(resolve).endswith(resolved)
     delay, listing, reschedule, tail, *scheduling = commands_of(LATER)
     task = terminal.run(delay).strip()
     eventually("the task is listed as delayed", lambda: f"\n{task} " in terminal.run(listing))
-    terminal.run(reschedule.replace("1004", task))
+    terminal.run(reschedule.replace("1504", task))
     eventually("gina has her letter", lambda: terminal.run(tail) == "gina\n")
     for line in scheduling:
         terminal.run(line)
