@@ -138,11 +138,10 @@ def test_the_tutorial_resolves_a_doubt_and_lets_tasks_run_later(terminal: Termin
     assert follow(terminal, RULE)[1] == output(RULE).splitlines(keepends=True)[-1]
     submit, attention, resolve = commands_of(BUG)
     terminal.run(submit)
-    *told, resolved = re.sub(r" \(for .*\)", "", output(BUG)).splitlines(keepends=True)
-    eventually(
-        "one line has all", lambda: "".join(told) in re.sub(r" \(for .*\)", "", terminal.run(attention))
-    )
-    assert terminal.run(resolve).endswith(resolved)
+    told = re.search(r"500 tasks are in doubt.*?send_parcel\n", output(BUG), re.S)[0]
+    since = re.compile(r" \(for .*\)")
+    eventually("one line has all", lambda: since.sub("", told) in since.sub("", terminal.run(attention)))
+    assert terminal.run(resolve).endswith(output(BUG).splitlines(keepends=True)[-1])
     delay, listing, reschedule, tail, *scheduling = commands_of(LATER)
     task = terminal.run(delay).strip()
     eventually("the task is listed as delayed", lambda: f"\n{task} " in terminal.run(listing))

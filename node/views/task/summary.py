@@ -172,7 +172,7 @@ def _in_doubt(facts: Facts) -> Iterator[str]:
         else f"{cause} Then {first_line(now.held_reason)}."
     )
     yield (
-        f"Find out whether it did, then run: oncekeeper in-doubt resolve {id_text(facts.id)} --executed "
+        f"Find out whether it took effect, then run: oncekeeper in-doubt resolve {id_text(facts.id)} --executed "
         "(or --not-executed) --reason TEXT"
     )
 

@@ -412,7 +412,7 @@ def late_effect(facts: Facts) -> list[str]:
         return [f"{what} This was dismissed{by_whom(late.dismissed_by)}{because(late.reason)}."]
     return [
         what,
-        f"Find out whether it did, then run: oncekeeper in-doubt dismiss {id_text(facts.id)} --reason TEXT",
+        f"Find out whether it took effect, then run: oncekeeper in-doubt dismiss {id_text(facts.id)} --reason TEXT",
     ]
 
 

@@ -69,7 +69,7 @@ SHORT: dict[str, tuple[Facts, list[str]]] = {
         facts("suspect", TaskState("suspect", 311, 5, "n2", 4, 1, why="doubt", held_by="policy:hold"),
               attempts=(attempt(1, "n2", 311, Ending.DOUBT, error="the bank did not answer"),)),
         ["Attempt 1 on node n2 has no clear end: the bank did not answer.",
-         "Find out whether it did, then run: oncekeeper in-doubt resolve 17 --executed (or --not-executed) "
+         "Find out whether it took effect, then run: oncekeeper in-doubt resolve 17 --executed (or --not-executed) "
          "--reason TEXT"],
     ),
     "cancelled": (
