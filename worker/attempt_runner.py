@@ -220,7 +220,8 @@ class AttemptRunner:
                 owned.store()
         elif answer:
             results.store_noted(task, task.fence)
-        elif answer is False and not after_error:
+        elif answer is False and not after_error and not self._handler.absent_ms:
+            # Only a sure check erases. With ``absent_after``, a later call may still answer True.
             results.erase_noted(task)
         return answer
 

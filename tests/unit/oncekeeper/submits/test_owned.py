@@ -132,10 +132,30 @@ def test_a_check_submits_what_the_handler_had_no_time_for(oncekeeper_cluster: In
     assert runs == {"charged": 2, "checks": 1, "receipt": 2}, "the log knows that the handler has returned"
 
 
+@pytest.mark.parametrize("with_node", [False, True])
+def test_a_check_that_says_no_too_early_loses_nothing_that_the_handler_has_submitted(
+    oncekeeper_cluster: InMemoryCluster, with_node: bool
+) -> None:
+    answers = [False, True]
+
+    @app.task(on_doubt="check", name="charge")
+    def charge() -> None:
+        pack.submit("receipt")
+        runs["charged"] += 1
+        runs["answered"] += 1
+
+    charge.check(lambda: answers.pop(0))
+    oncekeeper_cluster.crash(charge, 'runs["answered"] += 1', node=with_node)
+    handle = charge.submit()
+    oncekeeper_cluster.run_until_idle()
+    assert (handle.status(), answers) == ("executed", [])
+    assert runs == {"charged": 1, "receipt": 1}
+
+
 def test_a_late_check_that_finds_the_next_attempts_effect_stores_nothing_of_the_first(
     oncekeeper_cluster: InMemoryCluster,
 ) -> None:
-    @app.task(on_doubt="check", name="charge")
+    @app.task(on_doubt="check", name="charge", absent_after=0)
     def charge() -> None:
         if current_task().attempt == 1:
             pack.submit("receipt for no charge")
