@@ -348,7 +348,9 @@ def main(text: str) -> None:
     # Imported objects live until the process ends, so the garbage collector need not look at them again.
     gc.collect()
     gc.freeze()
-    infos = tuple(calls.info for calls in handlers.values())
+    infos = tuple(
+        msgspec.structs.replace(calls.info, has_outbox=app.outbox is not None) for calls in handlers.values()
+    )
     modules = [spec.app_ref.partition(":")[0]]
     modules += (getattr(each.function, "__module__", "") for each in app.handlers.values())
     source = (

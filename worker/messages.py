@@ -70,6 +70,7 @@ class HandlerInfo(msgspec.Struct, frozen=True, array_like=True):
     stops_repeats: bool = (
         False  # its check strategy rolls back a second attempt that goes on beside the first
     )
+    has_outbox: bool = False  # whether its application has one, which only workers can read
 
     def __post_init__(self) -> None:
         if self.per and parse_rule(self.per) is None:

@@ -10,7 +10,7 @@ metadata:
   name: oncekeeper-worker
 spec:
   scaleTargetRef: {name: oncekeeper-worker}
-  # 0 works, too, but not for an application with an outbox (Django): only a worker moves its rows into the log.
+  # 0 works, too. But an outbox (Django) needs a worker, so its last one would be started again after each cooldown.
   minReplicaCount: 1
   maxReplicaCount: 20
   pollingInterval: 10 # how often KEDA asks while there is no worker

@@ -42,7 +42,7 @@ async def get_backlog(node: NodeApi, query: BacklogQuery) -> BacklogAnswer:
     """How many tasks need a worker, for an autoscaler
 
     Any node counts for the whole cluster, also while no worker runs. Tasks that wait for a limit count, and so do
-    those of `kind="pulled"`; rows of an outbox do not. 503: the number cannot be known now.
+    those of `kind="pulled"`. An outbox that may have rows needs one worker. 503: the number cannot be known now.
     """
     names = items_with_gaps(query.queues) if query.queues else []
     for name in names:

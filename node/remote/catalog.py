@@ -22,6 +22,10 @@ def encode_code(handlers: Iterable[HandlerInfo], scope: tuple[str, ...]) -> tupl
     return hashlib.blake2b(encoded + repr(scope).encode(), digest_size=DIGEST_BYTES).digest(), encoded
 
 
+def _with_outbox(handlers: Iterable[HandlerInfo]) -> set[str]:
+    return {info.app for info in handlers if info.has_outbox}
+
+
 class Catalog:
     """``keeps_unused``: whether a code counts after its workers have gone. A node with an application of its own
     must not keep it: a handler or a schedule that was removed from that application would stay for ever."""
@@ -32,6 +36,8 @@ class Catalog:
         self._codes: dict[bytes, tuple[HandlerInfo, ...]] = {}  # the oldest first
         self._takes: dict[bytes, dict[str, str]] = {}
         self._lanes: dict[bytes, set[tuple[str, str]]] = {}  # each with a queue
+        self._outboxes: dict[bytes, set[str]] = {}  # the applications of each code that have an outbox
+        self._all_outboxes: set[str] = set()  # of those whose handlers count
         self.handlers: dict[str, HandlerInfo] = {}
         """Those of all codes. Of two with the same name, that of the newer code counts, unless its token
         is not for the handler's queue."""
@@ -53,7 +59,16 @@ class Catalog:
         declared.sort(key=lambda pair: not pair[1] or pair[0].queue in pair[1])
         self._lanes = {each: {(one.queue, one.lane) for one in infos} for each, infos in self._codes.items()}
         self.handlers = {info.name: info for info, _ in declared}
+        self._outboxes = {each: _with_outbox(infos) for each, infos in self._codes.items()}
+        self._all_outboxes = _with_outbox(self.handlers.values())
         return True
+
+    def unwatched_outboxes(self) -> list[str]:
+        """Returns the applications that have an outbox, and no worker that could move its rows."""
+        watched = {
+            app for lease in self._ledger.leases.values() for app in self._outboxes.get(lease.code, ())
+        }
+        return sorted(self._all_outboxes - watched)
 
     def slots(self, code: bytes, queues: Collection[str], rooms: Mapping[str, int]) -> dict[str, int]:
         """Returns the rooms of a worker in those lanes that the handlers of its queues have."""

@@ -20,7 +20,7 @@ from oncekeeper.node.remote.gateway import Gateway
 from oncekeeper.node.remote.remote_workers import RemoteWorkers
 from oncekeeper.raft.ledger.commands import Command, Effects
 from oncekeeper.raft.ledger.ledger import Ledger
-from oncekeeper.sql.outbox_look import OutboxLook
+from oncekeeper.sql.outbox_look import OutboxLook, unwatched
 from oncekeeper.text.cutting import quoted
 from oncekeeper.worker.messages import PAIRED, HandlerInfo, Mode, Part, Work
 from oncekeeper.worker.output import PrintedLine
@@ -187,6 +187,8 @@ class Runners:
 
     async def look_at_outbox(self, timeout_s: float) -> OutboxLook | None:
         if not self._config.app:
+            if self._config.coordinate_only and (apps := self._catalog.unwatched_outboxes()):
+                return unwatched(apps)
             return await self.remote.outbox.look(timeout_s)
         return await self._pools.outbox.look(timeout_s) if self._pools.handlers else None
 

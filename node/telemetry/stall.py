@@ -69,6 +69,10 @@ CAUSES: Final = {
         "Give all nodes an application that has it, or cancel the tasks.",
     ),
     "outbox": Advice("Tasks do not get out of the outbox", "Nodes must be able to read and delete its rows."),
+    "unwatched": Advice(
+        "Tasks may wait in the outbox, and no worker looks there",
+        "Only workers can reach its database. Start `oncekeeper worker`, or look at the autoscaler.",
+    ),
     "stray": Advice(
         "The outbox has tasks that no node takes",
         "Start its nodes. If it was renamed, write the new name into the column `app`.",
@@ -113,7 +117,7 @@ NO_LEDGER = "Containers are starting, or cannot use the ledger in the database. 
 SILENT_CONTAINER = "A container that was killed or paused leaves the cluster by itself, within seconds"
 OF_VALUES: Final = frozenset({"dead_first", "doubt_first", "long_first"})
 """For these causes, a stall counts the tasks that hold back others, and not those behind them."""
-OF_OUTBOX: Final = frozenset({"outbox", "stray", "refused"})
+OF_OUTBOX: Final = frozenset({"outbox", "unwatched", "stray", "refused"})
 """The causes in the outbox, whose rows all nodes see alike, as they do OF_VALUES. For other causes, each node sees
 the tasks of its own partitions."""
 

@@ -4,6 +4,8 @@ It is apart from the outbox, because nodes do not import SQLAlchemy."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import msgspec
 
 from oncekeeper.text.cutting import cut
@@ -33,6 +35,8 @@ class OutboxLook(msgspec.Struct, frozen=True):
     """Whether the table could not be read. Then it may have rows."""
     numbers: tuple[tuple[int, int] | None, ...] = ()
     """For each table: the lowest and the highest number of the rows that wait to be moved; None: there are none."""
+    is_unwatched: bool = False
+    """Whether no worker runs that could read the table. Only a node says so."""
 
     def has_passed(self, earlier: OutboxLook) -> bool:
         """Whether all rows that waited at an earlier look are gone."""
@@ -42,8 +46,18 @@ class OutboxLook(msgspec.Struct, frozen=True):
         return all(then is None or now is None or now[0] > then[1] for then, now in pairs)
 
     @property
+    def needs_worker(self) -> bool:
+        """Whether rows wait to be moved, or may wait."""
+        return self.is_unknown or any(rows.is_ours and not rows.refused for rows in self.rows)
+
+    @property
     def is_empty(self) -> bool:
         return not self.rows and not self.is_unknown
+
+
+def unwatched(apps: Sequence[str]) -> OutboxLook:
+    trouble = cut(f"No remote worker of {', '.join(apps)} runs", TEXT_MAX)
+    return OutboxLook(trouble=trouble, is_unknown=True, is_unwatched=True)
 
 
 def first_line(text: str) -> str:

@@ -13,6 +13,7 @@ from oncekeeper.log.delay_port import when_executed, when_resumed
 from oncekeeper.node.api import FlowStatus
 from oncekeeper.node.views.counts import census, demand
 from oncekeeper.raft.ledger.commands import Result, Rule, Verdict
+from oncekeeper.sql.outbox_look import OutboxLook, OutboxRows, unwatched
 from tests.contract.test_http_counts import MAIL, TASK, store
 from tests.support.http_node import NOW_MS, TOKEN, Caller, FakeNode, one
 
@@ -130,3 +131,19 @@ async def test_without_a_majority_or_without_the_log_there_is_no_number(
 async def test_a_text_that_names_no_queues_is_refused(call: Caller, queues: str) -> None:
     answer = await call.get("/v1/backlog", params={"queues": queues})
     assert (answer.status, answer.body["field"]) == (400, "queues")
+
+
+@pytest.mark.parametrize(
+    ("look", "needs_worker"),
+    [
+        (OutboxLook(), False),
+        (OutboxLook((OutboxRows("shop", 2, "1", True, "wrong"), OutboxRows("other", 2, "3", False))), False),
+        (OutboxLook((OutboxRows("shop", 2, "1", True),)), True),
+        (unwatched(["shop"]), True),
+    ],
+)
+async def test_the_backlog_is_not_zero_while_rows_may_wait_in_the_outbox(
+    node: FakeNode, call: Caller, look: OutboxLook, needs_worker: bool
+) -> None:
+    node.outbox = look
+    assert await backlog(call, "mail") == counted() | ({"backlog": 1, "outbox": 1} if needs_worker else {})

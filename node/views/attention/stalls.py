@@ -378,7 +378,8 @@ def _of_run_times(at_work: AtWork) -> Iterator[_Group]:
 
 def _of_outbox(found: OutboxLook) -> Iterator[_Group]:
     if found.is_unknown:
-        yield _Group("outbox", None, Stall("outbox", 0, detail=found.trouble))
+        cause = "unwatched" if found.is_unwatched else "outbox"
+        yield _Group(cause, None, Stall(cause, 0, detail=found.trouble))
     for rows in found.rows:
         if rows.refused:
             stall = Stall("refused", rows.count, detail=rows.refused)

@@ -3,7 +3,8 @@
 The count comes from the log and the ledger (census.py), so it does not depend on a worker, nor on other nodes. If
 there are too many tasks to read them all, the nodes add what they have in memory. The result is then a lower bound.
 
-An autoscaler that is told 0 stops all workers. So 0 is answered only if it is known to be true.
+An autoscaler that is told 0 stops all workers. So 0 is answered only if it is known to be true. Only a worker can
+see the rows of an outbox, so one is needed as long as no worker says that it is empty.
 """
 
 from __future__ import annotations
@@ -21,16 +22,20 @@ from oncekeeper.node.views.counts.queues import list_queues
 from oncekeeper.node.views.task.state import Reason, ShownState
 
 BUDGET = Budget(entries=20_000, bytes=32 << 20, seconds=1.0)
+OUTBOX_S = 1.0
 
 
-class BacklogAnswer(msgspec.Struct):
-    backlog: Annotated[int, Meta(description="the sum of the next three numbers")]
+class BacklogAnswer(msgspec.Struct, omit_defaults=True):
+    backlog: Annotated[int, Meta(description="the sum of the other numbers")]
     waiting: Annotated[int, Meta(description="tasks that are due, and not paused or waiting for others")]
     running: int
     in_doubt: Annotated[
         int, Meta(description="tasks of all queues that wait for no person: their checks need a worker")
     ]
     more: Annotated[bool, Meta(description="not all tasks were counted: the numbers are lower bounds")]
+    outbox: Annotated[
+        int, Meta(description="1 if no task needs a worker, but an outbox has rows or no worker; else absent")
+    ] = 0
 
 
 async def count_demand(node: NodeApi, queues: Set[str]) -> BacklogAnswer:
@@ -55,4 +60,7 @@ async def count_demand(node: NodeApi, queues: Set[str]) -> BacklogAnswer:
     in_doubt = counts.suspect - counts.held
     if not (due or busy or census.is_whole):
         raise Unavailable("the backlog is not known: there are too many other tasks to read them all")
-    return BacklogAnswer(due + busy + in_doubt, due, busy, in_doubt, not census.is_whole)
+    tasks = due + busy + in_doubt
+    look = None if tasks else await node.look_at_outbox(OUTBOX_S)
+    outbox = int(look is not None and look.needs_worker)
+    return BacklogAnswer(tasks + outbox, due, busy, in_doubt, not census.is_whole, outbox)
