@@ -188,12 +188,14 @@ class AttemptRunner:
         arguments: Any,
         wait: Callable[..., Any] | None = None,
         after_error: bool = False,
+        has_waited: bool = False,
     ) -> bool | None:
         """Stores what the handler had submitted if the check answers True. The check may submit tasks itself; then
         these are stored instead. If the log knows that the handler has returned, only the check's ``Found``
         matters.
 
-        ``after_error``: the handler has just raised in this process, so a later call may still answer True."""
+        ``after_error``: the handler has just raised in this process, so a later call may still answer True.
+        ``has_waited``: the handler's ``absent_after`` has passed. Until then, a later call may answer True."""
         task.__dict__[CALL] = self, arguments
         if not hosts:
             return self._check(task, arguments, wait)
@@ -220,8 +222,7 @@ class AttemptRunner:
                 owned.store()
         elif answer:
             results.store_noted(task, task.fence)
-        elif answer is False and not after_error and not self._handler.absent_ms:
-            # Only a sure check erases. With ``absent_after``, a later call may still answer True.
+        elif answer is False and not after_error and (has_waited or not self._handler.absent_ms):
             results.erase_noted(task)
         return answer
 

@@ -166,6 +166,9 @@ class Work(msgspec.Struct, frozen=True):
     compares: bool = False
     """With VALIDATE: each body is two, joined by PAIRED, and is valid if both give the handler equal arguments."""
     run_keys: tuple[str, ...] = ()  # the ``run_key`` of each task, if one of them has any
+    has_waited: bool = (
+        False  # with CHECK: whether the handler's ``absent_after`` has passed, so that a "no" counts
+    )
 
 
 def run_keys_of(keys: Sequence[str], starts_runs: bool) -> tuple[str, ...]:

@@ -434,7 +434,7 @@ class HandlerThreads:
         lease, cells = self._journal.lease, self._journal.cells
         latest = work.start_by_ms * 1_000_000 or sys.maxsize
         decode, new_context, child = calls.decode, self._context.copy, forked
-        run = partial(calls.check, wait=self._wait) if is_check else calls.run
+        run = partial(calls.check, wait=self._wait, has_waited=work.has_waited) if is_check else calls.run
         started, finished, failed = int(State.STARTED), int(State.FINISHED), int(State.FAILED)
         done = Ended.UNSURE if is_check else Ended.DONE  # the outcome if the call returns None
         start_cell, task_cell = 2 * thread, 2 * thread + 1

@@ -30,7 +30,10 @@ def run_entered(table: TicketTable, handed: TaskHanded, calls: Calls) -> TaskEnd
     started_ms, started_ns = time.time_ns() // 1_000_000, boot_ns()
     before = context.enter(task := task_of(handed.work))
     try:
-        part = (_check if handed.work.mode is Mode.CHECK else _run)(calls, task, handed.work.bodies[0])
+        if handed.work.mode is Mode.CHECK:
+            part = _check(calls, task, handed.work.bodies[0], handed.work.has_waited)
+        else:
+            part = _run(calls, task, handed.work.bodies[0])
     finally:
         context.leave(before)
     table.mark(handed.ticket, STATE_BYTES.get(part.ended, State.FINISHED))
@@ -47,8 +50,8 @@ def _run(calls: Calls, task: CurrentTask, body: bytes) -> Part:
     return Part(0, 1, Ended.DONE, None if text is None else (text,), note)
 
 
-def _check(calls: Calls, task: CurrentTask, body: bytes) -> Part:
+def _check(calls: Calls, task: CurrentTask, body: bytes, has_waited: bool) -> Part:
     try:
-        return Part(0, 1, _ANSWERS[calls.check(task, calls.decode(body))])
+        return Part(0, 1, _ANSWERS[calls.check(task, calls.decode(body), has_waited=has_waited)])
     except Exception as error:  # noqa: BLE001 - the node asks again
         return Part(0, 1, Ended.UNSURE, None, one_line(error))

@@ -98,9 +98,16 @@ def call_as_a_worker(
 
 
 def check_as_a_worker(
-    calls: Calls, loop: HandlerLoop, task: CurrentTask, arguments: Any, after_error: bool = False
+    calls: Calls,
+    loop: HandlerLoop,
+    task: CurrentTask,
+    arguments: Any,
+    after_error: bool = False,
+    has_waited: bool = False,
 ) -> bool | None:
-    return _task_context().run(with_own_app_context(calls).check, task, arguments, loop.run, after_error)
+    return _task_context().run(
+        with_own_app_context(calls).check, task, arguments, loop.run, after_error, has_waited
+    )
 
 
 def _on_its_own(function: Callable[[], T]) -> T:

@@ -181,7 +181,8 @@ class MemoryNode(CoordinatorDriver[MemoryWorld]):
         task = replace(CurrentTask(task_id, *task_fields(work, at)), claimed_ms=claimed_ms)
         if checking:
             try:
-                return Part(at, 1, _CHECKED[check_as_a_worker(calls, self._loop, task, arguments)])
+                answer = check_as_a_worker(calls, self._loop, task, arguments, has_waited=work.has_waited)
+                return Part(at, 1, _CHECKED[answer])
             except _FAILURES as error:  # a check that raises cannot tell
                 return Part(at, 1, Ended.UNSURE, None, one_line(error), short_trace(error))
         self.world.started_ms[mark] = wall_ms()

@@ -64,6 +64,10 @@ class _Doubt:
     is_stopped: bool = False  # somebody has cancelled it while it ran
     is_apart: bool = False  # its check must not share a process
 
+    def is_early(self, absent_ms: int) -> bool:
+        """Whether a request of the lost attempt may still be on its way when the check begins."""
+        return self.look_ms < self.since_ms + absent_ms
+
 
 @dataclass(slots=True)
 class _Ruling:
@@ -228,9 +232,11 @@ class Suspects:
         self._checking[number] = (doubt, doubt.piece.count)
         work = make_work(number, Mode.CHECK, doubt.piece, doubt.fence, doubt.attempt, info)
         claimed_ms = self._submitted_ms.get(doubt.fence, 0)
-        effects.append(
-            m.Dispatch(msgspec.structs.replace(work, runs_apart=doubt.is_apart, claimed_ms=claimed_ms))
+        has_waited = info.absent_ms > 0 and not doubt.is_early(info.absent_ms)
+        work = msgspec.structs.replace(
+            work, runs_apart=doubt.is_apart, claimed_ms=claimed_ms, has_waited=has_waited
         )
+        effects.append(m.Dispatch(work))
 
     def _rule(self, doubt: _Doubt, verdict: Verdict, by: str, reason: str) -> None:
         past, info = doubt.past, self.handlers.get(doubt.piece.batch.handler)
@@ -268,11 +274,10 @@ class Suspects:
 
     def _checked(self, doubt: _Doubt, part: Part, now_ms: int) -> None:
         info = self.handlers.get(doubt.piece.batch.handler)
-        absent_from_ms = doubt.since_ms + (info.absent_ms if info else 0)
+        absent_ms = info.absent_ms if info else 0
         match part.ended:
-            case Ended.FALSE if doubt.look_ms < absent_from_ms:
-                # A request of the lost attempt may still have been on its way when the check began.
-                self._wait(doubt, absent_from_ms)
+            case Ended.FALSE if doubt.is_early(absent_ms):
+                self._wait(doubt, doubt.since_ms + absent_ms)
             case Ended.TRUE:
                 self._rule(doubt, Verdict.EXECUTED, "check", "the handler's check found its effect")
             case Ended.FALSE:

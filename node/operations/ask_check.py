@@ -60,6 +60,7 @@ async def _ask(node: NodeApi, task_id: TaskId, fence: int, batch: TaskBatch | No
     if why_not := _why_not(node, standing, fence, batch):
         return why_not
     assert batch is not None
+    early_ms = standing.since_ms + node.handlers[batch.handler].absent_ms - node.ledger.now_ms
     work = Work(
         number=0,
         mode=Mode.CHECK,
@@ -78,8 +79,8 @@ async def _ask(node: NodeApi, task_id: TaskId, fence: int, batch: TaskBatch | No
         after=batch.after,
         key_places=key_places(batch.after),
         run_keys=run_keys_of(batch.keys, starts_runs=False),
+        has_waited=early_ms <= 0,
     )
-    early_ms = standing.since_ms + node.handlers[batch.handler].absent_ms - node.ledger.now_ms
     part = await node.check(work)
     if part.ended is Ended.FALSE and early_ms > 0:
         return f"its check found no effect, but a request may still arrive for {early_ms / 1000:.0f} s"

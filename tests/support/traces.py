@@ -54,7 +54,15 @@ LEFT_OUT = {
     "count", "then", "timeout_ms", "speaks", "incarnation", "consumes", "now_ms", "revision", "owner", "catch_up",
     "is_long", "computes", "start_by_ms", "scopes", "ready", "overlap", "sets_aside", "forgotten",
 }  # fmt: skip
-LEFT_OUT_OF_WORK = LEFT_OUT | {"queue", "weight", "after", "failed", "claimed_ms", "scheduled_ms"}
+LEFT_OUT_OF_WORK = LEFT_OUT | {
+    "queue",
+    "weight",
+    "after",
+    "failed",
+    "claimed_ms",
+    "scheduled_ms",
+    "has_waited",
+}
 DETAILS = {
     c.Outcome.GRANTED: "attempt",
     c.Outcome.EARLY: "wait_ms",

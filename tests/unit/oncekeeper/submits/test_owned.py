@@ -155,7 +155,7 @@ def test_a_check_that_says_no_too_early_loses_nothing_that_the_handler_has_submi
 def test_a_late_check_that_finds_the_next_attempts_effect_stores_nothing_of_the_first(
     oncekeeper_cluster: InMemoryCluster,
 ) -> None:
-    @app.task(on_doubt="check", name="charge", absent_after=0)
+    @app.task(on_doubt="check", name="charge")
     def charge() -> None:
         if current_task().attempt == 1:
             pack.submit("receipt for no charge")
