@@ -145,8 +145,8 @@ class Proposer:
                 raise Unavailable(
                     f"the ledger could not be asked within {timeout_ms} ms: too many requests wait for its answers"
                 ) from None
-            payload = encode_proposal(Proposal(self._name, sequence, commands, self._wall_ms()))
             try:
+                payload = encode_proposal(Proposal(self._name, sequence, commands, self._wall_ms()))
                 effects = await self._ask(payload, kind, deadline, timeout_ms)
             finally:
                 self._window.leave(sequence)

@@ -523,7 +523,7 @@ async def post_reschedule(node: NodeApi, id: TaskId, body: RescheduleBody) -> Ac
     the task has started or ended (`state`), or is not delayed. 504: the outcome is unknown, and you can safely ask
     again.
     """
-    state = await reschedule(node, id, body.due)
+    state = await reschedule(node, id, int(body.due))  # the ledger's codec takes no subclass
     return ActAnswer(id_text(id), "rescheduled", state, when(body.due))
 
 
