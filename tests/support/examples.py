@@ -29,7 +29,7 @@ TESTED_BY: dict[str, dict[str, int]] = {
         "unit/oncekeeper/test_celery_values.py": 1,
         "unit/oncekeeper/test_coming_from_celery.py": 1,
     },
-    "start/tutorial.md": {COMMANDS: 15},
+    "start/tutorial.md": {COMMANDS: 16},
     "guides/checks.md": {GUIDES: 5},
     "guides/delays.md": {GUIDES: 3, COMMANDS: 1},
     "guides/flow.md": {GUIDES: 2, COMMANDS: 1},
