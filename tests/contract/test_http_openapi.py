@@ -116,6 +116,7 @@ async def test_what_is_answered_fits_what_is_documented(node: FakeNode, call: Ca
         "pull_extend": ("/v1/pull/extend", {"task": "4", "fence": 1, "ttr_ms": 1}),
         "rule": ("/v1/suspects/rule", {"ids": ["4"], "fences": [], "verdict": "executed"}),
         "check": ("/v1/suspects/check", {"ids": ["6"], "fences": []}),
+        "dismiss": ("/v1/late-effects/dismiss", {"ids": ["2"]}),
         "put_access": ("/v1/access/ann", {"role": "operate"}),
         "delete_access": ("/v1/access/ann", None),
         "pause": ("/v1/queues/mail/pause", None),
