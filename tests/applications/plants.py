@@ -29,7 +29,7 @@ PLANTS = {
     "row-without-its-rule": edit(outbox_rows, "_task_of", "check_per(extended.per)", '""'),
     "strict-ignores-errors": edit(error_rule.ErrorRule, "is_in_doubt", "self._strict", "False"),
     # The node learns from the worker how long a check's "no" does not count.
-    "no-wait-after-a-crash": edit(handlers, "calls_of", "replace(told,", "replace(told, absent_ms=0,"),
+    "no-wait-after-a-crash": edit(handlers, "calls_of", "queues=queues,", "absent_ms=0, queues=queues,"),
     "list-of-unsafe-errors": lambda: replaced(error_rule, "is_unanswered", _is_listed_as_unsafe),
 }
 _planted = ExitStack()

@@ -125,7 +125,7 @@ def test_the_chosen_cases_run_on_real_nodes_and_each_task_took_effect_once(tmp_p
     ("option", "value", "said"),
     [
         ("--case", "nine", f"case=nine is none of {', '.join(CASES)}"),
-        ("--seconds", "nan", "seconds=nan must be from 0.1 to 600"),
+        ("--seconds", "601", "seconds=601 must be from 0.1 to 600"),
         ("--rounds", "0", "rounds=0 must be from 1 to 100"),
     ],
 )

@@ -47,5 +47,5 @@ def test_a_retry_takes_the_first_submit_of_a_key(log, is_passed: bool) -> None:
         log.append([TaskBatch(handler="pay", ids=ids, keys=("a",), bodies=(body,))])
     if is_passed:
         log.commit(log.ends())
-    batch, _ = _park(log, task_id, lambda: log.find_passed([task_id]))
+    batch, _ = _park(log, task_id, lambda: log.find_passed([task_id]), is_cancelled=False)
     assert batch.bodies == (b'{"cents":1}',)

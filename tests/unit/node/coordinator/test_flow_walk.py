@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -12,6 +13,7 @@ from oncekeeper.log.children import Children, Listed
 from oncekeeper.message.flows import with_flows
 from oncekeeper.node.coordinator.base.flow_walk import STEP_IDS, Flow, FlowState, FlowWalk
 from oncekeeper.raft.ledger.commands import Outcome, Span
+from oncekeeper.raft.ledger.lost_leads import LostLeads, LostLeadsRow
 from oncekeeper.sql.outbox_look import OutboxLook
 from tests.support.counted_lines import lines_of
 
@@ -24,6 +26,7 @@ class Walked:
     def __init__(self, children: dict[TaskId, list[bytes]]) -> None:
         self.children, self.outcomes = children, {1: Outcome.EXECUTED}
         self.walk = FlowWalk(Flow(with_flows(ids_of([1]), ids_of([1])), ""))
+        self.values = SimpleNamespace(lost_leads=LostLeads(LostLeadsRow()))
         self.read, self.classified = Counter[TaskId](), 0
         self.listed: list[Listed] = []  # children that wait for other tasks
 
