@@ -12,6 +12,7 @@ from typer import Argument, Option, Typer
 
 from oncekeeper.cli import completion, doubt_causes
 from oncekeeper.cli.api import Api, connect, user_name
+from oncekeeper.cli.changed_code import note_changed_code
 from oncekeeper.cli.finding import tasks_to_change
 from oncekeeper.cli.options import ClusterOption, JsonOption
 from oncekeeper.cli.output import (
@@ -149,6 +150,8 @@ def resolve(
         verdict = verdict or doubt_causes.ask_verdict()
         reason = reason or doubt_causes.ask_reason()
         note(doubt_causes.plan_text(len(fences), verdict))
+        if verdict == "not_executed":
+            note_changed_code(api)  # the mend may not run yet
         if not yes:
             doubt_causes.confirm()
     elif all_of_them:

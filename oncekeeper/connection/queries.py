@@ -26,6 +26,7 @@ from oncekeeper.host import fork_safety
 from oncekeeper.message.envelope import time_text
 from oncekeeper.message.times import Delay, check_chosen, time_chosen
 from oncekeeper.submits.owned import owned_here
+from oncekeeper.text.words import in_state
 
 if TYPE_CHECKING:
     from concurrent.futures import ThreadPoolExecutor
@@ -238,7 +239,7 @@ class TaskQueries:
                 )
                 handler = ""
             if state != "executed" and time.monotonic() >= deadline:
-                how = f"{state} after {timeout_s} seconds{doubt and f' ({doubt})'}"
+                how = f"{in_state(state)} after {timeout_s} seconds{doubt and f' ({doubt})'}"
                 raise ResultTimeout(f"task {text} is {how}; to see why: oncekeeper why {text}")
             if time.monotonic() - asked < wait_s / 2 or state == "executed" or not hold_s:
                 # Pause, because the node answered at once, or because the node that has the result is restarting.

@@ -196,7 +196,7 @@ def test_a_result_that_nobody_recorded_is_told_apart_from_none(start: Start, tok
             "task 7 is a dead letter: ValueError: no",
         ),
         ((200, {"state": "cancelled"}), TaskCancelled, "task 7 was cancelled"),
-        ((200, {"state": "suspect"}), ResultTimeout, "task 7 is suspect after 0"),
+        ((200, {"state": "suspect"}), ResultTimeout, "task 7 is in doubt after 0"),
         ((404, {"error": "no task 7", "field": "id"}), UnknownTask, "no task 7"),
         ((200, b"[1]"), Refused, "no JSON object"),
     ],

@@ -42,7 +42,8 @@ _INTERRUPTED = re.compile(
 )
 """Matches the errors of Celery's tasks that have failed at an unknown line."""
 _DECIDES = {
-    "check": "The handler's check will decide whether it runs again.",
+    "check": "The handler's check will decide whether it runs again. If it cannot tell, `oncekeeper logs` says "
+    "why, and a person is asked after some minutes.",
     "rerun": 'It will run again, because the handler has on_doubt="rerun".',
     "skip": 'It will not run again, because the handler has on_doubt="skip".',
     "hold": "If the node cannot tell how it ended, a person has to decide.",
