@@ -319,11 +319,11 @@ def test_every_planted_bug_still_fits_the_code():
 
 
 def test_a_failure_names_the_invariant_the_history_of_the_id_and_the_command_that_replays_it(capsys):
-    assert run(["simulate", "--seed", "2", "--plant", "fence-does-not-grow", "--only-faults", "none"]) == 1
+    assert run(["simulate", "--seed", "0", "--plant", "fence-does-not-grow", "--only-faults", "none"]) == 1
     said = capsys.readouterr().out
     assert "invariant 3" in said
     assert "CLAIMED" in said
-    assert "again: oncekeeper simulate --seed 2 --plant fence-does-not-grow" in said
+    assert "again: oncekeeper simulate --seed 0 --plant fence-does-not-grow" in said
 
 
 def test_a_run_prints_a_line_a_seed_and_one_json_document_when_asked(capsys):

@@ -252,7 +252,7 @@ def test_a_stored_task_whose_key_is_missing_holds_back_only_its_value(monkeypatc
             raise KeyMissing("key 1 is missing")
         return fetch(rows, bytes_max)
 
-    answer_loads(monkeypatch, lambda load: load_open_lines(store, load, told.append))
+    answer_loads(monkeypatch, lambda load: load_open_lines(store, load, lambda _: told.append(world.now_ms)))
     with monkeypatch.context() as lacking:
         lacking.setattr(store, "fetch", without_key)
         world.start("n1")
@@ -262,7 +262,8 @@ def test_a_stored_task_whose_key_is_missing_holds_back_only_its_value(monkeypatc
         assert world.starts_of(0) == ids[:locked_at]
         told.clear()
         world.work(TIGHT.sweep_ms // 100 + 1)
-        assert 1 <= len(told) <= 2, "each sweep tries again, and renews the note for people"
+        assert len(set(told)) == 1, "each sweep tries again, and renews the note for people"
+        assert len(told) <= 3, "by the sweep, the value's line, and the read of all rows of its number"
     world.work(TIGHT.sweep_ms // 100 + 10)
     assert world.starts_of(0) == ids + later
     world.check_end()
