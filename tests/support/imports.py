@@ -64,6 +64,7 @@ LINES: Sequence[Sequence[str]] = (
     ("oncekeeper/host/systems.py",),
 )
 """Imports run down this page: a file may import from the lines below its own, and from its own folder."""
+LINE_OF = {unit: number for number, line in enumerate(LINES) for unit in line}
 
 PURE = (
     "dedup/*.py",
@@ -195,32 +196,50 @@ def module_of(file: str) -> str:
     return ".".join(parts if parts[0] == "oncekeeper" else ["oncekeeper", *parts])
 
 
-@cache
 def tree_of(path: Path) -> ast.Module:
     return ast.parse(path.read_text("utf-8"))
 
 
-def imports(path: Path, root: Path) -> Iterator[Import]:
-    """Yields every import of a file, also those inside of functions and under TYPE_CHECKING."""
+class Outline(NamedTuple):
+    imports: list[Import]
+    classes: list[tuple[str, int]]  # those at the top level, each with the number of its lines
+
+
+@cache
+def outline_of(path: Path, root: Path) -> Outline:
+    """Parses a file once for all tests. The trees are not kept, because each collection of garbage would visit them."""
     file = str(path.relative_to(root))
-    nodes = list(ast.walk(tree_of(path)))
-    for_types = {
-        id(inner)
-        for block in nodes
-        if isinstance(block, ast.If) and "TYPE_CHECKING" in ast.unparse(block.test)
-        for part in block.body
-        for inner in ast.walk(part)
-    }
-    for found in nodes:
-        at_run_time = id(found) not in for_types
-        if isinstance(found, ast.Import):
-            for alias in found.names:
-                yield Import(file, found.lineno, alias.name, "", at_run_time)
-        elif isinstance(found, ast.ImportFrom):
-            module = "." * found.level + (found.module or "")
-            for alias in found.names:
-                yield Import(file, found.lineno, module, alias.name, at_run_time)
-        elif (
+    text = path.read_text("utf-8")
+    tree = ast.parse(text)
+    found = list(_import_statements(file, tree, at_run_time=True))
+    if "__import__" in text or "import_module" in text:
+        found += _import_calls(file, tree)
+    classes = [each for each in tree.body if isinstance(each, ast.ClassDef)]
+    return Outline(found, [(each.name, each.end_lineno - each.lineno) for each in classes])
+
+
+def imports(path: Path, root: Path) -> list[Import]:
+    """Returns every import of a file, also those inside of functions and under TYPE_CHECKING."""
+    return outline_of(path, root).imports
+
+
+def _import_statements(file: str, node: ast.AST, at_run_time: bool) -> Iterator[Import]:
+    if isinstance(node, ast.Import):
+        for alias in node.names:
+            yield Import(file, node.lineno, alias.name, "", at_run_time)
+    elif isinstance(node, ast.ImportFrom):
+        module = "." * node.level + (node.module or "")
+        for alias in node.names:
+            yield Import(file, node.lineno, module, alias.name, at_run_time)
+    is_for_types = isinstance(node, ast.If) and "TYPE_CHECKING" in ast.unparse(node.test)
+    for block in ("body", "orelse", "handlers", "finalbody", "cases"):
+        for inner in getattr(node, block, ()):
+            yield from _import_statements(file, inner, at_run_time and not (is_for_types and block == "body"))
+
+
+def _import_calls(file: str, tree: ast.Module) -> Iterator[Import]:
+    for found in ast.walk(tree):
+        if (
             isinstance(found, ast.Call)
             and found.args
             and isinstance(found.args[0], ast.Constant)
@@ -237,7 +256,7 @@ def violations(root: Path) -> list[str]:
     graph: dict[str, set[str]] = {file: set() for file in files.values()}
     for path in sources(root):
         file = str(path.relative_to(root))
-        found = list(imports(path, root))
+        found = imports(path, root)
         for each in found:
             target = files.get(f"{each.module}.{each.name}") or files.get(each.module)
             if target is not None and target != file:
@@ -279,6 +298,7 @@ def _forbidden(each: Import, target: str | None) -> Iterator[str]:
         yield f"{each}: {each.name} is private there"
 
 
+@cache
 def unit_of(file: str) -> str:
     """Returns the entry of LINES that the file belongs to; "" for the empty ``__init__`` files of top folders."""
     entries = [unit for line in LINES for unit in line if file == unit or file.startswith(unit + "/")]
@@ -286,9 +306,8 @@ def unit_of(file: str) -> str:
 
 
 def _may_import(file: str, target: str) -> bool:
-    line_of = {unit: number for number, line in enumerate(LINES) for unit in line}
     ours, theirs = unit_of(file), unit_of(target)
-    return ours == theirs or line_of.get(ours, -1) < line_of.get(theirs, len(LINES))
+    return ours == theirs or LINE_OF.get(ours, -1) < LINE_OF.get(theirs, len(LINES))
 
 
 def _impure(path: Path, found: Sequence[Import], files: Mapping[str, str], pure: set[str]) -> Iterator[str]:

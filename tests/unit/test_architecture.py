@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.imports import LINES, PURE, old_names, sources, tree_of, unit_of, violations
+from tests.support.imports import LINES, PURE, old_names, outline_of, sources, tree_of, unit_of, violations
 from tests.support.surface import MODULES
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -40,29 +40,28 @@ RECORDED_EVENTS = "chaos/recording/events.py"
 """Its classes may share names with others, because their names are part of the format of history.jsonl."""
 
 
-def classes_of(path: Path) -> list[ast.ClassDef]:
-    """Returns the public classes that the file defines at its top level."""
-    body = tree_of(path).body
-    return [each for each in body if isinstance(each, ast.ClassDef) and not each.name.startswith("_")]
+def classes_of(path: Path) -> list[tuple[str, int]]:
+    """Returns the public classes that the file defines at its top level, each with the number of its lines."""
+    return [(name, lines) for name, lines in outline_of(path, ROOT).classes if not name.startswith("_")]
 
 
 def test_a_class_name_exists_once():
     files = [path for path in sources(ROOT) if path != ROOT / RECORDED_EVENTS]
-    names = Counter(each.name for path in files for each in classes_of(path))
+    names = Counter(name for path in files for name, _ in classes_of(path))
     del names["Migration"]  # Django demands this name in each migration
     assert [name for name, count in names.items() if count > 1] == []
 
 
 def test_a_class_that_fills_half_of_a_file_has_the_words_of_its_name():
-    def is_misnamed(path: Path, kind: ast.ClassDef) -> bool:
-        is_main = 2 * (kind.end_lineno - kind.lineno) > path.read_text("utf-8").count("\n")
-        return is_main and any(word.rstrip("s") not in kind.name.lower() for word in path.stem.split("_"))
+    def is_misnamed(path: Path, name: str, lines: int) -> bool:
+        is_main = 2 * lines > path.read_text("utf-8").count("\n")
+        return is_main and any(word.rstrip("s") not in name.lower() for word in path.stem.split("_"))
 
     ours = [
         path for path in sources(ROOT) if path.parent.name != "commands"
     ]  # Django dictates the names there
-    found = [(path, each) for path in ours for each in classes_of(path)]
-    assert [f"{path.name}: {each.name}" for path, each in found if is_misnamed(path, each)] == []
+    found = [(path, *each) for path in ours for each in classes_of(path)]
+    assert [f"{path.name}: {name}" for path, name, lines in found if is_misnamed(path, name, lines)] == []
 
 
 @pytest.mark.parametrize(
