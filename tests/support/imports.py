@@ -207,7 +207,7 @@ class Outline(NamedTuple):
 
 @cache
 def outline_of(path: Path, root: Path) -> Outline:
-    """Parses a file once for all tests. The trees are not kept, because each collection of garbage would visit them."""
+    """Parses a file once for all tests. Keeps no tree, because each collection of garbage would visit it."""
     file = str(path.relative_to(root))
     text = path.read_text("utf-8")
     tree = ast.parse(text)
