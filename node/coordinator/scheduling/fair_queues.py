@@ -155,13 +155,33 @@ class FairQueues:
 
     def take(self, stream: Stream, count: int, cost: float, weight: int = 1) -> TaskSlice:
         """Takes up to ``count`` tasks of the stream's first piece. ``cost``: the slot time of one task."""
+        self.charge(stream.queue.name, min(count, stream.pieces[0].count) * cost / weight)
+        return self.give_away(stream, count)
+
+    def charge(self, name: str, cost: float) -> None:
+        """Tasks of this queue take so much slot time, divided by its weight. They need not have waited here."""
+        queue = self._queues.get(name)
+        if queue is None:
+            queue = self._queues[name] = _Queue(name, self._served)
+        elif not queue.tasks:
+            queue.start = max(queue.start, self._served)
+        self._served = max(self._served, queue.start)
+        queue.start += cost
+
+    def start_of(self, name: str) -> float:
+        """Returns the virtual start of a queue, also of one without tasks here. The lowest is served next."""
+        queue = self._queues.get(name)
+        if queue is None:
+            return self._served
+        return queue.start if queue.tasks else max(queue.start, self._served)
+
+    def give_away(self, stream: Stream, count: int) -> TaskSlice:
+        """Like ``take``, for tasks that use no slot of this pool."""
         queue = stream.queue
         piece = stream.pieces.popleft()
         if count < piece.count:
             stream.pieces.appendleft(piece.part(count, piece.count - count))
             piece = piece.part(0, count)
-        self._served = max(self._served, queue.start)
-        queue.start += piece.count * cost / weight
         queue.tasks -= piece.count
         self._counts.add(piece, -piece.count)
         if not stream.pieces:
@@ -184,13 +204,11 @@ class FairQueues:
         """Returns the handlers of which tasks wait."""
         return {handler for queue in self._queues.values() for handler, _ in queue.streams}
 
+    def streams(self) -> list[Stream]:
+        return [stream for queue in self._queues.values() for stream in queue.streams.values()]
+
     def pieces(self) -> list[TaskSlice]:
-        return [
-            piece
-            for queue in self._queues.values()
-            for stream in queue.streams.values()
-            for piece in stream.pieces
-        ]
+        return [piece for stream in self.streams() for piece in stream.pieces]
 
     def take_out(self, is_meant: Callable[[TaskSlice], bool]) -> list[TaskSlice]:
         """Takes out and returns all pieces for which ``is_meant`` is true."""
