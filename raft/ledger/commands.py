@@ -335,6 +335,9 @@ class Cancel(msgspec.Struct, frozen=True, array_like=True, tag="X"):
     ids: Ids
     by: str = ""
     running: bool = False
+    after_attempt: bool = False
+    """Tasks that run or are in doubt are answered BUSY. Nobody interrupts them, but they get no further attempt.
+    Version 8."""
 
 
 class Revive(msgspec.Struct, frozen=True, array_like=True, tag="V"):
@@ -347,6 +350,9 @@ class Revive(msgspec.Struct, frozen=True, array_like=True, tag="V"):
     later stays cancelled. 0: no such condition. Version 7."""
     seen_ms: int = 0
     forgotten: bool = False  # as in Close. Version 8
+    reopens: bool = False
+    """Also for closed letters, but only for a task whose end is not later than the fence ``seen_index`` and the
+    time ``seen_ms``. So the command can be sent any number of times for one failure. Version 8."""
 
 
 class Close(msgspec.Struct, frozen=True, array_like=True, tag="CL"):

@@ -47,7 +47,7 @@ def check_invariants(state: LedgerState) -> None:
     for ids, past in state.pasts.items():
         known = all(value is not None for _, value in state.states.spans(ids))
         _require(known, f"{ids} is new or executed, and has {past}")
-    for ids, by in state.stopped.items():
+    for ids, by in (*state.stopped.items(), *state.steering.last_attempts.items()):
         values = [value for _, value in state.states.spans(ids)]
         at_work = all(isinstance(value, OpenClaim | Suspect) for value in values)
         _require(at_work, f"{ids} was stopped by {by!r} and neither runs nor is a suspect")

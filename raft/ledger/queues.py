@@ -102,6 +102,8 @@ def cancel(state: LedgerState, command: Cancel) -> Answered:
         elif isinstance(value, Dead):
             put(spans, count, Outcome.DEAD)
         else:
+            if command.after_attempt and state.version >= STEERING_SINCE:
+                state.steering.last_attempts.set(part, command.by)
             if command.running and isinstance(value, OpenClaim) and state.version >= STOPPED_SINCE:
                 state.stopped.set(part, command.by)
                 for permit in state.values.of(part) if state.version >= IN_TURNS_SINCE else ():
@@ -137,6 +139,11 @@ def revive(state: LedgerState, command: Revive) -> Answered:
                     put(spans, number, outcome)
         elif isinstance(value, MergedTask):
             put(spans, count, Outcome.MERGED)
+        elif isinstance(value, Dead | Cancelled) and command.reopens and state.version >= STEERING_SINCE:
+            if value.fence <= command.seen_index and value.at_ms <= command.seen_ms:
+                revive_part(part, count, value)
+            else:
+                put(spans, count, Outcome.CANCELLED)
         elif isinstance(value, Closed) or _was_cancelled_later(state, command, value):
             put(spans, count, Outcome.CANCELLED)
         elif isinstance(value, Dead | Cancelled):

@@ -378,6 +378,11 @@ class LedgerState:
         """Changes the value of ``ids`` from ``old`` (None: they are new) to ``new``.
 
         ``count`` is the number of ids. No id may be in the batch twice."""
+        last_attempts = self.steering.last_attempts
+        if last_attempts and isinstance(old, OpenClaim | Suspect) and isinstance(new, Waiting):
+            for part, _, by in cut(ids, last_attempts.spans(ids)):
+                if by is not None:
+                    self.stopped.set(part, by)
         if not self.stopped or not isinstance(old, OpenClaim | Suspect) or isinstance(new, Suspect):
             self._move(ids, count, old, new)
             return

@@ -7,19 +7,25 @@ steps. So a cancel in the same step as a retry also gets its index (``cancels``)
 A reschedule moves the rows of all copies that the log has of a task. But a leader that stood still may append
 another copy of a retried task at any time, with the old due time. So the ledger keeps the new time of such a task
 (``due_times``), and grants no claim before it, by the clock of the claiming node.
+
+The cancel of a workflow's run must not interrupt its steps, and must not let them be tried again. So the ledger
+notes that their present attempt is the last (``last_attempts``), also while they are in doubt.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
 
-from oncekeeper.dedup.claims import Cancelled, Waiting, cut
+from oncekeeper.dedup.claims import Cancelled, OpenClaim, Waiting, cut
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.runmap import RunMap
+from oncekeeper.dedup.suspects import Suspect
 from oncekeeper.dedup.task_states import TaskValue
+
+T = TypeVar("T")
 
 STEERING_SINCE: Final = 8
 
@@ -28,6 +34,7 @@ class SteeringRow(msgspec.Struct, frozen=True, array_like=True):
     revived_ms: int = -1
     cancels: tuple[tuple[Ids, int], ...] = ()
     due_times: tuple[tuple[Ids, int], ...] = ()
+    last_attempts: tuple[tuple[Ids, str], ...] = ()
 
 
 class Steering:
@@ -39,13 +46,22 @@ class Steering:
         """For some cancelled tasks, the index of the entry that has cancelled them."""
         self.due_times = _map_of(row.due_times)
         """For some waiting tasks, the time (epoch) before which they must not start."""
+        self.last_attempts = _map_of(row.last_attempts)
+        """For some tasks that run or are in doubt: who has cancelled their further attempts."""
 
     def row(self) -> SteeringRow:
-        return SteeringRow(self.revived_ms, tuple(self.cancels.items()), tuple(self.due_times.items()))
+        return SteeringRow(
+            self.revived_ms,
+            tuple(self.cancels.items()),
+            tuple(self.due_times.items()),
+            tuple(self.last_attempts.items()),
+        )
 
     def changed(self, ids: Ids, old: TaskValue, new: TaskValue, index: int, now_ms: int) -> None:
         """Call it when ids that had a value get another one."""
-        if not (isinstance(old, Waiting) and isinstance(new, Waiting)):
+        stays_waiting = isinstance(old, Waiting) and isinstance(new, Waiting)
+        stays_at_work = isinstance(old, OpenClaim | Suspect) and isinstance(new, OpenClaim | Suspect)
+        if not (stays_waiting or stays_at_work):
             self.forget(ids)
         if isinstance(new, Cancelled) and now_ms == self.revived_ms:
             self.cancels.set(ids, index)
@@ -55,6 +71,8 @@ class Steering:
             self.cancels.remove(ids)
         if self.due_times:
             self.due_times.remove(ids)
+        if self.last_attempts:
+            self.last_attempts.remove(ids)
 
     def reschedule(self, ids: Ids, due_ms: int, is_stored: bool) -> None:
         """A reschedule may end at any step. So until its time is stored, the earlier of both times counts."""
@@ -70,8 +88,8 @@ class Steering:
         return [(part, number, max(0, (due_ms or 0) - wall_ms)) for part, number, due_ms in parts]
 
 
-def _map_of(items: Iterable[tuple[Ids, int]]) -> RunMap[int]:
-    found: RunMap[int] = RunMap()
-    for ids, number in items:
-        found.set(ids, number)
+def _map_of(items: Iterable[tuple[Ids, T]]) -> RunMap[T]:
+    found: RunMap[T] = RunMap()
+    for ids, value in items:
+        found.set(ids, value)
     return found

@@ -92,7 +92,8 @@ Also from version 8 on, no task expires with an older one that stands for it, an
 last, a recovery can name the leads that it has lost, and nodes tell each other of tasks that lack their
 order (``SUBMITS_SINCE``).
 A late retry or a late copy undoes no cancel and no reschedule (raft/ledger/steering.py). The application's versions
-have ranks (raft/ledger/code_versions.py), and schedules follow a clock that has leapt (raft/ledger/leaps.py)."""
+have ranks (raft/ledger/code_versions.py), and schedules follow a clock that has leapt (raft/ledger/leaps.py).
+A cancel can let the present attempt end, and a workflow's retry can reopen the closed letter of its step."""
 
 NEW_COMMANDS: Final[Mapping[type, int]] = {
     StartIds: 2,

@@ -9,6 +9,7 @@ import pytest
 from oncekeeper.dedup.ids import Ids, ids_of
 from oncekeeper.raft.ledger import commands as c
 from oncekeeper.raft.ledger.commands import Outcome
+from tests.support.ledger_driver import Driver
 from tests.support.scheduled import World
 from tests.support.searches import tries
 
@@ -107,3 +108,41 @@ def test_a_cancel_ends_the_new_time():
     world, _ = rescheduled()
     world.apply(c.Cancel(ONE))
     assert new_time(world) == 0
+
+
+def running():
+    """Returns a ledger in which task 1 runs, with its session and its fence."""
+    driver = Driver()
+    driver.raise_version(8)
+    driver.allocate()
+    session = driver.join()
+    return driver, session, driver.claim(session, ONE)
+
+
+@pytest.mark.parametrize("moment", ["running", "in doubt", "held"])
+def test_a_cancel_after_the_attempt_interrupts_nothing_and_allows_no_further_one(moment):
+    driver, session, fence = running()
+    steps = {
+        "running": c.Settle(session, (c.Settlement(fence, ONE, c.Result.DOUBT),)),
+        "in doubt": c.Rule(ONE, c.Verdict.HELD, "policy:hold"),
+        "held": c.Rule(ONE, c.Verdict.NOT_EXECUTED, "human:ann"),
+    }
+    for name, command in steps.items():
+        if name == moment:
+            assert driver.outcomes(c.Cancel(ONE, "bob", after_attempt=True)) == [(1, Outcome.BUSY)]
+            assert driver.ledger.stopped_of(session) == ()
+            driver.ledger.restore(driver.ledger.snapshot())
+        driver.do(command)
+    assert (driver.ledger.describe(1).state, driver.ledger.describe(1).by) == ("cancelled", "bob")
+
+
+def test_a_closed_letter_is_reopened_once_for_each_failure():
+    driver, session, fence = running()
+    driver.settle(session, fence, ONE, c.Result.DEAD)
+    driver.do(c.Close(ONE, "its run"))
+    reopen = c.Revive(ONE, "its run", fence, driver.ledger.now_ms, reopens=True)
+    assert driver.outcomes(reopen) == [(1, Outcome.SETTLED)]
+    driver.settle(session, driver.claim(session, ONE), ONE, c.Result.DEAD)
+    assert driver.outcomes(reopen) == [(1, Outcome.CANCELLED)]
+    driver.do(c.Close(ONE, "its run"))
+    assert driver.outcomes(reopen) == [(1, Outcome.CANCELLED)]
