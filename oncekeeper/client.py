@@ -519,6 +519,8 @@ class Client(TaskQueries):
     def together(self, once: bool = False, submit_now: bool = False) -> Together:
         """Returns a context manager. The tasks that its block submits are stored at the block's end, all or none.
         See ``App.together``."""
+        if (call := inherited.workflow.get()) is not None:
+            return call.steps.together()  # type: ignore[no-any-return]
         return Together(self, once, submit_now)
 
     # --- the log and the nodes --------------------------------------------------------------------------------

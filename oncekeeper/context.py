@@ -222,6 +222,8 @@ class CurrentTask(msgspec.Struct, frozen=True, weakref=True, dict=True):
     run_key: str = ""
     """If the task is a step of a workflow, or starts a run: its key, which is the same in every attempt. Else
     ""."""
+    submitted_ms: int = 0
+    """For an async handler: when the task was submitted, in milliseconds of the epoch. 0: unknown."""
 
     @property
     def scheduled_at(self) -> datetime | None:

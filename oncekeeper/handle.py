@@ -146,7 +146,8 @@ class Handle(Generic[R_co]):
         if self._signature is not None and self._signature.returns_nothing:
             return None
         if (call := inherited.workflow.get()) is not None:
-            call.steps.stop_for(self.task_id, lost)
+            call.steps.go_on_without(self.task_id, lost)
+            return None
         raise lost
 
     def cancel(self, *, running: bool = False) -> State:

@@ -19,7 +19,7 @@ from oncekeeper.message.times import Duration, duration_ms
 from oncekeeper.runs.entries import Receiving, Slept
 from oncekeeper.runs.function_call import FunctionCall
 from oncekeeper.runs.workflow import Workflow
-from oncekeeper.runs.workflow_run import MessageKind, StreamItem, WorkflowRun, check_name, converter, text_of
+from oncekeeper.runs.workflow_run import MessageKind, StreamItem, WorkflowRun, check_name, text_of, type_of
 from oncekeeper.submits import inherited
 from oncekeeper.submitter import Submitter
 
@@ -39,6 +39,7 @@ __all__ = [
     "receive",
     "receive_async",
     "run_id",
+    "settled",
     "sleep",
     "sleep_async",
     "uuid4",
@@ -117,7 +118,7 @@ def _receive(
     if isinstance(name, MessageKind):
         kind, name = name.kind, name.name
     call, timeout_ms = _call("receive"), None if timeout is None else _wait_ms("timeout", timeout)
-    return call, call.awaiting(check_name(name), timeout_ms), converter(kind)
+    return call, call.awaiting(check_name(name), timeout_ms), type_of(kind)
 
 
 @overload
@@ -134,10 +135,10 @@ def receive(name: str | MessageKind[Any], kind: Any = Any, /, *, timeout: Durati
     """Returns the next message of this name, as the type ``kind``; None if the timeout comes first. A message that
     comes later is left for the next ``receive``. One that does not fit the type is skipped, and the timeline says
     so."""
-    call, wait, convert = _receive(name, kind, timeout)
+    call, wait, returns = _receive(name, kind, timeout)
     while True:
         call.replay.wait([wait])
-        is_over, value = call.take(wait, convert)
+        is_over, value = call.take(wait, returns)
         if is_over:
             return value
 
@@ -156,10 +157,10 @@ async def receive_async(
     name: str | MessageKind[Any], kind: Any = Any, /, *, timeout: Duration | None = None
 ) -> Any:
     """Like ``receive``, while the run's other coroutines go on. If it is cancelled, it takes no message."""
-    call, wait, convert = _receive(name, kind, timeout)
+    call, wait, returns = _receive(name, kind, timeout)
     while True:
         await call.until(wait)
-        is_over, value = call.take(wait, convert)
+        is_over, value = call.take(wait, returns)
         if is_over:
             return value
 
@@ -189,6 +190,12 @@ def changed(name: str, /, *, or_called: Submitter[..., Any] | Workflow[..., Any]
     ``or_called``: also return True in a run that has called this task here. That is for a step that was deployed
     without a branch at first."""
     return _call("changed").replay.has_branched(check_name(name), or_called.handler.name if or_called else "")
+
+
+def settled(name: str, /) -> None:
+    """Takes the place of ``changed(name)`` when no run of the old way is left, and the code has only the new one.
+    Remove it when all runs that have called ``changed(name)`` are over."""
+    _call("settled").replay.has_branched(check_name(name), is_binding=False)
 
 
 # --- what others see --------------------------------------------------------------------------------------------

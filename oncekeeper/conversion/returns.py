@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import logging
 import math
+import typing
 from contextlib import suppress
+from functools import cached_property
 from typing import Any
 
 import msgspec
@@ -92,8 +94,19 @@ class Returns:
         try:
             self.convert(plain)
         except Exception as error:  # noqa: BLE001 - the value's class may raise anything
-            return str(error).replace("`", "") or type(error).__name__
+            return rule_in(error)
         return ""
+
+    @cached_property
+    def names_class(self) -> bool:
+        """Whether a plain JSON value would be no fair substitute for a value of this type."""
+        return self._is_tagged or _names_class(self.hint)
+
+    def from_text(self, text: bytes | msgspec.Raw) -> Any:
+        """Does ``convert`` for a JSON text. A Decimal gets all digits of a number, as in a task's arguments."""
+        if self._is_tagged:
+            return untag(msgspec.json.decode(text))
+        return msgspec.json.decode(text, type=self.hint, strict=False, dec_hook=decode_model)
 
     def convert(self, plain: Any) -> Any:
         """Converts a plain JSON value to the type. Raises if it does not fit."""
@@ -106,6 +119,19 @@ class Returns:
         with suppress(Exception):  # as in ``_change``, which has warned of it in the worker's log
             return self.convert(plain)
         return plain
+
+
+def rule_in(error: Exception) -> str:
+    """Returns what an error of a conversion says."""
+    return str(error).replace("`", "") or type(error).__name__
+
+
+def _names_class(hint: Any) -> bool:
+    if any(map(_names_class, typing.get_args(hint))):
+        return True
+    kind = typing.get_origin(hint) or getattr(hint, "__supertype__", hint)
+    is_general = getattr(kind, "__module__", "") in ("builtins", "typing", "types", "collections.abc")
+    return isinstance(kind, type) and not is_general and not issubclass(kind, dict)
 
 
 def _spelled(plain: Any) -> Any:

@@ -26,6 +26,7 @@ from oncekeeper.runs import entries as e
 from oncekeeper.runs import events
 from oncekeeper.runs.history import RunHistory, RunStep
 from oncekeeper.runs.names import HALTED, MESSAGE, SUBMITTER, TURN, letter_key
+from oncekeeper.runs.notes import Notes
 
 DAY_MS: Final = 86_400_000
 PAGE_ENTRIES: Final = 1_000
@@ -49,6 +50,7 @@ class Draft:
         self.entries: list[e.Entry] = []
         self._texts: list[bytes] = []
         self._size = 0
+        self._notes = Notes()
         self._take_id = take_id
         self._per = per
         self._tasks: list[TaskBatch] = []
@@ -112,7 +114,8 @@ class Draft:
         """Returns what there is to store. Call ``stored`` if the log takes it."""
         history, page, summary = self.history, None, None
         if self.entries:
-            page = HistoryRecord(history.next_page_id, e.page_text(self._texts), self.now_ms)
+            self._notes = history.new_notes.for_one_page()
+            page = HistoryRecord(history.next_page_id, e.page_text(self._texts, self._notes), self.now_ms)
         if self._has_summary:
             summary = history.summary(self.now_ms, history.pages + bool(page))
         if not (page or summary or self._tasks):
@@ -121,6 +124,7 @@ class Draft:
 
     def stored(self) -> None:
         self.history.pages += bool(self.entries)
+        self.history.new_notes.remove(self._notes)
 
     # --- the tasks ----------------------------------------------------------------------------------------------
 

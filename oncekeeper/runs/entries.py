@@ -7,7 +7,8 @@ There are three kinds of entries:
 - A *decision* says what the function has done. A replay must make the same decisions, in the same order.
 - All other entries say what has happened to the run as a whole.
 
-A page is ``{"v": 1, "entries": […]}``. A new kind of entry, or a new meaning, needs a new FORMAT.
+A page is ``{"v": 1, "entries": […]}``, and may have "notes" (notes.py). A new kind of entry, or a new
+meaning, needs a new FORMAT. A field that earlier releases may ignore does not.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from msgspec import Raw
 from oncekeeper.errors import LogUnusable
 from oncekeeper.message.formats import too_new
 from oncekeeper.runs.names import ParentLink
+from oncekeeper.runs.notes import Notes
 
 T = TypeVar("T")
 
@@ -66,6 +68,8 @@ class Arrived(_Entry, frozen=True):
     task: str
     name: str
     value: Raw = NULL
+    at_ms: int = 0
+    """When it was stored. 0: that is not known, so it counts as in time."""
 
 
 class Rang(_Entry, frozen=True):
@@ -142,6 +146,8 @@ class Branched(_Entry, frozen=True):
     """``changed(name)`` has returned True."""
 
     name: str
+    is_binding: bool = False
+    """Code that does not know this branch must not move the run on."""
 
 
 class ValueSet(_Entry, frozen=True):
@@ -287,14 +293,24 @@ class _Page(_Numbered, frozen=True):
     entries: list[Entry]
 
 
+class _NotedPage(msgspec.Struct, frozen=True):
+    notes: Notes = msgspec.field(default_factory=Notes)
+
+
 encode = msgspec.json.Encoder().encode
+_decode_notes = msgspec.json.Decoder(_NotedPage)
 _decode_page = msgspec.json.Decoder(_Page)
 _decode_summary = msgspec.json.Decoder(RunSummary)
 _decode_number = msgspec.json.Decoder(_Numbered).decode
 
 
-def page_text(entries: Sequence[bytes]) -> bytes:
-    return b'{"v":%d,"entries":[%b]}' % (FORMAT, b",".join(entries))
+def page_text(entries: Sequence[bytes], notes: Notes) -> bytes:
+    noted = b',"notes":%b' % encode(notes) if notes.times or notes.values else b""
+    return b'{"v":%d,"entries":[%b]%b}' % (FORMAT, b",".join(entries), noted)
+
+
+def notes_in(page: bytes) -> Notes:
+    return _decoded(page, _decode_notes).notes if b'"notes":' in page else Notes()
 
 
 def entries_in(page: bytes) -> list[Entry]:

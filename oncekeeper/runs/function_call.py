@@ -14,12 +14,14 @@ from typing import Any, NoReturn
 
 import msgspec
 
-from oncekeeper.errors import InvalidHandler, InvalidTask, StepFailed, TaskCancelled, UnencodableResult
+from oncekeeper.conversion.returns import Returns, rule_in
+from oncekeeper.errors import InvalidHandler, StepFailed, TaskCancelled, UnencodableResult
 from oncekeeper.handlers import Handler
 from oncekeeper.raised.reading import encodable, one_line, single
 from oncekeeper.runs import entries as e
 from oncekeeper.runs.function_thread import Abandoned
 from oncekeeper.runs.history import VALUE_BYTES_MAX, VALUES_MAX, RunHistory
+from oncekeeper.runs.recorded_values import arguments_of, message_of
 from oncekeeper.runs.replay import RunReplay
 from oncekeeper.runs.steps import RunSteps, check_size, failure_of
 from oncekeeper.runs.workflow_loop import WorkflowLoop
@@ -29,7 +31,6 @@ from oncekeeper.text.cutting import cut, cut_start
 ERROR_CHARS_MAX = 500
 _TRACE_CHARS_MAX = 4_000
 _OURS = os.path.dirname(os.path.dirname(__file__)) + os.sep
-_NOTHING: Any = object()
 
 Watch = Callable[["FunctionCall"], None]
 """Is called in the function's thread, before the function."""
@@ -60,8 +61,7 @@ class FunctionCall:
 
     @property
     def now_ms(self) -> int:
-        """Never before the end of a sleep, even if this machine's clock is behind."""
-        return max(self.replay.draft.now_ms, self.history.clock_ms + 1)
+        return self.replay.now_ms
 
     def sleep_for(self, duration_ms: int, until_ms: int = 0) -> e.Slept:
         return self.replay.begin(
@@ -87,32 +87,25 @@ class FunctionCall:
 
         return self.replay.begin(e.Receiving, lambda recorded: recorded.name == name, make)
 
-    def take(self, wait: e.Receiving, convert: Callable[[Any], Any]) -> tuple[bool, Any]:
+    def take(self, wait: e.Receiving, returns: Returns) -> tuple[bool, Any]:
         """Call it when the wait is over. Returns False if it must go on; else the message, or None for the timeout.
-        ``convert`` raises for a message of another type."""
-        history, value = self.history, _NOTHING
+        ``returns`` has the message's type."""
+        history = self.history
 
         def make() -> e.Took:
-            nonlocal value
-            if (message := next(iter(history.inbox.get(wait.name, {}).values()), None)) is None:
-                return e.Took(wait.serial, is_timeout=0 < wait.until_ms <= history.clock_ms)
+            if (message := history.message_for(wait)) is None:
+                return e.Took(wait.serial, is_timeout=0 < wait.until_ms <= history.heard_ms)
             try:
-                value = convert(msgspec.json.decode(message.value))
+                msgspec.json.decode(message.value)  # raises for a number that no float can hold
+                returns.from_text(message.value)
             except Exception as error:  # noqa: BLE001 - the message's class may raise anything
-                return e.Took(
-                    wait.serial, message.task, cut(encodable(str(error)), ERROR_CHARS_MAX) or "refused"
-                )
+                return e.Took(wait.serial, message.task, cut(encodable(rule_in(error)), ERROR_CHARS_MAX))
             return e.Took(wait.serial, message.task)
 
         took = self.replay.decide(e.Took, lambda recorded: recorded.serial == wait.serial, make)
         if took.refusal or (message := history.messages.get(took.task)) is None:
             return took.is_timeout, None
-        try:
-            return True, convert(msgspec.json.decode(message.value)) if value is _NOTHING else value
-        except Exception as error:  # noqa: BLE001 - as above
-            self.replay.halt(
-                f"the message {wait.name!r} that it has got does not fit its type any more: {error}"
-            )
+        return True, message_of(self.replay, returns, message)
 
     def recorded(self, name: str, make: Callable[[], object]) -> Any:
         """Returns what ``make`` has returned at the first time, as a plain JSON value."""
@@ -149,10 +142,7 @@ class FunctionCall:
     def _call_function(self) -> None:
         assert self.history.began is not None
         inherited.workflow.set(self)
-        try:
-            arguments = self.handler.signature.decode(bytes(self.history.began.body))
-        except InvalidTask as error:
-            self.replay.halt(f"its arguments do not fit its code any more: {error}")
+        arguments = arguments_of(self.replay, self.handler.signature, bytes(self.history.began.body))
         if self._watch is not None:
             self._watch(self)
         try:

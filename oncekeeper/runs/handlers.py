@@ -96,7 +96,7 @@ class WorkflowHandler(Handler):
         self,
         run: str,
         name: str = "",
-        value: Any = None,
+        value: msgspec.Raw = e.NULL,
         event: events.RunEvent | None = None,
         birth: str = "",
     ) -> None:
@@ -104,10 +104,11 @@ class WorkflowHandler(Handler):
             await self._take(run, birth, event)
             return
         try:
-            run, text = id_text(parse_id(run)), check_size("value", e.encode(value))
+            run, text = id_text(parse_id(run)), check_size("value", bytes(value))
         except (ValueError, InvalidTask) as error:
             raise GiveUp(str(error)) from None
-        await self._take(run, "", e.Arrived(current_task().id_text, name, msgspec.Raw(text)))
+        task = current_task()
+        await self._take(run, "", e.Arrived(task.id_text, name, msgspec.Raw(text), task.submitted_ms))
 
     async def _halted(self, run: str, birth: str, halt: int, key: str = "") -> None:
         """``key``: that of the run, for people."""

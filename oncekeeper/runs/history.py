@@ -25,6 +25,7 @@ from oncekeeper.dedup.ids import keyed_id
 from oncekeeper.log.run_port import PAGE_IDS, SUMMARY_IDS, HistoryRecord
 from oncekeeper.runs import entries as e
 from oncekeeper.runs.names import SUBMIT_KEY, ParentLink, digest, step_key
+from oncekeeper.runs.notes import Notes
 from oncekeeper.text.cutting import cut_bytes
 
 DECISIONS_MAX: Final = 50_000
@@ -70,6 +71,8 @@ class RunHistory:
         """``pages`` is also the number of the next page."""
         self.rounds = self.serial = self.items = self.clock_ms = 0
         """``clock_ms``: the latest time that an alarm has told."""
+        self.heard_ms = 0
+        """All messages that were stored by this time have arrived."""
         self.rewinds = 0
         """Grows when decisions are taken back. A function that has made them must begin again."""
         self.alarms: dict[int, e.Armed] = {}
@@ -90,6 +93,9 @@ class RunHistory:
         self.pending: dict[int, RunStep] = {}
         self.timed: dict[int, e.Slept | e.Receiving] = {}
         self.blocked: tuple[int, ...] = ()
+        self.notes = Notes()
+        self.new_notes = Notes()
+        """Those of the notes that no page has yet."""
         self.messages: dict[str, e.Arrived | None] = {}
         """By task, in their order. None: it was taken before the last restart."""
         self.inbox: dict[str, dict[str, e.Arrived]] = {}
@@ -110,6 +116,11 @@ class RunHistory:
     @property
     def next_page_id(self) -> bytes:
         return page_id(self.run, self.opened.birth, self.pages)
+
+    def message_for(self, wait: e.Receiving) -> e.Arrived | None:
+        """Returns the oldest message of that name, unless it was stored after the wait's timeout."""
+        message = next(iter(self.inbox.get(wait.name, {}).values()), None)
+        return None if message is None or 0 < wait.until_ms < message.at_ms else message
 
     def link(self, serial: int) -> ParentLink:
         return ParentLink(self.run, self.opened.birth, serial, self.opened.workflow, self.opened.queue)
@@ -152,6 +163,8 @@ class RunHistory:
         self.size += len(page.text)
         for entry in entries[-1:] if self.pages and not self.is_opened else entries:
             self.apply(entry, page.at_ms)
+        self.notes.update(notes := e.notes_in(page.text))
+        self.new_notes.remove(notes)
         self.pages += 1
 
     def apply(self, entry: e.Entry, at_ms: int) -> None:
@@ -218,9 +231,12 @@ class RunHistory:
                 self.messages[entry.task] = self.inbox.setdefault(entry.name, {})[entry.task] = entry
                 self.inbox_length += 1
                 self.inbox_bytes += len(entry.value)
+                self.heard_ms = max(self.heard_ms, entry.at_ms - 1)
             case e.Rang():
                 self.clock_ms = max(self.clock_ms, entry.at_ms)
-                self.alarms.pop(entry.at_ms, None)
+                alarm = self.alarms.pop(entry.at_ms, None)
+                if alarm is not None and alarm.in_order:
+                    self.heard_ms = max(self.heard_ms, entry.at_ms)
 
     def _rewind(self, failure: e.Halted, at_ms: int) -> None:
         self.rewinds += 1

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.handlers import Handler
@@ -11,7 +12,7 @@ from oncekeeper.message.times import wall_ms
 from oncekeeper.runs import entries as e
 from oncekeeper.runs.draft import Draft
 from oncekeeper.runs.function_call import FunctionCall
-from oncekeeper.runs.function_thread import STUCK_S
+from oncekeeper.runs.function_thread import STUCK_S, Abandoned
 from oncekeeper.runs.history import RunHistory
 
 
@@ -41,6 +42,10 @@ def misfit(handlers: Mapping[str, Handler], history: RunHistory) -> str:
         return f"its function ran for {STUCK_S} s without reaching a step"
     ending = call.ending
     call.replay.thread.abandon()
+    if ending is None:
+        with suppress(Abandoned):
+            call.steps.read_all_results()
+        ending = call.replay.stop
     if (
         not isinstance(ending, e.Halted)
         or ending.needs

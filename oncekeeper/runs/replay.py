@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import takewhile
 from typing import Any, NoReturn, TypeVar
 
-from oncekeeper.errors import InvalidHandler, RunCancelled, TaskFailed
+from oncekeeper.errors import InvalidHandler, InvalidTask, RunCancelled, TaskFailed
 from oncekeeper.raised.reading import single
 from oncekeeper.runs import entries as e
 from oncekeeper.runs.draft import Draft
@@ -56,12 +56,26 @@ class RunReplay:
         """The one that runs, and all. A plain function is one *strand*, and an async one has one for each asyncio
         task."""
         self.thread = FunctionThread(main)
+        self.block: Any = None
+        """The open ``together`` block (oncekeeper/runs/step_block.py)."""
+        self.moment = "start"
+        """Names the last wait that has ended, alike in each replay. No time passes between two moments."""
         self._branches: dict[str, bool] = {}
+        self._marks_checked = 0  # a position
 
     def go_on(self, draft: Draft) -> bool:
         """As ``FunctionThread.go_on``. What the function decides goes into ``draft``."""
         self.draft = draft
         return self.thread.go_on(lambda: self.position)
+
+    @property
+    def now_ms(self) -> int:
+        """Never before the end of a sleep or the time of a message, even if this machine's clock is behind."""
+        return max(self.draft.now_ms, self.history.clock_ms + 1, self.history.heard_ms + 1)
+
+    @property
+    def is_live(self) -> bool:
+        return self._next_position() >= len(self.history.decisions)
 
     # --- decisions ----------------------------------------------------------------------------------------------
 
@@ -78,28 +92,45 @@ class RunReplay:
 
     def begin(self, kind: type[D], fits: Callable[[D], bool], make: Callable[[int], D]) -> D:
         """Does ``decide`` for a step, a sleep or a receive. ``make`` gets its serial. Raises RunCancelled."""
+        self.refuse_in_block()
         recorded, may_cancel = self._next(), not (kind is e.Called and is_undoing())
         if recorded == e.GotCancel() or (recorded is None and may_cancel and self._is_cancel_due):
             self._cancel(0)
         self.check_cancel(may_cancel)
         return self.decide(kind, fits, lambda: make(self.history.serial + 1))
 
-    def has_branched(self, name: str, step: str = "") -> bool:
+    def refuse_in_block(self) -> None:
+        if self.block is not None:
+            raise InvalidTask("together", "starts its steps at its end, so nothing in its block may wait")
+
+    def has_branched(self, name: str, step: str = "", is_binding: bool = True) -> bool:
         """A run that had passed this place before the branch existed has other decisions here.
         ``step``: the handler that only the new way calls here."""
         if name not in self._branches:
             recorded = self._next()
             marks = self.history.decisions[self.position : self._next_position()]
             is_new = recorded is None or (isinstance(recorded, e.Called) and recorded.handler == step)
-            self._branches[name] = is_new or e.Branched(name) in marks
-            if recorded is None and e.Branched(name) not in marks:
-                self._record(e.Branched(name))
+            is_marked = any(isinstance(each, e.Branched) and each.name == name for each in marks)
+            self._branches[name] = is_new or is_marked
+            if recorded is None and not is_marked:
+                self.draft.add(e.Branched(name, is_binding))
         return self._branches[name]
+
+    def _check_marks(self, end: int) -> None:
+        """Stops the run if it has taken a branch before this position which the code has not asked for."""
+        for mark in self.history.decisions[self._marks_checked : end]:
+            if isinstance(mark, e.Branched) and mark.is_binding and mark.name not in self._branches:
+                self.halt(
+                    f"it has taken the new way of changed({mark.name!r}), which this code does not know. If the "
+                    f"code has only that way by now, write workflows.settled({mark.name!r}) in its place"
+                )
+        self._marks_checked = end
 
     def check_end(self, what: str) -> None:
         """Stops the run if its history goes on, although the function has ended."""
         if (recorded := self._next()) is not None:
             self._mismatch(recorded, what)
+        self._check_marks(len(self.history.decisions))
 
     def _next(self) -> e.Decision | None:
         if not self.thread.is_current:
@@ -116,17 +147,19 @@ class RunReplay:
         return decisions[position] if position < len(decisions) else None
 
     def _next_position(self) -> int:
-        """Leaves out branches, because code may drop its ``changed`` when no older run is left."""
+        """Leaves out branches, because code may ask for them in any order."""
         position, decisions = self.position, self.history.decisions
         while position < len(decisions) and isinstance(decisions[position], e.Branched):
             position += 1
         return position
 
     def _pass(self) -> None:
-        self.position = self._next_position() + 1
+        self._check_marks(position := self._next_position())
+        self.position = position + 1
 
     def _record(self, decision: e.Decision) -> None:
         history = self.history
+        self._check_marks(len(history.decisions))
         if len(history.decisions) >= DECISIONS_MAX or history.size > HISTORY_BYTES_MAX:
             self.halt(
                 f"its history has reached the limit of {DECISIONS_MAX:,} decisions or "
@@ -148,8 +181,16 @@ class RunReplay:
 
     def next_over(self, waits: Sequence[e.Wait], may_cancel: bool, most: int | None = None) -> list[e.Wait]:
         """Returns those of the waits that are over; none if the function has learnt of a cancellation instead."""
+        self.refuse_in_block()
+        over = self._next_over(waits, may_cancel, most)
+        # After a retry, the same wait ends at the same position once more.
+        ended = (f"{each.serial}{'!' * self._has_failed(each)}" for each in over[:1])
+        self.moment = " ".join([str(self.position), *ended])
+        return over
+
+    def _next_over(self, waits: Sequence[e.Wait], may_cancel: bool, most: int | None) -> list[e.Wait]:
         while (recorded := self._next()) is None:
-            if ready := sorted(filter(self._is_ready, waits), key=self._order)[:most]:
+            if ready := self._ready(waits)[:most]:
                 # A failure comes alone, so that a retry can take back just that.
                 ready = [*takewhile(lambda each: not self._has_failed(each), ready)] or ready[:1]
                 if len(waits) > 1:
@@ -164,30 +205,34 @@ class RunReplay:
         if isinstance(recorded, e.GotCancel) and recorded.serial in by_serial:
             self._cancel(recorded.serial)
             return []
-        if len(waits) == 1 and (isinstance(waits[0], e.Receiving) or self._is_ready(waits[0])):
+        if len(waits) == 1 and (isinstance(waits[0], e.Receiving) or self._ready(waits)):
             return [*waits]
         if not isinstance(recorded, e.Woke) or not by_serial.keys() >= {*recorded.serials}:
             self._mismatch(recorded, f"waits for the end of this: it {describe(waits[0])}")
         self._pass()
         return [by_serial[serial] for serial in recorded.serials]
 
-    def _is_ready(self, wait: e.Wait) -> bool:
+    def _ready(self, waits: Sequence[e.Wait]) -> list[e.Wait]:
+        """Returns the waits that can end now, in the order in which they do."""
         history = self.history
-        if isinstance(wait, e.Called):
-            return wait.serial not in history.pending
-        if isinstance(wait, e.Receiving) and history.inbox.get(wait.name):
-            return True
-        return 0 < wait.until_ms <= history.clock_ms
+        steps = [each for each in waits if isinstance(each, e.Called) and each.serial not in history.pending]
+        steps.sort(key=lambda each: history.steps[each.serial].order)
+        # Any sleep may be the timeout of a receive. So it ends only when all earlier messages have arrived.
+        is_listening = any(isinstance(each, e.Receiving) for each in waits)
+        clock_ms = history.heard_ms if is_listening else max(history.clock_ms, history.heard_ms)
+        timed: list[tuple[int, bool, e.Wait]] = []
+        for wait in waits:
+            if isinstance(wait, e.Receiving) and (message := history.message_for(wait)):
+                timed.append((message.at_ms, False, wait))
+            elif not isinstance(wait, e.Called) and 0 < wait.until_ms <= clock_ms:
+                timed.append((wait.until_ms, True, wait))
+        timed.sort(key=lambda each: each[:2])
+        # A message and a timeout come alone, because what the first does may end the wait for the second.
+        return [*steps, *(wait for _, _, wait in timed[: 1 if is_listening else None])]
 
     def _has_failed(self, wait: e.Wait) -> bool:
         finished = self.history.steps[wait.serial].finished if isinstance(wait, e.Called) else None
         return finished is not None and finished.outcome.state in ("failed", "cancelled")
-
-    def _order(self, wait: e.Wait) -> tuple[int, int]:
-        if isinstance(wait, e.Called):
-            return 0, self.history.steps[wait.serial].order
-        # A message comes before a timeout that asyncio has put around its wait.
-        return (1, 0) if isinstance(wait, e.Receiving) else (2, wait.until_ms)
 
     @property
     def _is_cancel_due(self) -> bool:

@@ -139,6 +139,10 @@ class RunJob:
         """Adds the pages that were read. Returns False if the job must begin again, and read the whole history."""
         if self.reader is None:
             return True
+        ours = self.live.history.new_notes
+        if any(ours.contradict(e.notes_in(page.text)) for page, _ in self.reader.pages):
+            self._begin_again()  # the function has read something else here than in another worker
+            return False
         if self._draft is not None:  # another writer was first
             theirs = [entry for _, entries in self.reader.pages for entry in entries]
             if not (theirs and may_swap(self._draft.entries, theirs)):
@@ -198,7 +202,9 @@ class RunJob:
                     history.inbox_length < INBOX_MAX
                     and history.inbox_bytes + len(message.value) <= INBOX_BYTES_MAX
                 ):
-                    draft.add(message)
+                    # The sender's clock may be wrong, but the order of the messages and alarms is not.
+                    at_ms = max(min(message.at_ms, draft.now_ms), history.heard_ms + 1)
+                    draft.add(msgspec.structs.replace(message, at_ms=at_ms))
                 else:
                     limits = f"{INBOX_MAX:,} messages or {INBOX_BYTES_MAX >> 20} MiB"
                     turn.error = GiveUp(

@@ -25,7 +25,9 @@ from oncekeeper.handlers import Handler
 from oncekeeper.message.validation import check_key
 from oncekeeper.runs import entries as e
 from oncekeeper.runs.history import VALUE_BYTES_MAX, RunStep
+from oncekeeper.runs.recorded_values import result_of
 from oncekeeper.runs.replay import RunReplay, is_undoing
+from oncekeeper.runs.step_block import StepBlock
 from oncekeeper.submits.options import Options
 
 
@@ -66,13 +68,22 @@ class RunSteps:
         self._sleep_for = sleep_for
         self._until = until
         self._started: dict[TaskId, tuple[RunStep, Handler]] = {}
+        self._blocks = 0
         self.seen_failures: dict[int, int] = {}
         """For each step whose failure the function has seen: how many decisions it had made by then."""
 
     # --- starting -----------------------------------------------------------------------------------------------
 
+    def together(self) -> StepBlock:
+        self._blocks += 1
+        return StepBlock(self._replay, self, self._blocks)
+
+    @property
+    def _client(self) -> TaskClient:
+        return cast(TaskClient, self if self._replay.block is None else self._replay.block)
+
     def submit(self, handler: Handler, options: Options, body: bytes) -> Handle[Any]:
-        return Handle(cast(TaskClient, self), self._start(handler, options, body), handler.signature)
+        return Handle(self._client, self._start(handler, options, body))
 
     def submit_many(
         self, handler: Handler, options: Options, bodies: Sequence[bytes], keys: Sequence[str] | None
@@ -85,7 +96,7 @@ class RunSteps:
             Ids((), (self._start(handler, msgspec.structs.replace(options, key=keys and keys[at]), body),))
             for at, body in enumerate(bodies)
         ]
-        return Handles(cast(TaskClient, self), ids, handler.signature)
+        return Handles(self._client, ids)
 
     def _start(self, handler: Handler, options: Options, body: bytes) -> bytes:
         if options.after:
@@ -108,13 +119,17 @@ class RunSteps:
                 is_undoing(),
             )  # fmt: skip
 
-        step = replay.history.steps[replay.begin(e.Called, fits, make).serial]
-        self._started[task_id := replay.history.id_of(step)] = step, handler
-        return task_id
+        def start() -> bytes:
+            step = replay.history.steps[replay.begin(e.Called, fits, make).serial]
+            self._started[task_id := replay.history.id_of(step)] = step, handler
+            return task_id
+
+        return start() if replay.block is None else cast(bytes, replay.block.add(start, make))
 
     # --- waiting ------------------------------------------------------------------------------------------------
 
     def _awaited(self, task_id: TaskId) -> RunStep:
+        self._replay.refuse_in_block()
         step, handler = self._started.get(task_id, (None, None))
         if step is None or handler is None:
             raise InvalidHandler("a workflow can wait only for the steps that it has started itself")
@@ -168,14 +183,24 @@ class RunSteps:
                 raise failure_of(step)
             self._replay.learn_of_cancel()
             raise self._replay.cancellation(self._replay.strand())
-        result = msgspec.json.decode(outcome.result)
-        if step.finished.is_supplied and (refusal := handler.signature.returns.refusal(result)):
+        returns = handler.signature.returns
+        if step.finished.is_supplied and (refusal := returns.refusal(msgspec.json.decode(outcome.result))):
             raise ResultLost(f"the one that was supplied does not fit its type: {refusal}")
-        return result
+        return result_of(self._replay, returns, step.called, outcome.result)
 
-    def stop_for(self, task_id: TaskId, lost: ResultLost) -> NoReturn:
-        """The function needs a result that is lost. An error would make it undo a step that took effect."""
-        called, run = self._started[task_id][0].called, self._replay.history.run
+    def read_all_results(self) -> None:
+        """Stops the run if it would stop later, at a result that the function has not asked for yet."""
+        for step, handler in self._started.values():
+            finished = step.finished
+            if finished and finished.outcome.state == "succeeded" and not finished.is_supplied:
+                result_of(self._replay, handler.signature.returns, step.called, finished.outcome.result)
+
+    def go_on_without(self, task_id: TaskId, lost: ResultLost) -> None:
+        """Stops the run if it needs this lost result. An error would make it undo a step that took effect."""
+        step, handler = self._started[task_id]
+        if handler.signature.returns_nothing:
+            return
+        called, run = step.called, self._replay.history.run
         self._replay.halt(
             f"step {called.handler} took effect, but its result is not known ({lost}). "
             f"Supply it: oncekeeper workflow retry {run} --result JSON",

@@ -23,6 +23,7 @@ T = TypeVar("T")
 
 _CLEAN_UP_CALLS = 100_000
 _TIMER_S_MAX = 100 * 366 * 86_400
+_ORIGIN = "origin"  # the note of the time at which the loop's clock showed 0
 
 
 class _NumberedTask(asyncio.Task[T]):
@@ -67,9 +68,9 @@ class _Loop:
 
 
 class WorkflowLoop(_Loop):
-    """``sleep_for`` begins a sleep of so many milliseconds."""
+    """``sleep_for`` begins a sleep of so many milliseconds, or until a time."""
 
-    def __init__(self, replay: RunReplay, sleep_for: Callable[[int], e.Slept]) -> None:
+    def __init__(self, replay: RunReplay, sleep_for: Callable[[int, int], e.Slept]) -> None:
         self._replay = replay
         self._sleep_for = sleep_for
         self._as_loop: Any = self
@@ -80,6 +81,7 @@ class WorkflowLoop(_Loop):
         self._failed: list[Any] = []  # tasks
         self._numbers = count()
         self._time = 0.0
+        self._is_time_noted = False
         replay.strand, replay.strands = asyncio.current_task, self._tasks.keys
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
@@ -187,6 +189,18 @@ class WorkflowLoop(_Loop):
     # --- as an event loop ---------------------------------------------------------------------------------------
 
     def time(self) -> float:
+        """Returns seconds, and the same ones in a replay. Where release 0.3.0 has noted none, only timers count."""
+        replay = self._replay
+        times = replay.history.notes.times
+        if replay.moment not in times and replay.is_live:
+            new = {replay.moment: replay.now_ms}
+            if _ORIGIN not in times:
+                new[_ORIGIN] = replay.now_ms - round(1000 * self._time)
+            times.update(new)
+            replay.history.new_notes.times.update(new)
+        self._is_time_noted = replay.moment in times
+        if self._is_time_noted:
+            self._time = max(self._time, (times[replay.moment] - times[_ORIGIN]) / 1000)
         return self._time
 
     def create_future(self) -> asyncio.Future[Any]:
@@ -211,6 +225,11 @@ class WorkflowLoop(_Loop):
     def call_soon(
         self, call: Callable[..., Any], *args: Any, context: Context | None = None
     ) -> asyncio.Handle:
+        timeout = getattr(call, "__self__", None)
+        when = timeout.when() if isinstance(timeout, asyncio.Timeout) and self._is_time_noted else None
+        if when is not None and when < self._time:
+            # Its deadline has passed. But messages that were stored before that must still come first.
+            return self.call_at(when, call, *args, context=context)
         handle = asyncio.Handle(call, args, self._as_loop, context)
         # An error travels first. If it ends the run, no other coroutine starts a step that a retry could not place.
         (self._calls.appendleft if args and _has_raised(args[0]) else self._calls.append)(handle)
@@ -219,13 +238,15 @@ class WorkflowLoop(_Loop):
     def call_later(
         self, delay: float, call: Callable[..., Any], *args: Any, context: Context | None = None
     ) -> asyncio.TimerHandle:
-        return self.call_at(self._time + delay, call, *args, context=context)
+        return self.call_at(self.time() + delay, call, *args, context=context)
 
     def call_at(
         self, when: float, call: Callable[..., Any], *args: Any, context: Context | None = None
     ) -> asyncio.TimerHandle:
         timer = asyncio.TimerHandle(when, call, args, self._as_loop, context)
-        slept = self._sleep_for(round(1000 * min(max(0, when - self._time), _TIMER_S_MAX)))
+        left_s = min(max(when - self.time(), -_TIMER_S_MAX), _TIMER_S_MAX)
+        origin_ms = self._replay.history.notes.times.get(_ORIGIN, 0)  # it is missing only in a replay
+        slept = self._sleep_for(0, max(1, origin_ms + round(1000 * (self._time + left_s))))
         self._timers[slept.serial] = slept, timer
         return timer
 

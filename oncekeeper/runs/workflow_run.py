@@ -81,7 +81,11 @@ def text_of(value: object, field: str) -> bytes:
 
 def converter(kind: Any) -> Callable[[Any], Any]:
     """Returns a function that converts a plain JSON value to this type, or raises."""
-    return Returns("", kind, False, False).convert
+    return type_of(kind).convert
+
+
+def type_of(kind: Any) -> Returns:
+    return Returns("", kind, False, False)
 
 
 class WorkflowRun(Generic[R]):
@@ -143,12 +147,12 @@ class WorkflowRun(Generic[R]):
         return Submitter(self._messages.app, self._messages.handler, options)
 
     def _arguments(self, name: str | MessageKind[Any], value: object) -> dict[str, Any]:
-        plain = msgspec.json.decode(text_of(value, "value"))
+        text = text_of(value, "value")
         if isinstance(name, MessageKind):
-            if refusal := Returns("", name.kind, False, False).refusal(plain):
+            if refusal := type_of(name.kind).refusal(msgspec.json.decode(text)):
                 raise InvalidTask("value", refusal, name.name)
             name = name.name
-        return {"run": self.id, "name": check_name(name), "value": plain}
+        return {"run": self.id, "name": check_name(name), "value": msgspec.Raw(text)}
 
     # --- questions ----------------------------------------------------------------------------------------------
 

@@ -6,7 +6,7 @@ from oncekeeper.chaos.testing.world import WorldAsNode, at_once
 from oncekeeper.node.views.runs.loading import history_of
 from oncekeeper.runs import function_thread, replay
 from oncekeeper.runs.rehearsal import misfit
-from oncekeeper.workflows import changed, sleep
+from oncekeeper.workflows import changed, receive, settled, sleep
 from tests.support.workflow_shop import Shop
 
 LENIENT = pytest.mark.oncekeeper(deterministic=False)
@@ -61,8 +61,32 @@ def test_a_branch_lets_old_runs_keep_their_steps(oncekeeper_cluster, shop):
     shop.code = lambda: (changed("fraud check") and shop.do("new"), _old(shop))
     new = flow.submit()
     assert old.result() == [False, "Z"]
-    shop.code = lambda: (shop.do("new"), _old(shop))
     assert new.result() == ["NEW", "Z"]
+
+
+@LENIENT
+def test_only_code_that_knows_a_branch_moves_its_runs_on(oncekeeper_cluster, shop):
+    def charge(fee):
+        receive("confirmed")
+        return shop.do(f"fee {fee}")
+
+    flow = shop.workflow(lambda: charge(5 if changed("fee") else 3))
+    branched = flow.submit()
+    oncekeeper_cluster.run()
+    shop.code = lambda: charge(3)
+    assert "changed('fee')" in misfit(shop.app.handlers, _history(oncekeeper_cluster, branched))
+    branched.send("confirmed")
+    oncekeeper_cluster.advance("1s")
+    assert (branched.status(), shop.done) == ("stopped", [])
+    shop.code = lambda: settled("fee") or charge(5)
+    first, second = flow.submit(), flow.submit()
+    assert branched.result() == "FEE 5"
+    shop.code = lambda: charge(5 if changed("fee") else 3)
+    first.send("confirmed")
+    assert first.result() == "FEE 5"
+    shop.code = lambda: charge(5)
+    second.send("confirmed")
+    assert second.result() == "FEE 5"
 
 
 @LENIENT
