@@ -42,13 +42,14 @@ def of_argument(value: Kind):
 """
 RECORD = "@dataclass\nclass Kind:\n    limit: int\nVALUE = Kind(5)\n"
 MODEL = RECORD.replace("@dataclass\nclass Kind", "class Kind(pydantic.BaseModel)").replace("(5)", "(limit=5)")
+SCALES = "    def __post_init__(self): self.limit *= 100\n"
 CHOICE = "Kind = enum.Enum('Kind', 'YES NO')\nVALUE = Kind.YES"
 DIFFERENT = {
     "a new field": (RECORD, "@dataclass\nclass Kind:\n    limit: int\n    by: str", "by"),
     "a renamed field": (MODEL, "class Kind(pydantic.BaseModel):\n    most: int = 0", "limit would be lost"),
     "a field's type": (RECORD, "@dataclass\nclass Kind:\n    limit: Decimal", "limit was int"),
     "no class": (RECORD, "Kind = dict", "was Kind, and would now be dict"),
-    "a validator": (RECORD, RECORD.replace("VALUE", "    def __post_init__(self): self.limit *= 100\n_"), "another value"),
+    "a validator": (RECORD, RECORD.replace("VALUE", SCALES + "_"), "another value"),
     "members in another order": (CHOICE, CHOICE.replace("YES NO", "NO YES"), "another value"),
     "a text becomes a member": ("Kind, VALUE = str, 'a'", "Kind = enum.Enum('Kind', {'A': 'a'})", "was str"),
 }  # fmt: skip
