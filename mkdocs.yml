@@ -106,6 +106,7 @@ nav:
       - internals/ledger.md
       - internals/crashes.md
       - internals/pauses.md
+      - internals/sharing.md
       - internals/celery.md
       - internals/order.md
       - internals/workflows.md

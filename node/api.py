@@ -23,6 +23,7 @@ from oncekeeper.encryption.keyring import KeyRing
 from oncekeeper.log.port import TaskLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.cluster.bundles import Signed
+from oncekeeper.node.coordinator.base.loans import Loan, Wish
 from oncekeeper.node.history.model import TaskOutput
 from oncekeeper.node.history.store import HistoryStore
 from oncekeeper.node.links import Link
@@ -406,6 +407,10 @@ class NodeApi(LedgerAndLog, Protocol):
 
     def stop(self, task_id: TaskId) -> None:
         """Stops a task that this node runs. The ledger must know already that it may not run again."""
+        ...
+
+    def lend(self, wish: Wish) -> Loan:
+        """Returns ready tasks for a node that has free slots."""
         ...
 
     async def delays_changed(self, partitions: frozenset[int], timeout_ms: int) -> bool:

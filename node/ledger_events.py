@@ -11,6 +11,7 @@ from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.coordinator.waiting.dependents import ended_by
 from oncekeeper.node.effects.economy_watch import EconomyWatch
+from oncekeeper.node.effects.loan_asker import offers_in
 from oncekeeper.node.effects.performer import Performer
 from oncekeeper.node.effects.proposer import Proposer
 from oncekeeper.node.history.entry_times import EntryTimes
@@ -27,6 +28,7 @@ from oncekeeper.raft.ledger.commands import (
     Deleted,
     Effects,
     Freed,
+    Heartbeat,
     Joined,
     LeaseClosed,
     LeaseOpened,
@@ -80,6 +82,8 @@ class LedgerEvents:
         if result.answers and isinstance(result.answers[0], Renewed | Joined):
             self._jobs.silent.heard()
             asyncio.get_running_loop().call_soon(self._assignment.refresh)
+            if isinstance(heartbeat := result.proposal.commands[0], Heartbeat):
+                self._heard(heartbeat)
         at_ms = self._entry_times.of(result.proposal)
         if result.events:
             events = recorded(result, at_ms)
@@ -92,6 +96,11 @@ class LedgerEvents:
             asyncio.get_running_loop().call_soon(self._performer.feed, m.TasksEnded(ended))
         self._settled.applied()
         self._economy.applied(result)
+
+    def _heard(self, heartbeat: Heartbeat) -> None:
+        offers = offers_in(heartbeat.offers)
+        if offers is not None and self._coordinator.heeds(heartbeat.session, offers):
+            asyncio.get_running_loop().call_soon(self._performer.feed, m.Offered(heartbeat.session, offers))
 
     def restored(self, index: int) -> None:
         """A leader's snapshot has replaced the ledger's state. The entries that it covers gave no events here, so

@@ -71,6 +71,7 @@ class LocalNodeApi:
         self.barrier = node.barrier
         self.stop = node.stop_task
         self.delays_changed = node.delays.changed
+        self.lend = node.lend
         self.wait_settled = node.settled.wait
         self.claimed_ms = node.coordinator.claimed_ms
         self.gateway = node.runners.gateway

@@ -12,7 +12,10 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Coroutine, Mapping
+from functools import partial
 from typing import Any, cast
+
+from msgspec.structs import replace
 
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.log.plugins import plugin_of
@@ -29,6 +32,7 @@ from oncekeeper.node.effects.bulk_turns import BulkTurns
 from oncekeeper.node.effects.delay_effects import DelayEffects
 from oncekeeper.node.effects.economy_watch import EconomyWatch
 from oncekeeper.node.effects.flow_reader import FlowReader
+from oncekeeper.node.effects.loan_asker import borrow, packed_offers
 from oncekeeper.node.effects.log_reader import LogReader
 from oncekeeper.node.effects.other_nodes import OtherNodes, waits_note
 from oncekeeper.node.effects.performer import Performer
@@ -223,6 +227,8 @@ class Wiring:
             pools=self.pools,
             dispatch=self.runners.submit,
             tell_load=self.runners.remote.tell_load_soon,
+            tell_offers=self.session.beat_now,
+            borrow=partial(borrow, parts.ask_peer),
             records=self.records,
             log=self._disk,
             guard=self.guard,
@@ -260,6 +266,7 @@ class Wiring:
             spawn=self._spawn,
             on_failed=self._fatal,
         )
+        self.lend = self._performer.lend
 
     def _build_watchers(self, parts: Parts, config: NodeConfig) -> None:
         """Builds the parts that work in the background, or react to the ledger or to a stop."""
@@ -404,7 +411,10 @@ class Wiring:
         return incarnation
 
     def _heartbeat(self, session: int) -> Heartbeat:
-        return self._comparison.heartbeat(session)
+        heartbeat = self._comparison.heartbeat(session)
+        if not session:
+            return heartbeat
+        return replace(heartbeat, offers=packed_offers(self.coordinator.offers(self.clock.lease_ms())))
 
     def _joined(self, session: int, incarnation: int) -> None:
         _log.info("session %d opened, incarnation %d", session, incarnation)

@@ -214,6 +214,8 @@ class IoRunner:
         due_after_s, self._measure_after_s = self._measure_after_s, MEASURE_S
         room = self._room.tasks
         self._apply_throttle()
+        if self._is_polling:
+            self._threads.give_back_held_up()  # ``_pass_slow_tasks`` reports them
         if before_s:
             took_s = self._measured_s - before_s
             # This call was due after that time. If it is late, the thread has waited for the interpreter or for a
@@ -224,7 +226,7 @@ class IoRunner:
             self._room.measured(threads, share, self._memory.measured(running, rss_bytes(os.getpid())))
             if not running and not self._batches and self._room.is_least:
                 self._measured_s = 0.0
-            elif share < CALM_SHARE and self._has_fixed_room:
+            elif share < CALM_SHARE and self._has_fixed_room and not self._is_polling:
                 self._measure_after_s = CALM_MEASURE_S
         if self._room.tasks != room:
             self._send((), self._room.tasks)

@@ -36,6 +36,7 @@ from oncekeeper.worker.failures import STATE_BYTES, failure_of, is_by_interrupti
 from oncekeeper.worker.forks import end_child, forked
 from oncekeeper.worker.handlers import encode_result, task_fields
 from oncekeeper.worker.held_results import HeldResult, HeldResults
+from oncekeeper.worker.held_up import BEHIND_SLOW, BEHIND_SLOW_MS
 from oncekeeper.worker.messages import TOO_LATE, Ended, Mode
 from oncekeeper.worker.room import BUSY_SHARE, Room
 from oncekeeper.worker.work_journal import THREAD_CELLS, State, WorkerJournal, extend_cell
@@ -220,6 +221,23 @@ class HandlerThreads:
             self._storing = {each: since for each, since in self._storing.items() if now - since < STORING_NS}
             self._wake()
             return bool(self._queue)
+
+    def give_back_held_up(self) -> None:
+        """Ends the waiting tasks as not started, if all threads are in slow ones.
+
+        They were claimed ahead because their handler seemed quick, and another machine may have a free thread."""
+        now = time.clock_gettime_ns(BOOT_CLOCK)
+        with self._lock:
+            if self._coming or max([*self._began.values()], default=now) > now - BEHIND_SLOW_MS * 1_000_000:
+                return
+            for batch, _ in self._queue:
+                may_leave = batch.work.mode is Mode.RUN and not batch.work.computes
+                while may_leave and self.running >= self._most_for(batch):
+                    try:
+                        position = batch.positions.popleft()
+                    except IndexError:  # a thread may take the last one at any moment
+                        break
+                    self._ended.append(End(batch, position, now, now, Ended.NOT_STARTED, None, BEHIND_SLOW))
 
     @property
     def running(self) -> int:

@@ -108,6 +108,8 @@ class CoordinatorDriver(Generic[W]):
             case m.AskOthers(handlers):
                 # All nodes here have the same application.
                 self._events.append(m.OthersAsked(dict.fromkeys(handlers, False)))
+            case m.TellOffers() | m.Borrow():
+                self.share(effect)
             case m.WalkFlows():
                 self.walk(effect)
             case m.StraySearch():
@@ -122,6 +124,9 @@ class CoordinatorDriver(Generic[W]):
                 pass  # there is no log for people here, no journal that could fill up, and no remote worker
             case _:
                 assert_never(effect)
+
+    def share(self, effect: m.TellOffers | m.Borrow) -> None:
+        """The nodes here offer each other nothing, unless a subclass carries their offers and wishes."""
 
     def walk(self, effect: m.WalkFlows) -> None:
         rounds = self._walks.rounds(effect, self.world.now_ms)

@@ -139,7 +139,12 @@ class WorkerCompanion(asyncio.Protocol):
         await self._loop.create_unix_connection(lambda: self, sock=sock)
         self._loop.call_later(QUIET_S, self._end_quiet)
         nodes = None if self.cluster.directory is None else LocalNodes(self.cluster.directory)
-        duties = [self.desk.watch(), self._testify(), *([nodes.keep()] if nodes else ())]
+        duties = [
+            self.desk.watch(),
+            self.desk.recall_held_up(),
+            self._testify(),
+            *([nodes.keep()] if nodes else ()),
+        ]
         running = [self._spawn(duty) for duty in duties]
         await self._stop.wait()
         await asyncio.gather(*self._leases.values(), return_exceptions=True)

@@ -19,12 +19,14 @@ from msgspec.structs import replace
 from oncekeeper.node.pools.slot import GRACE_OVER, part_by_state
 from oncekeeper.worker.companion_frames import Capacity, FromCompanion, TaskEnded, TaskHanded
 from oncekeeper.worker.failures import STATE_BYTES
+from oncekeeper.worker.held_up import BEHIND_SLOW
 from oncekeeper.worker.lineage import Lineage
 from oncekeeper.worker.messages import Culprit, Mode, Part, Report, Work
 from oncekeeper.worker.tickets import NEVER, ROWS, TaskTicket, TicketTable
 from oncekeeper.worker.work_journal import Journal, State
 
 LOOK_S = 1.0
+WAITING_LOOK_S = 0.125
 WAITING_LOOKS = 3
 """A task that still waits behind the prefetched ones at so many looks goes back, because other workers may be
 free."""
@@ -135,15 +137,21 @@ class TicketDesk:
         """Never returns."""
         while True:
             await asyncio.sleep(LOOK_S)
-            for place, task in reversed(list(enumerate([*self._handed.values(), *self._waiting]))):
+            for task in list(self._handed.values()):
                 if (holder := self._holder(task)) is not None:
                     task.dead_looks += not holder.is_alive()
                     if task.dead_looks >= DEAD_LOOKS:
                         self.kill(task, "its process has died", Culprit.ITSELF)
-                elif place >= self.capacity.prefetch:
+
+    async def recall_held_up(self) -> None:
+        """Never returns."""
+        while True:
+            await asyncio.sleep(WAITING_LOOK_S)
+            for task in reversed([*self._handed.values(), *self._waiting][self.capacity.prefetch :]):
+                if self._holder(task) is None:
                     task.waiting_looks += 1
                     if task.waiting_looks >= WAITING_LOOKS:
-                        self.recall(task, "it waited behind slow tasks")
+                        self.recall(task, BEHIND_SLOW)
 
     def _holder(self, task: HeldTask) -> Lineage | None:
         return None if task.ticket is None else self._table.holder(task.ticket.row)

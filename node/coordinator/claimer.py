@@ -57,6 +57,7 @@ class Claimer:
         self._suspects = state.suspects
         self._dependents = state.dependents
         self._gate = state.gate
+        self._borrower = state.borrower
         self._intake = intake
         self._dispatcher = dispatcher
         self.tickets: dict[int, Ticket] = {}
@@ -85,6 +86,8 @@ class Claimer:
         """Whether there may be anything to propose. After most events there is not, and ``_propose`` is slow."""
         if self._lanes.counts or self._closings or self._learned or self._state.permit_watch.changes:
             return True
+        if self._borrower.has_business:
+            return True
         if self._state.lines.is_used and (self._state.admissions.has_business or self._state.strays.notes):
             return True
         return self._gate.has_business or self._suspects.has_rulings or self._dependents.has_cancels
@@ -99,6 +102,8 @@ class Claimer:
             yield self._gate.look_ms
             yield self._state.admissions.rest_ms
             yield self._state.fleet.look_ms
+            if self._borrower.heard.has_any:
+                yield self._borrower.heard.look_ms
 
     def look_at_classes(self) -> None:
         """Updates the class of each handler (scheduling/learned_classes.py), and notes which handlers have stuck
@@ -206,11 +211,11 @@ class Claimer:
         claims: _Claims = {}
         expired: dict[tuple[bool, int], list[TaskSlice]] = {}
         self._gate.begin(self._state.session, self._state.now_ms)
-        if not self._lanes.counts:
+        if not (self._lanes.counts or self._borrower.has_business):
             return [], []
         room = EXPIRED_MAX
         enough: set[str] = set()
-        for piece in self._lanes.claims(self._state.paused, self._gate, self._state.now_ms, enough):
+        for piece in self._in_turn(enough):
             if self._has_expired(piece):
                 expired.setdefault((is_keyed(piece), self._expires_ms(piece)), []).append(piece)
                 if (room := room - piece.count) <= 0:
@@ -220,6 +225,17 @@ class Claimer:
             if len(claims) >= CLAIMS_MAX:
                 break
         return list(claims.values()), list(expired.values())
+
+    def _in_turn(self, enough: set[str]) -> Iterator[TaskSlice]:
+        """Gives the free slots to guests, to more urgent tasks of other nodes, to this node's tasks, and to any
+        tasks of other nodes, in this order. Yields what may be claimed now."""
+        state, borrower = self._state, self._borrower
+        yield from borrower.guests(state.paused, state.now_ms)
+        if borrower.heard.has_any and self._lanes.counts:
+            state.effects += borrower.wishes(state.session, state.paused, state.now_ms, only_urgent=True)
+        yield from self._lanes.claims(state.paused, self._gate, state.now_ms, enough)
+        if borrower.heard.has_any and not enough:
+            state.effects += borrower.wishes(state.session, state.paused, state.now_ms, only_urgent=False)
 
     def _claims_at_once(self, admits: list[Admitting]) -> list[Claiming]:
         """Claims tasks in the proposal that asks for their permits, if workers are free for them and no other task

@@ -8,12 +8,13 @@
                      suspect -> (testimony, check, policy: suspects.py) -> ready | settled
 
 ``on(event)`` returns effects. The node performs them (node/effects/performer.py) and passes their outcomes back as
-events. This class only passes each event on to one of four duties, which share a ``CoordinatorState``:
+events. This class only passes each event on to one of five duties, which share a ``CoordinatorState``:
 
 - ``Reading`` reads the log and the store;
 - ``Intake`` decides where each task waits;
 - ``Claimer`` proposes claims, settlements and rulings to the ledger;
-- ``Dispatcher`` hands granted tasks to the workers, and turns their reports into settlements.
+- ``Dispatcher`` hands granted tasks to the workers, and turns their reports into settlements;
+- ``Lender`` lends ready tasks to nodes with free slots. Those that this node borrows go to the ``Claimer``.
 
 Rules that hold:
 
@@ -38,12 +39,14 @@ import msgspec
 from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.log.delay_port import LogPosition
 from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.loans import Loan, Offers, Wish
 from oncekeeper.node.coordinator.base.messages import LedgerReads, PartitionView
 from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
-from oncekeeper.node.coordinator.base.slices import TaskSlice
+from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
 from oncekeeper.node.coordinator.claimer import Claimer
 from oncekeeper.node.coordinator.dispatcher import Dispatcher
 from oncekeeper.node.coordinator.intake import Intake
+from oncekeeper.node.coordinator.lender import Lender
 from oncekeeper.node.coordinator.reading import Reading
 from oncekeeper.node.coordinator.state import CoordinatorState, TaskHolder
 from oncekeeper.node.coordinator.waiting.flows import Flows
@@ -62,9 +65,10 @@ class Coordinator:
         self._reading = Reading(self._state, self._intake)
         self._dispatcher = Dispatcher(self._state, self._intake)
         self._claimer = Claimer(self._state, self._intake, self._dispatcher)
+        self._lender = Lender(self._state, self._intake)
         state = self._state
         self._queued: tuple[TaskHolder, ...] = state.lanes, state.forwarding, state.dependents, state.copies
-        waiting = state.partitions, *self._queued, state.suspects, state.delays
+        waiting = state.partitions, *self._queued, state.suspects, state.delays, self._lender
         # The running slices come last, because they list their finished tasks until all of them have ended.
         self._holders: tuple[TaskHolder, ...] = (
             *waiting, state.closings, self._claimer, state.parking, self._intake, state.working
@@ -112,6 +116,10 @@ class Coordinator:
                     self._dispatcher.reported(report)
             case m.OthersUse(node, load):
                 state.fleet.others_use(node, load)
+            case m.Offered(session, offers):
+                state.borrower.heard.heard(session, offers, state.session, state.now_ms)
+            case m.Borrowed():
+                state.borrower.answered(event, state.session, state.now_ms)
             case m.MoreToRead() | m.Tick():
                 pass
             case m.SessionBegan(session):
@@ -181,6 +189,9 @@ class Coordinator:
         is_routine, self._is_routine = self._is_routine, True
         if not is_routine or state.lines.is_used or state.dependents.has_business:
             intake.poll()
+        if not is_routine:
+            self._lender.poll()
+            state.borrower.poll(state.now_ms)
         self._claimer.look_at_classes()
         state.effects += state.suspects.poll(state.now_ms, state.session)
         state.effects += state.forwarding.moves()
@@ -193,6 +204,8 @@ class Coordinator:
         self._dispatcher.adopt_orphans()
         intake.confirm()
         self._claimer.propose()
+        if state.offering.has_news(state.paused, state.now_ms) and state.session:
+            state.effects.append(m.TellOffers())
         while state.lanes.lack_workers:
             state.effects.append(m.StartWorker(state.lanes.lack_workers.popitem()[0]))
         state.effects += state.dependents.flows.walks()
@@ -207,6 +220,21 @@ class Coordinator:
         self._tells_load = self._state.fleet.has_news = False
         return self._state.fleet.load()
 
+    def offers(self, now_ms: int) -> Offers:
+        """Returns what the next heartbeat must offer."""
+        return self._state.offering.for_heartbeat(self._state.paused, now_ms)
+
+    def heeds(self, session: int, offers: Offers) -> bool:
+        """Whether the node must send an ``Offered`` event for this heartbeat. Most of them offer nothing."""
+        is_news = bool(offers.offers) or self._state.borrower.heard.offers_any(session)
+        return is_news and session != self._state.session
+
+    def lend(self, wish: Wish, now_ms: int, wall_ms: int) -> Loan:
+        """Returns ready tasks for another node. Send a Tick after it."""
+        self._state.set_clocks(now_ms, wall_ms)
+        self._intake.look_at_pauses()
+        return self._lender.lend(wish)
+
     def next_look_ms(self) -> int | None:
         """Returns when the next Tick is needed (monotonic clock), or None if nothing waits for a time."""
         state = self._state
@@ -218,6 +246,7 @@ class Coordinator:
         times.append(state.delays.next_look_ms(state.now_ms, state.wall_ms))
         times.append(state.dependents.next_look_ms())
         times.append(state.permit_watch.next_look_ms())
+        times += state.offering.look_ms, self._lender.next_look_ms(), state.borrower.next_look_ms()
         if state.lines.is_used:
             times += state.line_loads.next_look_ms(), state.line_tails.next_look_ms()
             times.append(state.strays.next_look_ms())
@@ -333,6 +362,7 @@ class Coordinator:
         for ticket in self._claimer.tickets.values():
             ready += [piece for admitting in ticket.admits for piece in admitting.unclaimed()]
         ready += self._intake.unconfirmed()
+        ready += [piece for piece in self._lender.pieces() if piece.state is SliceState.LENT]
         doubted, in_lines = self._state.suspects.pieces(), self._state.lines.tasks_by_partition()
         kept, in_hand = self._state.delays.pieces(), self._state.delays.in_hand()
         further = in_lines + Counter(self._state.delays.left.tasks)

@@ -30,6 +30,7 @@ from oncekeeper.node.coordinator.waiting.delays import is_far_retry
 from oncekeeper.node.coordinator.waiting.dependents import failed_before
 from oncekeeper.node.history.model import Attempt
 from oncekeeper.raft.ledger.commands import Lost, Outcome, Result, Span
+from oncekeeper.worker.held_up import BEHIND_SLOW
 from oncekeeper.worker.messages import Ended, HandlerInfo, Mode, Report
 
 FORGOTTEN = "it is older than the ledger's memory of keyed tasks, so it may have run long ago"
@@ -163,6 +164,7 @@ class Dispatcher:
             self._not_started(closing)
             return
         info = self._lanes.last_info(closing.piece)
+        closing.piece.turn = None  # a further attempt waits like a new task
         # Free the slots now, before the settlement: the ledger may be slow, and the workers can take more tasks.
         self._lanes.left(closing.piece)
         if is_unfit(closing, ended, info) and (
@@ -189,14 +191,17 @@ class Dispatcher:
 
     def _not_started(self, closing: Closing) -> None:
         info = self._lanes.info(closing.piece)
+        is_held_up = closing.error == BEHIND_SLOW
         if closing.piece.seat is not None:
-            self._state.fleet.rest(closing.piece.seat, self._state.now_ms)
+            self._state.fleet.rest(closing.piece.seat, self._state.now_ms, is_held_up)
+        elif is_held_up:
+            self._lanes.of(closing.piece).held_up(self._state.now_ms)
         self._state.effects.append(m.Release(closing.number, closing.number_at, closing.piece.count))
         is_too_late = 0 < closing.start_by_ms <= self._state.now_ms
         # A claim of a remote worker is never ours: its tasks are sent only once under one fence.
         is_ours = self._may_start(closing.session, closing.fence) and self._partitions.is_ours(closing.piece)
         # A pulled task comes back because no program asks for it.
-        has_worker = info is not None and info.kind != "pulled"
+        has_worker = info is not None and info.kind != "pulled" and not is_held_up
         if info and has_worker and is_ours and not is_too_late and not self._stops.holds(closing.piece):
             # The claim is still valid, so another worker gets the tasks under the same fence.
             self._dispatch(closing, info)

@@ -2,7 +2,7 @@
 
 ``sort`` routes each slice by what our replica of the ledger says of it: it has ended, it is in doubt, it waits for
 a time or in the store, or it is queued for a claim (``line_up``). A slice that has waited, or that the ledger has
-refused, comes ``back`` and is sorted again.
+refused, comes ``back`` and is sorted again. A guest is forgotten instead, because its owner has it, too.
 """
 
 from __future__ import annotations
@@ -14,7 +14,14 @@ from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.log.delay_port import WaitsFor, has_order
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.pasts import by_past, divided
-from oncekeeper.node.coordinator.base.slices import JoinedSlice, SliceState, TaskSlice, is_keyed, share_out
+from oncekeeper.node.coordinator.base.slices import (
+    GUEST,
+    JoinedSlice,
+    SliceState,
+    TaskSlice,
+    is_keyed,
+    share_out,
+)
 from oncekeeper.node.coordinator.joined_tasks import join_admitted
 from oncekeeper.node.coordinator.state import CoordinatorState
 from oncekeeper.node.coordinator.waiting.delays import due_by_message, is_far_retry, is_kept
@@ -170,6 +177,8 @@ class Intake:
                 self.route(part, span)
 
     def route(self, piece: TaskSlice, span: Span) -> None:
+        if piece.epoch == GUEST:
+            return
         if self._is_for_store(piece, span):
             is_early = span.outcome is Outcome.EARLY and not self._is_near_retry(piece, span)
             early_ms = self._state.wall_ms + span.detail if is_early else 0
@@ -253,6 +262,8 @@ class Intake:
     def back(self, piece: TaskSlice) -> None:
         """Sorts a piece again after it has waited. If it came from the store, it is first fetched from there again,
         because somebody may have rescheduled it meanwhile."""
+        if piece.epoch == GUEST:
+            return
         if piece.row is None:
             piece.enter(SliceState.SORTING)
             self.sort(piece)
@@ -274,6 +285,8 @@ class Intake:
     def line_up(self, piece: TaskSlice) -> None:
         """Queues the piece for a claim, unless it has to wait for other tasks, its queue is paused, or another node
         must run it."""
+        if piece.epoch == GUEST:
+            return
         if not piece.batch.after:
             self._line_up_for_value(piece)
             return

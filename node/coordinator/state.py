@@ -20,6 +20,8 @@ from oncekeeper.node.coordinator.other_apps import OtherApps
 from oncekeeper.node.coordinator.scheduling.fleet import Fleet
 from oncekeeper.node.coordinator.scheduling.lanes import Lanes
 from oncekeeper.node.coordinator.scheduling.limit_gate import LimitGate
+from oncekeeper.node.coordinator.sharing.borrower import Borrower
+from oncekeeper.node.coordinator.sharing.offering import Offering
 from oncekeeper.node.coordinator.stops import Stops
 from oncekeeper.node.coordinator.suspects import Suspects
 from oncekeeper.node.coordinator.waiting.admissions import Admissions
@@ -91,6 +93,8 @@ class CoordinatorState:
         self.permit_watch = ValueHolders(settings.values, ledger, self.lanes, self.lines, self.delays)
         self.admissions = Admissions(settings.values, ledger, self.lines, self.line_cache)
         self.forwarding = Forwarder(settings.served, self.numbers, self.fleet.serves)
+        self.offering = Offering(ledger, self.lanes)
+        self.borrower = Borrower(ledger, self.lanes, self.gate, self.numbers, self.forwarding.serves)
         self.other_apps = OtherApps()
         self.claimed_ids = ClaimedIds()
         self.working = Working(self.numbers)

@@ -55,7 +55,6 @@ class Working:
         for at in range(0, piece.count, chunk):
             part = piece.part(at, min(chunk, piece.count - at))
             part.enter(SliceState.RUNNING)
-            part.turn = None
             number = next(self._numbers)
             work = msgspec.structs.replace(whole, number=number, ids=part.ids, bodies=part.bodies)
             if whole.traceparents:

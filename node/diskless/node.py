@@ -103,7 +103,9 @@ class DisklessNode(Node):
     def _coordinator_settings(self) -> CoordinatorSettings:
         # No journal will show that a claimed task has not started, and no restart that this node is dead.
         settings = super()._coordinator_settings()
-        return replace(settings, keeps_journals=False, began_alone=False, testimony_wait_ms=0)
+        return replace(
+            settings, keeps_journals=False, has_links=False, began_alone=False, testimony_wait_ms=0
+        )
 
     def _pool_event(self, event: PoolEvent) -> None:
         if not isinstance(event, Printed):

@@ -20,6 +20,7 @@ from oncekeeper.dedup.claims import cut
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.chaos_hooks import CrashPoint
 from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.loans import Loan, Wish
 from oncekeeper.node.coordinator.base.slices import TaskSlice, share_out
 from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.effects.delay_effects import DelayEffects
@@ -71,6 +72,8 @@ class Performer:
     _pools: WorkerPools
     _dispatch: Callable[[m.Dispatch], None]
     _tell_load: Callable[[], None]
+    _tell_offers: Callable[[], None]
+    _borrow: Callable[[m.Borrow], Awaitable[m.Borrowed]]
     _records: RecordsPart
     _log: RetryingLog
     _guard: GuardPart
@@ -121,6 +124,10 @@ class Performer:
             self._feeding = False
         self._arm_tick()
 
+    def lend(self, wish: Wish) -> Loan:
+        self.soon()
+        return self._coordinator.lend(wish, self._clock.lease_ms(), self._clock.wall_ms())
+
     def end(self) -> None:
         """Ignores all events from now on, because a part of the node failed.
         Its claimed tasks are then in doubt, and the work journals decide."""
@@ -141,6 +148,10 @@ class Performer:
                 self._pools.release(number, at, count)
             case m.TellLoad():
                 self._tell_load()
+            case m.TellOffers():
+                self._tell_offers()
+            case m.Borrow():
+                self._spawn(self._wish(effect))
             case m.Remember(attempts):
                 self._records.add_attempts(attempts)
                 self._counts.ended(attempts)
@@ -229,6 +240,9 @@ class Performer:
 
     async def _ask_others(self, handlers: frozenset[str]) -> None:
         self.feed(m.OthersAsked(await self._others_have(handlers)))
+
+    async def _wish(self, effect: m.Borrow) -> None:
+        self.feed(await self._borrow(effect))
 
     async def _walk(self, effect: m.WalkFlows) -> None:
         self.feed(await self._flows.walk(effect))

@@ -43,6 +43,7 @@ from oncekeeper.worker.frames import (
     LookAtOutbox,
     Spec,
 )
+from oncekeeper.worker.held_up import BEHIND_SLOW
 from oncekeeper.worker.messages import (
     Ended,
     HandlerInfo,
@@ -101,7 +102,12 @@ class WorkerPools:
         self.questions = Questions(self.submit)
         self.outbox = OutboxQuestions(self._outbox_process, lambda process: process.send(LookAtOutbox()))
         self._run_times = RunTimes()
-        self._dispatcher = dispatcher = WorkDispatcher(self._supervisor, settings, on_event)
+        self._dispatcher = dispatcher = WorkDispatcher(
+            self._supervisor,
+            settings,
+            on_event,
+            lambda work: self._return(work, Ended.NOT_STARTED, BEHIND_SLOW),
+        )
         self.handler_stats, self.slots = dispatcher.handler_stats, dispatcher.slots
         self._receiver: ReportReceiver = ReportReceiver(
             self._supervisor, dispatcher, settings, self._run_times, self.outbox, self._tell, on_event

@@ -13,7 +13,7 @@ from collections import deque
 import msgspec
 
 from oncekeeper.dedup.ids import TaskId
-from oncekeeper.worker.messages import HandlerInfo, Work
+from oncekeeper.worker.messages import HandlerInfo, Mode, Work
 
 
 class WorkStream(msgspec.Struct, eq=False):
@@ -30,6 +30,8 @@ class WaitingWork:
         self.kind = kind
         self.needs_lease = needs_lease
         self.tasks = 0
+        self.popped = 0
+        """How many Works have left. While it stands still, all workers of this kind are busy."""
         self._streams: dict[tuple[str, str], WorkStream] = {}
         self._served = 0.0  # the start of the stream that was served last
 
@@ -62,6 +64,7 @@ class WaitingWork:
         """Takes out the first work. ``task_us``: how long one of its tasks runs."""
         stream = self._next()
         work, _ = stream.works.popleft()
+        self.popped += 1
         self.tasks -= len(work.bodies)
         self._served = max(self._served, stream.start)
         stream.start += len(work.bodies) * task_us / work.weight
@@ -72,6 +75,15 @@ class WaitingWork:
             ]:
                 del self._streams[key]
         return work
+
+    def take_runs(self) -> list[Work]:
+        """Takes out all work but checks and validations."""
+        taken = []
+        for stream in self._streams.values():
+            taken += [work for work, _ in stream.works if work.mode is Mode.RUN]
+            stream.works = deque(each for each in stream.works if each[0].mode is not Mode.RUN)
+        self.tasks -= sum(len(work.bodies) for work in taken)
+        return taken
 
     def remove(self, task_id: TaskId) -> Work | None:
         """Takes out the work that holds this task, if it waits here."""

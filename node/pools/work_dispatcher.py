@@ -2,7 +2,7 @@
 
 Work waits here, in one queue for each lane. It is written to a worker's journal and pipe only when that worker
 can start it soon. In a pipe it could wait behind a slow task while another worker is free. And work that waits
-here has surely never started.
+here has surely never started. If all workers are in slow tasks, it is given back, so that another node can run it.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from oncekeeper.worker.frames import (
     Job,
     UseThreads,
 )
+from oncekeeper.worker.held_up import BEHIND_SLOW_MS
 from oncekeeper.worker.messages import (
     APART,
     COMPUTING,
@@ -44,8 +45,15 @@ GUESS_US = 1_000  # assumed run time of a task whose handler has not run here ye
 
 class WorkDispatcher:
     def __init__(
-        self, supervisor: WorkerSupervisor, settings: PoolSettings, on_event: Callable[[PoolEvent], None]
+        self,
+        supervisor: WorkerSupervisor,
+        settings: PoolSettings,
+        on_event: Callable[[PoolEvent], None],
+        on_held_up: Callable[[Work], None],
     ) -> None:
+        """``on_held_up`` gets work that has waited behind slow tasks, and that no worker will get."""
+        self._on_held_up = on_held_up
+        self._is_watching = False  # whether ``_look_at_waiting`` will be called
         self._supervisor = supervisor
         self._settings = settings
         self._on_event = on_event
@@ -146,6 +154,23 @@ class WorkDispatcher:
                 self._supervisor.watchdog.watch(slot)
         if self._is_limited:
             self._raise_shares()
+        if not self._is_watching:
+            self._watch_waiting()
+
+    def _watch_waiting(self) -> None:
+        # The lane COMPUTING claims ahead on purpose, and only while its tasks are not slow.
+        popped = {lane: lane.popped for lane in self.lanes.values() if lane and lane.kind != COMPUTING}
+        self._is_watching = bool(popped)
+        if popped:
+            asyncio.get_running_loop().call_later(BEHIND_SLOW_MS / 1000, self._look_at_waiting, popped)
+
+    def _look_at_waiting(self, popped: dict[WaitingWork, int]) -> None:
+        for lane, before in popped.items():
+            started = [slot for slot in self._supervisor.slots[lane.kind] if slot.process is not None]
+            if lane.popped == before and started and all(slot.ready and slot.tasks for slot in started):
+                for work in lane.take_runs():
+                    self._on_held_up(work)
+        self._watch_waiting()
 
     def _share_threads(self, lane: WaitingWork, slot: Slot) -> bool:
         """Tells the slot's process its share of ``App(threads=...)``. Returns False if the work must wait."""

@@ -114,6 +114,11 @@ class SessionKeeper:
                 # Without waiting for the answer. Otherwise a slow ledger would delay each renewal twice.
                 self._spawn(self._beat(self.session))
 
+    def beat_now(self) -> None:
+        """Sends a further heartbeat, because the other nodes must hear what it says."""
+        if self.session:
+            self._spawn(self._beat(self.session))
+
     def is_late(self) -> bool:
         """Whether the next heartbeat should have been confirmed by now."""
         config = self._config

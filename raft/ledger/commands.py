@@ -114,6 +114,7 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag="H"):
     checked: int = 0  # the index of its ledger when the node computed ``checksum``; 0: none computed yet
     checksum: bytes = b""
     queues: tuple[str, ...] = ()  # as in Join
+    offers: bytes = b""  # its ready tasks that other nodes may run. Only nodes read them
 
 
 class Leave(msgspec.Struct, frozen=True, array_like=True, tag="L"):

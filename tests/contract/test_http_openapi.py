@@ -106,6 +106,7 @@ async def test_what_is_answered_fits_what_is_documented(node: FakeNode, call: Ca
         "retry_many": ("/v1/tasks/retry", {"ids": ["3", "4"]}),
         "states": ("/v1/tasks/states", {"ids": ["1", "2"]}),
         "reschedule": ("/v1/tasks/5/reschedule", {"due": DUE}),
+        "loans": ("/v1/loans", {"session": 1, "queue": "default", "handler": "h", "code": "", "count": 1}),
         "delays_changed": ("/v1/delays/changed", {"partitions": [0]}),
         "pull": (
             "/v1/pull",

@@ -33,6 +33,7 @@ from oncekeeper.node.api import (
 )
 from oncekeeper.node.cluster.bundles import Signed
 from oncekeeper.node.cluster.config import Address
+from oncekeeper.node.coordinator.base.loans import Loan, Offers, Wish
 from oncekeeper.node.history.model import TaskOutput, recorded
 from oncekeeper.node.history.postgres import HistoryDatabase
 from oncekeeper.node.history.store import HistoryStore
@@ -250,6 +251,9 @@ class FakeNode:
 
     def stop(self, task_id: TaskId) -> None:
         self.on_stop(task_id)
+
+    def lend(self, wish: Wish) -> Loan:
+        return Loan((), Offers(1))
 
     async def delays_changed(self, partitions: frozenset[int], timeout_ms: int) -> bool:
         return True

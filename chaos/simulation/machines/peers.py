@@ -11,6 +11,7 @@ from oncekeeper.chaos.simulation.machines.links import SimulatedLink
 from oncekeeper.chaos.simulation.machines.loop import complete
 from oncekeeper.chaos.simulation.world import NodeIncarnation, World
 from oncekeeper.node.api import PeerAnswer, PeerUnreachable
+from oncekeeper.node.effects import loan_asker
 from oncekeeper.node.links import LinkBroken
 from oncekeeper.node.local_api import LocalNodeApi
 from oncekeeper.node.operations.reschedule import ANSWER_PEER_MS
@@ -82,6 +83,8 @@ async def _route(peer: NodeIncarnation, path: str, body: Any) -> PeerAnswer:
     if path == "/v1/members/list":
         index, members = LocalNodeApi(peer.node).heard_members
         return PeerAnswer(200, {"index": index, "members": msgspec.to_builtins(members)})
+    if path == loan_asker.PATH:
+        return PeerAnswer(200, msgspec.to_builtins(loan_asker.packed_loan(peer.node.lend(body))))
     assert path == "/v1/delays/changed", path
     clear = await peer.node.delays.changed(frozenset(body["partitions"]), ANSWER_PEER_MS)
     return PeerAnswer(200, {"clear": clear})

@@ -17,6 +17,7 @@ from oncekeeper.log.delay_port import Deferral, LogPosition, WaitRow
 from oncekeeper.log.port import Fetched, Item, ParkedTask, Undecodable
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.base.flow_walk import Flow, FlowState
+from oncekeeper.node.coordinator.base.loans import Loan, Offers, Wish
 from oncekeeper.node.coordinator.base.slices import Seat, TaskSlice
 from oncekeeper.node.coordinator.base.store_requests import EnqueueDue as EnqueueDue
 from oncekeeper.node.coordinator.base.store_requests import FetchDue as FetchDue
@@ -107,6 +108,20 @@ class NodeLoad(msgspec.Struct, frozen=True, array_like=True):
 class OthersUse(msgspec.Struct, frozen=True):
     node: str
     load: NodeLoad
+
+
+class Offered(msgspec.Struct, frozen=True):
+    """A heartbeat of another session has told which ready tasks it offers."""
+
+    session: int
+    offers: Offers
+
+
+class Borrowed(msgspec.Struct, frozen=True):
+    """The answer to Borrow; None if the node has not answered."""
+
+    ticket: int
+    loan: Loan | None
 
 
 class Unfollowed(msgspec.Struct, frozen=True):
@@ -269,7 +284,7 @@ Event = (
     | WasParked | Confirmed | Deferred | DelayedMoved | DueLoaded | DueFetched | DueEnqueued | LookedUp
     | DelaysChanged | TasksCancelled | TasksEnded | TaskStopped | OthersAsked | Forwarded | Tick | Drain
     | EconomyChanged | WorkerReached | OthersUse | Unfollowed | PermitsFreed | LinesLoaded | FlowsWalked
-    | WorkersReady | StraysSearched
+    | WorkersReady | StraysSearched | Offered | Borrowed
 )  # fmt: skip
 
 
@@ -317,6 +332,18 @@ class StartWorker(msgspec.Struct, frozen=True):
 
 class TellLoad(msgspec.Struct, frozen=True):
     """Tell the other nodes ``Coordinator.take_load()`` soon."""
+
+
+class TellOffers(msgspec.Struct, frozen=True):
+    """Send a heartbeat with ``Coordinator.offers()`` now."""
+
+
+class Borrow(msgspec.Struct, frozen=True):
+    """Ask this node for ``Coordinator.lend(wish)``."""
+
+    ticket: int
+    node: str
+    wish: Wish
 
 
 class Park(msgspec.Struct, frozen=True):
@@ -405,7 +432,7 @@ StoreRead = LoadDue | FetchDue | LookUp | LoadLines
 Effect = (
     Read | Propose | Dispatch | Park | Confirm | Remember | CheckUnsure | Release | WalkFlows
     | Defer | MoveDelayed | LoadDue | FetchDue | EnqueueDue | LookUp | AskOthers | Forward | TellLoad
-    | LoadLines | StartWorker | StraySearch
+    | LoadLines | StartWorker | StraySearch | TellOffers | Borrow
 )  # fmt: skip
 
 

@@ -29,6 +29,7 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     horizon_ms: int = 50  # how far ahead to claim (node/coordinator/scheduling/lane.py)
     rerun_horizon_ms: int = 200  # the same for on_doubt="rerun": suspects of those handlers need no check
     keeps_journals: bool = True  # False in a container without a disk
+    has_links: bool = True  # whether it reaches the remote workers of other nodes. Containers do not
     claim_max: int = 32_768  # tasks of one kind claimed and not ended
     work_ms: int = 20  # running time of one Work
     work_tasks_max: int = 1_024

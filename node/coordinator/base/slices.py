@@ -24,6 +24,8 @@ from oncekeeper.message.envelope import ENQUEUED, TaskBatch
 from oncekeeper.raft.ledger.commands import Span
 
 T = TypeVar("T")
+GUEST: Final = -1
+"""The epoch of tasks that this node has borrowed from their owner (node/coordinator/sharing/borrower.py)."""
 StreamName = tuple[str, str, int | None]
 """A queue, a handler, and the priority with which the tasks were submitted."""
 stream_name: Callable[[TaskBatch], StreamName] = attrgetter("queue", "handler", "priority")
@@ -34,6 +36,7 @@ class SliceState(Enum):
 
     SORTING = "has just read it"
     READY = "has read it, and claims it when a worker is free"
+    LENT = "has read it, and has lent it to a node with a free worker"
     CLAIMING = "is claiming it"
     RUNNING = "has handed it to a worker"
     SETTLING = "is telling the ledger how it ended"
@@ -59,7 +62,8 @@ MOVES: Final[Mapping[SliceState, frozenset[SliceState]]] = {
     _S.SORTING: _LEFT
     | _LINKED
     | {_S.SORTING, _S.READY, _S.TIMED, _S.HELD, _S.IN_DOUBT, _S.STORING, _S.PARKING, _S.PASSED},
-    _S.READY: _LEFT | _LINKED | {_S.READY, _S.CLAIMING, _S.HELD, _S.SORTING, _S.STORING},
+    _S.READY: _LEFT | _LINKED | {_S.READY, _S.LENT, _S.CLAIMING, _S.HELD, _S.SORTING, _S.STORING},
+    _S.LENT: frozenset({_S.HELD, _S.SORTING, _S.STORING}),
     _S.CLAIMING: _LEFT
     | _LINKED
     | {_S.READY, _S.STORING, _S.RUNNING, _S.SETTLING, _S.PARKING, _S.HELD, _S.SORTING},

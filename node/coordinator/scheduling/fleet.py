@@ -25,6 +25,7 @@ from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.runmap import RunMap
 from oncekeeper.node.coordinator.base.messages import LedgerReads, LoadKey, NodeLoad, RemoteWorker
 from oncekeeper.node.coordinator.base.slices import Seat, TaskSlice
+from oncekeeper.node.coordinator.scheduling.lane import HELD_UP_MS
 
 SLOT: Final = 40
 """The parts of one slot. So at most this many short tasks are claimed for each slot."""
@@ -245,10 +246,14 @@ class Fleet:
             return min(ours, SLOT * max(1, slots - kept) - self._used[long])
         return min(ours - self._own.get(short, 0), SLOT * slots - self._used[long] - self._used[short])
 
-    def rest(self, seat: Seat, now_ms: int) -> None:
-        """The worker has returned tasks without starting them."""
+    def rest(self, seat: Seat, now_ms: int, is_held_up: bool) -> None:
+        """The worker has returned tasks without starting them. ``is_held_up``: because of its slow tasks."""
         if seat.lease in self.workers:
-            self._rests_until_ms[seat.lease] = now_ms + REST_MS
+            self._rests_until_ms[seat.lease] = now_ms + (HELD_UP_MS if is_held_up else REST_MS)
+
+    def has_run(self, seat: Seat) -> None:
+        """A task has ended on the worker, so it has room again."""
+        self._rests_until_ms.pop(seat.lease, None)
 
     # --- old and new code side by side --------------------------------------------------------------------------
 

@@ -39,6 +39,8 @@ RUN_US_UNKNOWN = 10_000.0  # a first guess, replaced by the first report
 AHEAD_US = 1_000_000  # while tasks take longer than this, long tasks are claimed only for free places
 ISOLATED_WORK_US = 10_000  # running time of one Work of isolated tasks
 ISOLATED_TASKS_MAX = 32
+HELD_UP_MS = 1_000
+"""Workers that give tasks back because of slow ones get no more until a task ends, or for this long."""
 SHARED_SLOTS_MIN = 8  # a smaller pool cannot afford a slot that stays idle for a handler under a limit
 
 
@@ -60,6 +62,10 @@ class HandlerFlow:
     def measured(self, count: int, busy_us: int) -> None:
         """Handlers took ``busy_us`` in all for ``count`` tasks."""
         self.run_us = max(1.0, self._run_us.add(count, busy_us))
+
+    @property
+    def is_measured(self) -> bool:
+        return self.run_us != RUN_US_UNKNOWN
 
     def finished(self, count: int, now_ms: int) -> None:
         self._rate = self.rate(now_ms) + count / RATE_MS
@@ -84,6 +90,10 @@ class Lane:
     waiting: FairQueues = field(factory=FairQueues, kw_only=True)
     by_queue: Counter[str] = field(factory=Counter, init=False)  # outstanding tasks
     _handlers: dict[str, HandlerFlow] = field(factory=dict, init=False)
+    held_up_until_ms: int = field(default=0, init=False)
+
+    def held_up(self, now_ms: int) -> None:
+        self.held_up_until_ms = now_ms + HELD_UP_MS
 
     def handler(self, name: str) -> HandlerFlow:
         flow = self._handlers.get(name)
@@ -102,6 +112,8 @@ class Lane:
         """How many tasks of a handler may be claimed now. ``reserved``: slots that long tasks must not take."""
         if self.name == pulled_lane(name):  # its slots are what programs have or ask for, and may be 0
             return min(self._settings.claim_max, self.slots) - self.handler(name).outstanding
+        if now_ms < self.held_up_until_ms and self.by_queue:
+            return 0
         long = total = 0
         short = 0.0
         horizon_us = 1_000 * self._settings.horizon_ms

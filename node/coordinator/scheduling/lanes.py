@@ -8,7 +8,8 @@ its tasks move with it, those that wait and those that run. So their counts stay
 Tasks that must each run in a process of their own have their own lane, because there are few such
 processes. Otherwise they would take the slots of other tasks while they wait for a process.
 
-Tasks for which the node's own pool has no room go to remote workers, if there are any (fleet.py).
+Tasks for which the node's own pool has no room go to remote workers, if there are any (fleet.py). The rest
+are *crowded*, and are offered to the other nodes (node/coordinator/sharing/offering.py).
 
 Which of the waiting tasks is next: see fair_queues.py.
 """
@@ -23,9 +24,10 @@ from collections.abc import Callable, Container, Iterator, Mapping
 from oncekeeper.dedup.claims import merged
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.value_rules import ValueRule, parse_rule, rule_in_force
+from oncekeeper.node.coordinator.base.loans import Kind
 from oncekeeper.node.coordinator.base.messages import LedgerReads, RemoteWorker
 from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
-from oncekeeper.node.coordinator.base.slices import Seat, TaskSlice
+from oncekeeper.node.coordinator.base.slices import GUEST, Seat, TaskSlice
 from oncekeeper.node.coordinator.scheduling.fair_queues import FairQueues, Stream, StreamCounts
 from oncekeeper.node.coordinator.scheduling.fleet import Fleet, parts_of
 from oncekeeper.node.coordinator.scheduling.lane import HandlerFlow, Lane
@@ -85,6 +87,8 @@ class Lanes:
         """As in ``WorkersReady``."""
         self.lack_workers: dict[str, None] = {}
         """The lanes that would claim more if another process had started."""
+        self.crowded: set[Kind] = set()
+        """The tasks for which the last look at what may be claimed has found no slot."""
         self.counts = StreamCounts()
         self._numbers = itertools.count()
         self._lanes = {UNKNOWN_KIND: self._lane(UNKNOWN_KIND, UNKNOWN_SLOTS)}
@@ -187,6 +191,7 @@ class Lanes:
 
         It may add handlers to ``enough``. After a piece of such a handler, its lane yields no more. So the handler
         keeps its turn and the free slots for the next call."""
+        self.crowded.clear()
         for lane in self:
             if lane.waiting:
                 yield from self._claims(lane, paused, gate, now_ms, enough)
@@ -202,7 +207,7 @@ class Lanes:
             if (
                 stream is not before or room <= 0 or self._fleet.workers
             ):  # else ``room`` is what the stream has left
-                seat, room = self._room(lane, stream, gate, now_ms)
+                seat, room = self._room(lane, stream.handler, stream.pieces[0], gate, now_ms)
                 if room <= 0:
                     blocked.add((queue, handler))
                     continue
@@ -217,9 +222,13 @@ class Lanes:
             if handler in enough:
                 return
 
-    def _room(self, lane: Lane, stream: Stream, gate: LimitGate, now_ms: int) -> tuple[Seat | None, int]:
-        """Returns who runs the next tasks of the stream (None: this node's own pool), and how many of them."""
-        queue, handler, first = stream.queue.name, stream.handler, stream.pieces[0]
+    def _room(
+        self, lane: Lane, handler: str, first: TaskSlice, gate: LimitGate, now_ms: int
+    ) -> tuple[Seat | None, int]:
+        """Returns who runs ``first`` and the tasks behind it (None: this node's own pool), and how many of them."""
+        assert first.turn is not None
+        queue, is_guest = first.batch.queue, first.epoch == GUEST
+        allows = gate.free if is_guest else gate.room
         room = 0
         if lane.name == UNKNOWN_KIND or self.is_own(first):
             room = self._own_room(lane, handler, now_ms, lane.kept_for_others(gate.reserved, queue))
@@ -227,16 +236,50 @@ class Lanes:
             count, unfit = self._fleet.unfit(first)
             room = 0 if takes in unfit else min(room, count)
         if room > 0:
-            return None, min(room, gate.room(queue, handler, lane.number, stream.turn))
-        if not self._fleet.workers or lane.name == UNKNOWN_KIND:
-            return None, 0
-        if (allowed := gate.room(queue, handler, lane.number, stream.turn)) <= 0:
-            return None, 0
-        found = self._fleet.seat(first, lane.name, self._parts(lane, handler), gate.reserved)
-        if found is None:
+            return None, min(room, allows(queue, handler, lane.number, first.turn))
+        # With links, the owner of a guest reaches the same remote workers itself.
+        if self._fleet.workers and lane.name != UNKNOWN_KIND and not (is_guest and self._settings.has_links):
+            if (allowed := allows(queue, handler, lane.number, first.turn)) <= 0:
+                return None, 0
+            if found := self._fleet.seat(first, lane.name, self._parts(lane, handler), gate.reserved):
+                return found[0], min(found[1], allowed)
             self._fleet.lacks_room(lane.name, queue)
-            return None, 0
-        return found[0], min(found[1], allowed)
+        if not is_guest and self.for_guests(handler) is lane:
+            self.crowded.add((queue, handler))
+        return None, 0
+
+    def for_guests(self, handler: str) -> Lane | None:
+        """Returns the lane of a handler whose tasks nodes may lend to each other."""
+        info = self.handlers.get(handler)
+        return None if info is None or info.kind == "pulled" else self._lane_of(handler)
+
+    def seat_guest(self, piece: TaskSlice, gate: LimitGate, now_ms: int) -> TaskSlice | None:
+        """Returns as many of another node's tasks as may be claimed now, with their seat."""
+        seat, room = self._room(self.of(piece), piece.batch.handler, piece, gate, now_ms)
+        if room <= 0:
+            return None
+        seated = piece.part(0, min(room, piece.count))
+        seated.seat = seat
+        return seated
+
+    def first_stream(self, queue: str, handler: str) -> tuple[Lane, Stream] | None:
+        """Returns the stream with the next task of this kind that may be lent."""
+        if (lane := self.for_guests(handler)) is None:
+            return None
+        streams = [
+            each for each in lane.waiting.streams() if (each.queue.name, each.handler) == (queue, handler)
+        ]
+        return (lane, min(streams, key=lambda stream: stream.turn)) if streams else None
+
+    def crowded_firsts(self, paused: frozenset[str]) -> dict[Kind, tuple[Lane, TaskSlice]]:
+        """Returns the next piece of each kind that is crowded, with its lane."""
+        found: dict[Kind, tuple[Lane, TaskSlice]] = {}
+        for lane in self:
+            for stream in sorted(lane.waiting.streams(), key=lambda stream: stream.turn):
+                kind = stream.queue.name, stream.handler
+                if kind in self.crowded and kind[0] not in paused and self.for_guests(kind[1]) is lane:
+                    found.setdefault(kind, (lane, stream.pieces[0]))
+        return found
 
     def _own_room(self, lane: Lane, handler: str, now_ms: int, reserved: int = 0) -> int:
         """A node without a disk claims only for idle slots of processes that have started: when it dies, nothing
@@ -301,6 +344,10 @@ class Lanes:
         flow, handler = self.flow(piece), piece.batch.handler
         flow.finished(sum(part.count for part in report.parts), now_ms)
         ran = sum(part.count for part in report.parts if part.ended is not Ended.NOT_STARTED)
+        if ran and piece.seat is None:
+            self.of(piece).held_up_until_ms = 0
+        elif ran and piece.seat is not None:
+            self._fleet.has_run(piece.seat)
         if ran and report.busy_us:
             flow.measured(ran, report.busy_us)
             self.learned.ran(handler, ran, report.busy_us)

@@ -177,6 +177,14 @@ class LimitGate:
 
     def room(self, queue: str, handler: str, lane: int, turn: Turn) -> int:
         """How many tasks of the handler and queue may be claimed now. ``turn``: that of the first one."""
+        return self._room(queue, handler, lane, turn, queues_up=True)
+
+    def free(self, queue: str, handler: str, lane: int, turn: Turn) -> int:
+        """Like ``room``, but never asks for a rank in the ledger's queue. That is for tasks that do not wait here:
+        their rank would hold up other nodes after they have left."""
+        return self._room(queue, handler, lane, turn, queues_up=False)
+
+    def _room(self, queue: str, handler: str, lane: int, turn: Turn, queues_up: bool) -> int:
         if self._undeclared and not self._undeclared.keys().isdisjoint(
             (f"queue:{queue}", f"handler:{handler}")
         ):
@@ -191,7 +199,7 @@ class LimitGate:
         if room > asked:
             return room - asked
         has_place = limits.ticket_until_ms(waiter, turn, ledger.version) >= ledger.now_ms + TICKET_MS // 2
-        if not has_place and (lane, scopes) not in self._asked:
+        if queues_up and not has_place and (lane, scopes) not in self._asked:
             return 1
         look_ms = self._now_ms + min(max(wait_ms, LOOK_MS_MIN), LOOK_MS_MAX)
         self.look_ms = look_ms if self.look_ms is None else min(self.look_ms, look_ms)

@@ -69,7 +69,14 @@ CROWDED = CoordinatorSettings(node="").ready_max // 4
 """With this many tasks in memory, a node may read no more until they have run."""
 
 _ENDS_BY_ITSELF = frozenset(
-    {SliceState.TIMED, SliceState.HELD, SliceState.IN_DOUBT, SliceState.BLOCKED, SliceState.PASSED}
+    {
+        SliceState.TIMED,
+        SliceState.LENT,
+        SliceState.HELD,
+        SliceState.IN_DOUBT,
+        SliceState.BLOCKED,
+        SliceState.PASSED,
+    }
 )
 _CAUSES = {
     SliceState.READY: "start",

@@ -125,7 +125,7 @@ def test_long_tasks_leave_the_slots_that_another_queue_of_the_worker_has_reserve
 
 def test_a_worker_that_has_refused_tasks_gets_none_for_a_moment():
     fleet = fleet_of(worker(1, 8))
-    fleet.rest(fleet.seat(tasks(), "io", SLOT, {})[0], 0)
+    fleet.rest(fleet.seat(tasks(), "io", SLOT, {})[0], 0, is_held_up=False)
     assert fill(fleet, tasks()) == {}
     fleet.begin(REST_MS)
     assert fill(fleet, tasks()) == {1: 8}

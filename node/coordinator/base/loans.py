@@ -1,0 +1,85 @@
+"""What nodes tell each other to share ready tasks (pure). docs/internals/sharing.md has the argument.
+
+A node *offers* the tasks for which it has no slot. A node with a free slot sends it a *wish*, and gets a *loan*.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta
+
+from oncekeeper.log.delay_port import WaitRow
+from oncekeeper.message.envelope import Header, TaskBatch
+from oncekeeper.worker.messages import HandlerInfo
+
+LOAN_TASKS_MAX: Final = 256
+LOAN_MS: Final = 300
+"""A task that was lent and not claimed for this long waits at its owner again."""
+ASK_MS: Final = 2_000
+"""How long a node waits for the answer to a wish."""
+OLDER_MS: Final = 1_000
+"""Another node's task goes ahead of a node's own only if it has waited this much longer. Without such a margin,
+nodes with equal backlogs would swap tasks all the time."""
+
+Kind = tuple[str, str]
+"""A queue and a handler."""
+
+
+def code_of(info: HandlerInfo) -> str:
+    """Returns a text that is equal on two nodes if they may run each other's tasks of this handler.
+
+    During a deploy or an upgrade, the other node might refuse the arguments, ignore the rule for their value, or
+    drop an option of the message."""
+    return f"{len(Header.__struct_fields__)} {info.takes} {info.per}"
+
+
+class Offer(msgspec.Struct, frozen=True, array_like=True):
+    """Ready tasks of one queue and handler, for which their node has no slot."""
+
+    queue: str
+    handler: str
+    code: str
+    count: int
+    waited_ms: int
+    """How long the first of them has waited, with its priority. It is no time, because clocks may differ."""
+
+    @property
+    def kind(self) -> Kind:
+        return self.queue, self.handler
+
+
+class Offers(msgspec.Struct, frozen=True, array_like=True):
+    """All that a node offers."""
+
+    number: int
+    """Grows within a session. Offers come in heartbeats and in loans, and these may overtake each other."""
+    offers: tuple[Offer, ...] = ()
+
+
+class Wish(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    session: Annotated[int, Meta(description="of the node that has offered the tasks")]
+    queue: str
+    handler: str
+    code: Annotated[str, Meta(description="as in the offer")]
+    count: Annotated[int, Meta(ge=1, le=LOAN_TASKS_MAX)]
+    waited_ms: Annotated[int | None, Meta(description="only tasks that have waited at least so long")] = None
+
+
+class LentTasks(msgspec.Struct, frozen=True):
+    """Neighbours in a partition, with all that their owner knows of them."""
+
+    partition: int
+    offset: int
+    batch: TaskBatch
+    row: WaitRow | None
+    ready_ms: int
+    waited_ms: int
+
+
+class Loan(msgspec.Struct, frozen=True):
+    """The answer to a wish. It may have no task."""
+
+    tasks: tuple[LentTasks, ...]
+    left: Offers

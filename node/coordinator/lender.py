@@ -1,0 +1,132 @@
+"""Lends ready tasks to a node that wishes for them, and follows them until they are back (pure).
+
+A loan promises nothing: the task stays this node's, and holds the position of its partition. The node only leaves
+it alone for a moment, and then reads in the ledger what has become of it. Nobody reports back.
+"""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+from collections.abc import Iterator
+from typing import Final
+
+from oncekeeper.node.coordinator.base.loans import LOAN_MS, LentTasks, Loan, Wish, code_of
+from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice, share_out
+from oncekeeper.node.coordinator.intake import Intake
+from oncekeeper.node.coordinator.scheduling.limit_gate import ANSWERS
+from oncekeeper.node.coordinator.state import CoordinatorState
+from oncekeeper.raft.ledger.commands import Outcome, Span
+from oncekeeper.raft.ledger.steering import STEERING_SINCE
+
+LOAN_BYTES_MAX: Final = 1 << 20
+"""A loan ends with the task that makes its bodies this large."""
+KEPT_MAX: Final = 64
+"""So many pieces that must not be lent are passed over, to find one that may."""
+LOOK_MS_MIN: Final = 50
+LOOK_MS_MAX: Final = 250
+
+
+class Lender:
+    def __init__(self, state: CoordinatorState, intake: Intake) -> None:
+        self._state = state
+        self._ledger = state.ledger
+        self._lanes = state.lanes
+        self._intake = intake
+        self._turns = itertools.count()
+        self._lent: list[tuple[int, int, int, TaskSlice]] = []
+        """A heap of (when to look at it, turn, when it was lent, piece)."""
+
+    def pieces(self) -> list[TaskSlice]:
+        return [piece for _, _, _, piece in self._lent if self._state.partitions.is_ours(piece)]
+
+    def next_look_ms(self) -> int | None:
+        return self._lent[0][0] if self._lent else None
+
+    # --- lending ------------------------------------------------------------------------------------------------
+
+    def lend(self, wish: Wish) -> Loan:
+        state, info = self._state, self._lanes.handlers.get(wish.handler)
+        is_ours = wish.session == state.session != 0 and wish.queue not in state.paused
+        tasks = []
+        if is_ours and info is not None and code_of(info) == wish.code:
+            for piece in self._take(wish):
+                assert piece.turn is not None
+                waited_ms = state.now_ms - piece.turn[0]
+                piece.enter(SliceState.LENT)
+                self._follow(piece, state.now_ms)
+                tasks += [
+                    LentTasks(part.partition, part.offset, part.own_batch, part.row, part.ready_ms, waited_ms)
+                    for part in piece.unjoined()
+                ]
+        return Loan(tuple(tasks), state.offering.for_loan(state.paused, state.now_ms))
+
+    def _take(self, wish: Wish) -> Iterator[TaskSlice]:
+        """Takes the tasks to lend out of their lane, in their order."""
+        now_ms, count, room = self._state.now_ms, wish.count, LOAN_BYTES_MAX
+        kept: list[TaskSlice] = []
+        gone: list[TaskSlice] = []
+        while count and room > 0 and len(kept) < KEPT_MAX and len(gone) < KEPT_MAX:
+            if (found := self._lanes.first_stream(wish.queue, wish.handler)) is None:
+                break
+            lane, stream = found
+            if wish.waited_ms is not None and now_ms - stream.turn[0] < wish.waited_ms:
+                break
+            taken = lane.waiting.give_away(stream, _fitting(stream.pieces[0], count, room))
+            for piece, span in share_out((taken,), self._ledger.classify(taken.ids)):
+                if span.outcome not in (Outcome.NEW, Outcome.UNALLOCATED):
+                    gone.append(piece)  # an earlier loan was claimed late, or somebody has cancelled it
+                elif span.outcome is Outcome.NEW and self._may_lend(piece):
+                    count -= piece.count
+                    room -= sum(map(len, piece.bodies))
+                    yield piece
+                else:
+                    kept.append(piece)
+        for piece in kept:
+            self._lanes.push(piece, now_ms)
+        for piece in gone:
+            self._intake.back(piece)
+
+    def _may_lend(self, piece: TaskSlice) -> bool:
+        """False if only the owner knows what must be done with the tasks."""
+        if self._intake.may_have_run(piece):
+            return False
+        # An older ledger does not know the time of a rescheduled task, and only its owner is told to forget it.
+        return not piece.is_delayed or self._ledger.version >= STEERING_SINCE
+
+    # --- following ----------------------------------------------------------------------------------------------
+
+    def _follow(self, piece: TaskSlice, lent_ms: int) -> None:
+        now_ms = self._state.now_ms
+        wait_ms = min(max((now_ms - lent_ms) // 4, LOOK_MS_MIN), LOOK_MS_MAX)
+        look_ms = (now_ms + wait_ms) // LOOK_MS_MIN * LOOK_MS_MIN  # so that many share a look
+        heapq.heappush(self._lent, (look_ms, next(self._turns), lent_ms, piece))
+
+    def poll(self) -> None:
+        while self._lent and self._lent[0][0] <= self._state.now_ms:
+            _, _, lent_ms, whole = heapq.heappop(self._lent)
+            if self._state.partitions.is_ours(whole):  # else the next owner reads it again
+                for piece, span in share_out((whole,), self._ledger.classify(whole.ids)):
+                    self._look_at(piece, span, lent_ms)
+
+    def _look_at(self, piece: TaskSlice, span: Span, lent_ms: int) -> None:
+        state = self._state
+        is_early = state.now_ms < lent_ms + LOAN_MS + ANSWERS * state.gate.answer_ms
+        if span.outcome is Outcome.HELD and span.detail not in state.fleet.workers:
+            piece.enter(SliceState.HELD)
+            self._follow(piece, lent_ms)
+        elif span.outcome is Outcome.NEW and piece.state is SliceState.LENT and is_early:
+            self._follow(piece, lent_ms)
+        elif span.outcome is Outcome.EXECUTED:
+            self._intake.sort_now((piece,))
+        else:
+            # A task that has run loses its place, as it does when it runs here.
+            if span.outcome is not Outcome.NEW or any(each for _, each in self._ledger.retries(piece.ids)):
+                piece.turn = None
+            self._intake.back(piece)
+
+
+def _fitting(piece: TaskSlice, count: int, room: int) -> int:
+    """Returns how many of the first ``count`` tasks it takes to fill ``room`` bytes."""
+    sizes = itertools.accumulate(map(len, piece.batch.bodies[piece.at : piece.at + min(count, piece.count)]))
+    return next((at for at, size in enumerate(sizes, 1) if size >= room), count)

@@ -1,0 +1,194 @@
+"""Wishes for other nodes' ready tasks when this node has a slot for them, and passes them on to be claimed (pure).
+
+A borrowed task is a *guest*. It is claimed at once or forgotten, and never waits here: its owner takes it back by
+itself. So all that follows a claim, such as a retry or a doubt, is the owner's job (node/coordinator/lender.py).
+
+A free slot goes to the node's own tasks, unless another node's are more urgent. While a wish waits for its answer,
+the slots for it count as taken, and so do those that become free meanwhile. The next wish asks for these together.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Final
+
+from attrs import define, field
+
+from oncekeeper.dedup.ids import Ids
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.loans import (
+    ASK_MS,
+    LOAN_MS,
+    LOAN_TASKS_MAX,
+    OLDER_MS,
+    Kind,
+    LentTasks,
+    Offer,
+    Wish,
+    code_of,
+)
+from oncekeeper.node.coordinator.base.slices import GUEST, SliceState, TaskSlice
+from oncekeeper.node.coordinator.scheduling.lane import Lane
+from oncekeeper.node.coordinator.scheduling.lanes import Lanes
+from oncekeeper.node.coordinator.scheduling.limit_gate import ANSWERS, LimitGate
+from oncekeeper.node.coordinator.sharing.heard_offers import HeardOffers
+
+_NEVER: Final = 2**62
+
+
+@dataclass(slots=True)
+class _Asking:
+    wish: Wish
+    session: int
+    """This node's, when it asked."""
+    asked_ms: int
+    slots: list[TaskSlice]
+    """These pieces stand for the tasks in the counts of the lanes. None is left if the answer is late."""
+
+
+@define(eq=False, slots=False)
+class Borrower:
+    _ledger: m.LedgerReads
+    _lanes: Lanes
+    _gate: LimitGate
+    _numbers: Iterator[int]
+    _serves: Callable[[str], bool]
+    """Whether this node runs tasks of a queue."""
+
+    heard: HeardOffers = field(init=False)
+    _asking: dict[int, _Asking] = field(factory=dict, init=False)  # by ticket, the oldest first
+    _guests: list[tuple[TaskSlice, int]] = field(factory=list, init=False)
+    """Those that have come and are not claimed yet, each with the time at which it is too late for that."""
+
+    def __attrs_post_init__(self) -> None:
+        self.heard = HeardOffers(self._ledger)
+
+    @property
+    def has_business(self) -> bool:
+        return self.heard.has_any or bool(self._guests)
+
+    def next_look_ms(self) -> int | None:
+        """Returns when slots must be freed, because an answer is late."""
+        return next((self._late_ms(each) for each in self._asking.values() if each.slots), None)
+
+    def _late_ms(self, asking: _Asking) -> int:
+        return asking.asked_ms + LOAN_MS + int(ANSWERS * self._gate.answer_ms)
+
+    def poll(self, now_ms: int) -> None:
+        for asking in self._asking.values():
+            if now_ms >= self._late_ms(asking):
+                self._free_slots(asking)
+
+    def _free_slots(self, asking: _Asking) -> None:
+        while asking.slots:
+            self._lanes.left(asking.slots.pop())
+
+    # --- wishes -------------------------------------------------------------------------------------------------
+
+    def wishes(
+        self, session: int, paused: frozenset[str], now_ms: int, only_urgent: bool
+    ) -> Iterator[m.Borrow]:
+        """Yields a wish for each offer for which there is a slot. With ``only_urgent``, the node's own tasks have
+        not had their turn yet."""
+        kinds = self.heard.by_kind(session, now_ms)
+        lanes = {kind: lane for kind in kinds if (lane := self._lane_for(*kind, paused)) is not None}
+        for kind in sorted(lanes, key=lambda k: (lanes[k].waiting.start_of(k[0]), -kinds[k][0][1].waited_ms)):
+            least_ms = self._least_ms(lanes[kind], kind[0], paused, now_ms) if only_urgent else None
+            code = code_of(self._lanes.handlers[kind[1]])
+            for owner, offer in kinds[kind]:
+                if offer.code != code or (least_ms is not None and offer.waited_ms < least_ms):
+                    continue
+                asking = self._asking_for(owner, kind)
+                if (count := _unasked(offer, asking)) <= 0:
+                    continue
+                slots = self._lanes.seat_guest(_stand_in(offer, count, now_ms), self._gate, now_ms)
+                if slots is None:
+                    break
+                self._lanes.claimed(slots)
+                if asking is not None:
+                    asking.slots.append(slots)
+                    continue
+                wish, ticket = Wish(owner, *kind, code, slots.count, least_ms), next(self._numbers)
+                self._asking[ticket] = _Asking(wish, session, now_ms, [slots])
+                yield m.Borrow(ticket, self._ledger.sessions[owner].node, wish)
+
+    def _asking_for(self, owner: int, kind: Kind) -> _Asking | None:
+        for asking in self._asking.values():
+            if (asking.wish.session, asking.wish.queue, asking.wish.handler) == (owner, *kind):
+                return asking
+        return None
+
+    def _lane_for(self, queue: str, handler: str, paused: frozenset[str]) -> Lane | None:
+        return self._lanes.for_guests(handler) if queue not in paused and self._serves(queue) else None
+
+    def _least_ms(self, lane: Lane, queue: str, paused: frozenset[str], now_ms: int) -> int | None:
+        """Returns how long a task of this queue must have waited, to go ahead of those that wait here; None if
+        none does."""
+        least_ms, start = None, lane.waiting.start_of(queue)
+        for stream in lane.waiting.streams():
+            name = stream.queue.name
+            if name in paused or not self._gate.free(name, stream.handler, lane.number, stream.turn):
+                continue
+            if name != queue and lane.waiting.start_of(name) < start:
+                return _NEVER  # it is that queue's turn
+            waited_ms = now_ms - stream.turn[0] if name == queue else 0
+            least_ms = OLDER_MS + waited_ms if least_ms is None else max(least_ms, OLDER_MS + waited_ms)
+        return least_ms
+
+    # --- loans --------------------------------------------------------------------------------------------------
+
+    def answered(self, event: m.Borrowed, session: int, now_ms: int) -> None:
+        asking = self._asking.pop(event.ticket)
+        wish, loan = asking.wish, event.loan
+        kind = wish.queue, wish.handler
+        self._free_slots(asking)
+        if loan is None:
+            self.heard.failed(wish.session, now_ms)
+            return
+        self.heard.answered(wish.session)
+        self.heard.heard(wish.session, loan.left, session, now_ms)
+        left = next((offer for offer in loan.left.offers if offer.kind == kind), None)
+        if not loan.tasks and left and (wish.waited_ms is None or left.waited_ms >= wish.waited_ms):
+            self.heard.forget(wish.session, kind)  # it has only tasks that it must not lend
+        if session == asking.session and now_ms < asking.asked_ms + ASK_MS:
+            self._guests += [(_guest(each, now_ms), now_ms + LOAN_MS) for each in loan.tasks]
+
+    def guests(self, paused: frozenset[str], now_ms: int) -> Iterator[TaskSlice]:
+        """Yields the guests that may be claimed now, and forgets the others. As in ``Lanes.claims``, the caller
+        must count each as claimed at once."""
+        guests, self._guests = self._guests, []
+        for rest, until_ms in guests:
+            lane = self._lane_for(rest.batch.queue, rest.batch.handler, paused) if now_ms < until_ms else None
+            while (
+                lane is not None and (piece := self._lanes.seat_guest(rest, self._gate, now_ms)) is not None
+            ):
+                cost = piece.count * lane.handler(piece.batch.handler).run_us
+                lane.waiting.charge(piece.batch.queue, cost / self._gate.weight(piece.batch.queue))
+                yield piece
+                if piece is rest:
+                    break
+                rest = rest.part(piece.count, rest.count - piece.count)
+
+
+def _guest(lent: LentTasks, now_ms: int) -> TaskSlice:
+    piece = TaskSlice(lent.partition, GUEST, lent.offset, lent.batch, 0, len(lent.batch), lent.row)
+    piece.enter(SliceState.READY)
+    piece.ready_ms = lent.ready_ms
+    piece.turn = now_ms - lent.waited_ms, 0
+    return piece
+
+
+def _unasked(offer: Offer, asking: _Asking | None) -> int:
+    """Returns for how many more of the offered tasks slots may be kept."""
+    count = min(offer.count, LOAN_TASKS_MAX)
+    if asking is None:
+        return count
+    return count - sum(each.count for each in asking.slots) if asking.slots else 0
+
+
+def _stand_in(offer: Offer, count: int, now_ms: int) -> TaskSlice:
+    """Returns a piece like the offered tasks, to find slots for them."""
+    batch = TaskBatch(offer.handler, offer.queue, ids=Ids(((1, count),)), bodies=(b"",) * count)
+    return _guest(LentTasks(0, 0, batch, None, 0, offer.waited_ms), now_ms)

@@ -1,0 +1,103 @@
+"""What the other nodes offer, and which of them this node may ask now (pure)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Final
+
+from oncekeeper.node.coordinator.base.loans import OLDER_MS, Kind, Offer, Offers
+from oncekeeper.node.coordinator.base.messages import LedgerReads
+
+WAVE_MS: Final = 20
+"""All idle nodes hear of a new offer at the same moment. As many as it has tasks may ask at once, and twice as many
+after each WAVE_MS. By then the offer has usually ended."""
+REST_MS: Final = 250
+REST_MS_MAX: Final = 10_000
+
+
+@dataclass(slots=True)
+class _Owner:
+    number: int = 0
+    """Of the newest ``Offers`` that this node has got."""
+    offers: dict[Kind, tuple[Offer, int]] = field(default_factory=dict)
+    """Each with the time from which this node may ask for it."""
+    failures: int = 0  # in a row
+    rests_until_ms: int = 0
+
+
+class HeardOffers:
+    def __init__(self, ledger: LedgerReads) -> None:
+        self._ledger = ledger
+        self._owners: dict[int, _Owner] = {}  # by session
+        self._turn = 0
+        self.has_any = False
+        self.look_ms: int | None = None
+        """When a further offer may be asked for, as of the last ``by_kind``."""
+
+    def offers_any(self, session: int) -> bool:
+        return session in self._owners and bool(self._owners[session].offers)
+
+    def heard(self, session: int, told: Offers, own_session: int, now_ms: int) -> None:
+        owner = self._owners.setdefault(session, _Owner())
+        if told.number <= owner.number:
+            return
+        owner.number = told.number
+        before, sessions = owner.offers, sorted(self._ledger.sessions.keys() - {session} | {own_session})
+        rank = (sessions.index(own_session) + told.number) % len(sessions)
+        owner.offers = {}
+        for offer in told.offers:
+            from_ms = now_ms + WAVE_MS * (rank // max(1, offer.count)).bit_length()
+            if offer.kind in before:
+                from_ms = min(from_ms, before[offer.kind][1])
+            owner.offers[offer.kind] = offer, from_ms
+        self._tidy()
+
+    def _tidy(self) -> None:
+        live = self._ledger.sessions
+        self._owners = {session: owner for session, owner in self._owners.items() if session in live}
+        self.has_any = any(owner.offers for owner in self._owners.values())
+
+    def answered(self, session: int) -> None:
+        self._turn += 1
+        if (owner := self._owners.get(session)) is not None:
+            owner.failures = 0
+
+    def failed(self, session: int, now_ms: int) -> None:
+        """A slot is kept free while a wish waits. So a node that cannot be reached is asked less and less often."""
+        if (owner := self._owners.get(session)) is not None:
+            owner.rests_until_ms = now_ms + min(REST_MS << min(owner.failures, 16), REST_MS_MAX)
+            owner.failures += 1
+
+    def forget(self, session: int, kind: Kind) -> None:
+        """Does not ask for this offer again until the node repeats it."""
+        if (owner := self._owners.get(session)) is not None:
+            owner.offers.pop(kind, None)
+            self._tidy()
+
+    def by_kind(self, own_session: int, now_ms: int) -> dict[Kind, list[tuple[int, Offer]]]:
+        """Returns the offers that may be asked for now, with their sessions, the most urgent first.
+
+        Of about equally urgent ones, each node begins with another, so that they do not all ask one owner."""
+        self.look_ms = None
+        found: dict[Kind, list[tuple[int, Offer]]] = {}
+        for session, offer in self._open(own_session, now_ms):
+            found.setdefault(offer.kind, []).append((session, offer))
+        for offers in found.values():
+            if len(offers) > 1:
+                turn = (own_session + self._turn) % len(offers)
+                most_ms = max(offer.waited_ms for _, offer in offers)
+                turned = offers[turn:] + offers[:turn]
+                offers[:] = sorted(turned, key=lambda each: (most_ms - each[1].waited_ms) // OLDER_MS)
+        return found
+
+    def _open(self, own_session: int, now_ms: int) -> Iterator[tuple[int, Offer]]:
+        # A node that has lost its lease for a moment does not know its own heartbeats.
+        if self._owners.pop(own_session, None) or not self._owners.keys() <= self._ledger.sessions.keys():
+            self._tidy()
+        for session, owner in self._owners.items():
+            for offer, from_ms in owner.offers.values():
+                if (at_ms := max(from_ms, owner.rests_until_ms)) > now_ms:
+                    self.look_ms = at_ms if self.look_ms is None else min(self.look_ms, at_ms)
+                else:
+                    yield session, offer

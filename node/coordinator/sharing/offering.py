@@ -1,0 +1,121 @@
+"""Decides which ready tasks this node offers to the others, and when they must hear of it (pure).
+
+Offers travel in the node's heartbeats. A new one causes a heartbeat at once. One that has ended waits for the next
+regular heartbeat, unless somebody has asked for it in vain. So a cluster in which no task waits sends nothing more
+than its heartbeats, and neither does one in which all nodes have a backlog.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter
+from typing import Final
+
+from oncekeeper.node.coordinator.base.loans import OLDER_MS, Kind, Offer, Offers, code_of
+from oncekeeper.node.coordinator.base.messages import LedgerReads
+from oncekeeper.node.coordinator.base.slices import TaskSlice
+from oncekeeper.node.coordinator.scheduling.lane import Lane
+from oncekeeper.node.coordinator.scheduling.lanes import Lanes
+from oncekeeper.node.coordinator.scheduling.learned_classes import LONG, SHORT
+
+LOOK_MS: Final = 20
+SHORT_WAIT_MS: Final = 150
+"""Short tasks are offered only if they wait so long. Else their own node runs them sooner than a loan takes."""
+OFFERS_MAX: Final = 64  # in a heartbeat
+LESS_URGENT_MS: Final = 5 * OLDER_MS
+"""If the first task has waited this much less than the others were told, an urgent task has left."""
+
+
+class Offering:
+    def __init__(self, ledger: LedgerReads, lanes: Lanes) -> None:
+        self._ledger = ledger
+        self._lanes = lanes
+        self._numbers = itertools.count(1)
+        self._told: dict[Kind, int] = {}
+        """What the last heartbeat has offered, each with the turn of its first task."""
+        self._firsts: dict[Kind, tuple[TaskSlice, int]] = {}
+        """For each kind without a slot: its first piece, and since when that is the first."""
+        self._is_outdated = False
+        """Whether a node has asked for tasks that the last heartbeat has offered, and that are gone."""
+        self._looked_ms = -LOOK_MS
+        self.look_ms: int | None = None
+        """When ``has_news`` must be called again, even if nothing happens until then."""
+
+    def has_news(self, paused: frozenset[str], now_ms: int) -> bool:
+        """Whether the others must get a heartbeat now. Call it after each look at what may be claimed."""
+        self.look_ms = None
+        if not self._lanes.counts:
+            self._lanes.crowded.clear()
+        if not (self._lanes.crowded or self._firsts or self._is_outdated) or len(self._ledger.sessions) < 2:
+            return False
+        if now_ms < self._looked_ms + LOOK_MS:
+            self.look_ms = self._looked_ms + LOOK_MS
+            return False
+        self._looked_ms = now_ms
+        offers = self._offers(paused, now_ms)
+        if not (self._is_outdated or any(self._is_new(offer, now_ms) for offer in offers)):
+            return False
+        self._note_told(offers, now_ms)
+        return True
+
+    def _is_new(self, offer: Offer, now_ms: int) -> bool:
+        told_ms = self._told.get(offer.kind)
+        return told_ms is None or now_ms - offer.waited_ms < told_ms - OLDER_MS
+
+    def _note_told(self, offers: tuple[Offer, ...], now_ms: int) -> None:
+        self._told = {offer.kind: now_ms - offer.waited_ms for offer in offers}
+        self._is_outdated = False
+
+    def for_heartbeat(self, paused: frozenset[str], now_ms: int) -> Offers:
+        offers = self._offers(paused, now_ms)
+        self._note_told(offers, now_ms)
+        return Offers(next(self._numbers), offers)
+
+    def for_loan(self, paused: frozenset[str], now_ms: int) -> Offers:
+        offers = self._offers(paused, now_ms)
+        turns = {offer.kind: now_ms - offer.waited_ms for offer in offers}
+        for kind, told_ms in self._told.items():
+            self._is_outdated |= kind not in turns or turns[kind] > told_ms + LESS_URGENT_MS
+        return Offers(next(self._numbers), offers)
+
+    def _offers(self, paused: frozenset[str], now_ms: int) -> tuple[Offer, ...]:
+        before, self._firsts = self._firsts, {}
+        if not self._lanes.crowded or len(self._ledger.sessions) < 2:
+            return ()
+        counts = Counter[Kind]()
+        for name in self._lanes.counts:
+            counts[name[0], name[1]] += self._lanes.counts.of(name)
+        offers = []
+        for kind, (lane, first) in self._lanes.crowded_firsts(paused).items():
+            piece, since_ms = before.get(kind, (None, now_ms))
+            if piece is not first:
+                since_ms = now_ms
+            self._firsts[kind] = first, since_ms
+            from_ms = since_ms + _patience_ms(lane, kind[1], counts[kind])
+            if now_ms < from_ms and not (kind in self._told and lane.length(kind[1]) != SHORT):
+                self.look_ms = from_ms if self.look_ms is None else min(self.look_ms, from_ms)
+                continue
+            assert first.turn is not None
+            code = code_of(self._lanes.handlers[kind[1]])
+            offers.append(Offer(*kind, code, counts[kind], now_ms - first.turn[0]))
+        return _most_urgent(offers)
+
+
+def _patience_ms(lane: Lane, handler: str, count: int) -> int:
+    """Returns for how long the first of these tasks must not move before they are offered."""
+    length = lane.length(handler)
+    if length == LONG:
+        return 0
+    if length != SHORT:
+        return LOOK_MS
+    work_ms = count * lane.handler(handler).run_us / 1000 / max(1, lane.slots)
+    return 0 if work_ms > SHORT_WAIT_MS and lane.handler(handler).is_measured else SHORT_WAIT_MS
+
+
+def _most_urgent(offers: list[Offer]) -> tuple[Offer, ...]:
+    """Keeps OFFERS_MAX. Each queue gets one before any gets two, because a node may serve only that queue."""
+    ranks, seen = {}, Counter[str]()
+    for offer in sorted(offers, key=lambda each: -each.waited_ms):
+        ranks[offer] = seen[offer.queue]
+        seen[offer.queue] += 1
+    return tuple(sorted(ranks, key=ranks.__getitem__)[:OFFERS_MAX])
