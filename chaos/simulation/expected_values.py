@@ -366,7 +366,7 @@ class ExpectedValues:
             "which has another value": lead.line != task.line,
             "which had ended": bool(lead.ends) and lead.ends[0] < task.called and not is_late,
             "which has started": rule.unique != "unfinished" and bool(lead.starts) and not is_late,
-            "which was told to stop": lead.is_stopped,
+            "which was told to stop": lead.is_stopped and self.state(lead) is not LifeStage.EXECUTED,
             "whose handler has submitted it": is_new and task.parent == lead.id,
             "whose queue is paused": is_new and rule.unique == "waiting" and is_paused,
             "whose arguments are older": bool(rule.debounce_ms) and self._is_older(lead, task),

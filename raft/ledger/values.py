@@ -259,7 +259,7 @@ def _is_late(submit: SubmitTimes) -> bool:
 
 
 def _merge_into_newer(state: LedgerState, late: Permit, submit: SubmitTimes) -> Outcome | None:
-    """Returns None if the ledger knows of no newer task that is executed, or has a permit."""
+    """Returns None if the ledger knows of no newer task that is executed, or has a permit. HELD: ask again."""
     values = state.values
     order = order_of(late, submit)
     last = values.last_runs.of(late.key)
@@ -269,13 +269,18 @@ def _merge_into_newer(state: LedgerState, late: Permit, submit: SubmitTimes) -> 
         del values.leads[lead.merge]
         state.end_merged(lead, is_executed=True)
         return Outcome.EXECUTED
+    outcome = None
     for other in reversed([*values.holders(late.key)]):
         known = values.submits.get(other.id) or SubmitTimes(other.last_ms, 0)
-        if order.is_before(order_of(other, known)):
+        if not order.is_before(order_of(other, known)):
+            continue
+        if state.stopped.get(other.id) is None:
             _merge_into(state, late.id, other)
             _keep_fresh(state, other, submit)
             return Outcome.MERGED
-    return None
+        # It would be cancelled with that task. But it must not run if that one is executed after all.
+        outcome = Outcome.HELD
+    return outcome
 
 
 def _is_outdated_by(task: SubmitOrder, run: SubmitOrder) -> bool:

@@ -205,6 +205,24 @@ def test_a_late_debounced_task_runs_unless_a_newer_one_has_taken_effect(monkeypa
     assert (world.starts_of(7)[-1], world.effects[late]) == (late, 1)
 
 
+@pytest.mark.parametrize("has_effect", [False, True])
+def test_a_retried_task_runs_exactly_if_the_newer_one_that_was_told_to_stop_does_not(monkeypatch, has_effect):
+    never_fails(monkeypatch, failing := set())
+    world = world_of(DEBOUNCED)
+    older, go_on = late_task(world, failing, "cancelled")
+    newer = put(world)
+    with monkeypatch.context() as slow:
+        slow.setattr(world, "work_for_a_moment", lambda: _all_but_work(world))
+        world.work(6)
+        world.propose((Cancel(ids_of([newer]), "ann", running=True),))
+        go_on()
+        world.work(6)
+    if not has_effect:
+        failing.add(newer)
+    world.check_end()
+    assert (states(world, older), world.effects[older]) == (["executed"], int(not has_effect))
+
+
 def test_a_delayed_task_is_not_merged_into_an_older_one_that_a_retry_has_put_behind_it(monkeypatch):
     never_fails(monkeypatch, failing := set())
     world = world_of(DEBOUNCED)
