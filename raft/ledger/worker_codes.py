@@ -24,7 +24,7 @@ def new_code(state: LedgerState, command: Enlist) -> WorkerCode:
 def forget_codes(state: LedgerState) -> None:
     """Forgets each code without a worker, if another code may declare all the handlers that it does."""
     used = {lease.code for lease in state.all_leases()}
-    for digest in sorted(state.codes.keys() - used, key=lambda each: state.codes[each].rank):
+    for digest in sorted(state.codes.keys() - used, key=lambda each: (state.codes[each].rank, each)):
         scope = set(state.codes[digest].scope)
         others = (set(code.scope) for each, code in state.codes.items() if each != digest)
         if len(state.codes) > CODES_MAX or any(not other or (scope and scope <= other) for other in others):
