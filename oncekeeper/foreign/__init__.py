@@ -30,7 +30,8 @@ R = TypeVar("R")
 
 
 class ForeignError(OncekeeperError):
-    """A handler in another language failed: its task had no effect, and is tried again."""
+    """A handler in another language failed. That counts like an error of a handler in Python, unless the program
+    has said that the task had no effect."""
 
 
 class Foreign:

@@ -10,6 +10,8 @@ an error is no such evidence: an earlier request of the attempt may have gone th
     marked by ``no_effect``     executed             failed    failed         failed
     any other                   executed             failed    in doubt       in doubt if strict, else failed
 
+With ``strict`` and ``on_doubt="skip"``, any other error makes a dead letter at once.
+
 A check's "no" may only mean "not yet". So the check is asked until it says yes, or ``absent_after`` has passed. The
 task counts as running meanwhile. Therefore nothing starts that must not run beside its request, and a crash during
 the wait leaves it in doubt.
@@ -58,6 +60,11 @@ class CutShort(Exception):
     """Stands for an error that may strike at any line, so that the check is asked whatever its class is."""
 
 
+_STRICT_OUTCOMES = {"hold": ErrorOutcome.DOUBT, "skip": ErrorOutcome.FINAL}
+"""What ``strict`` makes of an error that no option names. In doubt, "skip" would count the task as executed: nobody
+would see that every task of a handler fails, and their dependents would start."""
+
+
 def no_effect(error: E) -> E:
     """Marks an error as evidence that the attempt had no effect: the handler has not begun, or a program in
     another language has said so. Returns the error."""
@@ -86,7 +93,7 @@ class ErrorRule:
         self._name = name
         self._has_check = on_doubt == "check"
         self._must_not_repeat = on_doubt in ("hold", "skip")
-        self._strict = strict
+        self._unexpected = _STRICT_OUTCOMES.get(on_doubt) if strict else None
         self._retry_on = _exceptions("retry_on", retry_on)
         self._give_up_on = _exceptions("give_up_on", give_up_on)
         if isinstance(doubt_on, str) and doubt_on != NO_ANSWER:
@@ -109,13 +116,17 @@ class ErrorRule:
             return False
         if self._is_doubted(error):
             return True
-        is_named = _are_all(error, Retry, GiveUp, *self._retry_on, *self._give_up_on)
-        return self._strict and self._must_not_repeat and not is_named
+        return self._unexpected is ErrorOutcome.DOUBT and not self._is_named(error)
+
+    def _is_named(self, error: BaseException) -> bool:
+        return _are_all(error, Retry, GiveUp, *self._retry_on, *self._give_up_on)
 
     def is_final(self, error: BaseException) -> bool:
         """Whether a task that has failed by ``error`` is not tried again, however many tries are left."""
         if is_a(error, Retry, GiveUp):
             return is_a(error, GiveUp)
+        if self._unexpected is ErrorOutcome.FINAL and not (self._is_named(error) or _is_evidence(error)):
+            return True
         # An asyncio.TaskGroup raises the errors of its tasks in a group.
         errors = [each for each in single(error) if not is_a(each, Retry)]
         if any(is_a(each, *self._give_up_on) for each in errors):
@@ -153,8 +164,8 @@ class ErrorRule:
         elif self._must_not_repeat:
             self._warn(
                 f"{self._name} raised {one_line(error)}, and is tried again. What it did before the error "
-                "happens again, so it may take effect twice. With App(..., strict=True) such a task is in doubt "
-                'instead. If a repeat does no harm, say so with on_doubt="rerun", or name the error in retry_on.'
+                "happens again, so it may take effect twice. With App(..., strict=True) such a task is not tried "
+                'again. If a repeat does no harm, say so with on_doubt="rerun", or name the error in retry_on.'
             )
 
     def advise_on_asked_retry(self, error: BaseException) -> None:

@@ -43,7 +43,7 @@ def leaves_doubt(job: Job, run: Run) -> bool:
     if job.on_doubt == "sql":
         return job.writes_without_mark and bool(run.parts)
     is_named = run.error == "Declined"
-    return _is_doubted(job, run) or (job.is_strict and job.on_doubt != "rerun" and not is_named)
+    return _is_doubted(job, run) or (job.is_strict and job.on_doubt == "hold" and not is_named)
 
 
 def is_final(job: Job, run: Run) -> bool:
@@ -52,6 +52,8 @@ def is_final(job: Job, run: Run) -> bool:
         return run.how == "gave up"
     if not job.has_check and leaves_doubt(job, run):
         return False
+    if job.is_strict and job.on_doubt == "skip":
+        return True
     # With retry_on, only the errors that it names are retried.
     return run.error == "Declined" or job.retry_on == "Busy"
 

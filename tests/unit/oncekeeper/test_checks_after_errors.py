@@ -123,11 +123,11 @@ def test_a_task_is_not_tried_again_if_its_effect_is_found_and_its_submits_cannot
     assert (handle.status(), oncekeeper_cluster.runs(handle), thanked) == ("executed", 1, ["handler"])
 
 
-def test_a_strict_task_that_may_be_skipped_is_not_run_again_after_an_error(oncekeeper_cluster):
+def test_a_strict_task_that_may_be_skipped_becomes_a_dead_letter_at_its_first_error(oncekeeper_cluster):
     charge, _ = shop(OTHER, NO_CHECK, strict=True, on_doubt="skip")
     handle = oncekeeper_cluster.submit(charge)
     oncekeeper_cluster.run_until_idle()
-    assert (handle.status(), oncekeeper_cluster.runs(handle)) == ("executed", 1)
+    assert (handle.status(), oncekeeper_cluster.runs(handle)) == ("dead", 1)
 
 
 def test_a_strict_task_is_tried_again_if_a_middleware_failed_before_its_handler_began(oncekeeper_cluster):
