@@ -74,6 +74,12 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }}: a task in doubt has waited for a person for {{ $value | humanizeDuration }}"
           runbook: docs/operate/runbook.md#tasks-in-doubt
+      - alert: OncekeeperTookEffectTwice
+        expr: max by (cluster) (oncekeeper_late_effects) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.cluster }}: {{ $value }} tasks may have taken effect twice"
+          runbook: docs/operate/runbook.md#a-task-may-have-taken-effect-twice
       - alert: OncekeeperPartitionBlocked
         expr: sum by (cluster) (oncekeeper_partitions_blocked) > 0
         labels: {severity: critical}

@@ -94,6 +94,20 @@ tests:
             exp_annotations:
               summary: "c: a task in doubt has waited for a person for 4h 50m 0s"
               runbook: docs/operate/runbook.md#tasks-in-doubt
+  - name: attempts that went on after they had been resolved
+    interval: 1m
+    input_series:
+      - {series: 'oncekeeper_late_effects{cluster="c",node="n1"}', values: '0x5 2x10'}
+      - {series: 'oncekeeper_late_effects{cluster="c",node="n2"}', values: '0x5 2x10'}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: OncekeeperTookEffectTwice, exp_alerts: []}
+      - eval_time: 8m
+        alertname: OncekeeperTookEffectTwice
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: c}
+            exp_annotations:
+              summary: "c: 2 tasks may have taken effect twice"
+              runbook: docs/operate/runbook.md#a-task-may-have-taken-effect-twice
   - name: a partition whose tasks were deleted unread
     interval: 1m
     input_series:

@@ -39,6 +39,7 @@ histogram http_request_seconds{route}               how long the HTTP API took t
 counter   http_requests_total{route status}         answers of the HTTP API
 histogram journal_sync_seconds                      syncs of the Raft journal; each claim waits for one
 counter   killed_at_ttr_total{handler}              tasks whose worker was killed at their time limit
+gauge     late_effects                              tasks that may have taken effect twice (the same on all nodes)
 gauge     lease_remaining_seconds                   time left until the node stops work without a new heartbeat
 gauge     ledger_bytes                              about how much memory executed keys and failed tasks need
 gauge     ledger_keys                               keys of executed tasks that the ledger remembers

@@ -12,11 +12,13 @@ import pytest
 
 from oncekeeper.cli.program import run as run_command
 from oncekeeper.connection.discovery import role_token
+from oncekeeper.dedup.overruled import OVERRULED_SINCE
 from oncekeeper.node.history.model import Ending
 from oncekeeper.node.pools.events import HandlerStats, Histogram
 from oncekeeper.node.telemetry.metrics import METRICS, PREFIX, prometheus_text
 from oncekeeper.node.telemetry.node_counts import NodeCounts
-from oncekeeper.raft.ledger.commands import Result, Rule, Verdict
+from oncekeeper.raft.ledger import commands
+from oncekeeper.raft.ledger.commands import Dismiss, Fact, RaiseVersion, Result, Rule, Verdict
 from tests.contract.test_http import attempt
 from tests.support.http_node import TOKEN, Caller, FakeNode, one
 from tests.support.prometheus import ROOT, RULE_TESTS, RULES, asked_metrics, board_queries
@@ -65,6 +67,23 @@ async def test_a_node_tells_all_metrics_in_prometheus_own_words(
     assert f'{PREFIX}http_requests_total{{route="submit",status="200"}} 1' in text
     assert f'{PREFIX}task_duration_seconds_bucket{{handler="shop.charge",le="0.2"}} 10' in text
     assert set(re.findall(r"# TYPE oncekeeper_(\w+)", text)) == set(METRICS)
+
+
+async def test_a_late_effect_is_counted_until_it_is_dismissed(node: FakeNode, call: Caller) -> None:
+    await call.post("/v1/tasks", {"tasks": [{"handler": "shop.charge", "body": {}}]})
+    while node.ledger.version < OVERRULED_SINCE:
+        node.apply(RaiseVersion(node.ledger.version + 1, tuple(node.ledger.sessions)))
+    fence = node.claim(node.join("n2", 1), one(1))
+    node.join("n2", 2)
+    node.apply(Rule(one(1), Verdict.NOT_EXECUTED, "ann", fence=fence))
+    counts = []
+    for command in (
+        commands.Testify("n2", 2, (commands.Testimony(fence, one(1), Fact.RAN_ON),)),
+        Dismiss(one(1), "ann"),
+    ):
+        node.apply(command)
+        counts.append((await call.get("/v1/snapshot")).body["late_effects"])
+    assert counts == [1, 0]
 
 
 def test_names_that_people_choose_cannot_break_the_text_or_fill_it(promtool: str) -> None:

@@ -117,6 +117,7 @@ def _of_ledger(node: NodeApi, now_ms: int) -> Found:
     values: dict[str, Any] = {
         "ledger_tasks": {state: getattr(counts, state) for state in STATES}
         | {"executed": counts.executed - counts.spared, "merged": counts.merged + counts.spared},
+        "late_effects": sum(len(ids) for ids, _ in ledger.late_effects()),
         "ledger_bytes": ledger.ended_bytes,
         "ledger_keys": ledger.executed_keys,
         "ledger_keys_kept_seconds": ledger.settings.keyed_retention_ms / 1000,
