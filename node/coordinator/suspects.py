@@ -13,8 +13,8 @@ have run. Evidence decides. It is gathered in this order:
 2. *The handler's policy*: ``rerun`` and ``skip`` rule at once; ``check`` runs the user's check in a worker.
    A task that somebody cancelled while it ran does not count as executed by ``skip``: it is cancelled.
    A log entry that cannot be decoded has no handler and never ran, so it is ruled "not executed" at once.
-   A check that cannot tell is asked again, for ``check_wait_ms``: the service that it asks may be down, or
-   restarting.
+   A check that cannot tell is asked again, until the task has been in doubt for ``check_wait_ms``: the service
+   that it asks may be down, or restarting.
 3. *A person*: if the policy is ``hold``, or if no check could tell in that time. The task is parked (durably) and
    ruled "held"; then the position of its partition may pass it.
 
@@ -58,7 +58,8 @@ class _Doubt:
     since_ms: int
     look_ms: int
     tries: int = 0
-    unsure_since_ms: int = 0
+    unsure_until_ms: int = 0  # then a person is asked
+    began_ms: int = 0  # when the doubt began (ledger time)
     reason: str = ""
     past: Past = NO_PAST
     is_stopped: bool = False  # somebody has cancelled it while it ran
@@ -176,7 +177,9 @@ class Suspects:
             if is_apart:
                 stops = [(1, by) for count, by in stops for _ in range(count)]
             for part, by in divided(some, stops):
-                known = replace(doubt, piece=part, attempt=suspect.attempt, past=past)
+                known = replace(
+                    doubt, piece=part, attempt=suspect.attempt, past=past, began_ms=suspect.since_ms
+                )
                 known.is_stopped, known.is_apart = by is not None, is_apart
                 yield known
 
@@ -296,9 +299,12 @@ class Suspects:
 
     def _unsure_check(self, doubt: _Doubt, reason: str, now_ms: int) -> None:
         if not doubt.tries:
-            doubt.unsure_since_ms = now_ms
+            # The ledger's time outlasts a restart of this node. But a check that begins late gets a few tries.
+            wait_ms = self._settings.check_wait_ms
+            in_doubt_ms = self._ledger.now_ms - doubt.began_ms
+            doubt.unsure_until_ms = now_ms + max(wait_ms - in_doubt_ms, wait_ms // 10)
             self.unsure.append(m.CheckUnsure(doubt.piece.ids, doubt.piece.batch.handler, reason))
-        left_ms = doubt.unsure_since_ms + self._settings.check_wait_ms - now_ms
+        left_ms = doubt.unsure_until_ms - now_ms
         if left_ms <= 0:
             self._park(doubt, f"the check could not tell: {reason}")
             return
