@@ -286,9 +286,8 @@ class InMemoryCluster:
             step_max_ms = 1 if is_dating else 1_000 if ledger.limits.usage else STEP_MS_MAX
             step_ms = min(step_max_ms, until_ms - self.now_ms)
             self._world.now_ms += step_ms
-            self._world.propose((Advance("test", step_ms),))
-            for member in self._live():
-                self._world.propose((Heartbeat(member.session),))
+            beats = [Heartbeat(member.session) for member in self._live()]
+            self._world.propose((Advance("test", step_ms), *beats))
             for member in self._members.values():
                 member.lapse()
         for member in self._live():

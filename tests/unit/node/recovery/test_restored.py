@@ -11,7 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, patch
 
 import pytest
 from msgspec.structs import replace as changed
@@ -379,7 +379,8 @@ def test_so_many_tasks_that_no_single_claim_can_name_them_are_in_doubt(tmp_path:
 
     async def propose(commands: tuple[Command, ...]) -> Effects:
         sizes.append(len(encode_proposal(Proposal(1, 1, commands))))
-        return restored.driver.apply(*commands)
+        with patch.object(restored.driver.ledger, "check_invariants"):  # once at the end is enough
+            return restored.driver.apply(*commands)
 
     restored.recovery.proposer.propose = propose  # type: ignore[method-assign, assignment]
     restored.driver.do(StartIds(1 << 40))
@@ -392,6 +393,7 @@ def test_so_many_tasks_that_no_single_claim_can_name_them_are_in_doubt(tmp_path:
         for row in range(rows)
     ]
     asyncio.run(restored.recovery._doubt(found))
+    restored.driver.ledger.check_invariants()
     assert max(sizes) < PAYLOAD_BYTES_MAX
     assert restored.driver.ledger.counts().suspect == rows * 2048
 

@@ -136,15 +136,16 @@ def test_messages_to_a_run_that_never_begins_become_a_dead_letter(oncekeeper_clu
 
 def test_a_key_starts_one_run_even_after_the_ledger_has_forgotten_it(oncekeeper_cluster, app, note, done):
     @app.workflow
-    def yearly() -> str:
+    def slow() -> str:
         first = note("first")
-        sleep("400d")
+        sleep("41d")
         return first + note("second")
 
-    run = yearly.options(key="k").submit()
-    oncekeeper_cluster.advance("50d")
+    run = slow.options(key="k").submit()
+    oncekeeper_cluster.advance("40d")
+    assert oncekeeper_cluster._world.ledger.executed_keys == 0
     oncekeeper_cluster._world.log.drop_results(oncekeeper_cluster.wall_ms)
-    yearly.options(key="k").submit()
+    slow.options(key="k").submit()
     assert run.result() == "FIRSTSECOND"
     assert done == ["first", "second"]
 
