@@ -214,6 +214,7 @@ class App:
         self._process_rules: dict[
             str, Any
         ] = {}  # for adapters: the fields of ProcessRules (worker/frames.py)
+        self._queue_orders: tuple[tuple[str, ...], ...] = ()  # for adapters: as in HandlerInfo
         try:
             check_options(name, "default", 0, None)
         except InvalidTask as error:
@@ -284,9 +285,10 @@ class App:
         or ``every("10s")``: the cluster calls the function without arguments, once for each of these times.
         ``catch_up``: which missed times still fire, for example after an outage: "none", the "latest", or
         "all". ``overlap``: with "skip", a run is skipped while the previous one is unfinished.
-        ``priority``: tasks with a higher priority go first in their queue. Each step counts like ten seconds
-        of waiting. ``concurrency``: how many tasks of this handler run at the same time, at most, in the whole
-        cluster. ``rate``: how many of them start within a time, at most, such as "10/m". See docs/guides/flow.md.
+        ``priority``: tasks with a higher priority go first in their queue. If they leave no gap for long,
+        the others get a share. ``concurrency``: how many tasks of this handler run at the same time, at most, in
+        the whole cluster. ``rate``: how many of them start within a time, at most, such as "10/m".
+        See docs/guides/flow.md.
         ``isolate``: run each task in a process in which no other task runs. ``memory``: how much a task may
         allocate (with ``isolate`` or "cpu"), such as "500MB"; beyond that it gets a MemoryError. ``expires``: a
         task that has not started by then is cancelled. The time counts from the submit, or from when the task was

@@ -48,9 +48,14 @@ def calls_of_app(app: App, writer: ResultWriter | None = None) -> dict[str, Call
     """Without ``writer``, each ``run`` stores its result by itself."""
     queues = tuple(app.queues.values())
     has_steps = any(handler.starts_runs for handler in app.handlers.values())
-    return {
+    calls = {
         name: calls_of(handler, queues, app.name, writer, has_steps) for name, handler in app.handlers.items()
     }
+    if calls and app._queue_orders:
+        first = calls[min(calls)]
+        info = msgspec.structs.replace(first.info, queue_orders=app._queue_orders)
+        calls[info.name] = msgspec.structs.replace(first, info=info)
+    return calls
 
 
 def calls_of(

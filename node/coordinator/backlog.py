@@ -16,6 +16,9 @@ much less, and an equal part for each partition. Thus the oldest tasks of all pa
     that came from the store     in the store             by another fetch
     that have waited in memory   go to the store first    by a fetch
 
+A retry takes its turn like a new task. So it waits in the store while older tasks of its stream are not in memory.
+Otherwise tasks that are tried again and again would keep their room for ever, and the others would never be read.
+
 A stream also has no room while its bodies take too much memory (base/body_room.py).
 
 A task in the log holds the position of its partition. The next owner reads all tasks above it again, and the ledger
@@ -28,6 +31,7 @@ from collections.abc import Iterable, Iterator
 
 from attrs import define, field
 
+from oncekeeper.log.delay_port import ENQUEUE
 from oncekeeper.node.coordinator.base.body_room import BodyRoom
 from oncekeeper.node.coordinator.base.left_tasks import LeftStream
 from oncekeeper.node.coordinator.base.messages import LedgerReads
@@ -36,6 +40,7 @@ from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.coordinator.base.slices import StreamName, TaskSlice, is_delayed, stream_name
 from oncekeeper.node.coordinator.scheduling.lanes import Lanes
 from oncekeeper.node.coordinator.scheduling.limit_gate import LimitGate
+from oncekeeper.node.coordinator.scheduling.urgency import AS_NEW
 from oncekeeper.node.coordinator.waiting.delays import Delays
 
 SLOW_PART = 16
@@ -157,7 +162,9 @@ class Backlog:
             room = rooms.get(stream)
             if room is None:
                 share, waiting = self._share(stream, partition)
-                room = 0 if stream in left else max(0, share - waiting)
+                # New tasks must not keep the room full while older ones wait for it in the store.
+                is_behind = stream in left or self._has_rows(stream, partition)
+                room = 0 if is_behind else max(0, share - waiting)
             if piece.weight and not self._bodies.takes(stream, partition):
                 room = 0
             if room >= piece.count:
@@ -177,7 +184,8 @@ class Backlog:
         share, waiting = self._share(stream, partition)
         # The read was no larger than the free room. A stream that is not slow takes all its tasks, so that none is
         # read a third time.
-        room = share - waiting if self._overflows(stream) else self._settings.ready_max
+        # A slow one gets the room that it had when it asked, even if tasks from the store have come meanwhile.
+        room = max(share - waiting, share // 2) if self._overflows(stream) else self._settings.ready_max
         since_ms = left.since_ms
         first, last = left.first, left.ranges[-1][1]
         taken: list[TaskSlice] = []
@@ -214,12 +222,38 @@ class Backlog:
         return True
 
     def divide(self, piece: TaskSlice) -> tuple[TaskSlice | None, TaskSlice | None]:
-        """Divides tasks that may be claimed into those that wait in memory, and those that wait in the store."""
+        """Divides tasks that may be claimed into those that wait in memory, and those that wait in the store.
+        Retries among the former get the turn AS_NEW."""
         if self._must_go(piece):
             return None, piece
+        if piece.turn is not None:  # it comes back from a claim that a limit has refused
+            return piece, None
+        is_retry = any(is_retry for _, is_retry in self._ledger.retries(piece.ids))
+        if (is_retry or piece.batch.then == ENQUEUE) and self._would_pass_left(piece):
+            return None, piece
+        here, stored = self._by_room(piece)
+        if is_retry and here is not None:
+            here.turn = AS_NEW
+        return here, stored
+
+    def _would_pass_left(self, piece: TaskSlice) -> bool:
+        """Whether older tasks of the piece's stream wait in the log or the store. Tasks with a rule for their value
+        and dependents have had their turn before they come here."""
+        if self.store is None or not self._may_store or self.store.was_wanted(piece):
+            return False
+        if piece.batch.after or self._lanes.rule_of(piece) is not None or not self._partitions.is_ours(piece):
+            return False
         stream = stream_name(piece.batch)
-        # A piece that has a turn comes back from a claim that a limit has refused.
-        if piece.turn is not None or not self._overflows(stream) or not self._may_store:
+        return stream in self._partitions.left(piece.partition).streams or self._has_rows(
+            stream, piece.partition
+        )
+
+    def _has_rows(self, stream: StreamName, partition: int) -> bool:
+        return self.store is not None and self.store.left.has(stream, partition)
+
+    def _by_room(self, piece: TaskSlice) -> tuple[TaskSlice | None, TaskSlice | None]:
+        stream = stream_name(piece.batch)
+        if not self._overflows(stream) or not self._may_store:
             return piece, None
         share, waiting = self._share(stream, piece.partition)
         # Twice the share, so that tasks which were just admitted from the log or fetched again are not sent away.

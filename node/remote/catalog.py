@@ -38,6 +38,8 @@ class Catalog:
         self._lanes: dict[bytes, set[tuple[str, str]]] = {}  # each with a queue
         self._outboxes: dict[bytes, set[str]] = {}  # the applications of each code that have an outbox
         self._all_outboxes: set[str] = set()  # of those whose handlers count
+        self._orders_of: dict[bytes, set[tuple[str, ...]]] = {}  # of the codes that have orders of queues
+        self._orders: tuple[tuple[str, ...], ...] = ()
         self.handlers: dict[str, HandlerInfo] = {}
         """Those of all codes. Of two with the same name, that of the newer code counts, unless its token
         is not for the handler's queue."""
@@ -45,9 +47,8 @@ class Catalog:
     def refresh(self) -> bool:
         """Follows the ledger. Returns whether the codes have changed."""
         codes = self._ledger.codes
-        counting = codes.keys() if self._keeps_unused else {lease.code for lease in self._ledger.all_leases()}
-        digests = sorted(counting, key=lambda digest: codes[digest].rank)
-        if digests == list(self._codes):
+        digests = sorted(codes if self._keeps_unused else self._used(), key=lambda digest: codes[digest].rank)
+        if digests == list(self._codes) and self._orders_in_use() == self._orders:
             return False
         self._codes = {
             each: self._codes.get(each) or decode_handlers(codes[each].handlers) for each in digests
@@ -58,10 +59,27 @@ class Catalog:
         declared.sort(key=lambda pair: bool(pair[0].schedule) and pair[0].name.startswith("celery.beat:"))
         declared.sort(key=lambda pair: not pair[1] or pair[0].queue in pair[1])
         self._lanes = {each: {(one.queue, one.lane) for one in infos} for each, infos in self._codes.items()}
-        self.handlers = {info.name: info for info, _ in declared}
+        self._orders_of = {
+            each: orders
+            for each, infos in self._codes.items()
+            if (orders := {order for info in infos for order in info.queue_orders})
+        }
+        self._orders = self._orders_in_use()
+        self.handlers = {
+            info.name: msgspec.structs.replace(info, queue_orders=self._orders) for info, _ in declared
+        }
         self._outboxes = {each: _with_outbox(infos) for each, infos in self._codes.items()}
         self._all_outboxes = _with_outbox(self.handlers.values())
         return True
+
+    def _used(self) -> set[bytes]:
+        return {lease.code for lease in self._ledger.all_leases()}
+
+    def _orders_in_use(self) -> tuple[tuple[str, ...], ...]:
+        """Returns the orders of queues of all present workers. That of a worker which has gone must not count."""
+        if not self._orders_of:
+            return ()
+        return tuple(sorted({order for code in self._used() for order in self._orders_of.get(code, ())}))
 
     def unwatched_outboxes(self) -> list[str]:
         """Returns the applications that have an outbox, and no worker that could move its rows."""

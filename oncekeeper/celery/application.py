@@ -12,6 +12,7 @@ from oncekeeper.celery import beat, clients, endings, settings
 from oncekeeper.celery.doubt import on_doubt_of
 from oncekeeper.celery.message import CeleryCall, ttr_of
 from oncekeeper.celery.names import APP, fit
+from oncekeeper.celery.priorities import queue_orders_of
 from oncekeeper.celery.runner import TaskRunner
 from oncekeeper.celery.values import calling, rate_of, value_options
 from oncekeeper.celery.worker import CeleryWorker, has_initializers
@@ -88,6 +89,7 @@ def declare_tasks(
     app: App, worker: CeleryWorker, runner_class: type[TaskRunner] = TaskRunner
 ) -> dict[str, TaskRunner]:
     """Declares a handler for each task. Returns their runners, by the handlers' names. Raises ApplicationError."""
+    app._queue_orders = queue_orders_of(worker.app)
     runners: dict[str, TaskRunner] = {}
     wrong = []
     for known_as, task in worker.app.tasks.items():  # a task may also be registered under a former name

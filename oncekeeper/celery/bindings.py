@@ -7,6 +7,8 @@ from kombu import Queue
 
 from oncekeeper.celery.errors import NotSupported
 
+PRIORITY_MAX = "x-max-priority"
+
 
 class Bindings:
     """The exchanges and bindings that this channel has declared. Those of ``task_queues`` count, too, because
@@ -15,6 +17,15 @@ class Bindings:
     def __init__(self) -> None:
         self.types: dict[str, str] = {}
         self.bound: set[tuple[str, str, str]] = set()  # exchange, routing key, queue
+        self.priorities_max: dict[str, int] = {}  # by queue
+
+    def priority_max(self, name: str) -> int | None:
+        """Returns the highest priority that the queue tells apart, if it declares one."""
+        if name in self.priorities_max:
+            return self.priorities_max[name]
+        queue = current_app.amqp.queues.get(name)
+        most = queue and (queue.max_priority or (queue.queue_arguments or {}).get(PRIORITY_MAX))
+        return int(most) if most else None
 
     def queues_of(self, exchange: str, routing_key: str) -> list[str]:
         """Raises NotSupported if the message would reach no queue, or every worker."""

@@ -17,7 +17,7 @@ from kombu.transport import base
 
 from oncekeeper import KeyConflict
 from oncekeeper.celery import beat_runs, control, queues
-from oncekeeper.celery.bindings import Bindings, is_routed
+from oncekeeper.celery.bindings import PRIORITY_MAX, Bindings, is_routed
 from oncekeeper.celery.broadcasts import BroadcastListener, BroadcastReader, Delivered, Parcel, publish_soon
 from oncekeeper.celery.clients import client_of
 from oncekeeper.celery.errors import NotSupported
@@ -82,7 +82,8 @@ class CeleryChannel(base.StdChannel):
         message.delivery_info = {"exchange": exchange, "routing_key": routing_key}
         client, sends = client_of(self._url), sends_here()
         for queue in self._bindings.queues_of(exchange, routing_key):
-            task = ready(message, self._url, queue, self._options, sends.since if sends else None)
+            since = sends.since if sends else None
+            task = ready(message, self._url, queue, self._options, since, self._bindings.priority_max(queue))
             with suppress(KeyConflict):  # an earlier try of this publish has stored it
                 if (run := beat_runs.current.get()) is not None:
                     run.store(client, task)
@@ -94,9 +95,14 @@ class CeleryChannel(base.StdChannel):
     def exchange_declare(self, exchange: str = "", type: str = "direct", **_: Any) -> None:
         self._bindings.types[exchange] = type
 
-    def queue_declare(self, queue: str = "", passive: bool = False, **_: Any) -> Any:
+    def prepare_queue_arguments(self, arguments: Any, max_priority: int | None = None, **_: Any) -> Any:
+        return arguments if max_priority is None else {**arguments, PRIORITY_MAX: max_priority}
+
+    def queue_declare(self, queue: str = "", passive: bool = False, arguments: Any = None, **_: Any) -> Any:
         if queue.endswith(_CONTROL):
             return queue_declare_ok_t(queue, 0, 0)
+        if arguments and PRIORITY_MAX in arguments:
+            self._bindings.priorities_max[queue] = int(arguments[PRIORITY_MAX])
         declared = queues.DeclaredQueue(self._url, queue)
         return queue_declare_ok_t(*declared) if passive else declared
 

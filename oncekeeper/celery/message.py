@@ -25,6 +25,7 @@ from kombu.utils import json
 from oncekeeper import Client, Handle
 from oncekeeper.celery.errors import NotSupported
 from oncekeeper.celery.names import fit, handler_of
+from oncekeeper.celery.priorities import priority_of
 from oncekeeper.celery.values import as_sent
 
 JSON = "application/json"
@@ -70,6 +71,8 @@ class ReadyMessage(msgspec.Struct, frozen=True):
     priority: int | None = None
     celery_id: str = ""
     rule: str = ""
+    is_retry: bool = False
+    """A retry goes to the end of its queue when it is due. Otherwise tasks that poll would starve the others."""
 
     def to(
         self, client: Client, *, now: bool = False, key: str = "", after: Handle[Any] | None = None
@@ -80,6 +83,7 @@ class ReadyMessage(msgspec.Struct, frozen=True):
             queue=self.queue,
             key=key or self.key,
             delay=None if self.due is None else min(max(self.due - datetime.now(UTC), timedelta()), STEP),
+            when_due="enqueue" if self.is_retry and self.due is not None else None,
             ttr=self.ttr,
             priority=self.priority,
             after=after,
@@ -90,10 +94,16 @@ class ReadyMessage(msgspec.Struct, frozen=True):
 
 
 def ready(
-    message: Message, url: str, queue: str, options: Mapping[str, Any], since: datetime | None = None
+    message: Message,
+    url: str,
+    queue: str,
+    options: Mapping[str, Any],
+    since: datetime | None = None,
+    priority_max: int | None = None,
 ) -> ReadyMessage:
     """Raises EncodeError if the message is too large, and NotSupported if it cannot obey its task's rule.
-    ``url`` and ``options``: Celery's ``broker_url`` and ``broker_transport_options``."""
+    ``url`` and ``options``: Celery's ``broker_url`` and ``broker_transport_options``. ``priority_max``: the
+    queue's ``x-max-priority``."""
     headers, properties = dict(message.headers), dict(message.properties)
     name, task_id, tag = headers["task"], str(headers.pop("id")), properties.pop("delivery_tag")
     rest: dict[str, Any] = {
@@ -145,9 +155,10 @@ def ready(
         f"{task_id[:100]}/{tag}",
         due,
         ttr_of((headers.get("timelimit") or [None])[0]),
-        _priority_of(properties.get("priority"), options),
+        priority_of(properties.get("priority"), options, priority_max),
         task_id,
         values.rule,
+        bool(headers.get("retries")),
     )
 
 
@@ -201,12 +212,3 @@ def _time_of(eta: str | None) -> datetime | None:
 
         at = at.replace(tzinfo=current_app.timezone)
     return at
-
-
-def _priority_of(priority: int | None, options: Mapping[str, Any]) -> int | None:
-    """Each of Celery's steps counts as ten of ours, which is 100 seconds of waiting. Higher numbers go first, as on
-    RabbitMQ, unless the application has one of Redis's options for priorities: there lower numbers go first."""
-    if not priority:
-        return None
-    step = -10 if "priority_steps" in options or options.get("queue_order_strategy") == "priority" else 10
-    return max(-100, min(100, int(priority) * step))

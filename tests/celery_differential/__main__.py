@@ -12,12 +12,16 @@ from tests.celery_differential.commands import (
     answers,
     changes_its_child,
     keeps_order,
+    passes_tasks_that_poll,
     runs_beat,
     shuts_down,
+    sorts,
 )
 from tests.celery_differential.endings import CORE, IN_A_PROCESS, IN_ANY_POOL, ends
 from tests.celery_differential.observer import Observer
 
+ONE_BY_ONE = "-c 1 --prefetch-multiplier 1"
+MIXED = [(queue, priority) for priority in (3, 2, 0) for queue in (".a", "", ".b")]
 SCENES = {
     "core": ("-c 1", CORE | {"answers": answers}),
     "prefork": ("-c 1 -P prefork", IN_ANY_POOL),
@@ -37,6 +41,16 @@ SCENES = {
         "-c 1",
         {how: keeps_order(how) for how in ("to an idle worker", "to a busy worker", "by a task")},
     ),
+    "polls": ("-c 1", {"passes tasks that poll": passes_tasks_that_poll}),
+    "steps": (
+        f"{ONE_BY_ONE} -Q steps,steps.a",
+        {
+            "in one queue": sorts(*(("", each) for each in (9, 5, 4, 2, 1, None, 0, 20))),
+            "among queues": sorts(("", 5), ("", 5), (".a", 2), (".a", 2), ("", 0), ("", 0)),
+        },
+    ),
+    "ranks": (f"{ONE_BY_ONE} -Q ranks.b,ranks,ranks.a", {"by the order of -Q": sorts(*MIXED)}),
+    "sorted": (f"{ONE_BY_ONE} -Q sorted.b,sorted,sorted.a", {"by name": sorts(*MIXED)}),
     "beat": ("-c 1 -B", {"runs beat": runs_beat}),
     "warm": ("-c 1", {"SIGTERM": shuts_down(SIGTERM)}),
     "told": ("-c 1", {"control shutdown": shuts_down("control", "late")}),

@@ -73,6 +73,11 @@ app.conf.update(
     worker_proc_alive_timeout=120,
     beat_schedule={"tick": {"task": "tick", "schedule": 1, "options": {"task_id": "tick"}}},
 )
+app.conf.broker_transport_options = {
+    "steps": {"priority_steps": [0, 2, 5]},
+    "ranks": {"queue_order_strategy": "priority"},
+    "sorted": {"queue_order_strategy": "sorted"},
+}.get(SCENE, {})
 app.steps["worker"].add(WorkerStep)
 app.steps["consumer"].add(ConsumerStep)
 
@@ -101,6 +106,12 @@ def greet(state, name):
 def hold(task, flag):
     while not Path(flag).exists():
         time.sleep(0.02)
+
+
+def poll(task, flag):
+    time.sleep(0.1)
+    if not Path(flag).exists():
+        task.retry(countdown=0.05, max_retries=10_000)
 
 
 def catch_soft_limit(task):
@@ -160,6 +171,7 @@ DEEDS = {
     "describe": describe,
     "grow": grow,
     "hold": hold,
+    "poll": poll,
     "once": only_once,
 }
 

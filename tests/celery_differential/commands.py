@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import signal
+import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -148,6 +149,42 @@ def keeps_order(how):
         on.see(order=sorted(range(len(tasks)), key=times.__getitem__))
 
     return case
+
+
+def sorts(*sent):
+    """``sent``: the queue and the priority of each task. They wait together for a busy worker."""
+
+    def case(on: Observer):
+        on.reached(on.send("hold", on.case, task="late"))  # Redis's worker prefetches nothing beside it
+        tasks = [
+            on.send("time", task="late", part=str(at), queue=f"{SCENE}{queue}", priority=priority)
+            for at, (queue, priority) in enumerate(sent)
+        ]
+        queues = {f"{SCENE}{queue}" for queue, _ in sent}
+        on.until("all wait", lambda: sum(map(length_of, queues)) == len(sent))
+        time.sleep(1)  # nothing shows when a node has read them
+        Path(on.case).touch()
+        times = [on.measured(each) for each in tasks]
+        on.see(order=sorted(range(len(tasks)), key=times.__getitem__))
+
+    return case
+
+
+def passes_tasks_that_poll(on: Observer):
+    """The ids of the polling tasks are not compared, because their number of retries differs in each run."""
+    polling = [app.send_task("early", ["poll", "polled"]).id for _ in range(6)]
+
+    def polls():
+        return sum(on.noted(each).count("run") for each in polling)
+
+    on.until("they poll", lambda: polls() > 2 * len(polling))
+    task = on.send("return")
+    before = polls()
+    try:
+        on.until("it runs", lambda: "run" in on.noted(task) or polls() - before > 5 * len(polling))
+        on.see(has_run="run" in on.noted(task))
+    finally:
+        Path("polled").touch()
 
 
 def runs_beat(on: Observer):

@@ -21,7 +21,9 @@ from tests.support.places import ALONE, up_and_down
 from tests.support.programs import ROOT, run_program
 from tests.support.redis_server import redis_server
 
-SCENES = "prefork threads solo kills control limits order beat warm told cold cold-late"
+SCENES = (
+    "prefork threads solo kills control limits order polls steps ranks sorted beat warm told cold cold-late"
+)
 FEWER = "what Redis shows, or the beginning of it"
 NOT_PREFETCHED = ("prefetching", {"waiting arrivals in main": FEWER, "waiting task-received": FEWER})
 PURGED = {

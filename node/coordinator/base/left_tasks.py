@@ -76,10 +76,15 @@ class LeftTasks:
 
 
 class LeftRows:
-    """The due tasks that were left in the store: for each stream and partition, in the order of the store."""
+    """The due tasks that were left in the store: for each stream and partition, in the order of the store.
+
+    But rows that were left after a fetch of their stream come after all that were left before it. Otherwise the
+    first rows would be fetched again and again, if their tasks are retried.
+    """
 
     def __init__(self) -> None:
-        self._rows: dict[tuple[StreamName, int], list[WaitRow]] = {}
+        self._rows: dict[tuple[StreamName, int], list[tuple[int, WaitRow]]] = {}  # each with its round
+        self._round = 1
         self._epochs: Mapping[int, int] = {}
         self._size = 0
         self.tasks: Counter[int] = Counter()
@@ -97,9 +102,15 @@ class LeftRows:
             self._size -= len(self._rows.pop(key))
             self.tasks.pop(key[1], None)
 
-    def leave(self, name: StreamName, row: WaitRow) -> None:
+    def has(self, name: StreamName, partition: int) -> bool:
+        return (name, partition) in self._rows
+
+    def leave(self, name: StreamName, row: WaitRow, is_first: bool = False) -> None:
+        """``is_first``: the row has had its turn, but there was no room for all of its tasks."""
         if row.partition in self._epochs:
-            heapq.heappush(self._rows.setdefault((name, row.partition), []), row)
+            heapq.heappush(
+                self._rows.setdefault((name, row.partition), []), (0 if is_first else self._round, row)
+            )
             self._size += 1
             self.tasks[row.partition] += row.count
 
@@ -108,7 +119,8 @@ class LeftRows:
         for key, rows in list(self._rows.items()):
             count = wanted(*key)
             while rows and count > 0:
-                row = heapq.heappop(rows)
+                _, row = heapq.heappop(rows)
+                self._round += 1
                 self._size -= 1
                 self.tasks[row.partition] -= row.count
                 count -= row.count

@@ -6,15 +6,14 @@ next. So queues that have tasks waiting share the workers' time by their weights
 has. A queue that was empty begins at the start of the queue that was served last. So it neither saves up time nor
 owes any.
 
-Within a queue: the task that has waited longest is next, where each step of ``priority`` counts like PRIORITY_MS of
-waiting (Jackson, "Some Problems in Queueing with Dynamic Priorities", 1960). So a task of a low priority waits for
-those of higher ones, but only for those that arrive within that time: it is never starved for ever.
+Within a queue: the task with the lowest turn is next (urgency.py). If Celery's workers ask for it, levels also
+count between queues, and only queues whose first tasks have the same level share the workers.
 
 Usually a task has waited since this node has read it. Under a limit, it has waited since it could have run, because
 the nodes compare their tasks with each other (raft/ledger/limit_queue.py).
 
-The tasks of each handler wait in a list of their own (``Stream``). If no task of a handler may be claimed now, the
-others go on.
+The tasks of each handler and level wait in a list of their own (``Stream``). If no task of a handler may be claimed
+now, the others go on.
 """
 
 from __future__ import annotations
@@ -28,31 +27,60 @@ import msgspec
 
 from oncekeeper.log.delay_port import ENQUEUE, WaitsFor
 from oncekeeper.node.coordinator.base.slices import SliceState, StreamName, TaskSlice, is_delayed, stream_name
+from oncekeeper.node.coordinator.scheduling.urgency import (
+    AS_NEW,
+    LEVEL_MS,
+    PASSES,
+    Overtaking,
+    QueueOrder,
+    at_level,
+    between_queues,
+    goes_ahead,
+    level_for,
+    level_of,
+    ready_ms_of,
+)
 from oncekeeper.raft.ledger.limit_queue import Turn
-
-PRIORITY_MS = 10_000
-DUE_MS = 3_600_000
-"""Delayed tasks that are due go ahead of tasks of their queue that have waited for less than this."""
 
 
 class Stream(msgspec.Struct, eq=False):
-    """The waiting tasks of one handler in one queue, the oldest first. Delayed ones have a stream of their own."""
+    """The waiting tasks of one handler and level in one queue, the oldest first."""
 
     queue: _Queue
     handler: str
-    is_due: bool
+    level: int
     pieces: deque[TaskSlice] = msgspec.field(default_factory=deque)
+    overtaking: Overtaking | None = None
+    """None unless tasks of higher levels have passed the first task."""
 
     @property
     def turn(self) -> Turn:
+        """How urgent the first task is. Nodes can compare this after ``LimitGate.shared_turn``."""
         return _turn_of(self.pieces[0])
+
+    def passed(self, by: Turn, slot_time: float, tasks: object = None) -> None:
+        """Tasks with this turn go before the stream. ``slot_time``: how long they run. ``tasks``: any value that
+        tells them from other tasks with the same turn."""
+        if level_of(by) > level_of(self.turn):
+            if self.overtaking is None:
+                self.overtaking = Overtaking(ready_ms_of(by), -PASSES * slot_time)
+            if self.overtaking.passed(self.level, by, slot_time, (by, tasks)):
+                self.pieces[0].turn = at_level(self.turn, level_of(by))
+
+
+class _Taken(msgspec.Struct):
+    """Tasks that had been passed before they were taken for a claim. If a limit refuses them, that still counts."""
+
+    place: tuple[int, int]  # partition and offset
+    level: int
+    overtaking: Overtaking
 
 
 class _Queue(msgspec.Struct, eq=False):
     name: str
     start: float
     tasks: int = 0
-    streams: dict[tuple[str, bool], Stream] = {}
+    streams: dict[tuple[str, int], Stream] = {}
     """None of them is empty."""
 
 
@@ -87,10 +115,13 @@ class StreamCounts:
 
 
 class FairQueues:
-    def __init__(self, counts: StreamCounts | None = None) -> None:
+    def __init__(self, counts: StreamCounts | None = None, order: QueueOrder | None = None) -> None:
         self._counts = StreamCounts() if counts is None else counts
+        self._order = QueueOrder() if order is None else order
+        self._taken: dict[StreamName, _Taken] = {}
         self._queues: dict[str, _Queue] = {}
         self._served = 0.0  # the start of the queue that was served last
+        self._last_cost = 1.0  # stands in for that of tasks which are given away
         self._numbers = itertools.count()
 
     def __bool__(self) -> bool:
@@ -106,24 +137,26 @@ class FairQueues:
         ``now_ms``.
         """
         piece.enter(SliceState.READY)
-        is_due = piece.row is not None or (piece.is_delayed and piece.batch.then != ENQUEUE)
+        taken = self._taken_before(piece)
+        level = level_for(
+            priority, self._order.ranks.get(piece.batch.queue, 0), _goes_ahead(piece, taken, since_ms)
+        )
         if piece.turn is None and since_ms is not None:
-            # Tasks that have only waited in the store for their turn are not ahead of those in the log.
-            is_timed = is_delayed(piece.batch) or (
-                piece.row is not None and piece.row.reason is WaitsFor.TIME
-            )
-            rank = piece.ids.runs[0][0] if piece.ids.runs else piece.offset
-            piece.turn = since_ms - priority * PRIORITY_MS - (is_due and is_timed) * DUE_MS, rank
-        elif piece.turn is None:
-            piece.turn = now_ms - priority * PRIORITY_MS - is_due * DUE_MS, next(self._numbers)
+            piece.turn = since_ms - level * LEVEL_MS, piece.ids.runs[0][0] if piece.ids.runs else piece.offset
+        elif piece.turn is None or piece.turn is AS_NEW:
+            piece.turn = now_ms - level * LEVEL_MS, next(self._numbers)
+        elif taken is None or taken.level != level:  # else it keeps the level to which it was lifted
+            piece.turn = at_level(piece.turn, level)
         queue = self._queues.get(piece.batch.queue)
         if queue is None:
             queue = self._queues[piece.batch.queue] = _Queue(piece.batch.queue, self._served)
         elif not queue.tasks:
             queue.start = max(queue.start, self._served)
-        stream = queue.streams.get((handler, is_due))
+        stream = queue.streams.get((handler, level))
         if stream is None:
-            stream = queue.streams[handler, is_due] = Stream(queue, handler, is_due)
+            stream = queue.streams[handler, level] = Stream(queue, handler, level)
+        if taken is not None:
+            stream.overtaking = taken.overtaking
         if not stream.pieces or piece.turn > _turn_of(stream.pieces[-1]):
             stream.pieces.append(piece)
         else:  # a piece with an equal turn is the rest of this piece, and stays behind it
@@ -131,30 +164,36 @@ class FairQueues:
         self._counts.add(piece, piece.count)
         queue.tasks += piece.count
 
+    def _taken_before(self, piece: TaskSlice) -> _Taken | None:
+        if not self._taken or piece.turn is None or piece.turn is AS_NEW:
+            return None
+        taken = self._taken.get(name := stream_name(piece.batch))
+        is_same = taken is not None and taken.place == (piece.partition, piece.offset)
+        return self._taken.pop(name) if is_same else None
+
     def next_stream(self, paused: Container[str], blocked: Container[tuple[str, str]]) -> Stream | None:
         """Returns the stream whose first task is next. Skips ``paused`` queues, and ``blocked`` pairs of queue and
         handler."""
         best: Stream | None = None
+        is_strict = self._order.is_strict
         for queue in self._queues.values():
-            if (
-                not queue.tasks
-                or queue.name in paused
-                or (best is not None and queue.start >= best.queue.start)
-            ):
+            if not queue.tasks or queue.name in paused:
+                continue
+            if best is not None and not is_strict and queue.start >= best.queue.start:
                 continue
             open_streams = [
                 stream for stream in queue.streams.values() if (queue.name, stream.handler) not in blocked
             ]
-            if open_streams:
-                best = (
-                    open_streams[0]
-                    if len(open_streams) == 1
-                    else min(open_streams, key=lambda stream: stream.turn)
-                )
+            if not open_streams:
+                continue
+            first = open_streams[0] if len(open_streams) == 1 else min(open_streams, key=_first_turn)
+            if best is None or not is_strict or _among_queues(first) < _among_queues(best):
+                best = first
         return best
 
     def take(self, stream: Stream, count: int, cost: float, weight: int = 1) -> TaskSlice:
         """Takes up to ``count`` tasks of the stream's first piece. ``cost``: the slot time of one task."""
+        self._last_cost = cost
         self.charge(stream.queue.name, min(count, stream.pieces[0].count) * cost / weight)
         return self.give_away(stream, count)
 
@@ -163,7 +202,9 @@ class FairQueues:
         queue = self._queues.get(name)
         if queue is None:
             queue = self._queues[name] = _Queue(name, self._served)
-        elif not queue.tasks:
+        elif (
+            not queue.tasks or self._order.is_strict
+        ):  # nor does it save up time while urgent queues go first
             queue.start = max(queue.start, self._served)
         self._served = max(self._served, queue.start)
         queue.start += cost
@@ -178,18 +219,49 @@ class FairQueues:
     def give_away(self, stream: Stream, count: int) -> TaskSlice:
         """Like ``take``, for tasks that use no slot of this pool."""
         queue = stream.queue
+        turn = stream.turn
         piece = stream.pieces.popleft()
         if count < piece.count:
             stream.pieces.appendleft(piece.part(count, piece.count - count))
+            stream.pieces[0].turn = at_level(turn, stream.level)
             piece = piece.part(0, count)
+        slot_time = piece.count * self._last_cost
+        if stream.overtaking is not None:
+            place = piece.partition, piece.offset
+            self._taken[stream_name(piece.batch)] = _Taken(place, stream.level, stream.overtaking)
+            # If the piece was not lifted, the urgent tasks have left a gap. So the next one is patient again.
+            stream.overtaking = stream.overtaking.after(slot_time) if level_of(turn) > stream.level else None
         queue.tasks -= piece.count
         self._counts.add(piece, -piece.count)
+        if len(queue.streams) > 1 or self._order.is_strict:
+            self.passed(queue.name, turn, slot_time, piece.offset, but=stream)
         if not stream.pieces:
             self._ended(stream)
         return piece
 
+    def passed(
+        self, name: str, by: Turn, slot_time: float, tasks: object = None, but: Stream | None = None
+    ) -> None:
+        """Tasks of this queue have gone first, with the turn ``by``. They need not have waited here. The streams
+        that they pass because of their level share the credit."""
+        level = level_of(by)
+        below = [
+            stream
+            for queue in self._queues.values()
+            if queue.name == name or self._order.is_strict
+            for stream in queue.streams.values()
+            if stream is not but
+            and (
+                stream.level < level
+                if queue.name == name
+                else between_queues(stream.level) < between_queues(level)
+            )
+        ]
+        for stream in below:
+            stream.passed(by, slot_time / len(below), tasks)
+
     def _ended(self, stream: Stream) -> None:
-        del stream.queue.streams[stream.handler, stream.is_due]
+        del stream.queue.streams[stream.handler, stream.level]
         if not stream.queue.tasks:
             # The start of an empty queue matters only while it is ahead of the others.
             queues = self._queues.values()
@@ -230,3 +302,30 @@ class FairQueues:
 def _turn_of(piece: TaskSlice) -> Turn:
     assert piece.turn is not None
     return piece.turn
+
+
+def _first_turn(stream: Stream) -> Turn:
+    return stream.turn
+
+
+def _among_queues(stream: Stream) -> tuple[int, float]:
+    return -between_queues(level_of(stream.turn)), stream.queue.start
+
+
+def _goes_ahead(piece: TaskSlice, taken: _Taken | None, since_ms: int | None) -> bool:
+    if piece.turn is not None:
+        return goes_ahead(level_of(piece.turn) if taken is None else taken.level)
+    return _is_due(piece) or (since_ms is None and _has_waited_for_queue(piece))
+
+
+def _is_due(piece: TaskSlice) -> bool:
+    """Whether the tasks have waited for a time, and have not asked for the end of their queue."""
+    if piece.batch.then == ENQUEUE:
+        return False
+    return is_delayed(piece.batch) or (piece.row is not None and piece.row.reason is WaitsFor.TIME)
+
+
+def _has_waited_for_queue(piece: TaskSlice) -> bool:
+    """Whether the tasks come from the store, where they waited for a pause to end or for room. They are older than
+    those in the log, but the time of reading would not show that."""
+    return piece.row is not None and piece.row.reason is WaitsFor.QUEUE and piece.batch.then != ENQUEUE

@@ -143,6 +143,8 @@ class Delays:
     """Pieces from ``until_admitted`` that the store has now."""
     _wanted: set[WaitRow] = field(factory=set, init=False)
     """Rows that were left, and are being fetched again."""
+    _arrived: set[WaitRow] = field(factory=set, init=False)
+    """Those of them that the last fetch has brought."""
     _resumed: ResumedTasks = field(factory=ResumedTasks, init=False)
     _paused: frozenset[str] = frozenset()
     _to_defer: list[_Kept] = field(factory=list, init=False)
@@ -230,7 +232,12 @@ class Delays:
         piece.enter(SliceState.STORING)
         if self._partitions.is_ours(piece):
             for row in _rows_of(piece):
-                self.left.leave(stream_name(piece.batch), row)
+                self.left.leave(stream_name(piece.batch), row, self.was_wanted(piece))
+
+    def was_wanted(self, piece: TaskSlice) -> bool:
+        """Whether the piece had been left in the store, and the last fetch has brought it because its turn has
+        come."""
+        return piece.row in self._arrived
 
     def fetch_left(self, wanted: Callable[[StreamName, int], int]) -> None:
         """Fetches rows that were left in the store, if their streams have room again. Waits until the rows of the
@@ -446,8 +453,8 @@ class Delays:
     def fetched(self, event: m.DueFetched) -> list[DueEntry]:
         self._fetching -= sum(row.count for row in (*event.fetch.rows, *event.rest))
         self._due_queue.put_off(event.rest)
-        if self._wanted:
-            self._wanted.difference_update(event.fetch.rows)
+        self._arrived = self._wanted.intersection(event.fetch.rows) if self._wanted else set()
+        self._wanted -= self._arrived
         return [DueEntry(*each) for each in self._due_queue.fetched(event.fetch, event.found)]
 
     def enqueued(self, event: m.DueEnqueued) -> list[DueEntry]:

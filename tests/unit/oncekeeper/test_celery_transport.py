@@ -231,3 +231,26 @@ def test_beat_does_not_start_beside_hosted_workers_that_use_other_keys(new_beat:
     with pytest.raises(SystemExit):
         new_beat("0.2.0")
     assert "Upgrade them first" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("options", "queue", "ours"),
+    [
+        ({}, {}, [None, 10, 30, 50, 90, 100]),
+        ({}, {"max_priority": 3}, [None, 10, 30, 30, 30, 30]),
+        ({}, {"queue_arguments": {"x-max-priority": 50}}, [None, 2, 6, 10, 18, 40]),
+        ({"queue_order_strategy": "priority"}, {}, [None, None, -30, -30, -90, -90]),
+        ({"priority_steps": [0, 5]}, {}, [None, None, None, -50, -50, -50]),
+    ],
+)
+def test_priorities_are_equal_or_differ_as_on_the_former_broker(app: Celery, options, queue, ours):
+    app.conf.update(broker_transport_options=options, task_queues=[Queue("celery", **queue)])
+    for priority in (0, 1, 3, 5, 9, 20):
+        app.send_task("add", priority=priority, task_id=f"{priority:02}")
+    assert [task.priority for task in sorted(stored(app), key=lambda task: task.keys)] == ours
+
+
+def test_a_retry_goes_to_the_end_of_its_queue_and_another_delayed_task_does_not(app: Celery):
+    for retries in (0, 1):
+        app.send_task("add", countdown=5, retries=retries, task_id=str(retries))
+    assert [task.then for task in sorted(stored(app), key=lambda task: task.keys)] == ["", "enqueue"]

@@ -14,7 +14,7 @@ from oncekeeper.node.coordinator.base.messages import MoreToRead
 from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.coordinator.base.settlements import make_work
 from oncekeeper.node.coordinator.base.slices import MOVES, Seat, SliceState, TaskSlice, WrongMove
-from oncekeeper.node.coordinator.scheduling.fair_queues import PRIORITY_MS, FairQueues
+from oncekeeper.node.coordinator.scheduling.fair_queues import FairQueues
 from oncekeeper.node.coordinator.scheduling.fleet import Fleet
 from oncekeeper.node.coordinator.scheduling.lane import Lane
 from oncekeeper.node.coordinator.scheduling.lanes import Lanes
@@ -181,15 +181,6 @@ def test_a_piece_that_is_taken_in_part_leaves_its_rest_in_front() -> None:
     assert [each.ids for each in drained(queues, count=4)] == [
         Ids(((1, 4),)), Ids(((5, 4),)), Ids(((9, 2),)), Ids(((1, 1),)),
     ]  # fmt: skip
-
-
-def test_a_high_priority_goes_first_but_a_low_one_does_not_wait_for_ever() -> None:
-    queues = FairQueues()
-    queues.push(piece("q", 1, "low"), "low", now_ms=0, priority=0)
-    for now_ms in range(0, 60_000, 1_000):
-        queues.push(piece("q", 1, "high"), "high", now_ms, priority=2)
-    order = [each.batch.handler for each in drained(queues)]
-    assert order.index("low") == 2 * PRIORITY_MS // 1_000  # those that came later wait for it
 
 
 def test_a_handler_that_may_not_be_claimed_does_not_hold_up_the_others_of_its_queue() -> None:

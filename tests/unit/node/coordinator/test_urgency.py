@@ -1,0 +1,108 @@
+"""Which ready task is next: levels, and the share of those that are passed."""
+
+from __future__ import annotations
+
+import itertools
+
+import pytest
+
+from oncekeeper.dedup.ids import Ids
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.node.coordinator.base.slices import TaskSlice
+from oncekeeper.node.coordinator.scheduling.fair_queues import FairQueues
+from oncekeeper.node.coordinator.scheduling.urgency import PASSES, PATIENCE_MS, QueueOrder
+
+DAY_MS = 86_400_000
+_offsets = itertools.count(step=10_000)
+
+
+def put(queues, name, now_ms, priority=0, queue="q", count=1, **header):
+    ids = Ids(((1, count),))
+    batch = TaskBatch(name, queue, priority=priority, ids=ids, bodies=(b"{}",) * count, **header)
+    queues.push(TaskSlice(0, 1, next(_offsets), batch, 0, count), name, now_ms, priority)
+
+
+def take(queues, costs=None):
+    stream = queues.next_stream((), ())
+    return queues.take(stream, 1, (costs or {}).get(stream.handler, 1.0))
+
+
+def names(queues, count):
+    return [take(queues).batch.handler for _ in range(count)]
+
+
+def ordered(*orders):
+    order = QueueOrder()
+    order.follow(orders)
+    return order
+
+
+def test_priority_counts_before_a_due_time_and_both_before_any_age():
+    queues = FairQueues()
+    put(queues, "low", 0, -1)
+    put(queues, "old", 1)
+    put(queues, "enqueued", DAY_MS, due_ms=5, then="enqueue")
+    put(queues, "due", DAY_MS, due_ms=5)
+    put(queues, "urgent", DAY_MS, 1)
+    assert names(queues, 5) == ["urgent", "due", "old", "enqueued", "low"]
+
+
+def test_a_burst_of_urgent_tasks_passes_as_a_whole():
+    queues = FairQueues()
+    put(queues, "old", 0)
+    for at_ms in range(0, PATIENCE_MS, 10):
+        put(queues, "urgent", DAY_MS + at_ms, 1)
+    assert names(queues, 1_001).index("old") == 1_000
+
+
+@pytest.mark.parametrize(
+    ("urgent", "steps"),
+    [({"due_ms": 5}, 1), ({"priority": 1}, 1), ({"priority": 3}, 3), ({"queue": "first"}, 10)],
+)
+def test_tasks_that_a_steady_stream_passes_get_a_tenth_of_the_time_when_their_patience_is_over(urgent, steps):
+    queues = FairQueues(order=ordered(("first", "q")))
+    put(queues, "old", 0, count=1_000)
+    started = []
+    for now_ms in range(0, steps * PATIENCE_MS + 100_000, 100):
+        put(queues, "urgent", now_ms, **urgent)
+        while (name := take(queues, {"old": 4.0}).batch.handler) == "old":
+            started.append(now_ms)
+        assert name == "urgent"
+    assert started[0] == steps * PATIENCE_MS + PASSES * 100
+    assert {later - earlier for earlier, later in itertools.pairwise(started)} == {4 * PASSES * 100}
+
+
+def test_a_gap_among_the_urgent_tasks_gives_the_others_their_patience_back():
+    queues = FairQueues()
+    put(queues, "old", 0, count=1_000)
+    for now_ms in range(0, 20 * PATIENCE_MS, 1_000):
+        for _ in range(20):
+            put(queues, "urgent", now_ms, 1)
+        assert names(queues, 21) == ["urgent"] * 20 + ["old"]
+
+
+def test_a_task_that_a_limit_refuses_stays_lifted_to_the_tasks_of_another_node():
+    ours, theirs = FairQueues(), FairQueues()
+    put(ours, "old", 0)
+    for now_ms in range(0, 2 * PATIENCE_MS, 100):
+        put(theirs, "urgent", now_ms, 1)
+        ours.next_stream((), ()).passed(rival := take(theirs).turn, 1.0)
+        ours.push(take(ours), "old", now_ms)
+    assert ours.next_stream((), ()).turn < rival
+
+
+def test_priorities_count_between_queues_only_with_an_order_and_then_before_it():
+    def drained(order):
+        queues = FairQueues(order=order)
+        for queue, priority in itertools.product("ba", (0, 0, 1)):
+            put(queues, f"{queue}{priority}", 0, priority * (queue == "b") - (priority == 0), queue)
+        return " ".join(names(queues, 6))
+
+    assert drained(ordered()) == "b1 a1 b0 a0 b0 a0"
+    assert drained(ordered("ab")) == "b1 a1 a0 a0 b0 b0"
+    assert drained(ordered("ba")) == "b1 a1 b0 b0 a0 a0"
+
+
+def test_the_orders_of_several_workers_become_one():
+    assert ordered("ab", "bc", "x").ranks == {"a": 0, "b": 1, "c": 2, "x": 0}
+    assert ordered("abc", "ba").ranks == {"a": 0, "b": 0, "c": 2}
