@@ -27,7 +27,7 @@ def _is_listed_as_unsafe(error: BaseException) -> bool:
 PLANTS = {
     "submit-passes-own-rows": edit(value_order, "_ordered_values", "rule.keeps_order", "False"),
     "row-without-its-rule": edit(outbox_rows, "_task_of", "check_per(extended.per)", '""'),
-    "strict-ignores-errors": edit(error_rule.ErrorRule, "is_in_doubt", "self._strict", "False"),
+    "strict-ignores-errors": edit(error_rule.ErrorRule, "__init__", "if strict else", "if False else"),
     # The node learns from the worker how long a check's "no" does not count.
     "no-wait-after-a-crash": edit(handlers, "calls_of", "queues=queues,", "absent_ms=0, queues=queues,"),
     "list-of-unsafe-errors": lambda: replaced(error_rule, "is_unanswered", _is_listed_as_unsafe),
