@@ -160,8 +160,7 @@ class ExpectedValues:
     def _precedes_stray(self, task: ValueTask, other: ValueTask) -> bool:
         """Whether the other task lacks the rule, and the clocks show that it was submitted later."""
         for each in task, other:
-            is_plain = not (each.batch.due_ms or each.batch.after or each.stands_alone)
-            if not (is_plain and each.has_newest_ledger) or each.batch.handler in self.partly_declared:
+            if each.stands_alone or not each.has_newest_ledger or each.batch.handler in self.partly_declared:
                 return False
         is_before = task.acknowledged < other.called.number and task.latest_ms < other.earliest_ms
         return is_before and not other.is_marked and bool(self._slowest_ms())

@@ -137,6 +137,8 @@ class Coordinator:
                 self._dispatcher.parked(ticket)
             case m.Confirmed(ticket) if ticket in self._reading.unconfirmed:
                 self._reading.lines_loaded(self._reading.unconfirmed.pop(ticket))
+            case m.Confirmed(ticket) if ticket in state.strays.confirming:
+                state.strays.confirmed(ticket, state.lines.wake_value)
             case m.Confirmed(ticket):
                 intake.confirmed(ticket)
                 state.line_loads.hurry()
@@ -151,6 +153,7 @@ class Coordinator:
             ):
                 self._reading.stored(event)
             case m.DelaysChanged(partitions):
+                state.strays.rescheduled()
                 self._reading.delays_changed(partitions)
             case m.Forwarded(ticket):
                 intake.forwarded(ticket)
@@ -204,6 +207,7 @@ class Coordinator:
         self._dispatcher.adopt_orphans()
         intake.confirm()
         self._claimer.propose()
+        state.effects.extend(state.strays.confirms())
         if state.offering.has_news(state.paused, state.now_ms) and state.session:
             state.effects.append(m.TellOffers())
         while state.lanes.lack_workers:

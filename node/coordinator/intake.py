@@ -82,7 +82,8 @@ class Intake:
         for piece in self._backlog.take_old(now_ms, self._state.wall_ms):
             self.line_up(piece)
         self._look_at_dependents()
-        self._state.strays.poll(now_ms, self._lines.wake_value)
+        self._state.strays.poll(now_ms, self._state.wall_ms, self._lines.wake_value)
+        self._lines.is_used |= self._state.strays.wants_search
         self._state.permit_watch.poll(now_ms, self._state.wall_ms)
         self.sort_now(self._state.permit_watch.found.take())
 

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from oncekeeper.dedup.ids import ids_of
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.node.coordinator.base.stray_search import StraySearch
+from oncekeeper.node.coordinator.waiting import strays
 from oncekeeper.node.coordinator.waiting.strays import NOTED_MS
 from oncekeeper.raft.ledger.commands import Cancel, PutQueue
 from tests.property.test_value_lines import ORDERED, TIGHT, ValueWorld, never_fails
@@ -19,13 +20,13 @@ from tests.support.searches import tries
 DEBOUNCED = ValueRule("account", debounce_ms=1, debounce_max_ms=1)
 
 
-def put_each(world, pers, value=7):
+def put_each(world, pers, value=7, **options):
     """Submits a task with each rule, a millisecond apart. No node is told."""
     ids = []
     with patch.object(world, "read"):
         for per in pers:
             world.now_ms += 1
-            ids += world.put("app.book", [value], per=per)
+            ids += world.put("app.book", [value], per=per, **options)
     return ids
 
 
@@ -79,6 +80,42 @@ def test_a_new_rule_orders_the_tasks_that_were_waiting_before_it(monkeypatch, ru
     world.check_end()
     starts = world.starts_of(7)
     assert (starts, starts[-1]) == (ids if rule.ordered else sorted(starts), ids[-1])
+
+
+@pytest.mark.parametrize("delay_ms", [1_900, 5_000])
+@pytest.mark.parametrize("pers", [[""], ["", ORDERED.text]])
+def test_delayed_tasks_start_in_order_and_hold_back_no_task_before_their_time(monkeypatch, delay_ms, pers):
+    never_fails(monkeypatch)
+    world = searched_world()
+    delayed = put_each(world, pers * 6, due_ms=world.wall_ms + delay_ms)
+    plain = put_each(world, pers * 2)
+    world.work(15)
+    world.check_end()
+    assert world.starts_of(7) == plain + delayed
+
+
+@pytest.mark.parametrize("pers", [[""], ["", ORDERED.text]])
+def test_dependents_start_in_order_and_hold_back_no_task_while_they_wait(monkeypatch, pers):
+    never_fails(monkeypatch)
+    world = searched_world()
+    parent = world.put("app.book", [1], due_ms=world.wall_ms + 5_000)
+    dependents = put_each(world, pers * 6, after=ids_of(parent))
+    plain = put_each(world, pers * 2)
+    world.work(15)
+    world.check_end()
+    assert world.starts_of(7) == plain + dependents
+
+
+def test_a_long_delay_keeps_its_order_although_all_nodes_restart_meanwhile(monkeypatch):
+    never_fails(monkeypatch)
+    world = searched_world()
+    monkeypatch.setattr(strays, "NOTED_MS", 4_000)
+    due_ms = world.wall_ms + 15_000
+    ids = put_each(world, ["", ORDERED.text] * 4, due_ms=due_ms)
+    world.work(3)
+    restart(world)
+    world.check_end()
+    assert world.starts_of(7) == ids
 
 
 def test_a_task_without_a_time_has_that_of_the_log(monkeypatch):

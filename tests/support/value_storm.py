@@ -306,8 +306,6 @@ class Storm(World):
         # Only the nodes of the newest code can give an order to the tasks of submitters that lack the rule.
         has_strays = seed % 3 == 2 and "order" in self.kind and self.handlers is self.newer_handlers
         self.strays = 0.5 * has_strays
-        if has_strays:
-            self.delayed = self.dependent = 0
         self.entries, self.story, self.dead_nodes = [], [], []
         self.tasks = {}  # each id with its batch of one, in the order of the submits
         self.line_of, self.submitted_after = {}, {}

@@ -9,8 +9,8 @@ from oncekeeper.node.coordinator.base.flow_walk import FlowWalk
 from oncekeeper.node.coordinator.claimer import Claimer
 from oncekeeper.node.coordinator.intake import Intake
 from oncekeeper.node.coordinator.scheduling.lanes import Lanes
+from oncekeeper.node.coordinator.waiting import strays
 from oncekeeper.node.coordinator.waiting.admissions import Admitting
-from oncekeeper.node.coordinator.waiting.strays import Strays
 from oncekeeper.node.coordinator.waiting.value_line import ValueLine
 from oncekeeper.node.coordinator.waiting.value_lines import ValueLines
 from oncekeeper.node.coordinator.waiting.value_loads import ValueLoads
@@ -156,7 +156,7 @@ _IN_COORDINATOR = (
     _plant(
         "strays-not-awaited",
         "a task without its rule starts before an earlier one of its value in another partition",
-        edit(Strays, "_earlier", "min(firsts.values())", "own"),
+        edit(strays, "_earlier", "min(firsts.values())", "own"),
     ),
     _plant(
         "rule-only-from-the-mark",

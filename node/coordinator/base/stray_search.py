@@ -7,12 +7,12 @@ from collections.abc import Iterator, Mapping
 import msgspec
 from msgspec.structs import replace
 
-from oncekeeper.log.delay_port import WHEN_RESUMED_MS, WaitRow
 from oncekeeper.log.pages import Entry, PageCursor, PartitionCursor, StoreCursor
 from oncekeeper.log.port import PAGE_BYTES, Fetched, LogByQueue, TaskLog
 
 PAGE_TASKS = 1_024  # the event loop finds the value of each
 PAGE_ROWS = 16
+STEP_PAGES = 16  # the store may have very many rows of other handlers
 
 
 class StraySearch(msgspec.Struct, frozen=True):
@@ -30,12 +30,16 @@ class StraySearch(msgspec.Struct, frozen=True):
         """Raises LogUnusable."""
         if self.cursors is None:
             return StraysSearched(self._planned(log))
-        entries, following = self.cursors[0].read(log)
-        cursors = self.cursors[1:] if following is None else (following, *self.cursors[1:])
-        wanted = (item for item, _ in entries if item.batch.handler in self.queues)
-        return StraysSearched(
-            replace(self, cursors=cursors), tuple(part for item in wanted for part in _timed(item, log))
-        )
+        cursor: PageCursor[list[Entry]] | None = self.cursors[0]
+        found: list[Entry] = []
+        for _ in range(STEP_PAGES):
+            if cursor is None or found:
+                break
+            entries, cursor = cursor.read(log)
+            wanted = (each for each in entries if each.item.batch.handler in self.queues)
+            found = [Entry(part, row) for item, row in wanted for part in _timed(item, log)]
+        cursors = self.cursors[1:] if cursor is None else (cursor, *self.cursors[1:])
+        return StraysSearched(replace(self, cursors=cursors), tuple(found))
 
     def skipped(self) -> StraysSearched:
         """Answers a step that cannot be read, and leaves out the rest of its cursor."""
@@ -50,16 +54,17 @@ class StraySearch(msgspec.Struct, frozen=True):
         cursors: list[PageCursor[list[Entry]]] = []
         for partition, end in ends.items():
             if (offset := self.ends.get(partition, committed.get(partition, 0))) < end:
-                cursors.append(PartitionCursor(partition, offset, PAGE_TASKS, PAGE_BYTES, end))
+                cursors.append(
+                    PartitionCursor(partition, offset, PAGE_TASKS, PAGE_BYTES, end, with_rows=True)
+                )
         if self.with_store:
-            untimed = WaitRow(WHEN_RESUMED_MS, 0, 0)
-            cursors.append(StoreCursor(PAGE_ROWS, tuple(ends), untimed, with_bodies=True))
+            cursors.append(StoreCursor(PAGE_ROWS, tuple(ends), with_bodies=True))
         return replace(self, ends=ends, cursors=tuple(cursors))
 
 
 class StraysSearched(msgspec.Struct, frozen=True):
     rest: StraySearch  # it is over if it has no cursors
-    found: tuple[Fetched, ...] = ()
+    found: tuple[Entry, ...] = ()
 
 
 def _timed(item: Fetched, log: TaskLog) -> Iterator[Fetched]:

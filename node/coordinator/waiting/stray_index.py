@@ -1,4 +1,7 @@
-"""Lists for each value the tasks that wait for a permit, in all partitions (strays.py; pure)."""
+"""Lists for each value the tasks that wait for a permit, in all partitions (strays.py; pure).
+
+A task that waits for a time or for other tasks is kept aside, and takes its place when that wait is over.
+"""
 
 from __future__ import annotations
 
@@ -10,17 +13,24 @@ from typing import NamedTuple
 import msgspec
 
 from oncekeeper.dedup.ids import Ids, TaskId, serial_of
-from oncekeeper.log.port import Fetched
+from oncekeeper.log.delay_port import WaitsFor
+from oncekeeper.log.pages import Entry
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.base.messages import LedgerReads
+from oncekeeper.node.coordinator.base.slices import is_delayed
+from oncekeeper.node.coordinator.waiting.dependents import look_before
+from oncekeeper.node.coordinator.waiting.flows import flow_of
 
 
 class _Neighbours(msgspec.Struct, frozen=True, gc=False):
     """Tasks of one value and one submit."""
 
+    partition: int
     offset: int
     submitted_ms: int
     ids: Ids
     strayed_from: str  # their order if they lack its rule, else ""
+    dependent: TaskBatch | None  # their message without its bodies, if they may be waiting for other tasks
 
     def __lt__(self, other: _Neighbours) -> bool:
         return self.offset < other.offset
@@ -36,9 +46,30 @@ class FirstOfValue(NamedTuple):
     id: TaskId
 
 
+class _Value(msgspec.Struct, gc=False):
+    ready: dict[int, list[_Neighbours]] = {}  # a heap for each partition
+    timed: list[tuple[int, _Neighbours]] = []  # a heap by their due times
+    dependents: list[_Neighbours] = []
+    confirmed: dict[int, TaskId] = {}
+    """For each partition, the first task of the line when our replica was last confirmed for it."""
+
+
 def needs_permit(ledger: LedgerReads, task_id: TaskId) -> bool:
     """Whether the task is still waiting for its first turn."""
-    return task_id not in ledger.values.permits and ledger.describe(task_id).state in ("new", "unallocated")
+    if task_id in ledger.values.permits:
+        return False
+    known = ledger.describe(task_id)
+    return known.state in ("new", "unallocated") or (known.state, known.why) == ("waiting", "held")
+
+
+def _waits_of(entry: Entry) -> tuple[int, bool]:
+    """Returns the tasks' due time or 0, and whether they may be waiting for other tasks. A row knows best."""
+    batch, row = entry.item.batch, entry.row
+    if row is None:
+        return batch.due_ms if is_delayed(batch) else 0, bool(batch.after)
+    if row.reason is WaitsFor.TIME:
+        return row.due_ms, bool(batch.after)
+    return 0, row.reason is WaitsFor.TASKS
 
 
 class StrayIndex:
@@ -46,26 +77,36 @@ class StrayIndex:
         self._ledger = ledger
         self.strays = Counter[str]()
         """How many entries of each order are strays."""
-        self._tasks: OrderedDict[bytes, dict[int, list[_Neighbours]]] = (
-            OrderedDict()
-        )  # a heap for each partition
+        self.has_times = False  # whether it has taken in a due time, which a reschedule may change
+        self._values: OrderedDict[bytes, _Value] = OrderedDict()
 
-    def add(self, item: Fetched, keys: list[bytes], strayed_from: str) -> None:
+    def add(self, entry: Entry, keys: list[bytes], strayed_from: str) -> None:
         """``keys``: the value of each task."""
+        item = entry.item
+        due_ms, is_dependent = _waits_of(entry)
+        dependent = item.batch.without_bodies() if is_dependent else None
+        self.has_times |= bool(due_ms)
         at = 0
         for key, same in groupby(keys):
             count = len([*same])
             ids = item.batch.ids.part(at, count)
-            tasks = _Neighbours(item.base + at, item.batch.submitted_ms, ids, strayed_from)
-            heappush(self._tasks.setdefault(key, {}).setdefault(item.partition, []), tasks)
+            tasks = _Neighbours(
+                item.partition, item.base + at, item.batch.submitted_ms, ids, strayed_from, dependent
+            )
+            heappush(self._values.setdefault(key, _Value()).timed, (due_ms, tasks))
             at += count
             if strayed_from:
                 self.strays[strayed_from] += 1
 
-    def firsts(self, key: bytes) -> dict[int, FirstOfValue]:
-        """Returns the value's first task in each partition that has one. Forgets the tasks before these."""
+    def firsts(self, key: bytes, wall_ms: int) -> dict[int, FirstOfValue]:
+        """Returns for each partition the value's first task that waits only for its turn. Forgets the tasks
+        that need no turn any more."""
+        value = self._values.get(key)
+        if value is None:
+            return {}
+        self._end_waits(value, wall_ms)
         found = {}
-        for partition, heap in self._tasks.get(key, {}).items():
+        for partition, heap in value.ready.items():
             while heap and partition not in found:
                 tasks = heap[0]
                 task_id = next(iter(tasks.ids))
@@ -78,15 +119,46 @@ class StrayIndex:
                         heap,
                         msgspec.structs.replace(tasks, offset=tasks.offset + 1, ids=tasks.ids.part(1, rest)),
                     )
-                elif order := heappop(heap).strayed_from:
-                    self.strays -= Counter({order: 1})
-        if not found:
-            self._tasks.pop(key, None)
+                else:
+                    self._forget(heappop(heap))
+        if not (found or value.timed or value.dependents):
+            del self._values[key]
         return found
 
-    def tidy(self, values_max: int) -> None:
+    def _end_waits(self, value: _Value, wall_ms: int) -> None:
+        due = value.dependents
+        while value.timed and (value.timed[0][0] <= wall_ms or self._have_ended(value.timed[0][1])):
+            due.append(heappop(value.timed)[1])
+        value.dependents = []
+        for tasks in due:
+            if tasks.dependent is None or not self._awaits_others(tasks.dependent) or self._have_ended(tasks):
+                heappush(value.ready.setdefault(tasks.partition, []), tasks)
+            else:
+                value.dependents.append(tasks)
+
+    def _awaits_others(self, batch: TaskBatch) -> bool:
+        # Only the owner walks a flow. A line must not wait for such a task, because it may be a part of that flow.
+        return flow_of(batch) is not None or look_before(self._ledger, batch).awaited is not None
+
+    def _have_ended(self, tasks: _Neighbours) -> bool:
+        return not any(needs_permit(self._ledger, each) for each in tasks.ids)
+
+    def _forget(self, tasks: _Neighbours) -> None:
+        if tasks.strayed_from:
+            self.strays -= Counter({tasks.strayed_from: 1})
+
+    def needs_confirm(self, key: bytes, partition: int, first: TaskId) -> bool:
+        """Whether this first task of a line would pass a dependent that waits only in a lagging replica's view."""
+        value = self._values.get(key)
+        return value is not None and bool(value.dependents) and value.confirmed.get(partition) != first
+
+    def confirm(self, key: bytes, partition: int, first: TaskId) -> None:
+        if (value := self._values.get(key)) is not None:
+            value.confirmed[partition] = first
+
+    def tidy(self, values_max: int, wall_ms: int) -> None:
         """Goes through the next values, because nobody asks for those that only other nodes have."""
-        for _ in range(min(values_max, len(self._tasks))):
-            key = next(iter(self._tasks))
-            self._tasks.move_to_end(key)
-            self.firsts(key)
+        for _ in range(min(values_max, len(self._values))):
+            key = next(iter(self._values))
+            self._values.move_to_end(key)
+            self.firsts(key, wall_ms)

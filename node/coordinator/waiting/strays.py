@@ -7,31 +7,34 @@ has a line (value_line.py) in each such partition.
 While an order has strays, each node also reads the partitions of the others (``StraySearch``), and lists the
 tasks that it finds (stray_index.py). The first task of a line may then ask for a permit only if a search has begun
 after it was read, and no line of its value has a first task that was submitted earlier. Only first tasks are
-compared, so one of them can always go on, whatever the submitters' clocks show.
+compared, so one of them can always go on, whatever the submitters' clocks show. A task that is still waiting for
+its time or for other tasks does not count. Before a line passes the latter, a Confirm shows that it still waits.
 
 Reading everything costs time, so the ledger says until when an order may have strays (``NoteStrays``). A node that
-knows of one moves that time on. Nodes also search once for a new order, and once for the tasks from before their
-start, because nobody may have read those.
+knows of one moves that time on, and until then all nodes keep an index, so that a stray may wait for long.
+Nodes also search once for a new order, and once for the tasks from before their start, because nobody may
+have read those.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from attrs import define, field
 
-from oncekeeper.dedup.ids import TaskId
+from oncekeeper.dedup.ids import TaskId, serial_of
 from oncekeeper.dedup.value_rules import ValueRule, parse_rule, rule_in_force
-from oncekeeper.log.port import Fetched
+from oncekeeper.log.delay_port import ENQUEUE
+from oncekeeper.log.pages import Entry
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.value_keys import value_keys
-from oncekeeper.node.coordinator.base.messages import LedgerReads
+from oncekeeper.node.coordinator.base.messages import Confirm, LedgerReads
 from oncekeeper.node.coordinator.base.partitions import Partitions
 from oncekeeper.node.coordinator.base.slices import Mailbox, TaskSlice
 from oncekeeper.node.coordinator.base.stray_search import StraySearch, StraysSearched
-from oncekeeper.node.coordinator.waiting.stray_index import StrayIndex, needs_permit
+from oncekeeper.node.coordinator.waiting.stray_index import FirstOfValue, StrayIndex, needs_permit
 from oncekeeper.raft.ledger.commands import NoteStrays
 from oncekeeper.raft.ledger.value_table import SUBMITS_SINCE
 from oncekeeper.worker.messages import HandlerInfo
@@ -39,6 +42,7 @@ from oncekeeper.worker.messages import HandlerInfo
 NOTED_MS = 120_000
 """How long nodes go on searching after the last stray. More may come: a client asks for new rules once a minute."""
 NOTE_AGAIN_MS = 1_000
+RETIME_MS = 2_000
 LOOK_MS = 50
 LOOK_VALUES = 256  # in one turn of the event loop
 RENEW_MS_MIN, RENEW_MS_MAX = 10_000, 600_000
@@ -63,6 +67,7 @@ class _HeldLine(NamedTuple):
 class Strays:
     _ledger: LedgerReads
     _partitions: Partitions
+    _numbers: Iterator[int]
 
     notes: Mailbox[NoteStrays] = field(factory=Mailbox, init=False)
     """For the next proposal. If they are lost, they are made again."""
@@ -75,6 +80,9 @@ class Strays:
     """The lines that wait for a task of another line, by partition and value."""
     _uncovered: dict[tuple[int, bytes], None] = field(factory=dict, init=False)
     """Those that wait for a search."""
+    _unsure: dict[tuple[int, bytes], TaskId] = field(factory=dict, init=False)
+    """Those that need a Confirm, each with its first task."""
+    confirming: dict[int, dict[tuple[int, bytes], TaskId]] = field(factory=dict, init=False)  # by ticket
     _index: StrayIndex | None = None
     _ends: Mapping[int, int] = field(factory=dict, init=False)  # up to which the index has the partitions
     _has_store = False  # whether the index has the store, too
@@ -86,6 +94,10 @@ class Strays:
     """How far the next search must cover each partition. A line may have a row that the reads have not come to."""
     _is_outdated = False  # whether the index must be dropped when its search has ended
     _now_ms = _look_ms = _note_ms = 0
+    _wall_ms = 0
+    _has_old_times = False  # whether a task of the index may have been rescheduled
+    _retimed_ms = 0
+    """Before this, no reschedule drops the index again. Otherwise a stream of them would hold back all lines."""
     _renew_ms = RENEW_MS_MIN
 
     def know(self, handlers: Mapping[str, HandlerInfo], wall_ms: int) -> None:
@@ -108,6 +120,25 @@ class Strays:
                 self._note_ms = 0  # the other nodes must learn it at once
             self._met_ms[order.name] = self._now_ms
 
+    def was_read(self, pieces: Iterable[TaskSlice]) -> None:
+        """A stray with a delay or ``after`` enters its line much later. All nodes must have listed it by then."""
+        for piece in pieces if self._orders else ():
+            batch = piece.batch
+            order = self._orders.get(batch.handler)
+            if order is None or piece.row or not _has_wait(batch) or self._ledger.version < SUBMITS_SINCE:
+                continue
+            rule = _rule_of(order, batch)
+            if _is_stray(batch, rule):
+                self.meet(batch, rule)
+                self._want(piece.partition, piece.end)
+
+    def rescheduled(self) -> None:
+        self._has_old_times |= self._index is not None and self._index.has_times
+
+    @property
+    def wants_search(self) -> bool:
+        return bool(self._wanted)
+
     def _with_strays(self) -> list[str]:
         """Returns the orders of which this node knows strays."""
         return [*dict.fromkeys((*self._met_ms, *(self._index.strays if self._index else ())))]
@@ -120,7 +151,7 @@ class Strays:
 
     # --- lines ------------------------------------------------------------------------------------------------
 
-    def hold_back(self, key: bytes, piece: TaskSlice, offset: int) -> bool:
+    def hold_back(self, key: bytes, piece: TaskSlice, offset: int, wall_ms: int) -> bool:
         """Whether the first task of a line must wait for another partition. Its line is woken later."""
         order = self._orders.get(piece.batch.handler)
         if order is None or self._ledger.version < SUBMITS_SINCE:
@@ -128,33 +159,48 @@ class Strays:
         needs_store = self._may_have_strays(order)
         if not needs_store and (self._has_searched or piece.batch.submitted_ms >= self._started_ms):
             return False
-        if not (_has_turn_by_submit(piece.batch) and needs_permit(self._ledger, piece.id_at(offset))):
+        task_id = piece.id_at(offset)
+        if not needs_permit(self._ledger, task_id):
             return False
         partition = piece.partition
         is_covered = self._covered.get(partition, 0) > offset and (self._has_store or not needs_store)
-        if not is_covered or self._is_outdated:
-            self._wanted[partition] = max(offset + 1, self._wanted.get(partition, 0))
+        if not is_covered or self._is_outdated or self._index is None:
+            self._want(partition, offset + 1)
             self._uncovered[partition, key] = None
             return True
-        awaited = self._earlier(key, partition, offset, piece.id_at(offset))
-        known = self._held.get((partition, key))
-        if awaited is not None and (known is None or known.awaited != awaited):
-            self._held[partition, key] = _HeldLine(awaited, self._now_ms)
-        return awaited is not None
+        head = FirstOfValue(piece.batch.submitted_ms, serial_of(task_id), partition, offset, task_id)
+        awaited = _earlier(head, self._index.firsts(key, wall_ms), _has_wait(piece.batch))
+        if awaited is not None:
+            known = self._held.get((partition, key))
+            if known is None or known.awaited != awaited:
+                self._held[partition, key] = _HeldLine(awaited, self._now_ms)
+            return True
+        if self._index.needs_confirm(key, partition, task_id):
+            self._unsure[partition, key] = task_id
+            return True
+        return False
 
-    def _earlier(self, key: bytes, partition: int, offset: int, task_id: TaskId) -> TaskId | None:
-        firsts = {} if self._index is None else self._index.firsts(key)
-        own = firsts.get(partition)
-        if own is None or own.offset > offset:
-            return None  # the search does not look for such a task, because it is in another queue
-        # The line may lack an earlier task of its own partition, which was put aside before it had a rule.
-        earliest = min(firsts.values()) if own.id == task_id else own
-        return None if earliest.id == task_id else earliest.id
+    def confirmed(self, ticket: int, wake: _Wake) -> None:
+        for (partition, key), task_id in self.confirming.pop(ticket).items():
+            if self._index is not None:
+                self._index.confirm(key, partition, task_id)
+            wake(partition, key)
 
     def has_other_lines(self, key: bytes) -> bool:
-        return self._index is not None and len(self._index.firsts(key)) > 1
+        return self._index is not None and len(self._index.firsts(key, self._wall_ms)) > 1
 
     # --- searches ---------------------------------------------------------------------------------------------
+
+    def _want(self, partition: int, end: int) -> None:
+        self._wanted[partition] = max(end, self._wanted.get(partition, 0))
+
+    def confirms(self) -> Iterator[Confirm]:
+        """Yields a Confirm, if one is needed. Only one is under way at a time."""
+        if self._unsure and not self.confirming:
+            ticket = next(self._numbers)
+            self.confirming[ticket] = self._unsure
+            self._unsure = {}
+            yield Confirm(ticket)
 
     def searches(self) -> Iterator[StraySearch]:
         """Yields the next step, if one is needed. Only one is under way at a time."""
@@ -175,13 +221,15 @@ class Strays:
             yield step
 
     def searched(self, event: StraysSearched, wake: _Wake) -> None:
-        for item in event.found:
-            self._list(item)
+        for entry in event.found:
+            self._list(entry)
         if event.rest.cursors:
             self._next_step = event.rest
             return
         self._ends = event.rest.ends
         self._has_store |= event.rest.with_store
+        if event.rest.with_store:
+            self._retimed_ms = self._now_ms + RETIME_MS
         self._covered = self._covering or {}
         self._covering = None
         self._has_searched = True
@@ -190,29 +238,34 @@ class Strays:
             wake(*line)
         self._uncovered.clear()
 
-    def _list(self, item: Fetched) -> None:
-        batch = item.batch
+    def _list(self, entry: Entry) -> None:
+        batch = entry.item.batch
         order = self._orders.get(batch.handler)
-        if order is None or self._index is None or not _has_turn_by_submit(batch):
+        # A task that is enqueued when it is due gets a new offset then, and its turn from there.
+        if order is None or self._index is None or batch.then == ENQUEUE:
             return
-        rule = parse_rule(rule_in_force(order.rule, batch.per))
-        assert rule is not None
+        rule = _rule_of(order, batch)
         keys = value_keys(rule, batch.handler, batch.bodies)
-        self._index.add(item, keys, strayed_from=order.name if _is_stray(batch, rule) else "")
+        self._index.add(entry, keys, strayed_from=order.name if _is_stray(batch, rule) else "")
 
     def _drop_index(self) -> None:
         self._index = None
         self._ends = {}
         self._covered = {}
-        self._has_store = self._is_outdated = False
+        self._has_store = self._is_outdated = self._has_old_times = False
 
     # --- time -------------------------------------------------------------------------------------------------
 
     def next_look_ms(self) -> int | None:
-        return self._look_ms if self._held else None
+        return self._look_ms if self._held or self._unsure else None
 
-    def poll(self, now_ms: int, wake: _Wake) -> None:
+    def poll(self, now_ms: int, wall_ms: int, wake: _Wake) -> None:
         self._now_ms = now_ms
+        self._wall_ms = wall_ms
+        if self._has_old_times and self._covering is None and now_ms >= self._retimed_ms:
+            self._is_outdated = True
+        if self._orders and self._covering is None and (self._is_outdated or not self._has_store):
+            self._search_if_noted()
         if self._index is None and not self._met_ms and not self._held:
             return
         if now_ms >= self._note_ms:
@@ -224,20 +277,33 @@ class Strays:
         self._look_at_held(wake)
         if self._index is None or self._covering is not None:
             return
-        if self._held or self._uncovered or any(map(self._may_have_strays, self._orders.values())):
-            self._index.tidy(LOOK_VALUES)
+        if (
+            self._held
+            or self._uncovered
+            or self._unsure
+            or self.confirming
+            or any(map(self._may_have_strays, self._orders.values()))
+        ):
+            self._index.tidy(LOOK_VALUES, wall_ms)
         else:
             self._drop_index()
             self._renew_ms = RENEW_MS_MIN
 
+    def _search_if_noted(self) -> None:
+        """The node that has noted a waiting stray may die. Another one must then move the ledger's time on."""
+        until_ms = self._ledger.values.strays_until_ms
+        if any(until_ms.get(order.name, 0) > self._ledger.now_ms for order in self._orders.values()):
+            for partition in self._partitions.all_epochs():
+                self._want(partition, 0)
+
     def _tell_ledger(self) -> None:
+        self._met_ms = {name: ms for name, ms in self._met_ms.items() if ms + NOTED_MS // 2 > self._now_ms}
         until_ms = self._ledger.values.strays_until_ms
         soon_ms = self._ledger.now_ms + NOTED_MS // 2
         notes = {name: NOTED_MS for name in self._with_strays() if until_ms.get(name, 0) < soon_ms}
         if self._has_store and not self._is_outdated:
             notes = {order.name: 0 for order in self._orders.values() if order.name not in until_ms} | notes
         self.notes[:] = [NoteStrays(name, ms) for name, ms in notes.items()]
-        self._met_ms = {name: ms for name, ms in self._met_ms.items() if ms + NOTED_MS // 2 > self._now_ms}
 
     def _look_at_held(self, wake: _Wake) -> None:
         for _ in range(min(LOOK_VALUES, len(self._held))):
@@ -255,11 +321,30 @@ class Strays:
                 wake(*line)
 
 
+def _earlier(head: FirstOfValue, firsts: Mapping[int, FirstOfValue], has_waited: bool) -> TaskId | None:
+    """Returns the task for which the first one of a line must wait."""
+    own = firsts.get(head.partition)
+    if own is not None and own.offset <= head.offset:
+        # The line may lack an earlier task of its own partition: a stray has no reservation while it waits.
+        earliest = min(firsts.values()) if own.id == head.id else own
+        return None if earliest.id == head.id else earliest.id
+    if not has_waited:
+        return None  # the search does not look for such a task, because it is in another queue
+    # Only its owner knows that its wait is over. Other lines may wait for the task behind it, so that counts, too.
+    earliest = min([head, *firsts.values()])
+    return None if earliest.partition == head.partition else earliest.id
+
+
+def _has_wait(batch: TaskBatch) -> bool:
+    return bool(batch.due_ms or batch.after)
+
+
+def _rule_of(order: _Order, batch: TaskBatch) -> ValueRule:
+    rule = parse_rule(rule_in_force(order.rule, batch.per))
+    assert rule is not None
+    return rule
+
+
 def _is_stray(batch: TaskBatch, rule: ValueRule) -> bool:
     carried = parse_rule(batch.per)
     return carried is None or not carried.is_like(rule)
-
-
-def _has_turn_by_submit(batch: TaskBatch) -> bool:
-    """A task that waits for a time or for other tasks must not hold back another line meanwhile."""
-    return not (batch.due_ms or batch.after)

@@ -12,7 +12,7 @@ in vain. A line whose value has no free permit is blocked, and costs nothing unt
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from operator import attrgetter
 
@@ -161,9 +161,10 @@ class ValueLines:
             self.store(line, slices_of(tasks))
         return holders
 
-    def list_absent(self, pieces: Iterable[TaskSlice]) -> None:
+    def list_absent(self, pieces: Sequence[TaskSlice]) -> None:
         """These tasks have just come from the log or the store, and were sorted. Each one with an order that has
         not entered its line holds back the later ones nevertheless."""
+        self.strays.was_read(pieces)
         for piece in pieces:
             if not piece.batch.per or piece.state is SliceState.IN_LINE or not has_order(piece.batch):
                 continue
@@ -311,7 +312,7 @@ class ValueLines:
         # A task that was passed may be waiting for the very one that ends.
         free = values.free(line.key, head.rule, 0 if line.passed else self.ending.get(line.key, 0))
         offset = next(iter(line.tasks))
-        if free and self.strays.hold_back(line.key, head.piece, offset):
+        if free and self.strays.hold_back(line.key, head.piece, offset, self.wall_ms):
             return 0
         # A former owner of the partition may have asked for the head since we put it into the line.
         return free or head.piece.id_at(offset) in values.permits
