@@ -38,6 +38,10 @@ CAUSES: Final = {
         "Tasks are in doubt, and no remote worker can ask their check",
         "Start `oncekeeper worker` with their queue and handler.",
     ),
+    "unsure": Advice(
+        "Tasks are in doubt, and their check does not tell",
+        "The node's log has its answer. Mend the check or the service that it asks, or a person must decide soon.",
+    ),
     "start": Advice(
         "Tasks are due, and nothing starts them",
         "No limit holds them, and workers are free. Restarting the node that `why` names may help.",

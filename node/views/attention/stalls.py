@@ -73,7 +73,6 @@ _ENDS_BY_ITSELF = frozenset(
         SliceState.TIMED,
         SliceState.LENT,
         SliceState.HELD,
-        SliceState.IN_DOUBT,
         SliceState.BLOCKED,
         SliceState.PASSED,
     }
@@ -82,6 +81,7 @@ _CAUSES = {
     SliceState.READY: "start",
     SliceState.RUNNING: "worker",
     SliceState.ELSEWHERE: "elsewhere",
+    SliceState.IN_DOUBT: "unsure",
 }
 """The cause of a stall in each state. In all other states it is "step"."""
 
@@ -222,6 +222,9 @@ class StallWatch:
                 is_well = not some or self._is_stopped(queue) or (self._counts.queue(queue), handler) in moved
             elif state in _NEEDS_A_WORKER and self._lacks_worker(queue, handler):
                 is_well = state is not SliceState.IN_DOUBT and self._is_stopped(queue)
+            elif state is SliceState.IN_DOUBT:
+                some = [*filter(self._awaits_late_check, some)]
+                is_well = not some
             elif state is SliceState.RUNNING:
                 is_well = handler in at_work.handlers or handler in at_work.overdue
             elif state is SliceState.READY:
@@ -231,6 +234,14 @@ class StallWatch:
             if not is_well:
                 yield self._group((queue, handler, state), some, state)
         yield from self._of_log(firsts, pieces)
+
+    def _awaits_late_check(self, piece: TaskSlice) -> bool:
+        """Whether the time for evidence is over, and the handler's check has not decided the task."""
+        info, ledger = self._coordinator.lanes.info(piece), self._node.ledger
+        if info is None or info.on_doubt != "check" or info.kind == "pulled":
+            return False
+        found = ledger.describe(next(iter(piece.ids)))
+        return found.state == "suspect" and ledger.now_ms - found.since_ms > info.absent_ms
 
     def _of_lost(self, pieces: Sequence[TaskSlice]) -> Iterator[_Group]:
         """Yields a group for a task that its line waits for, and that no part of the coordinator has."""

@@ -18,7 +18,7 @@ from oncekeeper.log.children import child_of, lists_of
 from oncekeeper.log.port import TaskResult
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.flows import with_flows
-from oncekeeper.node.coordinator.base.messages import Assigned
+from oncekeeper.node.coordinator.base.messages import Assigned, Reported
 from oncekeeper.node.coordinator.base.partitions import Partitions
 from oncekeeper.node.coordinator.scheduling.limit_gate import LimitGate
 from oncekeeper.node.coordinator.waiting import value_cache
@@ -34,7 +34,7 @@ from oncekeeper.raft.ledger.limits import Limit
 from oncekeeper.raft.ledger.value_table import VALUES_SINCE
 from oncekeeper.sql.outbox_look import OutboxLook, OutboxRows
 from oncekeeper.submits.owned_records import mark_of
-from oncekeeper.worker.messages import Ended
+from oncekeeper.worker.messages import Ended, Mode, Part, Report
 from tests.support.coordinated import RescheduleCaller, World, handler, settle_all
 from tests.support.counted_lines import lines_of
 
@@ -98,6 +98,20 @@ def test_a_backlog_behind_tasks_that_run_or_behind_a_limit_is_not_stuck(
         one.world.submit(name, 40_000)  # more than a node keeps in memory
     assert one.after() == []
     assert one.node.works
+
+
+def test_a_check_that_does_not_tell_is_shown_long_before_a_person_must_decide(one: Watched) -> None:
+    def answer(check: Ended) -> None:
+        while one.node.works:
+            work, _ = one.node.works.popleft()
+            part = Part(0, 1, check if work.mode is Mode.CHECK else Ended.CRASHED)
+            one.node.feed(
+                Reported((Report(work.number, (part,), one.world.now_ms, one.world.now_ms, 100, 1),))
+            )
+
+    one.world.submit("pay", 1)
+    assert one.after(each_step=lambda: answer(Ended.UNSURE)) == [("unsure", 1)]
+    assert one.after(each_step=lambda: answer(Ended.TRUE)) == []
 
 
 def test_a_line_behind_a_running_task_of_its_value_is_not_stuck_but_one_with_a_free_place_is(
