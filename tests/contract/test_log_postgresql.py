@@ -11,15 +11,18 @@ import pytest
 
 from oncekeeper.encryption.keyring import KeyRing
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.delay_port import RUN, Deferral
+from oncekeeper.log import reservations
+from oncekeeper.log.delay_port import RUN, WHEN_ADMITTED_MS, Deferral
 from oncekeeper.log.delay_table import DRAW_ROWS
 from oncekeeper.log.postgresql.address import parse_url
 from oncekeeper.log.postgresql.log import PostgresLog
+from oncekeeper.node.coordinator.waiting import value_lines
 from tests.support.delayed_suite import *  # noqa: F403
 from tests.support.key_files import tasks_wait_for_missing_keys
 from tests.support.log_suite import *  # noqa: F403
 from tests.support.log_suite import NOW_MS, Clock, run
 from tests.support.postgres import running_postgres
+from tests.support.value_storm import Storm
 
 DAY_MS = 86_400_000
 _schemas = itertools.count()
@@ -66,6 +69,18 @@ def test_tasks_wait_for_missing_keys(url: str, tmp_path: Path) -> None:
         return PostgresLog(parse_url(url), create=True, partitions=4, cluster_id="c1", ring=ring)
 
     tasks_wait_for_missing_keys(open_log, tmp_path)
+
+
+@pytest.mark.parametrize(
+    "seed", [2, *(pytest.param(each, marks=pytest.mark.nightly) for each in range(3, 11))]
+)
+def test_values_with_the_same_number_keep_their_orders_and_do_not_wait(
+    log: PostgresLog, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    for module in (reservations, value_lines):
+        monkeypatch.setattr(module, "when_admitted", lambda key: WHEN_ADMITTED_MS)
+    monkeypatch.setattr(Storm, "new_log", lambda storm: log)
+    Storm(seed).run()
 
 
 def test_the_size_of_the_log_grows_with_its_tasks(log: PostgresLog) -> None:
