@@ -95,9 +95,18 @@ def column(database: sa.Engine, query: str) -> list[Any]:
         return list(found.scalars()) if found.returns_rows else []
 
 
-def test_the_shops_own_tests_pass_and_its_migrations_make_all_tables(database: sa.Engine) -> None:
+@pytest.mark.parametrize(
+    ("chosen", "passed"),
+    [("not wherever", 2), pytest.param("", 3, marks=pytest.mark.nightly)],
+    ids=["quick", "all"],
+)
+def test_the_shops_own_tests_pass_and_its_migrations_make_all_tables(
+    database: sa.Engine, chosen: str, passed: int
+) -> None:
     """One of them fails if Alembic's autogenerate finds a change."""
-    assert "3 passed" in in_the_shop("pytest", "-q", "-p", "no:cacheprovider", "-p", "no:django")
+    assert f"{passed} passed" in in_the_shop(
+        "pytest", "-q", "-k", chosen, "-p", "no:cacheprovider", "-p", "no:django"
+    )
     tables = {"alembic_version", "bookings", "oncekeeper_effects", "oncekeeper_outbox", "orders"}
     assert set(sa.inspect(database).get_table_names()) == tables
 

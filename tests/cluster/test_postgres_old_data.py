@@ -15,9 +15,8 @@ from tests.support.releases import LAST, RELEASES, SECOND, THIRD, has_runs
 EFFECTS = ["ann", "dead", "delayed", "outbox", "outbox-after", "paused", "sent-to-ann", "suspect", "waiting"]
 
 
-@pytest.mark.parametrize(
-    "release", [*(pytest.param(each, marks=pytest.mark.nightly) for each in (SECOND, THIRD)), LAST]
-)
+@pytest.mark.nightly
+@pytest.mark.parametrize("release", [SECOND, THIRD, LAST])
 def test_the_tasks_of_a_release_are_what_they_were_and_each_takes_effect_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, release: str
 ) -> None:

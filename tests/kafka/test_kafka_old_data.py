@@ -14,14 +14,9 @@ from tests.support.releases import FIRST, LAST, SECOND, THIRD
 EFFECTS = ["ann", "dead", "delayed", "paused", "suspect", "waiting", "waiting-without-id", "without-id"]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
-    ("release", "more"),
-    [
-        pytest.param(FIRST, [], marks=pytest.mark.nightly),
-        pytest.param(SECOND, ["sent-to-ann"], marks=pytest.mark.nightly),
-        pytest.param(THIRD, ["sent-to-ann"], marks=pytest.mark.nightly),
-        (LAST, ["sent-to-ann"]),
-    ],
+    ("release", "more"), [(FIRST, []), *((each, ["sent-to-ann"]) for each in (SECOND, THIRD, LAST))]
 )
 def test_the_tasks_of_a_release_are_what_they_were_and_each_takes_effect_once(
     kafka: Kafka, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, release: str, more: list[str]

@@ -107,7 +107,9 @@ def test_the_test_with_a_virtual_clock(page, oncekeeper_cluster):
     assert page.done == ["send_welcome", "refund"]
 
 
-def test_the_test_with_crashes_finds_a_check_that_lies(page, oncekeeper_crash_points):
+@pytest.mark.parametrize("places_max", [2, pytest.param(1_000, marks=pytest.mark.nightly)])
+def test_the_test_with_crashes_finds_a_check_that_lies(page, oncekeeper_crash_points, places_max):
+    oncekeeper_crash_points.places_max = places_max
     page.define(TESTS)
     page.test_a_crash_anywhere_charges_once(oncekeeper_crash_points)
     page.charge.handler.check_function = lambda order_id: False

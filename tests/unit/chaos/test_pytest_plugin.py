@@ -49,8 +49,12 @@ def test_the_lying_check_of_the_document_fails_with_the_report_of_the_document(
         assert line.strip() in said, "\n".join(result.outlines)
 
 
-def test_the_other_examples_of_the_document_pass(examples: pytest.Pytester) -> None:
+def test_the_examples_of_the_cluster_in_memory_pass(examples: pytest.Pytester) -> None:
     run(examples, "test_cluster.py").assert_outcomes(passed=3)
+
+
+@pytest.mark.nightly
+def test_the_right_check_of_the_document_passes(examples: pytest.Pytester) -> None:
     shop, *_, right_check = docs.examples(DOCUMENT, "python")[:5]
     examples.makepyfile(shop=shop.partition("@send_receipt.check")[0] + right_check)
     run(examples, "test_receipt.py").assert_outcomes(passed=1)
