@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import os
 import tempfile
 from pathlib import Path
 from typing import Annotated
@@ -31,10 +32,26 @@ def bench(
         list[str] | None,
         typer.Option(
             "--case",
-            help="Measure only this case of live traffic. May be repeated. One of rest, paced, one, eight, keys, "
-            "many, threads, coroutines, http, results, backlog, outage.",
+            help="Measure only this case. May be repeated. Of live traffic: rest, paced, one, eight, keys, many, "
+            "threads, coroutines, http, results, backlog, outage. Of busy: singly, batch, six, six-keys, varied, "
+            "ordered, uneven, joining, fleet-5, fleet-11, fleet-30.",
         ),
     ] = None,
+    system: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--system",
+            help="Measure only this system in the group busy. May be repeated. One of nodes, containers, remote, "
+            "kafka, procrastinate, celery.",
+        ),
+    ] = None,
+    peers: Annotated[
+        Path | None,
+        typer.Option("--peers", help="For busy: a Python that has procrastinate and celery with redis."),
+    ] = None,
+    side_by_side: Annotated[
+        bool, typer.Option("--side-by-side", help="For busy: run the systems at the same time, not in turns.")
+    ] = False,
     seconds: Annotated[
         float | None,
         typer.Option(
@@ -46,7 +63,8 @@ def bench(
     rounds: Annotated[
         int | None,
         typer.Option(
-            "--rounds", help="Each rate is the median of N rounds; by default 1 for live, 3 for tasks."
+            "--rounds",
+            help="Each rate is the median of N rounds; by default 1 for live and busy, 3 for tasks.",
         ),
     ] = None,
     nodes: Annotated[int, typer.Option("--nodes", help="How many nodes the cluster has.")] = 3,
@@ -85,10 +103,11 @@ def bench(
     json: JsonOption = False,
 ) -> int:
     """Measure speed, latency, failover and memory of real nodes on this machine."""
+    from oncekeeper.chaos.bench.busy.cases import CASES as BUSY_CASES
     from oncekeeper.chaos.bench.live.cases import CASES
     from oncekeeper.chaos.bench.measure import BenchPlan
     from oncekeeper.chaos.bench.measure import quick as less
-    from oncekeeper.chaos.bench.run import ALONE, CONTAINER, GROUPS, LIVE, REPLACED, run_bench
+    from oncekeeper.chaos.bench.run import ALONE, BUSY, CONTAINER, GROUPS, LIVE, REPLACED, run_bench
     from oncekeeper.chaos.local_kafka.trial import check_log
     from oncekeeper.node.cluster.directory import check_nodes
 
@@ -108,20 +127,27 @@ def bench(
     unknown = sorted(set(only) - set(GROUPS))
     if unknown:
         raise CliError(f"only={unknown[0]} is none of {', '.join(GROUPS)}", BAD_USAGE)
-    if unknown := sorted(set(case or ()) - set(CASES)):
-        raise CliError(f"case={unknown[0]} is none of {', '.join(CASES)}", BAD_USAGE)
-    if case:
-        only.append(LIVE)
+    if unknown := sorted(set(case or ()) - {*CASES, *BUSY_CASES}):
+        raise CliError(f"case={unknown[0]} is none of {', '.join((*CASES, *BUSY_CASES))}", BAD_USAGE)
+    only += [LIVE if name in CASES else BUSY for name in case or ()]
+    if system or peers or side_by_side:
+        only.append(BUSY)
     if (alone := ALONE.intersection(only)) and len(set(only)) > 1:
         raise CliError(f"only={min(alone)} needs a cluster of its own: name no other group", BAD_USAGE)
     if CONTAINER in only and not log.startswith("postgres"):
         raise CliError(f"only={CONTAINER} needs --log postgresql://USER@HOST/DATABASE", BAD_USAGE)
+    if BUSY in only and (log != "embedded" or encrypt):
+        raise CliError(f"only={BUSY} takes neither --log nor --encrypt: choose with --system", BAD_USAGE)
     if dir is not None and dir.exists() and not dir.is_dir():
         raise CliError(f"dir={dir} is not a directory", BAD_USAGE)
     home = (dir or Path(tempfile.gettempdir())).absolute()
     plan = BenchPlan(
         home, log=log, encrypts=encrypt, nodes=nodes, voters=voters, tasks=tasks, cases=tuple(case or ())
     )
+    if BUSY in only:
+        systems = _systems(system or [], peers, case or [])
+        python = str(peers.absolute()) if peers else ""
+        plan = dataclasses.replace(plan, systems=systems, peers=python, side_by_side=side_by_side)
     if quick:
         plan = dataclasses.replace(plan, **less(plan))
     if seconds is not None:
@@ -140,3 +166,18 @@ def bench(
     before, after = result.load
     note(f"\nload of the machine {before:.1f} before, {after:.1f} after; {result.wall_s:.0f} s in all")
     return DONE
+
+
+def _systems(chosen: list[str], peers: Path | None, cases: list[str]) -> tuple[str, ...]:
+    """Returns the systems of the group ``busy``. Raises CliError."""
+    from oncekeeper.chaos.bench.busy.cases import CASES, CONTAINERS, OURS, PEERS, SYSTEMS
+
+    if unknown := sorted(set(chosen) - set(SYSTEMS)):
+        raise CliError(f"system={unknown[0]} is none of {', '.join(SYSTEMS)}", BAD_USAGE)
+    if peers is None and (others := sorted(set(chosen) & set(PEERS))):
+        raise CliError(f"system={others[0]} needs --peers, the path of a Python that has it", BAD_USAGE)
+    if peers is not None and not (peers.is_file() and os.access(peers, os.X_OK)):
+        raise CliError(f"peers={peers} is no program: name a Python, such as VENV/bin/python", BAD_USAGE)
+    if chosen and CONTAINERS not in chosen and (fleets := [name for name in cases if CASES[name].is_fleet]):
+        raise CliError(f"case={fleets[0]} needs --system {CONTAINERS}", BAD_USAGE)
+    return tuple(name for name in SYSTEMS if name in (chosen or (SYSTEMS if peers else OURS)))

@@ -33,7 +33,11 @@ class BenchPlan:
     encrypts: bool = False
     nodes: int = 3
     voters: int = 9
-    cases: tuple[str, ...] = ()  # of live traffic; empty: all
+    cases: tuple[str, ...] = ()  # of live traffic, or of the group ``busy``; empty: all
+    systems: tuple[str, ...] = ()  # those that the group ``busy`` measures
+    peers: str = ""  # the Python that has the other systems
+    side_by_side: bool = False
+    sleep_scale: float = 1.0  # its tasks sleep for this multiple of their usual time
     live_s: float = 3.0
     live_rounds: int = 1
     tasks: int = 200_000
@@ -61,6 +65,7 @@ def quick(plan: BenchPlan) -> dict[str, Any]:
     """Returns the smaller numbers of a quick run."""
     return {
         "live_s": 0.5,
+        "sleep_scale": 0.25,
         "tasks": min(plan.tasks, 50_000),
         "rounds": 1,
         "latency_s": 2.0,

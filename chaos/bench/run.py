@@ -15,6 +15,7 @@ from typing import Any
 from oncekeeper import Client
 from oncekeeper.chaos.bench import app as bench_app
 from oncekeeper.chaos.bench.aged import aged
+from oncekeeper.chaos.bench.busy.group import busy
 from oncekeeper.chaos.bench.charts import charts
 from oncekeeper.chaos.bench.container import container
 from oncekeeper.chaos.bench.failover import failover
@@ -54,8 +55,9 @@ VALUES = "values"  # the last one with nodes, because it leaves tasks in the log
 AGED = "aged"  # it has a cluster of its own
 STARVED = "starved"  # it takes minutes, and needs an empty log, so it runs only alone
 CONTAINER = "container"  # it needs PostgreSQL, and a schema without nodes, so it runs only alone
-ALONE = frozenset({STARVED, CONTAINER})
-GROUPS = (LIVE, *ON_NODES, WORKERS, SEARCH, VALUES, STARVED, CONTAINER, AGED, MEMORY)
+BUSY = "busy"  # it takes minutes, and starts clusters and servers of its own, so it runs only alone
+ALONE = frozenset({STARVED, CONTAINER, BUSY})
+GROUPS = (LIVE, *ON_NODES, WORKERS, SEARCH, VALUES, STARVED, CONTAINER, BUSY, AGED, MEMORY)
 REPLACED = {
     "submit": "tasks",
     "duplicates": "tasks",
@@ -108,6 +110,8 @@ def run_bench(
 def _rows(plan: BenchPlan, groups: frozenset[str], report: Callable[[str], None]) -> Iterator[BenchRow]:
     if CONTAINER in groups:
         yield from _named(CONTAINER, container(plan))
+    elif BUSY in groups:
+        yield from _named(BUSY, busy(plan, report))
     elif groups - {AGED, MEMORY}:
         yield from _rows_of_nodes(plan, groups, report)
     if AGED in groups:

@@ -52,8 +52,8 @@ class PostgresServer:
         subprocess.run(["cp", "-a", self._home / "data", empty], check=True)
         _EMPTY[self._programs] = empty
 
-    def start(self) -> None:
-        options = f"{FAST} -c listen_addresses=127.0.0.1 -p {self.port} -k {self._home}"
+    def start(self, settings: str = FAST) -> None:
+        options = f"{settings} -c listen_addresses=127.0.0.1 -p {self.port} -k {self._home}"
         self._call("pg_ctl", "start", "-w", "-l", str(self._home / "server.log"), "-o", options)
 
     def stop(self) -> None:

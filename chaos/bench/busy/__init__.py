@@ -1,0 +1,1 @@
+"""The group ``busy``: with tasks that take time, is a worker ever idle while a task waits?"""
