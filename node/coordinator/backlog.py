@@ -5,8 +5,8 @@ No stream may take all of the room, or the node would not even read the tasks th
 keep only as many tasks as there is room still unused (Choudhury and Hahne, "Dynamic Queue Length Thresholds for
 Shared-Memory Packet Switches", IEEE/ACM Transactions on Networking 6 (2), 1998).
 
-Tasks that were submitted with a priority are a stream for each priority. So the node finds them behind any number
-of other tasks of their handler.
+Tasks that were submitted with a priority are a stream for each priority, and delayed tasks have streams of their
+own. So the node finds them behind any number of other tasks of their handler, and the others behind them.
 
 A stream is *slow* if it has a limit, or its tasks are long or pulled. It may keep its room for days, so it gets
 much less, and an equal part for each partition. Thus the oldest tasks of all partitions are in memory.
@@ -31,7 +31,6 @@ from collections.abc import Iterable, Iterator
 
 from attrs import define, field
 
-from oncekeeper.log.delay_port import ENQUEUE
 from oncekeeper.node.coordinator.base.body_room import BodyRoom
 from oncekeeper.node.coordinator.base.left_tasks import LeftStream
 from oncekeeper.node.coordinator.base.messages import LedgerReads
@@ -229,7 +228,7 @@ class Backlog:
         if piece.turn is not None:  # it comes back from a claim that a limit has refused
             return piece, None
         is_retry = any(is_retry for _, is_retry in self._ledger.retries(piece.ids))
-        if (is_retry or piece.batch.then == ENQUEUE) and self._would_pass_left(piece):
+        if (is_retry or is_delayed(piece.batch)) and self._would_pass_left(piece):
             return None, piece
         here, stored = self._by_room(piece)
         if is_retry and here is not None:

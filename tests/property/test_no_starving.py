@@ -25,7 +25,7 @@ from tests.support.searches import tries
 
 TASK_MS = 500
 WAY_AGAIN = ("retries", "retries when due", "retries from the store")
-WAYS = (*WAY_AGAIN, "submits", "submits to the end", "submits with a priority")
+WAYS = (*WAY_AGAIN, "submits", "submits with a delay", "submits to the end", "submits with a priority")
 
 
 @dataclass(frozen=True)

@@ -11,9 +11,8 @@ because ``slice`` is a built-in of Python.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from enum import Enum
-from operator import attrgetter
 from typing import ClassVar, Final, NamedTuple, TypeVar
 
 import msgspec
@@ -26,9 +25,12 @@ from oncekeeper.raft.ledger.commands import Span
 T = TypeVar("T")
 GUEST: Final = -1
 """The epoch of tasks that this node has borrowed from their owner (node/coordinator/sharing/borrower.py)."""
-StreamName = tuple[str, str, int | None]
-"""A queue, a handler, and the priority with which the tasks were submitted."""
-stream_name: Callable[[TaskBatch], StreamName] = attrgetter("queue", "handler", "priority")
+StreamName = tuple[str, str, int | None, bool]
+"""A queue, a handler, the priority with which the tasks were submitted, and whether they are delayed."""
+
+
+def stream_name(batch: TaskBatch) -> StreamName:
+    return batch.queue, batch.handler, batch.priority, batch.due_ms != 0 and batch.then != ENQUEUED
 
 
 class SliceState(Enum):
