@@ -57,6 +57,8 @@ class Returns:
 
     def encode(self, value: object) -> bytes:
         """Raises UnencodableResult if the result has no JSON form, or if its value would change."""
+        if type(value) is msgspec.Raw:
+            return bytes(value)
         try:
             text = encode_json(tag(value) if self._is_tagged else value)
             if type(value) in self._safe or self._is_json or (type(value) is float and math.isfinite(value)):

@@ -19,9 +19,10 @@ from contextlib import contextmanager, suppress
 from functools import cached_property
 from typing import Any
 
+import msgspec
 from django.db import Error, IntegrityError, OperationalError, connections, transaction
 
-from oncekeeper.context import CurrentTask
+from oncekeeper.context import CurrentTask, current_task
 from oncekeeper.databases import DIALECTS, Execute, MarkedRun, MarkTable, Witness, cluster_of_marks, running
 from oncekeeper.django.conf import read_settings, vendor_of
 from oncekeeper.django.database import DjangoDatabase
@@ -120,6 +121,18 @@ class DjangoMarks:
             except Error as error:  # all has happened, so the task must not fail
                 _log.warning("the mark of task %s still says that it is partial: %s", task.id_text, error)
 
+    def returning(self, handler: Handler, value: object) -> None:
+        """Keeps the result of a step in the transaction of its mark. Its run cannot go on without it."""
+        task = current_task()
+        if not (task.run_key and handler.keeps_for_runs):
+            return
+        try:
+            text = handler.encode_result(value)
+        except Exception:  # noqa: BLE001 - the worker gets the same error, and notes it
+            return
+        with suppress(Error):  # the handler has broken its transaction, which the commit will say
+            self._marks.insert_result(self._database.execute, task, text)
+
     def _wait_for_database(self, task: CurrentTask) -> None:
         until, is_told = time.monotonic() + OUTAGE_S_MAX, False
         while True:
@@ -190,6 +203,8 @@ class DjangoMarks:
                     mark = self._marks.standing(database.execute, task)
                 if mark is None or mark.partial:
                     return None
+                if task.run_key and (text := self._marks.result(database.execute, task)) is not None:
+                    return Found(msgspec.Raw(text))
                 return True if self._result is None else Found(self._result(**arguments))
         except Error:
             if not database.connection.in_atomic_block:

@@ -88,6 +88,13 @@ class MarkStore:
         """None: the mark says that the effect is partial. Raises Undecidable if no mark proves nothing."""
         return self._with_engine(lambda engine: self._ask(task, engine))
 
+    def kept_result(self, task: CurrentTask) -> bytes | None:
+        def read(engine: sa.Engine) -> bytes | None:
+            with engine.connect() as connection:
+                return self.marks.result(executor(connection), task)
+
+        return self._with_engine(read)
+
     def _with_engine(self, work: Callable[[sa.Engine], T]) -> T:
         """Calls ``work`` in a thread without an event loop. For an async engine it gets a pool of its own, because
         connections belong to the event loop that opened them."""

@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import hashlib
 import logging
 import os
@@ -24,6 +25,10 @@ from oncekeeper.submits.owned import Submit, owned_by
 _NOW = {"postgresql": "clock_timestamp()", "sqlite": "datetime('now')"}
 _IS = "cluster = :cluster AND task_id = :task_id"
 _LOOSE = "something that may be a part of it has written to the database without its mark, such as a thread"
+
+_PIECE_CHARS = 60
+RESULT_BYTES_MAX = 4_500
+"""Of a result that is kept with a mark. It takes a row for each 45 bytes, because no column is meant for it."""
 
 _log = logging.getLogger("oncekeeper.checks")
 
@@ -68,6 +73,28 @@ class MarkTable(NamedTuple):
             execute("SELECT 1 FROM pg_advisory_xact_lock_shared(:lock)", {"lock": lock})
         row = {"cluster": name, "task_id": os.urandom(16).hex(), "fence": task.fence, "partial": False}
         execute(self._insert, row)
+
+    def insert_result(self, execute: Execute, task: CurrentTask, text: bytes) -> None:
+        """Keeps the result of a step with its mark, unless it is too long."""
+        if len(text) > RESULT_BYTES_MAX:
+            return
+        coded = base64.b64encode(text).decode()
+        starts = range(0, len(coded), _PIECE_CHARS)
+        for number, start in enumerate(starts):
+            piece = f"{number:03} {coded[start : start + _PIECE_CHARS]}"
+            row = {"cluster": self._of_result(task), "task_id": piece, "fence": len(starts), "partial": False}
+            execute(self._insert, row)
+
+    def result(self, execute: Execute, task: CurrentTask) -> bytes | None:
+        rows = execute(
+            f"SELECT task_id, fence FROM {self.name} WHERE cluster = :name", {"name": self._of_result(task)}
+        )
+        if not rows or len(rows) != rows[0][1]:  # old marks are deleted a few at a time
+            return None
+        return base64.b64decode("".join(piece[4:] for piece in sorted(row[0] for row in rows)))
+
+    def _of_result(self, task: CurrentTask) -> str:
+        return self._loose(task)[0].replace("+loose", "+result")
 
     def lacks_loose_marks(self, execute: Execute, task: CurrentTask) -> bool:
         """Raises Undecidable if the task has one. Returns False if an open transaction has one. On SQLite the

@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any
 
+import msgspec
 import sqlalchemy as sa
 from sqlalchemy.exc import SQLAlchemyError
 
@@ -22,6 +23,7 @@ from oncekeeper.handlers import Found, Handler
 from oncekeeper.sql import lent_connection
 from oncekeeper.sql.database import DIALECTS, Execute
 from oncekeeper.sql.engines import inner, is_autocommit, opened
+from oncekeeper.sql.foreseen_result import foreseen_result
 from oncekeeper.sql.mark_store import MarkStore
 from oncekeeper.sql.mark_table import MarkTable
 from oncekeeper.sql.recording import PutOwned, Recording
@@ -63,6 +65,7 @@ class SqlMarks:
         self._must_mark = must_mark
         self._result = result
         self._warned = False
+        self._handlers: dict[str, Handler] = {}
         self.put_owned: PutOwned | None = None
         """Inserts submits into the application's outbox, in the handler's transaction, and returns those that it
         took. None: there is no outbox."""
@@ -70,6 +73,7 @@ class SqlMarks:
 
     def verify(self, handler: Handler) -> None:
         """Raises InvalidHandler if only one of handler and engine is async: the handler would leave no marks."""
+        self._handlers[handler.name] = handler
         if handler.is_async and not self.is_async:
             raise InvalidHandler(
                 f"{handler.name}: an async handler writes through an AsyncEngine: give that one to checks.sql, or "
@@ -90,7 +94,7 @@ class SqlMarks:
         # an async handler does this at its first transaction, where it may wait for the database
         if not self.is_async:
             self._store.before_attempt(task)
-        return Recording(task, self._store, self.put_owned, self._unmarked)
+        return Recording(task, self._store, self.put_owned, self._unmarked, self._foreseen)
 
     def prepare_marks(self) -> None:
         """Makes the table and its witness, also if this process has seen them before."""
@@ -106,9 +110,21 @@ class SqlMarks:
         lost, or if the task has a loose mark."""
         try:
             answer = self._store.has_mark(task)
+            if answer and task.run_key and (text := self._store.kept_result(task)) is not None:
+                return Found(msgspec.Raw(text))
             return Found(self._result(**arguments)) if answer and self._result is not None else answer
         except (SQLAlchemyError, OSError):
             return None  # the node asks again later, and finally leaves it to a person
+
+    def _foreseen(self, task: CurrentTask) -> bytes | None:
+        """Returns the result of a step that is committing, if that is certain. Its run cannot go on without it."""
+        handler = self._handlers.get(task.handler) if task.run_key and self._result is None else None
+        if handler is None or not handler.keeps_for_runs:
+            return None
+        try:
+            return handler.encode_result(foreseen_result(handler.function.__code__))
+        except Exception:  # noqa: BLE001 - then only a person can tell the result after a crash
+            return None
 
     def _unmarked(self, task: CurrentTask) -> str:
         """Returns a remark for a run that returned without a mark: it had nothing to write, or wrote by another way

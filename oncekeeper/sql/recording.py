@@ -37,7 +37,8 @@ PutOwned = Callable[[sa.Connection, list[Submit]], list[Submit]]
 
 
 class Recording(MarkedRun):
-    """``put_owned``: as in SqlMarks. ``unmarked`` returns the note for a run that has returned without a mark."""
+    """``put_owned``: as in SqlMarks. ``unmarked`` returns the note for a run that has returned without a mark.
+    ``result`` returns the JSON to keep with the mark, if there is any."""
 
     def __init__(
         self,
@@ -45,6 +46,7 @@ class Recording(MarkedRun):
         store: MarkStore,
         put_owned: PutOwned | None,
         unmarked: Callable[[CurrentTask], str],
+        result: Callable[[CurrentTask], bytes | None],
     ) -> None:
         super().__init__(task)
         self.store = store
@@ -57,6 +59,7 @@ class Recording(MarkedRun):
         self.sessions: weakref.WeakSet[Session] = weakref.WeakSet()
         self._put_owned = put_owned
         self._unmarked = unmarked
+        self._result = result
         self._is_prepared = not store.engine.dialect.is_async
         self._running = ExitStack()
 
@@ -106,6 +109,8 @@ class Recording(MarkedRun):
                 raise self.refusal("the handler has raised, so what it left running must not commit any more")
             transactions.take_from_block(owned)
             self.store.marks.insert(executor(connection), self.task)
+            if (result := self._result(self.task)) is not None:
+                self.store.marks.insert_result(executor(connection), self.task, result)
             submits = owned.committing(transaction)
             transactions.update_notes(owned)
             in_outbox = self._put_owned(connection, submits) if submits and self._put_owned else []
