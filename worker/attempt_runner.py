@@ -35,6 +35,7 @@ from oncekeeper.host.systems import at_fork
 from oncekeeper.log.port import TaskResult
 from oncekeeper.raised.reading import one_line
 from oncekeeper.retries import Retry
+from oncekeeper.runs.restores import may_have_run
 from oncekeeper.submits.owned import OwnedTasks, named
 from oncekeeper.submits.owned_writes import OUTAGE_S
 from oncekeeper.worker.failures import add_remark, ended_by
@@ -87,6 +88,9 @@ class AttemptRunner:
         self._run = run
         self._check = check
         held = Holding.HELD if handler.on_doubt == "rerun" else Holding.NOTED
+        # A mark prevents a second effect by itself.
+        has_mark = getattr(handler.strategy, "stops_repeats", False) is True
+        self._doubts_restored_steps = handler.on_doubt == "check" and not has_mark
         self._holding = held if handler.owns_tasks else Holding.NONE
 
     def by_name(self, arguments: Any) -> dict[str, Any]:
@@ -110,6 +114,8 @@ class AttemptRunner:
                 attempt.phase = ended
                 self._look_for_mark(task, partial(check, task, arguments))
                 attempt.phase = running
+            elif task.run_key and self._doubts_restored_steps:
+                _doubt_if_restored(task)
             try:
                 value = run(task, arguments)
             except BaseException as error:
@@ -136,6 +142,8 @@ class AttemptRunner:
         attempt, keeps = _attach(task, self._holding), self._handler.keeps_result_of(task)
         if task.attempt > 1:
             await _in_keeper(task, self._look_for_mark, task, self._check_on_loop(task, arguments))
+        elif task.run_key and self._doubts_restored_steps:
+            await _in_keeper(task, _doubt_if_restored, task)
         attempt.phase = Phase.RUNNING
         try:
             value = await self._run(task, arguments)
@@ -324,6 +332,12 @@ class AttemptRunner:
         if owned.took_effect and not answer:
             raise InDoubt("it raised after its commit, and the check cannot tell whether the effect is whole")
         return bool(answer)
+
+
+def _doubt_if_restored(task: CurrentTask) -> None:
+    client = hosts[-1].results.client
+    if may_have_run(task.run_key, client._ids.take(1), client.wall_ms()):
+        raise InDoubt("its run is older than a restore of the cluster, so it may have run before")
 
 
 def _attach(task: CurrentTask, holding: Holding) -> RunningAttempt:

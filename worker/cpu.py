@@ -217,7 +217,7 @@ class CpuRunner:
         lease, cells = self._journal.lease, self._journal.cells
         decode, call, new_context, child = calls.decode, calls.run, self._context.copy, forked
         handler, fence, attempt, queue, due_ms, ttr_ms, span, before, tracestate, claimed_ms, scheduled_ms = (
-            task_fields(work)[:-1]
+            task_fields(work)[:-2]
         )
         run_keys = work.run_keys
         spans = work.traceparents

@@ -179,7 +179,7 @@ def _around_async(
 
 def task_fields(
     work: Work, position: int = 0
-) -> tuple[str, int, int, str, int, int, str, TasksBefore, str, int, int, str]:
+) -> tuple[str, int, int, str, int, int, str, TasksBefore, str, int, int, str, int]:
     """Returns the fields of CurrentTask that follow the id. They are the same for all tasks of a Work, except
     for ``work.traceparents`` and ``work.run_keys``."""
     after = MixedIds(work.after.runs, work.after.keys, work.key_places) if work.key_places else work.after
@@ -197,6 +197,7 @@ def task_fields(
         work.claimed_ms,
         work.scheduled_ms,
         work.run_keys[position] if work.run_keys else "",
+        work.submitted_ms,
     )
 
 

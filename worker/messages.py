@@ -172,6 +172,7 @@ class Work(msgspec.Struct, frozen=True):
     has_waited: bool = (
         False  # with CHECK: whether the handler's ``absent_after`` has passed, so that a "no" counts
     )
+    submitted_ms: int = 0  # epoch, by the submitter's clock; 0: unknown
 
 
 def run_keys_of(keys: Sequence[str], starts_runs: bool) -> tuple[str, ...]:

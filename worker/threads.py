@@ -446,7 +446,7 @@ class HandlerThreads:
         is_check = work.mode is Mode.CHECK
         bodies, spans = work.bodies, work.traceparents
         handler, fence, attempt, queue, due_ms, ttr_ms, span, before, tracestate, claimed_ms, scheduled_ms = (
-            task_fields(work)[:-1]
+            task_fields(work)[:-2]
         )
         run_keys = work.run_keys
         lease, cells = self._journal.lease, self._journal.cells

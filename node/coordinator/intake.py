@@ -29,6 +29,7 @@ from oncekeeper.node.coordinator.waiting.forwarder import LOOK_MS
 from oncekeeper.node.coordinator.waiting.value_line import may_be_stale
 from oncekeeper.raft.ledger.commands import Outcome, Span
 from oncekeeper.raft.ledger.value_table import RATE_LOOK_MS_MAX, Permit
+from oncekeeper.runs.names import MESSAGE
 
 DUE_LOOK_MS = 10_000
 RETRY_LOOK_MS = 20_000
@@ -164,6 +165,8 @@ class Intake:
         queue, handler, info = piece.batch.queue, piece.batch.handler, self._lanes.info(piece)
         if info is None or info.expires_ms or self.may_have_run(piece):
             return False
+        if handler.endswith(MESSAGE):
+            return False  # its own time tells whether it has come before its run's timeout
         if piece.batch.traceparent and not info.takes:
             return False  # workers in other languages know only one trace for all tasks of a Work
         return not (self._lanes.is_slow(handler) or self._gate.is_limited(queue, handler))

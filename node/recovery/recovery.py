@@ -106,12 +106,10 @@ from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.limits import ANY_REVISION
 from oncekeeper.raft.ledger.value_table import SUBMITS_SINCE, VALUES_SINCE
 from oncekeeper.raft.messages import VERSION
+from oncekeeper.runs.restores import IDS_A_SECOND
 
 _log = logging.getLogger("oncekeeper.node")
 
-IDS_A_SECOND = 1 << 20
-"""More ids than any cluster gives out in a second on average. So (seconds since the epoch) times this number is
-above all ids that were given out before that time."""
 LEAPS = 2048
 SESSION_MS = 60_000
 PAGE_TASKS = 100_000

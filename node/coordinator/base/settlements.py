@@ -226,6 +226,7 @@ def make_work(number: int, mode: Mode, piece: TaskSlice, fence: int, attempt: in
         traceparents=traceparents,
         tracestate=piece.batch.tracestate,
         due_ms=piece.batch.due_ms,
+        submitted_ms=piece.batch.submitted_ms,
         scheduled_ms=scheduled_ms(piece.batch),
         queue=piece.batch.queue,
         after=piece.batch.after,

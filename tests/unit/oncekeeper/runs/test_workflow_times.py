@@ -25,7 +25,7 @@ async def _wait_for():
 
 
 @pytest.mark.parametrize("wait", [_own_timeout, _timeout, _wait_for])
-@pytest.mark.parametrize("other_alarm", ["1h"])
+@pytest.mark.parametrize("other_alarm", ["1m", "1h"])
 @pytest.mark.parametrize(("sent_after", "expected"), [("9m", 7), ("11m", None)])
 def test_the_earlier_one_wins_in_a_paused_queue(oncekeeper_cluster, wait, other_alarm, sent_after, expected):
     app = App("auction")
