@@ -396,7 +396,7 @@ def why(
     except CliError as error:
         try:  # a run may be open for longer than the task that has begun it is remembered
             api = connect(cluster)
-            answer = {"id": (run := run_named(api, task_id.removeprefix("key:"))), "run": run, "story": []}
+            answer = {"id": (run := run_named(api, task_id)), "run": run, "story": []}
             answer["summary"] = api.get(f"/v1/runs/{run}", limit=0)["summary"]
         except CliError:
             raise error from None

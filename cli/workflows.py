@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Iterator
-from contextlib import suppress
 from enum import StrEnum
 from itertools import islice
 from pathlib import Path
@@ -29,6 +28,7 @@ from oncekeeper.cli.output import (
     tell,
 )
 from oncekeeper.dedup.ids import id_text, parse_id
+from oncekeeper.runs.names import TURN
 from oncekeeper.text.cutting import cut
 from oncekeeper.text.words import counted
 
@@ -36,18 +36,66 @@ SHOWN_CHARS = 60  # of a value in a table
 CANCEL_S = 20.0
 
 workflow_app = Typer(no_args_is_help=True)
-RunArgument = Annotated[str, Argument(metavar="RUN", help="The id of a run, or its key.")]
+RunArgument = Annotated[
+    str, Argument(metavar="RUN", help="The id of a run, or its key. If it could be both: id:7 or key:7.")
+]
 ListedState = StrEnum("ListedState", "OPEN PENDING RUNNING STOPPED FAILED SUCCEEDED CANCELLED")
 
 
 def run_named(api: Api, name: str) -> str:
-    """Returns the id of the run with this key, or else with this id. Raises CliError."""
-    found = [row["id"] for page in api.pages("/v1/runs", key=name) for row in page["runs"]] if name else []
+    """Returns the id of the run with this key or id. Raises CliError, also if it may mean two runs."""
+    kind, _, rest = name.partition(":")
+    found = _with_key(api, name) or (_with_key(api, rest) if kind == "key" else [])
     if len(found) > 1:
         raise CliError(f"several runs have the key {name!r}: give one of the ids {', '.join(found)}")
-    with suppress(ValueError):
-        return str(found[0]) if found else id_text(parse_id(name))
-    raise CliError(f"no run has the key {name!r}: it has not begun, or has ended weeks ago")
+    try:
+        run = id_text(parse_id(rest if kind == "id" and not found else name))
+    except ValueError:
+        if not found:
+            raise CliError(f"no run has the key {name!r}: it has not begun, or has ended weeks ago") from None
+        return found[0]
+    if found and found[0] != run and _is_run(api, run):
+        raise CliError(f"{name} is the id of one run, and the key of another: write id:{name} or key:{name}")
+    return found[0] if found else run
+
+
+def _with_key(api: Api, key: str) -> list[str]:
+    return [row["id"] for page in api.pages("/v1/runs", key=key) for row in page["runs"]] if key else []
+
+
+def _is_run(api: Api, run: str) -> bool:
+    """A run that has not begun is only a task."""
+    if _found(api, f"/v1/runs/{run}/result"):
+        return True
+    return _found(api, f"/v1/tasks/{run}").get("handler") in _workflows(api)
+
+
+def _found(api: Api, path: str) -> dict[str, Any]:
+    try:
+        return dict(api.get(path))
+    except CliError as error:
+        if error.details.get("field") != "id":
+            raise
+        return {}
+
+
+def _workflows(api: Api) -> list[str]:
+    names = {row["name"] for row in api.get("/v1/handlers")["handlers"]}
+    return sorted(name for name in names if name + TURN in names)
+
+
+def _check_workflow(api: Api, name: str) -> None:
+    """A workflow that was removed may still have runs."""
+    known = _workflows(api)
+    if name not in known and not any(
+        page["runs"] for page in api.pages("/v1/runs", workflow=name, any_order=1)
+    ):
+        raise BadUsage(f"--workflow: there is no {name}; this cluster has: {', '.join(known) or 'none'}")
+
+
+def _quoted(word: str) -> str:
+    name, colon, value = word.partition(":")
+    return f'{name}:"{value}"' if colon and " " in value and " " not in name and '"' not in word else word
 
 
 @workflow_app.command("list")
@@ -63,8 +111,11 @@ def list_runs(
     json: JsonOption = False,
 ) -> None:
     """List the runs of workflows, or find some by key or argument."""
-    wanted = {"workflow": workflow, "state": state and state.value, "text": " ".join(text or ()) or None}
-    pages = connect(cluster).pages("/v1/runs", limit=min(limit + 1, 1000), **wanted)
+    words, api = " ".join(map(_quoted, text or ())), connect(cluster)
+    if workflow is not None:
+        _check_workflow(api, workflow)
+    wanted = {"workflow": workflow, "state": state and state.value, "text": words or None}
+    pages = api.pages("/v1/runs", limit=min(limit + 1, 1000), **wanted)
     rows = [*islice((row for page in pages for row in page["runs"]), limit + 1)]
     if json:
         print_json({"runs": rows[:limit], "has_more": len(rows) > limit})

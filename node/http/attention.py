@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import msgspec
 from msgspec.structs import asdict
 
+from oncekeeper.errors import LogUnusable
+from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import NodeApi
 from oncekeeper.node.http.errors import ErrorsQuery, get_errors
 from oncekeeper.node.http.requests import LocalQuery
@@ -20,6 +24,7 @@ from oncekeeper.node.views.attention.needs import (
     needs,
 )
 from oncekeeper.node.views.counts.queues import list_queues
+from oncekeeper.node.views.runs.troubled_runs import troubled_runs
 from oncekeeper.node.views.task.inquiry import Inquiry
 
 
@@ -44,8 +49,7 @@ async def get_attention(node: NodeApi) -> AttentionAnswer:
     if status.tasks["dead"]:
         found = await get_errors(node, ErrorsQuery(hours=CAUSE_HOURS))
         causes = msgspec.convert(found, Causes, from_attributes=True)
-    rows = [
-        NeedRow(**asdict(need), command=command_of(need))
-        for need in needs(status, doubts, causes.errors, queues)
-    ]
-    return AttentionAnswer(rows)
+    wanted = [*needs(status, doubts, causes.errors, queues)]
+    with suppress(LogUnusable):  # the nodes' notes tell of that
+        wanted += await troubled_runs(node, wall_ms())
+    return AttentionAnswer([NeedRow(**asdict(need), command=command_of(need)) for need in wanted])

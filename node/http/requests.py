@@ -8,7 +8,9 @@ documented is what is checked.
 from __future__ import annotations
 
 import asyncio
+import json
 import re
+from codecs import BOM_UTF8
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from functools import cache
@@ -128,7 +130,7 @@ class HandlerSignature:
         else:
             given["query"] = _signed(self.query(), request[WHO])
         if self.body is not None:
-            raw = await read_bytes(request, self._route.bytes_max)
+            raw = without_mark(await read_bytes(request, self._route.bytes_max))
             given["body"] = _signed(read_body(raw, self.body), request[WHO])
             if not self._route.has_results:
                 await _check_clear(raw)
@@ -190,6 +192,14 @@ async def read_bytes(
             await check(bytes(read))
             check_at = 2 * size
     raise ApiError(413, f"body: the request has more than {bytes_max} bytes", "body")
+
+
+def without_mark(raw: bytes) -> bytes:
+    """Drops the byte order mark that editors on Windows write. Raises ApiError for UTF-16, as from PowerShell."""
+    raw = raw.removeprefix(BOM_UTF8)
+    if raw[:2] != b'{"' and json.detect_encoding(raw[:4]).startswith("utf-16"):
+        raise ApiError(400, "body: must be UTF-8, and is UTF-16", "body")
+    return raw
 
 
 def read_body(raw: bytes, kind: type[S]) -> S:

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import re
-from codecs import BOM_UTF8
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from itertools import count, islice
@@ -32,6 +30,7 @@ from oncekeeper.node.http.requests import (
     WHO,
     Query,
     read_bytes,
+    without_mark,
 )
 from oncekeeper.node.operations.first_tasks import FirstTasks, is_unique
 from oncekeeper.node.operations.submit import (
@@ -302,9 +301,7 @@ def read_messages(
 
 def _parts(content_type: str, raw: bytes) -> tuple[list[bytes | msgspec.Raw], bool]:
     """Returns the encoded tasks of a request, and whether it was in a format for many tasks."""
-    raw = raw.removeprefix(BOM_UTF8)  # editors on Windows write it
-    if raw[:2] != b'{"' and json.detect_encoding(raw[:4]).startswith("utf-16"):  # as PowerShell's > writes
-        raise ApiError(400, "body: must be UTF-8, and is UTF-16", "body")
+    raw = without_mark(raw)
     _check_count(content_type, raw)
     if content_type == NDJSON:
         return list(_LINE.findall(raw)), True

@@ -29,6 +29,7 @@ from oncekeeper.message.parent_names import names_cluster
 from oncekeeper.message.plain_types import surely_fit
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, NodeApi, OutcomeUnknown, Unavailable, fresh
+from oncekeeper.node.operations.forged_turns import KEYS_OF_RUNS, refuse_forged
 from oncekeeper.node.operations.proposals import PROPOSE_MS
 from oncekeeper.node.operations.shared_submits import SMALL_BYTES, is_small
 from oncekeeper.node.operations.taken_ids import KeyTaken, as_first, check_repeats, stored_before
@@ -185,6 +186,8 @@ def _needs_no_checks(node: NodeApi, message: Message) -> bool:
     info = node.handlers.get(message.handler)
     if info is None or info.per or message.per or len(message.body) > SMALL_BYTES:
         return False
+    if ":" in message.handler or message.key.startswith(KEYS_OF_RUNS):
+        return False
     return surely_fit(info.plain_types, (message.body,))
 
 
@@ -207,6 +210,12 @@ async def check_messages(
 
     ``is_new``: a handler may be unknown if a remote worker or container can bring it. Its tasks wait until then."""
     _check_handlers(node, messages, bulk, is_new)
+    handlers = node.handlers
+    for at, message in enumerate(messages):
+        try:
+            refuse_forged(handlers, message.handler, (message.key,), (message.body,))
+        except InvalidTask as error:
+            raise wrong_field(at, bulk, error.field, error.rule) from None
     await _check_bodies(node, messages, bulk)
 
 

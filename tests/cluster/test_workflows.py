@@ -138,6 +138,19 @@ def test_a_failed_run_tells_submitters_no_arguments_and_goes_on_after_a_retry(pl
     assert (folder / "paid-declined-7").read_text() == "paid"
 
 
+def test_commands_do_not_guess_which_run_or_workflow_is_meant(place):
+    folder, flows = place
+    by_id = flows.sign_up.submit("by id")
+    by_key = flows.sign_up.options(key=by_id.id).submit("by key")
+    eventually("both have begun", lambda: by_id.status() == by_key.status() == "running")
+    assert f"key:{by_id.id}" in oncekeeper(folder, "workflow", "cancel", by_id.id, expect=1)["error"]
+    for kind, run in (("id", by_id), ("key", by_key)):
+        assert oncekeeper(folder, "workflow", "cancel", f"{kind}:{by_id.id}", "--force")["id"] == run.id
+    assert (
+        "flows.sign_up" in oncekeeper(folder, "workflow", "list", "--workflow", "sign_up", expect=2)["error"]
+    )
+
+
 @pytest.mark.parametrize(
     ("name", "body", "status", "field"),
     [

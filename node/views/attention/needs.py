@@ -168,6 +168,8 @@ COMMANDS = {
     "outbox": "SELECT * FROM oncekeeper_outbox ORDER BY number",
     "cause": "oncekeeper task list --state dead --cause {search}",
     "dead": "oncekeeper task list --state dead",
+    "run": "oncekeeper workflow show {search}",
+    "runs": "oncekeeper workflow list --state open",
     "late": "oncekeeper task list --state waiting --queue {search}",
     "schedule": "oncekeeper why {search}",
     "node": "oncekeeper nodes",

@@ -14,7 +14,7 @@ from msgspec import Meta
 from oncekeeper.log.port import PAGE_BYTES, TaskLog
 from oncekeeper.log.run_port import HistoryRecord, runs_of
 from oncekeeper.node.api import ApiError, LedgerAndLog
-from oncekeeper.node.views.runs.loading import no_run, records, summary_of
+from oncekeeper.node.views.runs.loading import RunsAtHand, as_shown, no_run, records, summary_of
 from oncekeeper.runs import entries as e
 from oncekeeper.runs.history import RunHistory, page_id
 from oncekeeper.runs.history_reader import WINDOW_MAX, lowest_page
@@ -61,10 +61,11 @@ async def _looks(wait_ms: int) -> AsyncIterator[None]:
         yield
 
 
-async def run_result(node: LedgerAndLog, run: str, wait_ms: int) -> RunResultAnswer:
+async def run_result(node: RunsAtHand, run: str, wait_ms: int) -> RunResultAnswer:
     async for _ in _looks(wait_ms):
         if (summary := await summary_of(node, run)).state in STANDING:
             break
+    summary = as_shown(node, summary)
     answer = RunResultAnswer(run, summary.state, None, summary.error or None, summary.error_class or None)
     if summary.state == "succeeded":
         if not (last := await _pages(node, summary, summary.pages - 1, 1)):

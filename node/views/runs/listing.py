@@ -11,8 +11,9 @@ from msgspec import Meta
 
 from oncekeeper.dedup.ids import id_text, keyed_id
 from oncekeeper.log.run_port import SummaryCursor, runs_of
-from oncekeeper.node.api import ApiError, LedgerAndLog
-from oncekeeper.node.views.runs.loading import records
+from oncekeeper.node.api import ApiError
+from oncekeeper.node.views.runs.loading import RunsAtHand, as_shown, records
+from oncekeeper.node.views.runs.words import SearchedArguments, folded, words_in
 from oncekeeper.node.views.task.texts import when
 from oncekeeper.runs.entries import RunState, RunSummary, summary_in
 from oncekeeper.runs.history import summary_id
@@ -52,16 +53,13 @@ class WantedRuns(NamedTuple):
             self.workflow in ("", summary.opened.workflow)
             and (self.state in ("", summary.state) or (self.state == "open" and not summary.is_over))
             and self.key in ("", summary.key)
-            and all(_has_word(summary, word) for word in self.text.casefold().split())
+            and (not self.text or _has_words(summary, words_in(self.text)))
         )
 
 
-def _has_word(summary: RunSummary, word: str) -> bool:
-    """``order_id:7`` asks for an argument with exactly this value. Any word may be part of a key or an argument."""
-    arguments, (name, _, value) = summary.arguments.casefold(), word.partition(":")
-    if word == summary.opened.run or word in arguments or word in (shown_key(summary.key) or "").casefold():
-        return True
-    return any(f'"{name}":{text}{end}' in arguments for text in (value, f'"{value}"') for end in ",}")
+def _has_words(summary: RunSummary, words: list[str]) -> bool:
+    arguments, key = SearchedArguments(summary.arguments), folded(shown_key(summary.key) or "")
+    return all(word == summary.opened.run or word in key or arguments.has(word) for word in words)
 
 
 def shown_key(key: str) -> str | None:
@@ -70,13 +68,13 @@ def shown_key(key: str) -> str | None:
 
 
 async def list_runs(
-    node: LedgerAndLog, wanted: WantedRuns, after: str, limit: int, any_order: bool, queues: Collection[str]
+    node: RunsAtHand, wanted: WantedRuns, after: str, limit: int, any_order: bool, queues: Collection[str]
 ) -> RunListAnswer:
     """``queues``: those of the workflows that the node knows. With them, a key needs no search."""
     if wanted.key and queues:
         # A run that has not begun does not know its key.
         found = await records(node, [summary_id(id_text(keyed_id(queue, wanted.key))) for queue in queues])
-        summaries = (summary_in(each.text) for each in found)
+        summaries = (as_shown(node, summary_in(each.text)) for each in found)
         return RunListAnswer(
             [_row(each) for each in summaries if wanted._replace(key=each.key).has(each)], None
         )
@@ -89,7 +87,7 @@ async def list_runs(
     rows: list[ListedRun] = []
     last = None
     for last in found:
-        if wanted.has(summary := summary_in(last.text)):
+        if wanted.has(summary := as_shown(node, summary_in(last.text))):
             rows.append(_row(summary))
             if len(rows) == limit:
                 break

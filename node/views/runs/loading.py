@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Protocol, TypeVar
 
+from msgspec.structs import replace
+
 from oncekeeper.log.port import TaskLog
 from oncekeeper.log.run_port import HistoryRecord, runs_of
-from oncekeeper.node.api import ApiError
+from oncekeeper.node.api import ApiError, LedgerAndLog
 from oncekeeper.runs.entries import RunSummary, summary_in
 from oncekeeper.runs.history import RunHistory, summary_id
 from oncekeeper.runs.history_reader import HistoryReader
+from oncekeeper.worker.messages import HandlerInfo
 
 T = TypeVar("T")
 
@@ -20,6 +23,26 @@ class LogAtHand(Protocol):
     """The part of a node that reaches the task log."""
 
     async def with_log(self, work: Callable[[TaskLog], T]) -> T: ...
+
+
+class RunsAtHand(LedgerAndLog, Protocol):
+    @property
+    def handlers(self) -> Mapping[str, HandlerInfo]: ...
+
+
+def lacks_workflow(node: RunsAtHand, workflow: str) -> str:
+    """Says so if the application has lost this workflow. No worker is left that could note that in a history."""
+    info = node.handlers.get(workflow)
+    if not node.handlers or (info is not None and info.starts_runs):
+        return ""
+    return (
+        f"the application has no workflow {workflow} any more: bring it back, or cancel the run with --force"
+    )
+
+
+def as_shown(node: RunsAtHand, summary: RunSummary) -> RunSummary:
+    why = lacks_workflow(node, summary.opened.workflow) if summary.state == "running" else ""
+    return replace(summary, state="stopped", error=why) if why else summary
 
 
 def no_run(run: str) -> ApiError:

@@ -1,0 +1,59 @@
+"""Names the runs of workflows that cannot go on without a person."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from functools import partial
+
+from oncekeeper.log.port import TaskLog
+from oncekeeper.log.run_port import HistoryRecord, SummaryCursor, runs_of
+from oncekeeper.node.views.attention.needs import Need
+from oncekeeper.node.views.runs.listing import SEARCHED_MAX, shown_key
+from oncekeeper.node.views.runs.loading import RunsAtHand, as_shown
+from oncekeeper.node.views.task.texts import when
+from oncekeeper.runs.draft import LETTER_DELAY_MS
+from oncekeeper.runs.entries import RunSummary, summary_in
+from oncekeeper.text.words import counted
+
+NAMED_MAX = 10
+PAGES_MAX = 50
+"""Among more runs than these pages hold, some may be missed here. Their dead letters are still listed."""
+
+
+async def troubled_runs(node: RunsAtHand, now_ms: int) -> list[Need]:
+    """Raises LogUnusable."""
+    found = [each async for each in _summaries(node) if _needs_person(each, now_ms)]
+    found.sort(key=lambda each: each.at_ms)
+    needs = [*map(_need, found[:NAMED_MAX])]
+    if more := len(found[NAMED_MAX:]):
+        title = f"{counted(more, 'more run has', 'more runs have')} failed or stopped"
+        needs.append(Need("runs", title, count=more))
+    return needs
+
+
+def _needs_person(summary: RunSummary, now_ms: int) -> bool:
+    """The failure of a child is its parent's matter, and a stop may pass with the end of a deploy."""
+    if summary.state == "failed":
+        return not (summary.is_over or summary.parent)
+    return summary.state == "stopped" and (not summary.halt or now_ms - summary.at_ms >= LETTER_DELAY_MS)
+
+
+def _need(summary: RunSummary) -> Need:
+    run, key = summary.opened.run, shown_key(summary.key)
+    title = f"Run {run} ({summary.opened.workflow}{f', key {key}' if key else ''}) has {summary.state}"
+    return Need("run", title, summary.error, since=when(summary.at_ms), search=run)
+
+
+async def _summaries(node: RunsAtHand) -> AsyncIterator[RunSummary]:
+    cursor = SummaryCursor()
+    for _ in range(PAGES_MAX):
+        page = await node.with_log(partial(_page, cursor))
+        for each in page:
+            yield as_shown(node, summary_in(each.text))
+        if len(page) < SEARCHED_MAX:
+            return
+        cursor = SummaryCursor(page[-1].id)
+
+
+def _page(after: SummaryCursor, log: TaskLog) -> list[HistoryRecord]:
+    return runs_of(log).summaries(after, SEARCHED_MAX, False) if hasattr(log, "append_pages") else []

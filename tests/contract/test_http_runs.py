@@ -1,0 +1,75 @@
+"""The routes of workflow runs: who may move or read a run, how they read JSON, and what they show."""
+
+import json
+import os
+from urllib.parse import quote
+
+import pytest
+from msgspec import Raw
+
+from oncekeeper.dedup.ids import Ids
+from oncekeeper.runs import entries as e
+from oncekeeper.runs.draft import Draft
+from oncekeeper.runs.history import RunHistory
+from tests.support.http_node import handler
+
+SEND = "/v1/workflows/shop.flow/messages"
+
+
+@pytest.fixture(autouse=True)
+def workflow(node):
+    own = {name: handler(name) for name in ("shop.flow:turn", "shop.flow:message", "shop.flow:halted")}
+    node.handlers = {**node.handlers, **own, "shop.flow": handler("shop.flow", starts_runs=True)}
+
+
+def store(node, run, *entries, arguments="{}", workflow="shop.flow"):
+    draft = Draft(RunHistory(run), 1_000, lambda: Ids((), (os.urandom(16),)))
+    for entry in (e.Opened(run, "b", workflow, "default", 1_000), e.Began(Raw(arguments)), *entries):
+        draft.add(entry)
+    node.log.append_pages([draft.write()])
+
+
+@pytest.mark.parametrize(
+    ("task", "field"),
+    [
+        ({"handler": "shop.flow:turn", "body": {"run": "1", "event": {"is": "again", "halt": 1}}}, "handler"),
+        ({"handler": "shop.flow:halted", "body": {"run": "1", "birth": "b", "halt": 1}}, "handler"),
+        ({"handler": "shop.flow:message", "body": {"run": "1", "event": {"is": "wakeup"}}}, "body"),
+        ({"handler": "shop.flow", "body": {}, "key": "workflow-step:1/b/1/1/shop.flow/default"}, "key"),
+        ({"handler": "shop.charge", "body": {}, "key": "workflow-step:1/b/1/1"}, "key"),
+    ],
+)
+def test_no_token_submits_what_only_a_run_may(call, loop, task, field):
+    for path in ("/v1/tasks", "/v1/tasks/check"):
+        answer = loop.run(call.post(path, task))
+        assert (answer.status, answer.body["field"]) == (400, field)
+
+
+def test_the_search_finds_arguments_however_their_json_is_spelled(node, call, loop):
+    arguments = {"order_id": 7, "to": {"name": "Ana Müller"}, "lines": [8.0, 9], "note": "ö" * 999}
+    store(node, "1", arguments=json.dumps(arguments, indent=1))
+    store(node, "2", arguments='{"order_id":77}')
+    for text in (
+        "order_id:7",
+        "müller",
+        'name:"Ana Müller"',
+        'to.name:"ana müller"',
+        "lines:8 lines:9",
+        "ööö",
+    ):
+        assert [each["id"] for each in loop.run(call.get(f"/v1/runs?text={quote(text)}")).body["runs"]] == [
+            "1"
+        ]
+
+
+def test_attention_names_the_runs_that_need_a_person(node, call, loop):
+    store(node, "1")
+    store(node, "2", e.Halted(1, "the card is declined", is_failure=True))
+    store(node, "3", workflow="shop.gone")
+    needs = loop.run(call.get("/v1/attention")).body["needs"]
+    assert sorted((each["title"], each["command"]) for each in needs if each["kind"] == "run") == [
+        ("Run 2 (shop.flow) has failed", "oncekeeper workflow show 2"),
+        ("Run 3 (shop.gone) has stopped", "oncekeeper workflow show 3"),
+    ]
+    assert [each["id"] for each in loop.run(call.get("/v1/runs?state=stopped")).body["runs"]] == ["3"]
+    assert "no workflow shop.gone" in loop.run(call.get("/v1/runs/3/result")).body["error"]
