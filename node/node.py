@@ -205,9 +205,8 @@ class Node(Wiring):
         await self.pools.start()
         if wrong := self._check_handlers(self.pools.handlers):
             raise WorkerStartError(wrong)
-        if self.config.served_queues:
-            self._check_queues()
-        self._feed(self.runners.known(self.parts.slots))
+        slots = {lane: count for lane, count in self.parts.slots.items() if lane not in self._sized}
+        self._feed(self.runners.known(slots))
 
     # --- once a second --------------------------------------------------------------------------------------
 

@@ -103,6 +103,8 @@ class Wiring:
         self._tasks: set[asyncio.Task[Any]] = set()
         self._stop = asyncio.Event()
         self._is_removed = False
+        self._sized: set[str] = set()
+        """The lanes whose workers have told how many slots they have. The others have those of ``parts.slots``."""
         self._build_core(parts, config)
         self._build_session(parts, config)
         self._build_effects(parts, config)
@@ -466,7 +468,9 @@ class Wiring:
         if isinstance(event, WorkerEnded) and event.killed_for:
             self.counts.worker_kills[event.killed_for] += 1
         if isinstance(event, RoomChanged):
-            self._feed(self.runners.known({event.lane: event.slots}))
+            self._sized.add(event.lane)
+            known = self.runners.known({event.lane: event.slots})
+            self._feed(known if event.keeps_spare else replace(known, without_spare=frozenset({event.lane})))
         if isinstance(event, HandlersChanged):
             self._handlers_changed(declares=True)
 

@@ -9,3 +9,5 @@ BEHIND_SLOW: Final = "it waited behind slow tasks"
 """The error of such a task, which is reported as not started. Its node gives up the claim."""
 BEHIND_SLOW_MS: Final = 150
 """Tasks are given back if no worker has begun any for this long."""
+GROWING_MS: Final = 1_000
+"""The same for a pool of threads that may still grow. It does so after half a second (worker/throttle.py)."""

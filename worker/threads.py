@@ -36,7 +36,7 @@ from oncekeeper.worker.failures import STATE_BYTES, failure_of, is_by_interrupti
 from oncekeeper.worker.forks import end_child, forked
 from oncekeeper.worker.handlers import encode_result, task_fields
 from oncekeeper.worker.held_results import HeldResult, HeldResults
-from oncekeeper.worker.held_up import BEHIND_SLOW, BEHIND_SLOW_MS
+from oncekeeper.worker.held_up import BEHIND_SLOW, BEHIND_SLOW_MS, GROWING_MS
 from oncekeeper.worker.messages import TOO_LATE, Ended, Mode
 from oncekeeper.worker.room import BUSY_SHARE, Room
 from oncekeeper.worker.work_journal import THREAD_CELLS, State, WorkerJournal, extend_cell
@@ -227,8 +227,9 @@ class HandlerThreads:
 
         They were claimed ahead because their handler seemed quick, and another machine may have a free thread."""
         now = time.clock_gettime_ns(BOOT_CLOCK)
+        patience_ms = GROWING_MS if self._room.most < self._room.allowed else BEHIND_SLOW_MS
         with self._lock:
-            if self._coming or max([*self._began.values()], default=now) > now - BEHIND_SLOW_MS * 1_000_000:
+            if self._coming or max([*self._began.values()], default=now) > now - patience_ms * 1_000_000:
                 return
             for batch, _ in self._queue:
                 may_leave = batch.work.mode is Mode.RUN and not batch.work.computes

@@ -94,7 +94,7 @@ class Intake:
                 self.back(piece)
 
     def know(self, event: m.HandlersKnown) -> None:
-        self._lanes.size(event.slots)
+        self._lanes.size(event.slots, event.without_spare)
         self._lanes.remote = event.remote
         if event.handlers == self._lanes.handlers:
             return  # only the room of a pool has changed

@@ -94,6 +94,8 @@ class RoomChanged(msgspec.Struct, frozen=True):
 
     slots: int
     lane: str = "io"
+    keeps_spare: bool = True
+    """False if the application has chosen this number, and long tasks may take all of it."""
 
 
 class HandlerMoved(msgspec.Struct, frozen=True):

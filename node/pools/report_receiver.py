@@ -19,7 +19,6 @@ from oncekeeper.node.pools.events import (
     HandlerStats,
     PoolEvent,
     PoolSettings,
-    RoomChanged,
 )
 from oncekeeper.node.pools.joined_reports import joined
 from oncekeeper.node.pools.outbox_questions import OutboxQuestions
@@ -82,7 +81,7 @@ class ReportReceiver:
             return
         if message.room and slot.ready and slot.kind != APART:
             slot.room = min(message.room, slot.threads_most)
-            self._on_event(RoomChanged(self._dispatcher.room(slot.kind), slot.kind))
+            self._dispatcher.tell_room(slot.kind)
         told: list[Report] = []
         wrong = ""
         for report in joined(message.reports) if slot.kind == ISOLATED else message.reports:
@@ -140,7 +139,7 @@ class ReportReceiver:
         for handed, report in reports:
             self._take(slot, handed, report)
         if slot.kind == COMPUTING:  # the next process begins with less room
-            self._on_event(RoomChanged(self._dispatcher.room(COMPUTING), COMPUTING))
+            self._dispatcher.tell_room(COMPUTING)
         self._tell([report for _, report in reports])
 
     def _take(self, slot: Slot, handed: Handed, report: Report) -> tuple[Part, ...]:

@@ -37,6 +37,7 @@ from oncekeeper.worker.messages import (
     Mode,
     Work,
 )
+from oncekeeper.worker.room import ROOM_MIN
 
 PREFETCH_US = 20_000  # how much work may wait in a CPU worker's pipe
 PREFETCH_WORKS = 16
@@ -92,11 +93,19 @@ class WorkDispatcher:
     def worker_is_ready(self, is_changed: bool) -> None:
         """``is_changed``: it is the first one with another application."""
         if self._supervisor.processes or is_changed:
-            self._on_event(RoomChanged(self._isolated_room(), ISOLATED))
+            processes = self._supervisor.processes
+            self._on_event(RoomChanged(processes or self._settings.isolated_workers, ISOLATED, not processes))
         self._is_limited |= any(slot.threads for slot in self._supervisor.all)
-        if self._is_limited and (room := self.room("io")):
-            self._on_event(RoomChanged(room))
+        if self._is_limited and self.room("io"):
+            self.tell_room("io")
         self.wake()
+
+    def tell_room(self, kind: str) -> None:
+        room = self.room(kind)
+        is_chosen = kind == "io" and any(
+            slot.threads == room < ROOM_MIN for slot in self._supervisor.slots[kind]
+        )
+        self._on_event(RoomChanged(room, kind, keeps_spare=not is_chosen))
 
     def _lane(self, work: Work, info: HandlerInfo) -> WaitingWork:
         if work.mode is Mode.VALIDATE:
@@ -167,7 +176,7 @@ class WorkDispatcher:
     def _look_at_waiting(self, popped: dict[WaitingWork, int]) -> None:
         for lane, before in popped.items():
             started = [slot for slot in self._supervisor.slots[lane.kind] if slot.process is not None]
-            if lane.popped == before and started and all(slot.ready and slot.tasks for slot in started):
+            if lane.popped == before and started and all(map(_is_full, started)):
                 for work in lane.take_runs():
                     self._on_held_up(work)
         self._watch_waiting()
@@ -301,8 +310,7 @@ class WorkDispatcher:
         started = sum(slot.ready for slot in self._supervisor.slots[kind])
         return self.slots(kind) + max(0, self._settings.cpu_workers - started) + COMPUTING_AHEAD
 
-    def _isolated_room(self) -> int:
-        """Returns how many isolated tasks may be claimed. Long tasks leave a tenth of that to short ones
-        (node/coordinator/scheduling/lane.py), but they may use all of ``App(processes=...)``."""
-        processes = self._supervisor.processes
-        return processes + max(1, processes // 9) if processes else self._settings.isolated_workers
+
+def _is_full(slot: Slot) -> bool:
+    """Whether the process has tasks, and will get no further threads."""
+    return slot.ready and slot.tasks > 0 and (slot.is_single or slot.room >= slot.threads_most)

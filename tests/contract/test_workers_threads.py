@@ -10,6 +10,7 @@ import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.node.pools.events import RoomChanged, WorkerStartError
+from oncekeeper.worker.held_up import BEHIND_SLOW
 from oncekeeper.worker.messages import COMPUTING, Ended, Mode
 from tests.support.postgres import not_as_guest, running_postgres
 from tests.support.recorder import lines, write_module
@@ -206,3 +207,17 @@ async def test_a_pool_shrinks_and_gives_connections_back_when_the_database_refus
 async def test_tasks_that_wait_for_each_other_all_get_a_thread(tmp_path: Path) -> None:
     async with bench(tmp_path / "work", **write_app(tmp_path, None)) as it:
         assert set(await it.states("t.meet", *[body()] * 50)) == {Ended.DONE}
+
+
+async def test_tasks_that_wait_behind_slow_ones_are_given_back_and_never_start(tmp_path: Path) -> None:
+    async with bench(tmp_path / "work", io_workers=1, **write_app(tmp_path, 2)) as it:
+        await it.ends(it.submit("t.work", [body(seconds=0)]), 1)
+        in_the_worker = it.submit("t.work", [body(seconds=3600)] * 2 + [body(seconds=0)] * 30)
+        in_the_node = it.submit("t.work", [body(seconds=0)], is_long=True)
+        await it.ends(in_the_node, 1)
+        await eventually_async("the others are back", lambda: len(it.ended.get(in_the_worker, ())) == 30)
+        ends = [*it.ended[in_the_worker].values(), *it.ended[in_the_node].values()]
+        assert {(end.ended, end.error) for end in ends} == {(Ended.NOT_STARTED, BEHIND_SLOW)}
+        assert RoomChanged(2, "io", keeps_spare=False) in it.events
+        it.pools.kill_all()
+    assert [line.split()[0] for line in lines(tmp_path / "steps")] == ["1", "-1", "1", "1"]

@@ -120,6 +120,31 @@ def test_a_task_behind_a_long_one_is_not_passed_without_end_by_the_backlog_of_an
     assert 0 < world.tasks[waiting].ended_ms < world.tasks[waiting].ready_ms + 8000
 
 
+def test_an_endless_stream_of_urgent_tasks_on_another_node_does_not_starve_a_nodes_own():
+    world = cluster(1, 1)
+    world.put("work", [10_000_000])
+    world.put("work", [1000] * 2, priority=1)
+    world.run(500)
+    (own,) = world.put("work", [1000], partition=1)
+    for _ in range(40):
+        world.put("work", [1000] * 2, priority=1)
+        world.run(1000)
+    assert 10_000 < world.tasks[own].ended_ms - world.tasks[own].ready_ms < 40_000
+
+
+def test_the_order_of_queues_that_celery_asks_for_holds_between_nodes():
+    world = cluster(1, 1, handlers={"work": slow_handler("work", queue_orders=(("mail", "default"),))})
+    world.put("work", [600_000])
+    world.put("work", [1000] * 50, partition=1)
+    world.run(2500)
+    first = world.put("work", [1000] * 3, queue="mail")
+    since_ms = world.now_ms
+    world.run(3000)
+    assert [
+        each for each, task in world.tasks.items() if task.starts and task.starts[0][0] > since_ms
+    ] == first
+
+
 def test_borrowed_slots_are_shared_by_the_weights_of_the_queues():
     queues = QueueLimit("default", weight=1), QueueLimit("mail", weight=3)
     world = cluster(*[1] * 4, 8, handlers={"work": slow_handler("work", queues=queues)})

@@ -15,7 +15,6 @@ import msgspec
 from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.base import messages as m
-from oncekeeper.node.coordinator.scheduling.lane import slots_for_short
 from oncekeeper.raft.ledger.commands import Advance, AllocateIds, Heartbeat, Leave
 from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.worker.messages import Ended, HandlerInfo, Mode, Part, Report
@@ -58,9 +57,8 @@ class BusyNode(FakeNode):
         self._tick_ms = None
 
     def join(self) -> None:
-        slots = next(n for n in itertools.count(1) if n - slots_for_short(n) == self.threads)
-        self.world.slots = {"io": slots}
         super().join()
+        self.feed(m.HandlersKnown(self.handlers, {"io": self.threads}, without_spare=frozenset({"io"})))
         self.later(1000, self._beat_regularly)
 
     def later(self, ms: int, call, *arguments) -> None:

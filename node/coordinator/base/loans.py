@@ -43,7 +43,8 @@ class Offer(msgspec.Struct, frozen=True, array_like=True):
     code: str
     count: int
     waited_ms: int
-    """How long the first of them has waited, with its priority. It is no time, because clocks may differ."""
+    """How urgent the first of them is: the present time less its turn (node/coordinator/scheduling/urgency.py). For
+    an ordinary task that is how long it has waited. So the nodes' clocks need not agree."""
 
     @property
     def kind(self) -> Kind:

@@ -75,6 +75,8 @@ class HandlersKnown(msgspec.Struct, frozen=True):
     slots: Mapping[str, int]
     remote: frozenset[str] = frozenset()
     """Those of the handlers that only remote workers have."""
+    without_spare: frozenset[str] = frozenset()
+    """The lanes among ``slots`` in which long tasks may take every slot."""
 
 
 class RemoteWorker(msgspec.Struct, frozen=True):

@@ -202,19 +202,19 @@ class FairQueues:
         queue = self._queues.get(name)
         if queue is None:
             queue = self._queues[name] = _Queue(name, self._served)
-        elif (
-            not queue.tasks or self._order.is_strict
-        ):  # nor does it save up time while urgent queues go first
+        elif not queue.tasks or self._order.is_strict:
+            # A queue saves up no time while it is empty, or while urgent queues go first.
             queue.start = max(queue.start, self._served)
         self._served = max(self._served, queue.start)
         queue.start += cost
 
-    def start_of(self, name: str) -> float:
-        """Returns the virtual start of a queue, also of one without tasks here. The lowest is served next."""
-        queue = self._queues.get(name)
-        if queue is None:
-            return self._served
-        return queue.start if queue.tasks else max(queue.start, self._served)
+    def place_of(self, name: str, turn: Turn) -> tuple[int, float]:
+        """Returns where a queue stands among the queues, if its first task has this turn. The lowest is served
+        next. The task need not wait here."""
+        queue, start = self._queues.get(name), self._served
+        if queue is not None:
+            start = queue.start if queue.tasks else max(queue.start, start)
+        return -between_queues(level_of(turn)) if self._order.is_strict else 0, start
 
     def give_away(self, stream: Stream, count: int) -> TaskSlice:
         """Like ``take``, for tasks that use no slot of this pool."""

@@ -12,7 +12,8 @@ the rate stops growing, and so does the claim.
 Handlers with ``on_doubt="rerun"`` get a longer horizon, because their suspects cost a rerun and no check.
 
 Long tasks (learned_classes.py) are claimed only for a slot that is free, and never for the last slots of a pool:
-these slots are kept for short tasks, so that they never wait behind long ones. While a task does not come back from
+these slots are kept for short tasks, so that they never wait behind long ones. A small pool whose size the
+application has chosen keeps none. While a task does not come back from
 the workers (``Working.stuck`` in node/coordinator/working.py), its handler counts as long, too.
 """
 
@@ -90,6 +91,8 @@ class Lane:
     waiting: FairQueues = field(factory=FairQueues, kw_only=True)
     by_queue: Counter[str] = field(factory=Counter, init=False)  # outstanding tasks
     _handlers: dict[str, HandlerFlow] = field(factory=dict, init=False)
+    keeps_spare: bool = field(default=True, init=False)
+    """Whether its last slots are kept for short tasks."""
     held_up_until_ms: int = field(default=0, init=False)
 
     def held_up(self, now_ms: int) -> None:
@@ -129,7 +132,7 @@ class Lane:
                 long += count
         length = self.length(name)
         if length != SHORT:
-            places = self.slots - slots_for_short(self.slots)
+            places = self.slots - (slots_for_short(self.slots) if self.keeps_spare else 0)
             if self._ahead and self._would_wait(name):
                 places = min(places, self.slots - self._ahead)
             free = max(1, places - reserved) - long
@@ -141,6 +144,8 @@ class Lane:
             ):
                 free = 1  # it may be short: one task tries one of the last slots, but not the very last
             return min(self._settings.claim_max - total, free)
+        if long >= self.slots and not self.keeps_spare:
+            return 0
         flow = self.handler(name)
         horizon_ms = self._settings.rerun_horizon_ms if rerun else self._settings.horizon_ms
         target = int(GROWTH * flow.rate(now_ms) * horizon_ms)

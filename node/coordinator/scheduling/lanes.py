@@ -87,8 +87,10 @@ class Lanes:
         """As in ``WorkersReady``."""
         self.lack_workers: dict[str, None] = {}
         """The lanes that would claim more if another process had started."""
-        self.crowded: set[Kind] = set()
-        """The tasks for which the last look at what may be claimed has found no slot."""
+        self.crowded: dict[Kind, int] = {}
+        """The tasks for which the last look at what may be claimed has found no slot, each with the time since
+        which this node has claimed none of them."""
+        self._was_crowded: dict[Kind, int] = {}  # at the look before, and not served since
         self.counts = StreamCounts()
         self._numbers = itertools.count()
         self._lanes = {UNKNOWN_KIND: self._lane(UNKNOWN_KIND, UNKNOWN_SLOTS)}
@@ -104,13 +106,13 @@ class Lanes:
             slots, self._settings, self.learned, ahead, next(self._numbers), name=name, waiting=waiting
         )
 
-    def size(self, slots: Mapping[str, int]) -> None:
+    def size(self, slots: Mapping[str, int], without_spare: Container[str] = ()) -> None:
         for kind, count in slots.items():
-            lane = self._lanes.get(kind)
-            if lane is None:
+            if kind not in self._lanes:
                 self._lanes[kind] = self._lane(kind, count, COMPUTING_AHEAD if kind == COMPUTING else 0)
-            else:
-                lane.slots = count
+            self._lanes[kind].slots = count
+            self._lanes[kind].held_up_until_ms = 0
+            self._lanes[kind].keeps_spare = kind not in without_spare
 
     def know(self, handlers: Mapping[str, HandlerInfo]) -> list[TaskSlice]:
         """Returns the tasks that must be sorted again, because the application was changed while they waited."""
@@ -191,7 +193,8 @@ class Lanes:
 
         It may add handlers to ``enough``. After a piece of such a handler, its lane yields no more. So the handler
         keeps its turn and the free slots for the next call."""
-        self.crowded.clear()
+        self._was_crowded = self.crowded
+        self.crowded = {}
         for lane in self:
             if lane.waiting:
                 yield from self._claims(lane, paused, gate, now_ms, enough)
@@ -212,6 +215,8 @@ class Lanes:
                     blocked.add((queue, handler))
                     continue
             before = stream
+            if self._was_crowded:
+                self._was_crowded.pop((queue, handler), None)
             slot_us = lane.handler(handler).run_us
             if lane.name in self.ready and not self._is_rerun(handler):
                 slot_us += 1000 * gate.answer_ms  # its slot is kept idle while it is claimed
@@ -245,7 +250,7 @@ class Lanes:
                 return found[0], min(found[1], allowed)
             self._fleet.lacks_room(lane.name, queue)
         if not is_guest and self.for_guests(handler) is lane:
-            self.crowded.add((queue, handler))
+            self.crowded[queue, handler] = self._was_crowded.get((queue, handler), now_ms)
         return None, 0
 
     def for_guests(self, handler: str) -> Lane | None:

@@ -33,7 +33,9 @@ from oncekeeper.node.coordinator.base.slices import GUEST, SliceState, TaskSlice
 from oncekeeper.node.coordinator.scheduling.lane import Lane
 from oncekeeper.node.coordinator.scheduling.lanes import Lanes
 from oncekeeper.node.coordinator.scheduling.limit_gate import ANSWERS, LimitGate
+from oncekeeper.node.coordinator.scheduling.urgency import ready_ms_of
 from oncekeeper.node.coordinator.sharing.heard_offers import HeardOffers
+from oncekeeper.raft.ledger.limit_queue import Turn
 
 _NEVER: Final = 2**62
 
@@ -94,12 +96,18 @@ class Borrower:
         not had their turn yet."""
         kinds = self.heard.by_kind(session, now_ms)
         lanes = {kind: lane for kind in kinds if (lane := self._lane_for(*kind, paused)) is not None}
-        for kind in sorted(lanes, key=lambda k: (lanes[k].waiting.start_of(k[0]), -kinds[k][0][1].waited_ms)):
-            least_ms = self._least_ms(lanes[kind], kind[0], paused, now_ms) if only_urgent else None
+        places = {}
+        for kind, lane in lanes.items():
+            turn = _turn_of(kinds[kind][0][1], now_ms)
+            places[kind] = lane.waiting.place_of(kind[0], turn), turn
+        for kind in sorted(places, key=places.__getitem__):
             code = code_of(self._lanes.handlers[kind[1]])
             for owner, offer in kinds[kind]:
-                if offer.code != code or (least_ms is not None and offer.waited_ms < least_ms):
+                if offer.code != code:
                     continue
+                least_ms = self._least_ms(lanes[kind], offer, paused, now_ms) if only_urgent else None
+                if least_ms is not None and offer.waited_ms < least_ms:
+                    break  # the further ones are about as urgent, or less
                 asking = self._asking_for(owner, kind)
                 if (count := _unasked(offer, asking)) <= 0:
                     continue
@@ -123,19 +131,24 @@ class Borrower:
     def _lane_for(self, queue: str, handler: str, paused: frozenset[str]) -> Lane | None:
         return self._lanes.for_guests(handler) if queue not in paused and self._serves(queue) else None
 
-    def _least_ms(self, lane: Lane, queue: str, paused: frozenset[str], now_ms: int) -> int | None:
-        """Returns how long a task of this queue must have waited, to go ahead of those that wait here; None if
-        none does."""
-        least_ms, start = None, lane.waiting.start_of(queue)
+    def _least_ms(self, lane: Lane, offer: Offer, paused: frozenset[str], now_ms: int) -> int | None:
+        """Returns the ``waited_ms`` with which tasks like the offered ones go ahead of those that wait here; None
+        if none waits."""
+        turn = _turn_of(offer, now_ms)
+        place = lane.waiting.place_of(offer.queue, turn)
+        just_ready_ms = offer.waited_ms - (now_ms - ready_ms_of(turn))
+        needed = []
         for stream in lane.waiting.streams():
             name = stream.queue.name
             if name in paused or not self._gate.free(name, stream.handler, lane.number, stream.turn):
                 continue
-            if name != queue and lane.waiting.start_of(name) < start:
+            if name == offer.queue:
+                needed.append(now_ms - stream.turn[0] + OLDER_MS)
+            elif (own := lane.waiting.place_of(name, stream.turn)) < place:
                 return _NEVER  # it is that queue's turn
-            waited_ms = now_ms - stream.turn[0] if name == queue else 0
-            least_ms = OLDER_MS + waited_ms if least_ms is None else max(least_ms, OLDER_MS + waited_ms)
-        return least_ms
+            else:
+                needed.append(just_ready_ms + (OLDER_MS if own[0] == place[0] else 0))
+        return max(needed, default=None)
 
     # --- loans --------------------------------------------------------------------------------------------------
 
@@ -164,12 +177,22 @@ class Borrower:
             while (
                 lane is not None and (piece := self._lanes.seat_guest(rest, self._gate, now_ms)) is not None
             ):
-                cost = piece.count * lane.handler(piece.batch.handler).run_us
-                lane.waiting.charge(piece.batch.queue, cost / self._gate.weight(piece.batch.queue))
+                self._account_for(lane, piece)
                 yield piece
                 if piece is rest:
                     break
                 rest = rest.part(piece.count, rest.count - piece.count)
+
+    def _account_for(self, lane: Lane, guest: TaskSlice) -> None:
+        """A guest counts for the weight of its queue, and against the patience of the tasks that it passes."""
+        assert guest.turn is not None
+        queue, slot_us = guest.batch.queue, guest.count * lane.handler(guest.batch.handler).run_us
+        lane.waiting.charge(queue, slot_us / self._gate.weight(queue))
+        lane.waiting.passed(queue, guest.turn, slot_us, (guest.partition, guest.offset))
+
+
+def _turn_of(offer: Offer, now_ms: int) -> Turn:
+    return now_ms - offer.waited_ms, 0
 
 
 def _guest(lent: LentTasks, now_ms: int) -> TaskSlice:

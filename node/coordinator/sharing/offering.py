@@ -13,7 +13,6 @@ from typing import Final
 
 from oncekeeper.node.coordinator.base.loans import OLDER_MS, Kind, Offer, Offers, code_of
 from oncekeeper.node.coordinator.base.messages import LedgerReads
-from oncekeeper.node.coordinator.base.slices import TaskSlice
 from oncekeeper.node.coordinator.scheduling.lane import Lane
 from oncekeeper.node.coordinator.scheduling.lanes import Lanes
 from oncekeeper.node.coordinator.scheduling.learned_classes import LONG, SHORT
@@ -33,8 +32,6 @@ class Offering:
         self._numbers = itertools.count(1)
         self._told: dict[Kind, int] = {}
         """What the last heartbeat has offered, each with the turn of its first task."""
-        self._firsts: dict[Kind, tuple[TaskSlice, int]] = {}
-        """For each kind without a slot: its first piece, and since when that is the first."""
         self._is_outdated = False
         """Whether a node has asked for tasks that the last heartbeat has offered, and that are gone."""
         self._looked_ms = -LOOK_MS
@@ -46,7 +43,7 @@ class Offering:
         self.look_ms = None
         if not self._lanes.counts:
             self._lanes.crowded.clear()
-        if not (self._lanes.crowded or self._firsts or self._is_outdated) or len(self._ledger.sessions) < 2:
+        if not (self._lanes.crowded or self._is_outdated) or len(self._ledger.sessions) < 2:
             return False
         if now_ms < self._looked_ms + LOOK_MS:
             self.look_ms = self._looked_ms + LOOK_MS
@@ -79,7 +76,6 @@ class Offering:
         return Offers(next(self._numbers), offers)
 
     def _offers(self, paused: frozenset[str], now_ms: int) -> tuple[Offer, ...]:
-        before, self._firsts = self._firsts, {}
         if not self._lanes.crowded or len(self._ledger.sessions) < 2:
             return ()
         counts = Counter[Kind]()
@@ -87,12 +83,8 @@ class Offering:
             counts[name[0], name[1]] += self._lanes.counts.of(name)
         offers = []
         for kind, (lane, first) in self._lanes.crowded_firsts(paused).items():
-            piece, since_ms = before.get(kind, (None, now_ms))
-            if piece is not first:
-                since_ms = now_ms
-            self._firsts[kind] = first, since_ms
-            from_ms = since_ms + _patience_ms(lane, kind[1], counts[kind])
-            if now_ms < from_ms and not (kind in self._told and lane.length(kind[1]) != SHORT):
+            from_ms = self._lanes.crowded[kind] + _patience_ms(lane, kind[1], counts[kind])
+            if now_ms < from_ms:
                 self.look_ms = from_ms if self.look_ms is None else min(self.look_ms, from_ms)
                 continue
             assert first.turn is not None
@@ -102,14 +94,12 @@ class Offering:
 
 
 def _patience_ms(lane: Lane, handler: str, count: int) -> int:
-    """Returns for how long the first of these tasks must not move before they are offered."""
-    length = lane.length(handler)
-    if length == LONG:
+    """Returns for how long the node must have claimed none of these tasks before it offers them."""
+    length, flow = lane.length(handler), lane.handler(handler)
+    work_ms = count * flow.run_us / 1000 / max(1, min(lane.slots, flow.outstanding))
+    if length == LONG or (flow.is_measured and work_ms > SHORT_WAIT_MS):
         return 0
-    if length != SHORT:
-        return LOOK_MS
-    work_ms = count * lane.handler(handler).run_us / 1000 / max(1, lane.slots)
-    return 0 if work_ms > SHORT_WAIT_MS and lane.handler(handler).is_measured else SHORT_WAIT_MS
+    return SHORT_WAIT_MS if length == SHORT else LOOK_MS
 
 
 def _most_urgent(offers: list[Offer]) -> tuple[Offer, ...]:
