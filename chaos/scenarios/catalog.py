@@ -13,6 +13,7 @@ from oncekeeper.chaos.scenarios import (
     network,
     pauses,
     platforms,
+    sharing,
     strangers,
 )
 from oncekeeper.chaos.scenarios.run import Scenario
@@ -25,7 +26,10 @@ def scenarios_in(*modules: ModuleType) -> list[Scenario]:
 CATALOG: dict[str, Scenario] = {
     each.name: each
     for each in sorted(
-        (*scenarios_in(network, crashes, disks, handlers, contention, pauses, platforms), *strangers.CROWDS),
+        (
+            *scenarios_in(network, crashes, disks, handlers, contention, pauses, platforms, sharing),
+            *strangers.CROWDS,
+        ),
         key=lambda one: one.number,
     )
 }

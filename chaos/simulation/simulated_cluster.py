@@ -36,6 +36,7 @@ from oncekeeper.chaos.simulation.run_record import Violation, error_text
 from oncekeeper.chaos.simulation.users.burster import Burster
 from oncekeeper.chaos.simulation.users.chain_submitter import ChainSubmitter
 from oncekeeper.chaos.simulation.users.clients import Clients, SimulatedUser
+from oncekeeper.chaos.simulation.users.crowder import Crowder
 from oncekeeper.chaos.simulation.users.customers import Customers
 from oncekeeper.chaos.simulation.users.flooder import Flooder
 from oncekeeper.chaos.simulation.users.key_giver import KeyGiver
@@ -146,6 +147,8 @@ class SimulatedCluster:
             people.append(ChainSubmitter(clients, self.seed))
             if self.seed % 14 == 1 or world.options.dependents:
                 world.run_owner, world.has_flows = Owners(world, self.seed).run, True
+        if self.seed % 3 == 1 and not world.options.long_lives and world.workers <= FEW_WORKERS:
+            people.append(Crowder(clients, self.seed))
         people.append(Prober(clients, self.seed))
         return people
 

@@ -33,7 +33,10 @@ HANDLERS = (
     _handler("toxic", "io", "rerun", retries=1),
     _handler("venom", "io", "check"),
     _handler("frail", "io", "rerun", retries=1, ttr_ms=0),
+    msgspec.structs.replace(_handler("toil", "io", "check"), length="long"),
 )
+TOIL = "toil"
+"""Only chaos/simulation/users/crowder.py submits its tasks. They outlast the time in which all must start."""
 POISON, FRAIL = ("toxic", "venom"), "frail"
 """Only chaos/simulation/users/poisoner.py submits tasks of these handlers. "toxic" always kills its process, and
 "venom" does so in its first three attempts. "frail" never does, but raises once."""
@@ -175,6 +178,8 @@ def plan(
     """Decides what the handler does in this run. ``crash_rate``: how often a handler kills its worker.
     ``takes_long``: long tasks run longer than a session lasts. ``faults_s``: how long faults may still
     strike. No task takes much longer than that, because the end of the run would wait for it."""
+    if work.handler == TOIL:
+        return HandlerPlan(0.6, 0.001, 0.0002)
     slow = work.handler in ("slow", "crunch", FRAIL)
     before = (0.1 + 0.4 * draw.random()) if slow else 0.0005 + 0.004 * draw.random()
     if work.handler in ("order", "quote"):

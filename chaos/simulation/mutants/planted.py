@@ -22,6 +22,7 @@ from oncekeeper.chaos.simulation.faults.slowness import DISK_STALLS
 from oncekeeper.chaos.simulation.machines import workers
 from oncekeeper.chaos.simulation.mutants.plant import Plant, edit, replaced, rule, several
 from oncekeeper.chaos.simulation.mutants.planted_in_pauses import PLANTS_IN_PAUSES
+from oncekeeper.chaos.simulation.mutants.planted_in_sharing import PLANTS_IN_SHARING
 from oncekeeper.chaos.simulation.mutants.planted_in_values import PLANTS_IN_VALUES
 from oncekeeper.chaos.simulation.mutants.planted_without_disks import PLANTS_WITHOUT_DISKS
 from oncekeeper.chaos.simulation.world import LATE_SNAPSHOT, LONG_PAUSE
@@ -698,5 +699,6 @@ PLANTS = (
     *PLANTS_IN_PAUSES,
     *PLANTS_WITHOUT_DISKS,
     *PLANTS_IN_VALUES,
+    *PLANTS_IN_SHARING,
 )
 BY_NAME = {plant.name: plant for plant in PLANTS}
