@@ -383,11 +383,6 @@ def _add(
         lambda rows: name in rows and has_caught_up(rows[name]) and replaces not in rows,
     )
     rows = {row["node"]: row for row in members["members"]}
-    if len(rows) > settings.partitions:
-        note(
-            f"the cluster has {len(rows)} nodes, and its task log {settings.partitions} partitions: a node that "
-            "owns none gets no tasks"
-        )
     removed = f", and {replaces} was removed" if replaces else ""
     does = "votes" if rows[name]["votes"] else "observes"
     tell({"node": name, **members}, as_json, f"{name} {does}{removed}")

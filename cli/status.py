@@ -229,9 +229,6 @@ def _remarks(answer: dict[str, Any]) -> Iterator[str]:
             yield f"only {voters[0]} votes, and without it no task starts; the other nodes have no vote"
         else:
             yield f"{', '.join(voters)} vote, and {max(0, spare)} of them may fail; the other nodes have no vote"
-    if len(nodes) > len(answer["partitions"]) > 0:
-        idle = ", ".join(row["node"] for row in nodes if not row["partitions"])
-        yield f"no tasks for {idle}: there are fewer partitions than nodes"
     if away:
         yield silence_text(answer)
     if not answer["fresh"] and answer.get("diskless"):

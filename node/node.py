@@ -88,14 +88,6 @@ class Node(Wiring):
         await self._shutdown.wind_down(http)
         return self._shutdown.exit_code or (EXIT_BAD_CONFIG if self._is_removed else 0)
 
-    def _check_queues(self) -> None:
-        partitions, nodes = self.log.partitions, len(self.config.peers)
-        if self.log.group is None and partitions < nodes:
-            rule = "otherwise a node may own none, and gets no tasks of its queues"
-            raise WorkerStartError(
-                f"queues: partitions={partitions} must be at least {nodes}, the nodes: {rule}"
-            )
-
     async def _take_part(self) -> None:
         """Catches up with the cluster, opens a session, and begins to take work."""
         await asyncio.gather(self._caught_up(), self._start_pools())

@@ -13,7 +13,6 @@ from oncekeeper.diskless.schema import open_cluster
 from oncekeeper.log.postgresql.address import parse_url
 from oncekeeper.node.diskless.config import check_partitions, given_settings, in_cluster, own_config
 from oncekeeper.node.diskless.database_wait import when_database_answers
-from oncekeeper.node.diskless.idle_note import keep_idle_note
 from oncekeeper.node.diskless.system import run_container
 from oncekeeper.node.node import Node
 
@@ -36,7 +35,6 @@ class ContainerRunner:
 
         def built(node: Node) -> None:
             self.node = node
-            self._duties.append(asyncio.create_task(keep_idle_note(node)))
             on_built()
 
         ask = partial(open_cluster, self._url, create=True, partitions=self.config.partitions)

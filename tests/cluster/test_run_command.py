@@ -123,16 +123,24 @@ def test_what_cannot_work_is_refused_at_the_start(shop: DisklessShop) -> None:
         assert text in shop.command("run", *words.split(), expect=code, **env)["error"]
 
 
+def test_containers_without_a_partition_run_the_tasks_of_one_row_side_by_side(shop: DisklessShop) -> None:
+    for name in "abc":
+        shop.start(name, "--threads", "1", settings={"partitions": 1})
+    shop.wait_up()
+    handles = [shop.submit("wait", name) for name in "xyz"]
+    shop.wait_for("x-began", "y-began", "z-began")
+    for name in "xyz":
+        (shop.app_dir / name).touch()
+    for handle in handles:
+        handle.result(WAIT_S)
+    assert shop.effects() == ["x", "x-began", "y", "y-began", "z", "z-began"]
+
+
 @nightly
-def test_a_container_without_a_partition_is_reported_and_no_queue_is_left_out(shop: DisklessShop) -> None:
+def test_no_queue_is_left_out_if_there_are_more_containers_than_partitions(shop: DisklessShop) -> None:
     for name, queue in (("a", "default"), ("b", "default"), ("c", "mail")):
         shop.start(name, "--queues", queue, settings={"partitions": 2})
     shop.wait_up()
-    idle = max(map(shop.node_of, "ab"))
-    eventually(
-        "it is reported",
-        lambda: f"{idle}: it gets no tasks" in str(shop.client.request("GET", "/v1/attention")),
-    )
     for handler in ("mail", "note"):
         shop.submit(handler, handler).result(WAIT_S)
     assert shop.effects() == ["mail", "note"]

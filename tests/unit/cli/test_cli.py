@@ -124,7 +124,6 @@ NODES = [{"node": name, "partitions": [at] * (at < 2)} for at, name in enumerate
     [
         ({"voters": ["n1"]}, "only n1 votes, and without it no task starts; the other nodes have no vote"),
         ({"voters": ["n1", "n2", "n3"]}, "n1, n2, n3 vote, and 0 of them may fail; the other nodes have no"),
-        ({}, "no tasks for n4: there are fewer partitions than nodes"),
         ({"nodes": [NODES[0] | {"lacks": "log"}]}, "n1 has no log, so more tasks may wait than are counted"),
     ],
 )
