@@ -16,6 +16,7 @@ import pytest
 from oncekeeper.chaos.simulation.mutants.plant import altered
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.node.coordinator.backlog import Backlog
+from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.left_tasks import LeftRows
 from oncekeeper.node.coordinator.scheduling.urgency import Overtaking
 from oncekeeper.raft.ledger.versions import NEWEST
@@ -130,6 +131,25 @@ def scenes(count: int) -> list[Scene]:
 @pytest.mark.parametrize("scene", scenes(max(2 * len(WAYS), tries(56))), ids=repr)
 def test_no_ready_task_is_passed_without_end(scene: Scene) -> None:
     play(scene)
+
+
+def test_under_a_limit_urgent_tasks_of_one_node_do_not_starve_those_of_another() -> None:
+    world = crowded(Scene("submits with a priority", 0, 65_536, 1, ""), nodes=2)
+    for node in world.nodes.values():  # only a node with a free slot joins the queue for a limit
+        node.feed(m.HandlersKnown(world.handlers, {"cpu": 4}))
+    world.log.append = lambda batches: world.log.append_to(
+        [(batch.priority or 0, batch) for batch in batches]
+    )
+    for _ in range(5):
+        world.submit_one()
+    run_one_task(world)
+    world.others = frozenset(world.submit("app.crowd", 3, submitted_ms=world.wall_ms))
+    for _ in range(15):
+        run_one_task(world)
+    assert [world.starts[task] for task in world.others] == [0] * 3
+    for _ in range(150):
+        run_one_task(world)
+    assert [world.starts[task] for task in world.others] == [1] * 3
 
 
 @pytest.mark.nightly

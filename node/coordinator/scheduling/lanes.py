@@ -33,6 +33,7 @@ from oncekeeper.node.coordinator.scheduling.fleet import Fleet, parts_of
 from oncekeeper.node.coordinator.scheduling.lane import HandlerFlow, Lane
 from oncekeeper.node.coordinator.scheduling.learned_classes import IO, LONG, SHORT, UNKNOWN, LearnedClasses
 from oncekeeper.node.coordinator.scheduling.limit_gate import LimitGate
+from oncekeeper.node.coordinator.scheduling.urgency import QueueOrder
 from oncekeeper.raft.ledger.commands import PutClass
 from oncekeeper.worker.messages import (
     APART,
@@ -92,6 +93,7 @@ class Lanes:
         which this node has claimed none of them."""
         self._was_crowded: dict[Kind, int] = {}  # at the look before, and not served since
         self.counts = StreamCounts()
+        self._order = QueueOrder()
         self._numbers = itertools.count()
         self._lanes = {UNKNOWN_KIND: self._lane(UNKNOWN_KIND, UNKNOWN_SLOTS)}
         self._cancelled: list[Ids | None] = []
@@ -101,7 +103,7 @@ class Lanes:
         return iter(self._lanes.values())
 
     def _lane(self, name: str, slots: int, ahead: int = 0) -> Lane:
-        waiting = FairQueues(self.counts)
+        waiting = FairQueues(self.counts, self._order)
         return Lane(
             slots, self._settings, self.learned, ahead, next(self._numbers), name=name, waiting=waiting
         )
@@ -127,6 +129,7 @@ class Lanes:
                 self._computing.discard(name)
         self.handlers = self.learned.handlers = dict(handlers)  # its owner may change it
         self._ever.update(handlers)
+        self._order.follow({order for info in handlers.values() for order in info.queue_orders})
         for stray in [stray for stray in self._strays if stray[0] in handlers]:
             (name, queue), count = stray, self._strays.pop(stray)
             self._lanes[UNKNOWN_KIND].claimed(queue, UNKNOWN_KIND, -count)
@@ -212,6 +215,8 @@ class Lanes:
             ):  # else ``room`` is what the stream has left
                 seat, room = self._room(lane, stream.handler, stream.pieces[0], gate, now_ms)
                 if room <= 0:
+                    if (rival := gate.rival(queue, handler, lane.number)) is not None:
+                        stream.passed(rival, lane.handler(handler).run_us)
                     blocked.add((queue, handler))
                     continue
             before = stream

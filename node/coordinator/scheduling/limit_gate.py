@@ -205,6 +205,17 @@ class LimitGate:
         self.look_ms = look_ms if self.look_ms is None else min(self.look_ms, look_ms)
         return 0
 
+    def rival(self, queue: str, handler: str, lane: int) -> Turn | None:
+        """Returns the turn of the first tasks that wait for the same limits in another node or lane."""
+        limits = self._ledger.limits
+        if not limits.queue.tickets or not (scopes := limits.of(queue, handler)):
+            return None
+        own = Waiter(self._session, lane, scopes)
+        for ticket in limits.queue.tickets:
+            if ticket.waiter != own and not set(scopes).isdisjoint(ticket.waiter.scopes):
+                return self.own_ms(ticket.turn[0]), ticket.turn[1]
+        return None
+
     def start_within_ms(self, scopes: Scopes, value_window_ms: int = 0) -> int:
         """Returns how long after they were claimed tasks must have started; 0: at any time.
 
