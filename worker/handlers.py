@@ -122,6 +122,7 @@ def _check_text(
 def _run(handler: Handler) -> Callable[[CurrentTask, Any], Any]:
     function, enter, has_run = handler.function, context.enter, handler.has_run
     delayed = handler.delayed_function or function
+    returning = getattr(handler.strategy, "returning", None)
 
     def plain(task: CurrentTask, arguments: Any) -> Any:
         enter(task)  # need not be undone, because the worker calls this in a context for this task alone
@@ -136,6 +137,8 @@ def _run(handler: Handler) -> Callable[[CurrentTask, Any], Any]:
         try:
             with (running := handler.running(task)):
                 value = handler.run(arguments, task.due_ms)
+                if returning is not None:
+                    returning(handler, value)  # the strategy's transaction is still open
             return Noted(value, running.note) if running.note else value
         except BaseExceptionGroup as group:
             error = decisive(group, handler.errors)

@@ -321,6 +321,40 @@ with InMemoryCluster() as cluster:
 """
 
 
+STEP_WITH_RESULT = """
+from oncekeeper import App, checks
+from oncekeeper.chaos.testing import InMemoryCluster
+from oncekeeper.chaos.testing.crashes import WorkerDied
+
+app, calls = App("billing"), []
+
+@app.task(on_doubt=checks.django())
+def open_invoice() -> int:
+    calls.append(1)
+    return 6 * 7
+
+@app.workflow
+def bill() -> int:
+    return open_invoice()
+
+def die_once(task, value):
+    del open_invoice.handler.keep
+    print("died")
+    raise WorkerDied
+
+open_invoice.handler.keep = die_once
+with InMemoryCluster() as cluster:
+    print(bill.submit().result(), len(calls))
+"""
+
+
+@NIGHTLY
+def test_a_step_that_dies_after_its_commit_has_left_its_result_with_its_mark(tmp_path: Path) -> None:
+    project = DjangoProject.of_site(tmp_path)
+    project.manage("migrate")
+    assert project.script(STEP_WITH_RESULT).splitlines() == ["died", "42 1"]
+
+
 @NIGHTLY
 def test_without_an_outbox_a_task_is_stored_after_the_commit(tmp_path: Path) -> None:
     project = DjangoProject.of_site(

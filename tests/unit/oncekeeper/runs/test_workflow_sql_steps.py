@@ -4,6 +4,7 @@ from dataclasses import dataclass
 
 import pytest
 import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from oncekeeper import App, checks
@@ -97,3 +98,22 @@ def test_the_run_gets_the_true_result_or_stops(oncekeeper_cluster, tmp_path, mon
     with engine.connect() as connection:
         assert connection.execute(sa.text("select id from invoices")).all() == [(1,)]
     engine.dispose()
+
+
+def test_an_async_step_leaves_its_result_too(oncekeeper_cluster, tmp_path):
+    Base.metadata.create_all(sa.create_engine(f"sqlite:///{tmp_path}/shop.db", poolclass=sa.NullPool))
+    database = create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/shop.db", poolclass=sa.NullPool)
+    app = App("shop")
+
+    @app.task(on_doubt=checks.sql(database))
+    async def open_invoice() -> int:
+        async with database.begin() as transaction:
+            row = (await transaction.execute(sa.text(f"{INSERT} returning id"))).one()
+        return row.id
+
+    @app.workflow
+    async def bill() -> int:
+        return await open_invoice()
+
+    oncekeeper_cluster.crash(open_invoice, at="return row.id")
+    assert bill.submit().result(timeout="10m") == 1
