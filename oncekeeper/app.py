@@ -55,6 +55,8 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 R = TypeVar("R")
+Q = ParamSpec("Q")
+U = TypeVar("U")
 H = TypeVar("H", bound=Hook)
 C = TypeVar("C", bound=Answer)
 
@@ -137,6 +139,32 @@ class Task(Submitter[P, R]):
             if handler.on_doubt == "check" and handler.strategy is None:
                 handler.check_function = function
         return function
+
+    @overload
+    def undo(self, function: Callable[Q, Coroutine[Any, Any, U]], /) -> AsyncTask[Q, U]: ...  # type: ignore[overload-overlap]
+    @overload
+    def undo(self, function: Callable[Q, U], /) -> SyncTask[Q, U]: ...
+    @overload
+    def undo(self, **options: Unpack[TaskOptions]) -> Decorator: ...
+    def undo(self, function: Callable[..., Any] | None = None, **options: Any) -> Any:
+        """Decorator: declares the task that undoes this one. A workflow's run calls it for each such step that has
+        taken effect, if the run fails or is cancelled. See docs/guides/workflows.md.
+
+        ``function`` becomes a task with the options of ``App.task``, in this task's queue by default. It may also
+        be a task already. Its parameters get the step's arguments of the same names, and ``result`` gets the step's
+        result. If ``result`` has a default, the undo is also called for a step that only may have taken effect.
+        """
+
+        def decorate(function: Callable[..., Any]) -> Task[..., Any]:
+            given: object = function
+            if isinstance(given, Task) and options:
+                raise InvalidHandler(f"{given.name} is a task already, so its undo() takes no options")
+            shared: dict[str, Any] = {"queue": self.handler.queue, "keep_types": self.handler.keep_types}
+            undo = given if isinstance(given, Task) else self._app.task(**(shared | options))(function)
+            self.handler.declare_undo(undo.handler)
+            return undo
+
+        return decorate if function is None else decorate(function)
 
     def delayed(self, function: Callable[P, R]) -> Callable[P, R]:
         """Decorator: delayed tasks call ``function`` instead of the handler's own, no matter how late they run."""
@@ -339,6 +367,8 @@ class App:
 
         The options mean the same as in ``task``. ``rate`` and ``expires`` are about the starts of runs. Retries,
         time limits and checks belong to the steps. The application's middleware runs around steps only.
+        ``if_failed``: a failed run that has steps to undo does that at once ("undo", the default), or waits for a
+        retry or a cancel ("wait").
         """
         # Not at the top: workflows need asyncio, which programs without them would wait for.
         from oncekeeper.runs.handlers import WorkflowHandler

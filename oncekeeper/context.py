@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from contextlib import AbstractContextManager
 from contextvars import ContextVar, Token
 from datetime import UTC, datetime
@@ -61,6 +61,11 @@ class Results(Protocol):
     @property
     def client(self) -> Any:
         """The worker's own Client, which reaches the log of that cluster."""
+        ...
+
+    @property
+    def handlers(self) -> Mapping[str, Any]:
+        """The worker's Handlers, by name."""
         ...
 
     def is_home(self, client: Any) -> bool: ...

@@ -160,8 +160,18 @@ class StepFailed(TaskFailed):
         return self.error_class == f"{kind.__module__}.{kind.__qualname__}"
 
 
+class StepCancelled(StepFailed, TaskCancelled):
+    """Raised in a workflow: a step has expired, or somebody has cancelled it, but not its run."""
+
+    def __init__(self, step: str) -> None:
+        TaskCancelled.__init__(self, f"step {step} was cancelled")
+        self.step = step
+        self.error = "it was cancelled"
+        self.error_class = ""
+
+
 class RunCancelled(TaskCancelled):
-    """The run of a workflow was cancelled. Its function gets this error once, and may still undo its steps."""
+    """The run of a workflow was cancelled. Its function gets this error at its next step or wait."""
 
 
 class Interruption(BaseException):

@@ -20,6 +20,7 @@ from oncekeeper.conversion.signature import Arguments, Signature
 from oncekeeper.declarations.hooks import Middleware
 from oncekeeper.declarations.limits import COUNT_MAX, parse_rate, whole
 from oncekeeper.declarations.per_value import declared_rule, rule_for_bodies
+from oncekeeper.declarations.undos import UndoParameters
 from oncekeeper.dedup.value_rules import WAIT_MS_MAX
 from oncekeeper.errors import (
     AlreadyExecuted,
@@ -140,6 +141,7 @@ class WorkflowOptions(TypedDict, total=False):
     expires: Duration | None
     keep_types: bool | None
     strict: bool | None
+    if_failed: Literal["undo", "wait"] | None
 
 
 class Handler:
@@ -150,6 +152,8 @@ class Handler:
 
     starts_runs = False
     """Whether it is a workflow (oncekeeper/runs/handlers.py)."""
+    undoes_failure = True
+    """False for a workflow with ``if_failed="wait"``."""
 
     def __init__(
         self,
@@ -251,6 +255,8 @@ class Handler:
         self.strategy: CheckStrategy | None = None
         self.check_function: Callable[..., Any] | None = None
         self._declared_delayed: Callable[..., Any] | None = None
+        self.undo: Handler | None = None
+        self.is_an_undo = False
         self.aliases: list[Handler] = []
         """The handlers of the same function under other names."""
         if isinstance(on_doubt, str):
@@ -278,6 +284,7 @@ class Handler:
             doubt_on=doubt_on,
             absent_after_ms=self.absent_ms,
         )
+        self.give_up_on = give_up_on if isinstance(give_up_on, tuple) else (give_up_on,)
         if kind == "pulled":
             self.length = "long"  # nodes claim only as many tasks as programs ask for
             if not self.ttr_ms:
@@ -327,6 +334,26 @@ class Handler:
         return self.signature.companion(self.check_function, "check")
 
     @cached_property
+    def undo_parameters(self) -> UndoParameters:
+        assert self.undo is not None
+        return UndoParameters(f"{self.name}: its undo {self.undo.name}", self.signature, self.undo.signature)
+
+    def declare_undo(self, undo: Handler) -> None:
+        """Raises InvalidHandler."""
+        if self.undo is not None:
+            raise InvalidHandler(f"{self.name}: there is an undo already")
+        if undo.keep_types != self.keep_types:
+            raise InvalidHandler(f"{self.name}: its undo {undo.name} must have the same keep_types")
+        for each in (self, undo):
+            if each.declared_rule is not None and each.declared_rule.merges:
+                raise InvalidHandler(
+                    f"{each.name}: with unique or debounce, one task stands for others, so it can neither have an "
+                    "undo nor be one"
+                )
+        self.undo = undo
+        undo.is_an_undo = True
+
+    @cached_property
     def _delayed(self) -> Companion:
         assert self._declared_delayed is not None
         return self.signature.companion(self._declared_delayed, "function for delayed tasks")
@@ -366,6 +393,8 @@ class Handler:
             _ = self._check
         if self.delayed_function is not None:
             _ = self._delayed
+        if self.undo is not None:
+            _ = self.undo_parameters
         if self.schedule:
             try:
                 signature.decode(b"{}")

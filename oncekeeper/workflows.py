@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import uuid
 from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from datetime import UTC, datetime
 from typing import Any, TypeVar, overload
 
@@ -16,6 +17,7 @@ from oncekeeper.errors import InvalidTask, OncekeeperError, RunCancelled, StepFa
 from oncekeeper.handle import Handle
 from oncekeeper.message.envelope import EPOCH, MS, TIME_MS_MAX
 from oncekeeper.message.times import Duration, duration_ms
+from oncekeeper.runs.blocks import SagaBlock, ShieldBlock
 from oncekeeper.runs.entries import Receiving, Slept
 from oncekeeper.runs.function_call import FunctionCall
 from oncekeeper.runs.workflow import Workflow
@@ -31,6 +33,7 @@ __all__ = [
     "Workflow",
     "WorkflowRun",
     "changed",
+    "commit",
     "emit",
     "first",
     "now",
@@ -39,7 +42,9 @@ __all__ = [
     "receive",
     "receive_async",
     "run_id",
+    "saga",
     "settled",
+    "shield",
     "sleep",
     "sleep_async",
     "uuid4",
@@ -196,6 +201,27 @@ def settled(name: str, /) -> None:
     """Takes the place of ``changed(name)`` when no run of the old way is left, and the code has only the new one.
     Remove it when all runs that have called ``changed(name)`` are over."""
     _call("settled").replay.has_branched(check_name(name), is_binding=False)
+
+
+# --- undos ------------------------------------------------------------------------------------------------------
+
+
+def saga() -> AbstractContextManager[None, None]:
+    """Returns a ``with`` block that undoes its own steps if an error leaves it, and then raises that error. If it
+    ends well, its steps are undone with those of the run. While it undoes, the run's other coroutines wait."""
+    return SagaBlock(_call("saga").undo_block)
+
+
+def commit() -> None:
+    """Makes the steps that the run has started so far final, so that nothing undoes them. Inside of ``saga()``,
+    that holds only for the steps of that block. Raises RunCancelled if a cancel has come first."""
+    _call("commit").commit()
+
+
+def shield() -> AbstractContextManager[None, None]:
+    """Returns a ``with`` block that no cancel enters: neither that of the run, nor one of asyncio from outside. Its
+    steps, children and waits go on to their ends. It is for clean-ups in ``except`` and ``finally``."""
+    return ShieldBlock(_call("shield").replay.cancels.strand)
 
 
 # --- what others see --------------------------------------------------------------------------------------------

@@ -46,7 +46,7 @@ class KeptResults:
 
     def __init__(self, client: Callable[[], Client], handlers: Mapping[str, Handler]) -> None:
         self._make_client = client
-        self._handlers = handlers
+        self.handlers = handlers
         self.writer = ResultWriter(lambda: self.client)
 
     @cached_property
@@ -56,7 +56,7 @@ class KeptResults:
     def prepare(self) -> None:
         """Imports the log's driver if a handler keeps results. Otherwise its first task would wait for that, and
         the handler would seem to compute. It opens no connection."""
-        if any(handler.keep_result for handler in self._handlers.values()):
+        if any(handler.keep_result for handler in self.handlers.values()):
             with suppress(OncekeeperError):  # the first task that needs the log gets this error
                 self._make_client()
 
@@ -150,7 +150,7 @@ class KeptResults:
                 if handlers[task_id] not in (asked.name, None):  # None: nobody knows it any more
                     continue
             if (result := kept.get(task_id)) is not None:
-                results.append(_typed(result, asked or self._handlers.get(result.handler)))
+                results.append(_typed(result, asked or self.handlers.get(result.handler)))
             elif default is NO_DEFAULT:
                 raise self._missing(task_id, self.client.task(task_id), task_id in tasks.failed)
             else:
@@ -160,7 +160,7 @@ class KeptResults:
     def _of_leads(self, lacking: list[TaskId]) -> dict[TaskId, TaskResult]:
         """Returns for each merged task among these the result of the task that ran in its place. Only the nodes
         know which that was, and they are asked once for each task."""
-        merging = {name for name, each in self._handlers.items() if _keeps_and_merges(each)}
+        merging = {name for name, each in self.handlers.items() if _keeps_and_merges(each)}
         if not (lacking and merging):
             return {}
         names = self.client.with_log(partial(handlers_of, lacking))
@@ -189,7 +189,7 @@ class KeptResults:
         return lost
 
     def _why_missing(self, told: Mapping[str, Any]) -> str:
-        handler = self._handlers.get(told["handler"] or "")
+        handler = self.handlers.get(told["handler"] or "")
         if handler is not None and not handler.keep_result:
             return f"{handler.name} keeps no results: {_DECLARE}"
         done = [each for each in told.get("attempts", ()) if each["ending"] == "done"]

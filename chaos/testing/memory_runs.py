@@ -12,6 +12,7 @@ from oncekeeper.node.operations.steer_runs import RunSteering
 from oncekeeper.node.views.runs import following, timeline
 from oncekeeper.node.views.runs.loading import find_summary, history_of
 from oncekeeper.runs.draft import RECHECK_MS_MAX
+from oncekeeper.runs.names import SUBMITTER
 
 RunUntil = Callable[[Callable[[], bool], int], None]
 """Runs the cluster until the function returns True, for so many virtual milliseconds at most."""
@@ -52,6 +53,8 @@ def ask_about_run(
                 return following.values_of(await history_of(node, run))
             case "cancel":
                 return {"state": await steering.cancel(run, given["force"])}
+            case "steps":
+                return {"state": await RunSteering(node, world.wall_ms, SUBMITTER + run).steer_steps(run)}
             case "retry":
                 return {"state": await steering.retry(run, given.get("result"))}
             case _:

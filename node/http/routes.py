@@ -99,6 +99,7 @@ ROUTES: tuple[Route, ...] = (
     Route("GET", "/v1/runs/{id}/values", "run_values", runs.get_values, "view submit worker", (404,)),
     Route("GET", "/v1/runs/{id}/pages", "run_pages", runs.get_pages, "view", (404,)),
     Route("POST", "/v1/runs/{id}/cancel", "cancel_run", runs.post_cancel, "operate", TASK),
+    Route("POST", "/v1/runs/{id}/steps", "steer_steps", runs.post_steps, "operate worker", TASK),
     Route("POST", "/v1/runs/{id}/retry", "retry_run", runs.post_retry, "operate", (413, *TASK)),
     Route("POST", "/v1/workflows/{name}/messages", "send", runs.post_message, "submit worker", (413, *TASK)),
     Route("GET", "/v1/attempts", "attempts", search.get_attempts, ""),

@@ -18,13 +18,14 @@ from oncekeeper.node.http.requests import JSON, QUEUES, ROLE, WHO, ActBody, Afte
 from oncekeeper.node.http.submit import Origin, submit_body
 from oncekeeper.node.http.tasks import WAIT_MS_MAX
 from oncekeeper.node.operations.steer_runs import RunSteering
+from oncekeeper.node.operations.worker_rights import check_all_queues
 from oncekeeper.node.views.runs import following, listing, timeline
 from oncekeeper.node.views.runs.loading import history_of
 from oncekeeper.node.views.task.readers import WITHHELD
 from oncekeeper.node.views.task.texts import read_id
 from oncekeeper.runs.entries import NULL, RunState
 from oncekeeper.runs.history import VALUE_BYTES_MAX
-from oncekeeper.runs.names import MESSAGE, message_key
+from oncekeeper.runs.names import MESSAGE, SUBMITTER, message_key
 
 
 class RunsQuery(Query):
@@ -124,12 +125,23 @@ class RunCancelBody(ActBody):
 async def post_cancel(node: NodeApi, id: TaskId, body: RunCancelBody) -> RunActAnswer:
     """Cancel a run
 
-    Its function gets an error, and may still undo its steps. So `state` may be `running`. Its children and its
-    steps that have not started are cancelled, too. Asking again is safe. 409: it has ended.
+    Its function gets an error, and then the run undoes its steps. So `state` may be `running`. Its children are
+    cancelled, too, and its steps get no further attempt. Asking again is safe. 409: it has ended.
     """
     return RunActAnswer(
         id_text(id), await RunSteering(node, wall_ms(), body.name()).cancel(id_text(id), body.force)
     )
+
+
+async def post_steps(node: NodeApi, id: TaskId, body: ActBody, request: web.Request) -> RunActAnswer:
+    """Stop or reopen the steps of a run, as its history says
+
+    Workers call it after a cancel, a failure or a retry. It decides nothing, so asking again is safe.
+    """
+    if request[ROLE] == WORKER:
+        check_all_queues(request[QUEUES])
+    steering = RunSteering(node, wall_ms(), SUBMITTER + id_text(id))
+    return RunActAnswer(id_text(id), await steering.steer_steps(id_text(id)))
 
 
 class RunRetryBody(ActBody):

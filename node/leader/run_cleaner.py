@@ -6,6 +6,7 @@ Nothing else deletes a history, so a run may be open for years. Four times a day
   no new run with the same key begins;
 - deletes the pages before a run's last restart once they are as old. Only its stream needs them;
 - ends a failed run that nobody can retry any more: a person has closed its dead letter, or its parent is over.
+  The run undoes its steps first, unless it is an undo that has failed.
 """
 
 from __future__ import annotations
@@ -23,7 +24,8 @@ from oncekeeper.errors import LogUnusable
 from oncekeeper.log.port import TaskLog, UnknownAppend, Unsent
 from oncekeeper.log.run_port import HistoryRecord, SummaryCursor, runs_of
 from oncekeeper.node.leader.key_keeper import results_kept_ms
-from oncekeeper.node.operations.steer_runs import append_to
+from oncekeeper.node.operations.run_pages import append_to
+from oncekeeper.node.operations.steer_runs import give_up
 from oncekeeper.node.ports import LogPart
 from oncekeeper.node.views.runs.loading import find_history
 from oncekeeper.raft.ledger.ledger import Ledger
@@ -96,9 +98,9 @@ class RunCleaner:
 
     async def _is_given_up(self, summary: e.RunSummary, before_ms: int) -> bool:
         opened = summary.opened
-        if not summary.parent:
-            letter = keyed_id(opened.queue, letter_key(opened.run, opened.birth, summary.halt))
-            return self._ledger.describe(letter).is_closed
+        letter = keyed_id(opened.queue, letter_key(opened.run, opened.birth, summary.halt))
+        if (is_closed := self._ledger.describe(letter).is_closed) or not summary.parent:
+            return is_closed
         if summary.at_ms >= before_ms or (child := await find_history(self, opened.run)) is None:
             return False
         link = child.began.parent if child.began else None
@@ -115,7 +117,11 @@ class RunCleaner:
         def end(draft: Draft) -> None:
             halt = draft.history.halt
             if halt is not None and halt.serial == summary.halt:  # or else it was retried
-                draft.end(e.Conclusion("failed", e.NULL, halt.error, halt.error_class))
+                outcome = e.Conclusion("failed", e.NULL, halt.error, halt.error_class, is_undone=True)
+                if halt.undo:
+                    draft.end(outcome)
+                else:
+                    give_up(draft, outcome)
 
         if (history := await find_history(self, summary.opened.run)) is not None:
             await append_to(self, history, self._wall_ms(), end)

@@ -122,14 +122,18 @@ async def cancel_all(
     timeout_ms: int = PROPOSE_MS,
     *,
     running: bool = False,
+    after_attempt: bool = False,
     handlers: Mapping[str, HandlerInfo] | None = None,
 ) -> Refusals:
     """Does what ``cancel`` does for all tasks, with one command. For a merged task it cancels the lead, and
-    with that all tasks that the lead stands for."""
+    with that all tasks that the lead stands for. ``after_attempt``: as in the command ``Cancel``."""
     refused: Refusals = {}
     for _ in range(LEADS_MAX):
         acting = {task_id: acting_for(node.ledger, task_id) for task_id in task_ids}
-        errors = await _cancel_own(node, [*dict.fromkeys(acting.values())], by, timeout_ms, running, handlers)
+        own = [*dict.fromkeys(acting.values())]
+        errors = await _cancel_own(
+            node, own, Cancel(ids_of(own), by, running, after_attempt), timeout_ms, handlers
+        )
         task_ids = []
         for task_id, actor in acting.items():
             refused.pop(task_id, None)
@@ -145,12 +149,11 @@ async def cancel_all(
 async def _cancel_own(
     node: LedgerAndLog,
     task_ids: Sequence[TaskId],
-    by: str,
+    command: Cancel,
     timeout_ms: int,
-    running: bool,
     handlers: Mapping[str, HandlerInfo] | None,
 ) -> Refusals:
-    ids = ids_of(task_ids)
+    ids, by = command.ids, command.by
     if handlers and are_wanted(handlers, ON_CANCELLED):
         unended = [each for each in task_ids if ledger_state(node.ledger, each) not in FINAL]
         try:
@@ -159,7 +162,7 @@ async def _cancel_own(
             raise ApiError(
                 503, f"nothing was cancelled, because on_cancelled cannot be told: {error}"
             ) from error
-    answer = await propose_one(node, Cancel(ids, by, running), "the cancellation", timeout_ms)
+    answer = await propose_one(node, command, "the cancellation", timeout_ms)
     outcomes = dict(outcomes_of(ids, answer))
     refused = {
         task_id: refusal(node, task_id, outcome, "cancel")

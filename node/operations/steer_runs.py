@@ -1,44 +1,40 @@
 """Cancels and retries runs of workflows.
 
 A cancel and a retry are entries that the node appends to the run's history itself. So they need no worker, and no
-decision of the function can come between the answer and the entry. Asking again is safe, and submits again what a
-crash may have left out.
+decision of the function can come between the answer and the entry. The entry also submits a turn that asks for
+``steer_steps``, so the run's steps and children get the news even if this node dies.
 """
 
 from __future__ import annotations
 
 import asyncio
-import copy
-import os
-from collections.abc import Callable, Collection, Mapping
-from functools import partial
-from itertools import takewhile
+from collections.abc import Mapping
 from typing import Protocol
 
 import msgspec
 from attrs import define
+from msgspec.structs import replace
 
-from oncekeeper.dedup.ids import KEY_BYTES, Ids, TaskId, id_text, parse_id
+from oncekeeper.dedup.ids import id_text, parse_id
 from oncekeeper.dedup.value_rules import parse_rule
-from oncekeeper.log.port import Appended, TaskLog
-from oncekeeper.log.run_port import PageWrite, runs_of
 from oncekeeper.node.api import ApiError, LedgerAndLog, Unavailable, fresh
 from oncekeeper.node.operations.cancel_and_retry import cancel_all
-from oncekeeper.node.views.runs.loading import LogAtHand, find_history, history_of, no_run, read_on
+from oncekeeper.node.operations.reopen_steps import reopen_steps
+from oncekeeper.node.operations.run_pages import PageWriter, append_to
+from oncekeeper.node.views.runs.loading import find_history, history_of, no_run
 from oncekeeper.node.views.task.current_states import current_statuses
-from oncekeeper.node.views.task.state import ShownState, ledger_state
+from oncekeeper.node.views.task.state import ShownState
+from oncekeeper.raft.ledger.steering import STEERING_SINCE
 from oncekeeper.runs import entries as e
 from oncekeeper.runs import events
 from oncekeeper.runs.draft import Draft
-from oncekeeper.runs.history import RunHistory, RunStep
+from oncekeeper.runs.history import RunHistory
+from oncekeeper.runs.loose_ends import failed_clean_ups
+from oncekeeper.runs.run_step import RunStep
 from oncekeeper.worker.messages import HandlerInfo
 
 CANCELLED_AT_ONCE = 1_000
 BEGIN_TRIES, BEGIN_PAUSE_S = 30, 0.1
-
-
-class PageWriter(LogAtHand, Protocol):
-    def wake(self, partitions: Collection[int]) -> None: ...
 
 
 class RunsNode(LedgerAndLog, PageWriter, Protocol):
@@ -56,42 +52,93 @@ class RunSteering:
 
     async def cancel(self, run: str, force: bool) -> e.RunState:
         """Cancels a run, and then its steps and its children."""
-        state, children = await self._cancel_one(run, force, is_asked_for=True)
-        while children:
-            children += (await self._cancel_one(children.pop(), force, is_asked_for=False))[1]
-        return state
-
-    async def _cancel_one(self, run: str, force: bool, is_asked_for: bool) -> tuple[e.RunState, list[str]]:
-        """Returns the run's state, and its children that have begun."""
 
         def cancel(draft: Draft) -> None:
             history = draft.history
-            if history.end is not None and history.state != "cancelled" and is_asked_for:
+            if history.end is not None and history.state != "cancelled":
                 raise ApiError(409, f"too late to cancel: the run has {history.state}", state=history.state)
-            if history.end is not None:
-                draft.repair(with_steps=True)
-            elif force or history.state in ("pending", "failed"):
-                if is_asked_for:
-                    _refuse_failed_child(history, "cancel")
-                draft.end(e.Conclusion("cancelled", error=f"it was cancelled by {self._by}"))
-            elif history.cancel is None:
-                draft.add(e.CancelAsked(self._by))
-            else:
-                draft.tell(events.WakeUp())
+            _refuse_failed_child(history, "cancel")
+            number = history.cancel.number + 1 if history.cancel else 1
+            self._cancel(draft, e.CancelAsked(self._by, number=number), force)
 
-        node = self._node
-        if (history := await self._unless_cancelled_before(run, is_asked_for)) is None:
-            return "cancelled", []
-        history = await append_to(node, history, self._now_ms, cancel)
-        steps: dict[TaskId, RunStep] = {history.id_of(step): step for step in _steps_to_cancel(history)}
-        ids = [*steps]
-        refused: set[TaskId] = set()
-        for at in range(0, len(ids), CANCELLED_AT_ONCE):
-            refused.update(
-                await cancel_all(node, ids[at : at + CANCELLED_AT_ONCE], self._by, handlers=node.handlers)
+        if (history := await self._unless_cancelled_before(run, must_exist=True)) is None:
+            return "cancelled"
+        history = await append_to(self._node, history, self._now_ms, cancel)
+        await self._steer(history)
+        return history.state
+
+    def _cancel(self, draft: Draft, asked: e.CancelAsked, force: bool) -> None:
+        """``asked``: without its rule."""
+        history, halt = draft.history, draft.history.halt
+        cancelled = e.Conclusion("cancelled", error=f"it was cancelled by {asked.by}")
+        if history.end is not None:
+            draft.repair(with_steps=True)
+        elif force or history.state == "pending":
+            draft.end(cancelled)
+        elif history.unwinding is not None:
+            draft.tell(events.WakeUp(repairs=halt is None))
+        elif halt is not None and halt.is_failure and not halt.undo:
+            for text in failed_clean_ups(history, halt.redo):
+                draft.flag(text)
+            give_up(draft, cancelled)
+        elif history.debts.is_declared or self._node.ledger.version >= STEERING_SINCE:
+            is_always = history.debts.is_declared and not asked.spares_steps
+            draft.add(replace(asked, rule="always" if is_always else "once"))
+        elif history.cancel is None and not asked.spares_steps:
+            draft.add(e.CancelAsked(asked.by))  # workers of release 0.3.0 may still run
+        else:
+            draft.tell(events.WakeUp())
+
+    async def steer_steps(self, run: str) -> e.RunState:
+        """Does to the steps of a run what its history calls for, and what a worker may not do by itself."""
+        history = await history_of(self._node, run)
+        await self._steer(history)
+        return history.state
+
+    async def _steer(self, history: RunHistory) -> None:
+        histories = [history]
+        while histories:
+            history = await reopen_steps(self._node, histories.pop(), self._now_ms, self._by)
+            is_forced = history.end is not None
+            steps = [
+                step for step in history.pending.values() if is_forced or step.cancel or step.is_withdrawn
+            ]
+            await self._stop(
+                history, [step for step in steps if step.called.kind == "step" and not _merges(step)]
             )
-        begun = (each for each, step in steps.items() if step.called.kind == "child" and each in refused)
-        return history.state, [id_text(each) for each in begun if ledger_state(node.ledger, each) != "dead"]
+            for step in (step for step in steps if step.called.kind == "child"):
+                if (child := await self._cancel_child(history, step)) is not None:
+                    histories.append(child)
+
+    async def _stop(self, history: RunHistory, steps: list[RunStep]) -> None:
+        node, by = self._node, history.cancel.by if history.cancel else self._by
+        for at in range(0, len(steps), CANCELLED_AT_ONCE):
+            ids = [history.id_of(step) for step in steps[at : at + CANCELLED_AT_ONCE]]
+            await cancel_all(node, ids, by, after_attempt=True, handlers=node.handlers)
+
+    async def _cancel_child(self, parent: RunHistory, step: RunStep) -> RunHistory | None:
+        """Returns the child's history. If it has none yet, its parent asks again when it has begun."""
+        node, task_id, is_forced = self._node, parent.id_of(step), parent.end is not None
+        asked = e.CancelAsked(
+            step.cancel.by if step.cancel else self._by,
+            number=step.cancel.number if step.cancel else 1,
+            spares_steps=not step.is_stopped,
+        )
+
+        def cancel(draft: Draft) -> None:
+            got = draft.history.cancel
+            if is_forced or (draft.history.end is None and (got is None or got.number < asked.number)):
+                self._cancel(draft, asked, is_forced)
+
+        child = await find_history(node, id_text(task_id))
+        if child is None and is_forced:
+            child = await self._unless_cancelled_before(id_text(task_id), must_exist=False)
+        elif child is None and step.is_stopped:
+            await cancel_all(node, [task_id], asked.by, handlers=node.handlers)
+            child = await find_history(
+                node, id_text(task_id)
+            )  # its task may have begun it, and wait for a retry
+        return None if child is None else await append_to(node, child, self._now_ms, cancel)
 
     async def _unless_cancelled_before(self, run: str, must_exist: bool) -> RunHistory | None:
         """Cancels the task that would begin the run. Returns the history, if there is one."""
@@ -120,10 +167,12 @@ class RunSteering:
                     409, f"nothing to retry: the run is over, and has {history.state}", state=history.state
                 )
             if result is not None:
-                if halt is None or not halt.needs:
+                if halt is None or not (halt.needs or halt.undo):
                     raise ApiError(409, "result: the run has not stopped for a step's result", "result")
                 draft.resume(by=self._by)
-                draft.add(e.Finished(halt.needs, e.Conclusion("succeeded", result), is_supplied=True))
+                draft.add(
+                    e.Finished(halt.needs or halt.undo, e.Conclusion("succeeded", result), is_supplied=True)
+                )
             elif halt is not None and halt.needs:
                 raise ApiError(409, f"result: is needed, because {halt.error}", "result")
             elif halt is None or not halt.is_failure:
@@ -135,58 +184,24 @@ class RunSteering:
         return (await append_to(self._node, await history_of(self._node, run), self._now_ms, retry)).state
 
 
+def give_up(draft: Draft, outcome: e.Conclusion) -> None:
+    """Ends a failed run, after its open steps and its undos."""
+    history = draft.history
+    if history.unwinding is None and (history.pending or history.debts.owed):
+        draft.resume()
+        draft.add(e.Unwinding(outcome))
+    else:
+        draft.end(outcome)
+
+
 def _refuse_failed_child(history: RunHistory, verb: str) -> None:
-    if (
-        history.state == "failed"
-        and history.began is not None
-        and (parent := history.began.parent) is not None
-    ):
+    halt, parent = history.halt, history.parent
+    if halt and halt.is_failure and parent is not None and not (halt.holds_parent or history.cancel):
         why = f"it is a step of run {parent.run}, which has got its failure: {verb} that run"
         raise ApiError(409, f"cannot {verb}: {why}", state=history.state)
 
 
-def _steps_to_cancel(history: RunHistory) -> list[RunStep]:
-    """The steps that a function starts after its cancellation undo earlier ones, and must run. A step that
-    can be merged with other tasks may stand for these."""
-    steps = [step for step in history.pending.values() if step.called.kind != "submit" and not _merges(step)]
-    if history.end is not None:
-        return steps
-    entries = [entry for _, entry in history.timeline]
-    before = [*takewhile(lambda entry: not isinstance(entry, e.CancelAsked), entries)]
-    serials = {entry.serial for entry in before if isinstance(entry, e.Called) and not entry.is_undo}
-    return [step for step in steps if step.called.serial in serials] if len(before) < len(entries) else []
-
-
 def _merges(step: RunStep) -> bool:
+    """Such a step may stand for the tasks of others."""
     rule = parse_rule(step.called.per)
     return rule is not None and rule.merges
-
-
-async def append_to(
-    node: PageWriter, history: RunHistory, now_ms: int, change: Callable[[Draft], None]
-) -> RunHistory:
-    """Appends what ``change`` adds, and returns the history with that. If a worker was first, calls it again."""
-    while True:
-        draft = Draft(_sketch(history), now_ms, lambda: Ids((), (os.urandom(KEY_BYTES),)))
-        change(draft)
-        if (write := draft.write()) is None:
-            return draft.history
-        (is_stored,), appended = await node.with_log(partial(_append, write))
-        if is_stored:
-            node.wake({each.partition for each in appended})
-            return draft.history
-        history = await read_on(node, history)  # to read all of a busy run again would lose each race
-
-
-def _sketch(history: RunHistory) -> RunHistory:
-    """Returns a copy that a node's entries may change."""
-    sketch = copy.copy(history)
-    sketch.timeline, sketch.decisions = [*history.timeline], [*history.decisions]
-    sketch.steps, sketch.pending = dict(history.steps), dict(history.pending)
-    for serial in filter(None, (*history.halt.redo, history.halt.needs)) if history.halt else ():
-        sketch.steps[serial] = copy.copy(history.steps[serial])
-    return sketch
-
-
-def _append(write: PageWrite, log: TaskLog) -> tuple[list[bool], list[Appended]]:
-    return runs_of(log).append_pages([write])

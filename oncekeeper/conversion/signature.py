@@ -14,6 +14,7 @@ import os
 import sys
 import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from inspect import Parameter
 from itertools import chain, repeat
 from typing import Any
@@ -462,6 +463,26 @@ class Signature:
     def companion(self, function: Callable[..., Any], what: str) -> Companion:
         """Returns how ``function`` gets the handler's arguments. Raises InvalidHandler if it cannot take them."""
         return Companion(f"{self._name}: its {what}", function, self._caller, self._listed)
+
+    @property
+    def listed(self) -> list[str]:
+        """The names of the parameters, with their stars."""
+        return self._listed
+
+    def needs(self, name: str) -> bool:
+        """Whether a call must give the parameter of this name."""
+        parameter = self._signature.parameters[name.lstrip("*")]
+        is_required = parameter.default is Parameter.empty and parameter.kind not in VARIADIC
+        return is_required and not self._may_be_omitted(parameter)
+
+    def fields_in(self, body: bytes) -> dict[str, msgspec.Raw]:
+        """Returns the JSON of each argument in ``body``, and of the defaults that it omits."""
+        fields: dict[str, msgspec.Raw] = _decode_raw(body)
+        for name, value in self._caller.with_defaults(fields).items():
+            if name not in fields and name not in self._local:
+                with suppress(*UNENCODABLE):  # a sentinel
+                    fields[name] = msgspec.Raw(encode_json(self._tag(name, value)))
+        return fields
 
     def by_name(self, arguments: Arguments) -> dict[str, Any]:
         """Returns the same arguments and the defaults of the others, all by name."""

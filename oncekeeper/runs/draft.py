@@ -10,6 +10,7 @@ Whatever a run waits for has a task that will tell the run:
     a time       a delayed turn, the *alarm*
     a message    the task that brings it
     a person     a dead letter
+    a node       a turn that asks one to stop or reopen steps, which a worker may not do
 """
 
 from __future__ import annotations
@@ -24,9 +25,12 @@ from oncekeeper.log.run_port import HistoryRecord, PageWrite
 from oncekeeper.message.envelope import Header, TaskBatch
 from oncekeeper.runs import entries as e
 from oncekeeper.runs import events
-from oncekeeper.runs.history import RunHistory, RunStep
-from oncekeeper.runs.names import HALTED, MESSAGE, SUBMITTER, TURN, letter_key
+from oncekeeper.runs.history import RunHistory
+from oncekeeper.runs.loose_ends import loose_ends
+from oncekeeper.runs.names import HALTED, MESSAGE, SUBMITTER, TURN, flag_key, letter_key
 from oncekeeper.runs.notes import Notes
+from oncekeeper.runs.run_step import RunStep
+from oncekeeper.text.cutting import cut
 
 DAY_MS: Final = 86_400_000
 PAGE_ENTRIES: Final = 1_000
@@ -37,6 +41,7 @@ LETTER_DELAY_MS: Final = 60_000
 RECHECK_MS_MIN, RECHECK_MS_MAX = 3_000, 600_000
 RESUBMIT_MS: Final = 28 * DAY_MS
 """A step or letter that is older is not submitted again, because the ledger may have forgotten that it ran."""
+_FLAG_CHARS_MAX = 1_000
 
 _CHANGE_THE_STATE = (e.Opened, e.Began, e.Halted, e.Resumed, e.Restarted, e.RunEnded)
 
@@ -72,11 +77,24 @@ class Draft:
 
     def resume(self, is_retry: bool = False, by: str = "") -> None:
         """Ends the present halt, if there is one."""
-        if self.history.halt is not None:
-            self.add(e.Resumed(self.history.halt.serial, is_retry, by))
+        if (halt := self.history.halt) is not None:
+            self.add(e.Resumed(halt.serial, is_retry, by, keeps_ids=is_retry and bool(halt.redo)))
+
+    def flag(self, text: str) -> None:
+        """Leaves a dead letter, unless there is one with this text."""
+        if (text := cut(text, _FLAG_CHARS_MAX)) not in self.history.flags:
+            self.add(e.Flagged(text))
+
+    def restart(self, restarted: e.Restarted) -> None:
+        self.resume()
+        for text in loose_ends(self.history, has_succeeded=True):
+            self.flag(text)
+        self.add(restarted)
 
     def end(self, outcome: e.Conclusion) -> None:
         self.resume()
+        for text in loose_ends(self.history, has_succeeded=outcome.state == "succeeded"):
+            self.flag(text)
         self.add(e.RunEnded(self.history.serial + 1, outcome))
 
     def tell(self, event: events.RunEvent, *, in_order: bool = False, delay_ms: int = 0) -> None:
@@ -108,6 +126,11 @@ class Draft:
             self._tasks += self._of_step(step, with_steps and self.now_ms - step.at_ms < RESUBMIT_MS)
         for alarm in history.alarms.values() if history.end is None else ():
             self._tasks.append(self._alarm(alarm))
+        if history.end is None:
+            self._tasks += self._to_steer()
+        for number, (text, at_ms) in enumerate(history.flags.items(), 1):
+            if with_steps and self.now_ms - at_ms < RESUBMIT_MS:
+                self._tasks.append(self._flag_letter(number, text))
         self._has_summary |= with_steps
 
     def write(self) -> PageWrite | None:
@@ -115,7 +138,8 @@ class Draft:
         history, page, summary = self.history, None, None
         if self.entries:
             self._notes = history.new_notes.for_one_page()
-            page = HistoryRecord(history.next_page_id, e.page_text(self._texts, self._notes), self.now_ms)
+            text = e.page_text(self._texts, self._notes, max(map(e.format_of, self.entries)))
+            page = HistoryRecord(history.next_page_id, text, self.now_ms)
         if self._has_summary:
             summary = history.summary(self.now_ms, history.pages + bool(page))
         if not (page or summary or self._tasks):
@@ -133,9 +157,20 @@ class Draft:
         match entry:
             case e.Called():
                 yield from self._of_step(self.history.steps[entry.serial])
+            case e.UndoCalled():
+                yield from self._of_step(self.history.steps[entry.called.serial])
+            case e.Reopened():
+                yield from self._of_step(self.history.steps[entry.serial], with_task=False)
+            case e.Flagged():
+                yield self._flag_letter(len(self.history.flags), entry.text)
+            case e.Undoing():
+                yield from self._to_steer()
+            case e.CancelAsked() | e.Unwinding():
+                yield self._turn(events.WakeUp())
+                yield from self._to_steer() if e.format_of(entry) > 1 else ()
             case e.Armed():
                 yield self._alarm(entry)
-            case e.Restarted() | e.CancelAsked() | e.Finished(is_supplied=True):
+            case e.Restarted() | e.Finished(is_supplied=True):
                 yield self._turn(events.WakeUp())
             case e.Halted():
                 yield from self._of_halt(entry)
@@ -145,6 +180,7 @@ class Draft:
                     yield from self._of_step(self.history.steps[serial])
                 if entry.is_retry:
                     yield self._turn(events.WakeUp())
+                    yield from self._to_steer()
             case e.RunEnded():
                 yield from self._to_parent(entry.serial, entry.outcome)
 
@@ -157,37 +193,61 @@ class Draft:
                 Header(called.handler + TURN, called.queue), child, "", event=events.Again(step.mark)
             )
             return
+        if step.is_closed:
+            return  # the turn would find the step's old end
         if with_task:
             self._has_given_keys |= bool(called.key)
-            header = Header(
-                called.handler, called.queue, called.ttr_ms, called.due_ms, called.then,
-                priority=called.priority, per=called.per,
-            )  # fmt: skip
-            yield self._signed(header).with_tasks(ids, (bytes(called.body),), (history.key_of(step),))
+            yield self.task_of(step)
         turn = self._turn(events.StepEnded(called.serial, step.tries))
         # Of a plain submit, the run only needs to know that it is stored.
         yield turn if called.kind == "submit" else replace(turn, after=ids, if_fails="run")
+
+    def task_of(self, step: RunStep) -> TaskBatch:
+        history, called = self.history, step.called
+        header = Header(
+            called.handler, called.queue, called.ttr_ms, called.due_ms, called.then,
+            priority=called.priority, per=called.per,
+        )  # fmt: skip
+        ids = Ids((), (history.id_of(step),))
+        return self._signed(header).with_tasks(ids, (bytes(called.body),), (history.key_of(step),))
+
+    def _to_steer(self) -> Iterator[TaskBatch]:
+        if any(step.is_closed or step.is_withdrawn or step.cancel for step in self.history.pending.values()):
+            yield self._turn(events.WakeUp(steers=True))
+
+    def _flag_letter(self, number: int, text: str) -> TaskBatch:
+        history, opened = self.history, self.history.opened
+        key = flag_key(history.run, opened.birth, history.rounds, number)
+        return self._letter(key, 0, {"halt": 0, "flag": text})
+
+    def _letter(self, key: str, due_ms: int, about: dict[str, object]) -> TaskBatch:
+        history, opened = self.history, self.history.opened
+        header = Header(opened.workflow + HALTED, opened.queue, due_ms=due_ms)
+        body = {
+            "run": history.run,
+            "birth": opened.birth,
+            **about,
+            "key": history.began.key if history.began else "",
+        }
+        return self._signed(header).with_tasks(
+            Ids((), (keyed_id(opened.queue, key),)), (e.encode(body),), (key,)
+        )
 
     def _alarm(self, alarm: e.Armed) -> TaskBatch:
         return self._turn(events.Alarm(alarm.at_ms), alarm.in_order, alarm.at_ms)
 
     def _of_halt(self, halt: e.Halted) -> Iterator[TaskBatch]:
-        history, opened = self.history, self.history.opened
-        assert history.began is not None
-        if halt.is_failure and history.began.parent is not None:
+        history = self.history
+        if halt.is_failure and history.parent is not None and not halt.holds_parent:
             yield from self._to_parent(
                 halt.serial, e.Conclusion("failed", e.NULL, halt.error, halt.error_class)
             )
-            return
+            if history.cancel is None:
+                return  # otherwise its clean-up has failed, and no retry of its parent will mend that
         may_pass = not (halt.is_failure or halt.needs)
-        header = Header(
-            opened.workflow + HALTED, opened.queue, due_ms=may_pass * (self.now_ms + LETTER_DELAY_MS)
-        )
-        key = letter_key(history.run, opened.birth, halt.serial)
-        body = {"run": history.run, "birth": opened.birth, "halt": halt.serial, "key": history.began.key}
-        yield self._signed(header).with_tasks(
-            Ids((), (keyed_id(opened.queue, key),)), (e.encode(body),), (key,)
-        )
+        is_delayed = may_pass or (halt.is_early and halt.holds_parent)
+        key = letter_key(history.run, history.opened.birth, halt.serial)
+        yield self._letter(key, is_delayed * (self.now_ms + LETTER_DELAY_MS), {"halt": halt.serial})
         if may_pass:
             yield self._recheck(halt)
 

@@ -8,7 +8,8 @@ There are three kinds of entries:
 - All other entries say what has happened to the run as a whole.
 
 A page is ``{"v": 1, "entries": […]}``, and may have "notes" (notes.py). A new kind of entry, or a new
-meaning, needs a new FORMAT. A field that earlier releases may ignore does not.
+meaning, needs a new FORMAT. A field that earlier releases may ignore does not. Each page names the lowest format
+that has its entries (``format_of``), so during an upgrade the workers of both releases can move most runs on.
 """
 
 from __future__ import annotations
@@ -26,10 +27,26 @@ from oncekeeper.runs.notes import Notes
 
 T = TypeVar("T")
 
-FORMAT: Final = 1
+FORMAT: Final = 2
+SUMMARY_FORMAT: Final = 1
 NULL: Final = Raw(b"null")
 
 RunState = Literal["pending", "running", "stopped", "failed", "succeeded", "cancelled"]
+
+
+CancelRule = Literal["0.3.0", "once", "always"]
+
+
+class Undo(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The task that undoes a step of the handler ``step``."""
+
+    step: str
+    handler: str
+    queue: str
+    body: Raw
+    per: str = ""
+    result: Literal["none", "needed", "optional"] = "none"
+    """Whether the step's result must still be added to ``body``."""
 
 
 class Conclusion(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -39,6 +56,12 @@ class Conclusion(msgspec.Struct, frozen=True, omit_defaults=True):
     result: Raw = NULL
     error: str = ""
     error_class: str = ""
+    may_have_run: bool = False
+    """Of a step that has not succeeded: one of its attempts may have taken effect."""
+    undos: tuple[Undo, ...] = ()
+    """Of a child run that has succeeded: what undoes its steps, the oldest first."""
+    is_undone: bool = False
+    """Of a run that has failed: its steps are undone, so no retry can let it go on."""
 
 
 class _Entry(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="is", tag=str.lower):
@@ -60,6 +83,8 @@ class Finished(_Entry, frozen=True):
     """The step was cancelled together with the run."""
     is_supplied: bool = False
     """A person has given the result, after it was lost."""
+    is_step_failure: bool = False
+    """The step has expired, or was cancelled by itself, and ``except StepFailed`` catches that."""
 
 
 class Arrived(_Entry, frozen=True):
@@ -97,7 +122,8 @@ class Called(_Entry, frozen=True):
     priority: int | None = None
     per: str = ""
     is_undo: bool = False
-    """It was started while an error was handled, so a cancel leaves it alone."""
+    """It was started in an ``except`` or a ``finally`` (handwritten.py)."""
+    is_shielded: bool = False
 
 
 class Slept(_Entry, frozen=True):
@@ -133,6 +159,20 @@ class GotCancel(_Entry, frozen=True):
     """The function has got the run's cancellation, in the wait with this serial, or (0) before one began."""
 
     serial: int = 0
+    number: int = 1
+    """That of the CancelAsked."""
+
+
+class MadeFinal(_Entry, frozen=True):
+    """These steps are final; without ``steps``, all so far."""
+
+    steps: tuple[int, ...] | None = None
+
+
+class Undoing(_Entry, frozen=True):
+    """A block with these steps has raised. The function waits until they are undone."""
+
+    steps: tuple[int, ...]
 
 
 class Recorded(_Entry, frozen=True):
@@ -156,10 +196,64 @@ class ValueSet(_Entry, frozen=True):
 
 
 class Emitted(_Entry, frozen=True):
-    """An item of the run's stream. They are numbered from 1."""
+    """An item of the run's stream. They are numbered from 1. 0: the stream has it from before a retry."""
 
     number: int
     value: Raw
+
+
+# --- undos and retries ------------------------------------------------------------------------------------------
+
+
+class Undoable(_Entry, frozen=True):
+    """This step has an undo. That is no decision, because a deploy may add one."""
+
+    serial: int
+    undo: Undo
+
+
+class Repays(_Entry, frozen=True):
+    """With this step, the function itself calls the undo of an earlier one. ``debt``: see run_step.py."""
+
+    serial: int
+    debt: tuple[int, int]
+
+
+class UndoCalled(_Entry, frozen=True):
+    """The run has started an undo, which is a step that the function knows nothing of."""
+
+    called: Called
+    debt: tuple[int, int]
+
+
+class Undone(_Entry, frozen=True):
+    """The last Undoing is over."""
+
+
+class Unwinding(_Entry, frozen=True):
+    """The function is over for good. The run stops its open steps, undoes the others, and then ends like this."""
+
+    outcome: Conclusion
+    trace: str = ""
+
+
+class Flagged(_Entry, frozen=True):
+    """A dead letter tells a person this. The run does not wait for that."""
+
+    text: str
+
+
+class Reopening(_Entry, frozen=True):
+    """A node takes back the end of this step that has this fence and ledger time
+    (node/operations/reopen_steps.py)."""
+
+    serial: int
+    fence: int
+    at_ms: int
+
+
+class Reopened(_Entry, frozen=True):
+    serial: int
 
 
 # --- the run as a whole -----------------------------------------------------------------------------------------
@@ -198,7 +292,23 @@ class Blocked(_Entry, frozen=True):
 
 
 class CancelAsked(_Entry, frozen=True):
+    """Its ``rule`` says where the function gets RunCancelled. No cancel enters a shield.
+
+    - "always", if the run has declared an undo or a shield: at each step and wait.
+    - "once", for all other runs: once in each strand, and not at a step in an ``except`` or a ``finally``.
+    - "0.3.0": like "once", as the workers of that release do it.
+    """
+
     by: str
+    rule: CancelRule = "0.3.0"
+    number: int = 1
+    spares_steps: bool = False
+    """A clean-up of its parent has started this run. So the cancel ends only its waits."""
+
+    @property
+    def is_lasting(self) -> bool:
+        """Whether a strand that has caught it gets it again."""
+        return self.rule == "always" or self.number > 1
 
 
 class Halted(_Entry, frozen=True):
@@ -217,6 +327,12 @@ class Halted(_Entry, frozen=True):
     """The step whose result a person must supply."""
     is_overrun: bool = False
     """The function has run for too long without a decision. To try it again holds up other runs."""
+    holds_parent: bool = False
+    """A failed child has a dead letter of its own, and its parent waits, because its steps are not settled."""
+    is_early: bool = False
+    """Steps were still open. The end of one may change what becomes of the run."""
+    undo: int = 0
+    """The undo that has failed."""
 
 
 class FailureTold(_Entry, frozen=True):
@@ -229,6 +345,8 @@ class Resumed(_Entry, frozen=True):
     halt: int
     is_retry: bool = False
     by: str = ""
+    keeps_ids: bool = False
+    """The failed steps keep their ids, and the stream takes no item twice. Release 0.3.0 did neither."""
 
 
 class Restarted(_Entry, frozen=True):
@@ -248,6 +366,9 @@ class Restarted(_Entry, frozen=True):
     values: tuple[ValueSet, ...] = ()
     cancel: CancelAsked | None = None
     has_got_cancel: bool = False
+    undos: tuple[Undo, ...] = ()
+    is_declared: bool = False
+    """As in ``RunDebts``."""
 
 
 class RunEnded(_Entry, frozen=True):
@@ -259,11 +380,32 @@ class RunEnded(_Entry, frozen=True):
 
 Arrival = Finished | Arrived | Rang
 Wait = Called | Slept | Receiving
-Decision = Wait | Took | Woke | GotCancel | Recorded | Branched | ValueSet | Emitted
+Decision = Wait | Took | Woke | GotCancel | Recorded | Branched | ValueSet | Emitted | MadeFinal | Undoing
+AboutUndos = Undoable | Repays | UndoCalled | Undone | Unwinding
 Entry = (
     Arrival | Decision | Opened | Began | Armed | Blocked | CancelAsked | Halted | FailureTold
-    | Resumed | Restarted | RunEnded
+    | Resumed | Restarted | RunEnded | AboutUndos | Flagged | Reopening | Reopened
 )  # fmt: skip
+
+
+def format_of(entry: Entry) -> int:
+    """Returns the lowest format whose readers do the right thing with this entry."""
+    match entry:
+        case Called():
+            is_new = entry.is_shielded
+        case Finished():
+            is_new = entry.is_step_failure or bool(entry.outcome.undos) or entry.outcome.is_undone
+        case CancelAsked():
+            is_new = entry != CancelAsked(entry.by)
+        case Halted():
+            is_new = entry.holds_parent
+        case Resumed():
+            is_new = entry.keeps_ids
+        case Restarted():
+            is_new = entry.is_declared or (entry.cancel is not None and format_of(entry.cancel) > 1)
+        case _:
+            is_new = isinstance(entry, MadeFinal | Undoing | AboutUndos | Flagged | Reopening | Reopened)
+    return 2 if is_new else 1
 
 
 class RunSummary(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -304,9 +446,9 @@ _decode_summary = msgspec.json.Decoder(RunSummary)
 _decode_number = msgspec.json.Decoder(_Numbered).decode
 
 
-def page_text(entries: Sequence[bytes], notes: Notes) -> bytes:
+def page_text(entries: Sequence[bytes], notes: Notes, version: int) -> bytes:
     noted = b',"notes":%b' % encode(notes) if notes.times or notes.values else b""
-    return b'{"v":%d,"entries":[%b]%b}' % (FORMAT, b",".join(entries), noted)
+    return b'{"v":%d,"entries":[%b]%b}' % (version, b",".join(entries), noted)
 
 
 def notes_in(page: bytes) -> Notes:

@@ -32,9 +32,11 @@ class Alarm(_Event, frozen=True):
 
 
 class WakeUp(_Event, frozen=True):
-    """The function may be able to go on. ``repairs``: the run's own tasks are submitted again, too."""
+    """The function may be able to go on. ``repairs``: the run's own tasks are submitted again, too.
+    ``steers``: a node must first stop or reopen steps, as the history says."""
 
     repairs: bool = False
+    steers: bool = False
 
 
 class Recheck(_Event, frozen=True):

@@ -8,16 +8,46 @@ import sys
 import threading
 from collections.abc import Callable
 from contextvars import Context
+from types import FrameType
 from typing import Final, NoReturn
 
 STUCK_S: Final = 10
 """How long a function may run without progress."""
 _RAISES_MAX: Final = 100
+_NOT_THEIRS: Final = ("oncekeeper.runs.", "oncekeeper.workflows", "asyncio.", "threading")
 _DEBUGGERS: Final = ("bdb", "pdb", "pydevd", "_pydevd_bundle")
 
 
 class Abandoned(BaseException):
     """Unwinds a function that is not needed any more. Its run goes on elsewhere, or later."""
+
+
+class _RaisingTracer:
+    """Raises Abandoned at each further line of a frame, so also in the ``except`` that has caught the last one."""
+
+    def __init__(self, frame: FrameType) -> None:
+        self._frame = frame
+        self._has_raised = False
+
+    def arm(self) -> None:
+        sys.settrace(lambda *_: None)
+        self._frame.f_trace = self
+
+    def __call__(self, _frame: FrameType, event: str, _value: object) -> _RaisingTracer | None:
+        if event == "return":
+            self._frame.f_trace = None
+            return None
+        if event == "line":
+            self._has_raised = True
+            # The traceback must not keep this tracer alive.
+            del self
+            raise Abandoned
+        return self
+
+    def __del__(self) -> None:
+        """Python stops tracing when a tracer raises, and then drops that tracer."""
+        if self._has_raised:
+            _RaisingTracer(self._frame).arm()
 
 
 class FunctionThread:
@@ -92,7 +122,13 @@ class FunctionThread:
         """Ends the function from within."""
         self.is_abandoned = True
         self._raises += 1
-        if self._raises > _RAISES_MAX:  # it catches everything in a loop, so it must sleep for ever instead
+        if self._raises > _RAISES_MAX:  # it catches everything in a loop
+            frame: FrameType | None = sys._getframe()
+            while frame is not None:
+                if not frame.f_globals.get("__name__", "").startswith(_NOT_THEIRS):
+                    _RaisingTracer(frame).arm()
+                frame = frame.f_back
+        if self._raises > 2 * _RAISES_MAX:  # this Python cannot end it, so it must sleep for ever instead
             if self._has_paused.locked():
                 self._has_paused.release()
             threading.Event().wait()

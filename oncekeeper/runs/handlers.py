@@ -10,7 +10,7 @@ event once. So they may simply run again after a crash.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import msgspec
@@ -23,11 +23,13 @@ from oncekeeper.handlers import Handler
 from oncekeeper.retries import GiveUp, Retry
 from oncekeeper.runs import entries as e
 from oncekeeper.runs import events
+from oncekeeper.runs.attempts import may_have_run
 from oncekeeper.runs.draft import DAY_MS
 from oncekeeper.runs.names import HALTED, MESSAGE, TURN, letter_key, parent_in
 from oncekeeper.runs.run_engine import RunEngine
 from oncekeeper.runs.run_job import LetterRan, OutcomeNeeded, RunTurn
 from oncekeeper.runs.steps import check_size
+from oncekeeper.task_info import info_of
 
 _OWN: dict[str, Any] = {
     "on_doubt": "rerun",
@@ -45,8 +47,13 @@ class WorkflowHandler(Handler):
 
     starts_runs = True
 
-    def __init__(self, name: str, function: Callable[..., Any], **options: Any) -> None:
+    def __init__(
+        self, name: str, function: Callable[..., Any], if_failed: object = "undo", **options: Any
+    ) -> None:
         super().__init__(name, function, **_OWN, **options)
+        if if_failed not in ("undo", "wait"):
+            raise ValueError(f"if_failed={if_failed!r} must be one of undo, wait")
+        self.undoes_failure = if_failed == "undo"
         self.is_async = True
         queue = options.get("queue", "default")
         self.own = (
@@ -74,6 +81,8 @@ class WorkflowHandler(Handler):
         if isinstance(event, events.Tidy):
             letter = keyed_id(task.queue, letter_key(run, birth, event.halt))
             await asyncio.to_thread(_close_letter, _client_of(task), letter)
+        elif isinstance(event, events.WakeUp) and event.steers:
+            await asyncio.to_thread(_client_of(task)._ask_about_run, "POST", run, "steps", {})
         elif isinstance(event, events.StepEnded) and task.after.ids:
             await self._step_ended(run, birth, event, next(iter(task.after.ids)))
         elif await self._take(run, birth, event) == "pending" and isinstance(event, events.Unstarted):
@@ -89,7 +98,13 @@ class WorkflowHandler(Handler):
             else:
                 return
         await self._take(
-            run, birth, event, step, await asyncio.to_thread(_outcome_of, _client_of(task), step, run)
+            run,
+            birth,
+            event,
+            step,
+            await asyncio.to_thread(
+                _outcome_of, _client_of(task), step, run, _host_of(task).results.handlers
+            ),
         )
 
     async def _message(
@@ -110,8 +125,10 @@ class WorkflowHandler(Handler):
         task = current_task()
         await self._take(run, "", e.Arrived(task.id_text, name, msgspec.Raw(text), task.submitted_ms))
 
-    async def _halted(self, run: str, birth: str, halt: int, key: str = "") -> None:
+    async def _halted(self, run: str, birth: str, halt: int, key: str = "", flag: str = "") -> None:
         """``key``: that of the run, for people."""
+        if flag:
+            raise GiveUp(f"run {run}: {flag}")
         await self._take(run, birth, LetterRan(halt))
 
     async def _take(
@@ -148,7 +165,7 @@ def _client_of(task: CurrentTask) -> Client:
 # --- what only a node knows ---------------------------------------------------------------------------------------
 
 
-def _outcome_of(client: Client, step: TaskId, run: str) -> e.Conclusion:
+def _outcome_of(client: Client, step: TaskId, run: str, handlers: Mapping[str, Handler]) -> e.Conclusion:
     """Asks how a step has ended. Closes its dead letter, because from now on its run answers for the failure."""
     told = client.task(step)
     if told["state"] == "executed":
@@ -160,18 +177,28 @@ def _outcome_of(client: Client, step: TaskId, run: str) -> e.Conclusion:
             return e.Conclusion(
                 "lost", error="its worker died before that was stored, or it has no JSON form"
             )
-    if told["state"] == "cancelled" and not told["closed"]:
-        return e.Conclusion("cancelled")
+    if told.get("stale"):
+        raise Retry("the node that has answered may not know yet that the step is retried")
+    attempts = info_of(told).attempts
+    is_cancelled = told["state"] == "cancelled" and not told["closed"]
+    was_tried = bool(attempts or told.get("fence"))
+    is_unsure = was_tried and may_have_run(handlers.get(told["handler"]), attempts, is_cancelled)
+    if is_cancelled:
+        return e.Conclusion("cancelled", may_have_run=is_unsure)
     if told["state"] == "dead" and not told["merged_into"]:
         client.close_letter(step, f"run {run} has got this failure")
     elif told["state"] not in ("dead", "cancelled"):
         raise Retry(f"the step is {told['state']}, as far as the node knows that has answered")
-    last = next((each for each in reversed(client.handle(step).info().attempts) if each.error), None)
+    last = next((each for each in reversed(attempts) if each.error), None)
     if last is None:
         return e.Conclusion(
-            "failed", error=(told.get("aside") or {}).get("reason") or "no reason is recorded"
+            "failed",
+            error=(told.get("aside") or {}).get("reason") or "no reason is recorded",
+            may_have_run=is_unsure,
         )
-    return e.Conclusion("failed", error=last.error or "", error_class=last.error_class or "")
+    return e.Conclusion(
+        "failed", error=last.error or "", error_class=last.error_class or "", may_have_run=is_unsure
+    )
 
 
 def _close_letter(client: Client, letter: TaskId) -> None:

@@ -4,7 +4,7 @@ A history is a row of numbered pages in the task log. Anybody may read it, and t
 takes the first page of each number (oncekeeper/log/run_port.py), so all readers see the same entries, and a run
 needs no lock and no owner. A writer that comes second reads on, and tries again.
 
-    pending --Began--> running --RunEnded--> succeeded, cancelled
+    pending --Began--> running --RunEnded--> succeeded, cancelled, failed and undone
                         |   ^
                    Halted   Resumed
                         v   |
@@ -16,6 +16,8 @@ serial, so the step's task exists once however often it is submitted.
 
 from __future__ import annotations
 
+import copy
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Final, assert_never
 
@@ -24,8 +26,10 @@ import msgspec
 from oncekeeper.dedup.ids import keyed_id
 from oncekeeper.log.run_port import PAGE_IDS, SUMMARY_IDS, HistoryRecord
 from oncekeeper.runs import entries as e
+from oncekeeper.runs.debts import RunDebts
 from oncekeeper.runs.names import SUBMIT_KEY, ParentLink, digest, step_key
 from oncekeeper.runs.notes import Notes
+from oncekeeper.runs.run_step import RunStep
 from oncekeeper.text.cutting import cut_bytes
 
 DECISIONS_MAX: Final = 50_000
@@ -49,19 +53,6 @@ def page_id(run: str, birth: str, number: int) -> bytes:
     return digest(f"{run}/{birth if number else ''}/{number}", PAGE_IDS)
 
 
-class RunStep(msgspec.Struct):
-    """A task that the function has started."""
-
-    called: e.Called
-    at_ms: int
-    tries: int = 1
-    finished: e.Finished | None = None
-    order: int = 0
-    """Steps that have ended later have higher numbers."""
-    mark: int = 0
-    """The highest ``Finished.mark`` so far."""
-
-
 class RunHistory:
     def __init__(self, run: str, first_page: int = 0) -> None:
         self.run = run
@@ -78,7 +69,13 @@ class RunHistory:
         self.alarms: dict[int, e.Armed] = {}
         self.values: dict[str, e.ValueSet] = {}
         self.cancel: e.CancelAsked | None = None
-        self.had_got_cancel = False  # before the last restart
+        """The last one."""
+        self.cancels: dict[int, e.CancelAsked] = {}  # by number
+        self.cancel_before_restart: e.CancelAsked | None = None
+        """The one that the function had got by its last restart."""
+        self.unwinding: e.Unwinding | None = None
+        self.unwinding_order = 0
+        """Steps with a higher ``order`` have ended after the function."""
         self.halt: e.Halted | None = None
         self.halted_ms = 0
         self.is_reported = False
@@ -91,6 +88,17 @@ class RunHistory:
         self.decisions: list[e.Decision] = []
         self.steps: dict[int, RunStep] = {}
         self.pending: dict[int, RunStep] = {}
+        self.failed: dict[int, RunStep] = {}
+        """Also those that were cancelled. The one that has ended last is the last."""
+        self.debts = RunDebts(self.steps)
+        self.undoing: e.Undoing | None = None
+        self.undone_steps: set[int] = set()
+        """The steps that a block has stopped or undone."""
+        self.serial_at_cancel = 0
+        self.flags: dict[str, int] = {}
+        """The text of each Flagged, with its time."""
+        self.streamed = Counter[bytes]()
+        """The items of the stream that a retry has taken back, and that the function has not emitted again."""
         self.timed: dict[int, e.Slept | e.Receiving] = {}
         self.blocked: tuple[int, ...] = ()
         self.notes = Notes()
@@ -100,6 +108,24 @@ class RunHistory:
         """By task, in their order. None: it was taken before the last restart."""
         self.inbox: dict[str, dict[str, e.Arrived]] = {}
         """The messages that are not taken yet, by name and task."""
+
+    def copy(self) -> RunHistory:
+        """Returns a copy to which a node may add entries. Those change no messages and no times."""
+        other = copy.copy(self)
+        other.timeline = [*self.timeline]
+        other.decisions = [*self.decisions]
+        other.steps = {serial: copy.copy(step) for serial, step in self.steps.items()}
+        other.pending = {serial: other.steps[serial] for serial in self.pending}
+        other.failed = {serial: other.steps[serial] for serial in self.failed}
+        other.debts = self.debts.copy_for(other.steps)
+        other.cancels = dict(self.cancels)
+        other.flags = dict(self.flags)
+        other.streamed = self.streamed.copy()
+        return other
+
+    @property
+    def parent(self) -> ParentLink | None:
+        return self.began.parent if self.began else None
 
     @property
     def is_opened(self) -> bool:
@@ -129,7 +155,7 @@ class RunHistory:
         called = step.called
         if called.kind == "submit":
             return called.key or f"{SUBMIT_KEY}{self.run}/{self.opened.birth}/{called.serial}"
-        return step_key(self.link(called.serial), step.tries, called.kind == "child")
+        return step_key(self.link(called.serial), step.key_number, called.kind == "child")
 
     def id_of(self, step: RunStep) -> bytes:
         return keyed_id(step.called.queue, self.key_of(step))
@@ -137,7 +163,7 @@ class RunHistory:
     def summary(self, now_ms: int, pages: int) -> HistoryRecord:
         began, failure = self.began, self.end.outcome if self.end else self.halt
         summary = e.RunSummary(
-            e.FORMAT, self.opened, self.state, now_ms, pages, self.first_page, is_over=self.end is not None,
+            e.SUMMARY_FORMAT, self.opened, self.state, now_ms, pages, self.first_page, is_over=self.end is not None,
             key=began.key if began else "",
             arguments=cut_bytes(bytes(began.body), _ARGUMENTS_BYTES) if began else "",
             parent=began.parent.run if began and began.parent else "", halt=self.halt.serial if self.halt else 0,
@@ -145,7 +171,7 @@ class RunHistory:
         )  # fmt: skip
         return HistoryRecord(summary_id(self.run), e.encode(summary), self.opened.at_ms, pages)
 
-    def restart(self, body: bytes, has_got_cancel: bool) -> e.Restarted:
+    def restart(self, body: bytes, has_got_cancel: bool, undos: tuple[e.Undo, ...]) -> e.Restarted:
         """Returns the entry with which the function begins again."""
         assert self.began is not None
         waiting = {task for some in self.inbox.values() for task in some}
@@ -154,7 +180,8 @@ class RunHistory:
             self.serial, self.items, self.clock_ms, tuple(self.alarms.values()),
             inbox=tuple(each for task, each in self.messages.items() if each and task in waiting),
             taken=tuple(task for task in self.messages if task not in waiting)[-_TAKEN_KEPT:],
-            values=tuple(self.values.values()), cancel=self.cancel, has_got_cancel=has_got_cancel,
+            values=tuple(self.values.values()), cancel=self.cancel, has_got_cancel=has_got_cancel, undos=undos,
+            is_declared=self.debts.is_declared,
         )  # fmt: skip
 
     # --- adding up ----------------------------------------------------------------------------------------------
@@ -173,6 +200,8 @@ class RunHistory:
             self._decide(entry, at_ms)
         elif isinstance(entry, e.Arrival):
             self._arrive(entry)
+        elif isinstance(entry, e.AboutUndos):
+            self._note_undo(entry, at_ms)
         else:
             match entry:
                 case e.Opened():
@@ -184,7 +213,13 @@ class RunHistory:
                 case e.Blocked():
                     self.blocked = entry.serials
                 case e.CancelAsked():
-                    self.cancel = entry
+                    self._cancel(entry)
+                case e.Flagged():
+                    self.flags[entry.text] = at_ms
+                case e.Reopening():
+                    self.steps[entry.serial].reopening = entry
+                case e.Reopened():
+                    self.steps[entry.serial].is_closed = False
                 case e.Halted():
                     self.halt, self.halted_ms, self.is_reported = entry, at_ms, False
                     self.serial, self.blocked = entry.serial, ()
@@ -192,7 +227,7 @@ class RunHistory:
                     self.is_reported = True
                 case e.Resumed():
                     if entry.is_retry and self.halt is not None:
-                        self._rewind(self.halt, at_ms)
+                        self._rewind(self.halt, entry.keeps_ids, at_ms)
                     self.halt = None
                 case e.Restarted():
                     self._restart(entry)
@@ -207,8 +242,17 @@ class RunHistory:
         self.blocked = ()
         match entry:
             case e.Called():
-                self.serial = entry.serial
-                self.steps[entry.serial] = self.pending[entry.serial] = RunStep(entry, at_ms)
+                self._begin_step(entry, at_ms, len(self.decisions))
+            case e.MadeFinal():
+                self.debts.commit(entry.steps, self.serial)
+            case e.Undoing():
+                self.undoing = entry
+                self.undone_steps.update(
+                    serial
+                    for serial in entry.steps
+                    if serial in self.pending or (serial, 0) in self.debts.owed
+                )
+                self._withdraw(entry.steps)
             case e.Slept() | e.Receiving():
                 self.serial = entry.serial
                 self.timed[entry.serial] = entry
@@ -218,15 +262,15 @@ class RunHistory:
                 self.inbox_bytes -= len(message.value)
             case e.ValueSet():
                 self.values[entry.name] = entry
+            case e.Emitted(number=0):
+                self.streamed[bytes(entry.value)] -= 1
             case e.Emitted():
                 self.items = entry.number
 
     def _arrive(self, entry: e.Arrival) -> None:
         match entry:
             case e.Finished():
-                step = self.steps[entry.serial]
-                step.finished, step.order, step.mark = entry, len(self.timeline), max(step.mark, entry.mark)
-                self.pending.pop(entry.serial, None)
+                self._finish(entry)
             case e.Arrived():
                 self.messages[entry.task] = self.inbox.setdefault(entry.name, {})[entry.task] = entry
                 self.inbox_length += 1
@@ -238,21 +282,79 @@ class RunHistory:
                 if alarm is not None and alarm.in_order:
                     self.heard_ms = max(self.heard_ms, entry.at_ms)
 
-    def _rewind(self, failure: e.Halted, at_ms: int) -> None:
+    def _begin_step(self, called: e.Called, at_ms: int, position: int) -> RunStep:
+        self.serial = called.serial
+        step = self.steps[called.serial] = self.pending[called.serial] = RunStep(called, at_ms, position)
+        self.debts.is_declared |= called.is_shielded
+        return step
+
+    def _finish(self, finished: e.Finished) -> None:
+        step = self.steps[finished.serial]
+        step.finished = finished
+        step.order = len(self.timeline)
+        step.mark = max(step.mark, finished.mark)
+        step.may_have_run |= finished.outcome.may_have_run
+        self.pending.pop(finished.serial, None)
+        self.failed.pop(finished.serial, None)
+        if step.has_failed:
+            self.failed[finished.serial] = step
+        self.debts.ended(step)
+
+    def _note_undo(self, entry: e.AboutUndos, at_ms: int) -> None:
+        match entry:
+            case e.Undoable():
+                self.debts.declare(self.steps[entry.serial], entry.undo)
+            case e.Repays():
+                self.debts.assign(self.steps[entry.serial], entry.debt)
+            case e.UndoCalled():
+                self.debts.assign(self._begin_step(entry.called, at_ms, 0), entry.debt)
+            case e.Undone():
+                self.undoing = None
+            case e.Unwinding():
+                self.unwinding = entry
+                self.unwinding_order = len(self.timeline)
+                self.blocked = ()
+                self._withdraw(self.pending)
+
+    def _withdraw(self, serials: Iterable[int]) -> None:
+        for step in (self.pending[serial] for serial in serials if serial in self.pending):
+            step.is_withdrawn |= not step.is_clean_up
+
+    def _cancel(self, cancel: e.CancelAsked) -> None:
+        self.cancel = self.cancels[cancel.number] = cancel
+        self.serial_at_cancel = self.serial
+        for step in self.pending.values():
+            step.get(cancel)
+
+    def _rewind(self, failure: e.Halted, keeps_ids: bool, at_ms: int) -> None:
         self.rewinds += 1
+        if keeps_ids:
+            taken_back = self.decisions[failure.position :]
+            self.streamed.update(bytes(each.value) for each in taken_back if isinstance(each, e.Emitted))
         del self.decisions[failure.position :]
         for serial in failure.redo:
             step = self.pending[serial] = self.steps[serial]
-            step.finished, step.at_ms = None, at_ms
+            self.failed.pop(serial, None)
+            self.debts.retried(step)
+            step.finished = step.reopening = step.cancel = None
+            step.is_withdrawn = False
+            step.at_ms = at_ms
             if not step.mark:  # a child run that has begun goes on from its own failed step
                 step.tries += 1
+                step.key_number += not keeps_ids
+                step.is_closed = keeps_ids
 
     def _restart(self, entry: e.Restarted) -> None:
         self._begin_round()
         self.rewinds += 1
         self.first_page, self.opened, self.began = self.pages, entry.opened, entry.began
         self.rounds, self.serial, self.items = entry.rounds, entry.serial, entry.items
-        self.clock_ms, self.cancel, self.had_got_cancel = entry.clock_ms, entry.cancel, entry.has_got_cancel
+        self.clock_ms = entry.clock_ms
+        if entry.cancel is not None:
+            self.cancel = self.cancels[entry.cancel.number] = entry.cancel
+        self.cancel_before_restart = entry.cancel if entry.has_got_cancel else None
+        self.debts = RunDebts(self.steps, entry.undos)
+        self.debts.is_declared = entry.is_declared
         self.alarms = {each.at_ms: each for each in entry.alarms}
         self.values = {each.name: each for each in entry.values}
         self.messages = dict.fromkeys(entry.taken)
@@ -267,7 +369,7 @@ def may_swap(ours: Sequence[e.Entry], theirs: Sequence[e.Entry]) -> bool:
     and a decision stays right if more arrives after it."""
     if not (only_arrive(ours) or only_arrive(theirs)):
         return False
-    of_the_run = e.Opened | e.Restarted | e.Resumed | e.RunEnded
+    of_the_run = e.Opened | e.Restarted | e.Resumed | e.RunEnded | e.CancelAsked | e.Undoing | e.Unwinding
     return not any(isinstance(each, of_the_run) for each in (*ours, *theirs)) and not (
         _subjects(ours) & _subjects(theirs)
     )

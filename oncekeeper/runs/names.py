@@ -72,6 +72,10 @@ def letter_key(run: str, birth: str, serial: int) -> str:
     return f"{LETTER_KEY}{run}/{birth}/{serial}"
 
 
+def flag_key(run: str, birth: str, rounds: int, number: int) -> str:
+    return f"{LETTER_KEY}{run}/{birth}/{rounds}.{number}"
+
+
 def message_key(run: str, key: str) -> str:
     """The same event may be sent to several runs."""
     return f"{MESSAGE_KEY}{run}/{key}"

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 
 from oncekeeper.dedup.ids import Ids
+from oncekeeper.errors import InvalidTask
 from oncekeeper.handlers import Handler
 from oncekeeper.log.run_port import HistoryRecord
 from oncekeeper.message.times import wall_ms
@@ -24,6 +25,20 @@ def history_in(run: str, first_page: int, pages: Iterable[bytes]) -> RunHistory:
     return history
 
 
+def _undo_misfit(handlers: Mapping[str, Handler], history: RunHistory) -> str:
+    app = history.opened.workflow.partition(".")[0]
+    for key, owed in history.debts.owed.items():
+        handler, undo = handlers.get(owed.handler), history.debts.complete(key)
+        if handler is None and owed.handler.partition(".")[0] == app:
+            return f"it may need {owed.handler} to undo step {owed.step}, and the code has no such task"
+        try:
+            if handler is not None and undo is not None:
+                handler.signature.decode(bytes(undo.body))
+        except InvalidTask as error:
+            return f"the undo of step {owed.step} would not take its arguments: {error}"
+    return ""
+
+
 def misfit(handlers: Mapping[str, Handler], history: RunHistory) -> str:
     """Returns why an open run could not go on with these handlers; "" if it could. Spoils ``history``."""
     workflow, has_failed = handlers.get(history.opened.workflow), history.state == "failed"
@@ -35,6 +50,8 @@ def misfit(handlers: Mapping[str, Handler], history: RunHistory) -> str:
         return f"the workflow's queue was {history.opened.queue}, and must stay that while the run is open"
     if history.began is None:
         return ""
+    if history.unwinding is not None:
+        return _undo_misfit(handlers, history)  # its function is not called again
     draft = Draft(history, wall_ms(), lambda: Ids(((1, 1),)))
     draft.resume(is_retry=has_failed)
     call = FunctionCall(workflow, history)
@@ -46,6 +63,10 @@ def misfit(handlers: Mapping[str, Handler], history: RunHistory) -> str:
         with suppress(Abandoned):
             call.steps.read_all_results()
         ending = call.replay.stop
+    if why := _undo_misfit(handlers, history):
+        return why
+    if isinstance(ending, e.Unwinding) and ending.outcome.is_undone and not history.failed:
+        return f"it would fail, and undo its steps: {ending.outcome.error}"
     if (
         not isinstance(ending, e.Halted)
         or ending.needs

@@ -14,14 +14,13 @@ from __future__ import annotations
 
 import os
 import sys
-from asyncio import CancelledError
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from itertools import takewhile
 from typing import Any, NoReturn, TypeVar
 
-from oncekeeper.errors import InvalidHandler, InvalidTask, RunCancelled, TaskFailed
-from oncekeeper.raised.reading import single
+from oncekeeper.errors import InvalidHandler, InvalidTask
 from oncekeeper.runs import entries as e
+from oncekeeper.runs.cancels import Doing, RunCancels
 from oncekeeper.runs.draft import Draft
 from oncekeeper.runs.function_thread import FunctionThread
 from oncekeeper.runs.history import DECISIONS_MAX, HISTORY_BYTES_MAX, RunHistory
@@ -47,14 +46,13 @@ class RunReplay:
         self.position = 0
         """How many decisions the function has got through."""
         self.waits: Sequence[e.Wait] = ()
-        """What the paused function waits for. Empty if it only waits for a new page."""
+        """What the paused function waits for."""
+        self.is_waiting = False
+        """False if it has paused only because the page is full."""
         self.stop: e.Halted | None = None
-        self.knows_of_cancel, self.has_raised_cancel = history.had_got_cancel, False
-        self.to_cancel: dict[Any, None] = {}
-        self.strand: Callable[[], object] = lambda: None
-        self.strands: Callable[[], Iterable[object]] = lambda: [None]
-        """The one that runs, and all. A plain function is one *strand*, and an async one has one for each asyncio
-        task."""
+        self.is_given_up = False
+        """The function was ended, because it has caught its cancel again and again."""
+        self.cancels = RunCancels(history, self.flag, self._give_up)
         self.thread = FunctionThread(main)
         self.block: Any = None
         """The open ``together`` block (oncekeeper/runs/step_block.py)."""
@@ -90,14 +88,32 @@ class RunReplay:
         self._pass()
         return recorded
 
-    def begin(self, kind: type[D], fits: Callable[[D], bool], make: Callable[[int], D]) -> D:
-        """Does ``decide`` for a step, a sleep or a receive. ``make`` gets its serial. Raises RunCancelled."""
+    def begin(
+        self, kind: type[D], fits: Callable[[D], bool], make: Callable[[int], D], doing: Doing, loss: str = ""
+    ) -> D:
+        """Does ``decide`` for a step, a sleep or a receive. ``make`` gets its serial. Raises RunCancelled.
+        ``loss``: as in ``RunCancels.check``."""
         self.refuse_in_block()
-        recorded, may_cancel = self._next(), not (kind is e.Called and is_undoing())
-        if recorded == e.GotCancel() or (recorded is None and may_cancel and self._is_cancel_due):
-            self._cancel(0)
-        self.check_cancel(may_cancel)
+        recorded = self._next()
+        if recorded is None:
+            due = self.cancels.due
+            learns = due is not None and not self.cancels.spares(due, doing)
+        else:
+            learns = isinstance(recorded, e.GotCancel) and not recorded.serial
+        if learns:
+            self._learn_of_cancel(0)
+        self.cancels.check(doing, loss)
         return self.decide(kind, fits, lambda: make(self.history.serial + 1))
+
+    def add(self, entry: e.Entry) -> None:
+        """Adds an entry that is no decision."""
+        if self.thread.is_abandoned:
+            self.thread.unwind()
+        self.draft.add(entry)
+
+    def flag(self, text: str) -> None:
+        if not self.thread.is_abandoned:
+            self.draft.flag(text)
 
     def refuse_in_block(self) -> None:
         if self.block is not None:
@@ -141,7 +157,7 @@ class RunReplay:
         if self.thread.is_abandoned:
             self.thread.unwind()
         while self.draft.is_full:
-            self.waits = ()
+            self.is_waiting = False
             self.thread.pause()
         position, decisions = self._next_position(), self.history.decisions
         return decisions[position] if position < len(decisions) else None
@@ -175,7 +191,7 @@ class RunReplay:
         RunCancelled, but never while one of them is a step: the function must learn whether that took effect."""
         may_cancel = not any(isinstance(each, e.Called) for each in waits)
         while True:
-            self.check_cancel(may_cancel)
+            self.cancels.check("wait" if may_cancel else "result")
             if over := self.next_over(waits, may_cancel, most=1):
                 return over[0]
 
@@ -196,14 +212,13 @@ class RunReplay:
                 if len(waits) > 1:
                     self._record(e.Woke(tuple(each.serial for each in ready)))
                 return ready
-            if may_cancel and self._is_cancel_due:
-                self._cancel(waits[0].serial)
+            if may_cancel and self.cancels.due:
+                self._learn_of_cancel(waits[0].serial)
                 return []
-            self.waits = waits
-            self.thread.pause()
+            self.pause_for(waits)
         by_serial = {each.serial: each for each in waits}
         if isinstance(recorded, e.GotCancel) and recorded.serial in by_serial:
-            self._cancel(recorded.serial)
+            self._learn_of_cancel(recorded.serial)
             return []
         if len(waits) == 1 and (isinstance(waits[0], e.Receiving) or self._ready(waits)):
             return [*waits]
@@ -234,37 +249,22 @@ class RunReplay:
         finished = self.history.steps[wait.serial].finished if isinstance(wait, e.Called) else None
         return finished is not None and finished.outcome.state in ("failed", "cancelled")
 
-    @property
-    def _is_cancel_due(self) -> bool:
-        return self.history.cancel is not None and not self.knows_of_cancel
+    def _learn_of_cancel(self, serial: int) -> None:
+        number = self.history.cancel.number if self.history.cancel else 1
+        got = self.decide(e.GotCancel, lambda _: True, lambda: e.GotCancel(serial, number))
+        self.cancels.learn(self.history.cancels[got.number])
 
-    def _cancel(self, serial: int) -> None:
-        self.decide(e.GotCancel, lambda _: True, lambda: e.GotCancel(serial))
-        self.learn_of_cancel()
-
-    def learn_of_cancel(self) -> None:
-        """From here on, each strand that exists now will get the cancellation once."""
-        if not self.knows_of_cancel:
-            self.knows_of_cancel = True
-            self.to_cancel = dict.fromkeys(self.strands())
-
-    def cancellation(self, strand: object) -> RunCancelled:
-        """Returns the error to raise in this strand, which gets no further one."""
-        self.to_cancel.pop(strand, None)
-        self.has_raised_cancel = True
-        by = self.history.cancel.by if self.history.cancel else ""
-        return RunCancelled(f"run {self.history.run} was cancelled by {by}")
-
-    def check_cancel(self, may_cancel: bool) -> None:
-        """Raises RunCancelled if it is this strand's turn. One that handles that of another strand has got it,
-        too."""
-        if self.to_cancel and (strand := self.strand()) in self.to_cancel:
-            if any(isinstance(each, RunCancelled) for each in _handled()):
-                del self.to_cancel[strand]
-            elif may_cancel:
-                raise self.cancellation(strand)
+    def pause_for(self, waits: Sequence[e.Wait]) -> None:
+        """Pauses the function until the history has news. That has one way on, so it needs no entry."""
+        self.waits = waits
+        self.is_waiting = True
+        self.thread.pause()
 
     # --- stopping -----------------------------------------------------------------------------------------------
+
+    def _give_up(self) -> NoReturn:
+        self.is_given_up = True
+        self.thread.unwind()
 
     def halt(self, error: str, needs: int = 0) -> NoReturn:
         self.stop = self.stop or e.Halted(self.history.serial + 1, error, position=self.position, needs=needs)
@@ -276,25 +276,6 @@ class RunReplay:
             f"its code does not fit its history: the code now {now}{place}, "
             f"but at that point the history says that it {describe(recorded)}"
         )
-
-
-def is_undoing() -> bool:
-    """Whether the function is in the ``except`` or ``finally`` of a failed step or a cancellation. A cancel must
-    not keep it from undoing its steps."""
-    for error in _handled():
-        if isinstance(error, TimeoutError):  # asyncio makes that of a CancelledError
-            return False
-        if isinstance(error, TaskFailed | CancelledError):
-            return True
-    return False
-
-
-def _handled() -> Iterator[BaseException]:
-    """Yields the error that is being handled, and those that were when it was raised."""
-    error = sys.exception()
-    while error is not None:
-        yield from single(error)
-        error = error.__context__
 
 
 def describe(decision: e.Decision) -> str:
@@ -318,6 +299,8 @@ _VERBS = {
     e.Took: "gets a message or its timeout",
     e.Woke: "goes on after one of several waits",
     e.GotCancel: "gets the cancellation",
+    e.MadeFinal: "makes its steps final",
+    e.Undoing: "leaves a saga() by an error",
     e.Branched: "takes a branch",
     e.Emitted: "emits an item",
 }

@@ -20,6 +20,7 @@ from oncekeeper.runs import entries as e
 from oncekeeper.runs import events
 from oncekeeper.runs.draft import DAY_MS, Draft
 from oncekeeper.runs.function_call import FunctionCall, Watch
+from oncekeeper.runs.function_end import Ending
 from oncekeeper.runs.function_thread import STUCK_S
 from oncekeeper.runs.history import (
     INBOX_BYTES_MAX,
@@ -30,6 +31,7 @@ from oncekeeper.runs.history import (
     only_arrive,
 )
 from oncekeeper.runs.history_reader import HistoryReader
+from oncekeeper.runs.undoing import undo_next
 
 ALARM_MS_MAX: Final = 360 * DAY_MS
 """A task cannot be delayed by much more, so a longer sleep takes several alarms."""
@@ -113,7 +115,7 @@ class RunJob:
         has_news = any(isinstance(each, e.Finished) for each in draft.entries)
         if self._must_call or (has_news and not history.pending):
             self._must_call = True
-            if history.state in ("running", "stopped") and not self._call(draft):
+            if _goes_on(history) and not self._call(draft):
                 return None
         elif has_news:
             # Other steps may end at the same time in other workers. If all of them called the function, all but one
@@ -186,6 +188,11 @@ class RunJob:
             self._tell(turn, draft, results)
         elif isinstance(event, events.Again):  # its parent waits for it again
             self._must_repair = True
+        elif isinstance(event, events.ChildEnded) and event.outcome.undos and event.serial in history.pending:
+            undos = ", ".join(sorted({each.handler for each in event.outcome.undos}))
+            turn.error = GiveUp(
+                f"run {self.run} has ended before its child, and without these undos: {undos}"
+            )
         is_repeated = turn.attempt > 1 and len(draft.entries) == count and turn.error is None
         self._must_repair |= event == events.WakeUp(repairs=True) or (
             is_repeated and not self._setting.is_atomic
@@ -236,6 +243,8 @@ class RunJob:
             turn.error = GiveUp(f"this task has not waited for the step that it reports to run {self.run}")
             return
         elif outcome is None and step.called.kind == "child":
+            if step.cancel or step.is_withdrawn:
+                draft.tell(events.WakeUp(steers=True))  # it had no history yet that could take the cancel
             return  # the child has begun, and will tell its end by itself
         elif outcome is None and step.called.returns_nothing:
             outcome = e.Conclusion("succeeded")
@@ -262,40 +271,61 @@ class RunJob:
             error = f"its function ran for {STUCK_S} s without reaching a step. Move slow work into a step"
             self._conclude(draft, e.Halted(history.serial + 1, error, is_overrun=True))
             return True
-        if live.call is None or live.call.rewinds != history.rewinds:
-            live.abandon_call()
-            live.call = FunctionCall(self.turns[0].workflow, history, self._setting.watch)
-        if not live.call.replay.go_on(draft):
-            self._has_overrun = True
-            self._begin_again()  # it was interrupted at any line, perhaps while it changed the history
-            return False
-        if (ending := live.call.ending) is not None:
-            live.abandon_call()
-            self._conclude(draft, ending)
-        elif waits := live.call.replay.waits:
-            draft.resume()
-            _arm(draft, [each for each in waits if not isinstance(each, e.Called)])
+        while not draft.is_full and history.end is None:
+            if history.unwinding or history.undoing:
+                if (after_undos := undo_next(draft)) is not None:
+                    self._conclude(draft, after_undos)
+                    break
+                draft.resume()
+                if history.unwinding or history.undoing:
+                    break
+            if live.call is None or live.call.rewinds != history.rewinds:
+                live.abandon_call()
+                live.call = FunctionCall(self.turns[0].workflow, history, self._setting.watch)
+            replay = live.call.replay
+            if not replay.go_on(draft):
+                self._has_overrun = True
+                self._begin_again()  # it was interrupted at any line, perhaps while it changed the history
+                return False
+            if (ending := live.call.ending) is not None:
+                live.abandon_call()
+                self._conclude(draft, ending)
+            elif replay.is_waiting and not (
+                history.state == "failed" and not replay.waits and not history.undoing
+            ):
+                draft.resume()
+                _arm(draft, [each for each in replay.waits if not isinstance(each, e.Called)])
+            if history.halt or not (history.unwinding or history.undoing):
+                break
         return True
 
     @staticmethod
-    def _conclude(draft: Draft, ending: e.Conclusion | e.Halted | e.Restarted) -> None:
+    def _conclude(draft: Draft, ending: Ending) -> None:
         if isinstance(ending, e.Conclusion):
             draft.end(ending)
-        elif isinstance(ending, e.Restarted) or not _is_same_stop(draft.history.halt, ending):
+        elif isinstance(ending, e.Restarted):
+            draft.restart(ending)
+        elif isinstance(ending, e.Unwinding) or not _is_same_stop(draft.history.halt, ending):
             draft.resume()
             draft.add(ending)
 
 
+def _goes_on(history: RunHistory) -> bool:
+    is_early = history.end is None and history.halt is not None and history.halt.is_early
+    return history.state in ("running", "stopped") or is_early
+
+
 def _finished(history: RunHistory, serial: int, outcome: e.Conclusion, mark: int = 0) -> e.Finished:
-    return e.Finished(
-        serial, outcome, mark, by_cancel=outcome.state == "cancelled" and history.cancel is not None
-    )
+    is_cancelled = outcome.state == "cancelled"
+    by_cancel = is_cancelled and history.steps[serial].cancel is not None
+    return e.Finished(serial, outcome, mark, by_cancel, is_step_failure=is_cancelled and not by_cancel)
 
 
 def _is_same_stop(halt: e.Halted | None, new: e.Halted) -> bool:
     """The texts do not count: they differ each time if the function is not deterministic."""
-    return (
-        halt is not None and not new.is_failure and (halt.position, halt.needs) == (new.position, new.needs)
+    return halt is not None and all(
+        getattr(halt, field) == getattr(new, field)
+        for field in ("is_failure", "position", "needs", "redo", "holds_parent")
     )
 
 

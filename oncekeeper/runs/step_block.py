@@ -7,8 +7,8 @@ from typing import Any
 
 from oncekeeper.errors import InvalidTask
 from oncekeeper.runs import entries as e
-from oncekeeper.runs.history import RunStep
 from oncekeeper.runs.replay import RunReplay
+from oncekeeper.runs.run_step import RunStep
 
 _MARK = "\0together"  # no name that ``changed`` takes
 
@@ -31,7 +31,7 @@ class StepBlock:
 
     def add(self, start: Callable[[], bytes], called: Callable[[int], e.Called]) -> bytes:
         """Returns the id that the step will have."""
-        if self._replay.strand() is not self._strand:
+        if self._replay.cancels.strand() is not self._strand:
             raise InvalidTask("together", "must not let other coroutines run inside of its block")
         self._starts.append(start)
         return self._replay.history.id_of(RunStep(called(self._next_serial()), 0))
@@ -55,7 +55,7 @@ class StepBlock:
         # A run that has passed this block under release 0.3.0 has started each step at once.
         if replay.has_branched(f"{_MARK} {self._number}", is_binding=False):
             replay.block = self
-        self._strand = replay.strand()
+        self._strand = replay.cancels.strand()
         self._position = replay.position
         return self
 

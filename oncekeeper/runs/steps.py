@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import cache
 from itertools import pairwise
 from typing import Any, NoReturn, cast
+from weakref import WeakKeyDictionary
 
 import msgspec
 
@@ -17,16 +18,21 @@ from oncekeeper.errors import (
     InvalidTask,
     ResultLost,
     ResultTimeout,
+    StepCancelled,
     StepFailed,
     TaskCancelled,
+    TaskFailed,
 )
 from oncekeeper.handle import Handle, Handles, TaskClient
 from oncekeeper.handlers import Handler
 from oncekeeper.message.validation import check_key
 from oncekeeper.runs import entries as e
-from oncekeeper.runs.history import VALUE_BYTES_MAX, RunStep
+from oncekeeper.runs.blocks import open_shields, sagas_here
+from oncekeeper.runs.handwritten import is_cleaning_up
+from oncekeeper.runs.history import VALUE_BYTES_MAX
 from oncekeeper.runs.recorded_values import result_of
-from oncekeeper.runs.replay import RunReplay, is_undoing
+from oncekeeper.runs.replay import RunReplay
+from oncekeeper.runs.run_step import RunStep
 from oncekeeper.runs.step_block import StepBlock
 from oncekeeper.submits.options import Options
 
@@ -56,21 +62,22 @@ def returns_nothing(handler: Handler) -> bool:
 
 
 class RunSteps:
-    """The client of the steps' handles. ``sleep_for`` and ``until`` are those of the run's FunctionCall."""
+    """The client of the steps' handles. ``timer_for`` and ``until`` are those of the run's FunctionCall."""
 
     def __init__(
         self,
         replay: RunReplay,
-        sleep_for: Callable[[int], e.Slept],
+        timer_for: Callable[[int], e.Slept],
         until: Callable[[e.Wait], Awaitable[None]],
     ) -> None:
         self._replay = replay
-        self._sleep_for = sleep_for
+        self._timer_for = timer_for
         self._until = until
         self._started: dict[TaskId, tuple[RunStep, Handler]] = {}
         self._blocks = 0
         self.seen_failures: dict[int, int] = {}
         """For each step whose failure the function has seen: how many decisions it had made by then."""
+        self._raised: WeakKeyDictionary[BaseException, RunStep] = WeakKeyDictionary()
 
     # --- starting -----------------------------------------------------------------------------------------------
 
@@ -116,15 +123,48 @@ class RunSteps:
             return e.Called(
                 serial, kind, handler.name, options.queue or handler.queue, msgspec.Raw(body),
                 returns_nothing(handler), key, options.ttr_ms, due_ms, options.then, options.priority, handler.per,
-                is_undoing(),
+                is_cleaning_up(), is_shielded=bool(open_shields()),
             )  # fmt: skip
 
+        # A step with an undo is no clean-up, and the run calls an undo anyway. A child or a delay is rather a new
+        # attempt, such as dunning.
+        is_later = kind == "child" or bool(options.due_ms or options.delay_ms)
+        loss = "" if handler.undo or handler.is_an_undo or is_later else handler.name
+
         def start() -> bytes:
-            step = replay.history.steps[replay.begin(e.Called, fits, make).serial]
+            if not open_shields() and any(each.is_undone for each in sagas_here()):
+                raise asyncio.CancelledError  # a task has outlived its block
+            step = replay.history.steps[replay.begin(e.Called, fits, make, "step", loss).serial]
+            if kind != "submit":
+                self._note_undo(step, handler)
             self._started[task_id := replay.history.id_of(step)] = step, handler
             return task_id
 
         return start() if replay.block is None else cast(bytes, replay.block.add(start, make))
+
+    def _note_undo(self, step: RunStep, handler: Handler) -> None:
+        replay, called = self._replay, step.called
+        for saga in sagas_here():
+            saga.steps.append(called.serial)
+        if (undo := handler.undo) is not None and step.undo is None:
+            parameters = handler.undo_parameters
+            body = msgspec.Raw(parameters.body(bytes(called.body)))
+            declared = e.Undo(called.handler, undo.name, undo.queue, body, undo.per, parameters.result)
+            replay.add(e.Undoable(called.serial, declared))
+        if handler.is_an_undo and step.repays is None and (debt := self._debt_of(step, handler)):
+            replay.add(e.Repays(called.serial, debt))
+
+    def _debt_of(self, step: RunStep, handler: Handler) -> tuple[int, int] | None:
+        """Returns the debt that this step pays, because the function itself calls an undo."""
+        history, body = self._replay.history, bytes(step.called.body)
+        for key in history.debts.newest_first():
+            payer = history.steps.get(history.debts.payers.get(key, 0))
+            if key[0] > step.called.serial or (payer is not None and not payer.has_failed):
+                continue
+            undo = history.debts.complete(key) if history.debts.owed[key].handler == handler.name else None
+            if undo is not None and handler.signature.are_equal(bytes(undo.body), body):
+                return key
+        return None
 
     # --- waiting ------------------------------------------------------------------------------------------------
 
@@ -142,7 +182,7 @@ class RunSteps:
     def first(self, task_ids: Sequence[TaskId], timeout_ms: int | None) -> int | None:
         """Returns the position of the step that has ended first; None if the timeout was earlier."""
         waits: list[e.Wait] = [self._awaited(each).called for each in task_ids]
-        timer = [] if timeout_ms is None else [self._sleep_for(timeout_ms)]
+        timer = [] if timeout_ms is None else [self._timer_for(timeout_ms)]
         over = self._replay.wait([*waits, *timer])
         return next((at for at, each in enumerate(waits) if each is over), None)
 
@@ -180,13 +220,32 @@ class RunSteps:
         if outcome.state != "succeeded":
             self.seen_failures.setdefault(step.called.serial, position)
             if not step.finished.by_cancel:
-                raise failure_of(step)
-            self._replay.learn_of_cancel()
-            raise self._replay.cancellation(self._replay.strand())
+                raise self.failure_of(step)
+            # Release 0.3.0 has also counted a step that was started after the cancel.
+            self._replay.cancels.learn(step.cancel or next(iter(self._replay.history.cancels.values())))
+            raise self._replay.cancels.error_here()
         returns = handler.signature.returns
         if step.finished.is_supplied and (refusal := returns.refusal(msgspec.json.decode(outcome.result))):
             raise ResultLost(f"the one that was supplied does not fit its type: {refusal}")
         return result_of(self._replay, returns, step.called, outcome.result)
+
+    def failure_of(self, step: RunStep) -> TaskFailed:
+        """Returns the error of a step that has not taken effect."""
+        assert step.finished is not None
+        outcome, name = step.finished.outcome, step.called.handler
+        error: TaskFailed
+        if outcome.state != "cancelled":
+            error = StepFailed(name, outcome.error, outcome.error_class)
+        elif step.finished.is_step_failure:
+            error = StepCancelled(name)
+        else:
+            error = TaskCancelled(f"step {name} was cancelled")
+        self._raised[error] = step
+        return error
+
+    def step_of(self, error: BaseException) -> RunStep | None:
+        """Returns the step whose failure this error is."""
+        return self._raised.get(error) if type(error) in (StepFailed, StepCancelled, TaskCancelled) else None
 
     def read_all_results(self) -> None:
         """Stops the run if it would stop later, at a result that the function has not asked for yet."""
@@ -214,12 +273,3 @@ class RunSteps:
                 "answers. Do the rest in a step"
             )
         raise AttributeError(name)
-
-
-def failure_of(step: RunStep) -> Exception:
-    """Returns the error of a step that has not taken effect."""
-    assert step.finished is not None
-    outcome, name = step.finished.outcome, step.called.handler
-    if outcome.state == "cancelled":
-        return TaskCancelled(f"step {name} was cancelled")
-    return StepFailed(name, outcome.error, outcome.error_class)

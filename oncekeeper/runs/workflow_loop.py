@@ -11,34 +11,22 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine
-from contextvars import Context
+from contextvars import Context, copy_context
 from itertools import count
 from typing import Any, NoReturn, TypeVar
 
 from oncekeeper.errors import InvalidHandler, RunCancelled
 from oncekeeper.runs import entries as e
-from oncekeeper.runs.replay import RunReplay, is_undoing
+from oncekeeper.runs.blocks import open_shields
+from oncekeeper.runs.handwritten import created_in_clean_up, is_cleaning_up
+from oncekeeper.runs.replay import RunReplay
+from oncekeeper.runs.workflow_task import WorkflowTask
 
 T = TypeVar("T")
 
 _CLEAN_UP_CALLS = 100_000
 _TIMER_S_MAX = 100 * 366 * 86_400
 _ORIGIN = "origin"  # the note of the time at which the loop's clock showed 0
-
-
-class _NumberedTask(asyncio.Task[T]):
-    """Has the same place in a set at each replay, for example in what ``asyncio.wait`` returns."""
-
-    def __init__(self, number: int, coroutine: Coroutine[Any, Any, T], **options: Any) -> None:
-        self._number = number
-        super().__init__(coroutine, **options)
-
-    def __hash__(self) -> int:
-        return self._number
-
-    def cancel(self, msg: Any = None) -> bool:
-        """On a task that has ended, asyncio would mark its error as seen."""
-        return not self.done() and super().cancel(msg)
 
 
 class _Loop:
@@ -71,18 +59,24 @@ class WorkflowLoop(_Loop):
     """``sleep_for`` begins a sleep of so many milliseconds, or until a time."""
 
     def __init__(self, replay: RunReplay, sleep_for: Callable[[int, int], e.Slept]) -> None:
+        self.cut_short: dict[str, None] = {}
+        """The handlers of the steps at which asyncio has cancelled an ``except`` or a ``finally``."""
         self._replay = replay
+        self._cancels = replay.cancels
+        self._cancelled_later: dict[WorkflowTask[Any], None] = {}
+        self._is_in_timer = False
         self._sleep_for = sleep_for
         self._as_loop: Any = self
         self._calls: deque[asyncio.Handle] = deque()
         self._futures: dict[asyncio.Future[None], e.Wait] = {}
         self._timers: dict[int, tuple[e.Slept, asyncio.TimerHandle]] = {}
-        self._tasks: dict[asyncio.Task[Any], None] = {}  # in their order, which a set would not keep
+        self._tasks: dict[Any, None] = {}  # in their order, which a set would not keep
         self._failed: list[Any] = []  # tasks
         self._numbers = count()
         self._time = 0.0
         self._is_time_noted = False
-        replay.strand, replay.strands = asyncio.current_task, self._tasks.keys
+        self._cancels.strand = asyncio.current_task
+        self._cancels.strands = self._tasks.keys
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Returns what the coroutine returns. As ``asyncio.run`` does, it cancels the tasks that are left."""
@@ -90,20 +84,20 @@ class WorkflowLoop(_Loop):
         try:
             main = self.create_task(coroutine)
             self._run_until(main.done)
-            is_missed = main in self._replay.to_cancel
-            self._replay.to_cancel.clear()
+            cancels = self._cancels
+            cancels.is_missed = main in cancels.to_cancel  # so it comes again after a restart
+            cancels.to_cancel.clear()
             for task in [*self._tasks]:
                 task.cancel()
             self._run_until(lambda: not self._tasks)
-            self._replay.knows_of_cancel &= not is_missed  # so it comes again after a restart
             result = main.result()
             self._raise_unasked()
-            if is_missed and self._replay.has_raised_cancel:  # others have got it, and left their work undone
-                raise self._replay.cancellation(main)
+            if cancels.is_missed and cancels.raises:  # others have got it, and left their work undone
+                raise cancels.error_for(main)
             return result
         finally:
             self._unwind()
-            self._replay.strand = lambda: None
+            self._cancels.strand = lambda: None
             asyncio._set_running_loop(None)
 
     def _raise_unasked(self) -> None:
@@ -118,12 +112,14 @@ class WorkflowLoop(_Loop):
                 self._replay.thread.unwind()
             if self._calls:
                 self._call_next()
-            else:
+            elif not self._cancel_late():
                 self._wait()
 
     def _call_next(self) -> None:
         if not (call := self._calls.popleft()).cancelled():
+            self._is_in_timer = isinstance(call, asyncio.TimerHandle)
             call._run()
+            self._is_in_timer = False
 
     def _wait(self) -> None:
         self._futures = {future: wait for future, wait in self._futures.items() if not future.done()}
@@ -135,7 +131,7 @@ class WorkflowLoop(_Loop):
             wait.serial: wait
             for wait in (*self._futures.values(), *(own for own, _ in self._timers.values()))
         }
-        if self._replay.to_cancel and self._cancel_one([*waits.values()]):
+        if (self._cancels.to_cancel or self._cancels.is_lasting) and self._cancel_one([*waits.values()]):
             return
         if not waits:
             self._raise_unasked()
@@ -153,10 +149,12 @@ class WorkflowLoop(_Loop):
         """Raises the run's cancellation in a task that waits. Returns False if none can get it now.
 
         A task that waits for a step must learn its end first. One that waits for a time or a message comes after
-        the steps that do not undo, because its error may end the tasks that wait for them. One that waits for
+        the steps that do not clean up, because its error may end the tasks that wait for them. One that waits for
         something else of asyncio may wait for other tasks, so it comes after them, and after all steps."""
-        to_cancel, steps = self._replay.to_cancel, [each for each in waits if isinstance(each, e.Called)]
-        is_settled = all(step.is_undo for step in steps)
+        cancels = self._cancels
+        to_cancel = self._tasks if cancels.is_lasting else cancels.to_cancel
+        steps = [each for each in waits if isinstance(each, e.Called)]
+        is_settled = all(step.is_undo or step.is_shielded for step in steps)
         is_quiet = not steps and self._tasks.keys() <= to_cancel.keys()
         # The timer of asyncio.sleep has the sleeper's future among its arguments.
         asleep = {id(each) for _, timer in self._timers.values() for each in timer._args or ()}
@@ -167,15 +165,39 @@ class WorkflowLoop(_Loop):
                 is_free = is_settled and not isinstance(wait, e.Called)
             else:
                 is_free = is_quiet or not waits
-            if is_free and type(future) is asyncio.Future:
-                future.set_exception(self._replay.cancellation(task))
+            if is_free and type(future) is asyncio.Future and not open_shields(task.own_context):
+                cancels.report("", task.is_cleaning_up)
+                future.set_exception(cancels.error_for(task))
                 return True
         return False
+
+    def _keeps_going(self, task: WorkflowTask[Any]) -> bool:
+        """Whether a task ignores asyncio's cancel for now. When one branch of a cancelled run has ended, a
+        TaskGroup or the end of the function would cut the clean-ups of the others short."""
+        if self._is_in_timer or not task.is_cleaning_up:
+            return False
+        if task.own_context.get(created_in_clean_up, False) and is_cleaning_up():
+            return False  # the clean-up itself does not need it any more
+        if (known := self._cancels.known) is not None and known.rule == "once":
+            self._cancelled_later[task] = None
+            return True
+        wait = self._futures.get(task._fut_waiter)  # type: ignore[attr-defined]
+        if isinstance(wait, e.Called) and task.waits_in_clean_up and (known is None or known.rule != "0.3.0"):
+            self.cut_short[wait.handler] = None
+        return False
+
+    def _cancel_late(self) -> bool:
+        """Cancels the tasks that have kept going, once their clean-ups are over. Returns whether there were any."""
+        over = [task for task in self._cancelled_later if not task.is_cleaning_up or task.done()]
+        for task in over:
+            del self._cancelled_later[task]
+            task.cancel()
+        return bool(over)
 
     def _unwind(self) -> None:
         """Ends the coroutines of an abandoned function here, and not in whichever thread collects them."""
         for task in [*self._tasks]:
-            task.cancel()
+            asyncio.Task.cancel(task)  # no shield must put that off
         for _ in range(_CLEAN_UP_CALLS + 4 * len(self._tasks)):
             if not self._calls:
                 return
@@ -208,11 +230,19 @@ class WorkflowLoop(_Loop):
 
     def create_task(self, coroutine: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:
         try:
-            self._replay.check_cancel(may_cancel=not is_undoing())  # or else the new task would not get it
+            if not self._cancels.is_lasting:
+                self._cancels.check("step")  # or else the new task would not get it
         except RunCancelled:
             coroutine.close()
             raise
-        task = _NumberedTask(next(self._numbers), coroutine, loop=self._as_loop, **options)
+        context = options.pop("context", None)
+        if context is None:
+            context = copy_context()
+            context.run(created_in_clean_up.set, is_cleaning_up())
+        number = next(self._numbers)
+        task: WorkflowTask[T] = WorkflowTask(
+            number, coroutine, context, self._cancels, self._keeps_going, loop=self._as_loop, **options
+        )
         self._tasks[task] = None
         task.add_done_callback(self._ended)
         return task

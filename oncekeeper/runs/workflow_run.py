@@ -299,8 +299,8 @@ class WorkflowRun(Generic[R]):
     def cancel(self, *, force: bool = False) -> RunState:
         """Cancels the run, its steps that have not started, and its children. Returns its state.
 
-        The function gets RunCancelled once, and may start steps that undo earlier ones. A running step is never
-        interrupted. ``force``: the run ends at once, and its function is not called again."""
+        The function gets RunCancelled, and then the run undoes its steps. A running attempt is never interrupted,
+        but it is the last. ``force``: the run ends at once, and a dead letter names what is not undone."""
         state: RunState = self._request("POST", "cancel", force=force)["state"]
         return state
 
@@ -310,7 +310,8 @@ class WorkflowRun(Generic[R]):
     def retry(self, *, result: object = _NO_RESULT) -> RunState:
         """Lets a failed run go on from its failed step, or a stopped one try its function again. Returns its state.
 
-        ``result``: that of the step for whose lost result the run has stopped."""
+        ``result``: that of the step for whose lost result the run has stopped. If an undo has failed, any result
+        says that a person has done its work."""
         body = {} if result is _NO_RESULT else {"result": msgspec.Raw(text_of(result, "result"))}
         state: RunState = self._request("POST", "retry", **body)["state"]
         return state

@@ -151,6 +151,7 @@ async def test_what_is_answered_fits_what_is_documented(node: FakeNode, call: Ca
         "run": ("/v1/runs/2", None),
         **{f"run_{name}": (f"/v1/runs/2/{name}", None) for name in ("result", "stream", "values", "pages")},
         **{f"{name}_run": (f"/v1/runs/2/{name}", {}) for name in ("cancel", "retry")},
+        "steer_steps": ("/v1/runs/2/steps", {}),
         "send": ("/v1/workflows/shop.flow/messages", {"run": "2", "name": "go"}),
     }
     await call.post("/v1/tasks", {"tasks": [{"handler": "shop.charge", "body": {}}] * 4})

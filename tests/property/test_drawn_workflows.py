@@ -142,7 +142,7 @@ def test_results_and_effects_are_those_of_plain_python(seed, tmp_path, monkeypat
     assert faults_of(seed, DAY_S if seed % 4 == 1 else 600, tmp_path, monkeypatch) == []
 
 
-NEW_TRY = "for step in history.pending.values(): step.tries += 1"
+NEW_TRY = "for step in history.pending.values(): step.key_number += 1"
 PLANTS = {
     "a message that comes again counts again": (RunJob._tell, "if message.task not in history.messages", "if True"),
     "a half stored write is not mended": (RunJob.next_write, "if self._must_repair:", "if False:"),

@@ -6,6 +6,7 @@ value shows in the file. Real nodes import a copy of this module, so it imports 
 """
 
 import asyncio
+import json
 import os
 import random
 import zlib
@@ -74,7 +75,9 @@ def _statement(chance, depth, is_main, may_fail, is_alone):
             return [kind, *(block(is_main=False, is_alone=False) for _ in range(chance.randint(2, 3)))]
         case "all":
             branch = {"is_main": False, "may_fail": False, "is_alone": is_alone and not may_fail}
-            return [kind, *(block(**branch) for _ in range(chance.randint(2, 4)))]
+            text = json.dumps([block(**branch) for _ in range(chance.randint(2, 4))])
+            # No retry repeats a step that was open while the function answered the failure of another.
+            return [kind, *json.loads(text.replace("mended", "works") if "fails" in text else text)]
         case "child":
             return [kind, chance.random() < 0.5, block(is_main=False)]
     return [kind]
@@ -266,10 +269,16 @@ def effects_of(name):
     return Counter(map(int, path.read_text().split())) if path.exists() else Counter()
 
 
+def _is_first_time(name):
+    is_first = not (path := Path(os.environ[FOLDER], name)).exists()
+    path.touch()
+    return is_first
+
+
 @app.task(on_doubt="check", retries=100, retry_delay=0.01, retry_delay_max=0.1)
 def effect(name: str, label: int, way: str) -> int:
     task = current_task()
-    if way == "fails" or (way == "mended" and task.run_key.endswith("/1")):
+    if way == "fails" or (way == "mended" and _is_first_time(f"{name}-{label}")):
         raise GiveUp(way)
     if way == "flaky" and task.attempt == 1:
         raise Retry(way)

@@ -16,7 +16,8 @@ from oncekeeper.node.views.runs.loading import history_of
 from oncekeeper.node.views.task.current_states import current_statuses
 from oncekeeper.node.views.task.texts import when
 from oncekeeper.runs import entries as e
-from oncekeeper.runs.history import RunHistory, RunStep
+from oncekeeper.runs.history import RunHistory
+from oncekeeper.runs.run_step import RunStep
 from oncekeeper.text.cutting import cut_bytes
 from oncekeeper.text.words import counted, in_state, span_text, state_name
 
@@ -30,7 +31,7 @@ Text = Annotated[str | None, Meta(description="JSON, up to 1,000 bytes")]
 class TimelineRow(msgspec.Struct, kw_only=True):
     number: int = 0
     at: str | None = None
-    kind: Literal["step", "child", "submit", "sleep", "receive", "message", "value", "item", "run"]
+    kind: Literal["step", "undo", "child", "submit", "sleep", "receive", "message", "value", "item", "run"]
     name: str = ""
     state: Annotated[str, Meta(description='for people, such as "succeeded" or "in doubt"')] = ""
     ended: Annotated[str | None, Meta(description="of a sleep or a timeout: also a time to come")] = None
@@ -66,7 +67,7 @@ class RunAnswer(msgspec.Struct, kw_only=True):
 async def run_page(node: LedgerAndLog, run: str, now_ms: int, before: int = 0, limit: int = 200) -> RunAnswer:
     """Raises ApiError 404."""
     history = await history_of(node, run)
-    shown = [(at_ms, entry) for at_ms, entry in history.timeline if isinstance(entry, _SHOWN)]
+    shown = [(at_ms, entry) for at_ms, entry in history.timeline if _is_shown(entry)]
     end = min(before - 1, len(shown)) if before else len(shown)
     start = max(0, end - limit)
     labels = await _labels(node, history)
@@ -78,8 +79,9 @@ async def run_page(node: LedgerAndLog, run: str, now_ms: int, before: int = 0, l
         arguments=began and began.body, started=when(history.opened.at_ms), restarts=history.rounds,
         parent=began.parent.run if began and began.parent else None, result=outcome and outcome.result,
         error=(outcome.error if outcome else halt.error if halt else "") or None,
-        trace=(halt and halt.trace) or None,
-        needs_result=bool(halt and halt.needs), is_cancelling=history.cancel is not None and history.end is None,
+        trace=(halt and halt.trace) or (history.unwinding and history.unwinding.trace) or None,
+        needs_result=bool(halt and halt.needs),
+        is_cancelling=bool(history.cancel or history.unwinding) and history.end is None,
         is_over=history.end is not None, values={name: each.value for name, each in history.values.items()},
         timeline=[rows.row(number, *shown[number - 1]) for number in range(start + 1, end + 1)],
     )  # fmt: skip
@@ -109,12 +111,17 @@ def _summary(history: RunHistory, labels: Mapping[int, str], now_ms: int) -> Ite
         yield f"{run} has not begun. It has {counted(history.inbox_length, 'message')} already."
     elif halt is not None:
         yield f"{run} has {history.state}: {halt.error}"
-        if halt.is_failure and history.began.parent is not None:
-            yield f"Its parent, run {history.began.parent.run}, has got that failure."
+        if halt.undo:
+            yield f"To try that undo again: oncekeeper workflow retry {history.run}"
+            yield f"If you have done its work by hand: oncekeeper workflow retry {history.run} --result null"
+            yield f"To give up all its undos: oncekeeper workflow cancel {history.run} --force"
+        elif halt.is_failure and history.parent is not None and not (halt.holds_parent or history.cancel):
+            yield f"Its parent, run {history.parent.run}, has got that failure."
         elif halt.is_failure:
             how = "from its failed step" if halt.redo else "after you have changed its code"
             yield f"To let it go on {how}: oncekeeper workflow retry {history.run}"
-            yield f"To give it up: oncekeeper workflow cancel {history.run}"
+            undos = f", and undo {counted(len(history.debts.owed), 'step')}" if history.debts.owed else ""
+            yield f"To give it up{undos}: oncekeeper workflow cancel {history.run}"
         elif history.cancel is not None:
             yield "It gets its cancellation when it goes on."
             yield f"To end it now: oncekeeper workflow cancel {history.run} --force"
@@ -122,7 +129,12 @@ def _summary(history: RunHistory, labels: Mapping[int, str], now_ms: int) -> Ite
             yield "It has repeated nothing, and goes on by itself when its code fits again."
     else:
         yield f"{run} is running{f', and was cancelled by {history.cancel.by}' if history.cancel else ''}."
+        if history.unwinding is not None:
+            left = counted(len(history.debts.owed), "step")
+            yield f"It has {left} left to undo: {history.unwinding.outcome.error}"
         yield from [*_waits(history, labels, now_ms)] or ["It waits for a worker to call its function."]
+    for text in islice(history.flags, _NAMED_MAX):
+        yield f"A dead letter says: {text}"
 
 
 def _waits(history: RunHistory, labels: Mapping[int, str], now_ms: int) -> Iterator[str]:
@@ -152,8 +164,13 @@ def _waits(history: RunHistory, labels: Mapping[int, str], now_ms: int) -> Itera
 
 _SHOWN = (
     e.Began | e.Restarted | e.Called | e.Slept | e.Receiving | e.Arrived | e.ValueSet | e.Emitted | e.Branched
-    | e.CancelAsked | e.Halted | e.Resumed | e.RunEnded
+    | e.CancelAsked | e.Halted | e.Resumed | e.RunEnded | e.UndoCalled | e.MadeFinal | e.Undoing | e.Unwinding
+    | e.Flagged
 )  # fmt: skip
+
+
+def _is_shown(entry: e.Entry) -> bool:
+    return isinstance(entry, _SHOWN) and not (isinstance(entry, e.Emitted) and not entry.number)
 
 
 class _Rows:
@@ -180,6 +197,16 @@ class _Rows:
         match entry:
             case e.Called():
                 return self._of_step(history.steps[entry.serial])
+            case e.UndoCalled():
+                return self._of_step(history.steps[entry.called.serial])
+            case e.MadeFinal():
+                return TimelineRow(kind="run", name="made its steps final")
+            case e.Undoing():
+                return TimelineRow(kind="run", name="began to undo a block")
+            case e.Unwinding():
+                return TimelineRow(kind="run", name="began to undo its steps", error=entry.outcome.error)
+            case e.Flagged():
+                return TimelineRow(kind="run", name="left a dead letter", error=entry.text)
             case e.Slept():
                 state = "over" if entry.until_ms <= history.clock_ms else self._unless_left(entry)
                 return TimelineRow(kind="sleep", state=state, ended=when(entry.until_ms))
@@ -231,6 +258,8 @@ class _Rows:
     def _of_step(self, step: RunStep) -> TimelineRow:
         called, task = step.called, id_text(self._history.id_of(step))
         row = TimelineRow(kind=called.kind, name=called.handler, task=task, arguments=_text(called.body))
+        if step.repays is not None:
+            row.kind = "undo"
         if called.kind == "submit":
             row.state = "submitted"
         elif step.finished is None:
@@ -239,6 +268,8 @@ class _Rows:
         else:
             outcome = step.finished.outcome
             row.state = "result lost" if outcome.state == "lost" else outcome.state
+            if step.has_failed and step.may_have_run:
+                row.state += ", may have run"
             row.ended, row.error = when(self._ended_ms[called.serial]), outcome.error or None
             row.value = None if outcome.result == e.NULL else _text(outcome.result)
         return row

@@ -74,5 +74,5 @@ def test_ids_and_keys_are_those_of_format_1():
 
 
 def test_a_newer_format_is_refused_with_both_numbers():
-    with pytest.raises(LogUnusable, match=r"2.*1"):
-        entries.entries_in(b'{"v":2,"entries":[{"is":"new"}]}')
+    with pytest.raises(LogUnusable, match=r"3.*2"):
+        entries.entries_in(b'{"v":3,"entries":[{"is":"new"}]}')

@@ -1,0 +1,67 @@
+"""What a person must hear of when a run ends or restarts, because its history cannot settle it (pure)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import islice
+
+import msgspec
+
+from oncekeeper.runs.history import RunHistory
+from oncekeeper.runs.run_step import RunStep
+from oncekeeper.text.cutting import cut_bytes
+
+_NAMED_MAX = 3
+_BODY_BYTES = 80
+
+
+def loose_ends(history: RunHistory, has_succeeded: bool) -> Iterator[str]:
+    """A restart counts as a success."""
+    debts, steps = history.debts, [step for step in history.steps.values() if step.called.kind != "submit"]
+    if not has_succeeded:
+        owed = [debts.owed[key] for key in debts.newest_first()]
+        owed += [step.undo for step in history.pending.values() if step.undo and not debts.is_final(step)]
+        if owed:
+            yield f"it has ended without these undos: {_listed([(each.handler, each.body) for each in owed])}"
+    if unsure := [step for step in steps if _is_unsure(history, step, has_succeeded)]:
+        yield f"these steps were tried, may have taken effect, and are not undone: {named(unsure)}"
+    if lost := [step for step in steps if _is_lost_clean_up(history, step)]:
+        yield f"these steps may be clean-ups, and have not succeeded: {named(lost)}"
+
+
+def _is_unsure(history: RunHistory, step: RunStep, has_succeeded: bool) -> bool:
+    if not (step.may_have_run and step.has_failed) or history.debts.is_final(step) or step.repays:
+        return False
+    is_owed = (step.called.serial, 0) in history.debts.owed
+    return not is_owed and (step.is_stopped or (step.undo is not None and not has_succeeded))
+
+
+def _is_lost_clean_up(history: RunHistory, step: RunStep) -> bool:
+    """The function has not seen these failures, or could not answer them."""
+    called = step.called
+    if step.took_effect or step.repays or step.undo:
+        return False
+    if step.finished is not None and step.finished.by_cancel and step.cancel is not None:
+        if step.cancel.rule == "always":  # a child or a delay is rather a new attempt, such as dunning
+            return called.is_undo and called.kind == "step" and not called.due_ms
+        return step.cancel.rule == "once" and step.cancel.number > 1
+    is_unanswered = step.finished is None or step.order > history.unwinding_order > 0
+    return step.is_clean_up and is_unanswered
+
+
+def named(steps: Sequence[RunStep]) -> str:
+    return _listed([(step.called.handler, step.called.body) for step in steps])
+
+
+def _listed(tasks: Sequence[tuple[str, msgspec.Raw]]) -> str:
+    shown = [f"{name} {cut_bytes(bytes(body), _BODY_BYTES)}" for name, body in tasks[:_NAMED_MAX]]
+    more = len(tasks) - len(shown)
+    return ", ".join(shown) + (f", and {more:,} more" if more else "")
+
+
+def failed_clean_ups(history: RunHistory, redo: Sequence[int]) -> Iterator[str]:
+    """For a failure that leaves no dead letter, or whose letter is about to be closed."""
+    serials = dict.fromkeys([*redo, *islice(reversed(history.failed), 1)])
+    steps = [history.steps[serial] for serial in serials]
+    if failed := [step for step in steps if step.is_clean_up and not (step.is_stopped or step.repays)]:
+        yield f"these steps may be clean-ups, and have not succeeded: {named(failed)}"
