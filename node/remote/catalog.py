@@ -88,6 +88,14 @@ class Catalog:
         }
         return sorted(self._all_outboxes - watched)
 
+    def outbox_keepers(self) -> tuple[tuple[str, ...], ...]:
+        """Returns the queues of the oldest worker of each application that has an outbox."""
+        keepers: dict[str, tuple[str, ...]] = {}
+        for _, lease in sorted(self._ledger.leases.items()):
+            for app in sorted(self._outboxes.get(lease.code, ())):
+                keepers.setdefault(app, lease.queues)
+        return tuple(keepers.values())
+
     def slots(self, code: bytes, queues: Collection[str], rooms: Mapping[str, int]) -> dict[str, int]:
         """Returns the rooms of a worker in those lanes that the handlers of its queues have."""
         lanes = {lane for queue, lane in self._lanes.get(code, ()) if not queues or queue in queues}

@@ -7,6 +7,8 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from oncekeeper.dedup.ids import TaskId, ids_of
 from oncekeeper.node.api import ReachedWorker
 from oncekeeper.node.coordinator.base import messages as m
@@ -189,7 +191,10 @@ class Runners:
         if not self._config.app:
             if self._config.coordinate_only and (apps := self._catalog.unwatched_outboxes()):
                 return unwatched(apps)
-            return await self.remote.outbox.look(timeout_s)
+            look = await self.remote.outbox.look(timeout_s)
+            if self._config.coordinate_only and (keepers := self._catalog.outbox_keepers()):
+                return replace(look or OutboxLook(), keepers=keepers)
+            return look
         return await self._pools.outbox.look(timeout_s) if self._pools.handlers else None
 
     async def sure_look_at_outbox(self, timeout_s: float) -> OutboxLook | None:

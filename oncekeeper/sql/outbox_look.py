@@ -4,7 +4,7 @@ It is apart from the outbox, because nodes do not import SQLAlchemy."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 
 import msgspec
 
@@ -37,6 +37,9 @@ class OutboxLook(msgspec.Struct, frozen=True):
     """For each table: the lowest and the highest number of the rows that wait to be moved; None: there are none."""
     is_unwatched: bool = False
     """Whether no worker runs that could read the table. Only a node says so."""
+    keepers: tuple[tuple[str, ...], ...] = ()
+    """If only remote workers can read the tables: the queues of each one that must stay for that; empty: all
+    queues. Only a node says so."""
 
     def has_passed(self, earlier: OutboxLook) -> bool:
         """Whether all rows that waited at an earlier look are gone."""
@@ -49,6 +52,10 @@ class OutboxLook(msgspec.Struct, frozen=True):
     def needs_worker(self) -> bool:
         """Whether rows wait to be moved, or may wait."""
         return self.is_unknown or any(rows.is_ours and not rows.refused for rows in self.rows)
+
+    def is_kept_by(self, queues: Set[str]) -> bool:
+        """Whether a worker of one of these queues must stay to watch the outbox. Empty ``queues`` mean all."""
+        return any(not (queues and served) or not queues.isdisjoint(served) for served in self.keepers)
 
     @property
     def is_empty(self) -> bool:

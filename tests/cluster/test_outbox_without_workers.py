@@ -25,7 +25,7 @@ def test_the_autoscaler_and_a_person_learn_of_it_also_after_a_restart_of_the_nod
 
     def backlog() -> Any:
         with Client(tmp_path / "oncekeeper-data") as client:
-            return client.request("GET", "/v1/backlog")["backlog"]
+            return client.request("GET", "/v1/backlog")
 
     def is_reported() -> bool:
         return TITLE in ask_nodes("attention", folder=tmp_path)[1]
@@ -34,7 +34,9 @@ def test_the_autoscaler_and_a_person_learn_of_it_also_after_a_restart_of_the_nod
         with dev(project, *WORKER):
             count = "SELECT count(*) FROM shop_effect"
             eventually("the tasks have run", lambda: project.query(count) == [(effects,)])
-            eventually("no worker is needed", lambda: backlog() == 0 and not is_reported())
+            eventually("nothing is reported", lambda: not is_reported())
+            eventually("the worker is needed only for the outbox", lambda: backlog()["running"] == 0)
+            assert (backlog()["backlog"], backlog()["outbox"]) == (1, 1)
 
     project.script("from shop.tasks import notify; notify.submit('first')")
     project.manage(*up, ONCEKEEPER_STALL_MS="2000")
@@ -43,7 +45,7 @@ def test_the_autoscaler_and_a_person_learn_of_it_also_after_a_restart_of_the_nod
         oncekeeper(tmp_path, "cluster", "down")
         project.script("from shop.tasks import notify; notify.submit('unseen')")
         project.manage(*up, ONCEKEEPER_STALL_MS="2000")
-        assert backlog() == 1
+        assert backlog()["backlog"] == 1
         eventually("attention reports it", is_reported)
         run_worker_until(2)
     finally:

@@ -140,6 +140,9 @@ async def test_a_text_that_names_no_queues_is_refused(call: Caller, queues: str)
         (OutboxLook((OutboxRows("shop", 2, "1", True, "wrong"), OutboxRows("other", 2, "3", False))), False),
         (OutboxLook((OutboxRows("shop", 2, "1", True),)), True),
         (unwatched(["shop"]), True),
+        (OutboxLook(keepers=((),)), True),
+        (OutboxLook(keepers=(("mail", "video"),)), True),
+        (OutboxLook(keepers=(("video",),)), False),
     ],
 )
 async def test_the_backlog_is_not_zero_while_rows_may_wait_in_the_outbox(

@@ -4,7 +4,8 @@ The count comes from the log and the ledger (census.py), so it does not depend o
 there are too many tasks to read them all, the nodes add what they have in memory. The result is then a lower bound.
 
 An autoscaler that is told 0 stops all workers. So 0 is answered only if it is known to be true. Only a worker can
-see the rows of an outbox, so one is needed as long as no worker says that it is empty.
+see the rows of an outbox, so one worker of its application is always needed. If the answer were 0 while that one
+finds no rows, the autoscaler would stop it and start it again, for ever.
 """
 
 from __future__ import annotations
@@ -34,7 +35,10 @@ class BacklogAnswer(msgspec.Struct, omit_defaults=True):
     ]
     more: Annotated[bool, Meta(description="not all tasks were counted: the numbers are lower bounds")]
     outbox: Annotated[
-        int, Meta(description="1 if no task needs a worker, but an outbox has rows or no worker; else absent")
+        int,
+        Meta(
+            description="1 if no task needs a worker, but an outbox has rows or needs one to watch it; else absent"
+        ),
     ] = 0
 
 
@@ -62,5 +66,5 @@ async def count_demand(node: NodeApi, queues: Set[str]) -> BacklogAnswer:
         raise Unavailable("the backlog is not known: there are too many other tasks to read them all")
     tasks = due + busy + in_doubt
     look = None if tasks else await node.look_at_outbox(OUTBOX_S)
-    outbox = int(look is not None and look.needs_worker)
+    outbox = int(look is not None and (look.needs_worker or look.is_kept_by(queues)))
     return BacklogAnswer(tasks + outbox, due, busy, in_doubt, not census.is_whole, outbox)
