@@ -19,7 +19,7 @@ from typing import assert_never, cast
 import msgspec
 from msgspec.structs import astuple
 
-from oncekeeper.dedup.ids import Ids, TaskId, ids_of, keyed_id
+from oncekeeper.dedup.ids import Ids, TaskId, ids_of, keyed_id, parse_id
 from oncekeeper.errors import InvalidTask, KeyConflict, LogUnusable
 from oncekeeper.log import remote_calls as calls
 from oncekeeper.log.finding import handlers_of
@@ -48,6 +48,7 @@ from oncekeeper.message.validation import check_bodies, check_key, check_options
 from oncekeeper.node.api import BARRIER_MS, ApiError, NodeApi
 from oncekeeper.node.operations.shared_calls import SharedCalls
 from oncekeeper.node.operations.worker_rights import check_all_queues, check_own, shown_conflict
+from oncekeeper.node.views.search.merged_calls import merged_calls
 from oncekeeper.node.views.search.running_celery_tasks import is_running
 from oncekeeper.node.views.task.state import first_that_is
 from oncekeeper.raft.ledger.commands import Outcome
@@ -111,6 +112,10 @@ class LogForWorkers:
                 return LogAnswer(handlers=tuple(found.items()))
             case calls.FindRunning():
                 return LogAnswer(is_running=await is_running(node, call.celery_id))
+            case calls.FindMerged():
+                lead = _id_of(call.id)
+                await check_own(node, queues, [lead])
+                return LogAnswer(merged=await merged_calls(node, lead, queues, call.skip))
             case calls.AppendPages():
                 check_all_queues(queues)
                 return LogAnswer(are_stored=tuple(await self._append_pages(call, batches)))
@@ -244,6 +249,13 @@ def _record(sent: calls.SentRecord | None) -> HistoryRecord | None:
 
 
 # --- the form of a call -----------------------------------------------------------------------------------------
+
+
+def _id_of(text: str) -> TaskId:
+    try:
+        return parse_id(text)
+    except ValueError as error:
+        raise ApiError(400, f"id: {error}", "id") from error
 
 
 def _parse(raw: bytes, who: str) -> tuple[LogCall, list[TaskBatch]]:

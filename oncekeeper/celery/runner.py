@@ -53,6 +53,7 @@ from oncekeeper.celery import backends, revokes
 from oncekeeper.celery.clients import persistently
 from oncekeeper.celery.errors import NotSupported
 from oncekeeper.celery.interrupter import Interrupted, Watched
+from oncekeeper.celery.merged import merged_calls
 from oncekeeper.celery.message import STEP, CeleryCall, message_of, ready
 from oncekeeper.celery.sends import Sends, sends_here
 from oncekeeper.celery.values import value_options
@@ -116,6 +117,7 @@ class TaskRunner:
             if sends.is_repeated and self._deduplicates and (stored := self._stored_success(request)):
                 return self._trace(_Attempt(self.request(arguments, running.id_text), sends, stored))
             if persistently(partial(self._is_revoked, request, revokes.REVOKE, arguments.since)):
+                self._send_merged_again(arguments, running.id_text, sends)
                 request._announce_revoked("revoked", False, None, False)
                 return "not run: it was revoked"
             if self.is_hosted and request.revoked():
@@ -125,7 +127,7 @@ class TaskRunner:
                 and (request.eta - datetime.now(UTC)).total_seconds() > 0
                 and self._is_step(arguments)
             ):
-                self._send_again(request, sends)
+                self._send_again(request, sends, running.queue)
                 return f"not run yet: it is due at {request.eta}"
             if self.retries_in_place:
                 sends.in_place = request.id
@@ -210,13 +212,22 @@ class TaskRunner:
         due_ms, since = current_task().due_ms, arguments.since
         return since is not None and due_ms / 1000 >= (since + STEP).timestamp() - 1
 
-    def _send_again(self, request: Request, sends: Sends) -> None:
+    def _send_merged_again(self, arguments: CeleryCall, task_id: str, sends: Sends) -> None:
+        """The ledger knows nothing of revokes. It would count the calls that were merged into this one as done."""
+        if not (value_options(self.task).merges and arguments.celery.get("may_merge")):
+            return
+        for queue, call in merged_calls(self._app.client, task_id):
+            request = self.request(call, task_id)
+            if not persistently(partial(self._is_revoked, request, revokes.REVOKE, call.since)):
+                self._send_again(request, sends, queue)
+
+    def _send_again(self, request: Request, sends: Sends, queue: str) -> None:
         message = request.message
         message.properties["delivery_tag"] = os.urandom(8).hex()
         message.headers.pop("compression", None)  # kombu has decompressed the body
         conf = self._worker.app.conf
         with sends.holding():
-            again = ready(message, conf.broker_write_url, current_task().queue, conf.broker_transport_options)
+            again = ready(message, conf.broker_write_url, queue, conf.broker_transport_options)
             sends.add(self._app.client, again)
 
     def _trace(self, attempt: _Attempt) -> object:
@@ -270,7 +281,7 @@ class TaskRunner:
     def _rejected(self, attempt: _Attempt, _logger: object, _errors: object, requeue: bool) -> None:
         if requeue and not attempt.has_returned:
             attempt.is_requeued = attempt.request.message.delivery_info["redelivered"] = True
-            self._send_again(attempt.request, attempt.sends)
+            self._send_again(attempt.request, attempt.sends, current_task().queue)
 
     def _stopped(self, attempt: _Attempt, stopped: Interrupted) -> object:
         request, (reason,) = attempt.request, stopped.args

@@ -102,6 +102,14 @@ class FindRunning(_Call, tag="running"):
     celery_id: str
 
 
+class FindMerged(_Call, tag="merged"):
+    """Asks for the tasks that were merged into a running one, the oldest first. The answer has `merged`: queue and
+    body of those after the first `skip`, as many as fit. Both are empty if the log or the token lacks a task."""
+
+    id: str = ""  # of the running task; the empty text is refused
+    skip: Annotated[int, Meta(ge=0)] = 0
+
+
 class SentRecord(msgspec.Struct):
     """As in oncekeeper/log/run_port.py."""
 
@@ -140,6 +148,7 @@ LogCall = (
     | ReadNotes
     | FindHandlers
     | FindRunning
+    | FindMerged
     | AppendPages
     | ReadRunRecords
 )
@@ -154,5 +163,6 @@ class LogAnswer(msgspec.Struct, omit_defaults=True):
     read: int = 0
     is_running: bool = False
     handlers: tuple[tuple[CheckedId, str], ...] = ()
+    merged: tuple[tuple[str, str], ...] = ()
     are_stored: tuple[bool, ...] = ()
     records: tuple[SentRecord, ...] = ()

@@ -401,6 +401,12 @@ class LedgerReads:
         """The places that tasks hold for their values. Only ``apply`` may change them."""
         return self._state.values
 
+    def merged_into(self, lead: TaskId) -> list[TaskId]:
+        """Returns the tasks for which this one stands now."""
+        permit = self._state.values.permits.get(lead)
+        parts = self._state.under(self._state.merged, permit.merge) if permit and permit.merge else ()
+        return [task_id for ids, _, _ in parts for task_id in ids]
+
     def leads_of(self, ids: Ids) -> list[TaskId]:
         """Returns the tasks into which these ended ones were merged, as far as the log may not tell that yet."""
         ended = self._state.values.ended

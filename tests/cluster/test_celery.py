@@ -275,6 +275,22 @@ def test_equal_calls_are_merged_but_neither_a_retry_nor_a_step_of_a_chain(shop: 
     assert sorted(shop.effects("unique")) == ["1/0", "1/0", "1/1", "1/1"]
 
 
+def test_a_call_that_was_merged_into_a_revoked_one_runs_unless_it_is_revoked_too(shop: Shop):
+    def send(text):
+        sent = shop.refresh.apply_async(["refreshed", text], delivery_tag="tag")
+        return sent, shop.client.handle(keyed_id("celery", f"{sent.id}/tag"))
+
+    shop.client.request("POST", "/v1/queues/celery/pause")
+    first, _ = send("first")
+    first.revoke()
+    merged = [send(text) for text in ("second", "third")]
+    eventually("they are merged", lambda: all(handle.info().merged_into for _, handle in merged))
+    merged[0][0].revoke()
+    shop.client.request("POST", "/v1/queues/celery/resume")
+    eventually("a call runs", lambda: shop.effects("refreshed"))
+    assert shop.effects("refreshed") == ["third"]
+
+
 @pytest.mark.nightly
 def test_an_account_keeps_its_order_through_crashes_requeues_chords_and_other_tasks(shop: Shop):
     shop.set("trap posting crashes")

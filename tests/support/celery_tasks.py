@@ -229,6 +229,10 @@ def celery_of(home: Path) -> Celery:
         if not self.request.retries:
             raise self.retry()
 
+    @task(per="name", unique="waiting", ignore_result=True)
+    def refresh(name: str, text: str) -> None:
+        write(home, f"{name} {text}")
+
     @task(per="name", debounce="5s", ignore_result=True)
     def draft(name: str, text: str) -> None:
         write(home, f"{name} {text}")
