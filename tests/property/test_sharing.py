@@ -10,10 +10,11 @@ import pytest
 from oncekeeper.declarations.limits import QueueLimit
 from oncekeeper.dedup.ids import ids_of
 from oncekeeper.dedup.value_rules import ValueRule
+from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.lender import Lender
 from oncekeeper.node.coordinator.sharing.borrower import Borrower
 from oncekeeper.node.coordinator.sharing.offering import Offering
-from oncekeeper.raft.ledger.commands import Cancel, PutQueue
+from oncekeeper.raft.ledger.commands import Cancel, Enlist, PutQueue
 from tests.support.busy_cluster import BusyWorld, slow_handler
 from tests.support.coordinated import PARTITIONS
 
@@ -223,3 +224,19 @@ def test_a_node_borrows_no_task_of_another_queue_or_of_a_handler_with_other_argu
     world.run_to_the_end()
     assert {node for task in world.tasks.values() for _, node in task.starts} == {"n00"}
     assert sum(node.wishes for node in world.nodes.values()) == 0
+
+
+def test_a_node_gives_its_share_of_a_remote_worker_to_the_urgent_tasks_of_another():
+    world = cluster(0, 0)
+    joined = world.propose((Enlist("w", 1, 600_000, code=bytes(16), handlers=b"."),))[0]
+    worker = m.RemoteWorker(joined.session, "w", frozenset(), bytes(16), {"work": ""}, {"io": 2})
+    owner, other = world.nodes.values()
+    for node in (owner, other):
+        node.threads = 2  # stands for the worker
+        node.feed(m.HandlersKnown(node.handlers, {}, remote=frozenset(HANDLERS)))
+    other.feed(m.WorkerReached(worker.lease, worker))
+    world.put("work", [1000] * 50, partition=1)
+    world.run(2500)
+    urgent = world.put("work", [1000] * 2, priority=1)
+    world.run(1000)
+    assert [node for each in urgent for _, node in world.tasks[each].starts] == [other.name] * 2

@@ -233,7 +233,7 @@ class Lanes:
                 return
 
     def _room(
-        self, lane: Lane, handler: str, first: TaskSlice, gate: LimitGate, now_ms: int
+        self, lane: Lane, handler: str, first: TaskSlice, gate: LimitGate, now_ms: int, only_own: bool = False
     ) -> tuple[Seat | None, int]:
         """Returns who runs ``first`` and the tasks behind it (None: this node's own pool), and how many of them."""
         assert first.turn is not None
@@ -247,8 +247,7 @@ class Lanes:
             room = 0 if takes in unfit else min(room, count)
         if room > 0:
             return None, min(room, allows(queue, handler, lane.number, first.turn))
-        # With links, the owner of a guest reaches the same remote workers itself.
-        if self._fleet.workers and lane.name != UNKNOWN_KIND and not (is_guest and self._settings.has_links):
+        if self._fleet.workers and lane.name != UNKNOWN_KIND and not only_own:
             if (allowed := allows(queue, handler, lane.number, first.turn)) <= 0:
                 return None, 0
             if found := self._fleet.seat(first, lane.name, self._parts(lane, handler), gate.reserved):
@@ -263,9 +262,13 @@ class Lanes:
         info = self.handlers.get(handler)
         return None if info is None or info.kind == "pulled" else self._lane_of(handler)
 
-    def seat_guest(self, piece: TaskSlice, gate: LimitGate, now_ms: int) -> TaskSlice | None:
-        """Returns as many of another node's tasks as may be claimed now, with their seat."""
-        seat, room = self._room(self.of(piece), piece.batch.handler, piece, gate, now_ms)
+    def seat_guest(self, piece: TaskSlice, gate: LimitGate, now_ms: int, is_urgent: bool) -> TaskSlice | None:
+        """Returns as many of another node's tasks as may be claimed now, with their seat.
+
+        With links, their owner reaches the same remote workers, and finds the idle ones itself. So only tasks that
+        go ahead of this node's own get its share of these."""
+        only_own = self._settings.has_links and not is_urgent
+        seat, room = self._room(self.of(piece), piece.batch.handler, piece, gate, now_ms, only_own)
         if room <= 0:
             return None
         seated = piece.part(0, min(room, piece.count))

@@ -111,7 +111,9 @@ class Borrower:
                 asking = self._asking_for(owner, kind)
                 if (count := _unasked(offer, asking)) <= 0:
                     continue
-                slots = self._lanes.seat_guest(_stand_in(offer, count, now_ms), self._gate, now_ms)
+                slots = self._lanes.seat_guest(
+                    _stand_in(offer, count, now_ms), self._gate, now_ms, least_ms is not None
+                )
                 if slots is None:
                     break
                 self._lanes.claimed(slots)
@@ -175,7 +177,8 @@ class Borrower:
         for rest, until_ms in guests:
             lane = self._lane_for(rest.batch.queue, rest.batch.handler, paused) if now_ms < until_ms else None
             while (
-                lane is not None and (piece := self._lanes.seat_guest(rest, self._gate, now_ms)) is not None
+                lane is not None
+                and (piece := self._lanes.seat_guest(rest, self._gate, now_ms, is_urgent=True)) is not None
             ):
                 self._account_for(lane, piece)
                 yield piece
