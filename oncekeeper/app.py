@@ -633,6 +633,8 @@ class App:
         Raises InvalidTask on Kafka, which cannot store all or none, unless the tasks belong to a running task.
         Otherwise it raises the same errors as ``submit``.
         """
+        if (call := inherited.workflow.get()) is not None:  # a rehearsal has no client
+            return call.steps.together()  # type: ignore[no-any-return]
         if self.outbox is not None and self.outbox.transaction_here(submit_now) is not None:
             raise InvalidTask("together", "is not for tasks in the outbox: submit them in one transaction")
         return self.client.together(once, submit_now)

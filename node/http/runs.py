@@ -11,16 +11,17 @@ from msgspec import Meta
 from oncekeeper.connection.discovery import WORKER
 from oncekeeper.dedup.ids import TaskId, id_text, keyed_id
 from oncekeeper.errors import InvalidTask
+from oncekeeper.message.decoding_errors import UNDECODABLE, explain
 from oncekeeper.message.times import wall_ms
-from oncekeeper.message.validation import check_key
-from oncekeeper.node.api import ApiError, NodeApi
+from oncekeeper.message.validation import check_key, check_nesting
+from oncekeeper.node.api import ApiError, NodeApi, fresh
 from oncekeeper.node.http.requests import JSON, QUEUES, ROLE, WHO, ActBody, After, Query, Text
 from oncekeeper.node.http.submit import Origin, submit_body
 from oncekeeper.node.http.tasks import WAIT_MS_MAX
 from oncekeeper.node.operations.steer_runs import RunSteering
 from oncekeeper.node.operations.worker_rights import check_all_queues
 from oncekeeper.node.views.runs import following, listing, timeline
-from oncekeeper.node.views.runs.loading import history_of
+from oncekeeper.node.views.runs.loading import find_summary, history_of, summary_of
 from oncekeeper.node.views.task.readers import WITHHELD
 from oncekeeper.node.views.task.texts import read_id
 from oncekeeper.runs.entries import NULL, RunState
@@ -88,16 +89,28 @@ class StreamQuery(WaitQuery):
     ] = ""
 
 
-async def get_stream(node: NodeApi, id: TaskId, query: StreamQuery) -> following.StreamAnswer:
+async def get_stream(
+    node: NodeApi, id: TaskId, query: StreamQuery, request: web.Request
+) -> following.StreamAnswer:
     """The items that a run has emitted
 
     Ask again with `next` as `after`, and you get each item once and in order. 404: the run has not begun yet.
     """
+    await _check_may_read(node, id, request)
     return await following.run_stream(node, id_text(id), query.after, query.wait_ms)
 
 
-async def get_values(node: NodeApi, id: TaskId) -> following.ValuesAnswer:
+async def _check_may_read(node: NodeApi, run: TaskId, request: web.Request) -> None:
+    """A worker for some queues may learn of other queues only how their tasks and runs have ended."""
+    queues = request[QUEUES] if request[ROLE] == WORKER else ()
+    if queues and (await summary_of(node, id_text(run))).opened.queue not in queues:
+        only = f"this token is only for the queues {', '.join(sorted(queues))}"
+        raise ApiError(403, f"{only}, and they have no run {id_text(run)}", "id")
+
+
+async def get_values(node: NodeApi, id: TaskId, request: web.Request) -> following.ValuesAnswer:
     """The values that a run has published"""
+    await _check_may_read(node, id, request)
     return following.values_of(await history_of(node, id_text(id)))
 
 
@@ -155,7 +168,7 @@ async def post_retry(node: NodeApi, id: TaskId, body: RunRetryBody) -> RunActAns
 
     A failed run goes on from its failed step. 409: the run is over, or is a child.
     """
-    _check_size("result", body.result)
+    _check_value("result", body.result or NULL)
     steering = RunSteering(node, wall_ms(), body.name())
     return RunActAnswer(id_text(id), await steering.retry(id_text(id), body.result or None))
 
@@ -181,14 +194,14 @@ async def post_message(node: NodeApi, request: web.Request, name: str, body: Mes
     """Send a message to a run
 
     The message is stored durably before the answer. The run need not wait for it yet, or even have begun. Give it a
-    `key`, and you can safely send it again after 504. 404: there is no such workflow.
+    `key`, and you can safely send it again after 504. 404: there is no such workflow. 409: the run is over.
     """
     if (workflow := node.handlers.get(name)) is None or not workflow.starts_runs:
         known = ", ".join(sorted(each for each, info in node.handlers.items() if info.starts_runs)) or "none"
         raise ApiError(404, f"name: there is no workflow {name}; this cluster has: {known}", "name")
     if (body.run is None) == (body.run_key is None):
         raise ApiError(400, "run: give either `run` or `run_key`", "run")
-    _check_size("value", body.value)
+    _check_value("value", body.value)
     for field, key in (("run_key", body.run_key), ("key", body.key)):
         try:
             check_key("-" if key is None else key)
@@ -197,15 +210,37 @@ async def post_message(node: NodeApi, request: web.Request, name: str, body: Mes
     run = id_text(
         read_id(body.run, "run") if body.run is not None else keyed_id(workflow.queue, body.run_key or "")
     )
+    key = None if body.key is None else message_key(run, body.key)
+    await _check_takes_messages(node, run, name, None if key is None else keyed_id(workflow.queue, key))
     task = {"handler": name + MESSAGE, "body": {"run": run, "name": body.name, "value": body.value}}
-    task |= {} if body.key is None else {"key": message_key(run, body.key)}
+    task |= {} if key is None else {"key": key}
     origin = Origin(request[WHO], request.remote, request.headers.get("User-Agent", ""))
     answer = await submit_body(node, request.app, msgspec.json.encode(task), JSON, origin)
     return MessageAnswer(run, bool(answer.duplicates))
 
 
-def _check_size(field: str, text: msgspec.Raw) -> None:
+async def _check_takes_messages(node: NodeApi, run: str, workflow: str, message: TaskId | None) -> None:
+    """``message``: its id, if it has a key. One that was sent before may have ended the run, and is no mistake."""
+    if (summary := await find_summary(node, run)) is None:
+        return
+    if summary.opened.workflow != workflow:
+        raise ApiError(409, f"run: {run} belongs to the workflow {summary.opened.workflow}", "run")
+    if summary.is_over:
+        await fresh(node)
+        if message is None or node.ledger.describe(message).state == "new":
+            raise ApiError(409, f"run: {run} is over, so nothing was sent", "run", state=summary.state)
+
+
+def _check_value(field: str, text: msgspec.Raw) -> None:
+    """A history keeps the text for good, so every reader must be able to decode it."""
     if len(text) > VALUE_BYTES_MAX:
         raise ApiError(
             413, f"{field}: has {len(text):,} bytes, and a workflow takes {VALUE_BYTES_MAX:,}", field
         )
+    try:
+        check_nesting(bytes(text))
+        msgspec.json.decode(text)
+    except InvalidTask as error:
+        raise ApiError(400, f"{field}: {error.rule}", field) from None
+    except UNDECODABLE as error:
+        raise ApiError(400, f"{field}: {explain(error, field)[1]}", field) from None

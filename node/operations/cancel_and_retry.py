@@ -34,6 +34,7 @@ from collections.abc import Callable, Mapping, Sequence
 from msgspec.structs import replace
 
 from oncekeeper.dedup.ids import TaskId, id_text, ids_of
+from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.errors import InvalidTask, LogUnusable
 from oncekeeper.letters import ON_CANCELLED
 from oncekeeper.log.delay_port import LogPosition, has_order
@@ -390,8 +391,10 @@ def _not_dead(node: LedgerAndLog, task_id: TaskId) -> ApiError:
 
 
 def _unless_step(batch: TaskBatch) -> TaskBatch:
-    """Its run may have been told that the step had no effect."""
-    if run := run_of_step(batch.keys[0] if batch.keys else ""):
+    """Its run may have been told that the step had no effect. A step that merges stands for the tasks of
+    others, too."""
+    merges = (rule := parse_rule(batch.per)) is not None and rule.merges
+    if not merges and (run := run_of_step(batch.keys[0] if batch.keys else "")):
         why = f"it is a step of run {run}, which decides what follows: oncekeeper why {run}"
         raise ApiError(409, f"cannot retry: {why}", "id", outcome="step")
     return batch

@@ -46,6 +46,7 @@ from oncekeeper.message.rows import decode_batch
 from oncekeeper.message.times import DUE_MS_MAX, DUE_RULE, wall_ms
 from oncekeeper.message.validation import check_bodies, check_key, check_options, check_traceparent
 from oncekeeper.node.api import BARRIER_MS, ApiError, NodeApi
+from oncekeeper.node.operations.forged_turns import refuse_forged
 from oncekeeper.node.operations.shared_calls import SharedCalls
 from oncekeeper.node.operations.worker_rights import check_all_queues, check_own, shown_conflict
 from oncekeeper.node.views.search.merged_calls import merged_calls
@@ -77,6 +78,11 @@ class LogForWorkers:
         is_small = len(raw) <= SMALL_BYTES
         call, batches = _parse(raw, who) if is_small else await asyncio.to_thread(_parse, raw, who)
         await self._check_ids(batches)
+        try:
+            for batch in () if isinstance(call, calls.AppendPages) else batches:
+                refuse_forged(self._node.handlers, batch.handler, batch.keys, batch.bodies)
+        except InvalidTask as error:
+            raise ApiError(400, str(error), error.field) from None
         batches = [as_child(batch, self._node.identity.cluster_id) for batch in batches]
         try:
             return await self._carry_out(call, batches, queues, is_small)

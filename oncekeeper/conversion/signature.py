@@ -15,6 +15,7 @@ import sys
 import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from decimal import Decimal
 from inspect import Parameter
 from itertools import chain, repeat
 from typing import Any
@@ -54,6 +55,7 @@ _OTHERS = "**"  # stands for each name that only **kwargs takes
 _STARS: dict[object, str] = {Parameter.VAR_POSITIONAL: "*", Parameter.VAR_KEYWORD: "**"}
 _NUMBERS = (msgspec.inspect.BoolType, msgspec.inspect.IntType, msgspec.inspect.FloatType)
 _decode_raw = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+_decode_exactly = msgspec.json.Decoder(float_hook=Decimal).decode
 
 
 class _Given(dict[str, Any]):
@@ -456,9 +458,15 @@ class Signature:
         """Returns whether two bodies give the handler equal arguments. Their texts may differ: in the order of a
         set, in a default that is written out, or in the time zone of a time."""
         try:
-            return are_equal(self.by_name(self.decode(one)), self.by_name(self.decode(other)))
+            return are_equal(self._compared(one), self._compared(other))
         except InvalidTask:
             return False  # the first task was submitted when the handler had another signature
+
+    def _compared(self, body: bytes) -> dict[str, Any]:
+        given = self.by_name(self.decode(body))
+        return given | {
+            name: _decode_exactly(each) for name, each in given.items() if type(each) is msgspec.Raw
+        }
 
     def companion(self, function: Callable[..., Any], what: str) -> Companion:
         """Returns how ``function`` gets the handler's arguments. Raises InvalidHandler if it cannot take them."""

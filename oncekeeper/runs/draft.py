@@ -28,7 +28,7 @@ from oncekeeper.runs import events
 from oncekeeper.runs.history import RunHistory
 from oncekeeper.runs.loose_ends import loose_ends
 from oncekeeper.runs.names import HALTED, MESSAGE, SUBMITTER, TURN, flag_key, letter_key
-from oncekeeper.runs.notes import Notes
+from oncekeeper.runs.notes import RunNotes
 from oncekeeper.runs.run_step import RunStep
 from oncekeeper.text.cutting import cut
 
@@ -55,7 +55,7 @@ class Draft:
         self.entries: list[e.Entry] = []
         self._texts: list[bytes] = []
         self._size = 0
-        self._notes = Notes()
+        self._notes = RunNotes()
         self._take_id = take_id
         self._per = per
         self._tasks: list[TaskBatch] = []

@@ -23,7 +23,7 @@ from msgspec import Raw
 from oncekeeper.errors import LogUnusable
 from oncekeeper.message.formats import too_new
 from oncekeeper.runs.names import ParentLink
-from oncekeeper.runs.notes import Notes
+from oncekeeper.runs.notes import RunNotes
 
 T = TypeVar("T")
 
@@ -436,7 +436,7 @@ class _Page(_Numbered, frozen=True):
 
 
 class _NotedPage(msgspec.Struct, frozen=True):
-    notes: Notes = msgspec.field(default_factory=Notes)
+    notes: RunNotes = msgspec.field(default_factory=RunNotes)
 
 
 encode = msgspec.json.Encoder().encode
@@ -446,13 +446,13 @@ _decode_summary = msgspec.json.Decoder(RunSummary)
 _decode_number = msgspec.json.Decoder(_Numbered).decode
 
 
-def page_text(entries: Sequence[bytes], notes: Notes, version: int) -> bytes:
+def page_text(entries: Sequence[bytes], notes: RunNotes, version: int) -> bytes:
     noted = b',"notes":%b' % encode(notes) if notes.times or notes.values else b""
     return b'{"v":%d,"entries":[%b]%b}' % (version, b",".join(entries), noted)
 
 
-def notes_in(page: bytes) -> Notes:
-    return _decoded(page, _decode_notes).notes if b'"notes":' in page else Notes()
+def notes_in(page: bytes) -> RunNotes:
+    return _decoded(page, _decode_notes).notes if b'"notes":' in page else RunNotes()
 
 
 def entries_in(page: bytes) -> list[Entry]:

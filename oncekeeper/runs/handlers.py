@@ -18,6 +18,7 @@ import msgspec
 from oncekeeper.client import Client
 from oncekeeper.context import CurrentTask, TaskHost, attempt_of, current_task
 from oncekeeper.dedup.ids import TaskId, id_text, keyed_id, parse_id
+from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.errors import InvalidTask, Refused, ResultLost, UnknownTask
 from oncekeeper.handlers import Handler
 from oncekeeper.retries import GiveUp, Retry
@@ -186,7 +187,9 @@ def _outcome_of(client: Client, step: TaskId, run: str, handlers: Mapping[str, H
     if is_cancelled:
         return e.Conclusion("cancelled", may_have_run=is_unsure)
     if told["state"] == "dead" and not told["merged_into"]:
-        client.close_letter(step, f"run {run} has got this failure")
+        # Tasks of others may have been merged into the step, and then its letter is the only one that they have.
+        if (rule := parse_rule(client._rule_of(told["handler"] or ""))) is None or not rule.merges:
+            client.close_letter(step, f"run {run} has got this failure")
     elif told["state"] not in ("dead", "cancelled"):
         raise Retry(f"the step is {told['state']}, as far as the node knows that has answered")
     last = next((each for each in reversed(attempts) if each.error), None)

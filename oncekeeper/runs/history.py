@@ -28,7 +28,7 @@ from oncekeeper.log.run_port import PAGE_IDS, SUMMARY_IDS, HistoryRecord
 from oncekeeper.runs import entries as e
 from oncekeeper.runs.debts import RunDebts
 from oncekeeper.runs.names import SUBMIT_KEY, ParentLink, digest, step_key
-from oncekeeper.runs.notes import Notes
+from oncekeeper.runs.notes import RunNotes
 from oncekeeper.runs.run_step import RunStep
 from oncekeeper.text.cutting import cut_bytes
 
@@ -101,8 +101,8 @@ class RunHistory:
         """The items of the stream that a retry has taken back, and that the function has not emitted again."""
         self.timed: dict[int, e.Slept | e.Receiving] = {}
         self.blocked: tuple[int, ...] = ()
-        self.notes = Notes()
-        self.new_notes = Notes()
+        self.notes = RunNotes()
+        self.new_notes = RunNotes()
         """Those of the notes that no page has yet."""
         self.messages: dict[str, e.Arrived | None] = {}
         """By task, in their order. None: it was taken before the last restart."""

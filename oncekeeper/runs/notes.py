@@ -17,29 +17,29 @@ _LIKENESS_BYTES_MAX: Final = 1 << 18
 """In one page. A function may read any number of results at once, and then the rest waits for later pages."""
 
 
-class Notes(msgspec.Struct, omit_defaults=True):
+class RunNotes(msgspec.Struct, omit_defaults=True):
     times: dict[str, int] = {}
     """What the clock of an async workflow has shown, in milliseconds of the epoch."""
     values: dict[str, Likeness] = {}
     """What its arguments, results and messages were like."""
 
-    def update(self, other: Notes) -> None:
+    def update(self, other: RunNotes) -> None:
         self.times.update(other.times)
         self.values.update(other.values)
 
-    def remove(self, other: Notes) -> None:
+    def remove(self, other: RunNotes) -> None:
         for name in other.times:
             self.times.pop(name, None)
         for name in other.values:
             self.values.pop(name, None)
 
-    def contradict(self, other: Notes) -> bool:
+    def contradict(self, other: RunNotes) -> bool:
         return any(self.times.get(name, ms) != ms for name, ms in other.times.items()) or any(
             self.values.get(name, likeness) != likeness for name, likeness in other.values.items()
         )
 
-    def for_one_page(self) -> Notes:
-        some = Notes(dict(self.times))
+    def for_one_page(self) -> RunNotes:
+        some = RunNotes(dict(self.times))
         size = 0
         for name, likeness in self.values.items():
             if size > _LIKENESS_BYTES_MAX:

@@ -1,5 +1,6 @@
 """The routes of workflow runs: who may move or read a run, how they read JSON, and what they show."""
 
+import codecs
 import json
 import os
 from urllib.parse import quote
@@ -7,11 +8,15 @@ from urllib.parse import quote
 import pytest
 from msgspec import Raw
 
+from oncekeeper.connection.discovery import role_token
 from oncekeeper.dedup.ids import Ids
+from oncekeeper.log.remote_calls import PATH, AppendTasks
+from oncekeeper.message.envelope import Header
+from oncekeeper.message.rows import encode_batch
 from oncekeeper.runs import entries as e
 from oncekeeper.runs.draft import Draft
 from oncekeeper.runs.history import RunHistory
-from tests.support.http_node import handler
+from tests.support.http_node import TOKEN, handler
 
 SEND = "/v1/workflows/shop.flow/messages"
 
@@ -73,3 +78,43 @@ def test_attention_names_the_runs_that_need_a_person(node, call, loop):
     ]
     assert [each["id"] for each in loop.run(call.get("/v1/runs?state=stopped")).body["runs"]] == ["3"]
     assert "no workflow shop.gone" in loop.run(call.get("/v1/runs/3/result")).body["error"]
+
+
+def test_a_run_whose_workflow_is_gone_is_shown_as_stopped(node, call, loop):
+    store(node, "1", workflow="shop.gone")
+    answer = loop.run(call.get("/v1/runs/1")).body
+    assert (answer["state"], "no workflow shop.gone" in answer["summary"][0]) == ("stopped", True)
+
+
+@pytest.mark.parametrize("path", ["stream", "values"])
+def test_a_worker_reads_only_the_runs_of_its_queues(node, call, loop, path):
+    store(node, "1")
+    tokens = [role_token(TOKEN, "worker", queues) for queues in (["mail"], ["default"], [])]
+    assert [loop.run(call.get(f"/v1/runs/1/{path}", token=each)).status for each in tokens] == [403, 200, 200]
+
+
+def test_a_message_to_a_run_that_is_over_is_refused(node, call, loop):
+    store(node, "1", e.RunEnded(1, e.Conclusion("succeeded")))
+    for key in ({}, {"key": "event-1"}):
+        answer = loop.run(call.post(SEND, {"run": "1", "name": "paid"} | key))
+        assert (answer.status, answer.body["field"]) == (409, "run")
+
+
+@pytest.mark.parametrize(
+    "value", [b"1e999", b'"\\ud800"', b'"\xff"', b"[" * 900 + b"]" * 900, b'{"a":1,"a":2}'], ids=range(5)
+)
+def test_json_that_a_run_could_not_read_is_refused(node, call, loop, value):
+    store(node, "1", e.Halted(1, "its result is lost", needs=1))
+    assert loop.run(call.post(SEND, data=b'{"run":"1","name":"a","value":%b}' % value)).status == 400
+    assert loop.run(call.post("/v1/runs/1/retry", data=b'{"result":%b}' % value)).status == 400
+
+
+def test_a_message_may_begin_with_a_byte_order_mark(call, loop):
+    assert loop.run(call.post(SEND, data=codecs.BOM_UTF8 + b'{"run":"1","name":"a"}')).status == 200
+
+
+def test_a_worker_cannot_submit_a_turn_through_its_log(call, loop):
+    batch = Header("shop.flow:turn", "default").with_tasks(Ids((), (os.urandom(16),)), (b"{}",))
+    request = e.encode(AppendTasks([Raw(encode_batch(batch))]))
+    answer = loop.run(call.post(PATH, data=request, token=role_token(TOKEN, "worker", ["mail"])))
+    assert (answer.status, answer.body["field"]) == (400, "handler")

@@ -12,7 +12,7 @@ from msgspec import Meta
 from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.node.api import LedgerAndLog
 from oncekeeper.node.views.runs.listing import shown_key
-from oncekeeper.node.views.runs.loading import history_of
+from oncekeeper.node.views.runs.loading import RunsAtHand, history_of, lacks_workflow
 from oncekeeper.node.views.task.current_states import current_statuses
 from oncekeeper.node.views.task.texts import when
 from oncekeeper.runs import entries as e
@@ -64,7 +64,7 @@ class RunAnswer(msgspec.Struct, kw_only=True):
     ]
 
 
-async def run_page(node: LedgerAndLog, run: str, now_ms: int, before: int = 0, limit: int = 200) -> RunAnswer:
+async def run_page(node: RunsAtHand, run: str, now_ms: int, before: int = 0, limit: int = 200) -> RunAnswer:
     """Raises ApiError 404."""
     history = await history_of(node, run)
     shown = [(at_ms, entry) for at_ms, entry in history.timeline if _is_shown(entry)]
@@ -73,7 +73,7 @@ async def run_page(node: LedgerAndLog, run: str, now_ms: int, before: int = 0, l
     labels = await _labels(node, history)
     rows = _Rows(history, labels)
     began, halt, outcome = history.began, history.halt, history.end and history.end.outcome
-    return RunAnswer(
+    answer = RunAnswer(
         id=run, workflow=history.opened.workflow, queue=history.opened.queue, state=history.state,
         summary=[*_summary(history, labels, now_ms)], key=shown_key(began.key) if began else None,
         arguments=began and began.body, started=when(history.opened.at_ms), restarts=history.rounds,
@@ -85,6 +85,10 @@ async def run_page(node: LedgerAndLog, run: str, now_ms: int, before: int = 0, l
         is_over=history.end is not None, values={name: each.value for name, each in history.values.items()},
         timeline=[rows.row(number, *shown[number - 1]) for number in range(start + 1, end + 1)],
     )  # fmt: skip
+    if history.state == "running" and (why := lacks_workflow(node, history.opened.workflow)):
+        said = [f"Run {run} ({history.opened.workflow}) has stopped: {why}"]
+        return msgspec.structs.replace(answer, state="stopped", summary=said, error=why)
+    return answer
 
 
 async def _labels(node: LedgerAndLog, history: RunHistory) -> dict[int, str]:
@@ -170,6 +174,8 @@ _SHOWN = (
 
 
 def _is_shown(entry: e.Entry) -> bool:
+    if isinstance(entry, e.Branched):
+        return entry.name.isprintable()  # the mark of a ``together`` block is not
     return isinstance(entry, _SHOWN) and not (isinstance(entry, e.Emitted) and not entry.number)
 
 

@@ -119,3 +119,12 @@ def test_a_plain_result_under_a_wrong_hint_arrives_as_in_a_direct_call(oncekeepe
     code = deploy("Kind, VALUE = int, 'none left'")
     _begin(oncekeeper_cluster, code, "of_result")
     assert code.seen[-1] == "none left"
+
+
+def test_a_message_that_is_sent_again_may_be_spelled_in_another_way(deploy):
+    are_equal = deploy(RECORD).of_message.handler.messages.signature.are_equal
+    first, again, other = (
+        b'{"run":"1","value":%b}' % each
+        for each in (b'{"a":1,"b":0.1}', b'{"b": 0.1, "a": 1}', b'{"a":1,"b":0.10000000000000000001}')
+    )
+    assert (are_equal(first, again), are_equal(first, other)) == (True, False)
