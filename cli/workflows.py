@@ -212,13 +212,11 @@ def send(
 @workflow_app.command("cancel")
 def cancel(
     run: RunArgument,
-    force: Annotated[
-        bool, Option("--force", help="End it at once. Its function cannot undo its steps.")
-    ] = False,
+    force: Annotated[bool, Option("--force", help="End it at once, and undo no more steps.")] = False,
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Cancel a run, with its children and the steps that have not started."""
+    """Cancel a run, with its children and its open steps. It then undoes the steps that have an undo."""
     api = connect(cluster)
     answer = api.act(f"/v1/runs/{run_named(api, run)}/cancel", CANCEL_S, force=force)
     how = (
@@ -228,6 +226,8 @@ def cancel(
     )
     if answer["state"] == "stopped":
         how = "is stopped, and gets the cancellation when it goes on. To end it now, add --force"
+    if answer["state"] == "failed":
+        how = "waits for the retry of an undo that has failed. To end it without its undos, add --force"
     tell(answer, json, f"run {answer['id']} {how}")
 
 
@@ -235,7 +235,8 @@ def cancel(
 def retry(
     run: RunArgument,
     result: Annotated[
-        str | None, Option(metavar="JSON", help="That of the step for whose lost result the run has stopped.")
+        str | None,
+        Option(metavar="JSON", help="A step's lost result; or null, if you have done a failed undo by hand."),
     ] = None,
     cluster: ClusterOption = None,
     json: JsonOption = False,

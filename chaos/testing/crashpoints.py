@@ -123,15 +123,21 @@ class CrashPoints:
             raise AssertionError(str(report))
         return report
 
-    def of_runs(self, scenario: Scenario, *, fail: bool = True) -> RunCrashReport:
+    def of_runs(
+        self, scenario: Scenario, *, fail: bool = True, undone: Callable[[], object] | None = None
+    ) -> RunCrashReport:
         """Kills a worker at each place of a scenario with workflows, and compares the outcomes.
 
         ``scenario`` gets a new cluster in memory each time. It must first undo its effects, then submit runs and
         send messages, and return what it sees in the end: results and effects. As with ``in_process``, a crash is
         an exception. Raises AssertionError if an outcome differs from that without a crash, and ``fail`` is true.
+
+        If the runs have undos or shields, or ``undone`` is given, it then cancels them at each place. They must
+        end, and leave no new dead letter. ``undone`` must then return whether the effects are as a cancel should
+        leave them. It is not asked if the cancel came too late, and a run has succeeded.
         """
         __tracebackhide__ = True
-        report = crash_everywhere(scenario, 10 * self.places_max)
+        report = crash_everywhere(scenario, 10 * self.places_max, undone)
         if fail and report.failures:
             raise AssertionError(str(report))
         return report

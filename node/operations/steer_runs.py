@@ -8,6 +8,7 @@ decision of the function can come between the answer and the entry. The entry al
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Mapping
 from typing import Protocol
 
@@ -15,7 +16,7 @@ import msgspec
 from attrs import define
 from msgspec.structs import replace
 
-from oncekeeper.dedup.ids import id_text, parse_id
+from oncekeeper.dedup.ids import TaskId, id_text, parse_id
 from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.node.api import ApiError, LedgerAndLog, Unavailable, fresh
 from oncekeeper.node.operations.cancel_and_retry import cancel_all
@@ -23,7 +24,7 @@ from oncekeeper.node.operations.reopen_steps import reopen_steps
 from oncekeeper.node.operations.run_pages import PageWriter, append_to
 from oncekeeper.node.views.runs.loading import find_history, history_of, no_run
 from oncekeeper.node.views.task.current_states import current_statuses
-from oncekeeper.node.views.task.state import ShownState
+from oncekeeper.node.views.task.state import ShownState, ledger_state
 from oncekeeper.raft.ledger.steering import STEERING_SINCE
 from oncekeeper.runs import entries as e
 from oncekeeper.runs import events
@@ -59,7 +60,7 @@ class RunSteering:
                 raise ApiError(409, f"too late to cancel: the run has {history.state}", state=history.state)
             _refuse_failed_child(history, "cancel")
             number = history.cancel.number + 1 if history.cancel else 1
-            self._cancel(draft, e.CancelAsked(self._by, number=number), force)
+            self._cancel(draft, e.CancelAsked(self._by, number=number), force or history.state == "pending")
 
         if (history := await self._unless_cancelled_before(run, must_exist=True)) is None:
             return "cancelled"
@@ -73,7 +74,7 @@ class RunSteering:
         cancelled = e.Conclusion("cancelled", error=f"it was cancelled by {asked.by}")
         if history.end is not None:
             draft.repair(with_steps=True)
-        elif force or history.state == "pending":
+        elif force:
             draft.end(cancelled)
         elif history.unwinding is not None:
             draft.tell(events.WakeUp(repairs=halt is None))
@@ -117,8 +118,18 @@ class RunSteering:
             await cancel_all(node, ids, by, after_attempt=True, handlers=node.handlers)
 
     async def _cancel_child(self, parent: RunHistory, step: RunStep) -> RunHistory | None:
-        """Returns the child's history. If it has none yet, its parent asks again when it has begun."""
-        node, task_id, is_forced = self._node, parent.id_of(step), parent.end is not None
+        """Returns the child's history; None if it will never begin."""
+        node, task_id = self._node, parent.id_of(step)
+        run, ends_at_once = id_text(task_id), parent.end is not None
+        child = await find_history(node, run)
+        if child is None or child.began is None:
+            if ends_at_once:
+                child = await self._unless_cancelled_before(run, must_exist=False)
+            elif await self._never_begins(task_id, step):
+                child = await find_history(node, run)  # an earlier attempt of its task may have begun it
+                ends_at_once = child is not None and child.began is None
+            else:
+                child = child or RunHistory(run)  # the cancel must be there before its first step
         asked = e.CancelAsked(
             step.cancel.by if step.cancel else self._by,
             number=step.cancel.number if step.cancel else 1,
@@ -126,19 +137,23 @@ class RunSteering:
         )
 
         def cancel(draft: Draft) -> None:
-            got = draft.history.cancel
-            if is_forced or (draft.history.end is None and (got is None or got.number < asked.number)):
-                self._cancel(draft, asked, is_forced)
+            history, called = draft.history, step.called
+            if not history.is_opened:
+                draft.add(e.Opened(run, os.urandom(6).hex(), called.handler, called.queue, self._now_ms))
+            is_news = history.end is None and (history.cancel is None or history.cancel.number < asked.number)
+            if ends_at_once or is_news:
+                self._cancel(draft, asked, ends_at_once)
 
-        child = await find_history(node, id_text(task_id))
-        if child is None and is_forced:
-            child = await self._unless_cancelled_before(id_text(task_id), must_exist=False)
-        elif child is None and step.is_stopped:
-            await cancel_all(node, [task_id], asked.by, handlers=node.handlers)
-            child = await find_history(
-                node, id_text(task_id)
-            )  # its task may have begun it, and wait for a retry
         return None if child is None else await append_to(node, child, self._now_ms, cancel)
+
+    async def _never_begins(self, task_id: TaskId, step: RunStep) -> bool:
+        node = self._node
+        if step.is_stopped:
+            await cancel_all(
+                node, [task_id], step.cancel.by if step.cancel else self._by, handlers=node.handlers
+            )
+        await fresh(node)
+        return ledger_state(node.ledger, task_id) in ("cancelled", "dead")
 
     async def _unless_cancelled_before(self, run: str, must_exist: bool) -> RunHistory | None:
         """Cancels the task that would begin the run. Returns the history, if there is one."""
@@ -195,8 +210,7 @@ def give_up(draft: Draft, outcome: e.Conclusion) -> None:
 
 
 def _refuse_failed_child(history: RunHistory, verb: str) -> None:
-    halt, parent = history.halt, history.parent
-    if halt and halt.is_failure and parent is not None and not (halt.holds_parent or history.cancel):
+    if history.is_up_to_parent and (parent := history.parent) is not None:
         why = f"it is a step of run {parent.run}, which has got its failure: {verb} that run"
         raise ApiError(409, f"cannot {verb}: {why}", state=history.state)
 

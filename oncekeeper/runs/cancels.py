@@ -64,6 +64,15 @@ class RunCancels:
         """Whether the function has got the run's last cancel, so that it gets none after a restart."""
         return self.known is not None and not (self.due or self.to_cancel or self.is_missed)
 
+    @property
+    def is_put_off(self) -> bool:
+        """Whether the running code would have got a cancel by now, if it were not in a handwritten clean-up."""
+        cancel = self._history.cancel
+        if cancel is None or cancel.rule != "once" or open_shields():
+            return False
+        is_pending = bool(self.due or self.to_cancel or cancel.spares_steps)
+        return is_pending and is_cleaning_up() and not _handles_cancel()
+
     def learn(self, cancel: e.CancelAsked) -> None:
         if self.known is None or cancel.number > self.known.number:
             self.known = cancel
@@ -84,7 +93,7 @@ class RunCancels:
         """Raises RunCancelled if it is this strand's turn. ``loss``: the step, if it may be a clean-up."""
         if self.known is None or not (self.is_lasting or self.strand() in self.to_cancel):
             return
-        if not self.is_lasting and any(isinstance(each, RunCancelled) for each in handled_errors()):
+        if not self.is_lasting and _handles_cancel():
             del self.to_cancel[self.strand()]  # it has got that of another strand
         elif not self.spares(self.known, doing):
             self.report(loss, is_cleaning_up())
@@ -117,3 +126,7 @@ class RunCancels:
 
     def adapted(self, error: RunCancelled, frames: Iterable[Any]) -> RunCancelled:
         return error if self.known is None or self.known.rule == "0.3.0" else as_expected(error, frames)
+
+
+def _handles_cancel() -> bool:
+    return any(isinstance(each, RunCancelled) for each in handled_errors())

@@ -157,6 +157,7 @@ class Draft:
         match entry:
             case e.Called():
                 yield from self._of_step(self.history.steps[entry.serial])
+                yield from self._to_steer() if entry.gets_cancel else ()
             case e.UndoCalled():
                 yield from self._of_step(self.history.steps[entry.called.serial])
             case e.Reopened():

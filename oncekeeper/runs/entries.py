@@ -124,6 +124,8 @@ class Called(_Entry, frozen=True):
     is_undo: bool = False
     """It was started in an ``except`` or a ``finally`` (handwritten.py)."""
     is_shielded: bool = False
+    gets_cancel: bool = False
+    """A child that a clean-up has started after a cancel, before the function has got that."""
 
 
 class Slept(_Entry, frozen=True):
@@ -392,7 +394,7 @@ def format_of(entry: Entry) -> int:
     """Returns the lowest format whose readers do the right thing with this entry."""
     match entry:
         case Called():
-            is_new = entry.is_shielded
+            is_new = entry.is_shielded or entry.gets_cancel
         case Finished():
             is_new = entry.is_step_failure or bool(entry.outcome.undos) or entry.outcome.is_undone
         case CancelAsked():

@@ -17,7 +17,7 @@ import msgspec
 from oncekeeper.errors import RunCancelled, StepFailed, TaskFailed, UnencodableResult
 from oncekeeper.raised.reading import encodable, one_line, single
 from oncekeeper.runs import entries as e
-from oncekeeper.runs.loose_ends import failed_clean_ups, named
+from oncekeeper.runs.loose_ends import failed_clean_ups, named, unsure_steps
 from oncekeeper.runs.replay import RunReplay
 from oncekeeper.runs.run_step import RunStep
 from oncekeeper.runs.steps import RunSteps
@@ -132,7 +132,8 @@ class FunctionEnd:
         if is_undone:
             return self._unwinding(failure, unseen)
         if history.parent is not None and history.cancel is None and not failure.holds_parent:
-            for text in failed_clean_ups(history, failure.redo):  # the parent may catch the failure
+            # The parent may catch the failure, and then nobody would look at this run.
+            for text in (*failed_clean_ups(history, failure.redo), *unsure_steps(history, False)):
                 self._replay.flag(text)
         return failure
 

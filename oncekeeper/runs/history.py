@@ -128,6 +128,12 @@ class RunHistory:
         return self.began.parent if self.began else None
 
     @property
+    def is_up_to_parent(self) -> bool:
+        """Whether it has failed, and only its parent may retry it or give it up."""
+        halt = self.halt
+        return bool(halt and halt.is_failure and self.parent and not (halt.holds_parent or self.cancel))
+
+    @property
     def is_opened(self) -> bool:
         return bool(self.opened.birth)
 
@@ -286,6 +292,7 @@ class RunHistory:
         self.serial = called.serial
         step = self.steps[called.serial] = self.pending[called.serial] = RunStep(called, at_ms, position)
         self.debts.is_declared |= called.is_shielded
+        step.cancel = self.cancel if called.gets_cancel else None
         return step
 
     def _finish(self, finished: e.Finished) -> None:

@@ -23,23 +23,26 @@ def loose_ends(history: RunHistory, has_succeeded: bool) -> Iterator[str]:
         owed += [step.undo for step in history.pending.values() if step.undo and not debts.is_final(step)]
         if owed:
             yield f"it has ended without these undos: {_listed([(each.handler, each.body) for each in owed])}"
-    if unsure := [step for step in steps if _is_unsure(history, step, has_succeeded)]:
-        yield f"these steps were tried, may have taken effect, and are not undone: {named(unsure)}"
+    yield from unsure_steps(history, has_succeeded)
     if lost := [step for step in steps if _is_lost_clean_up(history, step)]:
         yield f"these steps may be clean-ups, and have not succeeded: {named(lost)}"
 
 
-def _is_unsure(history: RunHistory, step: RunStep, has_succeeded: bool) -> bool:
-    if not (step.may_have_run and step.has_failed) or history.debts.is_final(step) or step.repays:
-        return False
-    is_owed = (step.called.serial, 0) in history.debts.owed
-    return not is_owed and (step.is_stopped or (step.undo is not None and not has_succeeded))
+def unsure_steps(history: RunHistory, has_succeeded: bool) -> Iterator[str]:
+    def is_unsure(step: RunStep) -> bool:
+        if not (step.may_have_run and step.has_failed) or step.is_settled or step.repays:
+            return False
+        is_named = not has_succeeded and (step.called.serial, 0) in history.debts.owed
+        return not is_named and (step.is_stopped or step.undo is not None)
+
+    if unsure := [*filter(is_unsure, history.failed.values())]:
+        yield f"these steps were tried, may have taken effect, and are not undone: {named(unsure)}"
 
 
 def _is_lost_clean_up(history: RunHistory, step: RunStep) -> bool:
     """The function has not seen these failures, or could not answer them."""
     called = step.called
-    if step.took_effect or step.repays or step.undo:
+    if step.took_effect or step.repays:
         return False
     if step.finished is not None and step.finished.by_cancel and step.cancel is not None:
         if step.cancel.rule == "always":  # a child or a delay is rather a new attempt, such as dunning

@@ -243,8 +243,6 @@ class RunJob:
             turn.error = GiveUp(f"this task has not waited for the step that it reports to run {self.run}")
             return
         elif outcome is None and step.called.kind == "child":
-            if step.cancel or step.is_withdrawn:
-                draft.tell(events.WakeUp(steers=True))  # it had no history yet that could take the cancel
             return  # the child has begun, and will tell its end by itself
         elif outcome is None and step.called.returns_nothing:
             outcome = e.Conclusion("succeeded")

@@ -124,16 +124,15 @@ class RunSteps:
                 serial, kind, handler.name, options.queue or handler.queue, msgspec.Raw(body),
                 returns_nothing(handler), key, options.ttr_ms, due_ms, options.then, options.priority, handler.per,
                 is_cleaning_up(), is_shielded=bool(open_shields()),
+                gets_cancel=kind == "child" and replay.cancels.is_put_off,
             )  # fmt: skip
-
-        # A step with an undo is no clean-up, and the run calls an undo anyway. A child or a delay is rather a new
-        # attempt, such as dunning.
-        is_later = kind == "child" or bool(options.due_ms or options.delay_ms)
-        loss = "" if handler.undo or handler.is_an_undo or is_later else handler.name
 
         def start() -> bytes:
             if not open_shields() and any(each.is_undone for each in sagas_here()):
                 raise asyncio.CancelledError  # a task has outlived its block
+            if handler.undo is not None and kind != "submit":
+                self._harden_cancel()
+            loss = self._loss(handler, options, body)
             step = replay.history.steps[replay.begin(e.Called, fits, make, "step", loss).serial]
             if kind != "submit":
                 self._note_undo(step, handler)
@@ -142,24 +141,39 @@ class RunSteps:
 
         return start() if replay.block is None else cast(bytes, replay.block.add(start, make))
 
+    def _harden_cancel(self) -> None:
+        """A cancel that came before the run's first undo gets the rule that it would have got after that."""
+        replay, cancel = self._replay, self._replay.history.cancel
+        if cancel is not None and cancel.rule == "once" and not cancel.spares_steps and replay.is_live:
+            replay.add(msgspec.structs.replace(cancel, rule="always", number=cancel.number + 1))
+
+    def _loss(self, handler: Handler, options: Options, body: bytes) -> str:
+        """Returns the step's name if a cancel may lose a clean-up with it. A child or a delay is rather a new
+        attempt, such as dunning. And the run calls an undo that it owes anyway."""
+        history = self._replay.history
+        if history.cancel is None or handler.starts_runs or options.due_ms or options.delay_ms:
+            return ""
+        return "" if handler.is_an_undo and self._debt_of(handler, body, history.serial) else handler.name
+
     def _note_undo(self, step: RunStep, handler: Handler) -> None:
         replay, called = self._replay, step.called
         for saga in sagas_here():
             saga.steps.append(called.serial)
-        if (undo := handler.undo) is not None and step.undo is None:
+        may_repay = handler.is_an_undo and step.repays is None
+        if may_repay and (debt := self._debt_of(handler, bytes(called.body), called.serial)):
+            replay.add(e.Repays(called.serial, debt))
+        if (undo := handler.undo) is not None and step.undo is None and step.repays is None:
             parameters = handler.undo_parameters
             body = msgspec.Raw(parameters.body(bytes(called.body)))
             declared = e.Undo(called.handler, undo.name, undo.queue, body, undo.per, parameters.result)
             replay.add(e.Undoable(called.serial, declared))
-        if handler.is_an_undo and step.repays is None and (debt := self._debt_of(step, handler)):
-            replay.add(e.Repays(called.serial, debt))
 
-    def _debt_of(self, step: RunStep, handler: Handler) -> tuple[int, int] | None:
+    def _debt_of(self, handler: Handler, body: bytes, serial: int) -> tuple[int, int] | None:
         """Returns the debt that this step pays, because the function itself calls an undo."""
-        history, body = self._replay.history, bytes(step.called.body)
+        history = self._replay.history
         for key in history.debts.newest_first():
             payer = history.steps.get(history.debts.payers.get(key, 0))
-            if key[0] > step.called.serial or (payer is not None and not payer.has_failed):
+            if key[0] > serial or (payer is not None and not payer.has_failed):
                 continue
             undo = history.debts.complete(key) if history.debts.owed[key].handler == handler.name else None
             if undo is not None and handler.signature.are_equal(bytes(undo.body), body):

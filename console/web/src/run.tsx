@@ -37,6 +37,7 @@ interface Run {
   trace: string | null;
   needs_result: boolean;
   is_cancelling: boolean;
+  is_up_to_parent: boolean;
   is_over: boolean;
   values: Record<string, unknown>;
   timeline: Row[];
@@ -49,7 +50,7 @@ export function RunPage({ id }: { id: string }) {
   const run = asked.value;
   if (!run) return asked.error ? <Trouble text={asked.error} /> : <div class="loading" />;
   const isHalted = !run.is_over && (run.state === "failed" || run.state === "stopped");
-  const ofParent = run.parent && run.state === "failed" && "Its parent has got this failure, and decides.";
+  const ofParent = run.is_up_to_parent && "Its parent has got this failure, and decides.";
   const cancel = (force: boolean) =>
     soon(`Run ${run.key ?? shortId(id)} will be cancelled`, async () => {
       await post(`${path}/cancel`, { force });
@@ -69,12 +70,12 @@ export function RunPage({ id }: { id: string }) {
             </Act>
           )}
           {!run.is_over && !run.is_cancelling && (
-            <Act kind="danger" not={ofParent} onClick={() => cancel(false)} hint="A running function may still undo its steps.">
+            <Act kind="danger" not={ofParent} onClick={() => cancel(false)} hint="It then undoes the steps that have an undo.">
               Cancel
             </Act>
           )}
           {run.is_cancelling && (
-            <Act kind="danger" not={ofParent} onClick={() => cancel(true)} hint="Its function undoes no more steps.">
+            <Act kind="danger" not={ofParent} onClick={() => cancel(true)} hint="It undoes no more steps.">
               End now
             </Act>
           )}

@@ -57,6 +57,7 @@ class RunAnswer(msgspec.Struct, kw_only=True):
     trace: str | None
     needs_result: Annotated[bool, Meta(description="it has stopped until a retry supplies a step's result")]
     is_cancelling: bool
+    is_up_to_parent: Annotated[bool, Meta(description="it has failed, and only its parent can be retried")]
     is_over: Annotated[bool, Meta(description="a failed run is not over while it can be retried")]
     values: dict[str, Any]
     timeline: Annotated[
@@ -82,6 +83,7 @@ async def run_page(node: RunsAtHand, run: str, now_ms: int, before: int = 0, lim
         trace=(halt and halt.trace) or (history.unwinding and history.unwinding.trace) or None,
         needs_result=bool(halt and halt.needs),
         is_cancelling=bool(history.cancel or history.unwinding) and history.end is None,
+        is_up_to_parent=history.is_up_to_parent,
         is_over=history.end is not None, values={name: each.value for name, each in history.values.items()},
         timeline=[rows.row(number, *shown[number - 1]) for number in range(start + 1, end + 1)],
     )  # fmt: skip
@@ -119,7 +121,7 @@ def _summary(history: RunHistory, labels: Mapping[int, str], now_ms: int) -> Ite
             yield f"To try that undo again: oncekeeper workflow retry {history.run}"
             yield f"If you have done its work by hand: oncekeeper workflow retry {history.run} --result null"
             yield f"To give up all its undos: oncekeeper workflow cancel {history.run} --force"
-        elif halt.is_failure and history.parent is not None and not (halt.holds_parent or history.cancel):
+        elif history.is_up_to_parent and history.parent is not None:
             yield f"Its parent, run {history.parent.run}, has got that failure."
         elif halt.is_failure:
             how = "from its failed step" if halt.redo else "after you have changed its code"

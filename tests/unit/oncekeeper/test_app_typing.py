@@ -71,13 +71,24 @@ async def steer() -> None:
     sign_up.submit("1")           # error
     app.workflow(retries=3)       # error
 
+@charge.undo(retries=3)
+def refund(order_id: int, result: str) -> int:
+    with workflows.shield(), workflows.saga():
+        return 1
+
+@fetch.undo
+async def forget(url: str) -> None:
+    reveal_type(refund.submit(1, "paid"))
+    refund.submit("1", "paid")    # error
+    charge.undo(retries="3")      # error
+
 @charge.check                     # error
 def wrong(order: str) -> bool:
     return True
 """
 
 REVEALED = ["str", "Handle[str]", "str", "Handle[str]", "str", "str", "bytes", "bytes", "bool | None"]
-REVEALED += ["int", "str | None", "str", "float", "float", "bytes"]
+REVEALED += ["int", "str | None", "str", "float", "float", "bytes", "Handle[int]"]
 
 
 def test_submit_is_checked_against_the_function(tmp_path: Path) -> None:

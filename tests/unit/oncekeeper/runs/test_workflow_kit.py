@@ -65,3 +65,25 @@ def test_the_kit_tries_every_crash_point(oncekeeper_crash_points, text):
     for failure in report.failures:
         assert "shop.do killed before" in failure
         assert "result is not known" in failure
+
+
+@pytest.mark.parametrize("forgets", [pytest.param(False, marks=pytest.mark.nightly), True])
+def test_the_kit_cancels_at_every_point_and_finds_what_is_not_undone(oncekeeper_crash_points, forgets):
+    shop = Shop()
+
+    @shop.do.undo(on_doubt="rerun")
+    def undo(text: str) -> None:
+        if text in shop.done and not forgets:
+            shop.done.remove(text)
+
+    flow = shop.workflow(lambda: [shop.do("a"), receive("never", timeout="1m")])
+
+    def scenario(cluster):
+        shop.done.clear()
+        return flow.submit().result()
+
+    report = oncekeeper_crash_points.of_runs(scenario, undone=lambda: not shop.done, fail=False)
+    assert report.cancels == report.tried > 8
+    assert {each.rpartition(": ")[2] for each in report.failures} == (
+        {"not all is undone"} if forgets else set()
+    )

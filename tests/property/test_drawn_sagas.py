@@ -1,0 +1,123 @@
+"""Drawn sagas are cancelled and retried at every point, and planted bugs are found."""
+
+import random
+from itertools import count
+
+import pytest
+
+from oncekeeper.chaos.testing import InMemoryCluster
+from oncekeeper.chaos.testing.crashes import WorkerDied
+from oncekeeper.node.operations.steer_runs import RunSteering
+from oncekeeper.runs.cancels import RunCancels
+from oncekeeper.runs.debts import RunDebts
+from oncekeeper.runs.draft import Draft
+from oncekeeper.runs.function_end import FunctionEnd
+from oncekeeper.runs.history import RunHistory
+from oncekeeper.worker.attempt_runner import hosts
+from tests.property.test_drawn_workflows import plant
+from tests.support import drawn_sagas as sagas
+from tests.support.saga_judge import SagaTrial
+
+pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+ACTS = ("cancel", "cancel twice", "retry")
+
+
+def play(seed, act, point):
+    """Acts at the start or the end of the task with this number. Returns the faults, and the number of points."""
+    chance, points = random.Random(f"{seed} {point}"), count()
+    again, deploy, crash = point + chance.randint(1, 8), chance.randrange(30), chance.randrange(60)
+    sagas.CODE["version"] = "first"
+    with InMemoryCluster(nodes=1, partitions=2, deterministic=False) as cluster:
+        trial = SagaTrial(
+            seed,
+            f"{seed}-{act.replace(' ', '-')}-{point}",
+            lambda: cluster._world.ledger.applied_index,
+            lambda _: [*cluster.dead_letters().values()],
+        )
+
+        def arrive(task, place):
+            if place.file or task.id_text == trial.run.id:
+                return
+            at = next(points)
+            if at == point or (at == again and act == "cancel twice"):
+                trial.retry() if act == "retry" else trial.cancel()
+            if at == deploy:
+                sagas.CODE["version"] = "second"
+            if at == crash and task is not _Nowhere:
+                raise WorkerDied
+
+        cluster._crashes.on_place = arrive
+        hosts[-1].runs.short_max = 0 if deploy % 2 else 512
+        trial.submit()
+        if chance.random() < 0.5:
+            cluster.pause("slow")
+            cluster.advance(1)
+            arrive(*_BETWEEN_TASKS)
+            cluster.resume("slow")
+        for _ in range(60):
+            cluster.advance(10)
+            if trial.run.status() == "running":
+                cluster.run_until_idle()
+            trial.tend(is_idle=True)
+            if trial.is_over:
+                break
+        return trial.faults(), next(points)
+
+
+class _Nowhere:
+    file = id_text = ""
+
+
+_BETWEEN_TASKS = _Nowhere, _Nowhere
+
+
+def faults_at_every_point(seed):
+    faults, points = play(seed, "nothing", -1)
+    for point in range(points):
+        for act in ACTS:
+            faults += play(seed, act, point)[0]
+    return faults
+
+
+def faults_at_one_point(seed):
+    chance = random.Random(seed)
+    return play(seed, chance.choice((*ACTS, "cancel")), chance.randrange(chance.choice((10, 30, 60))))[0]
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.setenv(sagas.FOLDER, str(tmp_path))
+
+
+def nightly(values):
+    return [pytest.param(each, marks=pytest.mark.nightly) for each in values]
+
+
+@pytest.mark.parametrize("first", [0, *nightly(range(20, 2_000, 20))])
+def test_a_cancel_or_a_retry_at_a_drawn_point_does_no_harm(first):
+    assert [fault for seed in range(first, first + 20) for fault in faults_at_one_point(seed)] == []
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("seed", range(2_000, 2_030))
+def test_a_cancel_or_a_retry_at_any_point_does_no_harm(seed):
+    assert faults_at_every_point(seed) == []
+
+
+PLANTS = {
+    "the oldest step is undone first": (RunDebts.newest_first, "reversed(self.owed)", "iter(self.owed)"),
+    "a child keeps its undos": (RunDebts.ended, "step.finished.outcome.undos", "()"),
+    "a restart drops the undos": (RunHistory._restart, "self.steps, entry.undos", "self.steps"),
+    "a retry takes a new id": (Draft.resume, "is_retry and bool(halt.redo)", "False"),
+    "a cancelled step is tried again": (RunSteering._stop, "after_attempt=True", "after_attempt=False"),
+    "a cancel enters a shield": (RunCancels.check, "not self.spares(self.known, doing)", "doing != 'result'"),
+    "a cancelled run undoes nothing": (FunctionEnd.ending, "if history.debts.owed else", "if False else"),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("name", nightly(PLANTS))
+@pytest.mark.timeout(900)
+def test_a_planted_bug_is_found(name, monkeypatch):
+    plant(monkeypatch, *PLANTS[name])
+    assert any(map(faults_at_one_point, range(600)))
