@@ -2,29 +2,29 @@
 
 import json
 import sys
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 
 import pytest
 
 from oncekeeper import App, GiveUp
 from tests.support.docs import examples
 
-SIGN_UP, START, SAGA, ALBUM, EXPORT, BRANCH, TESTS = examples("guides/workflows.md", "python")
-PLAIN = "book_flight cancel_flight book_hotel cancel_hotel take_payment check_fraud pack"
+SIGN_UP, START, SAGA, BLOCKS, ALBUM, EXPORT, BRANCH, TESTS = examples("guides/workflows.md", "python")
 STEPS = {
     "send_welcome(order_id: int) -> None": "None",
     "refund(payment: str) -> None": "None",
     "provision(order_id: int) -> str": "'provisioned'",
     "resize(path: str) -> str": "'small-' + path",
     "export_page(table: str, page: int) -> int": "5 * (page < 5)",
+    "book_flight(trip_id: int) -> str": "'seat'",
 } | {
-    f"{name}(number: int) -> None": "None"
+    f"{name}(trip_id: int) -> None": "None"
     for name in [
-        "book_flight",
-        "cancel_flight",
         "book_hotel",
-        "cancel_hotel",
+        "book_train",
         "take_payment",
+        "send_tickets",
+        "unlock_trip",
         "check_fraud",
         "pack",
     ]
@@ -75,13 +75,21 @@ def test_the_sign_up(page, oncekeeper_cluster):
 
 
 @pytest.mark.parametrize(
-    ("broken", "undone"), [("", []), ("take_payment", ["cancel_hotel", "cancel_flight"])]
+    ("workflow", "broken", "state", "done"),
+    [
+        ("book_trip", "", "succeeded", "book_hotel take_payment send_tickets"),
+        ("book_trip", "take_payment", "failed", "book_hotel trip-1 seat"),
+        ("book_trip", "send_tickets", "failed", "book_hotel take_payment"),
+        ("book_any_trip", "book_hotel", "succeeded", "seat book_train unlock_trip"),
+    ],
 )
-def test_the_saga(page, oncekeeper_cluster, broken, undone):
-    page.define(SAGA)
+def test_the_sagas(page, oncekeeper_cluster, workflow, broken, state, done):
+    page.airline = page.hotels = SimpleNamespace(cancel=lambda **given: page.done.extend(given.values()))
+    page.define(SAGA, BLOCKS)
     page.broken = broken
-    assert page.book_trip.submit(1).result() == ("undone" if broken else "booked")
-    assert page.done == ["book_flight", "book_hotel", *(undone or ["take_payment"])]
+    run = getattr(page, workflow).submit(1)
+    oncekeeper_cluster.run_until_idle()
+    assert (run.status(), page.done) == (state, ["book_flight", *done.split()])
 
 
 def test_steps_side_by_side_and_the_branch(page, oncekeeper_cluster):
