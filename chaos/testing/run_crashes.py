@@ -12,9 +12,9 @@ from collections import Counter
 from collections.abc import Callable
 from typing import NamedTuple
 
+from oncekeeper.chaos.testing.cancel_judge import CancelJudge
 from oncekeeper.chaos.testing.crashes import WorkerDied
 from oncekeeper.chaos.testing.memory_cluster import InMemoryCluster
-from oncekeeper.chaos.testing.run_cancels import CancelJudge
 from oncekeeper.chaos.testing.steps import Place
 from oncekeeper.context import CurrentTask
 from oncekeeper.raised.reading import one_line
