@@ -49,7 +49,9 @@ def container_parts(config: NodeConfig, listener: LogListener, history: SharedHi
             on_restored,
             roster.follow,
         )
-        listener.watch(TOPIC, rows.last_number, replica.told, lambda text: replica.told(_number_in(text)))
+        listener.watch(
+            TOPIC, rows.last_number, replica.told, lambda text: replica.announced(_number_in(text))
+        )
         return replica
 
     ring = ring_of(config.log_place)

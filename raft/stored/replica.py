@@ -23,6 +23,7 @@ from oncekeeper.raft.members import Member, Members
 from oncekeeper.raft.messages import APPEND_BYTES, FOR_THE_MACHINE, INDEX_MAX, PAYLOAD, TOKEN_END
 from oncekeeper.raft.proposals import Outcome, ProposalRefused, Proposals
 from oncekeeper.raft.replica_config import PENDING_BYTES_MAX, PENDING_MAX, ReplicaStatus
+from oncekeeper.raft.stored.news import News
 from oncekeeper.raft.stored.rows import LEAD_MS, Act, ListState, ListUnusable, Row, RowBody, decode, encode
 from oncekeeper.raft.stored.snapshots import SnapshotWriter
 from oncekeeper.raft.stored.store import NewRows, RowLost, RowStore, RowTrimmed, StoreAway
@@ -32,9 +33,6 @@ log = logging.getLogger(__name__)
 WRITE_S: Final = 1.5
 """A replica writes a row at least so often: to keep the lead or to take it, and to be a witness."""
 AGAIN_S: Final = 0.25
-NEWS_S: Final = 0.02
-"""Unless the node waits for them, it reads the rows of others no more often than this."""
-IMPATIENT_S: Final = 1.0
 APPLY_S: Final = 0.01
 WITNESS_WAIT_S: Final = 10.0
 """How long a replica on a new server waits for a witness that nothing was lost."""
@@ -81,19 +79,20 @@ class StoredReplica:
     _running: asyncio.Task[None] | None = field(default=None, init=False)
     _woken: asyncio.Event = field(factory=asyncio.Event, init=False)
     _barriers: list[asyncio.Future[None]] = field(factory=list, init=False)
-    _news_timer: asyncio.TimerHandle | None = field(default=None, init=False)
+    _news: News = field(init=False)
     _era: int | None = field(default=None, init=False)
     _reported: tuple[object, ...] = field(default=(), init=False)
     _act = Act.NONE
     _may_lead = _has_news = _is_ready = _was_passed_over = _is_lost = False
     _needs_snapshot = True
     _wrote_ms = _took_ms = _patience_ms = 0
-    _write_at_s = _read_s = _led_s = _impatient_until_s = -inf
+    _write_at_s = _led_s = -inf
     _unvouched_s = inf
     _trouble = UNASKED
 
     def __attrs_post_init__(self) -> None:
         self._snapshots = SnapshotWriter(self._store, self.machine, self._snapshot_rows)
+        self._news = News(self._clock, self._read_news)
 
     async def start(self) -> None:
         loop, origin = asyncio.get_running_loop(), self._draw.randrange(INDEX_MAX) + 1
@@ -125,17 +124,20 @@ class StoredReplica:
         return bool(done)
 
     def want_news(self) -> None:
-        self._impatient_until_s = self._clock() + IMPATIENT_S
+        self._news.want()
 
     def told(self, number: int) -> None:
         """Somebody says that the list has a row with this number."""
-        if number > self.standing.number and self._news_timer is None:
-            now_s = self._clock()
-            wait_s = 0 if now_s < self._impatient_until_s else max(0, self._read_s + NEWS_S - now_s)
-            self._news_timer = asyncio.get_running_loop().call_later(wait_s, self._read_news)
+        if number > self.standing.number:
+            self._news.found()
+
+    def announced(self, number: int) -> None:
+        """The same, from the writer of that row."""
+        self._news.announced()
+        self.told(number)
 
     def _read_news(self) -> None:
-        self._news_timer, self._has_news = None, True
+        self._has_news = True
         self._woken.set()
 
     def offer_to_lead(self, may_lead: bool = True) -> None:
@@ -218,7 +220,9 @@ class StoredReplica:
         writes = bool(commands) or began_s >= self._write_at_s
         if not (writes or self._barriers or self._has_news):
             return
-        barriers, self._barriers, self._has_news, self._read_s = self._barriers, [], False, began_s
+        barriers, self._barriers = self._barriers, []
+        self._has_news = False
+        self._news.read_s = began_s
         try:
             page = await (self._write(commands) if writes else self._store.exchange(self.standing, 0, None))
             await self._apply(page.rows, proposals)
@@ -251,7 +255,7 @@ class StoredReplica:
             self._patience_ms,
         )
         page = await self._append(self.standing, body)
-        if len(self.members[1].all) > 1:
+        if self._news.must_announce:
             self._store.announce(page.last)
         return page
 
@@ -331,6 +335,7 @@ class StoredReplica:
         names = tuple(sorted({self.node_id, *self._nodes()}))
         if names != self.members[1].names:
             self.members = self.standing.number, Members(tuple(Member(name, votes=False) for name in names))
+            self._news.nodes = len(names)
             self.on_members(*self.members)
 
     # --- status -------------------------------------------------------------------------------------------------

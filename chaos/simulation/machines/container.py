@@ -37,7 +37,7 @@ class SimulatedContainer(Process):
                 clock=self.machine.clock.time,
                 draw=random.Random(world.random.getrandbits(64)),
             )
-            rows.on_told = note.replica.told
+            rows.on_told = note.replica.announced
             return note.replica
 
         config = dataclasses.replace(parts.config, node_id=node_id, peers=peers)

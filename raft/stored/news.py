@@ -1,0 +1,79 @@
+"""When a replica announces its rows, and when it reads those that others have announced.
+
+Each announcement wakes every node, and each node then makes a query. So the cost grows with the square of the
+nodes. From MANY nodes on, an announcement therefore stands for all rows of a short *window*: nobody announces
+another row within it, and all read at its end. A node that waits for others still announces and reads at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from math import inf
+from typing import Final
+
+NEWS_S: Final = 0.02
+"""Unless the node waits for them, it reads the rows of others no more often than this."""
+IMPATIENT_S: Final = 1.0
+MANY: Final = 10
+WINDOW_S_EACH: Final = 0.003  # for each node
+WINDOW_S_MAX: Final = 0.1
+QUIET_SHARE: Final = 0.75
+"""Nodes hear an announcement at slightly different times, so they announce again before its window ends."""
+
+
+class News:
+    """Calls ``read`` when the replica should look for new rows."""
+
+    def __init__(self, clock: Callable[[], float], read: Callable[[], None]) -> None:
+        self._clock = clock
+        self._read = read
+        self.nodes = 1
+        self.read_s = -inf
+        """When the replica's last read began."""
+        self._impatient_until_s = -inf
+        self._announced_s = -inf  # by any node
+        self._is_read_due = False
+        self._is_in_window = False
+
+    @property
+    def _window_s(self) -> float:
+        return min(WINDOW_S_EACH * self.nodes, WINDOW_S_MAX) if self.nodes >= MANY else 0.0
+
+    @property
+    def _is_impatient(self) -> bool:
+        return self._clock() < self._impatient_until_s
+
+    def want(self) -> None:
+        self._impatient_until_s = self._clock() + IMPATIENT_S
+
+    @property
+    def must_announce(self) -> bool:
+        """Whether the other nodes would miss a row that this one has just written."""
+        is_covered = self._clock() < self._announced_s + QUIET_SHARE * self._window_s
+        return self.nodes > 1 and (self._is_impatient or not is_covered)
+
+    def found(self) -> None:
+        """There is a row that the replica has not read."""
+        if not self._is_read_due and (self._is_impatient or not self._is_in_window):
+            self._is_read_due = True
+            pause_s = max(NEWS_S, self._window_s)
+            wait_s = 0 if self._is_impatient else max(0, self.read_s + pause_s - self._clock())
+            asyncio.get_running_loop().call_later(wait_s, self._read_now)
+
+    def _read_now(self) -> None:
+        self._is_read_due = False
+        self._read()
+
+    def announced(self) -> None:
+        """Some node has announced a row, perhaps this one."""
+        self._announced_s = self._clock()
+        if self._window_s and not self._is_in_window:
+            self._is_in_window = True
+            asyncio.get_running_loop().call_later(self._window_s, self._end_window, self._announced_s)
+
+    def _end_window(self, began_s: float) -> None:
+        self._read()
+        self._is_in_window = self._announced_s > began_s
+        if self._is_in_window:
+            asyncio.get_running_loop().call_later(self._window_s, self._end_window, self._announced_s)
