@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 
-from attrs import define
+from attrs import define, field
 
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.coordinator import Coordinator
@@ -25,6 +25,7 @@ from oncekeeper.node.session.session import SessionKeeper
 from oncekeeper.node.telemetry.value_logger import ValueLogger
 from oncekeeper.node.views.task.wait import SettledWaiters
 from oncekeeper.raft.ledger.commands import (
+    Command,
     Deleted,
     Effects,
     Freed,
@@ -72,6 +73,10 @@ class LedgerEvents:
     _economy: EconomyWatch
     _entry_times: EntryTimes
 
+    _beats: list[Command] = field(factory=list, init=False)
+    """The heartbeats and joins of this turn of the event loop. Looking at each alone would go through all sessions
+    for each session."""
+
     def applied(self, index: int, payload: bytes, result: object) -> None:
         assert isinstance(result, Effects)
         self._parts.recorder.applied(index, payload)
@@ -80,10 +85,9 @@ class LedgerEvents:
         if result.repeated:
             return
         if result.answers and isinstance(result.answers[0], Renewed | Joined):
-            self._jobs.silent.heard()
-            asyncio.get_running_loop().call_soon(self._assignment.refresh)
-            if isinstance(heartbeat := result.proposal.commands[0], Heartbeat):
-                self._heard(heartbeat)
+            if not self._beats:
+                asyncio.get_running_loop().call_soon(self._heard)
+            self._beats.append(result.proposal.commands[0])
         at_ms = self._entry_times.of(result.proposal)
         if result.events:
             events = recorded(result, at_ms)
@@ -97,10 +101,14 @@ class LedgerEvents:
         self._settled.applied()
         self._economy.applied(result)
 
-    def _heard(self, heartbeat: Heartbeat) -> None:
-        offers = offers_in(heartbeat.offers)
-        if offers is not None and self._coordinator.heeds(heartbeat.session, offers):
-            asyncio.get_running_loop().call_soon(self._performer.feed, m.Offered(heartbeat.session, offers))
+    def _heard(self) -> None:
+        beats, self._beats = self._beats, []
+        self._jobs.silent.heard()
+        self._assignment.refresh()
+        last = {each.session: offers_in(each.offers) for each in beats if isinstance(each, Heartbeat)}
+        heeds = self._coordinator.heeds
+        if news := [m.Offered(number, told) for number, told in last.items() if told and heeds(number, told)]:
+            self._performer.feed(*news)
 
     def restored(self, index: int) -> None:
         """A leader's snapshot has replaced the ledger's state. The entries that it covers gave no events here, so
