@@ -142,6 +142,7 @@ class WorkflowHandler(Handler):
     ) -> e.RunState:
         task = current_task()
         turn = RunTurn(self, self.messages.per, run, birth, event, task.attempt, step, outcome)
+        turn.submitted_ms = task.submitted_ms
         engine_of(_host_of(task)).take(turn)
         return await asyncio.wrap_future(turn.done)
 

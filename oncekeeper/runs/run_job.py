@@ -31,6 +31,7 @@ from oncekeeper.runs.history import (
     only_arrive,
 )
 from oncekeeper.runs.history_reader import HistoryReader
+from oncekeeper.runs.restores import birth_of
 from oncekeeper.runs.undoing import undo_next
 
 ALARM_MS_MAX: Final = 360 * DAY_MS
@@ -60,6 +61,7 @@ class RunTurn(msgspec.Struct, eq=False):
     outcome: e.Conclusion | None = None  # of that step, if a node has told it
     done: Future[e.RunState] = msgspec.field(default_factory=Future)
     error: Exception | None = None
+    submitted_ms: int = 0  # of its task
 
 
 class LiveRun(msgspec.Struct):
@@ -169,9 +171,9 @@ class RunJob:
         turn.error = None
         if not history.is_opened and isinstance(event, e.Began | e.Arrived):
             workflow = turn.workflow
-            draft.add(
-                e.Opened(self.run, self._setting.new_birth(), workflow.name, workflow.queue, draft.now_ms)
-            )
+            key = event.key if isinstance(event, e.Began) else ""
+            birth = birth_of(key, turn.submitted_ms or draft.now_ms, self._setting.new_birth())
+            draft.add(e.Opened(self.run, birth, workflow.name, workflow.queue, draft.now_ms))
             if isinstance(event, e.Arrived):
                 draft.tell(events.Unstarted(), delay_ms=DAY_MS)
         # The birth proves that the run has submitted the turn. A start, a message and a parent's retry lack it.
@@ -186,6 +188,8 @@ class RunJob:
             return
         if history.end is None:
             self._tell(turn, draft, results)
+        elif isinstance(event, e.Arrived) and event.task not in history.messages:
+            turn.error = GiveUp(f"the message {event.name!r} has come after the end of its run")
         elif isinstance(event, events.Again):  # its parent waits for it again
             self._must_repair = True
         elif isinstance(event, events.ChildEnded) and event.outcome.undos and event.serial in history.pending:

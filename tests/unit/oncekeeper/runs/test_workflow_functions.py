@@ -94,13 +94,13 @@ def test_a_run_goes_through_steps_a_sleep_and_a_message(oncekeeper_cluster, sign
     ]
 
 
-def test_the_timeout_wins_and_a_late_message_changes_nothing(oncekeeper_cluster, sign_up, done):
+def test_the_timeout_wins_and_a_late_message_is_only_a_dead_letter(oncekeeper_cluster, sign_up, done):
     run = sign_up.submit(7)
     assert run.result() == "REFUND 7"
     assert oncekeeper_cluster.now_ms // DAY_MS == 5
     run.send(APPROVAL, Approval("late"))
     oncekeeper_cluster.run_until_idle()
-    assert (done, oncekeeper_cluster.dead_letters()) == (["refund 7"], {})
+    assert (done, len(oncekeeper_cluster.dead_letters())) == (["refund 7"], 1)
 
 
 def test_a_message_that_was_sent_in_time_wins_although_the_queue_stood_still(oncekeeper_cluster, sign_up):

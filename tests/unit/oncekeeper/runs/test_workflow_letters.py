@@ -31,3 +31,15 @@ def test_a_failed_step_into_which_a_task_was_merged_keeps_its_letter(oncekeeper_
     oncekeeper_cluster.client.retry(oncekeeper_cluster.describe(letter).id)
     oncekeeper_cluster.run_until_idle()
     assert (done, oncekeeper_cluster.dead_letters()) == ([1], {})
+
+
+def test_a_message_that_comes_after_the_end_of_its_run_is_a_dead_letter(oncekeeper_cluster):
+    @App("press").workflow
+    def publish() -> None: ...
+
+    run = publish.submit()
+    run.result()
+    run.send("paid", 5)
+    oncekeeper_cluster.run_until_idle()
+    (reason,) = oncekeeper_cluster.dead_letters().values()
+    assert "'paid' has come after the end of its run" in reason
