@@ -8,8 +8,8 @@ decision of the function can come between the answer and the entry. The entry al
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import Mapping
+from functools import partial
 from typing import Protocol
 
 import msgspec
@@ -31,6 +31,7 @@ from oncekeeper.runs import events
 from oncekeeper.runs.draft import Draft
 from oncekeeper.runs.history import RunHistory
 from oncekeeper.runs.loose_ends import failed_clean_ups
+from oncekeeper.runs.restores import birth_of
 from oncekeeper.runs.run_step import RunStep
 from oncekeeper.worker.messages import HandlerInfo
 
@@ -110,6 +111,8 @@ class RunSteering:
             for step in (step for step in steps if step.called.kind == "child"):
                 if (child := await self._cancel_child(history, step)) is not None:
                     histories.append(child)
+            if held := [step.called.serial for step in steps if step.is_held]:
+                await append_to(self._node, history, self._now_ms, partial(_free, held))
 
     async def _stop(self, history: RunHistory, steps: list[RunStep]) -> None:
         node, by = self._node, history.cancel.by if history.cancel else self._by
@@ -139,7 +142,8 @@ class RunSteering:
         def cancel(draft: Draft) -> None:
             history, called = draft.history, step.called
             if not history.is_opened:
-                draft.add(e.Opened(run, os.urandom(6).hex(), called.handler, called.queue, self._now_ms))
+                birth = birth_of(parent.key_of(step), self._now_ms, "")
+                draft.add(e.Opened(run, birth, called.handler, called.queue, self._now_ms))
             is_news = history.end is None and (history.cancel is None or history.cancel.number < asked.number)
             if ends_at_once or is_news:
                 self._cancel(draft, asked, ends_at_once)
@@ -197,6 +201,12 @@ class RunSteering:
                 draft.resume(is_retry=True, by=self._by)
 
         return (await append_to(self._node, await history_of(self._node, run), self._now_ms, retry)).state
+
+
+def _free(serials: list[int], draft: Draft) -> None:
+    for serial in serials if draft.history.end is None else ():
+        if (step := draft.history.pending.get(serial)) is not None and step.is_held:
+            draft.add(e.ChildFreed(serial))
 
 
 def give_up(draft: Draft, outcome: e.Conclusion) -> None:

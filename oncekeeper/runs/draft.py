@@ -160,6 +160,8 @@ class Draft:
                 yield from self._to_steer() if entry.gets_cancel else ()
             case e.UndoCalled():
                 yield from self._of_step(self.history.steps[entry.called.serial])
+            case e.ChildFreed():
+                yield from self._of_step(self.history.steps[entry.serial])
             case e.Reopened():
                 yield from self._of_step(self.history.steps[entry.serial], with_task=False)
             case e.Flagged():
@@ -193,6 +195,8 @@ class Draft:
             yield self._task(
                 Header(called.handler + TURN, called.queue), child, "", event=events.Again(step.mark)
             )
+            return
+        if step.is_held:
             return
         if step.is_closed:
             return  # the turn would find the step's old end

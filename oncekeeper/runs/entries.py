@@ -254,6 +254,12 @@ class Reopening(_Entry, frozen=True):
     at_ms: int
 
 
+class ChildFreed(_Entry, frozen=True):
+    """The child of a Called with ``gets_cancel`` has that cancel, and may begin."""
+
+    serial: int
+
+
 class Reopened(_Entry, frozen=True):
     serial: int
 
@@ -386,7 +392,7 @@ Decision = Wait | Took | Woke | GotCancel | Recorded | Branched | ValueSet | Emi
 AboutUndos = Undoable | Repays | UndoCalled | Undone | Unwinding
 Entry = (
     Arrival | Decision | Opened | Began | Armed | Blocked | CancelAsked | Halted | FailureTold
-    | Resumed | Restarted | RunEnded | AboutUndos | Flagged | Reopening | Reopened
+    | Resumed | Restarted | RunEnded | AboutUndos | Flagged | Reopening | Reopened | ChildFreed
 )  # fmt: skip
 
 
@@ -406,7 +412,9 @@ def format_of(entry: Entry) -> int:
         case Restarted():
             is_new = entry.is_declared or (entry.cancel is not None and format_of(entry.cancel) > 1)
         case _:
-            is_new = isinstance(entry, MadeFinal | Undoing | AboutUndos | Flagged | Reopening | Reopened)
+            is_new = isinstance(
+                entry, MadeFinal | Undoing | AboutUndos | Flagged | Reopening | Reopened | ChildFreed
+            )
     return 2 if is_new else 1
 
 

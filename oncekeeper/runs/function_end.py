@@ -100,7 +100,9 @@ class FunctionEnd:
             step.cancel is not None and serial not in self._steps.seen_failures
             for serial, step in history.failed.items()
         )
-        return bool(self._errors or has_gap or history.debts.owed or self._replay.cancels.is_lasting)
+        cancels = self._replay.cancels
+        has_got_it = cancels.is_lasting and bool(cancels.raises or self.restart)
+        return bool(self._errors or has_gap or history.debts.owed or has_got_it)
 
     def _cancelled(self) -> e.Conclusion:
         assert self._history.cancel is not None

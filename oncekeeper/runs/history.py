@@ -224,6 +224,8 @@ class RunHistory:
                     self.flags[entry.text] = at_ms
                 case e.Reopening():
                     self.steps[entry.serial].reopening = entry
+                case e.ChildFreed():
+                    self.steps[entry.serial].is_held = False
                 case e.Reopened():
                     self.steps[entry.serial].is_closed = False
                 case e.Halted():
@@ -292,7 +294,9 @@ class RunHistory:
         self.serial = called.serial
         step = self.steps[called.serial] = self.pending[called.serial] = RunStep(called, at_ms, position)
         self.debts.is_declared |= called.is_shielded
-        step.cancel = self.cancel if called.gets_cancel else None
+        if called.gets_cancel:
+            step.cancel = self.cancel
+            step.is_held = True
         return step
 
     def _finish(self, finished: e.Finished) -> None:

@@ -206,13 +206,15 @@ class RunReplay:
 
     def _next_over(self, waits: Sequence[e.Wait], may_cancel: bool, most: int | None) -> list[e.Wait]:
         while (recorded := self._next()) is None:
-            if ready := self._ready(waits)[:most]:
+            # A cancel comes before the end of a sleep, because the step behind that may be spared.
+            due = self.cancels.due if may_cancel else None
+            if (due is None or due.rule == "0.3.0") and (ready := self._ready(waits)[:most]):
                 # A failure comes alone, so that a retry can take back just that.
                 ready = [*takewhile(lambda each: not self._has_failed(each), ready)] or ready[:1]
                 if len(waits) > 1:
                     self._record(e.Woke(tuple(each.serial for each in ready)))
                 return ready
-            if may_cancel and self.cancels.due:
+            if due is not None:
                 self._learn_of_cancel(waits[0].serial)
                 return []
             self.pause_for(waits)

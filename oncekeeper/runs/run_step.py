@@ -32,6 +32,8 @@ class RunStep(msgspec.Struct, eq=False):
     """It was open when its run or its block began to undo."""
     is_closed: bool = False
     """It is retried, but the ledger may still count its task as ended."""
+    is_held: bool = False
+    """A child whose task is submitted only when its history has the cancel."""
     reopening: e.Reopening | None = None
     may_have_run: bool = False
     """One of its attempts has failed, and may have taken effect."""
