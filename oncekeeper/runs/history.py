@@ -74,8 +74,6 @@ class RunHistory:
         self.cancel_before_restart: e.CancelAsked | None = None
         """The one that the function had got by its last restart."""
         self.unwinding: e.Unwinding | None = None
-        self.unwinding_order = 0
-        """Steps with a higher ``order`` have ended after the function."""
         self.halt: e.Halted | None = None
         self.halted_ms = 0
         self.is_reported = False
@@ -95,6 +93,8 @@ class RunHistory:
         self.undone_steps: set[int] = set()
         """The steps that a block has stopped or undone."""
         self.serial_at_cancel = 0
+        self.closing_order = 0
+        """Steps with a higher ``order`` have ended after the first cancel, or after the function. 0: neither."""
         self.flags: dict[str, int] = {}
         """The text of each Flagged, with its time."""
         self.streamed = Counter[bytes]()
@@ -323,7 +323,7 @@ class RunHistory:
                 self.undoing = None
             case e.Unwinding():
                 self.unwinding = entry
-                self.unwinding_order = len(self.timeline)
+                self.closing_order = self.closing_order or len(self.timeline)
                 self.blocked = ()
                 self._withdraw(self.pending)
 
@@ -334,6 +334,7 @@ class RunHistory:
     def _cancel(self, cancel: e.CancelAsked) -> None:
         self.cancel = self.cancels[cancel.number] = cancel
         self.serial_at_cancel = self.serial
+        self.closing_order = self.closing_order or len(self.timeline)
         for step in self.pending.values():
             step.get(cancel)
 
@@ -363,6 +364,7 @@ class RunHistory:
         self.clock_ms = entry.clock_ms
         if entry.cancel is not None:
             self.cancel = self.cancels[entry.cancel.number] = entry.cancel
+        self.closing_order = -1 if entry.cancel else 0
         self.cancel_before_restart = entry.cancel if entry.has_got_cancel else None
         self.debts = RunDebts(self.steps, entry.undos)
         self.debts.is_declared = entry.is_declared

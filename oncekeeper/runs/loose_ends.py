@@ -40,7 +40,7 @@ def unsure_steps(history: RunHistory, has_succeeded: bool) -> Iterator[str]:
 
 
 def _is_lost_clean_up(history: RunHistory, step: RunStep) -> bool:
-    """The function has not seen these failures, or could not answer them."""
+    """After a cancel, an ``except`` that was meant for another step may also have caught such a failure."""
     called = step.called
     if step.took_effect or step.repays:
         return False
@@ -48,8 +48,8 @@ def _is_lost_clean_up(history: RunHistory, step: RunStep) -> bool:
         if step.cancel.rule == "always":  # a child or a delay is rather a new attempt, such as dunning
             return called.is_undo and called.kind == "step" and not called.due_ms
         return step.cancel.rule == "once" and step.cancel.number > 1
-    is_unanswered = step.finished is None or step.order > history.unwinding_order > 0
-    return step.is_clean_up and is_unanswered
+    is_late = step.finished is None or (history.closing_order != 0 and step.order > history.closing_order)
+    return step.is_clean_up and is_late
 
 
 def named(steps: Sequence[RunStep]) -> str:

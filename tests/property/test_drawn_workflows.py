@@ -147,7 +147,7 @@ PLANTS = {
     "a message that comes again counts again": (RunJob._tell, "if message.task not in history.messages", "if True"),
     "a half stored write is not mended": (RunJob.next_write, "if self._must_repair:", "if False:"),
     "a writer that comes second writes anyway": (RunJob._catch_up, "may_swap(self._draft.entries, theirs)", "True"),
-    "the first of several steps is not recorded": (RunReplay.next_over, "if len(waits) > 1:", "if False:"),
+    "the first of several steps is not recorded": (RunReplay._next_over, "if len(waits) > 1:", "if False:"),
     "other code is taken for the old": (RunReplay.decide, " or not fits(recorded)", ""),
     "a restart drops waiting messages": (RunHistory._restart, "in entry.inbox", "in ()"),
     "chance is drawn again": (FunctionCall.recorded, "decode(decision.value)", "decode(e.encode(make()))"),

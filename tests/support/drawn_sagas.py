@@ -188,8 +188,10 @@ class Player:
         raise LookupError(label)
 
     async def catch(self, label, block):
-        with suppress(StepFailed):
+        try:
             await self.play(label, block)
+        except StepFailed:
+            write(self.name, "caught", label)
 
     async def swallow(self, label, block):
         try:

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from contextlib import suppress
+from itertools import takewhile
 
 from oncekeeper import Refused, UnknownTask
 from tests.support import drawn_sagas as sagas
@@ -138,6 +139,10 @@ def _by_hand(lines, letters):
     """Only a failed undo or a second cancel may leave a clean-up to a person."""
     due = {label for label in _labels(lines, "do") if label.endswith("h.")} - {*_labels(lines, "kept")}
     lost = (due - {*_labels(lines, "undo")}) | ({*_labels(lines, "rent")} - {*_labels(lines, "release")})
+    # A function that nobody has cancelled may catch the failure of its own undo, like that of any step.
+    before = [*takewhile(lambda line: line[0] != "cancel", lines)]
+    catchers = tuple(_labels(lines, "caught") + _labels(lines, "swallowed"))
+    lost = {each for each in lost if not (("failed", f"undo-{each}") in before and each.startswith(catchers))}
     has_failed_undo = any(label.startswith("undo") for label in _labels(lines, "failed"))
     if lost and not (has_failed_undo and any("unbook" in each for each in letters)):
         yield f"a clean-up is lost{' with a dead letter' if letters else ''}: {sorted(lost)}"
