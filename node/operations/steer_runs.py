@@ -77,7 +77,7 @@ class RunSteering:
             draft.repair(with_steps=True)
         elif force:
             draft.end(cancelled)
-        elif history.unwinding is not None:
+        elif history.unwinding is not None and not _has_unshielded_step(history):
             draft.tell(events.WakeUp(repairs=halt is None))
         elif halt is not None and halt.is_failure and not halt.undo:
             for text in failed_clean_ups(history, halt.redo):
@@ -201,6 +201,11 @@ class RunSteering:
                 draft.resume(is_retry=True, by=self._by)
 
         return (await append_to(self._node, await history_of(self._node, run), self._now_ms, retry)).state
+
+
+def _has_unshielded_step(history: RunHistory) -> bool:
+    """A run that undoes its failure waits for what an ``except`` has started, and that may be new work."""
+    return any(not (step.called.is_shielded or step.is_stopped) for step in history.pending.values())
 
 
 def _free(serials: list[int], draft: Draft) -> None:

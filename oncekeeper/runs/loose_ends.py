@@ -49,7 +49,9 @@ def _is_lost_clean_up(history: RunHistory, step: RunStep) -> bool:
             return called.is_undo and called.kind == "step" and not called.due_ms
         return step.cancel.rule == "once" and step.cancel.number > 1
     is_late = step.finished is None or (history.closing_order != 0 and step.order > history.closing_order)
-    return step.is_clean_up and is_late
+    # A handwritten saga may have held an earlier failure back, as ``gather`` does, and got the cancel instead.
+    is_handwritten = history.cancel is not None and history.cancel.rule == "once"
+    return step.is_clean_up and (is_late or is_handwritten)
 
 
 def named(steps: Sequence[RunStep]) -> str:
