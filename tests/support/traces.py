@@ -53,6 +53,7 @@ LEFT_OUT = {
     "ticket", "number", "epoch", "tasks_max", "stored_ms", "ttr_ms", "bodies", "body", "message", "has_attempt",
     "count", "then", "timeout_ms", "speaks", "incarnation", "consumes", "now_ms", "revision", "owner", "catch_up",
     "is_long", "computes", "start_by_ms", "scopes", "ready", "overlap", "sets_aside", "forgotten",
+    "after_attempt", "reopens",
 }  # fmt: skip
 LEFT_OUT_OF_WORK = LEFT_OUT | {
     "queue",
@@ -60,6 +61,7 @@ LEFT_OUT_OF_WORK = LEFT_OUT | {
     "after",
     "failed",
     "claimed_ms",
+    "submitted_ms",
     "scheduled_ms",
     "has_waited",
 }
