@@ -28,8 +28,7 @@ from oncekeeper.worker.work_journal import Journal, State
 LOOK_S = 1.0
 WAITING_LOOK_S = 0.125
 WAITING_LOOKS = 3
-"""A task that still waits behind the prefetched ones at so many looks goes back, because other workers may be
-free."""
+"""A task that still waits behind others at so many looks goes back, because other workers may be free."""
 DEAD_LOOKS = 30
 """How long Celery has to notice that a process has died. It takes up to ``worker_lost_wait``."""
 EXIT_S = 0.5
@@ -147,11 +146,20 @@ class TicketDesk:
         """Never returns."""
         while True:
             await asyncio.sleep(WAITING_LOOK_S)
-            for task in reversed([*self._handed.values(), *self._waiting][self.capacity.prefetch :]):
-                if self._holder(task) is None:
-                    task.waiting_looks += 1
-                    if task.waiting_looks >= WAITING_LOOKS:
-                        self.recall(task, BEHIND_SLOW)
+            for task in reversed(self._behind_others()):
+                task.waiting_looks += 1
+                if task.waiting_looks >= WAITING_LOOKS:
+                    self.recall(task, BEHIND_SLOW)
+
+    def _behind_others(self) -> list[HeldTask]:
+        """Returns the tasks that wait for a slot, but not those that Celery keeps for a ``rate_limit``, or for a
+        process that is starting."""
+        tasks = [*self._handed.values(), *self._waiting]
+        if len(tasks) <= self.capacity.slots:
+            return []
+        waiting = [(place, task) for place, task in enumerate(tasks) if self._holder(task) is None]
+        is_full = len(tasks) - len(waiting) >= self.capacity.slots
+        return [task for place, task in waiting if is_full or place >= self.capacity.prefetch]
 
     def _holder(self, task: HeldTask) -> Lineage | None:
         return None if task.ticket is None else self._table.holder(task.ticket.row)

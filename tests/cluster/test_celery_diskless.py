@@ -110,3 +110,21 @@ def test_ordered_tasks_keep_their_order_in_the_partitions_of_another_worker(shop
     eventually("all have run", lambda: all(each.ready() for each in sent))
     assert [worker.end() for worker in workers] == [0, 0]
     assert [shop.effects(each) for each in accounts] == [["a0", "b0", "c0", "d0", "e0"]] * 8
+
+
+def test_short_tasks_that_were_prefetched_behind_a_slow_one_run_on_another_worker(shop: OwnShop) -> None:
+    for number in range(2):
+        (disk := shop.home / f"disk{number}").mkdir()
+        shop.start("-c", "1", TMPDIR=str(disk)).ready()
+    for _ in range(60):  # so that the nodes learn that they are short
+        shop.quick.delay("warm")
+    eventually("they have run", lambda: len(shop.effects("warm")) == 60)
+    shop.command("queue", "pause", "celery")
+    shop.set("trap slow")
+    for _ in range(41):
+        shop.quick.delay("behind")
+    shop.command("queue", "resume", "celery")
+    eventually("all others run while the slow one does", lambda: len(shop.effects("behind")) == 40)
+    shop.set("go slow")
+    eventually("it has ended", lambda: shop.effects("slow"))
+    assert [len(shop.effects(each)) for each in ("slow-began", "slow", "behind")] == [1, 1, 40]
