@@ -12,6 +12,8 @@ import asyncio
 import logging
 from typing import Any
 
+from msgspec.structs import replace
+
 from oncekeeper.node.api import Unavailable
 from oncekeeper.node.cluster.supervisor import EXIT_BAD_CONFIG
 from oncekeeper.node.effects.retrying_log import RetryingLog
@@ -198,7 +200,7 @@ class Node(Wiring):
         if wrong := self._check_handlers(self.pools.handlers):
             raise WorkerStartError(wrong)
         slots = {lane: count for lane, count in self.parts.slots.items() if lane not in self._sized}
-        self._feed(self.runners.known(slots))
+        self._feed(replace(self.runners.known(slots), without_spare=self.parts.without_spare))
 
     # --- once a second --------------------------------------------------------------------------------------
 

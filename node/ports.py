@@ -362,6 +362,8 @@ class Parts:
     connect_peer: Callable[[str], Awaitable[Link]] | None
     """Connects to the gateway of another node (node/remote/routes.py). Raises LinkBroken. None if nodes have no
     links: then a remote worker gets tasks only from the node to which it is connected."""
+    without_spare: frozenset[str] = frozenset()
+    """The kinds of pool in which long tasks may take all ``slots``."""
     counts: NodeCounts = field(default_factory=NodeCounts)
     queued_ms: Callable[[], float] = float
     """Returns how long the event loop has waited for a processor in all."""

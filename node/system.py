@@ -273,6 +273,7 @@ def parts_with(config: NodeConfig, umask: int, **others: Any) -> Parts:
             APART: settings.isolated_workers,
             **({COMPUTING: settings.cpu_workers + COMPUTING_AHEAD} if settings.cpu_workers else {}),
         },
+        without_spare=frozenset({"io"} if settings.threads < ROOM_MIN else ()),
         proposer_name=secrets.randbits(64),
         make_pools=make_pools,
         recorder=recorder(config.record_history, config.node_id),

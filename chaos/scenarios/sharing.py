@@ -11,8 +11,8 @@ from oncekeeper.chaos.scenarios.run import scenario
 from oncekeeper.chaos.scenarios.stage import Stage
 
 THREADS = 4
-LONG_TASKS = 8
-"""They are one row of the log. Each node has three slots for long tasks, so all three must run some."""
+LONG_TASKS = 9
+"""They are one row of the log. All three nodes must run some."""
 IDLE_S_MAX = 0.5
 
 

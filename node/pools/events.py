@@ -41,6 +41,11 @@ class PoolSettings(msgspec.Struct, frozen=True):
     is_remote: bool = False  # whether the pools are those of a remote worker
 
     @property
+    def threads(self) -> int:
+        """The most threads of all I/O processes together."""
+        return self.io_workers * self.io_threads
+
+    @property
     def why_stopped(self) -> str:
         return "the remote worker stopped" if self.is_remote else "the node stopped"
 

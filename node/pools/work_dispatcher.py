@@ -102,9 +102,8 @@ class WorkDispatcher:
 
     def tell_room(self, kind: str) -> None:
         room = self.room(kind)
-        is_chosen = kind == "io" and any(
-            slot.threads == room < ROOM_MIN for slot in self._supervisor.slots[kind]
-        )
+        limits = {slot.threads for slot in self._supervisor.slots[kind]} | {self._settings.threads}
+        is_chosen = kind == "io" and room < ROOM_MIN and room in limits
         self._on_event(RoomChanged(room, kind, keeps_spare=not is_chosen))
 
     def _lane(self, work: Work, info: HandlerInfo) -> WaitingWork:

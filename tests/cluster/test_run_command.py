@@ -123,17 +123,19 @@ def test_what_cannot_work_is_refused_at_the_start(shop: DisklessShop) -> None:
         assert text in shop.command("run", *words.split(), expect=code, **env)["error"]
 
 
-def test_containers_without_a_partition_run_the_tasks_of_one_row_side_by_side(shop: DisklessShop) -> None:
+def test_containers_without_a_partition_use_all_their_threads_for_the_tasks_of_another(
+    shop: DisklessShop,
+) -> None:
     for name in "abc":
-        shop.start(name, "--threads", "1", settings={"partitions": 1})
+        shop.start(name, "--threads", "2", settings={"partitions": 1})
     shop.wait_up()
-    handles = [shop.submit("wait", name) for name in "xyz"]
-    shop.wait_for("x-began", "y-began", "z-began")
-    for name in "xyz":
+    handles = [shop.submit("wait", name) for name in "uvwxyz"]
+    shop.wait_for(*(f"{name}-began" for name in "uvwxyz"))
+    for name in "uvwxyz":
         (shop.app_dir / name).touch()
     for handle in handles:
         handle.result(WAIT_S)
-    assert shop.effects() == ["x", "x-began", "y", "y-began", "z", "z-began"]
+    assert shop.effects() == [name + end for name in "uvwxyz" for end in ("", "-began")]
 
 
 @nightly
