@@ -23,7 +23,7 @@ database_app = typer.Typer(no_args_is_help=True)
 def migrate(
     partitions: Annotated[
         int | None,
-        Option(min=1, max=4096, help="Of a new cluster: so many containers get tasks; by default 12."),
+        Option(min=1, max=4096, help="Of a new cluster: so many containers read tasks; by default 12."),
     ] = None,
     json: JsonOption = False,
 ) -> int:

@@ -301,8 +301,9 @@ class App:
         ``retry_on``: retry only after these exceptions. ``give_up_on``: never retry after these exceptions.
         ``doubt_on``: after these exceptions the task is in doubt, unless its check can tell. "no_answer" means
         every error of a request that is not known to be safe. ``strict``: an exception that none of these options
-        names puts the task in doubt, unless it has a check or ``on_doubt="rerun"``; and an argument that would
-        arrive changed is refused. ``absent_after``: how long a request may still take effect after an error or a
+        names puts the task in doubt, unless it has a check or ``on_doubt="rerun"``; with ``on_doubt="skip"`` it
+        makes a dead letter. And an argument that would arrive changed is refused.
+        ``absent_after``: how long a request may still take effect after an error or a
         crash. Until then the check is asked again if it finds no effect. It is 10 seconds, or 0 for a check that
         is sure, such as ``checks.sql`` and ``checks.file``.
         ``on_doubt``: what happens with a task in doubt, which may or may not have taken effect.
