@@ -124,6 +124,7 @@ class Coordinator:
                 pass
             case m.SessionBegan(session):
                 state.session, state.leased_at = session, state.ledger.applied_index
+                state.strays.rescheduled()  # nobody tells a node without a session
                 intake.session_opened()
             case m.SessionLost():
                 state.session = 0
@@ -168,6 +169,7 @@ class Coordinator:
                 state.dependents.ended(ids)
             case m.FlowsWalked():
                 state.dependents.walked(event, state.now_ms)
+                state.strays.walked(state.lines.wake_value)
             case m.StraysSearched():
                 state.strays.searched(event, state.lines.wake_value)
             case m.TaskStopped(task_id):

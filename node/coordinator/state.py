@@ -75,7 +75,7 @@ class CoordinatorState:
         self.dependents = Dependents(ledger, self.partitions)
         due = DueQueue(DueSettings(), 0)
         self.delays = Delays(self.partitions, self.numbers, due, self.dependents, ledger)
-        self.strays = Strays(ledger, self.partitions, self.numbers)
+        self.strays = Strays(ledger, self.partitions, self.numbers, self.dependents.flows)
         self.lines = ValueLines(
             settings.values,
             ledger,

@@ -10,11 +10,15 @@ from msgspec.structs import replace
 
 from oncekeeper.dedup.ids import ids_of
 from oncekeeper.dedup.value_rules import ValueRule
+from oncekeeper.message.flows import with_flows
+from oncekeeper.node.coordinator.base.messages import DelaysChanged
 from oncekeeper.node.coordinator.base.stray_search import StraySearch
 from oncekeeper.node.coordinator.waiting import strays
 from oncekeeper.node.coordinator.waiting.strays import NOTED_MS
+from oncekeeper.node.operations.reschedule import Rescheduled
 from oncekeeper.raft.ledger.commands import Cancel, PutQueue
 from tests.property.test_value_lines import ORDERED, TIGHT, ValueWorld, never_fails
+from tests.support.coordinated import RescheduleCaller
 from tests.support.searches import tries
 
 DEBOUNCED = ValueRule("account", debounce_ms=1, debounce_max_ms=1)
@@ -104,6 +108,52 @@ def test_dependents_start_in_order_and_hold_back_no_task_while_they_wait(monkeyp
     world.work(15)
     world.check_end()
     assert world.starts_of(7) == plain + dependents
+
+
+@pytest.mark.parametrize("pers", [[""], ["", ORDERED.text]])
+def test_so_do_dependents_of_a_whole_flow(monkeypatch, pers):
+    never_fails(monkeypatch)
+    world = searched_world()
+    parent = ids_of(world.put("app.book", [1], due_ms=world.wall_ms + 5_000))
+    dependents = put_each(world, pers * 6, after=with_flows(parent, parent))
+    plain = put_each(world, pers * 2)
+    world.work(15)
+    assert world.starts_of(7) == plain
+    world.check_end()
+    assert world.starts_of(7) == plain + dependents
+
+
+def test_a_task_that_was_just_rescheduled_to_the_present_is_not_passed(monkeypatch):
+    never_fails(monkeypatch)
+    world = searched_world()
+    (delayed,) = put_each(world, [""], due_ms=world.wall_ms + 60_000)
+    world.work(3)
+    world.propose((PutQueue("default", True),))
+    later = put_each(world, [""] * 4)
+    world.work(3)
+    assert RescheduleCaller(world).reschedule(delayed, world.wall_ms) == Rescheduled()
+    world.propose((PutQueue("default", False),))
+    world.check_end()
+    assert world.starts_of(7) == [delayed, *later]
+
+
+def test_a_stream_of_reschedules_does_not_keep_tasks_behind_a_delayed_one(monkeypatch):
+    never_fails(monkeypatch)
+    world = searched_world()
+    put_each(world, [""], due_ms=world.wall_ms + 60_000)
+    world.work(3)
+    later = put_each(world, [""] * 3)
+    searched = strays.Strays.searched
+
+    def overtaken(self, *given):
+        self.rescheduled()
+        searched(self, *given)
+
+    monkeypatch.setattr(strays.Strays, "searched", overtaken)
+    for node in world.nodes.values():
+        node.feed(DelaysChanged(frozenset({0})))
+    world.work(100)
+    assert world.starts_of(7) == later
 
 
 def test_a_long_delay_keeps_its_order_although_all_nodes_restart_meanwhile(monkeypatch):

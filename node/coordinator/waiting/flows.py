@@ -66,8 +66,12 @@ class Flows:
         if before is not None and (before == (None, None) or now_ms - self._states[flow][0] < FRESH_MS):
             return False
         piece.enter(SliceState.WALKING)
-        (self._walking if flow in self._walking else self._to_walk).setdefault(flow, []).append(piece)
+        self.ask_for(flow).append(piece)
         return True
+
+    def ask_for(self, flow: Flow) -> list[TaskSlice]:
+        """Has the flow walked. Returns the list of the pieces that wait for that."""
+        return (self._walking if flow in self._walking else self._to_walk).setdefault(flow, [])
 
     def walks(self) -> list[WalkFlows]:
         """Returns the effect that is needed now. Only one is under way at a time."""

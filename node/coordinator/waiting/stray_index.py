@@ -16,10 +16,11 @@ from oncekeeper.dedup.ids import Ids, TaskId, serial_of
 from oncekeeper.log.delay_port import WaitsFor
 from oncekeeper.log.pages import Entry
 from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.node.coordinator.base.flow_walk import Flow
 from oncekeeper.node.coordinator.base.messages import LedgerReads
 from oncekeeper.node.coordinator.base.slices import is_delayed
 from oncekeeper.node.coordinator.waiting.dependents import look_before
-from oncekeeper.node.coordinator.waiting.flows import flow_of
+from oncekeeper.node.coordinator.waiting.flows import Flows, flow_of
 
 
 class _Neighbours(msgspec.Struct, frozen=True, gc=False):
@@ -73,8 +74,9 @@ def _waits_of(entry: Entry) -> tuple[int, bool]:
 
 
 class StrayIndex:
-    def __init__(self, ledger: LedgerReads) -> None:
+    def __init__(self, ledger: LedgerReads, flows: Flows) -> None:
         self._ledger = ledger
+        self._flows = flows
         self.strays = Counter[str]()
         """How many entries of each order are strays."""
         self.has_times = False  # whether it has taken in a due time, which a reschedule may change
@@ -137,8 +139,10 @@ class StrayIndex:
                 value.dependents.append(tasks)
 
     def _awaits_others(self, batch: TaskBatch) -> bool:
-        # Only the owner walks a flow. A line must not wait for such a task, because it may be a part of that flow.
-        return flow_of(batch) is not None or look_before(self._ledger, batch).awaited is not None
+        if (flow := flow_of(batch)) is None:
+            return look_before(self._ledger, batch).awaited is not None
+        before = self._flows.before(flow, batch.ids)
+        return before is None or before.awaited is not None
 
     def _have_ended(self, tasks: _Neighbours) -> bool:
         return not any(needs_permit(self._ledger, each) for each in tasks.ids)
@@ -146,6 +150,27 @@ class StrayIndex:
     def _forget(self, tasks: _Neighbours) -> None:
         if tasks.strayed_from:
             self.strays -= Counter({tasks.strayed_from: 1})
+
+    def unknown_flows(self, key: bytes) -> list[Flow]:
+        """Returns the flows for which tasks of this value wait, and which may be over. Only a walk can tell."""
+        value = self._values.get(key, _Value())
+        return [
+            flow
+            for tasks in value.dependents
+            if (batch := tasks.dependent) is not None
+            and (flow := flow_of(batch)) is not None
+            and self._flows.before(flow, batch.ids) is None
+        ]
+
+    def timed_before(self, key: bytes, head: FirstOfValue) -> frozenset[TaskId]:
+        """Returns the tasks that this one would pass because their time has not come."""
+        return frozenset(
+            task_id
+            for _, tasks in self._values.get(key, _Value()).timed
+            if tasks.submitted_ms <= head.submitted_ms or tasks.partition == head.partition
+            for task_id in tasks.ids
+            if tasks.partition != head.partition or tasks.offset < head.offset
+        )
 
     def needs_confirm(self, key: bytes, partition: int, first: TaskId) -> bool:
         """Whether this first task of a line would pass a dependent that waits only in a lagging replica's view."""

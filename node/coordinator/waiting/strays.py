@@ -8,7 +8,8 @@ While an order has strays, each node also reads the partitions of the others (``
 tasks that it finds (stray_index.py). The first task of a line may then ask for a permit only if a search has begun
 after it was read, and no line of its value has a first task that was submitted earlier. Only first tasks are
 compared, so one of them can always go on, whatever the submitters' clocks show. A task that is still waiting for
-its time or for other tasks does not count. Before a line passes the latter, a Confirm shows that it still waits.
+its time or for other tasks does not count. Before a line passes it, the node makes sure that it still waits: by a
+Confirm, by a walk of its flow, and after a reschedule by a new index.
 
 Reading everything costs time, so the ledger says until when an order may have strays (``NoteStrays``). A node that
 knows of one moves that time on, and until then all nodes keep an index, so that a stray may wait for long.
@@ -34,6 +35,7 @@ from oncekeeper.node.coordinator.base.messages import Confirm, LedgerReads
 from oncekeeper.node.coordinator.base.partitions import Partitions
 from oncekeeper.node.coordinator.base.slices import Mailbox, TaskSlice
 from oncekeeper.node.coordinator.base.stray_search import StraySearch, StraysSearched
+from oncekeeper.node.coordinator.waiting.flows import Flows
 from oncekeeper.node.coordinator.waiting.stray_index import FirstOfValue, StrayIndex, needs_permit
 from oncekeeper.raft.ledger.commands import NoteStrays
 from oncekeeper.raft.ledger.value_table import SUBMITS_SINCE
@@ -63,11 +65,17 @@ class _HeldLine(NamedTuple):
     since_ms: int
 
 
+class _Passing(NamedTuple):
+    first: TaskId  # of a line
+    timed: frozenset[TaskId]  # the earlier tasks of its value whose time has not come
+
+
 @define(eq=False, slots=False)
 class Strays:
     _ledger: LedgerReads
     _partitions: Partitions
     _numbers: Iterator[int]
+    _flows: Flows
 
     notes: Mailbox[NoteStrays] = field(factory=Mailbox, init=False)
     """For the next proposal. If they are lost, they are made again."""
@@ -80,6 +88,12 @@ class Strays:
     """The lines that wait for a task of another line, by partition and value."""
     _uncovered: dict[tuple[int, bytes], None] = field(factory=dict, init=False)
     """Those that wait for a search."""
+    _unwalked: dict[tuple[int, bytes], None] = field(factory=dict, init=False)
+    """Those that wait for the walk of a flow."""
+    _retiming: dict[tuple[int, bytes], _Passing] = field(factory=dict, init=False)
+    """Those that wait for the next index, because they would pass tasks that may have been rescheduled."""
+    _retimed: dict[tuple[int, bytes], _Passing] = field(factory=dict, init=False)
+    """Those that have waited for the present one. Their turn came before any reschedule that it lacks."""
     _unsure: dict[tuple[int, bytes], TaskId] = field(factory=dict, init=False)
     """Those that need a Confirm, each with its first task."""
     confirming: dict[int, dict[tuple[int, bytes], TaskId]] = field(factory=dict, init=False)  # by ticket
@@ -133,7 +147,10 @@ class Strays:
                 self._want(piece.partition, piece.end)
 
     def rescheduled(self) -> None:
-        self._has_old_times |= self._index is not None and self._index.has_times
+        # A step that is under way may bring the first due time.
+        self._has_old_times |= self._index is not None and (
+            self._index.has_times or self._covering is not None
+        )
 
     @property
     def wants_search(self) -> bool:
@@ -169,12 +186,24 @@ class Strays:
             self._uncovered[partition, key] = None
             return True
         head = FirstOfValue(piece.batch.submitted_ms, serial_of(task_id), partition, offset, task_id)
-        awaited = _earlier(head, self._index.firsts(key, wall_ms), _has_wait(piece.batch))
+        firsts = self._index.firsts(key, wall_ms)
+        # This comes first, so that all lines of a value compare the same tasks.
+        if flows := self._index.unknown_flows(key):
+            for flow in flows:
+                self._flows.ask_for(flow)
+            self._unwalked[partition, key] = None
+            return True
+        awaited = _earlier(head, firsts, _has_wait(piece.batch))
         if awaited is not None:
             known = self._held.get((partition, key))
             if known is None or known.awaited != awaited:
                 self._held[partition, key] = _HeldLine(awaited, self._now_ms)
             return True
+        if self._has_old_times and (timed := self._index.timed_before(key, head)):
+            passing = _Passing(task_id, timed)
+            if self._retimed.get((partition, key)) != passing:
+                self._retiming[partition, key] = passing
+                return True
         if self._index.needs_confirm(key, partition, task_id):
             self._unsure[partition, key] = task_id
             return True
@@ -185,6 +214,11 @@ class Strays:
             if self._index is not None:
                 self._index.confirm(key, partition, task_id)
             wake(partition, key)
+
+    def walked(self, wake: _Wake) -> None:
+        for line in self._unwalked:
+            wake(*line)
+        self._unwalked.clear()
 
     def has_other_lines(self, key: bytes) -> bool:
         return self._index is not None and len(self._index.firsts(key, self._wall_ms)) > 1
@@ -207,7 +241,7 @@ class Strays:
         if self._wanted and self._covering is None:
             if self._is_outdated:
                 self._drop_index()
-            self._index = self._index or StrayIndex(self._ledger)
+            self._index = self._index or StrayIndex(self._ledger, self._flows)
             self._covering = {
                 at: max(self._partitions.read_to(at), self._wanted.get(at, 0))
                 for at in self._partitions.all_epochs()
@@ -252,18 +286,23 @@ class Strays:
         self._index = None
         self._ends = {}
         self._covered = {}
+        self._uncovered |= dict.fromkeys(self._retiming)
+        self._retimed = self._retiming
+        self._retiming = {}
         self._has_store = self._is_outdated = self._has_old_times = False
 
     # --- time -------------------------------------------------------------------------------------------------
 
     def next_look_ms(self) -> int | None:
-        return self._look_ms if self._held or self._unsure else None
+        return self._look_ms if self._held or self._unsure or self._unwalked or self._retiming else None
 
     def poll(self, now_ms: int, wall_ms: int, wake: _Wake) -> None:
         self._now_ms = now_ms
         self._wall_ms = wall_ms
         if self._has_old_times and self._covering is None and now_ms >= self._retimed_ms:
             self._is_outdated = True
+            for partition, _ in self._retiming:
+                self._want(partition, 0)
         if self._orders and self._covering is None and (self._is_outdated or not self._has_store):
             self._search_if_noted()
         if self._index is None and not self._met_ms and not self._held:
@@ -280,6 +319,8 @@ class Strays:
         if (
             self._held
             or self._uncovered
+            or self._unwalked
+            or self._retiming
             or self._unsure
             or self.confirming
             or any(map(self._may_have_strays, self._orders.values()))
