@@ -245,7 +245,8 @@ def retry(
     body, api = {} if result is None else {"result": _json_in("--result", result)}, connect(cluster)
     answer = api.act(f"/v1/runs/{run_named(api, run)}/retry", 0.0, **body)
     how = "tries its function again; to see how that ends: oncekeeper why"
-    tell(answer, json, f"run {answer['id']} {how} {answer['id']}")
+    notes = [f"run {answer['id']}: {note}" for note in answer.get("notes", ())]
+    tell(answer, json, "\n".join(notes) or f"run {answer['id']} {how} {answer['id']}")
 
 
 @workflow_app.command("replay")

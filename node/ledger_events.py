@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Sequence
 
 from attrs import define, field
 
+from oncekeeper.dedup.ids import TaskId
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.coordinator.waiting.dependents import ended_by
@@ -31,6 +33,7 @@ from oncekeeper.raft.ledger.commands import (
     Freed,
     Heartbeat,
     Joined,
+    LastAttempt,
     LeaseClosed,
     LeaseOpened,
     LimitChanged,
@@ -118,6 +121,17 @@ class LedgerEvents:
         asyncio.get_running_loop().call_soon(self._assignment.assign)
         asyncio.get_running_loop().call_soon(self._performer.feed, m.TasksCancelled(None))
         asyncio.get_running_loop().call_soon(self._runners.refresh)
+        asyncio.get_running_loop().call_soon(self._withhold_all)
+
+    def _withhold_all(self) -> None:
+        self.withhold(self._ledger.last_attempts_of(self._session.session), self._session.session)
+
+    def withhold(self, task_ids: Sequence[TaskId], holder: int) -> None:
+        """Keeps claimed tasks from starting, and interrupts none."""
+        if holder == self._session.session or holder > LEASES_FROM:
+            for task_id in task_ids:
+                self._performer.feed(m.TaskStopped(task_id))
+            self._runners.withhold(task_ids, holder)
 
     def _noticed(self, event: object, proposal: Proposal) -> None:
         match event:
@@ -133,6 +147,8 @@ class LedgerEvents:
                     self._replica.want_news()  # in economy, a node learns late of other nodes' entries
             case Deleted(ids):
                 asyncio.get_running_loop().call_soon(self._performer.feed, m.TasksCancelled(ids))
+            case LastAttempt(ids, holder):
+                asyncio.get_running_loop().call_soon(self.withhold, [*ids], holder)
             case Resolved(verdict=Verdict.HELD):
                 self._performer.soon()
             case Freed(ids) | Resolved(ids):

@@ -426,6 +426,7 @@ class Wiring:
         self._feed(m.SessionBegan(session))
         for task_id in self.ledger.stopped_of(session):  # nobody could tell us while we were absent
             self.stop_task(task_id)
+        self._events.withhold(self.ledger.last_attempts_of(session), session)
         self._assignment.assign()
         self.guard.hurry()
         self._spawn(self._testify(incarnation))

@@ -28,7 +28,7 @@ from oncekeeper.worker.forks import end_child, forked
 from oncekeeper.worker.frames import REPORT_BYTES_MAX, Job
 from oncekeeper.worker.handlers import Calls, encode_result, task_fields
 from oncekeeper.worker.held_results import HeldResult, HeldResults
-from oncekeeper.worker.messages import TOO_LATE, Ended, Mode, Part, Report, Work
+from oncekeeper.worker.messages import TOO_LATE, WITHHELD, Ended, Mode, Part, Report, Work
 from oncekeeper.worker.work_journal import SOME_POSITION, State, WorkerJournal, extend_cell
 
 FLUSH_NS = 5_000_000
@@ -215,6 +215,7 @@ class CpuRunner:
         # The loop below uses only local names, because it runs a hundred thousand times a second.
         clock, boot = time.clock_gettime_ns, BOOT_CLOCK
         lease, cells = self._journal.lease, self._journal.cells
+        withheld = self._journal.withheld(job.entry)
         decode, call, new_context, child = calls.decode, calls.run, self._context.copy, forked
         handler, fence, attempt, queue, due_ms, ttr_ms, span, before, tracestate, claimed_ms, scheduled_ms = (
             task_fields(work)[:-2]
@@ -239,8 +240,8 @@ class CpuRunner:
                     now = clock(boot)
                 tally.flush(position, now)
                 flush_at = now + flush_ns
-            if now >= lease[0] or now > latest:
-                why = TOO_LATE if now < lease[0] else "the node's lease ran out"
+            if now >= lease[0] or now > latest or withheld[0]:
+                why = WITHHELD if withheld[0] else TOO_LATE if now < lease[0] else "the node's lease ran out"
                 catch_up()
                 tally.add(position, count - position, Ended.NOT_STARTED, why)
                 break

@@ -70,7 +70,13 @@ def calls_of(
     takes, plain_types = digest_of(handler.function), handler.signature.plain_types()
     stops_repeats = getattr(handler.strategy, "stops_repeats", False) is True
     info = msgspec.structs.replace(
-        told, queues=queues, app=app, takes=takes, plain_types=plain_types, stops_repeats=stops_repeats
+        told,
+        queues=queues,
+        app=app,
+        takes=takes,
+        plain_types=plain_types,
+        stops_repeats=stops_repeats,
+        has_undo=handler.undo is not None,
     )
     decode: Callable[[bytes], Any] = handler.decode if handler.starts_runs else handler.signature.decode
     check: Callable[..., bool | None] = handler.check

@@ -39,7 +39,7 @@ from oncekeeper.worker.forks import end_child, forked
 from oncekeeper.worker.frames import Job
 from oncekeeper.worker.handlers import Calls, encode_result, task_fields
 from oncekeeper.worker.left_behind import LeftBehind
-from oncekeeper.worker.messages import PAIRED, TOO_LATE, Ended, Mode, Part, Report, ttr_text
+from oncekeeper.worker.messages import PAIRED, TOO_LATE, WITHHELD, Ended, Mode, Part, Report, ttr_text
 from oncekeeper.worker.room import Room, SharedMemory
 from oncekeeper.worker.threads import HandlerThreads
 from oncekeeper.worker.throttle import CROWD, SLOW_S, Throttle
@@ -377,6 +377,8 @@ class IoRunner:
         now = time.clock_gettime_ns(BOOT_CLOCK)
         if now >= self._journal.lease[0]:
             return End(batch, position, now, now, Ended.NOT_STARTED, None, "the node's lease ran out")
+        if self._journal.withheld(batch.entry)[0]:
+            return End(batch, position, now, now, Ended.NOT_STARTED, None, WITHHELD)
         if work.start_by_ms and now > work.start_by_ms * 1_000_000:
             return End(batch, position, now, now, Ended.NOT_STARTED, None, TOO_LATE)
         cells = self._journal.cells

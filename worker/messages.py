@@ -74,6 +74,7 @@ class HandlerInfo(msgspec.Struct, frozen=True, array_like=True):
     queue_orders: tuple[tuple[str, ...], ...] = ()
     """The orders in which workers want to empty their queues. With any order, even an empty one, priorities also
     count between queues. It holds for all handlers, so one of them is enough to tell it."""
+    has_undo: bool = False
 
     def __post_init__(self) -> None:
         if self.per and parse_rule(self.per) is None:
@@ -183,6 +184,7 @@ def run_keys_of(keys: Sequence[str], starts_runs: bool) -> tuple[str, ...]:
 
 
 PAIRED = b"\0"  # no JSON text has it, so a worker of an older release finds each pair invalid
+WITHHELD = "a task in it was cancelled"
 TOO_LATE = "it came too late for the limit under which it was claimed"
 
 

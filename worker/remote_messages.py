@@ -90,6 +90,7 @@ class Enlistment(msgspec.Struct, frozen=True, array_like=True):
         False  # whether it lets tasks run for their grace, and can go on under a lease that was absent
     )
     can_pace: bool = False  # see node/links.py
+    can_withhold: bool = False  # whether it knows the message Withhold
 
 
 class LeasePing(_Message, frozen=True):
@@ -148,6 +149,12 @@ class Lapsed(_Message, frozen=True):
     is_told: bool = False  # this answers a Goodbye, whose statement the ledger has now
 
 
+class Withhold(_Message, frozen=True):
+    """These tasks must not start. Those that have started run on."""
+
+    ids: tuple[TaskId, ...]
+
+
 class TurnedAway(_Message, frozen=True):
     why: str
     is_final: bool  # otherwise another try, or another node, may help
@@ -159,7 +166,7 @@ class FromNode(_Message, frozen=True):
     body: msgspec.Raw  # a NodeSays
 
 
-ToWorker = Welcome | LeaseRenewed | Lapsed | TurnedAway | FromNode
+ToWorker = Welcome | LeaseRenewed | Lapsed | TurnedAway | FromNode | Withhold
 
 
 # --- between the worker and any node ----------------------------------------------------------------------------

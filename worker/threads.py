@@ -37,7 +37,7 @@ from oncekeeper.worker.forks import end_child, forked
 from oncekeeper.worker.handlers import encode_result, task_fields
 from oncekeeper.worker.held_results import HeldResult, HeldResults
 from oncekeeper.worker.held_up import BEHIND_SLOW, BEHIND_SLOW_MS, GROWING_MS
-from oncekeeper.worker.messages import TOO_LATE, Ended, Mode
+from oncekeeper.worker.messages import TOO_LATE, WITHHELD, Ended, Mode
 from oncekeeper.worker.room import BUSY_SHARE, Room
 from oncekeeper.worker.work_journal import THREAD_CELLS, State, WorkerJournal, extend_cell
 
@@ -451,6 +451,7 @@ class HandlerThreads:
         )
         run_keys = work.run_keys
         lease, cells = self._journal.lease, self._journal.cells
+        withheld = self._journal.withheld(batch.entry)
         latest = work.start_by_ms * 1_000_000 or sys.maxsize
         decode, new_context, child = calls.decode, self._context.copy, forked
         run = partial(calls.check, wait=self._wait, has_waited=work.has_waited) if is_check else calls.run
@@ -471,8 +472,8 @@ class HandlerThreads:
                 position = take()
             except IndexError:
                 break
-            if now >= lease[0] or now > latest:
-                why = TOO_LATE if now < lease[0] else "the node's lease ran out"
+            if now >= lease[0] or now > latest or withheld[0]:
+                why = WITHHELD if withheld[0] else TOO_LATE if now < lease[0] else "the node's lease ran out"
                 end(End(batch, position, now, now, Ended.NOT_STARTED, None, why))
                 continue
             # First the start and then the position: the node may read between the two, and must not take this task

@@ -62,6 +62,8 @@ HEADER = struct.Struct("<8sIIQ64s")  # magic, version, file bytes, incarnation, 
 LEASE_AT = 128
 LOSSY_AT = 136  # 1: there was no room for some records, so a task without a record may have started
 PULSE_AT = 144
+WITHHELD_IN_ENTRY = 48
+"""The offset of a word in an entry. 1: none of its tasks may start any more. It is no evidence."""
 DATA_AT = ENTRIES_AT + ENTRY_BYTES * ENTRY_COUNT
 THREAD_CELLS = 512
 COROUTINE_CELLS = 4096
@@ -195,6 +197,7 @@ class Journal:
         at = ENTRIES_AT + ENTRY_BYTES * entry
         ENTRY.pack_into(view, at + 8, fence, mode, data_at, runs, keys, count, crc)
         self._words[(at + GRACE_IN_ENTRY) // 8] = grace_ms if mode is Mode.RUN else UNBOUND
+        self._words[(at + WITHHELD_IN_ENTRY) // 8] = 0
         # This one aligned store makes the record valid. If the node is killed before it, the work was never sent.
         # If it is killed after it, the record is complete.
         self._words[at // 8] = 1
@@ -203,6 +206,10 @@ class Journal:
     def unbind(self, record: Record) -> None:
         """Call it when all tasks of the record were reported. They are no reason to kill the process any more."""
         self._words[(ENTRIES_AT + ENTRY_BYTES * record.entry + GRACE_IN_ENTRY) // 8] = UNBOUND
+
+    def withhold(self, record: Record) -> None:
+        """Lets no further task of the record start. A state byte cannot say that, because the worker writes it."""
+        self._words[(ENTRIES_AT + ENTRY_BYTES * record.entry + WITHHELD_IN_ENTRY) // 8] = 1
 
     def time_left_ns(self, now_ns: int) -> int:
         return time_left_ns(self._view, now_ns)
@@ -279,6 +286,11 @@ class WorkerJournal:
     def turn(self) -> None:
         """Stores the event loop's pulse. Only the event loop calls this."""
         self._pulse[2] = time.clock_gettime_ns(BOOT_CLOCK)
+
+    def withheld(self, entry: int) -> memoryview:
+        """Returns the entry's word that says whether its tasks are withheld."""
+        at = ENTRIES_AT + ENTRY_BYTES * entry + WITHHELD_IN_ENTRY
+        return self._view[at : at + 8].cast("Q")
 
     def states(self, states_at: int, count: int) -> memoryview:
         return self._view[states_at : states_at + count]

@@ -11,6 +11,7 @@ from oncekeeper.errors import Refused
 from oncekeeper.log.run_port import SummaryCursor
 from oncekeeper.node.views.runs.loading import history_of
 from oncekeeper.raised.reading import one_line
+from oncekeeper.runs.concerns import Concern
 from oncekeeper.runs.entries import RunSummary, summary_in
 
 _RUNS_MAX = 10_000
@@ -51,9 +52,14 @@ class CancelJudge:
         for each in runs:
             if each.opened.run in cancelled and not each.is_over:
                 self.faults.append(f"{each.opened.workflow} has not ended, and is {each.state}")
-        if len(letters := cluster.dead_letters()) > self._usual_letters:
+        # What a commit() keeps is the code's own choice.
+        node = WorldAsNode(cluster._world)
+        histories = [at_once(history_of(node, each.opened.run)) for each in _runs(cluster)]
+        flags = [flagged for each in histories for flagged, _ in each.flags.values()]
+        committed = sum(each.cause == Concern.HALF_DONE for each in flags)
+        if len(letters := cluster.dead_letters()) > self._usual_letters + committed:
             self.faults.append(f"it leaves dead letters: {'; '.join(letters.values())}")
-        if self._undone is not None and all(each.state != "succeeded" for each in runs):
+        if self._undone is not None and not committed and all(each.state != "succeeded" for each in runs):
             try:
                 if not self._undone():
                     self.faults.append("not all is undone")

@@ -33,7 +33,7 @@ from oncekeeper.worker.attempt_runner import Noted
 from oncekeeper.worker.error_checks import after_error, wait_ms
 from oncekeeper.worker.failures import failure_of, short_trace
 from oncekeeper.worker.handlers import Calls, encode_result, task_fields
-from oncekeeper.worker.messages import Ended, Mode, Part, Report, Work
+from oncekeeper.worker.messages import WITHHELD, Ended, Mode, Part, Report, Work
 
 SESSION_TIMEOUT_MS = 4_000
 LIVE_TIMEOUT_MS = 2 * STEP_MS_MAX
@@ -168,6 +168,8 @@ class MemoryNode(CoordinatorDriver[MemoryWorld]):
         calls = self.world.calls[work.handler]
         task_id = next(iter(work.ids.part(at, 1)))
         checking = work.mode is Mode.CHECK
+        if not checking and task_id in self.world.ledger.last_attempts_of(self.session):
+            return Part(at, 1, Ended.NOT_STARTED, None, WITHHELD)
         try:
             arguments = calls.decode(work.bodies[at])
         except Exception as error:  # noqa: BLE001 - decoding calls foreign hooks; the task is invalid

@@ -22,6 +22,7 @@ from oncekeeper.node.leader.schedule_firer import ScheduleFirer
 from oncekeeper.node.operations import cancel_and_retry
 from oncekeeper.node.operations import rule as operations
 from oncekeeper.node.operations.close import decide
+from oncekeeper.node.operations.give_up_runs import give_up_closed
 from oncekeeper.node.operations.reschedule import Rescheduled, Rescheduler
 from oncekeeper.raft.ledger.commands import Answer, Command, Verdict
 
@@ -99,6 +100,7 @@ def close(world: MemoryWorld, task_id: TaskId, reason: str) -> None:
     async def work() -> None:
         for error in (await decide(WorldAsNode(world), [task_id], "human:test", reason)).values():
             raise error
+        await give_up_closed(WorldAsNode(world), [task_id], world.wall_ms, world.infos)
 
     refusing(work())
 

@@ -24,6 +24,7 @@ from oncekeeper.raft.ledger.commands import (
     Command,
     Deleted,
     Freed,
+    LastAttempt,
     LimitChanged,
     Proposal,
     QueueChanged,
@@ -131,6 +132,9 @@ class MemoryWorld:
                 self._feed_all(m.Tick())
             case ValuesFreed(keys):
                 self._feed_all(m.PermitsFreed(keys))
+            case LastAttempt(ids):
+                for task_id in ids:
+                    self._feed_all(m.TaskStopped(task_id))
             case Deleted(ids):
                 self._feed_all(m.TasksCancelled(ids))
             case _:

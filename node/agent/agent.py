@@ -271,6 +271,7 @@ class Agent(Generic[Pools]):
             self.pools.source,
             resumes=True,
             can_pace=True,
+            can_withhold=True,
         )
         channel.send(r.Greeting(r.PROTOCOL, settings.release, packed(hello)))
         return now_ms
@@ -299,7 +300,7 @@ class Agent(Generic[Pools]):
         if self._channel is not None:
             self._channel.send(message, is_urgent=isinstance(message, r.LeasePing))
 
-    def _take(self, message: r.LeaseRenewed | r.TurnedAway | r.FromNode) -> None:
+    def _take(self, message: r.LeaseRenewed | r.TurnedAway | r.FromNode | r.Withhold) -> None:
         match message:
             case r.FromNode(node, lease, body):
                 if lease == self.lease and not self._is_leaving:
@@ -314,6 +315,8 @@ class Agent(Generic[Pools]):
                 self.pools.forget_doubts(self._held.fences)
                 for task_id in message.stopped:
                     self.pools.stop_task(task_id)
+            case r.Withhold(ids):
+                self.pools.withhold(ids)
             case r.TurnedAway(why, is_final):
                 raise NotWelcome(why) if is_final else LinkBroken(why)
             case _:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 
 from attrs import define, field
@@ -21,7 +21,7 @@ from oncekeeper.node.pools.events import AtWork
 from oncekeeper.node.pools.joined_reports import joined
 from oncekeeper.node.pools.outbox_questions import OutboxQuestions
 from oncekeeper.node.pools.slot import ISOLATED
-from oncekeeper.worker.messages import APART, Culprit, Ended, HandlerInfo, Part, Report, Work
+from oncekeeper.worker.messages import APART, Culprit, Ended, HandlerInfo, Mode, Part, Report, Work
 from oncekeeper.worker.work_journal import ENTRY_COUNT, Record
 
 STOPPED = "Celery's worker stopped"
@@ -133,6 +133,11 @@ class LeaseTasks:
         for task in list(reversed(self.tasks)):
             self._desk.kill(task, why)
         self.lease_ns = 0
+
+    def withhold(self, task_ids: Collection[TaskId]) -> None:
+        for task in [task for task in self.tasks if any(each in task.work.ids for each in task_ids)]:
+            if task.work.mode is Mode.RUN:
+                self._desk.recall(task, "it was cancelled")
 
     def stop_task(self, task_id: TaskId) -> None:
         for task in [task for task in self.tasks if task_id in task.work.ids]:

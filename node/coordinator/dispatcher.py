@@ -85,6 +85,8 @@ class Dispatcher:
         elif span.detail == 1 and self._intake.may_have_run(piece):
             closing.error = FORGOTTEN
             self._closings.append(closing.doubted(Lost.UNKNOWN))  # evidence decides, as for every suspect
+        elif self._stops.holds(piece):  # the cancel has come before the answer to the claim
+            self._closings.append(closing.ended(Result.RELEASED))
         else:
             closing.start_by_ms, closing.grace_ms = claiming.start_by_ms, claiming.grace_ms
             self._dispatch(closing, info, asked_ms)

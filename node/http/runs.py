@@ -157,20 +157,25 @@ async def post_steps(node: NodeApi, id: TaskId, body: ActBody, request: web.Requ
     return RunActAnswer(id_text(id), await steering.steer_steps(id_text(id)))
 
 
+class RunRetryAnswer(RunActAnswer):
+    notes: Annotated[list[str], Meta(description="why a failed step is not started, and which children wait")]
+
+
 class RunRetryBody(ActBody):
     result: Annotated[msgspec.Raw, Meta(description="of the step for whose lost result it has stopped")] = (
         msgspec.field(default_factory=msgspec.Raw)
     )
 
 
-async def post_retry(node: NodeApi, id: TaskId, body: RunRetryBody) -> RunActAnswer:
+async def post_retry(node: NodeApi, id: TaskId, body: RunRetryBody) -> RunRetryAnswer:
     """Let a failed or stopped run go on
 
-    A failed run goes on from its failed step. 409: the run is over, or is a child.
+    A failed run goes on from its failed step, and a child's failed undo is tried again. 409: the run is over, or
+    its parent has got its failure.
     """
     _check_value("result", body.result or NULL)
     steering = RunSteering(node, wall_ms(), body.name())
-    return RunActAnswer(id_text(id), await steering.retry(id_text(id), body.result or None))
+    return RunRetryAnswer(id_text(id), *await steering.retry(id_text(id), body.result or None))
 
 
 class MessageBody(msgspec.Struct, forbid_unknown_fields=True):

@@ -5,7 +5,8 @@ Nothing else deletes a history, so a run may be open for years. Four times a day
 - deletes a run that has been over for as long as results are kept. The summary goes last, and while it is there,
   no new run with the same key begins;
 - deletes the pages before a run's last restart once they are as old. Only its stream needs them;
-- ends a failed run that nobody can retry any more: a person has closed its dead letter, or its parent is over.
+- ends a failed run that nobody can retry any more: its parent is over, or the node that has closed its dead letter
+  could not end it.
   The run undoes its steps first, unless it is an undo that has failed.
 """
 
@@ -24,13 +25,11 @@ from oncekeeper.errors import LogUnusable
 from oncekeeper.log.port import TaskLog, UnknownAppend, Unsent
 from oncekeeper.log.run_port import HistoryRecord, SummaryCursor, runs_of
 from oncekeeper.node.leader.key_keeper import results_kept_ms
-from oncekeeper.node.operations.run_pages import append_to
-from oncekeeper.node.operations.steer_runs import give_up
+from oncekeeper.node.operations.give_up_runs import give_up_failure
 from oncekeeper.node.ports import LogPart
 from oncekeeper.node.views.runs.loading import find_history
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.runs import entries as e
-from oncekeeper.runs.draft import Draft
 from oncekeeper.runs.history import page_id, summary_id
 from oncekeeper.runs.history_reader import lowest_page
 from oncekeeper.runs.names import letter_key
@@ -91,7 +90,8 @@ class RunCleaner:
                 and not summary.is_over
                 and await self._is_given_up(summary, before_ms)
             ):
-                await self._end(summary)
+                letter = letter_key(summary.opened.run, summary.opened.birth, summary.halt)
+                await give_up_failure(self, letter, self._wall_ms(), {})
             elif summary.first_page or (summary.is_over and summary.at_ms < before_ms):
                 while await self.with_log(partial(_drop_some, summary, before_ms)):
                     pass
@@ -112,19 +112,6 @@ class RunCleaner:
             or bool(parent.end)
             or link.serial not in parent.steps
         )
-
-    async def _end(self, summary: e.RunSummary) -> None:
-        def end(draft: Draft) -> None:
-            halt = draft.history.halt
-            if halt is not None and halt.serial == summary.halt:  # or else it was retried
-                outcome = e.Conclusion("failed", e.NULL, halt.error, halt.error_class, is_undone=True)
-                if halt.undo:
-                    draft.end(outcome)
-                else:
-                    give_up(draft, outcome)
-
-        if (history := await find_history(self, summary.opened.run)) is not None:
-            await append_to(self, history, self._wall_ms(), end)
 
 
 def _summaries(after: SummaryCursor, log: TaskLog) -> list[HistoryRecord]:

@@ -23,8 +23,10 @@ from oncekeeper.dedup.ids import TaskId, id_text, ids_of
 from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.port import TaskLog, UnknownAppend, Unsent
+from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, LedgerAndLog, NodeApi, Unavailable, fresh
 from oncekeeper.node.operations.cancel_and_retry import Refusals
+from oncekeeper.node.operations.give_up_runs import give_up_closed
 from oncekeeper.node.operations.ledger_version import await_version
 from oncekeeper.node.operations.proposals import outcomes_of, piecewise, propose_all
 from oncekeeper.node.views.task.attempts import attempts_and_silent, last_failure
@@ -48,9 +50,11 @@ class ClosedRow(msgspec.Struct, frozen=True):
 async def close_all(node: NodeApi, task_ids: Sequence[TaskId], by: str, reason: str) -> Refusals:
     """Closes the dead letters, and returns why the other tasks were refused. Asking again is safe."""
     refused = await decide(node, task_ids, by, reason)
-    attempts, _ = await attempts_and_silent(node, [task_id for task_id in task_ids if task_id not in refused])
+    closed = [task_id for task_id in task_ids if task_id not in refused]
+    attempts, _ = await attempts_and_silent(node, closed)
     recorded = [task_id for task_id, some in attempts.items() if last_failure(some)]
     try:
+        await give_up_closed(node, closed, wall_ms(), node.handlers)
         await piecewise(node, recorded, _drop)
     except (Unsent, UnknownAppend, LogUnusable, Unavailable, KeyMissing) as error:
         _log.warning("closed dead letters stay parked until the leader removes them: %s", error)

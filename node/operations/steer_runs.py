@@ -8,9 +8,9 @@ decision of the function can come between the answer and the entry. The entry al
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
 from functools import partial
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import msgspec
 from attrs import define
@@ -20,6 +20,7 @@ from oncekeeper.dedup.ids import TaskId, id_text, parse_id
 from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.node.api import ApiError, LedgerAndLog, Unavailable, fresh
 from oncekeeper.node.operations.cancel_and_retry import cancel_all
+from oncekeeper.node.operations.give_up_runs import give_up
 from oncekeeper.node.operations.reopen_steps import reopen_steps
 from oncekeeper.node.operations.run_pages import PageWriter, append_to
 from oncekeeper.node.views.runs.loading import find_history, history_of, no_run
@@ -30,18 +31,25 @@ from oncekeeper.runs import entries as e
 from oncekeeper.runs import events
 from oncekeeper.runs.draft import Draft
 from oncekeeper.runs.history import RunHistory
-from oncekeeper.runs.loose_ends import failed_clean_ups
+from oncekeeper.runs.loose_ends import failed_clean_ups, half_done
 from oncekeeper.runs.restores import birth_of
 from oncekeeper.runs.run_step import RunStep
 from oncekeeper.worker.messages import HandlerInfo
 
 CANCELLED_AT_ONCE = 1_000
+NOTES_MAX = 10
 BEGIN_TRIES, BEGIN_PAUSE_S = 30, 0.1
 
 
 class RunsNode(LedgerAndLog, PageWriter, Protocol):
     @property
     def handlers(self) -> Mapping[str, HandlerInfo]: ...
+
+
+class Retried(NamedTuple):
+    state: e.RunState
+    notes: list[str]
+    """For people: what the retry has done or left, if that is not what its name says."""
 
 
 @define(eq=False)
@@ -58,7 +66,7 @@ class RunSteering:
         def cancel(draft: Draft) -> None:
             history = draft.history
             if history.end is not None and history.state != "cancelled":
-                raise ApiError(409, f"too late to cancel: the run has {history.state}", state=history.state)
+                raise ApiError(409, f"too late to cancel: the run {_ended(history)}", state=history.state)
             _refuse_failed_child(history, "cancel")
             number = history.cancel.number + 1 if history.cancel else 1
             self._cancel(draft, e.CancelAsked(self._by, number=number), force or history.state == "pending")
@@ -76,13 +84,15 @@ class RunSteering:
         if history.end is not None:
             draft.repair(with_steps=True)
         elif force:
+            for loose in half_done(history) if halt is None or not halt.is_failure else ():
+                draft.flag(*loose)
             draft.end(cancelled)
         elif history.unwinding is not None and not _has_unshielded_step(history):
             draft.tell(events.WakeUp(repairs=halt is None))
         elif halt is not None and halt.is_failure and not halt.undo:
-            for text in failed_clean_ups(history, halt.redo):
-                draft.flag(text)
-            give_up(draft, cancelled)
+            for loose in failed_clean_ups(history, halt.redo):
+                draft.flag(*loose)
+            give_up(draft, cancelled, self._node.handlers)
         elif history.debts.is_declared or self._node.ledger.version >= STEERING_SINCE:
             is_always = history.debts.is_declared and not asked.spares_steps
             draft.add(replace(asked, rule="always" if is_always else "once"))
@@ -178,16 +188,24 @@ class RunSteering:
             await asyncio.sleep(BEGIN_PAUSE_S)
         raise Unavailable("the run is just beginning, or the worker that began it is lost: ask again")
 
-    async def retry(self, run: str, result: msgspec.Raw | None) -> e.RunState:
+    async def retry(self, run: str, result: msgspec.Raw | None) -> Retried:
+        history = await history_of(self._node, run)
+        halt, notes = history.halt, []
+        children = [each async for each in self._halted_children(history)]
+
         def retry(draft: Draft) -> None:
             history, halt = draft.history, draft.history.halt
             if history.end is not None:
                 raise ApiError(
-                    409, f"nothing to retry: the run is over, and has {history.state}", state=history.state
+                    409, f"nothing to retry: the run is over, and {_ended(history)}", state=history.state
                 )
             if result is not None:
                 if halt is None or not (halt.needs or halt.undo):
-                    raise ApiError(409, "result: the run has not stopped for a step's result", "result")
+                    why = "result: the run has not stopped for a step's result"
+                    hints = [
+                        f". Give it to its child: run {each.run}" for each in children if _takes_result(each)
+                    ]
+                    raise ApiError(409, "".join([why, *hints[:1]]), "result")
                 draft.resume(by=self._by)
                 draft.add(
                     e.Finished(halt.needs or halt.undo, e.Conclusion("succeeded", result), is_supplied=True)
@@ -200,7 +218,49 @@ class RunSteering:
                 _refuse_failed_child(history, "retry")
                 draft.resume(is_retry=True, by=self._by)
 
-        return (await append_to(self._node, await history_of(self._node, run), self._now_ms, retry)).state
+        state = (await append_to(self._node, history, self._now_ms, retry)).state
+        if halt is not None and halt.obstacle:
+            notes.append(
+                f"its failed step is not started again, because {halt.obstacle}. It fails again, unless its "
+                f"code has changed. To give it up: oncekeeper workflow cancel {run}"
+            )
+        for child in children if result is None else ():
+            notes.append(await self._retry_child(child))
+        return Retried(state, notes[:NOTES_MAX])
+
+    async def _halted_children(self, history: RunHistory) -> AsyncIterator[RunHistory]:
+        """Yields the children, and theirs, that wait for a person while this run waits for them."""
+        parents = [history] if history.end is None else []
+        while parents:
+            parent = parents.pop()
+            for step in (step for step in parent.pending.values() if step.called.kind == "child"):
+                child = await find_history(self._node, id_text(parent.id_of(step)))
+                if child is not None and child.end is None and not child.is_up_to_parent:
+                    parents.append(child)
+                    if child.halt is not None:
+                        yield child
+
+    async def _retry_child(self, child: RunHistory) -> str:
+        """Tries its failed undo again. Returns a note."""
+        halt, name = child.halt, f"its child, run {child.run} ({child.opened.workflow})"
+        assert halt is not None
+        if not halt.undo:
+            return f"it waits for {name}, which has {child.state}: oncekeeper why {child.run}"
+
+        def retry(draft: Draft) -> None:
+            if draft.history.halt == halt:
+                draft.resume(is_retry=True, by=self._by)
+
+        await append_to(self._node, child, self._now_ms, retry)
+        return f"the failed undo of {name}, is tried again"
+
+
+def _takes_result(history: RunHistory) -> bool:
+    return history.halt is not None and bool(history.halt.needs or history.halt.undo)
+
+
+def _ended(history: RunHistory) -> str:
+    return "was cancelled" if history.state == "cancelled" else f"has {history.state}"
 
 
 def _has_unshielded_step(history: RunHistory) -> bool:
@@ -212,16 +272,6 @@ def _free(serials: list[int], draft: Draft) -> None:
     for serial in serials if draft.history.end is None else ():
         if (step := draft.history.pending.get(serial)) is not None and step.is_held:
             draft.add(e.ChildFreed(serial))
-
-
-def give_up(draft: Draft, outcome: e.Conclusion) -> None:
-    """Ends a failed run, after its open steps and its undos."""
-    history = draft.history
-    if history.unwinding is None and (history.pending or history.debts.owed):
-        draft.resume()
-        draft.add(e.Unwinding(outcome))
-    else:
-        draft.end(outcome)
 
 
 def _refuse_failed_child(history: RunHistory, verb: str) -> None:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
 
 import msgspec
@@ -45,6 +45,7 @@ from oncekeeper.worker.frames import (
 )
 from oncekeeper.worker.held_up import BEHIND_SLOW
 from oncekeeper.worker.messages import (
+    WITHHELD,
     Ended,
     HandlerInfo,
     Mode,
@@ -283,15 +284,29 @@ class WorkerPools:
         """Stops a task in the way in which it would be stopped at its time limit. If it still waits for a worker,
         it is reported as not started."""
         self.pulled.stop_task(task_id)
-        for lane in self._dispatcher.lanes.values():
-            if (work := lane.remove(task_id)) is not None:
-                self._return(work, Ended.NOT_STARTED, "a task in it was cancelled")
+        self._return_work_of(task_id)
         for slot in self._supervisor.all:
             for handed in slot.handed.values():
                 ids = handed.work.ids
                 if handed.work.mode is Mode.RUN and task_id in ids:
                     handed.stopped.add(list(ids).index(task_id))
                     self._supervisor.watchdog.scan_soon()
+
+    def withhold(self, task_ids: Collection[TaskId]) -> None:
+        """Lets none of these tasks start, and interrupts none. Each that has not started is reported so, together
+        with the rest of its Work."""
+        for task_id in task_ids:
+            self.pulled.withhold(task_id)
+            self._return_work_of(task_id)
+        for slot in self._supervisor.all:
+            for handed in slot.handed.values():
+                if handed.work.mode is Mode.RUN and any(each in handed.work.ids for each in task_ids):
+                    handed.journal.withhold(handed.record)
+
+    def _return_work_of(self, task_id: TaskId) -> None:
+        for lane in self._dispatcher.lanes.values():
+            if (work := lane.remove(task_id)) is not None:
+                self._return(work, Ended.NOT_STARTED, WITHHELD)
 
     def progress(self, task_id: TaskId) -> TaskProgress | None:
         """Returns the progress that a running task has reported, if any."""

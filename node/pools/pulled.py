@@ -31,6 +31,7 @@ from oncekeeper.node.pools.events import PoolEvent, RoomChanged
 from oncekeeper.node.pools.slot import Handed
 from oncekeeper.worker.messages import (
     TOO_LATE,
+    WITHHELD,
     Culprit,
     Ended,
     HandlerInfo,
@@ -296,12 +297,15 @@ class PulledTasks:
 
     def stop_task(self, task_id: TaskId) -> None:
         """The task was cancelled. A program that has it is not told before it answers."""
+        self.withhold(task_id)
+        for task in [task for task in self._out.values() if task.task_id == task_id]:
+            self._lose(task, "it was cancelled while a program had it")
+
+    def withhold(self, task_id: TaskId) -> None:
         waiting = [task for tasks in self._waiting.values() for task in tasks if task.task_id == task_id]
         for task in waiting:
             self._waiting[task.work.handler].remove(task)
-            self._give_back(task, "a task in it was cancelled")
-        for task in [task for task in self._out.values() if task.task_id == task_id]:
-            self._lose(task, "it was cancelled while a program had it")
+            self._give_back(task, WITHHELD)
 
     def return_waiting(self, why: str) -> None:
         for task in self._next(tuple(self._waiting)):

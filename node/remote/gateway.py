@@ -4,13 +4,14 @@ they and the nodes say to each other (worker/remote_messages.py). It knows nothi
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
 import msgspec
 from attrs import define
 
+from oncekeeper.dedup.ids import TaskId
 from oncekeeper.node.api import Unavailable
 from oncekeeper.node.cluster.config import NodeConfig
 from oncekeeper.node.coordinator.base.messages import NodeLoad
@@ -41,6 +42,7 @@ class _Worker(msgspec.Struct, eq=False):
     rooms: dict[str, int]
     clock: FarClock
     is_allowed: Callable[[], bool]
+    can_withhold: bool = False
 
 
 @define(eq=False, slots=False)
@@ -111,6 +113,7 @@ class Gateway:
             channel.send(r.Lapsed())
             return
         worker = _Worker(lease, name_of(hello), channel, hello.connection, hello.rooms, clock, is_allowed)
+        worker.can_withhold = hello.can_withhold
         silent_s = SILENT_PINGS * self._attach(worker) / r.PINGS / 1000
         try:
             async with asyncio.timeout(silent_s) as patience:
@@ -213,6 +216,11 @@ class Gateway:
             case _:
                 raise Unwelcome("the worker has broken the protocol: it greets twice")
 
+    def withhold(self, task_ids: Sequence[TaskId], lease: int) -> None:
+        """Tells the worker not to start these tasks, if it is connected here."""
+        if task_ids and (worker := self._workers.get(lease)) is not None and worker.can_withhold:
+            worker.channel.send(r.Withhold(tuple(task_ids)), is_urgent=True)
+
     def _renewed(self, pings: dict[int, int]) -> None:
         ledger, clocks_ms = self._ledger, {}
         for lease, clock_ms in pings.items():
@@ -230,6 +238,9 @@ class Gateway:
             worker.channel.send(
                 r.LeaseRenewed(clock_ms, ledger.applied_index, claims, stopped, doubted), is_urgent=True
             )
+            self.withhold(
+                ledger.last_attempts_of(lease), lease
+            )  # the work may have come after the first word
             clocks_ms[lease] = worker.clock.at(self._clock_ms())
         if clocks_ms:
             self._tell_all(relay.Clocks(clocks_ms))

@@ -207,6 +207,11 @@ class Runners:
         self._pools.stop_task(task_id)
         self.remote.stop_task(task_id)
 
+    def withhold(self, task_ids: Sequence[TaskId], holder: int) -> None:
+        if task_ids:
+            self._pools.withhold(task_ids)
+            self.gateway.withhold(task_ids, holder)
+
     def at_work(self) -> AtWork:
         return self.remote.watch.added_to(self._pools.at_work())
 

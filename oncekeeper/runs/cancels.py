@@ -13,11 +13,13 @@ from typing import Any, Final, Literal, NoReturn
 from oncekeeper.errors import RunCancelled
 from oncekeeper.runs import entries as e
 from oncekeeper.runs.blocks import open_shields
+from oncekeeper.runs.concerns import Concern
 from oncekeeper.runs.handwritten import (
     as_expected,
-    handled_errors,
     handles_a_failure,
+    handles_cancel,
     is_cleaning_up,
+    is_fallback,
     running_frames,
 )
 from oncekeeper.runs.history import RunHistory
@@ -33,7 +35,7 @@ class RunCancels:
     """``flag`` leaves a dead letter. ``give_up`` ends the function."""
 
     def __init__(
-        self, history: RunHistory, flag: Callable[[str], None], give_up: Callable[[], NoReturn]
+        self, history: RunHistory, flag: Callable[[Concern, str], None], give_up: Callable[[], NoReturn]
     ) -> None:
         self.known = history.cancel_before_restart
         """The last cancel of which the function has learnt."""
@@ -45,6 +47,8 @@ class RunCancels:
         self.raises = Counter[object]()
         self.is_missed = False
         """The main strand has ended before it got the cancel."""
+        self.kept_out = ""
+        """The first step that a cancel has kept from starting."""
         self._history = history
         self._flag = flag
         self._give_up = give_up
@@ -71,7 +75,7 @@ class RunCancels:
         if cancel is None or cancel.rule != "once" or open_shields():
             return False
         is_pending = bool(self.due or self.to_cancel or cancel.spares_steps)
-        return is_pending and is_cleaning_up() and not _handles_cancel()
+        return is_pending and is_cleaning_up() and not handles_cancel()
 
     def learn(self, cancel: e.CancelAsked) -> None:
         if self.known is None or cancel.number > self.known.number:
@@ -93,10 +97,13 @@ class RunCancels:
         """Raises RunCancelled if it is this strand's turn. ``loss``: the step, if it may be a clean-up."""
         if self.known is None or not (self.is_lasting or self.strand() in self.to_cancel):
             return
-        if not self.is_lasting and _handles_cancel():
+        if not self.is_lasting and handles_cancel():
             del self.to_cancel[self.strand()]  # it has got that of another strand
         elif not self.spares(self.known, doing):
-            self.report(loss, is_cleaning_up())
+            self.kept_out = self.kept_out or loss
+            # Code that says what it shields would have shielded such a step if it cleaned up.
+            is_new_work = self.known.rule == "always" and is_fallback()
+            self.report(loss, is_cleaning_up() and not is_new_work)
             raise self.error_here()
 
     def report(self, step: str, is_clean_up: bool) -> None:
@@ -106,9 +113,15 @@ class RunCancels:
         if self.known.rule == "0.3.0" or (self.known.rule == "always" and not step):
             return
         if is_clean_up or self.known.spares_steps:
-            self._flag(f"its cancel {what} in an except or a finally. If that cleans up, it needs shield()")
+            self._flag(
+                Concern.CLEAN_UP,
+                f"its cancel {what} in an except or a finally. If that cleans up, it needs shield()",
+            )
         elif self.known.rule == "once" and self.known.number > 1 and self.raises:
-            self._flag(f"its second cancel {what}. The function may have been cleaning up after the first")
+            self._flag(
+                Concern.CLEAN_UP,
+                f"its second cancel {what}. The function may have been cleaning up after the first",
+            )
 
     def error_here(self) -> RunCancelled:
         """Returns the error to raise in the running strand."""
@@ -120,13 +133,12 @@ class RunCancels:
         if not self.is_lasting:
             self.to_cancel.pop(strand, None)
         elif self.raises[strand] > RAISES_MAX:
-            self._flag(f"its function was ended, because it has caught its cancel {RAISES_MAX:,} times")
+            self._flag(
+                Concern.CAUGHT_CANCEL,
+                f"its function was ended, because it has caught its cancel {RAISES_MAX:,} times",
+            )
             self._give_up()
         return RunCancelled(f"run {self._history.run} was cancelled by {self.known.by}")
 
     def adapted(self, error: RunCancelled, frames: Iterable[Any]) -> RunCancelled:
         return error if self.known is None or self.known.rule == "0.3.0" else as_expected(error, frames)
-
-
-def _handles_cancel() -> bool:
-    return any(isinstance(each, RunCancelled) for each in handled_errors())

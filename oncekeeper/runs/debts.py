@@ -2,17 +2,25 @@
 
 A step's undo becomes a *debt* when the step takes effect. It stays one until the undo has succeeded, or the
 function has made the step final. A child that succeeds hands its debts to its parent. A restart keeps them.
+
+The function may call an undo by hand: before its run does, after it, or in a child. So a run also remembers the
+undos that are *done*, until such a call or a debt of its parent has been set off against them.
 """
 
 from __future__ import annotations
 
 import copy
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import Final
 
 import msgspec
 
 from oncekeeper.runs import entries as e
 from oncekeeper.runs.run_step import DebtKey, RunStep
+
+DONE_MAX: Final = 1_000
+DONE_BYTES_MAX: Final = 1 << 18
+"""A run remembers so many undos that are done, and passes on so many bytes of them. The newest ones count."""
 
 _fields_of = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
@@ -26,6 +34,12 @@ class RunDebts:
         """The steps up to this one are final."""
         self.is_declared = bool(self.owed)
         """Whether the run has shown that its code says what undoes."""
+        self.has_undos = bool(self.owed)
+        """The same, but a shield or a commit is not enough."""
+        self.done: dict[str, e.DoneUndo] = {}
+        self.repeated: list[e.DoneUndo] = []
+        """A child has called these by hand after the run had."""
+        self._heard: set[str] = set()  # a child that is retried tells the same undos again
         self._steps = steps
         self._is_sorted = True
 
@@ -33,6 +47,9 @@ class RunDebts:
         other = copy.copy(self)
         other.owed = dict(self.owed)
         other.payers = dict(self.payers)
+        other.done = dict(self.done)
+        other.repeated = [*self.repeated]
+        other._heard = {*self._heard}
         other._steps = steps
         return other
 
@@ -40,6 +57,7 @@ class RunDebts:
 
     def declare(self, step: RunStep, undo: e.Undo) -> None:
         step.undo = undo
+        self.has_undos = True
         self.is_declared = True
         if step.finished is not None:  # a deploy has added the undo
             self._is_sorted = False
@@ -53,18 +71,68 @@ class RunDebts:
     def ended(self, step: RunStep) -> None:
         assert step.finished is not None
         self._repay(step)
+        serial = step.called.serial
+        for done in step.finished.outcome.done:
+            self._hear(msgspec.structs.replace(done, name=f"{serial}/{done.name}"), serial)
+        if (offer := step.offer) is not None and step.took_effect and step.repays is None:
+            self.remember(e.DoneUndo(str(serial), offer.handler, offer.body, by_hand=True))
         undos = step.finished.outcome.undos
         if step.undo and (step.took_effect or (step.may_have_run and step.undo.result == "optional")):
             undos = (step.undo,)
         self.is_declared |= bool(undos)
+        self.has_undos |= bool(undos)
+        for undo in undos if self.done else ():
+            self._forget(_with_result(undo, step.finished))
         if not self.is_final(step):
             self.owed.update(((step.called.serial, at), undo) for at, undo in enumerate(undos))
 
     def _repay(self, step: RunStep) -> None:
-        if step.repays is not None and step.took_effect:
-            self.owed.pop(step.repays, None)
-            if step.repays[0]:
-                self._steps[step.repays[0]].is_settled = True
+        if step.repays is None or not step.took_effect:
+            return
+        if step.repays in self.owed and not step.position:
+            self.remember(e.DoneUndo(str(step.called.serial), step.called.handler, step.called.body))
+        self._settle(step.repays)
+
+    def _settle(self, key: DebtKey) -> None:
+        self.owed.pop(key, None)
+        if key[0]:
+            self._steps[key[0]].is_settled = True
+            self._steps[key[0]].is_undone = True
+
+    def remember(self, done: e.DoneUndo) -> None:
+        self.done[done.name] = done
+        if len(self.done) > DONE_MAX:
+            del self.done[next(iter(self.done))]
+
+    def _forget(self, undo: e.Undo | None) -> None:
+        """The same step has taken effect once more, so a call of its undo is no repetition."""
+        for done in [*self.done.values()] if undo else ():
+            if undo and not done.by_hand and (done.handler, done.body) == (undo.handler, undo.body):
+                del self.done[done.name]
+
+    def _hear(self, done: e.DoneUndo, child: int) -> None:
+        if done.name in self._heard:
+            return
+        self._heard.add(done.name)
+        if not done.by_hand:
+            self.remember(done)
+            return
+        # The child may have ended after the run had begun that undo itself.
+        owed = (
+            key for key in self.newest_first() if key[0] != child and _is_call_of(done, self.complete(key))
+        )
+        key = next(owed, None)
+        paid = next(
+            (each for each in self.done.values() if not each.by_hand and _is_call_of(done, each)), None
+        )
+        if key is not None:
+            if self.payers.get(key) and not self._steps[self.payers[key]].has_failed:
+                self.repeated.append(done)
+            self._settle(key)
+        elif paid is not None:
+            self.repeated.append(self.done.pop(paid.name))
+        else:
+            self.remember(done)
 
     def retried(self, step: RunStep) -> None:
         self.owed.pop((step.called.serial, 0), None)
@@ -87,6 +155,16 @@ class RunDebts:
     def is_final(self, step: RunStep) -> bool:
         return step.is_settled or step.called.serial <= self.final_serial
 
+    def to_pass_on(self) -> tuple[e.DoneUndo, ...]:
+        """Returns what a parent, or the next round, must know of the undos that are done."""
+        newest: list[e.DoneUndo] = []
+        size = 0
+        for done in reversed(self.done.values()):
+            size += len(done.body)
+            if size <= DONE_BYTES_MAX:
+                newest.append(done)
+        return tuple(reversed(newest))
+
     def newest_first(self) -> Iterator[DebtKey]:
         if not self._is_sorted:
             self._is_sorted = True
@@ -99,11 +177,23 @@ class RunDebts:
     def complete(self, key: DebtKey) -> e.Undo | None:
         """Returns the undo with the step's result among its arguments; None if it needs that, and it is lost."""
         undo = self.owed[key]
-        if undo.result == "none":
-            return undo
-        finished, fields = self._steps[key[0]].finished, _fields_of(undo.body)
-        if finished is not None and finished.outcome.state == "succeeded":
-            fields["result"] = finished.outcome.result
-        elif undo.result == "needed":
-            return None
-        return msgspec.structs.replace(undo, body=msgspec.Raw(e.encode(fields)), result="none")
+        return _with_result(undo, self._steps[key[0]].finished if key[0] else None)
+
+
+def _with_result(undo: e.Undo, finished: e.Finished | None) -> e.Undo | None:
+    if undo.result == "none":
+        return undo
+    fields = _fields_of(undo.body)
+    if finished is not None and finished.outcome.state == "succeeded":
+        fields["result"] = finished.outcome.result
+    elif undo.result == "needed":
+        return None
+    return msgspec.structs.replace(undo, body=msgspec.Raw(e.encode(fields)), result="none")
+
+
+def _is_call_of(done: e.DoneUndo, undo: e.Undo | e.DoneUndo | None) -> bool:
+    """``done`` also has the defaults of the parameters that the step does not fill."""
+    if undo is None or undo.handler != done.handler:
+        return False
+    given, needed = msgspec.json.decode(done.body), msgspec.json.decode(undo.body)
+    return all(name in given and given[name] == value for name, value in needed.items())

@@ -25,6 +25,7 @@ from oncekeeper.log.run_port import HistoryRecord, PageWrite
 from oncekeeper.message.envelope import Header, TaskBatch
 from oncekeeper.runs import entries as e
 from oncekeeper.runs import events
+from oncekeeper.runs.concerns import Concern
 from oncekeeper.runs.history import RunHistory
 from oncekeeper.runs.loose_ends import loose_ends
 from oncekeeper.runs.names import HALTED, MESSAGE, SUBMITTER, TURN, flag_key, letter_key
@@ -80,21 +81,21 @@ class Draft:
         if (halt := self.history.halt) is not None:
             self.add(e.Resumed(halt.serial, is_retry, by, keeps_ids=is_retry and bool(halt.redo)))
 
-    def flag(self, text: str) -> None:
+    def flag(self, concern: Concern, text: str) -> None:
         """Leaves a dead letter, unless there is one with this text."""
         if (text := cut(text, _FLAG_CHARS_MAX)) not in self.history.flags:
-            self.add(e.Flagged(text))
+            self.add(e.Flagged(text, concern.value))
 
     def restart(self, restarted: e.Restarted) -> None:
         self.resume()
-        for text in loose_ends(self.history, has_succeeded=True):
-            self.flag(text)
+        for loose in loose_ends(self.history, has_succeeded=True):
+            self.flag(*loose)
         self.add(restarted)
 
     def end(self, outcome: e.Conclusion) -> None:
         self.resume()
-        for text in loose_ends(self.history, has_succeeded=outcome.state == "succeeded"):
-            self.flag(text)
+        for loose in loose_ends(self.history, has_succeeded=outcome.state == "succeeded"):
+            self.flag(*loose)
         self.add(e.RunEnded(self.history.serial + 1, outcome))
 
     def tell(self, event: events.RunEvent, *, in_order: bool = False, delay_ms: int = 0) -> None:
@@ -128,9 +129,9 @@ class Draft:
             self._tasks.append(self._alarm(alarm))
         if history.end is None:
             self._tasks += self._to_steer()
-        for number, (text, at_ms) in enumerate(history.flags.items(), 1):
+        for number, (flagged, at_ms) in enumerate(history.flags.values(), 1):
             if with_steps and self.now_ms - at_ms < RESUBMIT_MS:
-                self._tasks.append(self._flag_letter(number, text))
+                self._tasks.append(self._flag_letter(number, flagged))
         self._has_summary |= with_steps
 
     def write(self) -> PageWrite | None:
@@ -155,7 +156,7 @@ class Draft:
     def _tasks_for(self, entry: e.Entry, halt: e.Halted | None) -> Iterator[TaskBatch]:
         """``halt``: the one before this entry."""
         match entry:
-            case e.Called():
+            case e.Called() if not entry.done_by:
                 yield from self._of_step(self.history.steps[entry.serial])
                 yield from self._to_steer() if entry.gets_cancel else ()
             case e.UndoCalled():
@@ -165,7 +166,7 @@ class Draft:
             case e.Reopened():
                 yield from self._of_step(self.history.steps[entry.serial], with_task=False)
             case e.Flagged():
-                yield self._flag_letter(len(self.history.flags), entry.text)
+                yield self._flag_letter(len(self.history.flags), entry)
             case e.Undoing():
                 yield from self._to_steer()
             case e.CancelAsked() | e.Unwinding():
@@ -220,10 +221,10 @@ class Draft:
         if any(step.is_closed or step.is_withdrawn or step.cancel for step in self.history.pending.values()):
             yield self._turn(events.WakeUp(steers=True))
 
-    def _flag_letter(self, number: int, text: str) -> TaskBatch:
+    def _flag_letter(self, number: int, flagged: e.Flagged) -> TaskBatch:
         history, opened = self.history, self.history.opened
         key = flag_key(history.run, opened.birth, history.rounds, number)
-        return self._letter(key, 0, {"halt": 0, "flag": text})
+        return self._letter(key, 0, {"halt": 0, "flag": flagged.text, "cause": flagged.cause})
 
     def _letter(self, key: str, due_ms: int, about: dict[str, object]) -> TaskBatch:
         history, opened = self.history, self.history.opened
@@ -258,6 +259,7 @@ class Draft:
 
     def _to_parent(self, mark: int, outcome: e.Conclusion) -> Iterator[TaskBatch]:
         if self.history.began is not None and (parent := self.history.began.parent) is not None:
+            outcome = replace(outcome, done=self.history.debts.to_pass_on())
             event = events.ChildEnded(parent.serial, mark, outcome)
             yield self._task(
                 Header(parent.workflow + TURN, parent.queue), parent.run, parent.birth, event=event

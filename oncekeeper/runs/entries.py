@@ -49,6 +49,17 @@ class Undo(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether the step's result must still be added to ``body``."""
 
 
+class DoneUndo(msgspec.Struct, frozen=True, omit_defaults=True):
+    """An undo that has succeeded, and that the function or a parent must not call once more."""
+
+    name: str
+    """Its serial; after that of the child, if it was one of a child's."""
+    handler: str
+    body: Raw
+    by_hand: bool = False
+    """A child's function has called it, and had no such debt. Otherwise a run has called it for a debt."""
+
+
 class Conclusion(msgspec.Struct, frozen=True, omit_defaults=True):
     """How a step or a run has ended. "lost": the step took effect, and its result is not known."""
 
@@ -62,6 +73,8 @@ class Conclusion(msgspec.Struct, frozen=True, omit_defaults=True):
     """Of a child run that has succeeded: what undoes its steps, the oldest first."""
     is_undone: bool = False
     """Of a run that has failed: its steps are undone, so no retry can let it go on."""
+    done: tuple[DoneUndo, ...] = ()
+    """Of a child run."""
 
 
 class _Entry(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="is", tag=str.lower):
@@ -126,6 +139,12 @@ class Called(_Entry, frozen=True):
     is_shielded: bool = False
     gets_cancel: bool = False
     """A child that a clean-up has started after a cancel, before the function has got that."""
+    is_fallback: bool = False
+    """It was started in an ``except`` that handles no cancel, and in no ``finally``."""
+    is_on_way_out: bool = False
+    """It was started in a ``finally`` through which a step's failure passed, and in no ``except``."""
+    done_by: str = ""
+    """It has no task, because it would repeat the DoneUndo with this name."""
 
 
 class Slept(_Entry, frozen=True):
@@ -221,6 +240,14 @@ class Repays(_Entry, frozen=True):
     debt: tuple[int, int]
 
 
+class MayRepayParent(_Entry, frozen=True):
+    """With this step, a child's function calls an undo that its own run does not owe. ``body`` has the defaults."""
+
+    serial: int
+    handler: str
+    body: Raw
+
+
 class UndoCalled(_Entry, frozen=True):
     """The run has started an undo, which is a step that the function knows nothing of."""
 
@@ -243,6 +270,8 @@ class Flagged(_Entry, frozen=True):
     """A dead letter tells a person this. The run does not wait for that."""
 
     text: str
+    cause: str = ""
+    """A value of concerns.py."""
 
 
 class Reopening(_Entry, frozen=True):
@@ -341,6 +370,8 @@ class Halted(_Entry, frozen=True):
     """Steps were still open. The end of one may change what becomes of the run."""
     undo: int = 0
     """The undo that has failed."""
+    obstacle: str = ""
+    """Why a retry does not start the step again whose failure this is."""
 
 
 class FailureTold(_Entry, frozen=True):
@@ -376,7 +407,8 @@ class Restarted(_Entry, frozen=True):
     has_got_cancel: bool = False
     undos: tuple[Undo, ...] = ()
     is_declared: bool = False
-    """As in ``RunDebts``."""
+    done: tuple[DoneUndo, ...] = ()
+    """Both as in ``RunDebts``."""
 
 
 class RunEnded(_Entry, frozen=True):
@@ -389,7 +421,7 @@ class RunEnded(_Entry, frozen=True):
 Arrival = Finished | Arrived | Rang
 Wait = Called | Slept | Receiving
 Decision = Wait | Took | Woke | GotCancel | Recorded | Branched | ValueSet | Emitted | MadeFinal | Undoing
-AboutUndos = Undoable | Repays | UndoCalled | Undone | Unwinding
+AboutUndos = Undoable | Repays | MayRepayParent | UndoCalled | Undone | Unwinding
 Entry = (
     Arrival | Decision | Opened | Began | Armed | Blocked | CancelAsked | Halted | FailureTold
     | Resumed | Restarted | RunEnded | AboutUndos | Flagged | Reopening | Reopened | ChildFreed
@@ -400,7 +432,7 @@ def format_of(entry: Entry) -> int:
     """Returns the lowest format whose readers do the right thing with this entry."""
     match entry:
         case Called():
-            is_new = entry.is_shielded or entry.gets_cancel
+            is_new = entry.is_shielded or entry.gets_cancel or bool(entry.done_by)
         case Finished():
             is_new = entry.is_step_failure or bool(entry.outcome.undos) or entry.outcome.is_undone
         case CancelAsked():
@@ -435,6 +467,7 @@ class RunSummary(msgspec.Struct, frozen=True, omit_defaults=True):
     halt: int = 0
     error: str = ""
     error_class: str = ""
+    holds_parent: bool = False  # as in Halted
 
 
 class _Numbered(msgspec.Struct, frozen=True):

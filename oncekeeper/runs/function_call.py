@@ -18,6 +18,7 @@ from oncekeeper.raised.reading import encodable, one_line
 from oncekeeper.runs import entries as e
 from oncekeeper.runs.blocks import sagas_here
 from oncekeeper.runs.cancels import Doing
+from oncekeeper.runs.concerns import Concern
 from oncekeeper.runs.function_end import ERROR_CHARS_MAX, Ending, FunctionEnd, RestartAsked
 from oncekeeper.runs.function_thread import Abandoned
 from oncekeeper.runs.history import VALUE_BYTES_MAX, VALUES_MAX, RunHistory
@@ -191,6 +192,8 @@ class FunctionCall:
         # The dead letter of a failed run lets a person look at it anyway.
         for step in self._loop.cut_short if self._loop and not isinstance(ending, e.Halted) else ():
             replay.flag(
-                f"asyncio has cancelled an except or a finally at step {step}. If that cleans up, it needs shield()"
+                Concern.CLEAN_UP,
+                f"asyncio has cancelled an except or a finally at step {step}. "
+                "If that cleans up, it needs shield()",
             )
         self._ending = ending

@@ -14,10 +14,11 @@ from typing import Final
 
 import msgspec
 
-from oncekeeper.errors import RunCancelled, StepFailed, TaskFailed, UnencodableResult
+from oncekeeper.errors import RunCancelled, StepFailed, UnencodableResult
 from oncekeeper.raised.reading import encodable, one_line, single
 from oncekeeper.runs import entries as e
-from oncekeeper.runs.loose_ends import failed_clean_ups, named, unsure_steps
+from oncekeeper.runs.concerns import Concern
+from oncekeeper.runs.loose_ends import failed_clean_ups, half_done, named, unsure_steps
 from oncekeeper.runs.replay import RunReplay
 from oncekeeper.runs.run_step import RunStep
 from oncekeeper.runs.steps import RunSteps
@@ -70,7 +71,10 @@ class FunctionEnd:
             # The run would have been cancelled anyway, and a retry must not start these steps.
             culprits = [step for each in errors if (step := self._steps.step_of(each))]
             if past := [step for step in (*culprits, *unseen) if self._is_before_cancel(step)]:
-                self._replay.flag(f"it was cancelled after these steps had failed: {named(past)}")
+                self._replay.flag(
+                    Concern.FAILED_BEFORE_CANCEL,
+                    f"it was cancelled after these steps had failed: {named(past)}",
+                )
             errors = [each for each in errors if self._steps.step_of(each) not in past]
             unseen = [step for step in unseen if not self._is_before_cancel(step)]
         if errors or unseen:
@@ -78,6 +82,7 @@ class FunctionEnd:
         if history.pending:
             return None
         if self._is_cancelled():
+            self._flag_half_done()
             return e.Unwinding(self._cancelled()) if history.debts.owed else self._cancelled()
         return self._after_success()
 
@@ -103,6 +108,10 @@ class FunctionEnd:
         cancels = self._replay.cancels
         has_got_it = cancels.is_lasting and bool(cancels.raises or self.restart)
         return bool(self._errors or has_gap or history.debts.owed or has_got_it)
+
+    def _flag_half_done(self) -> None:
+        for loose in half_done(self._history, self._replay.cancels.kept_out):
+            self._replay.flag(*loose)
 
     def _cancelled(self) -> e.Conclusion:
         assert self._history.cancel is not None
@@ -135,8 +144,8 @@ class FunctionEnd:
             return self._unwinding(failure, unseen)
         if history.parent is not None and history.cancel is None and not failure.holds_parent:
             # The parent may catch the failure, and then nobody would look at this run.
-            for text in (*failed_clean_ups(history, failure.redo), *unsure_steps(history, False)):
-                self._replay.flag(text)
+            for loose in (*failed_clean_ups(history, failure.redo), *unsure_steps(history, False)):
+                self._replay.flag(*loose)
         return failure
 
     def _must_undo(self, errors: Sequence[BaseException], unseen: Sequence[RunStep]) -> bool:
@@ -152,9 +161,10 @@ class FunctionEnd:
     def _unwinding(self, failure: e.Halted, unseen: Sequence[RunStep]) -> e.Unwinding:
         history = self._history
         if history.parent is None or history.cancel is not None:
-            self._replay.flag(f"it has failed, and undoes its steps: {failure.error}")
-        for text in failed_clean_ups(history, [step.called.serial for step in unseen]):
-            self._replay.flag(text)
+            self._replay.flag(Concern.FAILED, f"it has failed, and began to undo its steps: {failure.error}")
+        self._flag_half_done()
+        for loose in failed_clean_ups(history, [step.called.serial for step in unseen]):
+            self._replay.flag(*loose)
         failed = e.Conclusion("failed", e.NULL, failure.error, failure.error_class, is_undone=True)
         return e.Unwinding(failed if history.cancel is None else self._cancelled(), failure.trace)
 
@@ -168,8 +178,11 @@ class FunctionEnd:
             error = self._steps.failure_of(unseen[0])
             remark = ", and it never asked for that result"
         redo = self._repeatable(unseen)
-        if isinstance(error, TaskFailed) and not (redo or is_undone):
-            remark += " (a retry will not repeat that step, because the run has acted on a failure since)"
+        culprit = self._steps.step_of(error)
+        obstacle = ""
+        if culprit is not None and culprit.called.serial not in redo and not is_undone:
+            obstacle = self._obstacle(culprit)
+            remark += f" (a retry will not repeat that step, because {obstacle})"
         kind = f"{type(error).__module__}.{type(error).__qualname__}"
         text = str(error) if isinstance(error, StepFailed | UnencodableResult) else one_line(error)
         is_unsettled = bool(history.pending or history.debts.owed)
@@ -178,7 +191,24 @@ class FunctionEnd:
             error_class=error.error_class if isinstance(error, StepFailed) else kind, trace=_trace(error),
             position=min((seen[serial] for serial in redo if serial in seen), default=len(history.decisions)),
             redo=redo, holds_parent=history.parent is not None and is_unsettled, is_early=bool(history.pending),
+            obstacle=obstacle,
         )  # fmt: skip
+
+    def _obstacle(self, step: RunStep) -> str:
+        """Returns why this failed step is not repeatable."""
+        assert step.finished is not None
+        history = self._history
+        if step.finished.outcome.is_undone:
+            return "it is a child that has undone its steps, and is over"
+        if step.called.serial in history.undone_steps or not _may_repeat(step):
+            return "it was stopped or cancelled"
+        seen_at = self._steps.seen_failures.get(step.called.serial, step.position)
+        act = next(filter(self._is_act, history.decisions[seen_at:]), None)
+        if isinstance(act, e.Undoing):
+            return "a saga() has undone steps that it may need"
+        if isinstance(act, e.Called):
+            return f"the run has started {act.handler} since, which may have undone its purpose"
+        return "the run has acted on a failure since"
 
     def _repeatable(self, unseen: Sequence[RunStep]) -> tuple[int, ...]:
         """Returns the failed steps that a retry starts again.
@@ -188,7 +218,9 @@ class FunctionEnd:
         history, seen = self._history, self._steps.seen_failures
         acted = max((at for at, each in enumerate(history.decisions, 1) if self._is_act(each)), default=0)
         answered = max((at for at in seen.values() if at < acted), default=0)
-        cleaned = max((step.position for step in history.steps.values() if step.is_clean_up), default=0)
+        cleaned = max(
+            (step.position for step in history.steps.values() if self._may_have_undone(step)), default=0
+        )
         steps = [step for step in unseen if step.is_clean_up or step.position > cleaned]
         steps += [history.steps[serial] for serial in seen]
         return tuple(
@@ -199,10 +231,22 @@ class FunctionEnd:
             and not (history.cancel and self._is_before_cancel(step))
         )
 
+    def _may_have_undone(self, step: RunStep) -> bool:
+        return step.is_clean_up and not self._is_routine(step)
+
+    def _is_routine(self, step: RunStep) -> bool:
+        """Whether a retry may take the step back, so that its ``finally`` runs it again. Code that declares its
+        undos leaves the undoing to them."""
+        called = step.called
+        is_plain = called.kind == "step" and not (step.undo or step.repays or step.offer or called.done_by)
+        return called.is_on_way_out and is_plain and step.took_effect and self._history.debts.has_undos
+
     def _is_act(self, decision: e.Decision) -> bool:
+        if isinstance(decision, e.Called):
+            return not self._is_routine(self._history.steps[decision.serial])
         if isinstance(decision, e.Undoing):
             return not self._history.undone_steps.isdisjoint(decision.steps)
-        return isinstance(decision, e.Called | e.GotCancel | e.MadeFinal) or (
+        return isinstance(decision, e.GotCancel | e.MadeFinal) or (
             isinstance(decision, e.Took) and bool(decision.task)
         )
 

@@ -126,10 +126,14 @@ class WorkflowHandler(Handler):
         task = current_task()
         await self._take(run, "", e.Arrived(task.id_text, name, msgspec.Raw(text), task.submitted_ms))
 
-    async def _halted(self, run: str, birth: str, halt: int, key: str = "", flag: str = "") -> None:
+    async def _halted(
+        self, run: str, birth: str, halt: int, key: str = "", flag: str = "", cause: str = ""
+    ) -> None:
         """``key``: that of the run, for people."""
         if flag:
-            raise GiveUp(f"run {run}: {flag}")
+            error = GiveUp(f"run {run}: {flag}")
+            error.oncekeeper_cause = cause  # type: ignore[attr-defined]
+            raise error
         await self._take(run, birth, LetterRan(halt))
 
     async def _take(
@@ -143,6 +147,7 @@ class WorkflowHandler(Handler):
         task = current_task()
         turn = RunTurn(self, self.messages.per, run, birth, event, task.attempt, step, outcome)
         turn.submitted_ms = task.submitted_ms
+        turn.handlers = _host_of(task).results.handlers
         engine_of(_host_of(task)).take(turn)
         return await asyncio.wrap_future(turn.done)
 
@@ -176,9 +181,7 @@ def _outcome_of(client: Client, step: TaskId, run: str, handlers: Mapping[str, H
         except ResultLost:
             if told.get("unreachable") and current_task().attempt < 10:
                 raise Retry("a node that may have the step's result does not answer") from None
-            return e.Conclusion(
-                "lost", error="its worker died before that was stored, or it has no JSON form"
-            )
+            return e.Conclusion("lost", error=_why_lost(told))
     if told.get("stale"):
         raise Retry("the node that has answered may not know yet that the step is retried")
     attempts = info_of(told).attempts
@@ -203,6 +206,15 @@ def _outcome_of(client: Client, step: TaskId, run: str, handlers: Mapping[str, H
     return e.Conclusion(
         "failed", error=last.error or "", error_class=last.error_class or "", may_have_run=is_unsure
     )
+
+
+def _why_lost(told: dict[str, Any]) -> str:
+    attempts = info_of(told).attempts
+    if attempts and attempts[-1].error_class:
+        return (
+            f"it has raised {attempts[-1].error_class}, and a check or a person has found that it took effect"
+        )
+    return "its worker died before that was stored, or it has no JSON form"
 
 
 def _close_letter(client: Client, letter: TaskId) -> None:

@@ -13,13 +13,16 @@ from collections.abc import Iterable, Iterator
 from contextvars import ContextVar
 from functools import lru_cache
 from types import CodeType, FrameType
-from typing import Any
+from typing import Any, Literal
 
-from oncekeeper.errors import RunCancelled, TaskFailed
+from oncekeeper.errors import RunCancelled, StepFailed, TaskFailed
 from oncekeeper.raised.reading import single
 
-created_in_clean_up = ContextVar("oncekeeper_created_in_clean_up", default=False)
-"""True in an asyncio task that a clean-up has created."""
+Clause = Literal["except", "finally"]
+"""The end of a ``with`` counts as a ``finally``, and so does a bare ``except``."""
+
+created_in_clean_up = ContextVar[frozenset[Clause]]("oncekeeper_created_in_clean_up", default=frozenset())
+"""In an asyncio task: the clauses in which it was created."""
 
 _OURS = ("oncekeeper.runs.", "oncekeeper.workflows", "oncekeeper.handle", "asyncio.", "threading")
 _CATCH_A_CANCEL = {"RunCancelled", "TaskCancelled", "TaskFailed", "OncekeeperError", "Exception"}
@@ -31,14 +34,37 @@ class CancelledAsInAsyncio(RunCancelled, asyncio.CancelledError):
 
 def is_cleaning_up() -> bool:
     """Whether the running code is in an ``except``, a ``finally``, or the end of a ``with``."""
-    return created_in_clean_up.get() or has_clean_up(running_frames())
+    return bool(clauses_here())
 
 
-def has_clean_up(frames: Iterable[FrameType]) -> bool:
-    return any(
-        frame.f_code.co_name in ("__exit__", "__aexit__") or frame.f_lasti in _clean_up_offsets(frame.f_code)
-        for frame in frames
+def clauses_here() -> frozenset[Clause]:
+    return created_in_clean_up.get() | clauses_of(running_frames())
+
+
+def is_fallback() -> bool:
+    """Whether the running code is only in an ``except``, and that has not caught a cancel."""
+    errors = handled_errors()
+    return clauses_here() == {"except"} and not any(
+        isinstance(each, RunCancelled | asyncio.CancelledError) for each in errors
     )
+
+
+def is_on_way_out() -> bool:
+    """Whether the running code is only in a ``finally``, and a step's failure passes through that."""
+    return clauses_here() == {"finally"} and any(isinstance(each, StepFailed) for each in handled_errors())
+
+
+def handles_cancel() -> bool:
+    return any(isinstance(each, RunCancelled) for each in handled_errors())
+
+
+def clauses_of(frames: Iterable[FrameType]) -> frozenset[Clause]:
+    found: set[Clause] = set()
+    for frame in frames:
+        found.update(_clauses_by_offset(frame.f_code).get(frame.f_lasti, ()))
+        if frame.f_code.co_name in ("__exit__", "__aexit__"):
+            found.add("finally")
+    return frozenset(found)
 
 
 def as_expected(error: RunCancelled, frames: Iterable[FrameType]) -> RunCancelled:
@@ -70,7 +96,7 @@ def _is_theirs(frame: FrameType) -> bool:
 
 
 @lru_cache(maxsize=4096)
-def _clean_up_offsets(code: CodeType) -> frozenset[int]:
+def _clauses_by_offset(code: CodeType) -> dict[int, set[Clause]]:
     """Returns the places in the bytecode that belong to an ``except`` or a ``finally``.
 
     Python compiles a ``finally`` twice, and one copy runs if nothing was raised. Both have the same positions in
@@ -81,21 +107,27 @@ def _clean_up_offsets(code: CodeType) -> frozenset[int]:
         at: each.target for each in bytecode.exception_entries for at in range(each.start, each.end, 2)
     }
 
-    def handles_error(offset: int) -> bool:
+    def handlings(offset: int) -> Iterator[int]:
+        """Yields the end of each handling of an error that this instruction belongs to, the innermost first."""
         # An error in a ``try`` goes to its handler, which begins with PUSH_EXC_INFO. An error in that handler goes
         # to COPY, POP_EXCEPT, which ends the handling.
         target = targets.get(offset)
         while target is not None:
             if by_offset[target].opname == "COPY" and by_offset[target + 2].opname == "POP_EXCEPT":
-                return True
+                yield target
             is_handler = by_offset[target].opname == "PUSH_EXC_INFO"
             target = targets.get(targets.get(target, -1) if is_handler else target)
-        return False
 
-    positions = {each.positions for each in by_offset.values() if handles_error(each.offset)}
-    # The beginning of a ``with`` has the position of its end.
-    positions -= {each.positions for each in by_offset.values() if each.opname == "WITH_EXCEPT_START"}
-    return frozenset(2 * at for at, position in enumerate(code.co_positions()) if position in positions)
+    tests = (each for each in by_offset.values() if each.opname in ("CHECK_EXC_MATCH", "CHECK_EG_MATCH"))
+    of_excepts = {next(handlings(each.offset), None) for each in tests}
+    clauses: dict[object, set[Clause]] = {}
+    for each in by_offset.values():
+        for end in handlings(each.offset):
+            clauses.setdefault(each.positions, set()).add("except" if end in of_excepts else "finally")
+    for each in by_offset.values():
+        if each.opname == "WITH_EXCEPT_START":  # the beginning of a ``with`` has the position of its end
+            clauses.pop(each.positions, None)
+    return {2 * at: clauses[each] for at, each in enumerate(code.co_positions()) if each in clauses}
 
 
 def handles_a_failure() -> bool:

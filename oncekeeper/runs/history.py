@@ -93,10 +93,11 @@ class RunHistory:
         self.undone_steps: set[int] = set()
         """The steps that a block has stopped or undone."""
         self.serial_at_cancel = 0
+        self.serial_at_unwinding = 0
         self.closing_order = 0
         """Steps with a higher ``order`` have ended after the first cancel, or after the function. 0: neither."""
-        self.flags: dict[str, int] = {}
-        """The text of each Flagged, with its time."""
+        self.flags: dict[str, tuple[e.Flagged, int]] = {}
+        """By their texts, each with its time."""
         self.streamed = Counter[bytes]()
         """The items of the stream that a retry has taken back, and that the function has not emitted again."""
         self.timed: dict[int, e.Slept | e.Receiving] = {}
@@ -174,6 +175,7 @@ class RunHistory:
             arguments=cut_bytes(bytes(began.body), _ARGUMENTS_BYTES) if began else "",
             parent=began.parent.run if began and began.parent else "", halt=self.halt.serial if self.halt else 0,
             error=failure.error if failure else "", error_class=failure.error_class if failure else "",
+            holds_parent=bool(self.halt and self.parent and not self.is_up_to_parent),
         )  # fmt: skip
         return HistoryRecord(summary_id(self.run), e.encode(summary), self.opened.at_ms, pages)
 
@@ -187,7 +189,7 @@ class RunHistory:
             inbox=tuple(each for task, each in self.messages.items() if each and task in waiting),
             taken=tuple(task for task in self.messages if task not in waiting)[-_TAKEN_KEPT:],
             values=tuple(self.values.values()), cancel=self.cancel, has_got_cancel=has_got_cancel, undos=undos,
-            is_declared=self.debts.is_declared,
+            is_declared=self.debts.is_declared, done=self.debts.to_pass_on(),
         )  # fmt: skip
 
     # --- adding up ----------------------------------------------------------------------------------------------
@@ -221,7 +223,7 @@ class RunHistory:
                 case e.CancelAsked():
                     self._cancel(entry)
                 case e.Flagged():
-                    self.flags[entry.text] = at_ms
+                    self.flags[entry.text] = entry, at_ms
                 case e.Reopening():
                     self.steps[entry.serial].reopening = entry
                 case e.ChildFreed():
@@ -297,6 +299,14 @@ class RunHistory:
         if called.gets_cancel:
             step.cancel = self.cancel
             step.is_held = True
+        if called.done_by:
+            self.debts.done.pop(called.done_by, None)
+            lost = e.Conclusion(
+                "lost", error="the run had called this undo already, and keeps no result of that"
+            )
+            self._finish(
+                e.Finished(called.serial, e.Conclusion("succeeded") if called.returns_nothing else lost)
+            )
         return step
 
     def _finish(self, finished: e.Finished) -> None:
@@ -317,12 +327,15 @@ class RunHistory:
                 self.debts.declare(self.steps[entry.serial], entry.undo)
             case e.Repays():
                 self.debts.assign(self.steps[entry.serial], entry.debt)
+            case e.MayRepayParent():
+                self.steps[entry.serial].offer = entry
             case e.UndoCalled():
                 self.debts.assign(self._begin_step(entry.called, at_ms, 0), entry.debt)
             case e.Undone():
                 self.undoing = None
             case e.Unwinding():
                 self.unwinding = entry
+                self.serial_at_unwinding = self.serial
                 self.closing_order = self.closing_order or len(self.timeline)
                 self.blocked = ()
                 self._withdraw(self.pending)
@@ -368,6 +381,8 @@ class RunHistory:
         self.cancel_before_restart = entry.cancel if entry.has_got_cancel else None
         self.debts = RunDebts(self.steps, entry.undos)
         self.debts.is_declared = entry.is_declared
+        for done in entry.done:
+            self.debts.remember(done)
         self.alarms = {each.at_ms: each for each in entry.alarms}
         self.values = {each.name: each for each in entry.values}
         self.messages = dict.fromkeys(entry.taken)

@@ -7,6 +7,7 @@ from itertools import islice
 
 import msgspec
 
+from oncekeeper.runs.concerns import Concern
 from oncekeeper.runs.history import RunHistory
 from oncekeeper.runs.run_step import RunStep
 from oncekeeper.text.cutting import cut_bytes
@@ -14,21 +15,47 @@ from oncekeeper.text.cutting import cut_bytes
 _NAMED_MAX = 3
 _BODY_BYTES = 80
 
+LooseEnd = tuple[Concern, str]
 
-def loose_ends(history: RunHistory, has_succeeded: bool) -> Iterator[str]:
+
+def loose_ends(history: RunHistory, has_succeeded: bool) -> Iterator[LooseEnd]:
     """A restart counts as a success."""
     debts, steps = history.debts, [step for step in history.steps.values() if step.called.kind != "submit"]
     if not has_succeeded:
         owed = [debts.owed[key] for key in debts.newest_first()]
         owed += [step.undo for step in history.pending.values() if step.undo and not debts.is_final(step)]
         if owed:
-            yield f"it has ended without these undos: {_listed([(each.handler, each.body) for each in owed])}"
+            yield (
+                Concern.NOT_UNDONE,
+                f"it has ended without these undos: {_listed([(each.handler, each.body) for each in owed])}",
+            )
+    if twice := [(each.handler, each.body) for each in debts.repeated]:
+        yield (
+            Concern.UNDONE_TWICE,
+            f"a child has called these undos, which the run had called: {_listed(twice)}",
+        )
     yield from unsure_steps(history, has_succeeded)
     if lost := [step for step in steps if _is_lost_clean_up(history, step)]:
-        yield f"these steps may be clean-ups, and have not succeeded: {named(lost)}"
+        yield Concern.CLEAN_UP, f"these steps may be clean-ups, and have not succeeded: {named(lost)}"
 
 
-def unsure_steps(history: RunHistory, has_succeeded: bool) -> Iterator[str]:
+def half_done(history: RunHistory, kept_out: str = "") -> Iterator[LooseEnd]:
+    """For a run that ends early. ``kept_out``: a step that its function could not start."""
+    staying = [
+        step
+        for step in history.steps.values()
+        if step.finished and step.took_effect and (step.undo or step.finished.outcome.undos)
+        if history.debts.is_final(step) and not step.is_undone
+    ]
+    if not staying:
+        return
+    stopped = [step for step in history.steps.values() if step.is_stopped and not step.took_effect]
+    missing = [each for each in (named(stopped), kept_out) if each]
+    rest = " and ".join([*missing, "the rest of its function"])
+    yield Concern.HALF_DONE, f"these steps stay, because of commit(): {named(staying)}. It has not run {rest}"
+
+
+def unsure_steps(history: RunHistory, has_succeeded: bool) -> Iterator[LooseEnd]:
     def is_unsure(step: RunStep) -> bool:
         if not (step.may_have_run and step.has_failed) or step.is_settled or step.repays:
             return False
@@ -36,7 +63,10 @@ def unsure_steps(history: RunHistory, has_succeeded: bool) -> Iterator[str]:
         return not is_named and (step.is_stopped or step.undo is not None)
 
     if unsure := [*filter(is_unsure, history.failed.values())]:
-        yield f"these steps were tried, may have taken effect, and are not undone: {named(unsure)}"
+        yield (
+            Concern.UNSURE,
+            f"these steps were tried, may have taken effect, and are not undone: {named(unsure)}",
+        )
 
 
 def _is_lost_clean_up(history: RunHistory, step: RunStep) -> bool:
@@ -45,8 +75,8 @@ def _is_lost_clean_up(history: RunHistory, step: RunStep) -> bool:
     if step.took_effect or step.repays:
         return False
     if step.finished is not None and step.finished.by_cancel and step.cancel is not None:
-        if step.cancel.rule == "always":  # a child or a delay is rather a new attempt, such as dunning
-            return called.is_undo and called.kind == "step" and not called.due_ms
+        if step.cancel.rule == "always":  # a child, a delay or a fallback is rather new work, such as dunning
+            return called.is_undo and called.kind == "step" and not (called.due_ms or called.is_fallback)
         return step.cancel.rule == "once" and step.cancel.number > 1
     is_late = step.finished is None or (history.closing_order != 0 and step.order > history.closing_order)
     # A handwritten saga may have held an earlier failure back, as ``gather`` does, and got the cancel instead.
@@ -64,9 +94,9 @@ def _listed(tasks: Sequence[tuple[str, msgspec.Raw]]) -> str:
     return ", ".join(shown) + (f", and {more:,} more" if more else "")
 
 
-def failed_clean_ups(history: RunHistory, redo: Sequence[int]) -> Iterator[str]:
+def failed_clean_ups(history: RunHistory, redo: Sequence[int]) -> Iterator[LooseEnd]:
     """For a failure that leaves no dead letter, or whose letter is about to be closed."""
     serials = dict.fromkeys([*redo, *islice(reversed(history.failed), 1)])
     steps = [history.steps[serial] for serial in serials]
     if failed := [step for step in steps if step.is_clean_up and not (step.is_stopped or step.repays)]:
-        yield f"these steps may be clean-ups, and have not succeeded: {named(failed)}"
+        yield Concern.CLEAN_UP, f"these steps may be clean-ups, and have not succeeded: {named(failed)}"

@@ -21,6 +21,7 @@ from typing import Any, NoReturn, TypeVar
 from oncekeeper.errors import InvalidHandler, InvalidTask
 from oncekeeper.runs import entries as e
 from oncekeeper.runs.cancels import Doing, RunCancels
+from oncekeeper.runs.concerns import Concern
 from oncekeeper.runs.draft import Draft
 from oncekeeper.runs.function_thread import FunctionThread
 from oncekeeper.runs.history import DECISIONS_MAX, HISTORY_BYTES_MAX, RunHistory
@@ -111,9 +112,9 @@ class RunReplay:
             self.thread.unwind()
         self.draft.add(entry)
 
-    def flag(self, text: str) -> None:
+    def flag(self, concern: Concern, text: str) -> None:
         if not self.thread.is_abandoned:
-            self.draft.flag(text)
+            self.draft.flag(concern, text)
 
     def refuse_in_block(self) -> None:
         if self.block is not None:

@@ -32,6 +32,7 @@ from oncekeeper.runs.history import (
 )
 from oncekeeper.runs.history_reader import HistoryReader
 from oncekeeper.runs.restores import birth_of
+from oncekeeper.runs.undo_notes import note_added_undos
 from oncekeeper.runs.undoing import undo_next
 
 ALARM_MS_MAX: Final = 360 * DAY_MS
@@ -62,6 +63,7 @@ class RunTurn(msgspec.Struct, eq=False):
     done: Future[e.RunState] = msgspec.field(default_factory=Future)
     error: Exception | None = None
     submitted_ms: int = 0  # of its task
+    handlers: Mapping[str, Handler] = {}  # of its worker
 
 
 class LiveRun(msgspec.Struct):
@@ -274,6 +276,13 @@ class RunJob:
             self._conclude(draft, e.Halted(history.serial + 1, error, is_overrun=True))
             return True
         while not draft.is_full and history.end is None:
+            has_no_undo_yet = history.unwinding and history.serial == history.serial_at_unwinding
+            if (
+                has_no_undo_yet
+                and not history.pending
+                and not note_added_undos(draft, self.turns[0].handlers)
+            ):
+                break
             if history.unwinding or history.undoing:
                 if (after_undos := undo_next(draft)) is not None:
                     self._conclude(draft, after_undos)

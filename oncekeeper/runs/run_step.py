@@ -40,7 +40,9 @@ class RunStep(msgspec.Struct, eq=False):
     undo: e.Undo | None = None
     is_settled: bool = False
     """It is undone, or its block has made it final."""
+    is_undone: bool = False
     repays: DebtKey | None = None
+    offer: e.MayRepayParent | None = None
 
     @property
     def took_effect(self) -> bool:

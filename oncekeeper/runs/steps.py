@@ -28,12 +28,13 @@ from oncekeeper.handlers import Handler
 from oncekeeper.message.validation import check_key
 from oncekeeper.runs import entries as e
 from oncekeeper.runs.blocks import open_shields, sagas_here
-from oncekeeper.runs.handwritten import is_cleaning_up
+from oncekeeper.runs.handwritten import is_cleaning_up, is_fallback, is_on_way_out
 from oncekeeper.runs.history import VALUE_BYTES_MAX
 from oncekeeper.runs.recorded_values import result_of
 from oncekeeper.runs.replay import RunReplay
 from oncekeeper.runs.run_step import RunStep
 from oncekeeper.runs.step_block import StepBlock
+from oncekeeper.runs.undo_notes import debt_of, done_before, note_undo
 from oncekeeper.submits.options import Options
 
 
@@ -124,7 +125,8 @@ class RunSteps:
                 serial, kind, handler.name, options.queue or handler.queue, msgspec.Raw(body),
                 returns_nothing(handler), key, options.ttr_ms, due_ms, options.then, options.priority, handler.per,
                 is_cleaning_up(), is_shielded=bool(open_shields()),
-                gets_cancel=kind == "child" and replay.cancels.is_put_off,
+                gets_cancel=kind == "child" and replay.cancels.is_put_off, is_fallback=is_fallback(),
+                is_on_way_out=is_on_way_out(), done_by=done_before(replay.history, handler, body),
             )  # fmt: skip
 
         def start() -> bytes:
@@ -134,8 +136,9 @@ class RunSteps:
                 self._harden_cancel()
             loss = self._loss(handler, options, body)
             step = replay.history.steps[replay.begin(e.Called, fits, make, "step", loss).serial]
-            if kind != "submit":
-                self._note_undo(step, handler)
+            for saga in sagas_here() if kind != "submit" else ():
+                saga.steps.append(step.called.serial)
+            note_undo(replay.history, step, handler, replay.add)
             self._started[task_id := replay.history.id_of(step)] = step, handler
             return task_id
 
@@ -153,32 +156,8 @@ class RunSteps:
         history = self._replay.history
         if history.cancel is None or handler.starts_runs or options.due_ms or options.delay_ms:
             return ""
-        return "" if handler.is_an_undo and self._debt_of(handler, body, history.serial) else handler.name
-
-    def _note_undo(self, step: RunStep, handler: Handler) -> None:
-        replay, called = self._replay, step.called
-        for saga in sagas_here():
-            saga.steps.append(called.serial)
-        may_repay = handler.is_an_undo and step.repays is None
-        if may_repay and (debt := self._debt_of(handler, bytes(called.body), called.serial)):
-            replay.add(e.Repays(called.serial, debt))
-        if (undo := handler.undo) is not None and step.undo is None and step.repays is None:
-            parameters = handler.undo_parameters
-            body = msgspec.Raw(parameters.body(bytes(called.body)))
-            declared = e.Undo(called.handler, undo.name, undo.queue, body, undo.per, parameters.result)
-            replay.add(e.Undoable(called.serial, declared))
-
-    def _debt_of(self, handler: Handler, body: bytes, serial: int) -> tuple[int, int] | None:
-        """Returns the debt that this step pays, because the function itself calls an undo."""
-        history = self._replay.history
-        for key in history.debts.newest_first():
-            payer = history.steps.get(history.debts.payers.get(key, 0))
-            if key[0] > serial or (payer is not None and not payer.has_failed):
-                continue
-            undo = history.debts.complete(key) if history.debts.owed[key].handler == handler.name else None
-            if undo is not None and handler.signature.are_equal(bytes(undo.body), body):
-                return key
-        return None
+        is_owed = handler.is_an_undo and debt_of(history, handler, body, history.serial)
+        return "" if is_owed or done_before(history, handler, body) else handler.name
 
     # --- waiting ------------------------------------------------------------------------------------------------
 

@@ -18,7 +18,7 @@ from typing import Any, NoReturn, TypeVar
 from oncekeeper.errors import InvalidHandler, RunCancelled
 from oncekeeper.runs import entries as e
 from oncekeeper.runs.blocks import open_shields
-from oncekeeper.runs.handwritten import created_in_clean_up, is_cleaning_up
+from oncekeeper.runs.handwritten import clauses_here, created_in_clean_up, is_cleaning_up
 from oncekeeper.runs.replay import RunReplay
 from oncekeeper.runs.workflow_task import WorkflowTask
 
@@ -238,7 +238,7 @@ class WorkflowLoop(_Loop):
         context = options.pop("context", None)
         if context is None:
             context = copy_context()
-            context.run(created_in_clean_up.set, is_cleaning_up())
+            context.run(created_in_clean_up.set, clauses_here())
         number = next(self._numbers)
         task: WorkflowTask[T] = WorkflowTask(
             number, coroutine, context, self._cancels, self._keeps_going, loop=self._as_loop, **options

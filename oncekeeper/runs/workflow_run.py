@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -313,7 +314,10 @@ class WorkflowRun(Generic[R]):
         ``result``: that of the step for whose lost result the run has stopped. If an undo has failed, any result
         says that a person has done its work."""
         body = {} if result is _NO_RESULT else {"result": msgspec.Raw(text_of(result, "result"))}
-        state: RunState = self._request("POST", "retry", **body)["state"]
+        answer = self._request("POST", "retry", **body)
+        for note in answer.get("notes", ()):
+            logging.getLogger("oncekeeper").warning("run %s: %s", self.id, note)
+        state: RunState = answer["state"]
         return state
 
     async def retry_async(self, *, result: object = _NO_RESULT) -> RunState:

@@ -13,8 +13,8 @@ from oncekeeper.runs.blocks import open_shields
 from oncekeeper.runs.cancels import RunCancels
 from oncekeeper.runs.handwritten import (
     CancelledAsInAsyncio,
+    clauses_of,
     created_in_clean_up,
-    has_clean_up,
     waiting_frames,
 )
 
@@ -46,11 +46,12 @@ class WorkflowTask(asyncio.Task[T]):
 
     @property
     def waits_in_clean_up(self) -> bool:
-        return has_clean_up(waiting_frames(self._coroutine))
+        return bool(clauses_of(waiting_frames(self._coroutine)))
 
     @property
     def is_cleaning_up(self) -> bool:
-        return self.own_context.get(created_in_clean_up, False) or self.waits_in_clean_up
+        clauses = self.own_context.get(created_in_clean_up)
+        return bool(clauses) or self.waits_in_clean_up
 
     def cancel(self, msg: Any = None) -> bool:
         if self.done():  # asyncio would mark its error as seen

@@ -337,8 +337,8 @@ class Cancel(msgspec.Struct, frozen=True, array_like=True, tag="X"):
     by: str = ""
     running: bool = False
     after_attempt: bool = False
-    """Tasks that run or are in doubt are answered BUSY. Nobody interrupts them, but they get no further attempt.
-    Version 8."""
+    """Tasks that run or are in doubt are answered BUSY. Nobody interrupts them, but they get no further attempt,
+    and their holder gives back those that it has not started. Version 8."""
 
 
 class Revive(msgspec.Struct, frozen=True, array_like=True, tag="V"):
@@ -687,6 +687,13 @@ class LettersClosed(Deleted, frozen=True, array_like=True, tag="lx"):
     reason: str
 
 
+class LastAttempt(msgspec.Struct, frozen=True, array_like=True, tag="lt"):
+    """These claimed tasks get no further attempt. Their holder must not start those that still wait."""
+
+    ids: Ids
+    holder: int  # a session or a lease
+
+
 class QueueChanged(msgspec.Struct, frozen=True, array_like=True, tag="qc"):
     queue: str
     paused: bool
@@ -730,7 +737,7 @@ class ScheduleChanged(msgspec.Struct, frozen=True, array_like=True, tag="sh"):
 
 Event = (
     SessionOpened | SessionClosed | Suspected | Testified | Resolved | Freed | Deleted | QueueChanged
-    | LettersClosed | LeaseOpened | LeaseClosed | ReachChanged
+    | LastAttempt | LettersClosed | LeaseOpened | LeaseClosed | ReachChanged
     | LimitChanged | ScheduleChanged | ValuesFreed | TasksMerged | MergeEnded
 )  # fmt: skip
 

@@ -23,6 +23,7 @@ from oncekeeper.raft.ledger.commands import (
     Done,
     Freed,
     Hold,
+    LastAttempt,
     LettersClosed,
     LimitChanged,
     Outcome,
@@ -104,6 +105,8 @@ def cancel(state: LedgerState, command: Cancel) -> Answered:
         else:
             if command.after_attempt and state.version >= STEERING_SINCE:
                 state.steering.last_attempts.set(part, command.by)
+                if isinstance(value, OpenClaim):
+                    state.events.append(LastAttempt(part, value.session))
             if command.running and isinstance(value, OpenClaim) and state.version >= STOPPED_SINCE:
                 state.stopped.set(part, command.by)
                 for permit in state.values.of(part) if state.version >= IN_TURNS_SINCE else ():

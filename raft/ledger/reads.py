@@ -11,6 +11,7 @@ from oncekeeper.dedup.claims import Closed, Dead, MergedTask, OpenClaim, Waiting
 from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.dedup.overruled import LateEffect
 from oncekeeper.dedup.pasts import NO_PAST, Past
+from oncekeeper.dedup.runmap import RunMap
 from oncekeeper.dedup.suspects import Suspect, SuspectRun, ordered, page
 from oncekeeper.raft.ledger.commands import Heartbeat, Outcome, Span
 from oncekeeper.raft.ledger.limits import LimitTable
@@ -279,11 +280,18 @@ class LedgerReads:
 
     def stopped_of(self, holder: int) -> tuple[TaskId, ...]:
         """Returns the tasks of a session or lease that somebody has cancelled while they ran."""
-        claimed = (ids for ids, _, _ in self.open_claims(holder)) if self._state.stopped else ()
+        return self._claimed_in(self._state.stopped, holder)
+
+    def last_attempts_of(self, holder: int) -> tuple[TaskId, ...]:
+        """Returns the tasks of a session or lease that may run on, but must not start."""
+        return self._claimed_in(self._state.steering.last_attempts, holder)
+
+    def _claimed_in(self, cancels: RunMap[str], holder: int) -> tuple[TaskId, ...]:
+        claimed = (ids for ids, _, _ in self.open_claims(holder)) if cancels else ()
         return tuple(
             each
             for ids in claimed
-            for part, _, by in cut(ids, self.stops(ids))
+            for part, _, by in cut(ids, cancels.spans(ids))
             if by is not None
             for each in part
         )

@@ -18,6 +18,7 @@ from tests.support.screens import sign_in, visit
 
 APP = """
 import os
+import time
 from pathlib import Path
 
 import sqlalchemy
@@ -51,6 +52,21 @@ def sign_up(order: str, dies: bool = False) -> list:
     workflows.publish("stage", "paid")
     workflows.sleep(0.05)
     return [payment, workflows.receive("approval", timeout="1d")]
+
+
+@app.task(on_doubt="rerun", kind="cpu")
+def pack(box: int) -> None:
+    if box >= 0:
+        (HERE / f"box-{box}").touch()
+        while not (HERE / "go").exists():
+            time.sleep(0.01)
+
+
+@app.workflow
+def pack_all() -> None:
+    for boxes in ([-1] * 30, range(30)):  # the first ones are quick, so that the others are claimed ahead
+        for step in [*map(pack.submit, boxes)]:
+            step.result()
 """
 
 
@@ -191,3 +207,20 @@ def test_the_console_finds_a_run_and_shows_its_timeline(place, tmp_path):
         page.get_by_role("button", name="Cancel").click()
         expect(page.locator(".head .state")).to_have_text("cancelled", timeout=PATIENCE_MS)
     assert complaints == []
+
+
+@pytest.mark.nightly
+def test_claimed_steps_that_wait_for_a_worker_do_not_start_after_a_cancel(place):
+    folder, flows = place
+    run = flows.pack_all.submit()
+    eventually("a step runs", lambda: [*folder.glob("box-*")])
+    run.cancel()
+    eventually(
+        "steps are cancelled", lambda: any(row["state"] == "cancelled" for row in run.info()["timeline"])
+    )
+    entered = {*folder.glob("box-*")}
+    (folder / "go").touch()
+    with pytest.raises(RunCancelled):
+        run.result(60)
+    assert {*folder.glob("box-*")} == entered
+    assert [row["state"] for row in run.info()["timeline"]].count("succeeded") == 30 + len(entered)

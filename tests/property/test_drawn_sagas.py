@@ -27,11 +27,13 @@ def play(seed, act, point):
     chance, points = random.Random(f"{seed} {point}"), count()
     again, deploy, crash = point + chance.randint(1, 8), chance.randrange(30), chance.randrange(60)
     sagas.CODE["version"] = "first"
+    entered = [0]
     with InMemoryCluster(nodes=1, partitions=2, deterministic=False) as cluster:
         trial = SagaTrial(
             seed,
             f"{seed}-{act.replace(' ', '-')}-{point}",
-            lambda: cluster._world.ledger.applied_index,
+            # Only a step that has been entered may write after the cancel, whenever the others were claimed.
+            lambda: entered[0] or -1,
             lambda _: [*cluster.dead_letters().values()],
         )
 
@@ -39,6 +41,7 @@ def play(seed, act, point):
             if place.file or task.id_text == trial.run.id:
                 return
             at = next(points)
+            entered[0] = task.fence if place.kind == "start" else 0
             if at == point or (at == again and act == "cancel twice"):
                 trial.retry() if act == "retry" else trial.cancel()
             if at == deploy:
@@ -65,7 +68,7 @@ def play(seed, act, point):
 
 
 class _Nowhere:
-    file = id_text = ""
+    file = id_text = kind = ""
 
 
 _BETWEEN_TASKS = _Nowhere, _Nowhere

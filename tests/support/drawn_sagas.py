@@ -42,7 +42,7 @@ class _Drawing:
         kinds += ["commit"] * (self.declares and is_top) + ["beside"] * is_top
         if depth:
             kinds += ["catch", "swallow", "hold", "hold", "child", "child"]
-            kinds += ["saga", "saga"] if self.declares else ["by_hand"] * 4
+            kinds += ["saga", "saga", "twice"] if self.declares else ["by_hand"] * 4
             kinds += ["side"] * 3 * is_async
         match kind := chance.choice(kinds):
             case "step":
@@ -56,6 +56,8 @@ class _Drawing:
             case "by_hand":
                 ways = ("call", "submit", "stubborn", "child", *("gather", "group", "wait_for") * is_async)
                 return [kind, chance.choice(ways), self.block(depth - 1, is_async)]
+            case "twice":
+                return [kind, chance.choice(("child", "block"))]
             case "catch" | "swallow" | "hold" | "saga" | "beside":
                 return [kind, self.block(depth - 1, is_async)]
         return [kind]
@@ -220,6 +222,18 @@ class Player:
         except Exception:
             await self.mark("undone", label)
             raise
+
+    async def twice(self, label, way):
+        """Calls an undo by hand that the run would call, too."""
+        arguments = self.name, label, "works", label
+        with suppress(LookupError), workflows.saga() if way == "block" else nullcontext():
+            await self.step(label, "works")
+            write(self.name, "swallowed", label)
+            raise LookupError
+        if way == "child":
+            await self.result(unbooks.submit(self.name, label))
+        else:
+            await self.result(unbook.submit(*arguments))
 
     async def commit(self, label):
         workflows.commit()

@@ -1,6 +1,8 @@
 """An application with one step that notes its effects, for tests of workflows in memory."""
 
-from oncekeeper import App, Found, GiveUp
+import pytest
+
+from oncekeeper import App, Found, GiveUp, RunCancelled
 
 
 class Shop:
@@ -29,3 +31,34 @@ class Shop:
             return self.code()
 
         return flow
+
+
+class BookingShop(Shop):
+    """Also has a step with an undo."""
+
+    def __init__(self):
+        super().__init__()
+
+        @self.app.task
+        def book(text: str) -> str:
+            return self.do(text)
+
+        @book.undo
+        def unbook(text: str, result: str) -> None:
+            self.do(f"undo {result}")
+
+        self.book, self.unbook = book, unbook
+
+
+def letters(cluster):
+    cluster.run_until_idle()
+    return [*cluster.dead_letters().values()]
+
+
+def cancelled(cluster, flow):
+    run = flow.submit()
+    cluster.advance(5)
+    run.cancel()
+    with pytest.raises(RunCancelled):
+        run.result()
+    return run

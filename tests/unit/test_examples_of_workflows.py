@@ -92,6 +92,17 @@ def test_the_sagas(page, oncekeeper_cluster, workflow, broken, state, done):
     assert (run.status(), page.done) == (state, ["book_flight", *done.split()])
 
 
+@pytest.mark.parametrize("places_max", [8, pytest.param(1_000, marks=pytest.mark.nightly)])
+@pytest.mark.parametrize(("workflow", "broken"), [("book_trip", ""), ("book_any_trip", "book_hotel")])
+def test_the_sagas_survive_crashes_and_cancels(page, oncekeeper_crash_points, workflow, broken, places_max):
+    page.airline = page.hotels = SimpleNamespace(cancel=lambda **_: None)
+    page.bank.pay_back = lambda reference: None
+    page.define(SAGA.replace(".undo\n", ".undo(on_doubt='rerun')\n"), BLOCKS)
+    page.broken = broken
+    oncekeeper_crash_points.places_max = places_max
+    oncekeeper_crash_points.of_runs(lambda _: getattr(page, workflow).submit(1).result())
+
+
 def test_steps_side_by_side_and_the_branch(page, oncekeeper_cluster):
     page.define(ALBUM, BRANCH)
     assert page.publish_album.submit(["a", "b"]).result() == ["small-a", "small-b"]

@@ -8,6 +8,7 @@ from typing import Protocol, TypeVar
 
 from msgspec.structs import replace
 
+from oncekeeper.dedup.ids import parse_id
 from oncekeeper.log.port import TaskLog
 from oncekeeper.log.run_port import HistoryRecord, runs_of
 from oncekeeper.node.api import ApiError, LedgerAndLog
@@ -77,9 +78,12 @@ async def read_on(node: LogAtHand, history: RunHistory) -> RunHistory:
     return reader.history
 
 
-async def history_of(node: LogAtHand, run: str) -> RunHistory:
+async def history_of(node: LedgerAndLog, run: str) -> RunHistory:
     """Raises ApiError 404."""
     if (history := await find_history(node, run)) is None:
+        standing = node.ledger.describe(parse_id(run))
+        if standing.state == "cancelled" and not standing.is_closed:
+            raise ApiError(404, f"run {run} was cancelled before it began, so it has no history", "id")
         raise no_run(run)
     return history
 

@@ -124,7 +124,11 @@ def _summary(history: RunHistory, labels: Mapping[int, str], now_ms: int) -> Ite
         elif history.is_up_to_parent and history.parent is not None:
             yield f"Its parent, run {history.parent.run}, has got that failure."
         elif halt.is_failure:
-            how = "from its failed step" if halt.redo else "after you have changed its code"
+            how = (
+                "from its failed step"
+                if halt.redo and not halt.obstacle
+                else "after you have changed its code"
+            )
             yield f"To let it go on {how}: oncekeeper workflow retry {history.run}"
             undos = f", and undo {counted(len(history.debts.owed), 'step')}" if history.debts.owed else ""
             yield f"To give it up{undos}: oncekeeper workflow cancel {history.run}"
@@ -268,7 +272,11 @@ class _Rows:
         row = TimelineRow(kind=called.kind, name=called.handler, task=task, arguments=_text(called.body))
         if step.repays is not None:
             row.kind = "undo"
-        if called.kind == "submit":
+        if called.done_by:
+            row.kind = "undo"
+            row.task = None
+            row.state = "done before"
+        elif called.kind == "submit":
             row.state = "submitted"
         elif step.finished is None:
             label = self._labels.get(called.serial, "unfinished")

@@ -32,15 +32,17 @@ async def troubled_runs(node: RunsAtHand, now_ms: int) -> list[Need]:
 
 
 def _needs_person(summary: RunSummary, now_ms: int) -> bool:
-    """The failure of a child is its parent's matter, and a stop may pass with the end of a deploy."""
+    """A failure that a parent has got is the parent's matter, and a stop may pass with the end of a deploy."""
     if summary.state == "failed":
-        return not (summary.is_over or summary.parent)
+        return not summary.is_over and (summary.holds_parent or not summary.parent)
     return summary.state == "stopped" and (not summary.halt or now_ms - summary.at_ms >= LETTER_DELAY_MS)
 
 
 def _need(summary: RunSummary) -> Need:
     run, key = summary.opened.run, shown_key(summary.key)
     title = f"Run {run} ({summary.opened.workflow}{f', key {key}' if key else ''}) has {summary.state}"
+    if summary.parent:
+        title += f", and is a child of run {summary.parent}"
     return Need("run", title, summary.error, since=when(summary.at_ms), search=run)
 
 

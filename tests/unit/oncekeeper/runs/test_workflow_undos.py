@@ -15,7 +15,6 @@ from oncekeeper import (
     GiveUp,
     InvalidHandler,
     Refused,
-    RunCancelled,
     StepFailed,
     TaskFailed,
     current_task,
@@ -26,7 +25,7 @@ from oncekeeper.chaos.testing.world import WorldAsNode, at_once
 from oncekeeper.node.views.runs.loading import history_of
 from oncekeeper.runs.history import page_id
 from oncekeeper.runs.rehearsal import misfit
-from tests.support.workflow_shop import Shop
+from tests.support.workflow_shop import BookingShop, cancelled, letters
 
 
 @pytest.fixture
@@ -36,36 +35,11 @@ def cluster(oncekeeper_cluster):
 
 @pytest.fixture
 def shop(cluster):
-    shop = Shop()
-
-    @shop.app.task
-    def book(text: str) -> str:
-        return shop.do(text)
-
-    @book.undo
-    def unbook(text: str, result: str) -> None:
-        shop.do(f"undo {result}")
-
-    shop.book, shop.unbook = book, unbook
-    return shop
-
-
-def letters(cluster):
-    cluster.run_until_idle()
-    return [*cluster.dead_letters().values()]
+    return BookingShop()
 
 
 def history(cluster, run):
     return at_once(history_of(WorldAsNode(cluster._world), run.id))
-
-
-def cancelled(cluster, flow):
-    run = flow.submit()
-    cluster.advance(5)
-    run.cancel()
-    with pytest.raises(RunCancelled):
-        run.result()
-    return run
 
 
 def test_a_failed_run_is_undone_in_reverse_order_and_is_over(cluster, shop):
@@ -75,7 +49,7 @@ def test_a_failed_run_is_undone_in_reverse_order_and_is_over(cluster, shop):
         run.result()
     assert shop.done == ["a", "b", "undo B", "undo A"]
     (letter,) = letters(cluster)
-    assert "undoes its steps: step shop.book has failed" in letter
+    assert "began to undo its steps: step shop.book has failed" in letter
     assert [row["kind"] for row in run.info()["timeline"]].count("undo") == 2
     with pytest.raises(Refused, match="the run is over"):
         run.retry()
@@ -142,7 +116,9 @@ def test_a_block_undoes_its_own_steps_and_a_commit_keeps_those_before(cluster, s
 
     shop.broken = {"broken"}
     cancelled(cluster, shop.workflow(code))
-    assert (letters(cluster), shop.done) == ([], ["final", "a", "b", "undo B", "kept", "undo A"])
+    assert shop.done == ["final", "a", "b", "undo B", "kept", "undo A"]
+    (letter,) = letters(cluster)
+    assert 'commit(): shop.book {"text":"final"}, shop.book {"text":"kept"}. ' in letter
 
 
 def test_an_undo_that_a_deploy_adds_counts_for_steps_that_have_ended(cluster, shop):

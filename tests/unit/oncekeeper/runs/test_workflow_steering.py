@@ -1,0 +1,171 @@
+"""What a cancel and a retry of a run with undos do, and what they tell a person."""
+
+from contextlib import nullcontext
+
+import pytest
+
+from oncekeeper import Refused, StepFailed, UnknownTask, workflows
+from oncekeeper.chaos.testing.world import WorldAsNode, at_once
+from oncekeeper.node.views.runs.troubled_runs import troubled_runs
+from oncekeeper.runs.concerns import Concern
+from tests.support.workflow_shop import BookingShop, cancelled, letters
+
+
+@pytest.fixture
+def cluster(oncekeeper_cluster):
+    return oncekeeper_cluster
+
+
+@pytest.fixture
+def shop(cluster):
+    return BookingShop()
+
+
+def causes(cluster):
+    cluster.run_until_idle()
+    return [
+        each.cause.title
+        for each in cluster._world.attempts
+        if each.cause and each.handler.endswith(":halted")
+    ]
+
+
+def test_a_claimed_step_that_waits_for_a_worker_does_not_start_after_a_cancel(cluster, shop):
+    @shop.app.task
+    def press(text: str) -> None:
+        shop.do(text)
+        run.cancel()
+
+    run = shop.workflow(lambda: [each.result() for each in [*map(press.submit, "abcdef")]]).submit()
+    assert (letters(cluster), run.status(), len(shop.done)) == ([], "cancelled", 1)
+
+
+@pytest.mark.parametrize(("catches", "count"), [(StepFailed, 0), (Exception, 1)])
+def test_a_cancelled_fallback_is_new_work_unless_it_answers_the_cancel(cluster, shop, catches, count):
+    def code():
+        shop.book("a")
+        try:
+            shop.book("broken") if catches is StepFailed else workflows.receive("never")
+        except catches:
+            shop.do.options(queue="closed").submit("fallback").result()
+
+    shop.broken = {"broken"}
+    cluster.pause("closed")
+    cancelled(cluster, shop.workflow(code))
+    assert (len(letters(cluster)), shop.done) == (count, ["a", "undo A"])
+
+
+@pytest.mark.parametrize("is_open", [False, True])
+def test_a_cancel_after_a_commit_names_what_stays_and_what_has_not_run(cluster, shop, is_open):
+    def code():
+        shop.book("card")
+        workflows.commit()
+        if not is_open:
+            workflows.first([shop.do.submit("pack")])
+            with pytest.raises(workflows.RunCancelled):
+                workflows.receive("never")
+        shop.do.options(delay="1d" if is_open else None).submit("ship").result()
+
+    cancelled(cluster, shop.workflow(code))
+    (letter,) = letters(cluster)
+    assert 'because of commit(): shop.book {"text":"card"}. It has not run shop.do' in letter
+    assert causes(cluster) == [Concern.HALF_DONE]
+
+
+def test_closing_the_letter_of_a_failed_undo_gives_the_run_up_under_a_cause_of_its_own(cluster, shop):
+    shop.broken = {"b", "undo A"}
+    run = shop.workflow(lambda: [*map(shop.book, "ab")]).submit()
+    cluster.run_until_idle()
+    (letter,) = (each for each, why in cluster.dead_letters().items() if "has not undone" in why)
+    cluster.client.close_letter(cluster.describe(letter).id, "given up")
+    assert run.info()["is_over"]
+    assert {Concern.FAILED, Concern.NOT_UNDONE} < {*causes(cluster)}
+
+
+def test_the_retry_of_a_parent_tries_the_failed_undo_of_its_child(cluster, shop, caplog):
+    @shop.app.workflow
+    def child() -> None:
+        shop.book("a")
+        shop.book("b")
+
+    shop.broken = {"b", "undo A"}
+    run = shop.workflow(child).submit()
+    cluster.run_until_idle()
+    child_id = run.info()["timeline"][1]["task"]
+    (need,) = at_once(troubled_runs(WorldAsNode(cluster._world), cluster._world.wall_ms))
+    assert child_id in need.title
+    assert f"a child of run {run.id}" in need.title
+    with pytest.raises(Refused, match=f"Give it to its child: run {child_id}"):
+        run.retry(result=None)
+    shop.broken = set()
+    run.retry()
+    cluster.run_until_idle()
+    assert (shop.done, child_id in caplog.text) == (["a", "undo A"], True)
+
+
+@pytest.mark.parametrize("block", [nullcontext, workflows.shield])
+def test_a_step_in_a_finally_does_not_block_a_retry(cluster, shop, block):
+    @shop.app.workflow(if_failed="wait")
+    def flow() -> None:
+        shop.book("a")
+        try:
+            shop.book("b")
+        finally:
+            with block():
+                shop.do("audit")
+
+    shop.broken, run = {"b"}, flow.submit()
+    cluster.run_until_idle()
+    shop.broken = set()
+    run.retry()
+    run.result()
+    assert (letters(cluster), shop.done) == ([], ["a", "audit", "b", "audit"])
+
+
+@pytest.mark.parametrize(
+    "why", ["a saga() has undone", "a child that has undone", "has started shop.do since"]
+)
+def test_a_retry_that_cannot_start_the_failed_step_says_why(cluster, shop, caplog, why):
+    child = shop.workflow(lambda: [*map(shop.book, "ab")])
+
+    @shop.app.workflow(if_failed="wait")
+    def parent() -> None:
+        shop.book("card")
+        if "child" in why:
+            child()
+        with workflows.saga() if "saga" in why else nullcontext():
+            shop.book("a")
+            try:
+                shop.book("b")
+            except StepFailed:
+                "started" in why and shop.do("refund")
+                raise
+
+    shop.broken, run = {"b"}, parent.submit()
+    cluster.run_until_idle()
+    shop.broken = set()
+    run.retry()
+    cluster.run_until_idle()
+    assert (why in caplog.text, "b" in shop.done) == (True, False)
+
+
+def test_a_run_that_was_cancelled_says_so(cluster, shop):
+    flow = shop.workflow(lambda: workflows.receive("never"))
+    with pytest.raises(Refused, match="the run is over, and was cancelled"):
+        cancelled(cluster, flow).retry()
+    run = flow.options(delay="1h").submit()
+    run.cancel()
+    with pytest.raises(UnknownTask, match="was cancelled before it began"):
+        run.info()
+
+
+def test_a_step_that_has_raised_and_took_effect_is_not_said_to_have_died(cluster, shop):
+    @shop.app.task(strict=True)
+    def wire() -> int:
+        raise TimeoutError
+
+    run = shop.workflow(wire).submit()
+    cluster.run_until_idle()
+    cluster.resolve(*cluster.in_doubt(), executed=True)
+    cluster.run()
+    assert "it has raised builtins.TimeoutError" in run.info()["error"]

@@ -1,0 +1,111 @@
+"""An undo runs once, wherever the function also calls it by hand."""
+
+from contextlib import suppress
+
+import pytest
+
+from oncekeeper import StepFailed, workflows
+from oncekeeper.worker.handlers import calls_of_app
+from tests.support.workflow_shop import BookingShop, letters
+
+
+@pytest.fixture
+def cluster(oncekeeper_cluster):
+    return oncekeeper_cluster
+
+
+@pytest.fixture
+def shop(cluster):
+    return BookingShop()
+
+
+@pytest.fixture
+def ways(shop):
+    @shop.app.workflow
+    def give_back(text: str, depth: int = 0, fails: bool = False) -> None:
+        give_back(text, depth - 1) if depth else shop.unbook(text, text.upper())
+        if fails:
+            raise LookupError
+
+    @shop.app.workflow
+    def buy(text: str) -> None:
+        shop.book(text)
+        shop.book("broken")
+
+    def failing_child(text):
+        with suppress(StepFailed):
+            give_back(text, fails=True)
+
+    def in_block():
+        with workflows.saga():
+            shop.book("a")
+            shop.book("broken")
+
+    shop.broken = {"broken"}
+    return {
+        "call": lambda text: shop.unbook(text, result=text.upper()),
+        "key": lambda text: shop.unbook.options(key="refund").submit(text, text.upper()),
+        "child": give_back,
+        "grandchild": lambda text: give_back(text, 1),
+        "failing child": failing_child,
+        "plainly": lambda: [shop.book("a"), shop.book("broken")],
+        "in a block": in_block,
+        "in a child": lambda: buy("a"),
+    }
+
+
+def play(shop, book, undo):
+    def code():
+        try:
+            book()
+        except StepFailed:
+            undo("a")
+            raise
+
+    return shop.workflow(code).submit()
+
+
+@pytest.mark.parametrize(
+    ("booked", "undone"),
+    [("plainly", way) for way in ("key", "child", "grandchild", "failing child")]
+    + [(booked, way) for booked in ("in a block", "in a child") for way in ("call", "key")],
+)
+def test_an_undo_runs_once(cluster, shop, ways, booked, undone):
+    run = play(shop, ways[booked], ways[undone])
+    assert (len(letters(cluster)), run.status(), shop.done) == (1, "failed", ["a", "undo A"])
+
+
+def test_a_child_that_repeats_the_undo_of_a_block_is_named(cluster, shop, ways):
+    run = play(shop, ways["in a block"], ways["child"])
+    cluster.run_until_idle()
+    run.cancel()
+    assert ["a child has called these undos" in each for each in letters(cluster)] == [True]
+
+
+def test_a_step_that_is_taken_again_can_be_undone_by_hand(cluster, shop, ways):
+    def code():
+        with suppress(StepFailed):
+            ways["in a block"]()
+        shop.book("a")
+        workflows.commit()
+        ways["call"]("a")
+
+    shop.workflow(code).submit().result()
+    assert shop.done == ["a", "undo A", "a", "undo A"]
+
+
+@pytest.mark.parametrize("way", ["cancel", "close"])
+def test_an_undo_that_a_deploy_adds_counts_for_a_failed_run(cluster, shop, way):
+    def code():
+        shop.do("a")
+        shop.unbook("b", shop.do("b"))
+        raise LookupError
+
+    run = shop.workflow(code).submit()
+    cluster.run_until_idle()
+    shop.do.undo(shop.unbook)
+    cluster._world.infos |= {name: each.info for name, each in calls_of_app(shop.app).items()}
+    run.cancel() if way == "cancel" else cluster.client.close_letter(
+        cluster.describe(*cluster.dead_letters()).id, "given up"
+    )
+    assert (letters(cluster), shop.done) == ([], ["a", "b", "undo B", "undo A"])
