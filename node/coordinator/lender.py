@@ -55,10 +55,7 @@ class Lender:
                 waited_ms = state.now_ms - piece.turn[0]
                 piece.enter(SliceState.LENT)
                 self._follow(piece, state.now_ms)
-                tasks += [
-                    LentTasks(part.partition, part.offset, part.own_batch, part.row, part.ready_ms, waited_ms)
-                    for part in piece.unjoined()
-                ]
+                tasks += [LentTasks.of(part, waited_ms) for part in piece.unjoined()]
         return Loan(tuple(tasks), state.offering.for_loan(state.paused, state.now_ms))
 
     def _take(self, wish: Wish) -> Iterator[TaskSlice]:

@@ -5,18 +5,25 @@ from __future__ import annotations
 import random
 from collections import Counter
 
+import msgspec
 import pytest
 
 from oncekeeper.declarations.limits import QueueLimit
-from oncekeeper.dedup.ids import ids_of
+from oncekeeper.dedup.ids import ids_of, in_order
 from oncekeeper.dedup.value_rules import ValueRule
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.flows import with_flows
 from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.loans import LentTasks
+from oncekeeper.node.coordinator.base.slices import TaskSlice
 from oncekeeper.node.coordinator.lender import Lender
 from oncekeeper.node.coordinator.sharing.borrower import Borrower
 from oncekeeper.node.coordinator.sharing.offering import Offering
+from oncekeeper.node.operations.reschedule import Rescheduled
 from oncekeeper.raft.ledger.commands import Cancel, Enlist, PutQueue
-from tests.support.busy_cluster import BusyWorld, slow_handler
-from tests.support.coordinated import PARTITIONS
+from oncekeeper.worker.messages import Ended
+from tests.support.busy_cluster import BusyNode, BusyWorld, slow_handler
+from tests.support.coordinated import PARTITIONS, RescheduleCaller
 
 HANDLERS = {
     "work": slow_handler("work"),
@@ -240,3 +247,44 @@ def test_a_node_gives_its_share_of_a_remote_worker_to_the_urgent_tasks_of_anothe
     urgent = world.put("work", [1000] * 2, priority=1)
     world.run(1000)
     assert [node for each in urgent for _, node in world.tasks[each].starts] == [other.name] * 2
+
+
+def test_a_reschedule_stops_a_task_that_is_on_its_way_to_another_node():
+    class Caller(RescheduleCaller):
+        async def tell(self, name, partitions):
+            self.world.nodes[name].feed(m.DelaysChanged(partitions))
+            return True
+
+    world = cluster(1, 1)
+    world.put("work", [20_000])
+    (lent,) = world.put("work", [10], due_ms=world.wall_ms + 100)
+    while "lent" not in world.nodes["n00"].coordinator.where(lent):
+        world.run(1)
+    due_ms = world.wall_ms + 30_000
+    assert Caller(world).reschedule(lent, due_ms) == Rescheduled()
+    world.run_to_the_end()
+    assert world.tasks[lent].starts[0][0] >= due_ms
+
+
+def test_a_loan_keeps_the_order_and_the_flows_of_the_tasks_before():
+    after = with_flows(in_order([b"k" * 16, (5, 1)]), ids_of([5]))
+    batch = TaskBatch("work", ids=ids_of([9]), bodies=(b"{}",), after=after)
+    sent = msgspec.msgpack.encode(LentTasks.of(TaskSlice(0, 1, 0, batch, 0, 1), 0))
+    assert msgspec.msgpack.decode(sent, type=LentTasks).whole_batch == batch
+
+
+def test_a_borrowed_task_whose_arguments_fit_no_node_becomes_a_dead_letter(monkeypatch):
+    world = cluster(1, 1, handlers={"work": slow_handler("work", takes="a")})
+    world.put("work", [20_000])
+    world.run(100)
+    (bad,) = world.put("work", [0])
+    tries = []
+
+    def refuse(node):
+        work, at, _ = node._waiting.popleft()
+        tries.append(node.name)
+        node._report(work, at, Ended.INVALID, 0)
+
+    monkeypatch.setattr(BusyNode, "_start", refuse)
+    world.run(5000)
+    assert (world.ledger.describe(bad).state, tries) == ("dead", ["n01", "n01"])

@@ -15,6 +15,8 @@ import msgspec
 from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.loans import Loan
+from oncekeeper.node.effects.loan_asker import packed_loan
 from oncekeeper.raft.ledger.commands import Advance, AllocateIds, Heartbeat, Leave
 from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.worker.messages import Ended, HandlerInfo, Mode, Part, Report
@@ -157,6 +159,7 @@ class BusyNode(FakeNode):
             self.later(2000, self.feed, m.Borrowed(effect.ticket, None))
             return
         loan = owner.coordinator.lend(effect.wish, self.world.now_ms, self.world.wall_ms)
+        loan = msgspec.msgpack.decode(packed_loan(loan).loan, type=Loan)
         owner.feed(m.Tick())
         self.later(owner.latency_ms, self.feed, m.Borrowed(effect.ticket, loan))
 

@@ -10,8 +10,11 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta
 
+from oncekeeper.dedup.ids import NO_IDS, Ids, MixedIds, key_places
 from oncekeeper.log.delay_port import WaitRow
 from oncekeeper.message.envelope import Header, TaskBatch
+from oncekeeper.message.flows import parents_in, with_flows
+from oncekeeper.node.coordinator.base.slices import TaskSlice
 from oncekeeper.worker.messages import HandlerInfo
 
 LOAN_TASKS_MAX: Final = 256
@@ -77,6 +80,30 @@ class LentTasks(msgspec.Struct, frozen=True):
     row: WaitRow | None
     ready_ms: int
     waited_ms: int
+    key_places: tuple[int, ...] = ()
+    parents: Ids = NO_IDS
+    """These two belong to ``batch.after``, which loses them when it is decoded as plain ``Ids``."""
+
+    @classmethod
+    def of(cls, piece: TaskSlice, waited_ms: int) -> LentTasks:
+        after = piece.batch.after
+        place = piece.partition, piece.offset
+        return cls(
+            *place,
+            piece.own_batch,
+            piece.row,
+            piece.ready_ms,
+            waited_ms,
+            key_places(after),
+            parents_in(after),
+        )
+
+    @property
+    def whole_batch(self) -> TaskBatch:
+        after = self.batch.after
+        if self.key_places:
+            after = MixedIds(after.runs, after.keys, self.key_places)
+        return msgspec.structs.replace(self.batch, after=with_flows(after, self.parents))
 
 
 class Loan(msgspec.Struct, frozen=True):

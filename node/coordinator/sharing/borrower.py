@@ -199,7 +199,7 @@ def _turn_of(offer: Offer, now_ms: int) -> Turn:
 
 
 def _guest(lent: LentTasks, now_ms: int) -> TaskSlice:
-    piece = TaskSlice(lent.partition, GUEST, lent.offset, lent.batch, 0, len(lent.batch), lent.row)
+    piece = TaskSlice(lent.partition, GUEST, lent.offset, lent.whole_batch, 0, len(lent.batch), lent.row)
     piece.enter(SliceState.READY)
     piece.ready_ms = lent.ready_ms
     piece.turn = now_ms - lent.waited_ms, 0
