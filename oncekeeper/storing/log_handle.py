@@ -40,7 +40,7 @@ class LogHandle:
 
     @property
     def has_open_file(self) -> bool:
-        return self.is_file and self._log is not None
+        return self.is_file and (self._log is not None or self._is_in_use)
 
     @property
     def has_met_others(self) -> bool:
@@ -52,15 +52,17 @@ class LogHandle:
         if not self.may_open:
             raise LogUnusable("this process cannot read the log, because its parent had it open at the fork")
         with self.lock:
-            if (address := self._watch.present().log) is not self._address:
-                if self._log is not None and address != self._address:
-                    self._log.close()  # its settings have changed: the cluster has begun to encrypt tasks
-                    self._log = None
-                self._address = address
-            if self._log is None:
-                self._log = self._open()
-            was_in_use, self._is_in_use = self._is_in_use, True
+            was_in_use = self._is_in_use
             try:
+                # Also while it opens: a signal handler may fork when SQLite has the file, and ``_log`` is not set.
+                self._is_in_use = True
+                if (address := self._watch.present().log) is not self._address:
+                    if self._log is not None and address != self._address:
+                        self._log.close()  # its settings have changed: the cluster has begun to encrypt tasks
+                        self._log = None
+                    self._address = address
+                if self._log is None:
+                    self._log = self._open()
                 return act(self._log)
             finally:
                 self._is_in_use = was_in_use

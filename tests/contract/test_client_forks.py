@@ -21,6 +21,7 @@ from oncekeeper.dedup.ids import id_text
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.embedded.log import open_log
 from oncekeeper.log.port import Fetched
+from oncekeeper.storing.log_handle import LogHandle
 from tests.support.log_cluster import ScriptedNode, data_directory, working
 
 CHILD_S_MAX = 25
@@ -179,6 +180,24 @@ def test_a_signal_handler_may_fork_in_the_middle_of_a_submit(
         signal.signal(signal.SIGALRM, before)
     wait_for(children)
     posted = [(task["id"], task["body"]["name"]) for task in node.tasks]
+    assert sorted(stored(directory) + posted) == told.all()
+
+
+def test_a_child_that_is_forked_while_the_log_opens_leaves_the_file_alone(
+    directory: Path, tmp_path: Path, node: ScriptedNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client, told, opens = Client(directory), Acknowledged(tmp_path / "told"), LogHandle._open
+
+    def open_and_be_interrupted(handle: LogHandle) -> object:
+        log = opens(handle)
+        monkeypatch.undo()
+        wait_for([in_child(lambda: told.submit(client))])
+        return log
+
+    monkeypatch.setattr(LogHandle, "_open", open_and_be_interrupted)
+    told.submit(client)
+    posted = [(task["id"], task["body"]["name"]) for task in node.tasks]
+    assert len(posted) == 1, "the child holds none of the locks that its SQLite believes in"
     assert sorted(stored(directory) + posted) == told.all()
 
 
