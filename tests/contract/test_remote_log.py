@@ -347,6 +347,7 @@ async def test_these_are_all_routes_that_a_workers_token_opens(call: Caller) -> 
         "POST /v1/tasks/{id}/cancel",
         "POST /v1/tasks/{id}/close",
         "GET /v1/runs/{id}/result",
+        "POST /v1/runs/{id}/steps",
         "GET /v1/runs/{id}/stream",
         "GET /v1/runs/{id}/values",
         "POST /v1/workflows/{name}/messages",

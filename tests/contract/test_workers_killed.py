@@ -79,19 +79,27 @@ def test_however_often_workers_are_killed_each_task_is_told_once_and_truly(
 ) -> None:
     node, effects = start(lease_ms=600_000), tmp_path / "effects"
     dice = random.Random(3)
-    for number in range(40):
-        bodies = [{"path": str(effects), "n": 100 * number + n, "pause_s": 0.001} for n in range(100)]
-        node.submit(number, "bad.effect", bodies, 1 + 100 * number, fence=1 + number)
+    works = []
+
+    def have_taken_effect(count: int) -> bool:
+        # Work that waits too long is given back, so keep the workers supplied.
+        while sum(len(node.ends(each)) < 100 for each in works) < 4:
+            works.append(number := len(works))
+            bodies = [{"path": str(effects), "n": 100 * number + n, "pause_s": 0.001} for n in range(100)]
+            node.submit(number, "bad.effect", bodies, 1 + 100 * number, fence=1 + number)
+        return len(lines(effects)) >= count
+
     for kill in range(1, 9):
         # Kill a worker when more tasks have taken effect, at no particular moment of a task.
-        eventually("more effects", lambda: len(lines(effects)) >= 150 * kill, pause_s=0.005)  # noqa: B023 - called before it changes
+        enough = len(lines(effects)) + 150
+        node.hear(lambda: have_taken_effect(enough), "more effects")  # noqa: B023 - called before it changes
         time.sleep(dice.random() * 0.01)  # this waits for nothing: it only varies the moment
         node.hear(lambda: len(set(node.workers())) >= 2 + kill, "the replacement is there")  # noqa: B023
         victim = dice.choice([pid for pid in node.workers()[1:] if is_running(pid)])
         os.kill(victim, signal.SIGKILL)
-    node.hear(lambda: all(len(node.ends(n)) == 100 for n in range(40)), "all of them ended")
+    node.hear(lambda: all(len(node.ends(n)) == 100 for n in works), "all of them ended")
     told: dict[str, set[int]] = {"DONE": set(), "CRASHED": set(), "NOT_STARTED": set()}
-    for number in range(40):
+    for number in works:
         for at, ended in node.ends(number).items():
             told[ended].add(100 * number + at)
     took = effects_of(effects)
@@ -99,7 +107,7 @@ def test_however_often_workers_are_killed_each_task_is_told_once_and_truly(
     assert told["DONE"] <= set(took)
     assert set(took) <= told["DONE"] | told["CRASHED"]
     assert len(told["CRASHED"]) <= 8, "a kill costs one task at the most"
-    assert sum(map(len, told.values())) == 4000
+    assert sum(map(len, told.values())) == 100 * len(works)
 
 
 def test_workers_and_what_they_spawned_die_with_the_node(tmp_path: Path, start: Start) -> None:
