@@ -19,7 +19,7 @@ from oncekeeper.node.coordinator.base.settlements import (
     is_unfit,
     make_work,
 )
-from oncekeeper.node.coordinator.base.slices import SpanReader, TaskSlice
+from oncekeeper.node.coordinator.base.slices import GUEST, SpanReader, TaskSlice
 from oncekeeper.node.coordinator.dead_letters import UndecodableBatch, notices
 from oncekeeper.node.coordinator.in_flight import Claiming
 from oncekeeper.node.coordinator.intake import Intake
@@ -170,7 +170,7 @@ class Dispatcher:
         # Free the slots now, before the settlement: the ledger may be slow, and the workers can take more tasks.
         self._lanes.left(closing.piece)
         if is_unfit(closing, ended, info) and (
-            self._fits_others(closing.piece) or self._other_apps.leaves(closing.piece.ids)
+            self._fits_others(closing.piece) or self._leaves(closing.piece)
         ):
             self._closings.append(closing.ended(Result.RELEASED))
             return
@@ -182,6 +182,12 @@ class Dispatcher:
                 self._dead(each, each.error)
             else:
                 self._closings.append(each)
+
+    def _leaves(self, piece: TaskSlice) -> bool:
+        """Whether tasks whose arguments were refused are left to other nodes for now."""
+        if piece.epoch == GUEST:  # it does not wait here, so nothing is noted. Its owner may lend it again
+            return self._other_apps.wait_ms(piece.batch.handler, self._state.now_ms) > 0
+        return self._other_apps.leaves(piece.ids)
 
     def _fits_others(self, piece: TaskSlice) -> bool:
         """Whether tasks whose arguments were refused may fit the code of another worker that this node reaches."""

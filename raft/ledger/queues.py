@@ -232,7 +232,7 @@ def hold(state: LedgerState, command: Hold) -> Answered:
                 state.move(part, count, value, msgspec.structs.replace(value, due_ms=due_ms))
                 if not command.hold_ms:
                     state.events.append(Freed(part))
-            if new_ms and value.how != "held":  # otherwise nothing has happened that could make another copy
+            if new_ms:
                 state.steering.reschedule(part, new_ms, is_stored=not command.hold_ms)
             put(spans, count, Outcome.SETTLED)
     return Answered(tuple(spans))

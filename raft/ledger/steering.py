@@ -5,8 +5,9 @@ parked message is used up, and it would wait for ever. A cancelled task has only
 steps. So a cancel in the same step as a retry also gets its index (``cancels``).
 
 A reschedule moves the rows of all copies that the log has of a task. But a leader that stood still may append
-another copy of a retried task at any time, with the old due time. So the ledger keeps the new time of such a task
-(``due_times``), and grants no claim before it, by the clock of the claiming node.
+another copy of a retried task at any time, with the old due time. And the task may be on its way to a node that
+has borrowed it. So the ledger keeps the new time (``due_times``), and grants no claim before it, by the clock of
+the claiming node.
 
 The cancel of a workflow's run must not interrupt its steps, and must not let them be tried again. So the ledger
 notes that their present attempt is the last (``last_attempts``), also while they are in doubt.
