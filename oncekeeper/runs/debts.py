@@ -34,8 +34,6 @@ class RunDebts:
         """The steps up to this one are final."""
         self.is_declared = bool(self.owed)
         """Whether the run has shown that its code says what undoes."""
-        self.has_undos = bool(self.owed)
-        """The same, but a shield or a commit is not enough."""
         self.done: dict[str, e.DoneUndo] = {}
         self.repeated: list[e.DoneUndo] = []
         """A child has called these by hand after the run had."""
@@ -57,7 +55,6 @@ class RunDebts:
 
     def declare(self, step: RunStep, undo: e.Undo) -> None:
         step.undo = undo
-        self.has_undos = True
         self.is_declared = True
         if step.finished is not None:  # a deploy has added the undo
             self._is_sorted = False
@@ -80,7 +77,6 @@ class RunDebts:
         if step.undo and (step.took_effect or (step.may_have_run and step.undo.result == "optional")):
             undos = (step.undo,)
         self.is_declared |= bool(undos)
-        self.has_undos |= bool(undos)
         for undo in undos if self.done else ():
             self._forget(_with_result(undo, step.finished))
         if not self.is_final(step):

@@ -141,8 +141,6 @@ class Called(_Entry, frozen=True):
     """A child that a clean-up has started after a cancel, before the function has got that."""
     is_fallback: bool = False
     """It was started in an ``except`` that handles no cancel, and in no ``finally``."""
-    is_on_way_out: bool = False
-    """It was started in a ``finally`` through which a step's failure passed, and in no ``except``."""
     done_by: str = ""
     """It has no task, because it would repeat the DoneUndo with this name."""
 

@@ -218,9 +218,7 @@ class FunctionEnd:
         history, seen = self._history, self._steps.seen_failures
         acted = max((at for at, each in enumerate(history.decisions, 1) if self._is_act(each)), default=0)
         answered = max((at for at in seen.values() if at < acted), default=0)
-        cleaned = max(
-            (step.position for step in history.steps.values() if self._may_have_undone(step)), default=0
-        )
+        cleaned = max((step.position for step in history.steps.values() if step.is_clean_up), default=0)
         steps = [step for step in unseen if step.is_clean_up or step.position > cleaned]
         steps += [history.steps[serial] for serial in seen]
         return tuple(
@@ -231,22 +229,10 @@ class FunctionEnd:
             and not (history.cancel and self._is_before_cancel(step))
         )
 
-    def _may_have_undone(self, step: RunStep) -> bool:
-        return step.is_clean_up and not self._is_routine(step)
-
-    def _is_routine(self, step: RunStep) -> bool:
-        """Whether a retry may take the step back, so that its ``finally`` runs it again. Code that declares its
-        undos leaves the undoing to them."""
-        called = step.called
-        is_plain = called.kind == "step" and not (step.undo or step.repays or step.offer or called.done_by)
-        return called.is_on_way_out and is_plain and step.took_effect and self._history.debts.has_undos
-
     def _is_act(self, decision: e.Decision) -> bool:
-        if isinstance(decision, e.Called):
-            return not self._is_routine(self._history.steps[decision.serial])
         if isinstance(decision, e.Undoing):
             return not self._history.undone_steps.isdisjoint(decision.steps)
-        return isinstance(decision, e.GotCancel | e.MadeFinal) or (
+        return isinstance(decision, e.Called | e.GotCancel | e.MadeFinal) or (
             isinstance(decision, e.Took) and bool(decision.task)
         )
 

@@ -15,7 +15,7 @@ from functools import lru_cache
 from types import CodeType, FrameType
 from typing import Any, Literal
 
-from oncekeeper.errors import RunCancelled, StepFailed, TaskFailed
+from oncekeeper.errors import RunCancelled, TaskFailed
 from oncekeeper.raised.reading import single
 
 Clause = Literal["except", "finally"]
@@ -47,11 +47,6 @@ def is_fallback() -> bool:
     return clauses_here() == {"except"} and not any(
         isinstance(each, RunCancelled | asyncio.CancelledError) for each in errors
     )
-
-
-def is_on_way_out() -> bool:
-    """Whether the running code is only in a ``finally``, and a step's failure passes through that."""
-    return clauses_here() == {"finally"} and any(isinstance(each, StepFailed) for each in handled_errors())
 
 
 def handles_cancel() -> bool:

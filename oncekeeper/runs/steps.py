@@ -28,7 +28,7 @@ from oncekeeper.handlers import Handler
 from oncekeeper.message.validation import check_key
 from oncekeeper.runs import entries as e
 from oncekeeper.runs.blocks import open_shields, sagas_here
-from oncekeeper.runs.handwritten import is_cleaning_up, is_fallback, is_on_way_out
+from oncekeeper.runs.handwritten import is_cleaning_up, is_fallback
 from oncekeeper.runs.history import VALUE_BYTES_MAX
 from oncekeeper.runs.recorded_values import result_of
 from oncekeeper.runs.replay import RunReplay
@@ -126,7 +126,7 @@ class RunSteps:
                 returns_nothing(handler), key, options.ttr_ms, due_ms, options.then, options.priority, handler.per,
                 is_cleaning_up(), is_shielded=bool(open_shields()),
                 gets_cancel=kind == "child" and replay.cancels.is_put_off, is_fallback=is_fallback(),
-                is_on_way_out=is_on_way_out(), done_by=done_before(replay.history, handler, body),
+                done_by=done_before(replay.history, handler, body),
             )  # fmt: skip
 
         def start() -> bytes:

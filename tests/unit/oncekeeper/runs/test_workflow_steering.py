@@ -104,7 +104,7 @@ def test_the_retry_of_a_parent_tries_the_failed_undo_of_its_child(cluster, shop,
 
 
 @pytest.mark.parametrize("block", [nullcontext, workflows.shield])
-def test_a_step_in_a_finally_does_not_block_a_retry(cluster, shop, block):
+def test_a_retry_starts_no_step_after_a_finally_has_let_its_lock_go(cluster, shop, caplog, block):
     @shop.app.workflow(if_failed="wait")
     def flow() -> None:
         shop.book("a")
@@ -112,14 +112,14 @@ def test_a_step_in_a_finally_does_not_block_a_retry(cluster, shop, block):
             shop.book("b")
         finally:
             with block():
-                shop.do("audit")
+                shop.do("unlock")
 
     shop.broken, run = {"b"}, flow.submit()
     cluster.run_until_idle()
     shop.broken = set()
     run.retry()
-    run.result()
-    assert (letters(cluster), shop.done) == ([], ["a", "audit", "b", "audit"])
+    cluster.run_until_idle()
+    assert (shop.done, "has started shop.do since" in caplog.text) == (["a", "unlock"], True)
 
 
 @pytest.mark.parametrize(
