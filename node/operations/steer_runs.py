@@ -31,7 +31,7 @@ from oncekeeper.runs import entries as e
 from oncekeeper.runs import events
 from oncekeeper.runs.draft import Draft
 from oncekeeper.runs.history import RunHistory
-from oncekeeper.runs.loose_ends import failed_clean_ups, half_done
+from oncekeeper.runs.loose_ends import failed_clean_ups
 from oncekeeper.runs.restores import birth_of
 from oncekeeper.runs.run_step import RunStep
 from oncekeeper.worker.messages import HandlerInfo
@@ -84,8 +84,6 @@ class RunSteering:
         if history.end is not None:
             draft.repair(with_steps=True)
         elif force:
-            for loose in half_done(history) if halt is None or not halt.is_failure else ():
-                draft.flag(*loose)
             draft.end(cancelled)
         elif history.unwinding is not None and not _has_unshielded_step(history):
             draft.tell(events.WakeUp(repairs=halt is None))

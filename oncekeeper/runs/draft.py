@@ -27,7 +27,7 @@ from oncekeeper.runs import entries as e
 from oncekeeper.runs import events
 from oncekeeper.runs.concerns import Concern
 from oncekeeper.runs.history import RunHistory
-from oncekeeper.runs.loose_ends import loose_ends
+from oncekeeper.runs.loose_ends import loose_ends, staying
 from oncekeeper.runs.names import HALTED, MESSAGE, SUBMITTER, TURN, flag_key, letter_key
 from oncekeeper.runs.notes import RunNotes
 from oncekeeper.runs.run_step import RunStep
@@ -90,6 +90,7 @@ class Draft:
         self.resume()
         for loose in loose_ends(self.history, has_succeeded=True):
             self.flag(*loose)
+        self._tasks += self._to_failed_children()
         self.add(restarted)
 
     def end(self, outcome: e.Conclusion) -> None:
@@ -119,6 +120,7 @@ class Draft:
         history = self.history
         if history.end is not None:
             self._tasks += self._to_parent(history.end.serial, history.end.outcome)
+            self._tasks += self._to_failed_children()
         elif history.halt is not None and self.now_ms - history.halted_ms < RESUBMIT_MS:
             self._tasks += self._of_halt(history.halt)
         elif history.began is None:
@@ -187,15 +189,13 @@ class Draft:
                     yield from self._to_steer()
             case e.RunEnded():
                 yield from self._to_parent(entry.serial, entry.outcome)
+                yield from self._to_failed_children()
 
     def _of_step(self, step: RunStep, with_task: bool = True) -> Iterator[TaskBatch]:
         history, called = self.history, step.called
         ids = Ids((), (history.id_of(step),))
         if step.mark:
-            child = id_text(ids.keys[0])
-            yield self._task(
-                Header(called.handler + TURN, called.queue), child, "", event=events.Again(step.mark)
-            )
+            yield self._to_child(step, events.Again(step.mark))
             return
         if step.is_held:
             return
@@ -207,6 +207,17 @@ class Draft:
         turn = self._turn(events.StepEnded(called.serial, step.tries))
         # Of a plain submit, the run only needs to know that it is stored.
         yield turn if called.kind == "submit" else replace(turn, after=ids, if_fails="run")
+
+    def _to_child(self, step: RunStep, event: events.RunEvent) -> TaskBatch:
+        header = Header(step.called.handler + TURN, step.called.queue)
+        return self._task(header, id_text(self.history.id_of(step)), "", event=event)
+
+    def _to_failed_children(self) -> Iterator[TaskBatch]:
+        """Only a retry of this round could have let them go on."""
+        for step in self.history.failed.values():
+            outcome = step.finished.outcome if step.finished else None
+            if step.mark and outcome and outcome.state == "failed" and not outcome.is_undone:
+                yield self._to_child(step, events.WakeUp(gives_up=step.mark))
 
     def task_of(self, step: RunStep) -> TaskBatch:
         history, called = self.history, step.called
@@ -259,7 +270,8 @@ class Draft:
 
     def _to_parent(self, mark: int, outcome: e.Conclusion) -> Iterator[TaskBatch]:
         if self.history.began is not None and (parent := self.history.began.parent) is not None:
-            outcome = replace(outcome, done=self.history.debts.to_pass_on())
+            stays = staying(self.history) if outcome.state == "succeeded" else ""
+            outcome = replace(outcome, done=self.history.debts.to_pass_on(), staying=stays)
             event = events.ChildEnded(parent.serial, mark, outcome)
             yield self._task(
                 Header(parent.workflow + TURN, parent.queue), parent.run, parent.birth, event=event

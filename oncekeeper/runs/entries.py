@@ -75,6 +75,8 @@ class Conclusion(msgspec.Struct, frozen=True, omit_defaults=True):
     """Of a run that has failed: its steps are undone, so no retry can let it go on."""
     done: tuple[DoneUndo, ...] = ()
     """Of a child run."""
+    staying: str = ""
+    """Of a child run that has succeeded: names the steps that its commits have made final."""
 
 
 class _Entry(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="is", tag=str.lower):

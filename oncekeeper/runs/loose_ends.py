@@ -10,10 +10,11 @@ import msgspec
 from oncekeeper.runs.concerns import Concern
 from oncekeeper.runs.history import RunHistory
 from oncekeeper.runs.run_step import RunStep
-from oncekeeper.text.cutting import cut_bytes
+from oncekeeper.text.cutting import cut, cut_bytes
 
 _NAMED_MAX = 3
 _BODY_BYTES = 80
+_STAYING_CHARS_MAX = 600
 
 LooseEnd = tuple[Concern, str]
 
@@ -29,6 +30,7 @@ def loose_ends(history: RunHistory, has_succeeded: bool) -> Iterator[LooseEnd]:
                 Concern.NOT_UNDONE,
                 f"it has ended without these undos: {_listed([(each.handler, each.body) for each in owed])}",
             )
+        yield from half_done(history)
     if twice := [(each.handler, each.body) for each in debts.repeated]:
         yield (
             Concern.UNDONE_TWICE,
@@ -39,20 +41,29 @@ def loose_ends(history: RunHistory, has_succeeded: bool) -> Iterator[LooseEnd]:
         yield Concern.CLEAN_UP, f"these steps may be clean-ups, and have not succeeded: {named(lost)}"
 
 
-def half_done(history: RunHistory, kept_out: str = "") -> Iterator[LooseEnd]:
-    """For a run that ends early. ``kept_out``: a step that its function could not start."""
-    staying = [
+def staying(history: RunHistory) -> str:
+    """Names the steps that took effect and that a commit keeps from being undone, also in children."""
+    ended = [(step, step.finished.outcome) for step in history.steps.values() if step.finished]
+    own = [
         step
-        for step in history.steps.values()
-        if step.finished and step.took_effect and (step.undo or step.finished.outcome.undos)
+        for step, outcome in ended
+        if step.took_effect and (step.undo or outcome.undos)
         if history.debts.is_final(step) and not step.is_undone
     ]
-    if not staying:
+    parts = [each for each in (named(own), *(outcome.staying for _, outcome in ended)) if each]
+    return cut(", ".join(parts), _STAYING_CHARS_MAX)
+
+
+def half_done(history: RunHistory, kept_out: str = "") -> Iterator[LooseEnd]:
+    """For a run that ends early. ``kept_out``: a step that its function could not start."""
+    steps = staying(history)
+    text = f"these steps stay, because of commit(): {steps}. It has not run "
+    if not steps or any(each.startswith(text) for each in history.flags):
         return
     stopped = [step for step in history.steps.values() if step.is_stopped and not step.took_effect]
     missing = [each for each in (named(stopped), kept_out) if each]
     rest = " and ".join([*missing, "the rest of its function"])
-    yield Concern.HALF_DONE, f"these steps stay, because of commit(): {named(staying)}. It has not run {rest}"
+    yield Concern.HALF_DONE, text + rest
 
 
 def unsure_steps(history: RunHistory, has_succeeded: bool) -> Iterator[LooseEnd]:

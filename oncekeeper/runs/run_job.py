@@ -178,11 +178,12 @@ class RunJob:
             draft.add(e.Opened(self.run, birth, workflow.name, workflow.queue, draft.now_ms))
             if isinstance(event, e.Arrived):
                 draft.tell(events.Unstarted(), delay_ms=DAY_MS)
-        # The birth proves that the run has submitted the turn. A start, a message and a parent's retry lack it.
+        # The birth proves that the run has submitted the turn. A start, a message and a parent's turn lack it.
         is_child = history.began is not None and history.began.parent is not None
-        is_from_outside = isinstance(event, e.Began | e.Arrived) or (
-            is_child and isinstance(event, events.Again)
+        is_of_parent = isinstance(event, events.Again) or (
+            isinstance(event, events.WakeUp) and event.gives_up
         )
+        is_from_outside = isinstance(event, e.Began | e.Arrived) or (is_child and is_of_parent)
         if not history.is_opened or not (is_from_outside or turn.birth == history.opened.birth):
             return  # its run was deleted, or has not submitted it
         if history.opened.workflow != turn.workflow.name:
@@ -234,6 +235,8 @@ class RunJob:
                 draft.add(e.Rang(at_ms))
             case events.Again(serial) if halt is not None and halt.serial == serial:
                 draft.resume(is_retry=True, by="its parent")
+            case events.WakeUp(gives_up=serial) if halt and halt.serial == serial and history.is_up_to_parent:
+                draft.end(e.Conclusion("failed", e.NULL, halt.error, halt.error_class))
             case LetterRan(serial) if halt is not None and halt.serial == serial and halt.is_failure:
                 if not history.is_reported:
                     draft.add(e.FailureTold())

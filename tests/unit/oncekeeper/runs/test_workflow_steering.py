@@ -1,10 +1,11 @@
 """What a cancel and a retry of a run with undos do, and what they tell a person."""
 
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 
 import pytest
 
 from oncekeeper import Refused, StepFailed, UnknownTask, workflows
+from oncekeeper.chaos.testing.cancel_judge import _runs as summaries
 from oncekeeper.chaos.testing.world import WorldAsNode, at_once
 from oncekeeper.node.views.runs.troubled_runs import troubled_runs
 from oncekeeper.runs.concerns import Concern
@@ -70,6 +71,38 @@ def test_a_cancel_after_a_commit_names_what_stays_and_what_has_not_run(cluster, 
     (letter,) = letters(cluster)
     assert 'because of commit(): shop.book {"text":"card"}. It has not run shop.do' in letter
     assert causes(cluster) == [Concern.HALF_DONE]
+
+
+@pytest.mark.parametrize("end", ["child fails", "caught", "restart", "fails", "cancel", "closed"])
+def test_a_letter_names_what_the_commit_of_a_child_keeps_and_no_run_stays_open(cluster, shop, end):
+    @shop.app.workflow
+    def child() -> None:
+        shop.book("laptop")
+        workflows.commit()
+        shop.do("ship")
+
+    @shop.app.workflow
+    def parent(again: bool = False) -> None:
+        if again:
+            return
+        end == "closed" or shop.book("account")
+        with suppress(StepFailed) if end in ("caught", "restart") else nullcontext():
+            child()
+        end == "restart" and workflows.restart(again=True)
+        end == "cancel" and workflows.receive("never")
+        shop.do("payroll")
+
+    shop.broken = {"ship"} if end in ("child fails", "caught", "restart") else {"payroll"}
+    run = parent.submit()
+    cluster.advance(5)
+    if end == "cancel":
+        run.cancel()
+    if end == "closed":
+        (letter,) = cluster.dead_letters()
+        cluster.client.close_letter(cluster.describe(letter).id, "given up")
+    assert sum('commit(): shop.book {"text":"laptop"}' in each for each in letters(cluster)) == 1
+    assert [each.is_over for each in summaries(cluster)] == [True, True]
+    assert "undo LAPTOP" not in shop.done
 
 
 def test_closing_the_letter_of_a_failed_undo_gives_the_run_up_under_a_cause_of_its_own(cluster, shop):
