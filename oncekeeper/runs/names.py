@@ -76,6 +76,10 @@ def flag_key(run: str, birth: str, rounds: int, number: int) -> str:
     return f"{LETTER_KEY}{run}/{birth}/{rounds}.{number}"
 
 
+def is_flag_key(key: str) -> bool:
+    return key.startswith(LETTER_KEY) and "." in key.rpartition("/")[2]
+
+
 def message_key(run: str, key: str) -> str:
     """The same event may be sent to several runs."""
     return f"{MESSAGE_KEY}{run}/{key}"
