@@ -177,6 +177,13 @@ class Lanes:
         info = self.handlers.get(handler)
         return info is not None and (info.kind == "pulled" or self._lane_of(handler).length(handler) == LONG)
 
+    def wait_only_below(self, run_us: int) -> bool:
+        """Whether tasks wait here, and all their handlers are measured to run for less than that."""
+        flows = (
+            self._lane_of(name[1]).handler(name[1]) if name[1] in self._ever else None for name in self.counts
+        )
+        return bool(self.counts) and all(flow and flow.is_measured and flow.run_us < run_us for flow in flows)
+
     def open_tasks(self, handler: str, paused: Container[str]) -> int:
         """Returns how many tasks are claimed or may be, in the lane that a pulled handler has to itself."""
         lane = self._lane_of(handler)

@@ -38,6 +38,10 @@ from oncekeeper.node.coordinator.sharing.heard_offers import HeardOffers
 from oncekeeper.raft.ledger.limit_queue import Turn
 
 _NEVER: Final = 2**62
+TINY_US: Final = 1_000
+REST_MS: Final = 20
+"""While only tasks below TINY_US wait here, slots become free all the time. A look at the offers for each would cost
+more than the tasks."""
 
 
 @dataclass(slots=True)
@@ -63,6 +67,8 @@ class Borrower:
     _asking: dict[int, _Asking] = field(factory=dict, init=False)  # by ticket, the oldest first
     _guests: list[tuple[TaskSlice, int]] = field(factory=list, init=False)
     """Those that have come and are not claimed yet, each with the time at which it is too late for that."""
+
+    _looked_ms: int = field(default=-REST_MS, init=False)
 
     def __attrs_post_init__(self) -> None:
         self.heard = HeardOffers(self._ledger)
@@ -94,6 +100,11 @@ class Borrower:
     ) -> Iterator[m.Borrow]:
         """Yields a wish for each offer for which there is a slot. With ``only_urgent``, the node's own tasks have
         not had their turn yet."""
+        if now_ms < self._looked_ms + REST_MS and self._lanes.wait_only_below(TINY_US):
+            self.heard.look_ms = self._looked_ms + REST_MS
+            return
+        if not only_urgent:
+            self._looked_ms = now_ms
         kinds = self.heard.by_kind(session, now_ms)
         lanes = {kind: lane for kind in kinds if (lane := self._lane_for(*kind, paused)) is not None}
         places = {}
