@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from oncekeeper.chaos.bench.busy.cases import CASES as BUSY_CASES
 from oncekeeper.chaos.bench.counting import Inexact
 from oncekeeper.chaos.bench.effect_files import START
 from oncekeeper.chaos.bench.live.cases import CASES, LiveCase
@@ -124,7 +125,7 @@ def test_the_chosen_cases_run_on_real_nodes_and_each_task_took_effect_once(tmp_p
 @pytest.mark.parametrize(
     ("option", "value", "said"),
     [
-        ("--case", "nine", f"case=nine is none of {', '.join(CASES)}"),
+        ("--case", "nine", f"case=nine is none of {', '.join([*CASES, *BUSY_CASES])}"),
         ("--seconds", "601", "seconds=601 must be from 0.1 to 600"),
         ("--rounds", "0", "rounds=0 must be from 1 to 100"),
     ],
@@ -135,9 +136,9 @@ def test_a_bad_option_is_refused_by_name(tmp_path, option, value, said):
 
 def test_the_help_and_the_manual_name_every_case():
     (option,) = (each for each in commands()["bench",].params if "--case" in each.opts)
-    assert option.help.endswith(f"One of {', '.join(CASES)}.")
+    assert option.help.endswith(f"Of live traffic: {', '.join(CASES)}. Of busy: {', '.join(BUSY_CASES)}.")
     page = (COMPARE.parents[1] / "docs/reference/performance.md").read_text("utf-8")
-    assert [case for case in CASES if f"`{case}`" not in page] == []
+    assert [case for case in (*CASES, *BUSY_CASES) if f"`{case}`" not in page] == []
 
 
 def python(*words, **more):
