@@ -40,8 +40,8 @@ from oncekeeper.raft.ledger.limit_queue import Turn
 _NEVER: Final = 2**62
 TINY_US: Final = 1_000
 REST_MS: Final = 20
-"""While only tasks below TINY_US wait here, slots become free all the time. A look at the offers for each would cost
-more than the tasks."""
+"""While only tasks below TINY_US wait here, slots become free all the time. A look at the offers for each would
+cost more than the tasks."""
 
 
 @dataclass(slots=True)
