@@ -398,10 +398,10 @@ class World:
         if is_new and batch.handler in self.rules:
             self.values.submitting(batch, self.rules[batch.handler], [0])
 
-    def wake(self, partitions: frozenset[int]) -> None:
+    def wake(self, partitions: frozenset[int], may_be_lost: bool = True) -> None:
         """Tells all nodes that these partitions have new tasks. Some nodes do not get the message. That fault
         ends some seconds after the others, because a task then waits for a second, however quick the cluster is."""
-        share = 0.95 if self.scheduler.now < self.healed_s + 5 else 1.0
+        share = 0.95 if may_be_lost and self.scheduler.now < self.healed_s + 5 else 1.0
         for process in list(self.processes.values()):
             on_wake = process.on_wake
             if process.alive and on_wake is not None and self.random.random() < share:

@@ -85,5 +85,5 @@ class Crowder(SimulatedUser):
             world.judge.note("client", "SUBMIT", task_id, TOIL)
         world.judge.history.submit(row.ids, POLICY[TOIL], acknowledged=True, t_ns=world.judge.t_ns)
         world.seen_appended(lambda: world.log.append_to([(partition, row)]))
-        world.wake(frozenset({partition}))
+        world.wake(frozenset({partition}), may_be_lost=False)  # the invariant holds outside of faults
         world.judge.reached.add("a row for all slots")
