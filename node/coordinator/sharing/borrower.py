@@ -39,7 +39,7 @@ from oncekeeper.raft.ledger.limit_queue import Turn
 
 _NEVER: Final = 2**62
 TINY_US: Final = 1_000
-REST_MS: Final = 20
+TINY_LOOK_MS: Final = 20
 """While only tasks below TINY_US wait here, slots become free all the time. A look at the offers for each would
 cost more than the tasks."""
 
@@ -68,7 +68,7 @@ class Borrower:
     _guests: list[tuple[TaskSlice, int]] = field(factory=list, init=False)
     """Those that have come and are not claimed yet, each with the time at which it is too late for that."""
 
-    _looked_ms: int = field(default=-REST_MS, init=False)
+    _looked_ms: int = field(default=-TINY_LOOK_MS, init=False)
 
     def __attrs_post_init__(self) -> None:
         self.heard = HeardOffers(self._ledger)
@@ -100,8 +100,8 @@ class Borrower:
     ) -> Iterator[m.Borrow]:
         """Yields a wish for each offer for which there is a slot. With ``only_urgent``, the node's own tasks have
         not had their turn yet."""
-        if now_ms < self._looked_ms + REST_MS and self._lanes.wait_only_below(TINY_US):
-            self.heard.look_ms = self._looked_ms + REST_MS
+        if now_ms < self._looked_ms + TINY_LOOK_MS and self._lanes.wait_only_below(TINY_US):
+            self.heard.look_ms = self._looked_ms + TINY_LOOK_MS
             return
         if not only_urgent:
             self._looked_ms = now_ms
