@@ -191,7 +191,7 @@ def opened(cluster: Cluster, *, create: bool = False) -> Cluster:
         return cluster
     from oncekeeper.diskless.schema import open_cluster
 
-    found = open_cluster(cluster.database, create=create)
+    found = open_cluster(cluster.database, create=create, migrate=False)
     return msgspec.structs.replace(
         cluster, token=http_token(found.secret), cluster_id=found.cluster_id, log=found.log
     )

@@ -1,14 +1,17 @@
 """Creates or opens a cluster that is all in one schema of PostgreSQL.
 
 The log's table ``meta`` has what ``cluster.json`` and ``secret`` have for nodes with disks. Its row ``diskless``
-has the format of the other tables, and tells such a cluster from the log of Raft nodes.
+tells such a cluster from the log of Raft nodes, and has the oldest version of the tables that a process must know.
+The row ``tables`` has their real version. So a migration that only adds leaves running processes of the former
+release at work, and lets further ones start.
 """
 
 from __future__ import annotations
 
 import secrets
+import time
 from collections.abc import Mapping
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -28,8 +31,19 @@ from oncekeeper.text.variables import variable
 
 KEYS_VARIABLE = "ONCEKEEPER_ENCRYPTION_KEYS"
 _ENCRYPTS = "encrypts"
-MIGRATIONS = (ledger_tables.SCHEMA + questions.SCHEMA + history_tables.SCHEMA,)
-"""Item N leads from format N to format N + 1. A released item never changes."""
+_TABLES = "tables"
+_VERSION_1 = (ledger_tables.SCHEMA, questions.SCHEMA, history_tables.SCHEMA)
+_VERSION_2: tuple[str, ...] = (
+    # Processes of version 1 go on working with these tables.
+)
+MIGRATIONS: tuple[tuple[str, ...], ...] = (_VERSION_1, _VERSION_2)
+"""Item N leads from version N to version N + 1. A released item never changes."""
+OLDEST_READER = 1
+"""Processes that know the tables up to this version can use the newest ones."""
+LOCK_MS = 500
+"""A migration waits this long for a table, and then begins again. All who need that table wait behind it."""
+_AGAIN_S = 1.0
+_TRIES = 40
 _HISTORY_TABLES = ["about", "lives", "causes", "attempts", "events"]  # the first container creates them
 
 
@@ -41,11 +55,16 @@ class Identity:
     secret: bytes = field(repr=False)
     log: LogAddress
     """Its URL has no password (oncekeeper/log/postgresql/provider_urls.py)."""
+    version: int
+    """That of the tables. It is below the newest one until a container of this release has started."""
 
 
-def open_cluster(url: str, *, create: bool, partitions: int = 12, encryption_keys: str = "") -> Identity:
-    """Returns the cluster at a URL. With ``create``, first creates or migrates its tables; ``partitions`` is only
-    for a new cluster. ``encryption_keys``: where the keys are, if ONCEKEEPER_ENCRYPTION_KEYS does not say it.
+def open_cluster(
+    url: str, *, create: bool, migrate: bool = True, partitions: int = 12, encryption_keys: str = ""
+) -> Identity:
+    """Returns the cluster at a URL. With ``create``, first creates its tables, or migrates them unless ``migrate``
+    is false. ``partitions`` is only for a new cluster. ``encryption_keys``: where the keys are, if
+    ONCEKEEPER_ENCRYPTION_KEYS does not say it.
 
     Raises LogMissing if there is no cluster, and else LogUnusable."""
     try:
@@ -56,7 +75,7 @@ def open_cluster(url: str, *, create: bool, partitions: int = 12, encryption_key
     try:
         connection = Connection(address)
         with closing(connection.raw):
-            return identity_at(connection, url, create, partitions, encryption_keys)
+            return identity_at(connection, url, create, partitions, encryption_keys, migrate)
     except psycopg.Error as error:
         raise unusable(address, error) from error
 
@@ -66,11 +85,16 @@ def unusable(address: PostgresAddress, error: psycopg.Error) -> LogUnusable:
 
 
 def identity_at(
-    connection: Connection, url: str, create: bool, partitions: int = 12, encryption_keys: str = ""
+    connection: Connection,
+    url: str,
+    create: bool,
+    partitions: int = 12,
+    encryption_keys: str = "",
+    migrate: bool = True,
 ) -> Identity:
     """Does ``open_cluster`` for a URL without a password. Also raises psycopg.Error."""
     address = parse_url(url)
-    meta = _prepared(connection, address, create, partitions)
+    meta = _prepared(connection, address, create, create and migrate, partitions)
     log = LogAddress(
         url=url,
         directory=Path.cwd(),
@@ -90,25 +114,33 @@ def identity_at(
         )
         connection.execute(add if encrypts else delete, (_ENCRYPTS,))
     return Identity(
-        log.cluster_id, int(meta["bloom_seed"]), log.partitions, bytes.fromhex(meta["secret"]), log
+        cluster_id=log.cluster_id,
+        bloom_seed=int(meta["bloom_seed"]),
+        partitions=log.partitions,
+        secret=bytes.fromhex(meta["secret"]),
+        log=log,
+        version=_version(meta, address),
     )
 
 
 def _prepared(
-    connection: Connection, address: PostgresAddress, create: bool, partitions: int
+    connection: Connection, address: PostgresAddress, create: bool, migrate: bool, partitions: int
 ) -> dict[str, str]:
     check_server(connection, address)
     try:
         meta = _meta(connection)
-        if _format(meta, address) == len(MIGRATIONS):
+        version = _version(meta, address)
+        if version >= len(MIGRATIONS) or (version and not migrate):
             return meta
         if not create:
-            what = "its tables are of an older release" if meta else "there is no cluster here yet"
-            raise LogMissing(f"{address}: {what}. Start a container: oncekeeper run MODULE:APP")
-        with connection.transaction():
-            lock_schema(connection)
-            _migrate(connection, address, partitions)
-            return _meta(connection)
+            raise LogMissing(
+                f"{address}: there is no cluster here yet. Start a container: oncekeeper run MODULE:APP"
+            )
+        for _ in range(_TRIES - 1):
+            with suppress(psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected):
+                return _migrated(connection, address, partitions)
+            time.sleep(_AGAIN_S)
+        return _migrated(connection, address, partitions)
     except psycopg.errors.InsufficientPrivilege as error:
         raise LogUnusable(f"{address}: {error.diag.message_primary}. {_way_out(connection)}") from None
     except (psycopg.errors.DuplicateTable, psycopg.errors.UndefinedColumn) as error:
@@ -121,7 +153,7 @@ def _meta(connection: Connection) -> dict[str, str]:
     return dict(connection.execute("SELECT name, value FROM meta").fetchall())
 
 
-def _format(meta: Mapping[str, str], address: PostgresAddress) -> int:
+def _version(meta: Mapping[str, str], address: PostgresAddress) -> int:
     """Returns 0 if there are no tables. Raises LogUnusable if we must not use them."""
     if "cluster_id" not in meta:
         return 0
@@ -135,19 +167,34 @@ def _format(meta: Mapping[str, str], address: PostgresAddress) -> int:
             f"{address}: has format {meta[DISKLESS]}, and this version reads up to {len(MIGRATIONS)}: use the "
             "version of Oncekeeper that wrote it"
         )
-    return int(meta[DISKLESS])
+    return int(meta.get(_TABLES, meta[DISKLESS]))
+
+
+def _migrated(connection: Connection, address: PostgresAddress, partitions: int) -> dict[str, str]:
+    with connection.transaction():
+        lock_schema(connection)
+        connection.execute(f"SET LOCAL lock_timeout = {LOCK_MS}")
+        _migrate(connection, address, partitions)
+        return _meta(connection)
 
 
 def _migrate(connection: Connection, address: PostgresAddress, partitions: int) -> None:
-    found = _format(_meta(connection), address)  # another process may have been first
+    found = _version(_meta(connection), address)
+    if found >= len(MIGRATIONS):
+        return  # another process was first
     if not found:
         _check_place(connection, address)
         create_tables(connection, partitions, secrets.token_hex(16))
         rows = {DISKLESS: "0", "bloom_seed": str(secrets.randbits(32)), "secret": secrets.token_hex(32)}
         connection.executemany("INSERT INTO meta VALUES (?, ?)", list(rows.items()))
-    for statements in MIGRATIONS[found:]:
-        connection.raw.execute(statements.format(schema=f'"{connection.schema}"').encode())
-    connection.execute("UPDATE meta SET value = ? WHERE name = ?", (str(len(MIGRATIONS)), DISKLESS))
+    for migration in MIGRATIONS[found:]:
+        for statements in migration:
+            connection.raw.execute(statements.format(schema=f'"{connection.schema}"').encode())
+    for name, version in (DISKLESS, OLDEST_READER), (_TABLES, len(MIGRATIONS)):
+        connection.execute(
+            "INSERT INTO meta VALUES (?, ?) ON CONFLICT (name) DO UPDATE SET value = excluded.value",
+            (name, str(version)),
+        )
     if not found and (names := _names_in_use(connection)):
         raise _taken(address, f"ours would take or hide {', '.join(names)}")
 

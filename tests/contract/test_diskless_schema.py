@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 
 import psycopg
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.diskless import schema
 from oncekeeper.diskless.schema import open_cluster
 from oncekeeper.errors import LogUnusable
@@ -111,16 +113,38 @@ def test_containers_and_nodes_with_disks_refuse_the_schemas_of_each_other(port: 
         open_place(LogAddress(url=of_containers, directory=tmp_path, cluster_id="a"), create=True)
 
 
-def test_a_migration_runs_once_and_older_versions_refuse_its_result(
+def test_a_migration_runs_once_and_older_versions_refuse_its_result_only_if_it_says_so(
     port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     url = url_of(port, "schema=aged")
     before = open_cluster(url, create=True)
+    after = replace(before, version=before.version + 1)
     with monkeypatch.context() as newer, ThreadPoolExecutor(4) as threads:
-        newer.setattr(schema, "MIGRATIONS", (*schema.MIGRATIONS, "CREATE TABLE {schema}.added ()"))
-        assert set(threads.map(lambda _: open_cluster(url, create=True), range(4))) == {before}
-    with pytest.raises(LogUnusable, match="has format 2"):
+        newer.setattr(schema, "MIGRATIONS", (*schema.MIGRATIONS, ("CREATE TABLE {schema}.added ()",)))
+        assert open_cluster(url, create=False) == open_cluster(url, create=True, migrate=False) == before
+        assert set(threads.map(lambda _: open_cluster(url, create=True), range(4))) == {after}
+    assert open_cluster(url, create=True) == after
+    run(port, f"UPDATE aged.meta SET value = '{after.version}' WHERE name = 'diskless'")
+    with pytest.raises(LogUnusable, match=f"has format {after.version}"):
         open_cluster(url, create=True)
+
+
+def test_a_migration_that_waits_for_a_table_lets_others_use_it(
+    port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    url = url_of(port, "schema=busy")
+    before = open_cluster(url, create=True)
+    monkeypatch.setattr(
+        schema, "MIGRATIONS", (*schema.MIGRATIONS, ("ALTER TABLE {schema}.keys ADD more int",))
+    )
+    with ThreadPoolExecutor(1) as threads, psycopg.connect(url_of(port)) as report:
+        report.execute("SELECT FROM busy.keys")
+        migrated = threads.submit(open_cluster, url, create=True)
+        eventually(
+            "the migration waits", lambda: report.execute("SELECT FROM pg_locks WHERE NOT granted").rowcount
+        )
+        run(port, "SET statement_timeout = '10s'; SELECT FROM busy.keys")
+    assert migrated.result().version == before.version + 1
 
 
 def test_a_container_is_not_told_of_the_setting_log(port: int) -> None:
