@@ -22,9 +22,10 @@ _EMPTY: dict[Path, Path] = {}  # by the server's programs: a folder with what th
 
 
 class PostgresServer:
-    """A server on 127.0.0.1 with the user and database ``postgres``. ``of``: it is a replica of that server."""
+    """A server on 127.0.0.1 with the user and database ``postgres``. ``of``: it is a replica of that server, or
+    without ``follows`` a base backup of it."""
 
-    def __init__(self, programs: Path, of: PostgresServer | None = None) -> None:
+    def __init__(self, programs: Path, of: PostgresServer | None = None, *, follows: bool = True) -> None:
         self._programs = programs
         # The server refuses to run as root, and the caller's own directories may be closed to other users.
         self._home = Path(tempfile.mkdtemp(prefix="oncekeeper-pg-"))
@@ -33,13 +34,15 @@ class PostgresServer:
             nobody = pwd.getpwnam("nobody")
             os.chown(self._home, nobody.pw_uid, nobody.pw_gid)
             self._account = {"user": nobody.pw_uid, "group": nobody.pw_gid, "extra_groups": []}
+        self.data = self._home / "data"
         (self.port,) = free_ports(1)
         self.url = f"postgresql://postgres@127.0.0.1:{self.port}/postgres"
         if of is None:
             self._make_data()
         else:
             source = ("-h", "127.0.0.1", "-p", str(of.port), "-U", "postgres")
-            self._call("pg_basebackup", *source, "-R", "-X", "stream", "-c", "fast", "--no-sync")
+            as_replica = ["-R"] if follows else []
+            self._call("pg_basebackup", *source, *as_replica, "-X", "stream", "-c", "fast", "--no-sync")
 
     def _make_data(self) -> None:
         """Only the first server of a process calls initdb. The others get a copy, which is much quicker."""
@@ -49,7 +52,7 @@ class PostgresServer:
         self._call("initdb", "-U", "postgres", "-A", "trust", "-E", "UTF8", "--locale=C", "--no-sync")
         empty = Path(tempfile.mkdtemp(prefix="oncekeeper-pg-"))
         atexit.register(shutil.rmtree, empty, ignore_errors=True)
-        subprocess.run(["cp", "-a", self._home / "data", empty], check=True)
+        subprocess.run(["cp", "-a", self.data, empty], check=True)
         _EMPTY[self._programs] = empty
 
     def start(self, settings: str = FAST) -> None:
@@ -69,14 +72,23 @@ class PostgresServer:
     def copy(self) -> None:
         """Keeps a copy of all data, as a backup does."""
         self.kill()
-        subprocess.run(["cp", "-a", self._home / "data", self._home / "copy"], check=True)
+        subprocess.run(["cp", "-a", self.data, self._home / "copy"], check=True)
         self.start()
 
     def put_back(self) -> None:
         self.kill()
-        shutil.rmtree(self._home / "data")
-        (self._home / "copy").rename(self._home / "data")
+        shutil.rmtree(self.data)
+        (self._home / "copy").rename(self.data)
         self.start()
+
+    def run_client(self, program: str, *arguments: str | Path) -> None:
+        """Runs a program such as pg_dump against this server."""
+        where = ("-h", "127.0.0.1", "-p", str(self.port), "-U", "postgres")
+        ended = subprocess.run(
+            [self._programs / program, *where, *arguments], capture_output=True, check=False
+        )
+        if ended.returncode:
+            raise RuntimeError(f"{program} {arguments}: {ended.stderr.decode(errors='replace')}")
 
     def remove(self) -> None:
         """Kills the server if it runs, and deletes its data."""
@@ -88,7 +100,7 @@ class PostgresServer:
         log = self._home / "call.log"
         with open(log, "wb") as output:  # not a pipe: the server would hold it open
             ended = subprocess.run(
-                [self._programs / program, "-D", self._home / "data", *arguments],
+                [self._programs / program, "-D", self.data, *arguments],
                 stdout=output,
                 stderr=output,
                 cwd=self._home,
@@ -101,15 +113,23 @@ class PostgresServer:
 
 @contextmanager
 def pooled(
-    program: Path, server_port: int, folder: Path, user: str = "postgres", mode: str = "transaction"
+    program: Path,
+    server_port: int,
+    folder: Path,
+    user: str = "postgres",
+    mode: str = "transaction",
+    passwords: Path | None = None,
 ) -> Iterator[int]:
     """The port of a PgBouncer in front of a server, which gives each transaction another connection. It logs in as
-    ``user``, whatever its clients say."""
+    ``user``, whatever its clients say. With ``passwords``, an ``auth_file`` that every user may read, it checks each
+    client, and logs in under the client's name."""
     (port,) = free_ports(1)
     settings = folder / "pgbouncer.ini"
+    login = "" if passwords else f"user={user}"
+    check = f"auth_type=scram-sha-256\nauth_file={passwords}" if passwords else "auth_type=any"
     settings.write_text(
-        f"[databases]\n* = host=127.0.0.1 port={server_port} user={user}\n"
-        f"[pgbouncer]\nlisten_addr=127.0.0.1\nlisten_port={port}\nunix_socket_dir=\nauth_type=any\n"
+        f"[databases]\n* = host=127.0.0.1 port={server_port} {login}\n"
+        f"[pgbouncer]\nlisten_addr=127.0.0.1\nlisten_port={port}\nunix_socket_dir=\n{check}\n"
         f"pool_mode={mode}\n"
     )
     log = folder / "pgbouncer.log"
