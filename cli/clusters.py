@@ -12,7 +12,7 @@ from typer import Argument, Option, Typer
 
 from oncekeeper.cli.access import environment
 from oncekeeper.cli.api import directory_of, named_or_above
-from oncekeeper.cli.console import running_link
+from oncekeeper.cli.console import link_or_address
 from oncekeeper.cli.foreground import Foreground
 from oncekeeper.cli.machines import files, init, invite, log_settings
 from oncekeeper.cli.options import (
@@ -138,7 +138,7 @@ def up(
         rows = start_detached(cluster, restart=restart, console=console, timeout_s=timeout)
         print_up(cluster, rows, json)
     if console and not json:
-        print(f"console  {running_link(cluster.dir)}")
+        print(f"console  {link_or_address(cluster.dir, sys.stdout)}")
     return DONE
 
 

@@ -6,10 +6,11 @@ import asyncio
 import json as json_module
 import os
 import signal
+import sys
 import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, TextIO
 from urllib.parse import urlsplit
 
 from typer import Option
@@ -57,7 +58,8 @@ def console(
 ) -> int:
     """Print a link that opens the web console, signed in. It works once, for ten minutes.
 
-    If no console runs for this cluster, this command runs one, until Ctrl-C.
+    If no console runs for this cluster, this command runs one, until Ctrl-C. A console with --settings, --url or
+    a webhook is a service, whose output may be logged: it prints a link only to a terminal, or with --for or --view.
     """
     from oncekeeper.console.access import Person
 
@@ -72,8 +74,16 @@ def console(
     if url and urlsplit(url).scheme not in ("http", "https"):
         raise BadUsage(f"url={url} must begin with https:// or http://")
 
+    is_running = directory is not None and is_held(directory / CONSOLE_LOCK)
+    is_service = settings is not None or (not is_running and bool(url or known.webhook))
+
     def tell(at: str) -> None:
-        _print_link(api, at, Person(person or user_name(), not view), json)
+        if link or person or view or sys.stdout.isatty() or not is_service:
+            _print_link(api, at, Person(person or user_name(), not view), json)
+        elif json:
+            print_json({"url": at})
+        else:
+            print(_without_link(at), flush=True)
 
     if link:
         if not url:
@@ -81,7 +91,7 @@ def console(
         tell(url)
     elif directory is None:
         _run(api, listen, url, known, tell)
-    elif is_held(directory / CONSOLE_LOCK):
+    elif is_running:
         tell(running_url(directory))
     else:
         with ExitStack() as held:
@@ -169,6 +179,15 @@ def _print_link(api: Api, url: str, person: Person, as_json: bool) -> None:
         return
     print(made, flush=True)
     note("The link works once, for ten minutes.")
+
+
+def _without_link(url: str) -> str:
+    return f"{url} (to sign in: oncekeeper console --link --url {url})"
+
+
+def link_or_address(directory: Path, output: TextIO) -> str:
+    """Returns a link for a terminal. Any other output may be logged, so it gets only the console's address."""
+    return running_link(directory) if output.isatty() else _without_link(running_url(directory))
 
 
 def link_to(api: Api, url: str, person: Person) -> str:

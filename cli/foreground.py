@@ -12,7 +12,7 @@ from typing import Any
 
 from oncekeeper.cli.api import Api, connect_directory
 from oncekeeper.cli.changed_code import changed_code
-from oncekeeper.cli.console import running_link
+from oncekeeper.cli.console import link_or_address
 from oncekeeper.cli.output import DONE, FAILED, CliError, note, print_json, table_of
 from oncekeeper.cli.output import console as screen
 from oncekeeper.cli.starting import OTHERS_GO_ON, do_others_suffice, is_ready, node_rows, output_tail
@@ -128,7 +128,7 @@ class Foreground:
 
     async def _say_link(self) -> None:
         try:
-            self._say(f"console  {await asyncio.to_thread(running_link, self._cluster.dir)}")
+            self._say(f"console  {await asyncio.to_thread(link_or_address, self._cluster.dir, sys.stderr)}")
         except CliError as error:
             self._say(str(error))  # the nodes work without it
 

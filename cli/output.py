@@ -21,6 +21,7 @@ BAD_USAGE = 2
 UNREACHABLE = 3
 UNKNOWN = 4  # a submit whose answer was lost: the tasks may have been stored
 NOT_ENDED = 5  # `submit --wait`: the tasks are stored, but one is in doubt, or has not ended in time
+NEEDS_YOU = 6  # `attention --check`
 INTERRUPTED = 130  # 128 + SIGINT, as in shells; typer returns it after Ctrl-C
 
 CELL_CHARS_MAX = 10_000

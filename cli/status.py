@@ -17,6 +17,7 @@ from oncekeeper.cli.options import ClusterOption, JsonOption, seconds
 from oncekeeper.cli.output import (
     DONE,
     FAILED,
+    NEEDS_YOU,
     UNREACHABLE,
     BadUsage,
     CliError,
@@ -27,6 +28,7 @@ from oncekeeper.cli.output import (
     print_table,
     silence_text,
 )
+from oncekeeper.errors import OncekeeperError
 from oncekeeper.message.times import duration_text
 from oncekeeper.node.telemetry.stall import NO_LEDGER, SILENT_CONTAINER, WAY_OUT, Stall, told
 from oncekeeper.text.cutting import listed
@@ -125,17 +127,37 @@ def _of_workers(summary: dict[str, Any]) -> Iterator[str]:
     yield f"their code{', the newest first' * (len(versions) > 1)}: {listed(versions, 4)}"
 
 
-def attention(cluster: ClusterOption = None, json: JsonOption = False) -> None:
-    answer = connect(cluster).get("/v1/attention")
+def attention(
+    check: Annotated[
+        bool,
+        Option(
+            "--check",
+            help="For monitors: exit with 6 if something needs you, and with 3 if that is not known.",
+        ),
+    ] = False,
+    cluster: ClusterOption = None,
+    json: JsonOption = False,
+) -> int:
+    try:
+        answer = connect(cluster).get("/v1/attention")
+    except (CliError, OncekeeperError) as error:
+        if check:
+            raise CliError(str(error), UNREACHABLE) from None
+        raise
     if json:
         print_json(answer)
-        return
-    for need in answer["needs"]:
+    else:
+        _print_needs(answer["needs"])
+    return NEEDS_YOU if check and answer["needs"] else DONE
+
+
+def _print_needs(needs: Sequence[dict[str, Any]]) -> None:
+    for need in needs:
         print(one_line(need["title"]) + (f" ({_since(need['since'])})" if need["since"] else ""))
         print(f"    {one_line(need['command'])}")
         if need["detail"]:
             print(f"    {one_line(need['detail'])}")
-    if not answer["needs"]:
+    if not needs:
         print("nothing needs you")
 
 

@@ -227,9 +227,7 @@ def test_the_console_prints_links_and_access_keys_work(terminal: Terminal) -> No
     console.wait(60)
 
     serve, link = commands_of(remote)
-    read_until(
-        terminal.start(serve.replace("10.0.0.5", "10.0.0.1")), "https://ops.example.com/tasks/#/login/"
-    )
+    assert "/login/" not in read_until(terminal.start(serve.replace("10.0.0.5", "10.0.0.1")), "to sign in")
     assert terminal.run(link).startswith("https://ops.example.com/tasks/#/login/")
 
     (key,) = re.findall(r"^ann\.\S+", follow(terminal, access)[0], re.M)
