@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import re
 import threading
 import time
 from collections.abc import Callable
@@ -14,17 +13,12 @@ from typing import Final, TypeVar
 import psycopg
 
 from oncekeeper.errors import OncekeeperError
+from oncekeeper.log.postgresql.server_record import REFUSALS, Failure, failure_of
 
 T = TypeVar("T")
 
 PAUSE_S_MIN, PAUSE_S_MAX = 0.1, 2.0
 TELL_S: Final = 30.0
-# libpq gives no SQLSTATE for a refused connection. If a server says these in another language, the container waits,
-# and logs the reason.
-_WRONG_URL: Final = re.compile(
-    "authentication failed|no password supplied|pg_hba.conf|does not exist|no such (user|database)"
-    "|does not support SSL|certificate|invalid .* value"
-)
 
 _log = logging.getLogger("oncekeeper.node")
 
@@ -48,7 +42,9 @@ async def when_database_answers(ask: Callable[[], T]) -> T:
 def _may_pass(error: BaseException | None) -> bool:
     while error is not None and not isinstance(error, psycopg.Error):
         error = error.__cause__ or error.__context__
-    return isinstance(error, psycopg.OperationalError) and not _WRONG_URL.search(str(error))
+    if not isinstance(error, psycopg.OperationalError):
+        return False
+    return failure_of(error) not in (*REFUSALS, Failure.WRONG_URL)
 
 
 def _in_daemon_thread(ask: Callable[[], T]) -> asyncio.Future[T]:

@@ -29,6 +29,7 @@ from oncekeeper.host.systems import wait_for_lock
 from oncekeeper.log.postgresql.address import parse_url
 from oncekeeper.log.postgresql.connection import Connection
 from oncekeeper.log.postgresql.provider_urls import secrets_of
+from oncekeeper.log.postgresql.server_connection import ServerConnection
 from oncekeeper.node.cluster.directory import UNBORN, ClusterDirectory, change_shared, exists, open_cluster
 from oncekeeper.node.cluster.files import ClusterError, write_atomically
 from oncekeeper.node.cluster.first_use import DRAFT, WHOLE, move_up
@@ -106,7 +107,7 @@ def _refuse_missing_password(identity: Identity) -> None:
     """Nodes with disks keep the URL in their files, so they get it without its password."""
     hidden = dict.fromkeys(secrets_of(identity.log.url))
     try:
-        psycopg.connect(**{**parse_url(identity.log.url).parameters, **hidden}).close()  # type: ignore[arg-type]
+        ServerConnection.open({**parse_url(identity.log.url).parameters, **hidden}, "command").close()
     except psycopg.OperationalError as error:
         raise ClusterError(
             "Raft nodes take the database's password from ~/.pgpass or PGPASSWORD, and not from its URL. Put it "

@@ -26,9 +26,10 @@ from psycopg.conninfo import conninfo_to_dict
 from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
 from oncekeeper.errors import InvalidTask
+from oncekeeper.log.postgresql import server_connection
 from oncekeeper.log.postgresql.provider_urls import secrets_of
+from oncekeeper.log.postgresql.server_connection import NoAnswer, ServerConnection
 from oncekeeper.log.postgresql.urls import (
-    DEFAULTS,
     end_silent_writers,
     has_schema,
     has_table,
@@ -60,10 +61,9 @@ from oncekeeper.worker.causes import Cause
 T = TypeVar("T")
 
 FORMAT = 1
-CONNECT_S = 3
 AWAY_S = 3.0  # for this long after a failure, reads fail at once, and do not wait for the server
 READ_MS = 5000
-ANSWER_S = 9.0  # a little more than connecting and reading may take
+ANSWER_S = 9.0  # how long a view waits for the history; the thread that reads may go on for longer
 WRITE_MS = 120_000
 LOCK_MS = 5000
 SILENT_S = 30.0
@@ -128,9 +128,9 @@ EVENT = {
 }  # fmt: skip
 
 
-class HistoryConnection(psycopg.Connection[tuple[Any, ...]]):
-    """A connection that leaves no state in its session, because a pooler may give the session to the user's
-    application next."""
+class HistoryConnection(ServerConnection):
+    """Its settings last only for a transaction, because a pooler may give the session to the user's application
+    next."""
 
     schema: str
     limit_ms: int  # for each statement
@@ -139,8 +139,10 @@ class HistoryConnection(psycopg.Connection[tuple[Any, ...]]):
     def ours(self) -> Iterator[None]:
         """A transaction in which the names of tables mean those of the history."""
         path = f'"{self.schema}", pg_temp'  # if pg_temp is not named, temporary tables come first
+        # Wait a little longer than the server's own limit, whose error says more.
+        self.answer_s = max(server_connection.ANSWER_S, self.limit_ms / 1000 + 1)
         try:
-            with self.transaction():
+            with self.atomic():
                 self.execute(_SETTINGS, (path, str(self.limit_ms), str(LOCK_MS), f"{SILENT_S * 1000:.0f}"))
                 yield
         except errors.LockNotAvailable:
@@ -156,12 +158,9 @@ def open_history(url: str, cluster_id: str, limit_ms: int = WRITE_MS) -> History
     except ValueError as error:
         raise HistoryAway(f"history: {error}") from None
     try:
-        parameters: dict[str, Any] = {**DEFAULTS, "connect_timeout": CONNECT_S, **conninfo_to_dict(address)}
-        parameters |= {**secrets_of(url), "client_encoding": "UTF8"}
-        db = HistoryConnection.connect(**parameters, autocommit=True, prepare_threshold=None)
-        db.schema, db.limit_ms = schema, limit_ms
-        # With the user's own default, SERIALIZABLE, we could make transactions of the application fail.
-        db.isolation_level = psycopg.IsolationLevel.READ_COMMITTED
+        db = HistoryConnection.open({**conninfo_to_dict(address), **secrets_of(url)}, "history")
+        db.schema = schema
+        db.limit_ms = limit_ms
         try:
             _prepare(db, cluster_id)
         except BaseException:
@@ -405,7 +404,9 @@ class HistoryDatabase:
         with self._lock:
             db, self._idle = self._idle, None
         try:
-            if db is not None:
+            if db is not None and db.is_spent:
+                db.close()
+            elif db is not None:
                 try:
                     return self._fetch(db, query, values)
                 except psycopg.OperationalError:
@@ -422,6 +423,8 @@ class HistoryDatabase:
                 found = db.execute(query.encode(), values, binary=True).fetchall()
         except errors.QueryCanceled as error:
             db.close()
+            if isinstance(error, NoAnswer):
+                raise
             raise SearchTooLong(_TOO_LONG) from error
         except BaseException:
             db.close()

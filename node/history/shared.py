@@ -53,6 +53,8 @@ class SharedHistory(HistoryDatabase):
     def writing(self) -> Iterator[HistoryConnection]:
         """Lends the connection. Raises HistoryAway."""
         with self._in_use:
+            if self._idle is not None and self._idle.is_spent:
+                self.close()
             db = self._idle = self._idle or open_history(self._url, self._cluster_id, READ_MS)
             db.limit_ms = WRITE_MS
             try:

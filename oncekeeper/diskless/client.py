@@ -43,9 +43,11 @@ class OwnLine:
             weakref.finalize(self, end.close).atexit = False  # the program's own exit handlers may still ask
 
     def open(self) -> bool:
+        if self._connection is not None and self._connection.raw.is_spent:
+            self.close()
         try:
             if (connection := self._connection) is None:
-                connection = self._connection = Connection(self.address)
+                connection = self._connection = Connection(self.address, "questions")
                 self.ring = ring_of(identity_at(connection, self._url, create=False).log)
                 connection.raw.add_notify_handler(lambda _: self.wake())
                 if self._listens is None:

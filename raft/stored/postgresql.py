@@ -19,6 +19,7 @@ from oncekeeper.host.systems import return_free_memory
 from oncekeeper.log.postgresql.address import PostgresAddress
 from oncekeeper.log.postgresql.connection import Connection
 from oncekeeper.log.postgresql.loop_connection import LoopConnection
+from oncekeeper.log.postgresql.server_connection import ORPHAN_LOCK_MS
 from oncekeeper.raft.consensus.base import StateMachine
 from oncekeeper.raft.messages import INDEX_MAX, TOKEN_END
 from oncekeeper.raft.stored.rows import (
@@ -40,7 +41,11 @@ ROWS_KEPT_MS: Final = 120_000
 TRIM_ROWS: Final = 5_000
 _TRIMMED: Final = -1
 
-_EXCHANGE = "SELECT * FROM {}.ledger_exchange(?::bigint, ?::bigint, ?::bigint, ?::bytea)"
+# Behind a pooler the session has no limit for locks, and the backend of a killed container would wait for ever.
+_EXCHANGE = (
+    "SELECT * FROM {}.ledger_exchange(?::bigint, ?::bigint,"
+    f" CASE WHEN set_config('lock_timeout', '{ORPHAN_LOCK_MS}', true) <> '' THEN ?::bigint END, ?::bytea)"
+)
 _HEAD = "SELECT body FROM {}.ledger_snapshots WHERE part = 0 ORDER BY number DESC LIMIT 1"
 _PART = "SELECT body FROM {}.ledger_snapshots WHERE (number, mark, part) = (?, ?, ?)"
 # Each part needs the snapshot's row and the part before, because the database may go back between two parts.
@@ -83,7 +88,7 @@ class PostgresRows:
 
     def _connect(self) -> Connection:
         try:
-            connection = Connection(self._address)
+            connection = Connection(self._address, "ledger")
             connection.prepare_all()
         except psycopg.Error as error:
             raise StoreAway(f"{self._address}: {' '.join(str(error).split())}") from error

@@ -28,6 +28,7 @@ from oncekeeper.log.postgresql.address import parse_url
 from oncekeeper.log.postgresql.listener import LogListener
 from oncekeeper.log.postgresql.log import PostgresLog
 from oncekeeper.log.postgresql.loop_connection import LoopConnection
+from oncekeeper.log.postgresql.server_connection import ServerConnection
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import wall_ms
 from tests.support.log_suite import NOW_MS, ids_in, keyed, run
@@ -704,32 +705,32 @@ def test_behind_a_pooler_that_works_by_sessions_nodes_are_notified(
 def test_a_pooler_that_gives_the_numbers_of_the_server_is_noticed(
     url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connection.Connection, "is_pooled", False)
+    monkeypatch.setattr(ServerConnection, "is_pooled", False)
     log = opened(url)
     for number in range(1, 4):
         log.append([run(number, 1)])
         log.open().raw.execute("DEALLOCATE ALL")  # another process of the server knows none of them
     assert content(log) == [1, 2, 3]
-    assert connection.Connection.is_pooled
+    assert ServerConnection.is_pooled
     log.close()
 
 
 def test_a_node_notices_such_a_pooler_although_it_only_reads(
     url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connection.Connection, "is_pooled", False)
+    monkeypatch.setattr(ServerConnection, "is_pooled", False)
     node = listening(url)
     with node as (listener, _):
         line = listener._link
         assert line is not None
         node.loop.call_soon_threadsafe(line.ask, "DEALLOCATE ALL", (), lambda rows: None, lambda reason: None)
-        eventually("it is noticed", lambda: connection.Connection.is_pooled)
+        eventually("it is noticed", lambda: ServerConnection.is_pooled)
 
 
 def test_behind_such_a_pooler_no_log_reads_from_the_tables_of_another(
     server: PostgresServer, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connection.Connection, "is_pooled", False)
+    monkeypatch.setattr(ServerConnection, "is_pooled", False)
     logs = [opened(url, cluster_id="c1"), opened(log_url(server.port), cluster_id="c2")]
     first, second = (log.open() for log in logs)
 

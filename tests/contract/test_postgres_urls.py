@@ -53,7 +53,7 @@ def test_one_url_serves_log_history_and_outbox(form: str, ports: dict[str, int],
         analyze(db)
         assert drop_partitions(db, 2 * 10**12) == ["attempts_19890306", "events_19890306"]
         assert reader.attempts(1) == []
-        assert db.info.get_parameters()["connect_timeout"] == ("17" if "connect_timeout" in url else "3")
+        assert db.info.get_parameters()["connect_timeout"] == ("17" if "connect_timeout" in url else "5")
     engine = inner(opened(url))
     EngineOutbox("shop", engine).create()
     with engine.begin() as connection:

@@ -7,7 +7,7 @@ import psycopg
 from psycopg.conninfo import conninfo_to_dict
 
 from oncekeeper.log.postgresql.provider_urls import secrets_of
-from oncekeeper.log.postgresql.urls import DEFAULTS, is_clear, split_schema
+from oncekeeper.log.postgresql.urls import is_clear, split_schema
 
 
 class PostgresAddress(msgspec.Struct, frozen=True):
@@ -39,6 +39,4 @@ def parse_url(url: str, called: str = "log") -> PostgresAddress:
             "or PGPASSFILE, for nodes and clients"
         )
     place = f"{given.get('host', 'localhost')}/{given.get('dbname', given.get('user', ''))}"
-    return PostgresAddress(
-        {**DEFAULTS, **given, **secrets_of(url)}, schema, f"PostgreSQL {place}, schema {schema}"
-    )
+    return PostgresAddress({**given, **secrets_of(url)}, schema, f"PostgreSQL {place}, schema {schema}")

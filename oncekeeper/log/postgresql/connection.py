@@ -1,4 +1,5 @@
 """A connection to PostgreSQL that takes the statements of a log in tables (oncekeeper/log/tables/log.py).
+The rules for opening, waiting and closing are those of oncekeeper/log/postgresql/server_connection.py.
 
 It needs no state in the session, and no locks beyond a transaction. So a connection pooler may stand in between,
 also one that gives each transaction another connection. Only without a pooler does it change settings of the
@@ -13,7 +14,6 @@ from __future__ import annotations
 import hashlib
 import itertools
 import re
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from functools import lru_cache
@@ -29,11 +29,10 @@ from psycopg.rows import TupleRow
 
 from oncekeeper.log.postgresql.address import PostgresAddress
 from oncekeeper.log.postgresql.parameters import encode_parameters
+from oncekeeper.log.postgresql.server_connection import ServerConnection
+from oncekeeper.log.postgresql.server_record import Purpose
 from oncekeeper.log.postgresql.urls import end_silent_writers
 
-ANSWER_S = 20.0
-"""How long to wait for an answer. A server that is suspended, or whose disk hangs, would keep its clients waiting
-for ever."""
 LONG_ANSWER_S = 1800.0
 IDLE_S = 10.0
 """The server ends a transaction whose client says nothing for this long, because others wait for its locks: a
@@ -41,7 +40,6 @@ program that is suspended, for example."""
 LOCK_S = 12.0
 """A writer that has waited this long for a lock checks whether the lock's holder has stopped in the middle of a
 packet. The server does not notice that case. This time is more than IDLE_S, and less than ANSWER_S."""
-CANCEL_S = 2.0
 _LIMITS = (
     "SELECT set_config('idle_in_transaction_session_timeout', ?, true), set_config('lock_timeout', ?, true)"
 )
@@ -51,9 +49,6 @@ _BY_INDEX = ", set_config('enable_seqscan', 'off', true), set_config('jit', 'off
 the index. A plan that has no index to use now seems very costly, and must not be compiled for that reason."""
 _BINARY = [int(Format.BINARY)]
 _PROBES = 8
-_VANISHED = (("tcp_keepalives_idle", "5"), ("tcp_keepalives_interval", "3"), ("tcp_keepalives_count", "3"))
-"""With these settings the server notices within 15 s that a client's machine has vanished. By default it would keep
-the locks for two hours."""
 
 TABLES = ("meta", "partitions", "batches", "keys", "aside", "delayed", "delayed_counts")
 _TABLE = re.compile(rf"\b(FROM|INTO|UPDATE|JOIN) ({'|'.join(TABLES)})\b")
@@ -70,29 +65,6 @@ by their keys: a plan that was made for a small table also suits a large one."""
 NOT_PREPARED = ("26000", "42P05")
 """SQLSTATEs for a prepared statement that is missing, or there already: a pooler has changed the connection."""
 _VALUES_MAX = 10_000  # in one statement; the protocol allows 65,535
-
-
-class _Connection(psycopg.Connection[TupleRow]):
-    answer_s = ANSWER_S
-
-    def wait(self, gen: Any, *args: Any, **options: Any) -> Any:
-        if "timeout" in options:  # psycopg waits for notifications
-            return super().wait(gen, *args, **options)
-        began_s = time.monotonic()
-        try:
-            return super().wait(gen, *args, **{"timeout": self.answer_s, **options})
-        except psycopg.OperationalError as error:
-            if error.sqlstate is not None or self.closed or time.monotonic() < began_s + self.answer_s:
-                raise
-            if not self.pgconn.pipeline_status:
-                # Otherwise the server's process would keep waiting for its lock, and keep one of the user's
-                # connections. A pipeline has a limit for locks, and its COMMIT must go on waiting for a synchronous
-                # replica.
-                with suppress(psycopg.Error):
-                    self.cancel_safe(timeout=CANCEL_S)
-            # The answer may still come, and would be mistaken for the next statement's answer.
-            self.pgconn.finish()
-            raise psycopg.errors.QueryCanceled(f"no answer within {self.answer_s:.0f} s") from error
 
 
 class SentStatement:
@@ -116,8 +88,9 @@ class SentStatement:
 
     @property
     def is_commit(self) -> bool:
-        """Whether it is the server's answer to a COMMIT that has stored something."""
-        return self.result is not None and self.result.command_status == b"COMMIT"
+        """Whether it is the server's answer to a COMMIT that has stored something durably."""
+        is_stored = self.result is not None and self.result.command_status == b"COMMIT"
+        return is_stored and not self._connection.raw.unreplicated
 
     def _read(self) -> PGresult:
         if self.result is None:
@@ -127,43 +100,19 @@ class SentStatement:
 
 
 class Connection:
-    is_pooled = False
-    """Set for the whole process when one of its connections meets a pooler that hides itself."""
-
-    def __init__(self, address: PostgresAddress) -> None:
+    def __init__(self, address: PostgresAddress, purpose: Purpose = "command") -> None:
         """Connects. Raises psycopg.Error."""
         self.schema = address.schema
         self._address = address
-        self.raw = _Connection.connect(
-            **address.parameters,  # type: ignore[arg-type]
-            autocommit=True,
-            prepare_threshold=None,
-        )
-        # The user's own default could be another level, in which concurrent appends fail.
-        self.raw.isolation_level = psycopg.IsolationLevel.READ_COMMITTED
-        self._writer, self._reader = Transformer(self.raw), Transformer(self.raw)
+        self.raw = ServerConnection.open(address.parameters, purpose)
+        self.has_other_isolation = self.raw.has_other_isolation
+        self.is_direct = self.raw.is_direct
+        self._tag = self.raw.tag
+        self._writer = Transformer(self.raw)
+        self._reader = Transformer(self.raw)
         self._unread: list[SentStatement] = []
-        self._prepares = self._prepares_all = False
+        self._prepares_all = False
         self._prepared: dict[tuple[bytes, tuple[int, ...]], bytes] = {}
-        self.unreplicated = ""
-        """What the server said if somebody has cancelled a COMMIT that waited for a synchronous replica. The COMMIT
-        itself then reports success."""
-        self.raw.add_notice_handler(self._noticed)
-        ((process, level),) = self.execute(
-            "SELECT pg_backend_pid(), current_setting('transaction_isolation')"
-        ).fetchall()
-        self.has_other_isolation: bool = level != "read committed"
-        """Whether a statement outside of our transactions gets another level than READ COMMITTED."""
-        # Detect a pooler: the pid that it gives its clients differs from that of the server's process.
-        self._prepares = process == self.raw.info.backend_pid and not self.is_pooled
-        if self._prepares:
-            for setting in _VANISHED:
-                self.execute("SELECT set_config(?, ?, false)", setting)
-
-    @property
-    def is_direct(self) -> bool:
-        """Whether no pooler stands in between."""
-        return self._prepares
 
     def close(self) -> None:
         self.raw.close()
@@ -183,9 +132,9 @@ class Connection:
     def keeps_session(self) -> bool:
         """Whether the server's process is ours alone. If a pooler works by transactions, we get another process now
         and then, or a second connection gets ours. Raises psycopg.Error."""
-        if self._prepares:
+        if self.is_direct:
             return True
-        with closing(Connection(self._address).raw) as other:
+        with closing(self._another()) as other:
             ours = self._process()
             for _ in range(_PROBES):
                 # Ask twice for ours: a pooler may hand out two processes in turn.
@@ -194,18 +143,18 @@ class Connection:
                     return False
         return True
 
-    def _noticed(self, notice: psycopg.errors.Diagnostic) -> None:
-        if notice.source_function == "SyncRepWaitForLSN":
-            self.unreplicated = f"{notice.message_primary}: {notice.message_detail}"
+    def _another(self) -> ServerConnection:
+        return ServerConnection.open(self._address.parameters, self.raw.purpose)
 
     @contextmanager
     def patient(self) -> Iterator[None]:
         """For statements that change millions of rows."""
+        usual_s = self.raw.answer_s
         self.raw.answer_s = LONG_ANSWER_S
         try:
             yield
         finally:
-            self.raw.answer_s = ANSWER_S
+            self.raw.answer_s = usual_s
 
     @contextmanager
     def begun(self, plans_once: bool = False) -> Iterator[None]:
@@ -243,21 +192,21 @@ class Connection:
 
     def _end_silent_writers(self) -> None:
         # If this fails, the caller still gets the first error, and the next writer tries it again.
-        with suppress(psycopg.Error), closing(Connection(self._address).raw) as other:
+        with suppress(psycopg.Error), closing(self._another()) as other:
             for table in ("meta", "partitions", "aside"):
                 end_silent_writers(other, self.schema, table, IDLE_S)
 
     @contextmanager
     def transaction(self) -> Iterator[None]:
         """A transaction whose statements are sent one by one."""
-        with self.raw.transaction():
+        with self.raw.atomic():
             self.execute(f"SET LOCAL idle_in_transaction_session_timeout = {IDLE_S * 1000:.0f}")
             yield
 
     def prepare_all(self) -> None:
         """From now on, prepares all statements of pipelines, if there is no pooler. The server may plan them while
         a table is small, so it must not plan to read whole tables."""
-        if self._prepares:
+        if self.is_direct:
             self._prepares_all = True
             for setting in ("enable_seqscan", "jit"):
                 self.execute("SELECT set_config(?, 'off', false)", (setting,))
@@ -283,8 +232,8 @@ class Connection:
             sent = self._writer.dump_sequence(values, [PyFormat.AUTO] * len(values))
             types, formats = self._writer.types or (), self._writer.formats
         server = self.raw.pgconn
-        if not (server.pipeline_status and self._prepares and (is_frequent or self._prepares_all)):
-            server.send_query_params(text, sent, types, formats, Format.BINARY)
+        if not (server.pipeline_status and self.is_direct and (is_frequent or self._prepares_all)):
+            server.send_query_params(self._tag + text, sent, types, formats, Format.BINARY)
             return 1
         name = self._prepared.get((text, types))
         is_new = name is None
@@ -293,7 +242,7 @@ class Connection:
             # log has used the same number.
             digest = hashlib.blake2b(text + repr(types).encode(), digest_size=16)
             name = self._prepared[text, types] = b"oncekeeper_" + digest.hexdigest().encode()
-            server.send_prepare(name, text, types)
+            server.send_prepare(name, self._tag + text, types)
         server.send_query_prepared(name, sent, formats, Format.BINARY)
         return 1 + is_new
 
@@ -343,10 +292,7 @@ class Connection:
 def raise_error(result: PGresult) -> None:
     """Raises psycopg.Error if the server answered with an error."""
     if result.status == ExecStatus.FATAL_ERROR:
-        error = psycopg.errors.error_from_result(result)
-        if error.sqlstate in NOT_PREPARED:
-            Connection.is_pooled = True
-        raise error
+        raise psycopg.errors.error_from_result(result)
 
 
 @lru_cache(maxsize=512)

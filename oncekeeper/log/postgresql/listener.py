@@ -54,7 +54,10 @@ REMEMBER_S = 5.0
 GONE_S = 3.0
 """A connection is certainly gone this long after its client was killed."""
 FEW_TASKS = 64
-_ENDS = "SELECT partition, \"end\", (SELECT value FROM meta WHERE name = 'life'){} FROM partitions"
+_ENDS = (
+    "SELECT partition, \"end\", (SELECT value FROM meta WHERE name = 'life'),"
+    " current_setting('transaction_read_only') = 'on'{} FROM partitions"
+)
 OnWake = Callable[[frozenset[int] | None], None]
 
 
@@ -90,6 +93,7 @@ class LogListener:
         """Only this object may use ``log``. ``memory``: the file that keeps the log's life and ends."""
         self.on_new_life: Callable[[], None] = lambda: None
         self._log = log
+        log.purpose = "listener"
         self._memory = memory
         self._lives, self._ends = (Lives("", []), {}) if memory is None else read_lives(memory)
         self._written: tuple[str, dict[int, int]] = ("", {})
@@ -276,7 +280,7 @@ class LogListener:
         def answered(rows: Sequence[tuple[Any, ...]]) -> None:
             untold = self._untold
             self._polled(seen, rows)
-            for watch, value in zip(watches, rows[0][3:], strict=True):
+            for watch, value in zip(watches, rows[0][4:], strict=True):
                 watch.on_value(value)
             if link is self._link:
                 wait_s = self._next_poll_s(link, has_missed=self._untold > untold)
@@ -287,6 +291,9 @@ class LogListener:
         link.ask(_ENDS.format(more), (), answered, lambda reason: None)
 
     def _polled(self, seen: Mapping[int, int], rows: Sequence[tuple[Any, ...]]) -> None:
+        if rows[0][3] and self._link is not None:
+            self._link.found_read_only()  # a listener writes too seldom to notice it by an error
+            return
         if rows[0][2] != self._log.lives.life:
             self._leave("a pooler has kept the connection while the server was restarted")
             return

@@ -37,6 +37,7 @@ from oncekeeper.log.postgresql.connection import NOT_PREPARED, Connection
 from oncekeeper.log.postgresql.lives import STANDS, Lives, Seen, follow_life
 from oncekeeper.log.postgresql.rush import COVERED_S, RUSH, Rush
 from oncekeeper.log.postgresql.schema import prepare
+from oncekeeper.log.postgresql.server_record import Purpose
 from oncekeeper.log.run_port import PageWrite
 from oncekeeper.log.tables.log import RUNS_BELOW, Bounds, Piece
 from oncekeeper.log.tables.run_log import TableRunLog
@@ -47,9 +48,10 @@ _log = logging.getLogger("oncekeeper.log")
 
 _UNKNOWN = ("08", "40003", "57", "58", "XX")
 """SQLSTATEs that leave open whether a COMMIT was carried out: the connection or the server failed."""
-_CUT = ("08", "57P", "55P03", *NOT_PREPARED)
+_CUT = ("08", "57P", "55P03", "25006", *NOT_PREPARED)
 """SQLSTATEs after which a new connection may work: this one was ended, perhaps long ago; or a pooler has moved it
-to another process; or it waited too long for a lock, whose holder we may have ended since."""
+to another process; or it waited too long for a lock, whose holder we may have ended since; or its server has
+become read-only."""
 
 
 class _Reconnect(Unsent):
@@ -59,6 +61,8 @@ class _Reconnect(Unsent):
 
 class PostgresLog(TableRunLog):
     """A TaskLog in PostgreSQL. It connects when it is first used, and again after an error."""
+
+    purpose: Purpose = "log"
 
     def __init__(
         self,
@@ -90,11 +94,12 @@ class PostgresLog(TableRunLog):
 
     def open(self) -> Connection:
         """Returns the connection, and connects if there is none. Raises LogUnusable."""
-        if self._connection is not None and not self._connection.raw.closed:
+        if self._connection is not None and not self._connection.raw.is_spent:
             return self._connection
+        self.close()
         connection = None
         try:
-            connection = Connection(self.address)
+            connection = Connection(self.address, self.purpose)
             is_diskless = prepare(connection, self.address, self._create, self._partitions, self.cluster_id)
             # Other clusters may have nodes of a release that ignores RUSH.
             self._may_rush = is_diskless and not connection.has_other_isolation
@@ -109,10 +114,7 @@ class PostgresLog(TableRunLog):
         return connection
 
     def _text(self, error: Exception) -> str:
-        text = " ".join(str(error).split())
-        if "read-only" in text:  # libpq says so without a code
-            text += ". In the URL, name the server that takes writes, or all: postgresql://USER@HOST1,HOST2/DATABASE"
-        return f"{self.address}: {text}"
+        return f"{self.address}: {' '.join(str(error).split())}"
 
     # --- writing --------------------------------------------------------------------------------------------------
 
@@ -151,8 +153,6 @@ class PostgresLog(TableRunLog):
                     connection.execute("SELECT pg_notify(?, ?)", (connection.schema, grown_text(self._grown)))
             if not commit.is_commit:
                 raise Unsent(f"{self.address}: the transaction was rolled back")
-            if connection.unreplicated:
-                raise UnknownAppend(f"{self.address}: {connection.unreplicated}")
         except (psycopg.Error, LogUnusable) as error:
             self.close()
             if commit is None or not commit.is_commit:
@@ -225,9 +225,6 @@ class PostgresLog(TableRunLog):
         except psycopg.Error as error:
             self.close()
             raise self._failure(error, is_committing=True) from error
-        if connection.unreplicated:
-            self.close()
-            raise UnknownAppend(f"{self.address}: {connection.unreplicated}")
         if (now_s := time.monotonic()) > self._rush.told_s + COVERED_S:
             try:
                 connection.commit_one("SELECT pg_notify(?, ?)", (connection.schema, RUSH))

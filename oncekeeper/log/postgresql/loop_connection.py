@@ -3,6 +3,9 @@
 A thread would have to be woken for each notification and each question, and then wake the event loop. That takes
 more processor time than to read a single task.
 
+It applies the rules of oncekeeper/log/postgresql/server_connection.py without blocking. The backend of a statement
+that it gives up is ended when its owner connects again.
+
 A pooler gets one statement at a time. When PgBouncer has passed on an answer, it may give the server's process to
 another client, although that process has got a part of our next statement.
 """
@@ -11,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import select
+import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -20,9 +24,11 @@ from psycopg.pq import ExecStatus
 from psycopg.pq.abc import PGresult
 
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.postgresql.connection import ANSWER_S, Connection, raise_error
+from oncekeeper.log.postgresql import server_connection
+from oncekeeper.log.postgresql.connection import Connection, raise_error
 
 CHECKS = 20
+_READ_ONLY = "the server has become read-only"
 OnAnswer = Callable[[list[tuple[Any, ...]]], None]
 OnFailed = Callable[[str], None]
 
@@ -49,7 +55,7 @@ class LoopConnection:
         self._server.enter_pipeline_mode()
         self._loop.add_reader(self._socket, self._readable)
         self._silent_checks = 0
-        self._check()
+        self._timer = self._loop.call_soon(self._check)
 
     def ask(self, statement: str, values: Sequence[Any], answer: OnAnswer, failed: OnFailed) -> None:
         """Calls ``answer`` later with the rows, or ``failed`` with the reason."""
@@ -69,7 +75,7 @@ class LoopConnection:
             if self._server.flush():
                 self._loop.add_writer(self._socket, self._writable)
         except psycopg.Error as error:
-            self._break(str(error))
+            self._failed(error)
 
     async def rows(self, statement: str, values: Sequence[Any] = ()) -> list[tuple[Any, ...]]:
         """Raises LogUnusable. The statement may have been committed all the same."""
@@ -87,11 +93,17 @@ class LoopConnection:
     def _check(self) -> None:
         """Ends the connection if the server does not answer. It counts looks, and not seconds: if this process was
         paused, the answer may wait unread."""
+        raw, answer_s = self._connection.raw, server_connection.ANSWER_S
         self._silent_checks = self._silent_checks + 1 if self._asked else 0
+        silent_s = (self._silent_checks - 1) * answer_s / CHECKS
+        raw.waits_since_s = time.monotonic() - silent_s if self._asked else 0.0
         if self._silent_checks > CHECKS:
-            self._break(f"no answer within {ANSWER_S:.0f} s")
+            raw.note_silence()
+            self._failed(server_connection.NoAnswer(answer_s))
+        elif raw.is_outdated:
+            self._break(_READ_ONLY)
         else:
-            self._timer = self._loop.call_later(ANSWER_S / CHECKS, self._check)
+            self._timer = self._loop.call_later(answer_s / CHECKS, self._check)
 
     def release(self, reason: str) -> None:
         """Ends the use of the connection. The caller closes it."""
@@ -103,6 +115,13 @@ class LoopConnection:
             for _, failed in self._asked:
                 failed(reason)
 
+    def found_read_only(self) -> None:
+        self._failed(psycopg.errors.ReadOnlySqlTransaction(_READ_ONLY))
+
+    def _failed(self, error: psycopg.Error) -> None:
+        self._connection.raw.note_error(error)
+        self._break(str(error))
+
     def _break(self, reason: str) -> None:
         if self._socket >= 0:
             self.release(reason)
@@ -113,7 +132,7 @@ class LoopConnection:
             if not self._server.flush():
                 self._loop.remove_writer(self._socket)
         except psycopg.Error as error:
-            self._break(str(error))
+            self._failed(error)
         else:
             self._readable()  # libpq also reads while it writes
 
@@ -130,6 +149,7 @@ class LoopConnection:
                 raise_error(result)
                 if result.status == ExecStatus.PIPELINE_SYNC:
                     assert self._result is not None
+                    self._connection.raw.check_replicated()
                     answer, _ = self._asked.popleft()
                     self._silent_checks = 0
                     answer(self._connection.rows_of(self._result))
@@ -143,4 +163,4 @@ class LoopConnection:
             if self._socket >= 0 and self._errors.poll(0):
                 self._loop.call_soon(self._readable)
         except psycopg.Error as error:
-            self._break(str(error))
+            self._failed(error)

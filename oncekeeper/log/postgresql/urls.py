@@ -16,20 +16,6 @@ if TYPE_CHECKING:
 SCHEMA_DEFAULT = "oncekeeper"
 OWN_SCHEMA = "oncekeeper_schema"
 """Another name of the parameter ``schema``, for a URL in which that one is meant for the application."""
-DEFAULTS: dict[str, object] = {
-    "application_name": "oncekeeper",
-    "connect_timeout": 5,
-    # A database, a user or the variable PGCLIENTENCODING may have SQL_ASCII. Then psycopg returns bytes for texts.
-    "client_encoding": "UTF8",
-    # Of several hosts, take the one that is no replica.
-    "target_session_attrs": "read-write",
-    # Notice within 15 s that the database's machine has vanished. TCP alone would wait for a quarter of an hour.
-    "tcp_user_timeout": 15_000,
-    "keepalives_idle": 5,
-    "keepalives_interval": 3,
-    "keepalives_count": 3,
-}
-"""Parameters of libpq, where the URL does not have them."""
 _SCHEME = r"postgres(?:ql)?(?:\+\w+)?://"  # SQLAlchemy's URLs also name a driver
 _SCHEMA = re.compile(r"(?!pg_)[a-z_][a-z0-9_]{0,62}")
 # Only URLs that PostgreSQL's library reads as we do. Otherwise it could take a part of a password for the name of a
