@@ -13,7 +13,7 @@ from typing import Final, TypeVar
 import psycopg
 
 from oncekeeper.errors import OncekeeperError
-from oncekeeper.log.postgresql.server_record import REFUSALS, Failure, failure_of
+from oncekeeper.log.postgresql.server_record import REFUSALS, Hindrance, hindrance_of
 
 T = TypeVar("T")
 
@@ -44,7 +44,7 @@ def _may_pass(error: BaseException | None) -> bool:
         error = error.__cause__ or error.__context__
     if not isinstance(error, psycopg.OperationalError):
         return False
-    return failure_of(error) not in (*REFUSALS, Failure.WRONG_URL)
+    return hindrance_of(error) not in (*REFUSALS, Hindrance.WRONG_URL)
 
 
 def _in_daemon_thread(ask: Callable[[], T]) -> asyncio.Future[T]:

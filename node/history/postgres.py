@@ -28,7 +28,7 @@ from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
 from oncekeeper.errors import InvalidTask
 from oncekeeper.log.postgresql import server_connection
 from oncekeeper.log.postgresql.provider_urls import secrets_of
-from oncekeeper.log.postgresql.server_connection import NoAnswer, ServerConnection
+from oncekeeper.log.postgresql.server_connection import ServerConnection, StatementGivenUp
 from oncekeeper.log.postgresql.urls import (
     end_silent_writers,
     has_schema,
@@ -423,7 +423,7 @@ class HistoryDatabase:
                 found = db.execute(query.encode(), values, binary=True).fetchall()
         except errors.QueryCanceled as error:
             db.close()
-            if isinstance(error, NoAnswer):
+            if isinstance(error, StatementGivenUp):
                 raise
             raise SearchTooLong(_TOO_LONG) from error
         except BaseException:

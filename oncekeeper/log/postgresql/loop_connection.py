@@ -99,7 +99,7 @@ class LoopConnection:
         raw.waits_since_s = time.monotonic() - silent_s if self._asked else 0.0
         if self._silent_checks > CHECKS:
             raw.note_silence()
-            self._failed(server_connection.NoAnswer(answer_s))
+            self._failed(server_connection.StatementGivenUp(answer_s))
         elif raw.is_outdated:
             self._break(_READ_ONLY)
         else:

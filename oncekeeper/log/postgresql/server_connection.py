@@ -38,10 +38,10 @@ from psycopg.rows import TupleRow
 from oncekeeper.log.postgresql.server_record import (
     STUCK_S,
     ClosedConnection,
-    Failure,
+    Hindrance,
     Purpose,
     ServerRecord,
-    failure_of,
+    hindrance_of,
     record_of,
 )
 
@@ -86,7 +86,7 @@ _READ_ONLY: Final = (
 )
 
 
-class NoAnswer(errors.QueryCanceled):
+class StatementGivenUp(errors.QueryCanceled):
     """The statement was given up, and its connection is closed. It may have been committed all the same."""
 
     def __init__(self, waited_s: float) -> None:
@@ -139,10 +139,10 @@ class ServerConnection(psycopg.Connection[TupleRow]):
     def open(cls, parameters: Mapping[str, object], purpose: Purpose) -> Self:
         """``parameters``: of libpq. Raises psycopg.Error."""
         record = record_of(parameters)
-        last = record.last_failure(purpose)
-        is_held_up = last is not None and last.failure in (Failure.UNREPLICATED, Failure.LINGERING)
+        last = record.last_hindrance(purpose)
+        is_held_up = last is not None and last.hindrance in (Hindrance.UNREPLICATED, Hindrance.LINGERING)
         if last is not None and is_held_up and time.monotonic() < last.at_s + AGAIN_S:
-            raise psycopg.OperationalError(last.failure.value)
+            raise psycopg.OperationalError(last.hindrance.value)
         try:
             connection = cls._log_in(parameters, purpose, ANSWER_S)
             with _closed_on_error(connection):
@@ -150,7 +150,9 @@ class ServerConnection(psycopg.Connection[TupleRow]):
                 if connection.is_direct:
                     connection.execute(_SESSION)
         except psycopg.Error as error:
-            record.failed(purpose, Failure.SILENT if isinstance(error, NoAnswer) else failure_of(error))
+            record.failed(
+                purpose, Hindrance.SILENT if isinstance(error, StatementGivenUp) else hindrance_of(error)
+            )
             raise
         if obstacle is not None:
             connection.close()
@@ -242,9 +244,9 @@ class ServerConnection(psycopg.Connection[TupleRow]):
             if waited_s > STUCK_S:
                 self.note_silence()
             is_late = error.sqlstate is None and not self.closed and waited_s >= self.answer_s
-            if is_late or isinstance(error, NoAnswer):
+            if is_late or isinstance(error, StatementGivenUp):
                 self._give_up()
-                raise NoAnswer(min(waited_s, self.answer_s)) from error
+                raise StatementGivenUp(min(waited_s, self.answer_s)) from error
             self.note_error(error)
             if self.closed or self.unreplicated:
                 self.close()
@@ -263,7 +265,7 @@ class ServerConnection(psycopg.Connection[TupleRow]):
             self.unreplicated = f"{notice.message_primary}: {notice.message_detail}"
 
     def note_silence(self) -> None:
-        self._record.failed(self.purpose, Failure.SILENT)
+        self._record.failed(self.purpose, Hindrance.SILENT)
 
     def note_error(self, error: psycopg.Error) -> None:
         """Learns from an error of this connection what concerns the others."""
@@ -285,7 +287,7 @@ class ServerConnection(psycopg.Connection[TupleRow]):
         return self.pgconn.transaction_status == TransactionStatus.IDLE and not self.pgconn.pipeline_status
 
     def _while_backend_works(self, gen: PQGen[Any]) -> PQGen[Any]:
-        """Passes a wait of psycopg on, and raises NoAnswer if no answer can come any more."""
+        """Passes a wait of psycopg on, and raises StatementGivenUp if no answer can come any more."""
         heard_s, is_lost = time.monotonic(), False
         try:
             wanted = next(gen)
@@ -294,7 +296,7 @@ class ServerConnection(psycopg.Connection[TupleRow]):
                     heard_s = time.monotonic()
                     is_lost = False
                 elif is_lost:  # not at once: the backend may just have answered
-                    raise NoAnswer(ANSWER_S)
+                    raise StatementGivenUp(ANSWER_S)
                 elif time.monotonic() > heard_s + ANSWER_S:
                     is_lost = self._has_no_working_backend()
                     heard_s = time.monotonic()
@@ -335,7 +337,7 @@ class ServerConnection(psycopg.Connection[TupleRow]):
             with suppress(psycopg.Error), closing(self._second()) as second:  # else the next ``open`` does it
                 second._end_former_backends()
 
-    def _end_former_backends(self) -> Failure | None:
+    def _end_former_backends(self) -> Hindrance | None:
         """Returns why the closed connections of its purpose must not be replaced yet, or None."""
         until_s = time.monotonic() + END_S
         while closed := self._record.unconfirmed():
@@ -349,8 +351,8 @@ class ServerConnection(psycopg.Connection[TupleRow]):
                 break
             if time.monotonic() > until_s:
                 if "SyncRep" in ours:
-                    return Failure.UNREPLICATED
-                return Failure.LINGERING if len(ours) > LINGERING_MAX else None
+                    return Hindrance.UNREPLICATED
+                return Hindrance.LINGERING if len(ours) > LINGERING_MAX else None
             time.sleep(0.02)
         return None
 

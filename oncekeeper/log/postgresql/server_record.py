@@ -24,7 +24,7 @@ TOLD_S = 10.0
 """A failure is reported for this long. A part that needs its connection has tried again by then."""
 
 
-class Failure(enum.Enum):
+class Hindrance(enum.Enum):
     """Why a connection does not work. The texts name no host and no user, because everybody may ask a probe."""
 
     AWAY = "the database cannot be reached"
@@ -39,21 +39,23 @@ class Failure(enum.Enum):
 
 
 # libpq gives no SQLSTATE for a refused connection. If a server says these in another language, it counts as away.
-_FAILURES: Final = (
-    ("server login has been failing", Failure.AWAY),  # PgBouncer's own login, of which it repeats the error
-    ("certificate|pg_hba.conf", Failure.WRONG_URL),
-    ("authentication failed|no password supplied", Failure.PASSWORD),
-    ("not permitted to log in|role .* does not exist|no such user", Failure.USER),
-    ("does not exist|no such database|does not support SSL|invalid .* value", Failure.WRONG_URL),
-    ("too many (connections|clients)|connection slots|no more connections", Failure.FULL),
-    ("session is read-only", Failure.READ_ONLY),
+_HINDRANCES: Final = (
+    ("server login has been failing", Hindrance.AWAY),  # PgBouncer's own login, of which it repeats the error
+    ("certificate|pg_hba.conf", Hindrance.WRONG_URL),
+    ("authentication failed|no password supplied", Hindrance.PASSWORD),
+    ("not permitted to log in|role .* does not exist|no such user", Hindrance.USER),
+    ("does not exist|no such database|does not support SSL|invalid .* value", Hindrance.WRONG_URL),
+    ("too many (connections|clients)|connection slots|no more connections", Hindrance.FULL),
+    ("session is read-only", Hindrance.READ_ONLY),
 )
-REFUSALS: Final = (Failure.PASSWORD, Failure.USER)
+REFUSALS: Final = (Hindrance.PASSWORD, Hindrance.USER)
 
 
-def failure_of(error: Exception) -> Failure:
+def hindrance_of(error: Exception) -> Hindrance:
     """Says why a login has failed."""
-    return next((failure for words, failure in _FAILURES if re.search(words, str(error))), Failure.AWAY)
+    return next(
+        (hindrance for words, hindrance in _HINDRANCES if re.search(words, str(error))), Hindrance.AWAY
+    )
 
 
 class OpenConnection(Protocol):
@@ -71,8 +73,8 @@ class ClosedConnection:
 
 
 @dataclass(frozen=True)
-class Failed:
-    failure: Failure
+class NotedHindrance:
+    hindrance: Hindrance
     at_s: float
 
 
@@ -82,36 +84,36 @@ class ServerRecord:
     def __init__(self) -> None:
         self.demotions = 0
         """How often a write has found the server read-only."""
-        self.refusal: Failed | None = None
+        self.refusal: NotedHindrance | None = None
         """The first refusal of the user or the password since the last login."""
         self._lock = threading.Lock()
         self._open = weakref.WeakSet[OpenConnection]()
         self._closed: set[ClosedConnection] = set()
-        self._failed: dict[Purpose, Failed] = {}
+        self._failed: dict[Purpose, NotedHindrance] = {}
 
     def logged_in(self, connection: OpenConnection) -> None:
         with self._lock:
             self._open.add(connection)
             self.refusal = None
             self._failed = {
-                purpose: each for purpose, each in self._failed.items() if each.failure not in REFUSALS
+                purpose: each for purpose, each in self._failed.items() if each.hindrance not in REFUSALS
             }
 
     def is_open(self, purpose: Purpose) -> None:
         """Ends the report of a failure. Silence is still reported, because it may be that of a lock."""
         with self._lock:
-            if purpose in self._failed and self._failed[purpose].failure is not Failure.SILENT:
+            if purpose in self._failed and self._failed[purpose].hindrance is not Hindrance.SILENT:
                 del self._failed[purpose]
 
-    def failed(self, purpose: Purpose, failure: Failure) -> None:
+    def failed(self, purpose: Purpose, hindrance: Hindrance) -> None:
         with self._lock:
-            self._failed[purpose] = Failed(failure, time.monotonic())
-            if failure in REFUSALS and self.refusal is None:
+            self._failed[purpose] = NotedHindrance(hindrance, time.monotonic())
+            if hindrance in REFUSALS and self.refusal is None:
                 self.refusal = self._failed[purpose]
-            elif failure is Failure.AWAY:
+            elif hindrance is Hindrance.AWAY:
                 self.refusal = None  # an outage must not count as a part of a long refusal
 
-    def last_failure(self, purpose: Purpose) -> Failed | None:
+    def last_hindrance(self, purpose: Purpose) -> NotedHindrance | None:
         return self._failed.get(purpose)
 
     def closed(self, connection: ClosedConnection) -> None:
@@ -127,16 +129,18 @@ class ServerRecord:
         with self._lock:
             self._closed.difference_update(connections)
 
-    def troubles(self) -> dict[Purpose, Failure]:
+    def troubles(self) -> dict[Purpose, Hindrance]:
         now_s = time.monotonic()
         with self._lock:
             stuck = {
-                each.purpose: Failure.SILENT
+                each.purpose: Hindrance.SILENT
                 for each in self._open
                 if 0 < each.waits_since_s < now_s - STUCK_S
             }
             return stuck | {
-                purpose: each.failure for purpose, each in self._failed.items() if now_s < each.at_s + TOLD_S
+                purpose: each.hindrance
+                for purpose, each in self._failed.items()
+                if now_s < each.at_s + TOLD_S
             }
 
 
