@@ -95,7 +95,7 @@ def run(
         ),
     ] = SetUp.RAFT,
     duration: Annotated[
-        float, typer.Option(parser=seconds, help="How long containers-churn repeats its faults.")
+        float, typer.Option(parser=seconds, help="How long containers-churn and database-faults go on.")
     ] = 60.0,
     report: Annotated[
         Path | None,

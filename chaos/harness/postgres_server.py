@@ -92,7 +92,7 @@ class PostgresServer:
 
     def remove(self) -> None:
         """Kills the server if it runs, and deletes its data."""
-        with suppress(RuntimeError):
+        with suppress(RuntimeError, FileNotFoundError):  # it does not run, or has been removed
             self.kill()
         shutil.rmtree(self._home, ignore_errors=True)
 
@@ -121,8 +121,8 @@ def pooled(
     passwords: Path | None = None,
 ) -> Iterator[int]:
     """The port of a PgBouncer in front of a server, which gives each transaction another connection. It logs in as
-    ``user``, whatever its clients say. With ``passwords``, an ``auth_file`` that every user may read, it checks each
-    client, and logs in under the client's name."""
+    ``user``, whatever its clients say. With ``passwords``, an ``auth_file`` that every user may read, it checks
+    each client, and logs in under the client's name."""
     (port,) = free_ports(1)
     settings = folder / "pgbouncer.ini"
     login = "" if passwords else f"user={user}"

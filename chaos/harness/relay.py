@@ -12,10 +12,8 @@ from contextlib import suppress
 
 from oncekeeper.node.cluster.free_ports import free_ports
 
-_LOOK_S = 0.2  # how soon an idle connection notices a change of its state
 
-
-class Link:
+class RelayedLink:
     """One connection through the relay."""
 
     def __init__(self, client: socket.socket, server: socket.socket) -> None:
@@ -40,16 +38,14 @@ class Link:
     def carry(self) -> None:
         """Returns when the client has no connection any more."""
         with suppress(OSError):
-            while not self._is_silent:
-                for end in select.select([self._client, self._server], [], [], _LOOK_S)[0]:
+            while True:
+                ends = [self._client] if self._is_silent else [self._client, self._server]
+                for end in select.select(ends, [], [])[0]:
                     data = end.recv(65536)
-                    if self._is_silent:
-                        break
-                    if not data:
+                    if not data and (end is self._client or not self._is_silent):
                         return
-                    (self._server if end is self._client else self._client).sendall(data)
-            while self._client.recv(65536):
-                pass
+                    if not self._is_silent:
+                        (self._server if end is self._client else self._client).sendall(data)
 
     def client_has_left(self) -> None:
         """A silent link keeps the server's side open until ``close``."""
@@ -65,13 +61,13 @@ class Link:
 class Relay:
     def __init__(self, target: int) -> None:
         (self.port,) = free_ports(1)
-        self._target: int | None = target
-        self._links: set[Link] = set()
+        self.target: int | None = target
+        self._links: set[RelayedLink] = set()
         self._lock = threading.Lock()
         self._door = socket.create_server(("127.0.0.1", self.port))
         threading.Thread(target=self._accept, name="relay", daemon=True).start()
 
-    def links(self) -> list[Link]:
+    def links(self) -> list[RelayedLink]:
         """Returns the connections that clients hold now."""
         with self._lock:
             return list(self._links)
@@ -79,7 +75,7 @@ class Relay:
     def point_to(self, target: int | None) -> None:
         """Cuts all connections. New ones go to this port; with None they are closed at once."""
         with self._lock:
-            self._target = target
+            self.target = target
             for link in self._links:
                 link.cut()
 
@@ -100,7 +96,7 @@ class Relay:
             if server is None:
                 client.close()
                 return
-            link = Link(client, server)
+            link = RelayedLink(client, server)
             self._links.add(link)
         for end in (client, server):
             end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -110,7 +106,7 @@ class Relay:
             link.client_has_left()
 
     def _connect(self) -> socket.socket | None:
-        if self._target is not None:
+        if self.target is not None:
             with suppress(OSError):
-                return socket.create_connection(("127.0.0.1", self._target))
+                return socket.create_connection(("127.0.0.1", self.target))
         return None

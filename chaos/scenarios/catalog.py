@@ -8,6 +8,7 @@ from oncekeeper.chaos.harness.set_ups import SetUp
 from oncekeeper.chaos.scenarios import (
     contention,
     crashes,
+    database_faults,
     disks,
     handlers,
     network,
@@ -29,6 +30,7 @@ CATALOG: dict[str, Scenario] = {
         (
             *scenarios_in(network, crashes, disks, handlers, contention, pauses, platforms, sharing),
             *strangers.CROWDS,
+            database_faults.DATABASE_FAULTS,
         ),
         key=lambda one: one.number,
     )

@@ -37,13 +37,20 @@ IDLE_S = 120.0
 
 
 @dataclass(frozen=True)
+class OnItsOwn:
+    """Plays a scenario that brings its own cluster, tasks and judge. It gets an empty folder, and fills the run."""
+
+    play: Callable[[Run, ScenarioPlan, Path], None]
+
+
+@dataclass(frozen=True)
 class Scenario:
     number: int
     """The number in docs/internals/invariants.md."""
     name: str
     strikes: str
     holds: str
-    play: Callable[[Stage], None]
+    play: Callable[[Stage], None] | OnItsOwn
     settings: Mapping[str, object] = field(default_factory=dict)
     smoke: bool = False
     needs: Callable[[], str] = lambda: ""
@@ -67,6 +74,7 @@ def in_a_row(name: str, scenarios: Sequence[Scenario]) -> Scenario:
     def play_all(stage: Stage) -> None:
         for each in scenarios:
             began = time.monotonic()
+            assert not isinstance(each.play, OnItsOwn)
             try:
                 each.play(stage)
                 stage.nodes.faults.heal_all()
@@ -152,9 +160,12 @@ def play(scenario: Scenario, plan: ScenarioPlan, logs: Path) -> Run:
     prefix = f"oncekeeper-chaos-{scenario.name}-"
     with tempfile.TemporaryDirectory(prefix=prefix, ignore_cleanup_errors=True) as name:
         folder = Path(name)
-        with _nodes_for(scenario, plan, folder) as nodes:
-            run.history = nodes.history
-            _play_on(nodes, run, plan)
+        if isinstance(scenario.play, OnItsOwn):
+            scenario.play.play(run, plan, folder)
+        else:
+            with _nodes_for(scenario, plan, folder) as nodes:
+                run.history = nodes.history
+                _play_on(nodes, scenario.play, run, plan)
         if not run.is_right:
             _copy_logs(folder, logs)
     run.wall_s = time.monotonic() - began
@@ -176,7 +187,7 @@ def _nodes_for(scenario: Scenario, plan: ScenarioPlan, folder: Path) -> Iterator
             yield containers
 
 
-def _play_on(nodes: Nodes, run: Run, plan: ScenarioPlan) -> None:
+def _play_on(nodes: Nodes, strike: Callable[[Stage], None], run: Run, plan: ScenarioPlan) -> None:
     scenario = run.scenario
     kinds = scenario.kinds if plan.kinds == OWN else plan.kinds
     load = Load(nodes.client, nodes.history, kinds)
@@ -188,7 +199,7 @@ def _play_on(nodes: Nodes, run: Run, plan: ScenarioPlan) -> None:
         load.start()
         try:
             stage.flow()
-            scenario.play(stage)
+            strike(stage)
             nodes.faults.heal_all()
             nodes.start_dead(*nodes.names)
             stage.promise(20)

@@ -94,12 +94,12 @@ class Sink:
             finally:
                 fcntl.flock(fd, fcntl.LOCK_UN)
 
-    def read(self) -> Iterator[Moment]:
-        """Yields every record, in order."""
+    def read(self, skip: int = 0) -> Iterator[Moment]:
+        """Yields every record but the first ``skip``, in order."""
         if not self.path.exists():
             return
         data = self.path.read_bytes()
-        data = data[: len(data) // RECORD.size * RECORD.size]
+        data = data[skip * RECORD.size : len(data) // RECORD.size * RECORD.size]
         for what, name, fence, pid, t_ns in RECORD.iter_unpack(data):
             yield Moment(what, name.rstrip(b"\0").decode(), fence, pid, t_ns)
 

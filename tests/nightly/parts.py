@@ -60,12 +60,13 @@ def all_parts(files: list[str], first_seed: int) -> dict[str, str]:
     parts["applications/diskless"] = (
         f"python -m tests.applications --log diskless --seed {first_seed} --minutes 15 --searches 300"
     )
-    for on, what in (
-        ("postgresql", "all"),
-        ("pgbouncer", "containers-churn"),
-        ("limited", "containers-churn"),
+    for name, on, what in (
+        ("postgresql", "postgresql", "all"),
+        ("pgbouncer", "pgbouncer", "containers-churn"),
+        ("pgbouncer-database", "pgbouncer", f"database-faults --seed {first_seed}"),
+        ("limited", "limited", "containers-churn"),
     ):
-        parts[f"faults/{on}"] = (
+        parts[f"faults/{name}"] = (
             'ONCEKEEPER_POSTGRES="$(tools/get-postgres)" ONCEKEEPER_PGBOUNCER="$(tools/get-pgbouncer)" '
             f'oncekeeper chaos run {what} --on {on} --duration 10m --report "$NIGHTLY/{on}-$(date +%Y%m%d-%H%M%S)"'
         )

@@ -18,7 +18,7 @@ LINES: Sequence[Sequence[str]] = (
     ("chaos/bench", "chaos/demo", "chaos/report.py"),
     ("chaos/local_kafka", "chaos/scenarios", "chaos/simulation"),
     ("cli",),
-    ("chaos/harness/containers.py", "node/companion"),
+    ("chaos/harness/containers.py", "chaos/managed", "node/companion"),
     ("node/__main__.py", "node/diskless", "console"),
     ("node/system.py",),
     ("chaos/pytest_plugin.py", "node/local_api.py"),
