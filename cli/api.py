@@ -92,9 +92,9 @@ class Api:
         """What the console needs to reach the same nodes: their addresses, the token, and the TLS context."""
         self._nodes = ApiClient(*self.way, name)
         if database:
-            from oncekeeper.diskless.client import DatabaseClient
+            from oncekeeper.cli.stand_in_client import StandInClient
 
-            self._nodes = DatabaseClient(database)
+            self._nodes = StandInClient(database)
         self._nodes.float_hook = digits.read_number
 
     def get(self, path: str, **query: object) -> Any:

@@ -59,7 +59,8 @@ def console(
     """Print a link that opens the web console, signed in. It works once, for ten minutes.
 
     If no console runs for this cluster, this command runs one, until Ctrl-C. A console with --settings, --url or
-    a webhook is a service, whose output may be logged: it prints a link only to a terminal, or with --for or --view.
+    a webhook is a service, whose output may be logged. It prints a link only to a terminal, or with --for or
+    --view.
     """
     from oncekeeper.console.access import Person
 
@@ -149,8 +150,12 @@ def _run(api: Api, listen: str, url: str, settings: Settings, ready: Any) -> Non
     addresses, token, tls = api.way
     file, ring = _memory(api.directory)
     provider = SignInProvider(settings.sign_in, token) if settings.sign_in is not None else None
-    nodes = ContainerClient(api.database) if api.database else NodeClient(addresses, token, tls)
-    if api.database:
+    if not api.database:
+        nodes = NodeClient(addresses, token, tls)
+    else:
+        from oncekeeper.cli.stand_in_client import StandInClient
+
+        nodes = ContainerClient(api.database, StandInClient(api.database).ask_stand_in)
         note("This console keeps no file. When it ends, it forgets notes, saved searches and snoozes.")
     made = ConsoleServer(nodes, Signer(token), api.name, url, file, provider, settings.webhook, ring)
     shown = f"[{host}]" if ":" in host else host

@@ -43,10 +43,11 @@ SILENCE_S_MAX = 15.0
 
 
 def nodes(cluster: ClusterOption = None, json: JsonOption = False) -> None:
-    answer = connect(cluster).get("/v1/nodes")
+    api = connect(cluster)
+    answer = api.get("/v1/nodes")
     if json:
         print_json(answer)
-    elif any(row.get("diskless") for row in answer["nodes"]):
+    elif api.database:
         _print_containers(answer["nodes"])
     else:
         print_nodes(answer["nodes"])

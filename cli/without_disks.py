@@ -17,8 +17,8 @@ _INSTEAD = {
     "keys": "Make keys with `oncekeeper keys new FILE`, and name their place in ONCEKEEPER_ENCRYPTION_KEYS, for "
     "containers and programs",
     "logs": "Your platform has the output of the containers. For one task: oncekeeper task show ID",
-    "metrics": "Prometheus cannot reach containers. Watch `oncekeeper attention --json`, or give the console a "
-    "webhook",
+    "metrics": "Start the containers with --health PORT, and let Prometheus scrape /metrics there, as "
+    "deploy/prometheus/containers.yml does",
     "token": _URL,
 }
 

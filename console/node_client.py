@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
 from string import punctuation
 from urllib.parse import quote
 
 import msgspec
 
-from oncekeeper.connection.api_client import was_not_carried_out
+from oncekeeper.connection.api_client import Reply, was_not_carried_out
 from oncekeeper.diskless.asker import LATE_S
 from oncekeeper.diskless.questions import ApiRequest
-from oncekeeper.errors import ClusterUnreachable
+from oncekeeper.errors import ClusterUnreachable, NoContainer
 from oncekeeper.message.decoding_errors import UNDECODABLE
 from oncekeeper.node.http_session import HttpSession, RequestFailed
 
@@ -65,12 +66,16 @@ class NodeClient:
 
 
 class ContainerClient(NodeClient):
-    """Asks containers without disks, through the database at this URL."""
+    """Asks containers without disks, through the database at this URL. While none runs, ``stand_in`` answers,
+    unless it returns None."""
 
-    def __init__(self, url: str) -> None:
+    def __init__(
+        self, url: str, stand_in: Callable[[ApiRequest], Future[Reply] | None] = lambda request: None
+    ) -> None:
         from oncekeeper.diskless.client import DatabaseClient  # it needs psycopg
 
         self._asker = DatabaseClient(url).asker
+        self._stand_in = stand_in
 
     async def ask(self, method: str, path: str, body: bytes | None = None, token: str = "") -> Answer:
         question = self._asker.ask(
@@ -79,7 +84,9 @@ class ContainerClient(NodeClient):
         try:
             reply = await asyncio.wait_for(asyncio.wrap_future(question.reply), ASK_S + LATE_S)
         except ClusterUnreachable as error:
-            return _unanswered(str(error), error.maybe and method != "GET")
+            if not isinstance(error, NoContainer) or (asked := self._stand_in(question.request)) is None:
+                return _unanswered(str(error), error.maybe and method != "GET")
+            reply = await asyncio.wrap_future(asked)
         except TimeoutError:
             return _unanswered("the database does not answer", method != "GET")
         return Answer(*reply, question.maybe and method != "GET")

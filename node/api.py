@@ -99,6 +99,7 @@ class NodeIdentity(msgspec.Struct, frozen=True):
     log_keep_ms: int = 86_400_000
     coordinate_only: bool = False
     diskless: bool = False  # a container whose ledger is in PostgreSQL; it has no addresses
+    stands_in: bool = False  # no node: a command or a console that answers while no container runs
 
 
 class PartitionStatus(msgspec.Struct, frozen=True):

@@ -1,4 +1,5 @@
 # Containers with nothing but PostgreSQL (docs/operate/production.md). It needs none of the other files here.
+# diskless-autoscaler.yaml scales them to zero, and diskless-metrics.yaml lets Prometheus find them.
 #   kubectl create secret generic shop-database --from-literal=url="$DATABASE_URL"
 #   kubectl apply -f diskless.yaml
 apiVersion: apps/v1
@@ -27,6 +28,8 @@ spec:
         - name: tasks
           image: registry.example/shop:1 # your application, with oncekeeper[postgres]
           command: [oncekeeper, run, "shop.tasks:app", --drain, "300", --health, "8080"]
+          ports:
+            - {name: health, containerPort: 8080} # probes and /metrics
           env:
             - name: ONCEKEEPER_CLUSTER
               valueFrom: {secretKeyRef: {name: shop-database, key: url}}

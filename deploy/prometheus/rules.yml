@@ -17,8 +17,26 @@ groups:
             < on (cluster, node) group_left () max by (cluster, node) (count_over_time(oncekeeper_ledger_tasks[10m]))
           or oncekeeper_killed_at_ttr_total > 0 and on (cluster, node) time() - oncekeeper_start_time_seconds < 600
           or increase(oncekeeper_killed_at_ttr_total[10m])
+      # An autoscaler may stop all containers. These rules remember a cluster of containers meanwhile, and what waits for a person there.
+      - record: oncekeeper:containers
+        expr: |
+          max by (cluster) (oncekeeper_diskless) == 1
+          or max by (cluster) (last_over_time(oncekeeper:containers[1d])) unless on (cluster) oncekeeper_diskless
+      - record: oncekeeper:held
+        expr: |
+          max by (cluster) (oncekeeper_ledger_tasks{state="held"})
+          or max by (cluster) (last_over_time(oncekeeper:held[1d])) and on (cluster) oncekeeper:containers
+      - record: oncekeeper:oldest_held
+        expr: |
+          min by (cluster) (oncekeeper_oldest_held_timestamp_seconds)
+          or min by (cluster) (last_over_time(oncekeeper:oldest_held[1d])) and on (cluster) oncekeeper:containers
+            and on (cluster) oncekeeper:held > 0
+      - record: oncekeeper:late_effects
+        expr: |
+          max by (cluster) (oncekeeper_late_effects)
+          or max by (cluster) (last_over_time(oncekeeper:late_effects[1d])) and on (cluster) oncekeeper:containers
       - alert: OncekeeperNotScraped
-        expr: absent(up{job="oncekeeper"})
+        expr: absent(up{job="oncekeeper"}) unless on () oncekeeper:containers
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -26,13 +44,20 @@ groups:
           runbook: docs/operate/monitoring.md#prometheus
       - alert: OncekeeperNoQuorum
         expr: |
-          sum by (cluster) (up{job="oncekeeper"}) == 0
-          or max by (cluster) (oncekeeper_raft_has_quorum) == 0
+          (sum by (cluster) (up{job="oncekeeper"}) == 0 or max by (cluster) (oncekeeper_raft_has_quorum) == 0)
+          unless on (cluster) oncekeeper:containers
         for: 30s
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.cluster }}: no majority of nodes; no task is started"
           runbook: docs/operate/runbook.md#no-majority-of-nodes
+      - alert: OncekeeperDatabaseAway
+        expr: count by (cluster) (oncekeeper_raft_has_quorum == 0 and on (cluster, node) oncekeeper_diskless == 1)
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.cluster }}: {{ $value }} containers cannot use the database, and start no task"
+          runbook: docs/operate/runbook.md#the-database-is-away
       - alert: OncekeeperNodeDown
         expr: up{job="oncekeeper"} == 0
         for: 2m
@@ -41,7 +66,8 @@ groups:
           summary: "{{ $labels.cluster }}: node {{ $labels.node }} does not answer"
           runbook: docs/operate/runbook.md#a-node-is-down
       - alert: OncekeeperLeaderChanges
-        expr: max by (cluster) (increase(oncekeeper_raft_leader_changes_total[15m])) >= 4
+        # The lead of containers moves whenever they are replaced.
+        expr: max by (cluster) (increase(oncekeeper_raft_leader_changes_total[15m])) >= 4 unless on (cluster) oncekeeper:containers
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -62,20 +88,20 @@ groups:
           summary: "{{ $labels.cluster }}: {{ $labels.node }} needs {{ $value | humanizeDuration }} to sync its journal"
           runbook: docs/operate/runbook.md#a-slow-or-overloaded-node
       - alert: OncekeeperSuspectsWaitForYou
-        expr: max by (cluster) (oncekeeper_ledger_tasks{state="held"}) > 0
+        expr: oncekeeper:held > 0
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.cluster }}: {{ $value }} tasks are in doubt, and a person must resolve them"
           runbook: docs/operate/runbook.md#tasks-in-doubt
       - alert: OncekeeperSuspectsForgotten
-        expr: time() - min by (cluster) (oncekeeper_oldest_held_timestamp_seconds) > 4 * 3600
+        expr: time() - oncekeeper:oldest_held > 4 * 3600
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.cluster }}: a task in doubt has waited for a person for {{ $value | humanizeDuration }}"
           runbook: docs/operate/runbook.md#tasks-in-doubt
       - alert: OncekeeperTookEffectTwice
-        expr: max by (cluster) (oncekeeper_late_effects) > 0
+        expr: oncekeeper:late_effects > 0
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.cluster }}: {{ $value }} tasks may have taken effect twice"
@@ -105,7 +131,10 @@ groups:
           summary: "{{ $labels.cluster }}: a task waits in {{ $labels.queue }} for {{ $value | humanizeDuration }}"
           runbook: docs/operate/runbook.md#tasks-wait-too-long
       - alert: OncekeeperNodesCannotWork
-        expr: sum by (cluster, lacks) (oncekeeper_cannot_work) > 0
+        expr: |
+          sum by (cluster, lacks) (
+            oncekeeper_cannot_work unless on (cluster, node) (oncekeeper_diskless == 1 and on (cluster, node) oncekeeper_raft_has_quorum == 0)
+          ) > 0
         for: 2m
         labels: {severity: critical}
         annotations:

@@ -402,3 +402,58 @@ tests:
             exp_annotations:
               summary: "Prometheus has found no node, so no other alert can fire"
               runbook: docs/operate/monitoring.md#prometheus
+  - name: containers whose lead moves often are stopped on purpose, and a task in doubt stays
+    interval: 1m
+    input_series:
+      - {series: 'up{job="oncekeeper",cluster="c",node="a"}', values: '1x12 0 stale'}
+      - {series: 'oncekeeper_diskless{cluster="c",node="a"}', values: '1x12 stale'}
+      - {series: 'oncekeeper_raft_has_quorum{cluster="c",node="a"}', values: '0 1x11 stale'}
+      - {series: 'oncekeeper_raft_leader_changes_total{cluster="c",node="a"}', values: '1+2x12 stale'}
+      - {series: 'oncekeeper_ledger_tasks{cluster="c",node="a",state="held"}', values: '0x10 1 1 stale'}
+      - {series: 'oncekeeper_oldest_held_timestamp_seconds{cluster="c",node="a"}', values: '_x11 660 660 stale'}
+    alert_rule_test:
+      - {eval_time: 2m, alertname: OncekeeperDatabaseAway, exp_alerts: []}
+      - {eval_time: 12m, alertname: OncekeeperLeaderChanges, exp_alerts: []}
+      - {eval_time: 13m30s, alertname: OncekeeperNoQuorum, exp_alerts: []}
+      - eval_time: 5h
+        alertname: OncekeeperSuspectsForgotten
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: c}
+            exp_annotations:
+              summary: "c: a task in doubt has waited for a person for 4h 49m 0s"
+              runbook: docs/operate/runbook.md#tasks-in-doubt
+    promql_expr_test:
+      - expr: count by (alertname) (max_over_time(ALERTS{alertstate="firing"}[5h]))
+        eval_time: 5h
+        exp_samples:
+          - {labels: '{alertname="OncekeeperSuspectsWaitForYou"}', value: 1}
+          - {labels: '{alertname="OncekeeperSuspectsForgotten"}', value: 1}
+  - name: the database of two containers is away, and later they move to a Raft node that has no majority
+    interval: 1m
+    input_series:
+      - {series: 'up{job="oncekeeper",cluster="c",node="a"}', values: '1x10 stale'}
+      - {series: 'oncekeeper_diskless{cluster="c",node="a"}', values: '1x10 stale'}
+      - {series: 'oncekeeper_diskless{cluster="c",node="b"}', values: '1x10 stale'}
+      - {series: 'oncekeeper_raft_has_quorum{cluster="c",node="a"}', values: '1 1 0x8 stale'}
+      - {series: 'oncekeeper_raft_has_quorum{cluster="c",node="b"}', values: '0x10 stale'}
+      - {series: 'oncekeeper_cannot_work{cluster="c",node="a",lacks="log"}', values: '0 0 1x8 stale'}
+      - {series: 'oncekeeper_diskless{cluster="c",node="n1"}', values: '_x12 0x5'}
+      - {series: 'oncekeeper_raft_has_quorum{cluster="c",node="n1"}', values: '_x12 0x5'}
+    alert_rule_test:
+      - {eval_time: 8m, alertname: OncekeeperNoQuorum, exp_alerts: []}
+      - {eval_time: 8m, alertname: OncekeeperNodesCannotWork, exp_alerts: []}
+      - eval_time: 8m
+        alertname: OncekeeperDatabaseAway
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: c}
+            exp_annotations:
+              summary: "c: 2 containers cannot use the database, and start no task"
+              runbook: docs/operate/runbook.md#the-database-is-away
+      - {eval_time: 16m, alertname: OncekeeperDatabaseAway, exp_alerts: []}
+      - eval_time: 16m
+        alertname: OncekeeperNoQuorum
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: c}
+            exp_annotations:
+              summary: "c: no majority of nodes; no task is started"
+              runbook: docs/operate/runbook.md#no-majority-of-nodes

@@ -55,8 +55,10 @@ def run(settings: list[str], health: str | None, logs_json: bool) -> int:
     async def serve(container: ContainerRunner) -> int:
         for number in STOPS:
             asyncio.get_running_loop().add_signal_handler(number, container.stop)
-        port = health_port(Address.parse(health, "health"), container.takes_work) if health else nullcontext()
-        async with port:
+        address = Address.parse(health, "health") if health else None
+        async with (
+            health_port(address, container.takes_work, container.metrics.text) if address else nullcontext()
+        ):
             return await container.run()
 
     try:

@@ -12,8 +12,10 @@ from pathlib import Path
 from oncekeeper.diskless.schema import open_cluster
 from oncekeeper.log.postgresql.address import parse_url
 from oncekeeper.node.diskless.config import check_partitions, given_settings, in_cluster, own_config
+from oncekeeper.node.diskless.container_metrics import ContainerMetrics
 from oncekeeper.node.diskless.database_wait import when_database_answers
 from oncekeeper.node.diskless.system import run_container
+from oncekeeper.node.local_api import LocalNodeApi
 from oncekeeper.node.node import Node
 
 _log = logging.getLogger("oncekeeper.node")
@@ -27,6 +29,7 @@ class ContainerRunner:
         self._settings = given_settings(flags)
         self.config = own_config(self._settings, folder)
         self.node: Node | None = None
+        self.metrics = ContainerMetrics()
         self._is_stopped = False
         self._duties: list[asyncio.Task[object]] = []
 
@@ -35,6 +38,7 @@ class ContainerRunner:
 
         def built(node: Node) -> None:
             self.node = node
+            self.metrics.follow(node, LocalNodeApi(node))
             on_built()
 
         ask = partial(open_cluster, self._url, create=True, partitions=self.config.partitions)

@@ -1,25 +1,34 @@
-"""The optional port of a container, for probes. It answers as ``GET /v1/health`` of a node, and nothing else."""
+"""The optional port of a container, for probes and Prometheus. It answers as ``GET /v1/health`` and
+``GET /v1/metrics`` of a node, and nothing else."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
 from aiohttp import web
 
 from oncekeeper.node.cluster.addresses import Address, ConfigError
-from oncekeeper.node.http.requests import HEALTH
+from oncekeeper.node.http.requests import HEALTH, reply
 from oncekeeper.node.http.server import STRANGERS
 from oncekeeper.raft.transport.listener import Listener
 
+METRICS = ("/metrics", "/v1/metrics")
+
 
 @asynccontextmanager
-async def health_port(address: Address, takes_work: Callable[[], bool]) -> AsyncIterator[None]:
+async def health_port(
+    address: Address, takes_work: Callable[[], bool], metrics: Callable[[], Awaitable[str]]
+) -> AsyncIterator[None]:
     """Raises ConfigError if it cannot listen there."""
 
     async def answer(request: web.BaseRequest) -> web.Response:
-        if request.path not in ("/", HEALTH) or request.method not in ("GET", "HEAD"):
-            response = web.json_response({"error": f"this port serves only GET {HEALTH}"}, status=404)
+        if request.path not in ("/", HEALTH, *METRICS) or request.method not in ("GET", "HEAD"):
+            response = web.json_response(
+                {"error": f"this port serves only GET {HEALTH} and /metrics"}, status=404
+            )
+        elif request.path in METRICS:
+            response = reply(await metrics())
         else:
             is_ok = takes_work() or request.query.get("ready", "0") in ("0", "false")
             document = {"ok": is_ok, "takes_work": takes_work()}

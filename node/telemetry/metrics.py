@@ -31,6 +31,7 @@ gauge     certificate_expiry_timestamp_seconds      when the node's certificate 
 counter   cpu_seconds_total                         processor time of the node, without workers or shared writer
 gauge     disk_free_bytes{use}                      free space for the node's directory, and for the log
 gauge     disk_size_bytes{use}                      size of that file system
+gauge     diskless                                  1 in a container without a disk, 0 on a Raft node
 counter   fenced_total                              how often the node lost its lease, and stopped starting tasks
 counter   history_dropped_rows_total                rows of the history that were deleted before PostgreSQL had them
 gauge     history_unshipped_timestamp_seconds       since when history waits for PostgreSQL; absent if none waits
@@ -57,11 +58,11 @@ gauge     queue_running{queue}                      tasks that the node has clai
 gauge     queue_unserved{queue}                     1 if no live node takes tasks of the queue
 gauge     queue_waiting{queue}                      tasks that the node has read and that wait for their turn
 gauge     raft_applied_index                        the newest entry that the node's ledger has applied
-gauge     raft_has_quorum                           1 if the node knows a leader
+gauge     raft_has_quorum                           1 if the node knows a leader; in a container: has its database
 gauge     raft_is_leader                            1 on the leader
 counter   raft_leader_changes_total                 leaders that the node has seen
 gauge     raft_term                                 the term of Raft
-gauge     raft_votes                                1 if the node votes, 0 if it observes
+gauge     raft_votes                                1 if the node votes, 0 if it observes or is a container
 counter   refused_connections_total{reason}         Raft connections that the node refused
 gauge     remote_worker_slots{state release code}   tasks that those workers can run at once
 gauge     remote_worker_tasks{state release code}   tasks that those workers hold

@@ -60,7 +60,10 @@ def test_kubernetes_knows_every_field(version: str) -> None:
         "metadata": {"name": "web"},
         "spec": yaml.safe_load(examples()[1]),
     }
-    for each in (*manifests(), pod, yaml.safe_load((KUBERNETES / "diskless.yaml").read_text())):
+    diskless = [
+        yaml.safe_load((KUBERNETES / name).read_text()) for name in ("diskless.yaml", "diskless-metrics.yaml")
+    ]
+    for each in (*manifests(), pod, *diskless):
         kubernetes_validate.validate(each, version, strict=True)
     misspelled = stateful_set()
     misspelled["spec"]["template"]["spec"]["terminationGracePeriod"] = 60

@@ -109,6 +109,10 @@ def test_prometheus_takes_the_configuration_that_we_print(
     assert TOKEN not in file.read_text()
 
 
+def test_prometheus_takes_the_configuration_for_containers(promtool: str) -> None:
+    check(promtool, "check", "config", RULES.with_name("containers.yml"))
+
+
 async def test_prometheus_finds_all_nodes(node: FakeNode, call: Caller) -> None:
     node.peers = {"n2": "10.0.0.2:8080"}
     found = (await call.get("/v1/metrics/targets?cluster=shop")).body

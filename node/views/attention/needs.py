@@ -78,6 +78,7 @@ class Status(msgspec.Struct, frozen=True):
     absent: tuple[AbsentHolder, ...] = ()
     diskless: bool = False
     late_effects: LateEffects | None = None
+    needing_container: int = 0
 
 
 class DoubtCause(msgspec.Struct, frozen=True):
@@ -224,6 +225,9 @@ def needs(
         if status.diskless:
             detail = "They wait for a container that is ready, and is not stopping."
         yield Need("note", "No node takes tasks", detail)
+    if status.needing_container:
+        detail = "Start one with `oncekeeper run MODULE:APP`, or find out why your autoscaler does not."
+        yield Need("node", "Tasks wait, and no container runs", detail, status.needing_container)
     yield from _of_late_effects(status)
     yield from _of_doubts(status, doubts)
     yield from _of_absent(status)

@@ -6,9 +6,11 @@ Numbers of partitions come from the partition's owner: add them up.
 
 from __future__ import annotations
 
+import asyncio
 import os
 import time
 from collections import Counter
+from contextlib import suppress
 from typing import Any
 
 from oncekeeper.dedup.value_rules import parse_rule
@@ -32,16 +34,23 @@ ENDINGS = ("done", "retry", "dead", "doubt")
 as an increase."""
 STATES = ("executed", "claimed", "suspect", "held", "dead", "cancelled", "retrying")
 HELD_LOOKED_AT = 1000
+LOG_S = 4.0
+"""Prometheus gives a scrape up after ten seconds."""
 
 
-async def gather(node: NodeApi) -> Found:
+async def gather(node: NodeApi, asks_log: bool = True) -> Found:
+    """Leaves out what only the log knows if that does not answer. The other metrics are needed even more then."""
     status = node.local_status()
     now_ms = wall_ms()
-    try:
-        backlog = await _backlog(node, status)
-    except LogUnusable:
-        backlog = {}  # the other metrics are needed even more now
-    oldest = await oldest_waiting(node, now_ms)
+    backlog: Found = {}
+    oldest: dict[str, int] = {}
+    stored = await stored_bytes(node, has_log=False)
+    if asks_log:
+        with suppress(LogUnusable, TimeoutError):
+            async with asyncio.timeout(LOG_S):
+                backlog = await _backlog(node, status)
+                oldest = await oldest_waiting(node, now_ms)
+                stored = await stored_bytes(node, has_log=True)
     found = await disks(node)
     return {
         **_of_tasks(node, status),
@@ -52,7 +61,7 @@ async def gather(node: NodeApi) -> Found:
         **_of_ledger(node, now_ms),
         **_of_node(node, status),
         **_of_remote_workers(node, status),
-        "stored_bytes": await stored_bytes(node, has_log=bool(backlog)),
+        "stored_bytes": stored,
         "disk_free_bytes": {use: free for use, (free, _) in found.items()},
         "disk_size_bytes": {use: size for use, (_, size) in found.items()},
     }
@@ -81,6 +90,8 @@ def _of_tasks(node: NodeApi, status: LocalStatus) -> Found:
     queues = {info.queue for info in handlers.values()} | set(node.ledger.queues)
     merging = (name for name, info in handlers.items() if (rule := parse_rule(info.per)) and rule.merges)
     unserved = unserved_queues(node, set(status.unserved))
+    if node.identity.diskless:  # an autoscaler stops the containers of a queue without tasks
+        unserved = [name for name in unserved if name in status.unserved]
     return {
         "attempts_total": none_yet | counts.attempts,
         "tasks_merged_total": dict.fromkeys(merging, 0) | counts.merged,
@@ -146,6 +157,7 @@ def _of_node(node: NodeApi, status: LocalStatus) -> Found:
         "memory_bytes": rss_bytes(os.getpid()),
         "memory_limit_bytes": usable_memory_bytes(),
         "cannot_work": {lacks: int(status.lacks == lacks) for lacks in ("log", "workers")},
+        "diskless": int(node.identity.diskless),
         "takes_work": int(status.takes_work),
         "raft_is_leader": int(status.role == "leader"),
         "raft_votes": int(status.role != "observer"),

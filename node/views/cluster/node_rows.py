@@ -91,6 +91,8 @@ async def all_nodes(node: NodeApi, refused: Counter[str]) -> NodesAnswer:
     asked_ms = wall_ms()
     answers, silent = await ask_all(node, "/v1/node", dict[str, Any])
     rows = {node.identity.node: msgspec.to_builtins(await this_node(node, refused)), **answers}
+    if node.identity.stands_in:
+        del rows[node.identity.node]
     clocks = {name: row.get("clock_ms", 0) for name, row in rows.items()}
     for name, note in clock_notes(clocks, asked_ms, wall_ms()).items():
         rows[name] = rows[name] | {"notes": [*rows[name]["notes"], note]}

@@ -49,6 +49,7 @@ from oncekeeper.node.views.cluster.clocks import clock_notes
 from oncekeeper.node.views.cluster.disks import status_with_disks
 from oncekeeper.node.views.cluster.node_rows import NodeRow, node_row
 from oncekeeper.node.views.cluster.workers import WorkersSummary, has_remote_workers, summary_of, worker_rows
+from oncekeeper.node.views.counts.backlog import count_backlog
 from oncekeeper.node.views.counts.open_tasks import (
     OpenTasks,
     Positions,
@@ -131,6 +132,10 @@ class StatusAnswer(msgspec.Struct, kw_only=True):
     """Nodes and remote workers that are out of reach, and whose tasks may still run."""
     late_effects: LateEffects | None = None
     """The tasks that may have taken effect twice. Null if there are none."""
+    no_container: bool = False
+    """Whether no container has answered, so that all this comes from the database alone."""
+    needing_container: int = 0
+    """With `no_container`: at least so many tasks and schedules wait for one."""
 
 
 async def own_report(node: NodeApi) -> LocalStatus:
@@ -156,6 +161,7 @@ async def _reports(node: NodeApi) -> tuple[list[LocalStatus], dict[str, MissingA
 
 async def cluster_status(node: NodeApi) -> StatusAnswer:
     is_fresh = await fresh(node)
+    stands_in = node.identity.stands_in
     need_index = node.ledger.applied_index
     reports, silent = await _reports(node)
     in_outbox = [report.outbox for report in reports]
@@ -180,7 +186,7 @@ async def cluster_status(node: NodeApi) -> StatusAnswer:
         is_fresh
         and has_log
         and not merged.contested
-        and all(p in merged.views for p in at.ends)
+        and (stands_in or all(p in merged.views for p in at.ends))
         and all(owner.applied_index >= need_index for owner in merged.owners.values())
         and not any(total(found))
         and not counts.retrying
@@ -192,11 +198,17 @@ async def cluster_status(node: NodeApi) -> StatusAnswer:
         found, is_estimated = await backlogs(node, views, at)
         counts = node.ledger.counts()
     partitions = [_partition(view, at, found[p], merged) for p, view in views.items()]
-    waiting_queues = {at.queues[p] for p, backlog in found.items() if backlog.waiting and p in at.queues}
+    waiting_queues = {at.queues[p] for p, tasks in found.items() if tasks.waiting and p in at.queues}
     whole = total(found)
     # These tasks may run again, but no partition has them yet: they are parked,
     # and will be appended to the log again.
     parked = max(0, counts.retrying - whole.waiting - whole.delayed)
+    needing_container = 0
+    if stands_in and has_log:
+        backlog = await count_backlog(node, has_leader=False)
+        needing_container = backlog.needing_container(wall_ms()) + counts.suspect - counts.held
+        if backlog.is_estimated:
+            needing_container = max(needing_container, whole.waiting - whole.paused - whole.dependent)
     return StatusAnswer(
         tasks={
             "waiting": whole.waiting + parked, "delayed": whole.delayed, "running": whole.running,
@@ -204,7 +216,8 @@ async def cluster_status(node: NodeApi) -> StatusAnswer:
             "cancelled": counts.cancelled,
         },
         held=counts.held, idle=quiet, fresh=is_fresh, applied_index=need_index,
-        nodes=[node_row(report) for report in sorted(reports, key=lambda each: each.node)],
+        nodes=[] if stands_in else [node_row(report) for report in sorted(reports, key=lambda each: each.node)],
+        no_container=stands_in, needing_container=needing_container,
         voters=[] if node.identity.diskless else sorted(node.members[1].voters), diskless=node.identity.diskless,
         partitions=partitions, unreachable=sorted(silent),
         paused_queues=sorted(name for name, one in node.ledger.queues.items() if one.paused),

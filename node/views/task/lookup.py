@@ -84,6 +84,7 @@ async def _own_facts(node: NodeApi, task_id: TaskId) -> Facts:
         unreachable=tuple(sorted(silent | away)),
         faults=faults_of(silent),
         is_diskless=node.identity.diskless,
+        no_container=node.identity.stands_in,
         awaited_recovery=recovery_in(node.local_status().notes) if node.identity.diskless else "",
         is_pulled=info is not None and info.kind == "pulled",
         expires_ms=info.expires_ms if info is not None else 0,

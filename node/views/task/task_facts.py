@@ -62,6 +62,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     state: ShownState
     reason: Reason = Reason.NONE
     is_diskless: bool = False
+    no_container: bool = False  # none runs or answers, so the facts come from the database alone
     awaited_recovery: str = ""  # sentences, while no task starts because of it
     standing: TaskState  # in the ledger
     late_effect: LateEffect | None = None

@@ -46,6 +46,7 @@ _SUSPECTED_OF_WORKER = _SUSPECTED | {
 _NO_JOURNALS = (
     "Its work journals prove nothing after a reboot or a recovery, or on a replaced or remounted disk."
 )
+NO_CONTAINER = "No container runs or answers, so no task starts until one does."
 _AFTER_CLOSING = "That one will never run, so cancel this one."
 _AFTER_EXPIRY = "A retry would expire, too: cancel the tasks that wait, and submit them anew."
 _FREED = {
@@ -79,6 +80,8 @@ def story(facts: Facts) -> list[str]:
     if silent := [name for name in facts.unreachable if name not in facts.faults]:
         missing = with_and(silent)
         told.append(f"No answer came from {missing}, so what only {missing} knew is missing here.")
+    if facts.no_container:
+        told.append(NO_CONTAINER)
     if facts.stale:
         told.append("The ledger could not be asked; this is what the node that answered knew last.")
     return told
