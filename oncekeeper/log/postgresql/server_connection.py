@@ -12,6 +12,8 @@
   others would see its commit, which a failover can still lose. If somebody else cancels it, the server reports
   success with a warning, and we raise an error: the outcome is unknown.
 - **Demotion.** When a write finds the server read-only, the other connections to it are replaced, too.
+- **Refused passwords.** While logins are refused, a ledger's connection that still works is not closed, but left to
+  the history. So a container that stops for that reason saves its last results.
 - **Poolers.** Settings of the session are changed only without a pooler, which would pass them on to the user's
   application.
 
@@ -36,6 +38,7 @@ from psycopg.pq import TransactionStatus
 from psycopg.rows import TupleRow
 
 from oncekeeper.log.postgresql.server_record import (
+    REFUSALS,
     STUCK_S,
     ClosedConnection,
     Hindrance,
@@ -132,6 +135,9 @@ class ServerConnection(psycopg.Connection[TupleRow]):
     _demotions: int  # the record's, when it was opened
     _is_lent = False  # whether ``open`` has returned it
     _is_noted_as_closed = False
+    _predecessor: object = (
+        None  # shares the socket; psycopg would warn if it were collected before that is closed
+    )
 
     # --- opening --------------------------------------------------------------------------------------------------
 
@@ -144,7 +150,7 @@ class ServerConnection(psycopg.Connection[TupleRow]):
         if last is not None and is_held_up and time.monotonic() < last.at_s + AGAIN_S:
             raise psycopg.OperationalError(last.hindrance.value)
         try:
-            connection = cls._log_in(parameters, purpose, ANSWER_S)
+            connection = cls._log_in_or_inherit(parameters, purpose)
             with _closed_on_error(connection):
                 obstacle = connection._end_former_backends()
                 if connection.is_direct:
@@ -163,6 +169,25 @@ class ServerConnection(psycopg.Connection[TupleRow]):
         return connection
 
     @classmethod
+    def _log_in_or_inherit(cls, parameters: Mapping[str, object], purpose: Purpose) -> Self:
+        record = record_of(parameters)
+        try:
+            connection = cls._log_in(parameters, purpose, ANSWER_S)
+        except psycopg.OperationalError as error:
+            may_inherit = purpose == "history" and hindrance_of(error) in REFUSALS
+            if not may_inherit or (spare := record.take_spare()) is None:
+                raise
+            connection = cls(spare.pgconn)
+            connection._predecessor = spare
+            with _closed_on_error(connection):
+                connection._begin(parameters, purpose, ANSWER_S, must_write=True)
+        else:
+            record.logged_in()
+            if (spare := record.take_spare()) is not None:
+                spare.close()
+        return connection
+
+    @classmethod
     def _log_in(cls, parameters: Mapping[str, object], purpose: Purpose, answer_s: float) -> Self:
         # A database, a user or PGCLIENTENCODING may have SQL_ASCII. Then psycopg would return bytes for texts.
         given: dict[str, Any] = {**DEFAULTS, **parameters, "client_encoding": "UTF8"}
@@ -174,12 +199,7 @@ class ServerConnection(psycopg.Connection[TupleRow]):
         failures: list[psycopg.Error] = []
         for host in conninfo_attempts(given):
             try:
-                connection = cls.connect(
-                    **host,  # type: ignore[arg-type]
-                    autocommit=True,
-                    prepare_threshold=None,
-                    cursor_factory=_TaggingCursor,
-                )
+                connection = cls.connect(**host)  # type: ignore[arg-type]
                 with _closed_on_error(connection):
                     connection._begin(parameters, purpose, answer_s, must_write)
             except psycopg.OperationalError as error:
@@ -194,12 +214,15 @@ class ServerConnection(psycopg.Connection[TupleRow]):
         self, parameters: Mapping[str, object], purpose: Purpose, answer_s: float, must_write: bool
     ) -> None:
         self.purpose = purpose
+        self.cursor_factory = _TaggingCursor
         self.tag = f"/* oncekeeper {purpose} {secrets.token_hex(8)} */ ".encode()
         self.answer_s = answer_s
         self._parameters = parameters
         self._record = record_of(parameters)
         self._demotions = self._record.demotions
-        self._record.logged_in(self)
+        self._record.watch(self)
+        self.autocommit = True
+        self.prepare_threshold = None
         # The user's own default could be another level, in which concurrent appends fail.
         self.isolation_level = psycopg.IsolationLevel.READ_COMMITTED
         self.add_notice_handler(self._noticed)
@@ -320,12 +343,23 @@ class ServerConnection(psycopg.Connection[TupleRow]):
     def close(self) -> None:
         """It does not wait. The next ``open`` makes sure that the backend is gone."""
         is_idle = not self.closed and self.pgconn.transaction_status == TransactionStatus.IDLE
+        if is_idle and self._is_worth_keeping:
+            self._is_lent = False
+            with suppress(psycopg.OperationalError):  # an answer is unread
+                self.pgconn.exit_pipeline_mode()
+                self._record.spare = self
+                return
         super().close()
         self.pgconn.finish()  # psycopg leaves the socket of a broken connection to the garbage collector
         self.waits_since_s = 0.0
         if not self._is_noted_as_closed and (self.is_direct or not is_idle):
             self._record.closed(ClosedConnection(self.tag.decode(), self.purpose, self.is_direct))
         self._is_noted_as_closed = True
+
+    @property
+    def _is_worth_keeping(self) -> bool:
+        is_fit = self._is_lent and self.purpose == "ledger" and not (self.unreplicated or self.is_outdated)
+        return is_fit and self._record.refusal is not None and self._record.spare is None
 
     def _give_up(self) -> None:
         """Closes it, because the answer may still come, and would be mistaken for the next one. Ends its backend

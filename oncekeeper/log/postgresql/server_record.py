@@ -14,7 +14,7 @@ import time
 import weakref
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Final, Literal, Protocol
+from typing import Any, Final, Literal, Protocol
 
 Purpose = Literal["ledger", "log", "listener", "history", "questions", "command"]
 
@@ -86,18 +86,29 @@ class ServerRecord:
         """How often a write has found the server read-only."""
         self.refusal: NotedHindrance | None = None
         """The first refusal of the user or the password since the last login."""
+        self.spare: Any = None
+        """A ServerConnection that its owner has closed while logins were refused."""
         self._lock = threading.Lock()
         self._open = weakref.WeakSet[OpenConnection]()
         self._closed: set[ClosedConnection] = set()
         self._failed: dict[Purpose, NotedHindrance] = {}
 
-    def logged_in(self, connection: OpenConnection) -> None:
+    def watch(self, connection: OpenConnection) -> None:
         with self._lock:
             self._open.add(connection)
+
+    def logged_in(self) -> None:
+        with self._lock:
             self.refusal = None
             self._failed = {
                 purpose: each for purpose, each in self._failed.items() if each.hindrance not in REFUSALS
             }
+
+    def take_spare(self) -> Any:
+        with self._lock:
+            spare = self.spare
+            self.spare = None
+        return spare
 
     def is_open(self, purpose: Purpose) -> None:
         """Ends the report of a failure. Silence is still reported, because it may be that of a lock."""
