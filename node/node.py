@@ -28,14 +28,18 @@ from oncekeeper.node.remote.newest_handlers import newest_handlers
 from oncekeeper.node.wiring import Wiring
 from oncekeeper.raft.ledger.commands import Answer, Command
 from oncekeeper.raft.replica import Replica
+from oncekeeper.text.words import counted
 
 _log = logging.getLogger("oncekeeper.node")
 
 TICK_MS = 1_000  # how often to read the log in any case, because a wake-up may have been lost
 LEADERLESS_MS = 3_000
+STORING_TICKS = 30
 
 
 class Node(Wiring):
+    _storing_ticks = 0
+
     def __init__(self, parts: Parts) -> None:
         super().__init__(parts)
         self._declarer = self.jobs.schedules.declarer = ScheduleDeclarer(
@@ -215,6 +219,18 @@ class Node(Wiring):
             _ = self.parts.ring.writes  # reads the keys again if it is time, also while there are no tasks
             self.runners.release_after_pauses()
             self.pools.forget_doubts(self._open_fences)
+            self._note_storing()
+
+    def _note_storing(self) -> None:
+        """Such tasks have no time limit, so somebody must see them. A short wait is no news."""
+        storing = self.pools.storing
+        self._storing_ticks = self._storing_ticks + 1 if storing else 0
+        if self._storing_ticks > STORING_TICKS:
+            self.notes["storing"] = (
+                f"results or submits of {counted(storing, 'finished task')} cannot be stored yet"
+            )
+        else:
+            self.notes.pop("storing", None)
 
     def _open_fences(self) -> set[int]:
         left = {run.suspect.fence for run in self.ledger.suspects_of(self.config.node_id)}

@@ -3,6 +3,8 @@
 The node gives its partitions away and claims nothing more. Its running tasks end and are settled, and then it
 closes its session. It keeps voting in Raft while other nodes need it for a majority. A node that has failed skips
 every step that is not urgent: its open claims become suspects, and evidence decides.
+
+A container's evidence ends with it. So it waits for the database until its drain is over.
 """
 
 from __future__ import annotations
@@ -24,14 +26,18 @@ from oncekeeper.node.ports import HttpPart, Parts
 from oncekeeper.node.remote.runners import Runners
 from oncekeeper.node.session.generation import GenerationGuard
 from oncekeeper.node.session.session import SessionKeeper
+from oncekeeper.node.telemetry.unsettled import ends_text
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.port import ReplicaPort
+from oncekeeper.text.words import counted
 
 _log = logging.getLogger("oncekeeper.node")
 
 SETTLE_S_MAX = 5.0
 FAILED_STOP_S = 1.0
 STOP_POLL_S = 0.1
+TELL_FIRST_S = 2.0
+TELL_S = 10.0
 
 
 @define(eq=False, slots=False)
@@ -53,14 +59,19 @@ class Shutdown:
 
     exit_code = 0
     """Not 0: a part of the node has failed. That may also happen while it winds down."""
+    keeps_journals = True
 
     async def wind_down(self, http: HttpPart) -> None:
-        await self._leave()
+        drained_ms = self._parts.clock.monotonic_ms() + self._parts.config.drain_ms_max
+        telling = asyncio.ensure_future(self._tell_waits(drained_ms))
+        try:
+            await self._leave(drained_ms)
+        finally:
+            telling.cancel()
         await self._close(http)
 
-    async def _leave(self) -> None:
+    async def _leave(self, drained_ms: float) -> None:
         """Lets the running tasks end, settles them, and closes the session."""
-        began_ms = self._parts.clock.monotonic_ms()
         self._feed(m.Drain())
         self._jobs.schedules.wind_down()
         self._runners.gateway.close()
@@ -73,15 +84,16 @@ class Shutdown:
         # Only now: as long as our session is live, no other node can follow the tasks that we gave to remote
         # workers.
         await self._runners.remote.stop()
+        while not (self.keeps_journals or self._is_settled) and self._parts.clock.monotonic_ms() < drained_ms:
+            await asyncio.sleep(0.01)
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(SETTLE_S_MAX):
-                # After a failure the coordinator gets no events any more, so open claims stay open.
-                while not self._coordinator.idle and self.exit_code == 0:
+            async with asyncio.timeout(self._settle_s()):
+                while not self._is_settled:
                     await asyncio.sleep(0.01)
                 if self.exit_code == 0:
                     await self._committer.commit()
         if not self._coordinator.idle:
-            _log.warning("the ledger could not be told of all that ran: the rest is left to its evidence")
+            self._tell_left()
         with contextlib.suppress(TimeoutError):
             # A node that failed does not wait long for an answer. Without one its session lapses, or the node
             # closes it when it joins again.
@@ -91,7 +103,47 @@ class Shutdown:
             self._parts.log.group.want(False)  # now, so that others take over while we close
         if self.exit_code == 0:
             await self._guard.close(FAILED_STOP_S)
-            await self._vote_for_others(began_ms + self._parts.config.drain_ms_max + SETTLE_S_MAX * 1000)
+            await self._vote_for_others(drained_ms + SETTLE_S_MAX * 1000)
+
+    @property
+    def _is_settled(self) -> bool:
+        # After a failure the coordinator gets no events any more, so open claims stay open.
+        return self._coordinator.idle or self.exit_code != 0
+
+    def _settle_s(self) -> float:
+        """A container that has waited for its database in vain must say what it leaves before it is killed."""
+        return STOP_POLL_S if self._lacks_database else SETTLE_S_MAX
+
+    @property
+    def _lacks_database(self) -> bool:
+        """A database that is silent causes an error only late, but the lease ends within seconds."""
+        return not self.keeps_journals and (self._session.fenced or not self._replica.status().has_quorum)
+
+    async def _tell_waits(self, drained_ms: float) -> None:
+        """Names the tasks early, because the platform may kill this process before its drain is over."""
+        await asyncio.sleep(TELL_FIRST_S)
+        while (left_s := (drained_ms - self._parts.clock.monotonic_ms()) / 1000) > 0:
+            if storing := self._pools.storing:
+                _log.warning(
+                    "stopping: waiting up to %.0f s for the task log, to store the results and submits of %s",
+                    left_s,
+                    counted(storing, "finished task"),
+                )
+            if self._lacks_database and not self._coordinator.idle:
+                ends = ends_text(self._coordinator.unsettled()) or "the ends of its tasks"
+                _log.warning("stopping: waiting up to %.0f s for the database, to record: %s", left_s, ends)
+            await asyncio.sleep(TELL_S)
+
+    def _tell_left(self) -> None:
+        ends = ends_text(self._coordinator.unsettled())
+        if self.keeps_journals:
+            _log.warning("the ledger could not be told of all that ran: the rest is left to its evidence")
+        elif ends:
+            _log.warning("the database has not recorded these ends, so the tasks will be in doubt: %s", ends)
+        else:
+            _log.warning(
+                "the database has not answered all requests: tasks that were claimed may be in doubt"
+            )
 
     async def _close(self, http: HttpPart) -> None:
         for task in self._tasks:

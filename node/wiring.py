@@ -162,7 +162,7 @@ class Wiring:
             on_joined=self._joined,
             on_lease=self._leased,
             on_fenced=self._fenced,
-            on_closed=self.pools.kill_all,
+            on_closed=lambda: self.pools.kill_all(LEASE_OVER, spares_ended=True),
             spawn=self._spawn,
         )
         self.settled = SettledWaiters(self.ledger, self.replica.want_news)

@@ -88,6 +88,9 @@ class TaskHost:
         """Calls a function in a context such as each task begins with."""
         self.at_thread_stop: Callable[[], None] = lambda: None
         """Calls the application's ``thread_stop`` hooks."""
+        self.on_code_ended: Callable[[CurrentTask, Any], None] = lambda task, storing: None
+        """Call it when a task can have no further effect, and may have to wait for the task log. It gets the
+        task's ``PendingWrites`` (worker/ended_tasks.py), or None if an adapter still works inside the handler."""
         self.cluster_of_marks = ""
         """Set by a cluster in memory. All of them give out the same ids, and tests may share a database."""
         self.runs: Any = None
@@ -271,6 +274,11 @@ class CurrentTask(msgspec.Struct, frozen=True, weakref=True, dict=True):
             raise ValueError(f"done={done} and total={total} must be numbers from 0 on")
         if (host := attempt_of(self).host) is not None and host.steward is not None:
             host.steward.progress(self, TaskProgress(done, total, cut(str(note), PROGRESS_CHARS_MAX)))
+
+    def _end_code(self) -> None:
+        """For adapters: the user's code has ended, and the rest of the handler only records that."""
+        if (host := attempt_of(self).host) is not None:
+            host.on_code_ended(self, None)
 
     def stopped_by(self, stop: Callable[[], None]) -> AbstractContextManager[None]:
         """Returns a context manager for a wait that TimeIsUp cannot interrupt, such as one for a lock.

@@ -13,13 +13,22 @@ import logging
 import time
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any, TypeVar
 
 import msgspec
 
-from oncekeeper.context import ATTEMPT, CALL, CurrentTask, Holding, Phase, RunningAttempt, TaskHost
+from oncekeeper.context import (
+    ATTEMPT,
+    CALL,
+    CurrentTask,
+    Holding,
+    Phase,
+    RunningAttempt,
+    TaskHost,
+    attempt_of,
+)
 from oncekeeper.errors import (
     AlreadyExecuted,
     CommitUnknown,
@@ -33,13 +42,15 @@ from oncekeeper.errors import (
 from oncekeeper.handlers import Handler
 from oncekeeper.host.systems import at_fork
 from oncekeeper.log.port import TaskResult
+from oncekeeper.message.rows import encode_batch
 from oncekeeper.raised.reading import one_line
 from oncekeeper.retries import Retry
 from oncekeeper.runs.restores import may_have_run
 from oncekeeper.submits.owned import OwnedTasks, named
 from oncekeeper.submits.owned_writes import OUTAGE_S
-from oncekeeper.worker.failures import add_remark, ended_by
+from oncekeeper.worker.failures import add_remark, ended_by, is_by_interruption
 from oncekeeper.worker.forks import forked
+from oncekeeper.worker.frames import Leftover
 from oncekeeper.worker.held_results import AwaitedResults, HeldResult, not_stored
 from oncekeeper.worker.messages import Ended
 from oncekeeper.worker.result_writer import ResultWriter
@@ -71,6 +82,31 @@ class Noted(msgspec.Struct, frozen=True):
 
     value: Any
     note: str
+
+
+class _Storing:
+    """Tells the host that a handler has ended, and that the block stores what follows from that. It is a
+    ``PendingWrites`` (worker/ended_tasks.py)."""
+
+    def __init__(
+        self, task: CurrentTask, leftover: Callable[[], Leftover | None], only_stores: bool = True
+    ) -> None:
+        self.is_over = False
+        self.only_stores = only_stores
+        self.leftover = leftover
+        if not forked:
+            hosts[-1].on_code_ended(task, self)
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, *_: object) -> None:
+        self.is_over = True
+        self.leftover = _no_leftover  # the submits may be large
+
+
+def _no_leftover() -> None:
+    return None
 
 
 hosts: list[TaskHost] = []
@@ -125,13 +161,18 @@ class AttemptRunner:
                 attempt.phase = ended
                 if attempt.owned is None and not keeps:
                     raise
-                if (noted := self._raised(task, attempt, error, partial(check, task, arguments))) is None:
+                with _after_error(task, error):
+                    noted = self._raised(task, attempt, error, partial(check, task, arguments))
+                if noted is None:
                     raise
                 return noted
             attempt.phase = ended
             if attempt.owned is None and not keeps:
                 return value
-            return self._to_hold(task, attempt, value) or self._returned(task, attempt, value)
+            if (held := self._to_hold(task, attempt, value)) is not None:
+                return held
+            with _Storing(task, partial(self._leftover, task, attempt.owned, value)):
+                return self._returned(task, attempt, value)
 
         return run_attempt
 
@@ -153,7 +194,9 @@ class AttemptRunner:
             if forked or type(error) is GeneratorExit or (attempt.owned is None and not keeps):
                 raise
             ask = self._check_on_loop(task, arguments)
-            if (noted := await _in_keeper(task, self._raised, task, attempt, error, ask)) is None:
+            with _after_error(task, error):
+                noted = await _in_keeper(task, self._raised, task, attempt, error, ask)
+            if noted is None:
                 raise
             return noted
         attempt.phase = Phase.ENDED
@@ -161,8 +204,9 @@ class AttemptRunner:
             attempt.owned = None
             return value
         if self._writer is None or (held := self._to_hold(task, attempt, value)) is None:
-            return await _in_keeper(task, self._returned, task, attempt, value)
-        await _awaited.store(self._writer, task, held)
+            with _Storing(task, partial(self._leftover, task, attempt.owned, value)):
+                return await _in_keeper(task, self._returned, task, attempt, value)
+        await _awaited.store(self._writer, held)
         if held.error is not None:
             raise not_stored(held.error)
         return Noted(value, held.note) if held.note else value
@@ -178,9 +222,22 @@ class AttemptRunner:
         if type(value) is Noted:
             return None
         try:
-            return HeldResult(TaskResult(task.id, task.handler, self._handler.encode_result(value)))
+            held = HeldResult(TaskResult(task.id, task.handler, self._handler.encode_result(value)))
         except (Exception, SystemExit):  # noqa: BLE001 - ``_returned`` gets the same error, and knows what it means
             return None
+        hosts[-1].on_code_ended(task, held)
+        return held
+
+    def _leftover(self, task: CurrentTask, owned: OwnedTasks | None, value: Any) -> Leftover | None:
+        """Returns what ``_returned`` has left to store, if another process could do that."""
+        if (unstored := ([], 0) if owned is None else owned.unstored()) is None:
+            return None
+        batches, notes = unstored
+        result = None
+        if self._handler.keeps_result_of(task):
+            with suppress(Exception, SystemExit):  # a result without a JSON form is not stored
+                result = self._handler.encode_result(value.value if type(value) is Noted else value)
+        return Leftover(result, tuple(map(encode_batch, batches)), notes)
 
     def _check_on_loop(self, task: CurrentTask, arguments: Any) -> Callable[[], bool | None]:
         loop = asyncio.get_running_loop()
@@ -332,6 +389,15 @@ class AttemptRunner:
         if owned.took_effect and not answer:
             raise InDoubt("it raised after its commit, and the check cannot tell whether the effect is whole")
         return bool(answer)
+
+
+def _after_error(task: CurrentTask, error: BaseException) -> AbstractContextManager[None]:
+    """What an interrupted handler has left behind may still take effect, so it keeps its deadline."""
+    is_cut_short = is_by_interruption(error) or issubclass(type(error), asyncio.CancelledError)
+    if is_cut_short:
+        return nullcontext()
+    owned: OwnedTasks | None = attempt_of(task).owned
+    return _Storing(task, _no_leftover, only_stores=owned is not None and owned.took_effect)
 
 
 def _doubt_if_restored(task: CurrentTask) -> None:

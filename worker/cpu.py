@@ -21,7 +21,6 @@ from oncekeeper.context import CurrentTask
 from oncekeeper.errors import AlreadyExecuted
 from oncekeeper.host.systems import BOOT_CLOCK, IS_LINUX
 from oncekeeper.raised.reading import one_line
-from oncekeeper.submits.owned_writes import OUTAGE_S
 from oncekeeper.worker.causes import Cause
 from oncekeeper.worker.failures import STATE_BYTES, failure_of
 from oncekeeper.worker.forks import end_child, forked
@@ -315,10 +314,9 @@ class CpuRunner:
         """Stores the results that are held, and gives their tasks to the tally. Returns False if there are none."""
         if held is None or held.last is None:
             return False
-        # The cell tells the node that this process must not be ended yet, and bounds the wait.
+        # The cell tells the node that this process must not be ended yet.
         cells = self._journal.cells
-        cells[0] = now = time.clock_gettime_ns(BOOT_CLOCK)
-        extend_cell(cells, 0, self._ttr_ms, now + int(OUTAGE_S * 1e9))
+        cells[0] = time.clock_gettime_ns(BOOT_CLOCK)
         held.store()
         cells[0] = 0
         for each in self._stored:

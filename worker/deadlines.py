@@ -35,6 +35,16 @@ def is_overdue(journal: memoryview, now_ns: int) -> bool:
     return not time_left_ns(journal, now_ns - OVERDUE_NS)
 
 
+def may_take_effect(journal: memoryview, states_at: int, count: int) -> bool:
+    """Whether a task of a record runs its handler, or may start to. A second byte for each task follows the state
+    bytes. The node sets it for a task that can have no further effect, whatever its state says."""
+    states, exempt = (
+        journal[states_at : states_at + count],
+        journal[states_at + count : states_at + 2 * count],
+    )
+    return any(state < _FINISHED and not is_exempt for state, is_exempt in zip(states, exempt, strict=True))
+
+
 def time_left_ns(journal: memoryview, now_ns: int) -> int:
     """Returns 0 if the worker must be killed now; else how long it may surely live, until the next call."""
     words = journal.cast("Q")
@@ -50,7 +60,7 @@ def time_left_ns(journal: memoryview, now_ns: int) -> int:
         states_at = data_at + ID_BYTES * (runs + keys)
         until_ns = lease_ns + 1_000_000 * words[(at + GRACE_IN_ENTRY) // 8]
         # A task that has not started counts, too: the worker may have been paused after it read the lease.
-        if until_ns < now_ns + left_ns and min(journal[states_at : states_at + count], default=0) < _FINISHED:
+        if until_ns < now_ns + left_ns and may_take_effect(journal, states_at, count):
             left_ns = until_ns - now_ns
     # The node may have written a new lease meanwhile, and then new records.
     return max(0, left_ns) if words[LIFE_AT // 8] == lease_ns else 1

@@ -14,6 +14,7 @@ from msgspec import Meta
 
 from oncekeeper.context import TaskProgress
 from oncekeeper.declarations.limits import PROCESSES_MAX
+from oncekeeper.dedup.ids import TaskId
 from oncekeeper.sql.outbox_look import OutboxLook
 from oncekeeper.worker.messages import Count, HandlerInfo, Report, Work
 from oncekeeper.worker.room import ROOM_MIN
@@ -109,6 +110,28 @@ class Progressed(msgspec.Struct, frozen=True, array_like=True, tag="progressed")
     progress: TaskProgress
 
 
+class Leftover(msgspec.Struct, frozen=True, array_like=True):
+    """All that must be stored before a task whose handler has returned counts as executed."""
+
+    result: bytes | None = None  # None: it keeps no result
+    batches: tuple[bytes, ...] = ()  # its submits, as by ``encode_batch``
+    notes: Annotated[int, Meta(ge=0, le=WORK_BYTES_MAX)] = 0  # how many notes its mark replaces
+
+    @property
+    def size(self) -> int:
+        return len(self.result or b"") + sum(map(len, self.batches))
+
+
+class HandlerEnded(msgspec.Struct, frozen=True, array_like=True, tag="handler ended"):
+    """The user's code of this task has ended, but the task cannot be reported yet (worker/ended_tasks.py)."""
+
+    fence: int
+    id: TaskId
+    only_stores: bool
+    """Whether it waits for nothing but the task log, so that its time limit does not count."""
+    leftover: Leftover | None = None
+
+
 class LookAtOutbox(msgspec.Struct, frozen=True, array_like=True, tag="look at outbox"):
     """Only workers in Python get it."""
 
@@ -118,7 +141,7 @@ class OutboxSeen(msgspec.Struct, frozen=True, array_like=True, tag="outbox seen"
 
 
 Down = Job | CancelTask | Stop | LookAtOutbox | UseThreads
-Told = ReportFrame | Progressed | OutboxSeen
+Told = ReportFrame | Progressed | HandlerEnded | OutboxSeen
 Up = WorkerHello | Told
 
 _encoder = msgspec.msgpack.Encoder()

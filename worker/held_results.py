@@ -2,7 +2,7 @@
 
 A write takes as long as a hundred quick tasks. So a thread buffers the results of such tasks, runs the next ones,
 and stores all results together after a few milliseconds. Until then the state bytes of these tasks stay "started",
-and they are not reported. If the worker dies, they are in doubt, like any task whose result is not stored yet.
+and they are not reported. If the worker dies in these milliseconds, they are in doubt.
 
 Coroutines hold nothing. Each waits for its result, and those that end in one turn of the event loop share a write.
 
@@ -22,12 +22,11 @@ from contextvars import Context
 from functools import partial
 from typing import Any, ClassVar
 
-from oncekeeper.context import CurrentTask
 from oncekeeper.errors import InDoubt
 from oncekeeper.raised.error_rule import ErrorOutcome
 from oncekeeper.raised.reading import one_line
-from oncekeeper.submits.owned_writes import OUTAGE_S
 from oncekeeper.worker.failures import Failure, failure_of, leave
+from oncekeeper.worker.frames import Leftover
 from oncekeeper.worker.messages import Ended
 from oncekeeper.worker.result_writer import ResultWriter, Unstored
 from oncekeeper.worker.work_journal import State
@@ -38,17 +37,20 @@ HELD_BYTES_MAX = 1 << 20
 HOLD_NS = 5_000_000
 QUICK_NS = 1_000_000  # after a task that took longer, the results are stored at once
 WATCH_S = 0.02  # if the next task is slow, held results wait at most twice this long
-POLL_S = 1.0  # a coroutine that waits so long for the log gets more time
 
 
 class HeldResult(Unstored):
     """What an attempt returns in place of the handler's value, if the result is not stored yet."""
 
+    only_stores: ClassVar[bool] = True
     job: Any = None
     """An object whose ``states`` are the state bytes of this task's Work in the work journal."""
     position: int = 0
     started_ns: int = 0
     ended_ns: int = 0
+
+    def leftover(self) -> Leftover:
+        return Leftover(self.result.text)
 
     def failure(self) -> Failure:
         """Returns how its task ended, if there is a note or an error."""
@@ -103,7 +105,7 @@ class HeldResults:
         return self.may_go_on
 
     def store(self) -> None:
-        """Returns when each result is stored or has failed. The caller first extends its time by OUTAGE_S."""
+        """Returns when each result is stored or has failed."""
         self._watched.discard(self)
         self._store()
         self.last = None
@@ -155,34 +157,28 @@ class AwaitedResults:
 
     def __init__(self, threads: Callable[[], Executor]) -> None:
         self._threads = threads
-        self._turn: list[tuple[CurrentTask, Unstored, asyncio.Future[None]]] = []
+        self._turn: list[tuple[Unstored, asyncio.Future[None]]] = []
 
-    def store(self, writer: ResultWriter, task: CurrentTask, one: Unstored) -> asyncio.Future[None]:
+    def store(self, writer: ResultWriter, one: Unstored) -> asyncio.Future[None]:
         """Returns a future that is done when ``one`` is stored or has failed."""
         loop = asyncio.get_running_loop()
         if not self._turn:
             loop.call_soon(self._write, writer, context=Context())
-        self._turn.append((task, one, over := loop.create_future()))
+        self._turn.append((one, over := loop.create_future()))
         return over
 
     def _write(self, writer: ResultWriter) -> None:
         loop = asyncio.get_running_loop()
         turn, self._turn = self._turn, []
 
-        def give_time() -> None:
-            for task, _, _ in turn:
-                task.extend(OUTAGE_S)
-
         def end(error: BaseException | None) -> None:
-            timer.cancel()
-            for _, one, over in turn:
+            for one, over in turn:
                 if not one.is_over:
                     one.error = RuntimeError(one_line(error) if error else "no write was made")
                 if not over.done():  # otherwise its task was cancelled
                     over.set_result(None)
 
-        timer = loop.call_later(POLL_S, give_time)
-        work = partial(writer.store, [one for _, one, _ in turn], give_time)
+        work = partial(writer.store, [one for one, _ in turn], lambda: None)
         try:
             loop.run_in_executor(self._threads(), work).add_done_callback(lambda done: end(done.exception()))
         except RuntimeError as error:  # no thread can be started

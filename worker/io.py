@@ -60,6 +60,7 @@ DOUBT_POLL_S = (
 )
 COLLECT_S = 0.2  # how long after the end of a thread the garbage is collected
 POLL_S = 0.001  # how soon the worker notices a task that keeps others waiting
+_NO_LEASE = "the node's lease ran out"
 
 
 class HandlerTask(asyncio.Task[None]):
@@ -214,6 +215,8 @@ class IoRunner:
         due_after_s, self._measure_after_s = self._measure_after_s, MEASURE_S
         room = self._room.tasks
         self._apply_throttle()
+        if time.clock_gettime_ns(BOOT_CLOCK) >= self._journal.lease[0]:
+            self._give_back_waiting()
         if self._is_polling:
             self._threads.give_back_held_up()  # ``_pass_slow_tasks`` reports them
         if before_s:
@@ -232,6 +235,18 @@ class IoRunner:
             self._send((), self._room.tasks)
         if self._measured_s:
             self._loop.call_later(self._measure_after_s, self._measure)
+
+    def _give_back_waiting(self) -> None:
+        """Call it without a lease. A task that waits for a thread or a cell would get this process killed at its
+        deadline, and those before it may wait for the task log until then."""
+        now = time.clock_gettime_ns(BOOT_CLOCK)
+        for batch in (*self._threads.waiting(), *self._waiting):
+            with contextlib.suppress(IndexError):  # a thread may take the last one at any moment
+                while True:
+                    position = batch.positions.popleft()
+                    self._ended.append(End(batch, position, now, now, Ended.NOT_STARTED, None, _NO_LEASE))
+        self._waiting.clear()
+        self.flush()
 
     def _apply_throttle(self) -> None:
         now_s = time.clock_gettime_ns(BOOT_CLOCK) / 1e9
@@ -376,7 +391,7 @@ class IoRunner:
         work = batch.work
         now = time.clock_gettime_ns(BOOT_CLOCK)
         if now >= self._journal.lease[0]:
-            return End(batch, position, now, now, Ended.NOT_STARTED, None, "the node's lease ran out")
+            return End(batch, position, now, now, Ended.NOT_STARTED, None, _NO_LEASE)
         if self._journal.withheld(batch.entry)[0]:
             return End(batch, position, now, now, Ended.NOT_STARTED, None, WITHHELD)
         if work.start_by_ms and now > work.start_by_ms * 1_000_000:

@@ -40,6 +40,7 @@ from oncekeeper.sql.witness import prepare_marks
 from oncekeeper.submits import inherited
 from oncekeeper.worker.attempt_runner import hosts
 from oncekeeper.worker.cpu import CpuRunner
+from oncekeeper.worker.ended_tasks import EndedTasks
 from oncekeeper.worker.error_checks import with_error_checks
 from oncekeeper.worker.failures import leave, short_trace
 from oncekeeper.worker.flask_contexts import in_own_app_context, with_own_app_context
@@ -167,6 +168,7 @@ class CpuWorker:
     def serve(self, handlers: Mapping[str, Calls], context: Context, journal: WorkerJournal) -> None:
         runner = CpuRunner(handlers, context, journal, lambda report: self.send(ReportFrame((report,))))
         hosts[-1].steward = Assistant(runner.extend, self.send)
+        hosts[-1].on_code_ended = EndedTasks(self.send).add
         frames = Frames()
         while data := self._sock.recv(RECEIVE_BYTES):
             for payload in frames.feed(data):
@@ -282,6 +284,7 @@ def serve_inout(
     hosts[-1].steward = Assistant(
         worker.runner.extend, lambda message: loop.call_soon_threadsafe(worker.send_message, message)
     )
+    hosts[-1].on_code_ended = EndedTasks(worker.send_message).add
     serving = HandlerTask(worker.serve(sock), loop=loop)
     serving.add_done_callback(lambda _: loop.stop())
     while not serving.done():

@@ -29,7 +29,6 @@ from oncekeeper.context import CurrentTask
 from oncekeeper.errors import TimeIsUp
 from oncekeeper.host.systems import BOOT_CLOCK
 from oncekeeper.raised.reading import one_line
-from oncekeeper.submits.owned_writes import OUTAGE_S
 from oncekeeper.worker.attempt_runner import hosts
 from oncekeeper.worker.ends import Batch, End
 from oncekeeper.worker.failures import STATE_BYTES, failure_of, is_by_interruption, leave
@@ -222,6 +221,11 @@ class HandlerThreads:
             self._wake()
             return bool(self._queue)
 
+    def waiting(self) -> list[Batch]:
+        """Returns the batches that may have tasks which no thread has taken."""
+        with self._lock:
+            return [batch for batch, _ in self._queue]
+
     def give_back_held_up(self) -> None:
         """Ends the waiting tasks as not started, if all threads are in slow ones.
 
@@ -357,12 +361,11 @@ class HandlerThreads:
             return self._queue[0] if self._queue and self._queue[0][1] is pace else None
 
     def _store_held(self, held: HeldResults, last: HeldResult, thread: int) -> None:
-        # The cell tells the node that this process must not be ended yet, and bounds the wait.
+        # The cell tells the node that this process must not be ended yet.
         cells, now = self._journal.cells, time.clock_gettime_ns(BOOT_CLOCK)
         with self._lock:
             cells[2 * thread] = now
             cells[2 * thread + 1] = last.job.entry << 32 | last.position
-            extend_cell(cells, thread, last.job.work.ttr_ms, now + int(OUTAGE_S * 1e9))
             if not self._slow[thread]:
                 self._slow[thread] = 1
                 self._awake -= 1

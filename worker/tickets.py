@@ -42,6 +42,10 @@ class CodeStage(IntEnum):
     RECORDED = 3  # Celery has recorded its end, and only what it has sent is left to store
 
 
+CODE_ENDED = (CodeStage.RETURNED, CodeStage.RECORDED)
+"""A task in these stages needs no grace. It may wait for the database however long that is away."""
+
+
 class TicketTable:
     """Forked children may use it, too. All times are of CLOCK_BOOTTIME."""
 
@@ -90,7 +94,11 @@ class TicketTable:
         """Yields the process of each running task, and when it must be dead."""
         for row, pid in zip(ROWS, self._words[_PID::_WORDS].tolist(), strict=True):
             if pid and (holder := self.holder(row)) is not None:
-                yield holder, self._words[row + _KILL_AT]
+                yield holder, self._kill_at_ns(row)
+
+    def _kill_at_ns(self, row: int) -> int:
+        kill_at_ns = self._words[row + _KILL_AT]  # 0: it must die now, whatever it does
+        return NEVER if kill_at_ns and self._words[row + _STAGE] in CODE_ENDED else kill_at_ns
 
     def end_all(self, trusts_pids: bool = True) -> None:
         """Lets no task start, and kills those that run. Call it only when the companion is dead."""
@@ -104,8 +112,10 @@ class TicketTable:
 
     def is_valid(self, ticket: TaskTicket) -> bool:
         """False if the ticket was withdrawn, or if its task must be killed."""
-        words = self._words
-        return words[ticket.row + _KILL_AT] > boot_ns() and words[ticket.row + _NUMBER] == ticket.number
+        return self._kill_at_ns(ticket.row) > boot_ns() and self._words[ticket.row + _NUMBER] == ticket.number
+
+    def has_lease(self, ticket: TaskTicket) -> bool:
+        return self._words[ticket.row + _START_BY] > boot_ns()
 
     def enter(self, ticket: TaskTicket, process: Lineage) -> bool:
         """Marks the task as started. Returns False if it must not start."""

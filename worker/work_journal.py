@@ -18,6 +18,7 @@ death of the machine, so the header has the machine's boot id.
 - The node stores the lease: until when (CLOCK_BOOTTIME, ns) tasks may be started. Workers read it before each
   task. So no task starts after the lease has ended, even if the node was paused and could not tell the workers.
   Running tasks go on for the grace period in their record. Then the reaper kills the worker (worker/deadlines.py).
+  The node *exempts* a task from that if its handler has ended, by a byte behind the state bytes. It is no evidence.
 
 The reaper holds an flock on the file until all programs that the worker has started are gone.
 """
@@ -50,6 +51,7 @@ from oncekeeper.worker.deadlines import (
     REAPED_AT,
     UNBOUND,
     is_overdue,
+    may_take_effect,
     time_left_ns,
 )
 from oncekeeper.worker.messages import Mode
@@ -180,7 +182,7 @@ class Journal:
     ) -> Record | None:
         """Writes a record. Call it before the work is sent. Returns None if there is no room."""
         packed = pack_ids(ids)
-        needed = -(-(len(packed) + count) // GRANULE) * GRANULE
+        needed = self.needs(ids, count)
         if not self._entries:
             return None
         data_at = self._space.take(needed)
@@ -191,7 +193,7 @@ class Journal:
         view = self._view
         view[data_at:states_at] = packed
         states = view[states_at : states_at + count]
-        states[:] = bytes((state,)) * count
+        view[states_at : states_at + 2 * count] = bytes((state,)) * count + bytes(count)
         runs, keys = len(ids.runs), len(ids.keys)
         crc = entry_crc(fence, mode, data_at, runs, keys, count, packed)
         at = ENTRIES_AT + ENTRY_BYTES * entry
@@ -206,6 +208,14 @@ class Journal:
     def unbind(self, record: Record) -> None:
         """Call it when all tasks of the record were reported. They are no reason to kill the process any more."""
         self._words[(ENTRIES_AT + ENTRY_BYTES * record.entry + GRACE_IN_ENTRY) // 8] = UNBOUND
+
+    def exempt(self, record: Record, at: int, count: int) -> None:
+        """Call it if these tasks can have no further effect. They are no reason to kill the process any more."""
+        first = record.states_at + len(record.states) + at
+        self._view[first : first + count] = bytes((1,)) * count
+
+    def may_take_effect(self, record: Record) -> bool:
+        return may_take_effect(self._view, record.states_at, len(record.states))
 
     def withhold(self, record: Record) -> None:
         """Lets no further task of the record start. A state byte cannot say that, because the worker writes it."""
@@ -222,7 +232,7 @@ class Journal:
 
     def needs(self, ids: Ids, count: int) -> int:
         """Returns how many bytes of the data area a record would take."""
-        return -(-(16 * len(ids.runs) + KEY_BYTES * len(ids.keys) + count) // GRANULE) * GRANULE
+        return -(-(16 * len(ids.runs) + KEY_BYTES * len(ids.keys) + 2 * count) // GRANULE) * GRANULE
 
     def set_lease(self, until_ns: int, may_start: bool = True) -> None:
         """Counts the graces from ``until_ns`` on, and lets tasks start until then if ``may_start``."""

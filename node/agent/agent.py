@@ -26,6 +26,7 @@ from oncekeeper.node.agent.first_link import first_link
 from oncekeeper.node.agent.held_works import HeldWorks
 from oncekeeper.node.links import Link, LinkBroken, LinkChannel, packed
 from oncekeeper.node.pools.events import PoolEvent, Printed, WorkerFailed, WorkerStartError, log_event
+from oncekeeper.text.words import counted
 from oncekeeper.worker import remote_messages as r
 from oncekeeper.worker.messages import Ended, Mode, Part, Report
 
@@ -104,6 +105,8 @@ class Agent(Generic[Pools]):
         self._is_leaving = False
         self._trouble = ""
         self._outbox_questions: dict[str, asyncio.Task[None]] = {}  # at the outbox, for each node
+        self.unsettled: Callable[[], int] = lambda: 0
+        """Returns for how many claims the worker must not exit, because nobody else could say how they ended."""
 
     # --- start and stop -----------------------------------------------------------------------------------------
 
@@ -175,12 +178,21 @@ class Agent(Generic[Pools]):
                         await asyncio.sleep(POLL_S)
         self._is_leaving = True
         self._say_goodbye()
-        try:
+        while not await self._tells_all():
+            if not (count := self.unsettled()):
+                _log.warning("no node could be told that this worker ends: its lease will lapse")
+                return
+            _log.warning(
+                "stopping: waiting for the database, to record how %s ended. After a kill they are in doubt",
+                counted(count, "task"),
+            )
+
+    async def _tells_all(self) -> bool:
+        with suppress(TimeoutError):
             async with asyncio.timeout(LEAVE_S_MAX):
                 while not self.has_told_all:
                     await asyncio.sleep(POLL_S)
-        except TimeoutError:
-            _log.warning("no node could be told that this worker ends: its lease will lapse")
+        return self.has_told_all
 
     @property
     def has_told_all(self) -> bool:
@@ -357,7 +369,7 @@ class Agent(Generic[Pools]):
         """Ends all work of a lease that is gone, and keeps its outcomes for the next Enlistment."""
         if not self._is_leaving:
             _log.warning("the lease has lapsed: this worker begins anew")
-        self.pools.kill_all(LEASE_OVER)
+        self.pools.kill_all(LEASE_OVER, spares_ended=True)
         self._fence()
         while not self._held.is_idle:  # the pools report when the processes and their programs are gone
             await asyncio.sleep(POLL_S)

@@ -14,6 +14,7 @@ import socket
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from importlib.metadata import version
 from itertools import takewhile
 from pathlib import Path
@@ -80,6 +81,11 @@ class ServedLease:
         self.agent: Agent[LeaseTasks] = Agent(
             settings, self.connects, self._make_pools, lambda: boot_ns() // 1_000_000
         )
+        if self.node is not None:  # a container's journal ends with it
+            self.agent.unsettled = partial(self._unsettled, self.node)
+
+    def _unsettled(self, node: PrivateNode) -> int:
+        return node.claimed_by(self.agent.lease)
 
     def _make_pools(self, on_reports: Callable[[list[Report]], None], _: object) -> LeaseTasks:
         handlers = {info.name: info for info in self.serve.handlers}

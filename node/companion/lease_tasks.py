@@ -129,9 +129,10 @@ class LeaseTasks:
         for task in list(reversed(self.tasks)):  # or the last ones would get the rows of the first
             self._desk.recall(task, why)
 
-    def kill_all(self, why: str) -> None:
+    def kill_all(self, why: str, spares_ended: bool = False) -> None:
         for task in list(reversed(self.tasks)):
-            self._desk.kill(task, why)
+            if not (spares_ended and self._desk.has_code_ended(task)):
+                self._desk.kill(task, why)
         self.lease_ns = 0
 
     def withhold(self, task_ids: Collection[TaskId]) -> None:

@@ -56,6 +56,11 @@ class PrivateNode:
         if self._container and (node := self._container.node):
             await node.session.hand_on()
 
+    def claimed_by(self, lease: int) -> int:
+        """Returns how many open claims the lease has, as far as this node has heard."""
+        node = self._container and self._container.node
+        return node.ledger.claimed_by(lease) if node else 0
+
     def stop(self) -> None:
         self._is_stopped = True
         if self._container is not None:

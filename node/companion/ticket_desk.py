@@ -22,7 +22,7 @@ from oncekeeper.worker.failures import STATE_BYTES
 from oncekeeper.worker.held_up import BEHIND_SLOW
 from oncekeeper.worker.lineage import Lineage
 from oncekeeper.worker.messages import Culprit, Mode, Part, Report, Work
-from oncekeeper.worker.tickets import NEVER, ROWS, TaskTicket, TicketTable
+from oncekeeper.worker.tickets import CODE_ENDED, NEVER, ROWS, TaskTicket, TicketTable
 from oncekeeper.worker.work_journal import Journal, State
 
 LOOK_S = 1.0
@@ -119,6 +119,9 @@ class TicketDesk:
             task.is_killed = True
             self._table.allow(task.ticket, 0, 0)
             self._end(task, TaskEnded(task.ticket.number), why, culprit)
+
+    def has_code_ended(self, task: HeldTask) -> bool:
+        return task.ticket is not None and self._table.stage(task.ticket) in CODE_ENDED
 
     def runs_in_worker(self, task: HeldTask) -> bool:
         """Whether the task runs in Celery's main process, as with the pools ``threads`` and ``solo``."""

@@ -51,6 +51,7 @@ from oncekeeper.node.coordinator.reading import Reading
 from oncekeeper.node.coordinator.state import CoordinatorState, TaskHolder
 from oncekeeper.node.coordinator.waiting.flows import Flows
 from oncekeeper.node.coordinator.waiting.value_line import ValueLine
+from oncekeeper.raft.ledger.commands import Result
 
 _ROUTINE = frozenset({m.WasRead, m.Answers, m.Reported})
 """The events that each task causes. After them the coordinator does not look for what has become due: a Tick comes
@@ -292,6 +293,13 @@ class Coordinator:
         state = self._state
         is_writing = state.delays.is_writing or state.forwarding.tasks or state.parking
         return not (is_writing or state.working or state.closings or self._claimer.tickets)
+
+    def unsettled(self) -> list[tuple[Result, Ids]]:
+        """Returns how the tasks have ended whose settlements the ledger has not confirmed."""
+        proposed = (
+            each for ticket in self._claimer.tickets.values() for some in ticket.settles for each in some
+        )
+        return [(closing.result, closing.piece.ids) for closing in (*proposed, *self._state.closings)]
 
     @property
     def has_dependents(self) -> bool:

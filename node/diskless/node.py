@@ -94,6 +94,7 @@ class DisklessNode(Node):
     def __init__(self, parts: Parts) -> None:
         super().__init__(parts)
         self.jobs.time.longest_ms = ADVANCE_MS
+        self._shutdown.keeps_journals = False
         self.fitness.quiet_checks = 60  # a node that cannot reach the database loses its session anyway
 
     def stop(self) -> None:

@@ -19,6 +19,7 @@ import msgspec
 from oncekeeper.context import TaskProgress
 from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.host.systems import BOOT_CLOCK, rss_bytes
+from oncekeeper.node.pools.adopted_tasks import AdoptedTasks
 from oncekeeper.node.pools.events import (
     AtWork,
     HandlersChanged,
@@ -110,8 +111,16 @@ class WorkerPools:
             lambda work: self._return(work, Ended.NOT_STARTED, BEHIND_SLOW),
         )
         self.handler_stats, self.slots = dispatcher.handler_stats, dispatcher.slots
+        self._adopted = AdoptedTasks(settings.is_remote, self._supervisor.doubts, self._tell)
         self._receiver: ReportReceiver = ReportReceiver(
-            self._supervisor, dispatcher, settings, self._run_times, self.outbox, self._tell, on_event
+            self._supervisor,
+            dispatcher,
+            settings,
+            self._run_times,
+            self.outbox,
+            self._adopted,
+            self._tell,
+            on_event,
         )
         self.pulled = PulledTasks(
             dispatcher.hand_to_programs, self._receiver.take_pulled, dispatcher.has_lease, on_event
@@ -143,18 +152,24 @@ class WorkerPools:
         """Lets workers finish their tasks, and kills them after ``grace_s``.
         When it returns, all work is reported."""
         self._stopping = True
+        until_s = asyncio.get_running_loop().time() + grace_s
         self.return_waiting(self._settings.why_stopped)
         await asyncio.gather(
             self._supervisor.stop(grace_s), self.pulled.stop(grace_s, self._settings.why_stopped)
         )
+        await self._adopted.stop(until_s, self._settings.why_stopped)
         await asyncio.sleep(0)  # so that the reports of ``return_waiting`` are delivered
 
-    def kill_all(self, why: str = LEASE_OVER) -> None:
+    def kill_all(self, why: str = LEASE_OVER, spares_ended: bool = False) -> None:
         """Kills all running tasks at once, usually because the ledger has closed their claims.
-        They are reported when the processes are gone."""
+        They are reported when the processes are gone.
+
+        ``spares_ended``: tasks whose handlers have ended go on waiting for the task log."""
         # Kill first, and then clear the lease. With a cleared lease the reapers do not kill, so the workers would
         # run on if this process were paused between the two steps.
-        self._supervisor.kill(why, "fenced")
+        self._supervisor.kill(why, "fenced", spares_ended)
+        if not spares_ended:
+            asyncio.get_running_loop().call_soon(self._adopted.give_up, why)
         self.set_lease(0)
         self.return_waiting(why)
         self.pulled.lose_all(why)
@@ -259,6 +274,12 @@ class WorkerPools:
         stopped = tuple(self._run_times.often_stopped(now_ns))
         frozen = tuple(filter(None, map(Slot.frozen, self._supervisor.all)))
         return AtWork(frozenset(in_time.union(*behind)), overdue, lengthy, stopped, frozen)
+
+    @property
+    def storing(self) -> int:
+        """How many tasks have ended, and wait for the task log to store their results or submits."""
+        in_workers = (len(handed.storing) for slot in self._supervisor.all for handed in slot.handed.values())
+        return sum(in_workers) + len(self._adopted)
 
     @property
     def is_foreign(self) -> bool:

@@ -14,6 +14,7 @@ import msgspec
 from attrs import define, field
 
 from oncekeeper.host.systems import BOOT_CLOCK
+from oncekeeper.node.pools.adopted_tasks import AdoptedTasks
 from oncekeeper.node.pools.events import (
     FAULTS,
     HandlerStats,
@@ -29,6 +30,8 @@ from oncekeeper.node.pools.slot import ISOLATED, Handed, Slot
 from oncekeeper.node.pools.supervisor import WorkerSupervisor
 from oncekeeper.node.pools.work_dispatcher import WorkDispatcher
 from oncekeeper.worker.frames import (
+    HandlerEnded,
+    Leftover,
     OutboxSeen,
     Progressed,
     Told,
@@ -65,6 +68,7 @@ class ReportReceiver:
     _settings: PoolSettings
     _run_times: RunTimes
     _outbox: OutboxQuestions[WorkerProcess]
+    _adopted: AdoptedTasks
     _tell: Callable[[list[Report]], None]
     """Gets the valid reports."""
     _on_event: Callable[[PoolEvent], None]
@@ -78,6 +82,10 @@ class ReportReceiver:
             for each in slot.handed.values():
                 if each.work.fence == message.fence and len(each.progress) <= len(each.told):
                     each.progress[message.id] = message.progress
+            return
+        if isinstance(message, HandlerEnded):
+            for each in slot.handed.values():
+                each.handler_ended(message)
             return
         if message.room and slot.ready and slot.kind != APART:
             slot.room = min(message.room, slot.threads_most)
@@ -137,10 +145,19 @@ class ReportReceiver:
 
     def take_dead(self, slot: Slot, reports: list[tuple[Handed, Report]]) -> None:
         for handed, report in reports:
-            self._take(slot, handed, report)
+            if slot.process is None and (leftovers := handed.leftovers()):
+                self._adopt(slot, handed, report, leftovers)
+            if report.parts:
+                self._take(slot, handed, report)
         if slot.kind == COMPUTING:  # the next process begins with less room
             self._dispatcher.tell_room(COMPUTING)
-        self._tell([report for _, report in reports])
+        self._tell([report for _, report in reports if report.parts])
+
+    def _adopt(self, slot: Slot, handed: Handed, report: Report, leftovers: dict[int, Leftover]) -> None:
+        """Frees the slot of tasks that the node finishes itself. Their record stays until they are settled."""
+        parts = tuple(Part(position, 1, Ended.DONE) for position in leftovers)
+        self._take(slot, handed, msgspec.structs.replace(report, parts=parts))
+        self._adopted.adopt(handed, leftovers)
 
     def _take(self, slot: Slot, handed: Handed, report: Report) -> tuple[Part, ...]:
         """Records a report from a worker or about a dead worker. Returns the valid parts."""

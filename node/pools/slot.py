@@ -24,7 +24,7 @@ from oncekeeper.node.pools.events import Frozen
 from oncekeeper.node.pools.memory_bound import MemoryBound
 from oncekeeper.node.pools.process import WorkerProcess
 from oncekeeper.worker.causes import cause_of_text
-from oncekeeper.worker.frames import ProcessRules
+from oncekeeper.worker.frames import HandlerEnded, Leftover, ProcessRules
 from oncekeeper.worker.messages import (
     APART,
     COMPUTING,
@@ -61,7 +61,9 @@ _RELEASE = bytes.maketrans(bytes((TOLD,)), bytes((RELEASED,)))
 class Handed:
     """A Work that was handed over, until its record is freed."""
 
-    __slots__ = ("info", "journal", "progress", "record", "stopped", "timed_out", "told", "untold", "work")
+    __slots__ = (
+        "info", "journal", "progress", "record", "stopped", "storing", "timed_out", "told", "untold", "work",
+    )  # fmt: skip
 
     def __init__(self, work: Work, info: HandlerInfo, record: Record, journal: Journal) -> None:
         self.work = work
@@ -73,6 +75,8 @@ class Handed:
         self.progress: dict[str, TaskProgress] = {}  # what running tasks have told, by id
         self.stopped: set[int] = set()  # positions of tasks that somebody wants to be stopped
         self.timed_out: set[int] = set()  # positions of tasks that have exceeded their time limit
+        self.storing: dict[int, Leftover | None] = {}
+        """By position: the unreported tasks whose handlers have ended, and which wait for the task log."""
 
     @property
     def is_on_loop(self) -> bool:
@@ -90,6 +94,22 @@ class Handed:
         """``position``: as in a cell of the journal."""
         return self.running_at(position) in self.stopped
 
+    def handler_ended(self, told: HandlerEnded) -> None:
+        """Ignores a task that is not one of these, or was reported meanwhile."""
+        if self.work.mode is not Mode.RUN or self.work.fence != told.fence or told.id not in self.work.ids:
+            return
+        position = list(self.work.ids).index(told.id)
+        # A coroutine that was cancelled may return, although what it has started still runs.
+        if self.told[position] == UNTOLD and not (self.is_on_loop and position in self.timed_out):
+            self.journal.exempt(self.record, position, 1)
+            if told.only_stores:
+                self.storing[position] = told.leftover
+
+    def leftovers(self) -> dict[int, Leftover]:
+        """Returns by position what the tasks that have not finished have left to store."""
+        states = self.record.states
+        return {at: left for at, left in self.storing.items() if left and states[at] == State.STARTED}
+
     def take(self, part: Part) -> bool:
         """Records that a part was reported. Returns False if the part is not valid."""
         at, end = part.at, part.at + part.count
@@ -103,6 +123,10 @@ class Handed:
         self.untold -= part.count
         if not self.untold:
             self.journal.unbind(self.record)
+        elif part.ended is not Ended.DONE:  # its state byte may be that of a task that runs, or may start
+            self.journal.exempt(self.record, at, part.count)
+        for position in range(at, end) if self.storing else ():
+            self.storing.pop(position, None)
         return True
 
     def hung(self) -> int:
@@ -211,6 +235,11 @@ class Slot:
         )
         return Frozen(self.process.pid, self.held_up_by, self.journal.pulse[2], tasks, tuple(suspects))
 
+    @property
+    def may_take_effect(self) -> bool:
+        """Whether a handler runs in its process, or may start there."""
+        return any(self.journal.may_take_effect(handed.record) for handed in self.handed.values())
+
     def kill_at_deadline(self, now_ns: int) -> float:
         """Does what the reaper does, which may be paused. Returns the seconds that are left; 0 after a kill."""
         if self.process is None or not self.handed:
@@ -233,12 +262,15 @@ class Slot:
             is_running = True
             is_stopped = bool(handed.stopped) and handed.is_stopped(position)
             ran_ns = now_ns - started_ns - self.paused_ns.get(started_ns, 0)
-            in_time = not handed.work.ttr_ms or ran_ns <= handed.work.ttr_ms * 1_000_000
+            ttr_ms = (
+                0 if handed.storing and handed.running_at(position) in handed.storing else handed.work.ttr_ms
+            )
+            in_time = not ttr_ms or ran_ns <= ttr_ms * 1_000_000
             if in_time and not is_stopped:
                 found.in_time += 1
                 on_loop += handed.is_on_loop
-                if handed.work.ttr_ms:
-                    left_s = handed.work.ttr_ms / 1000 - ran_ns / 1e9
+                if ttr_ms:
+                    left_s = ttr_ms / 1000 - ran_ns / 1e9
                     found.next_s = min(found.next_s, left_s)
                 continue
             self.ailing = f"{handed.work.handler} outran {ttr_text(handed.work.ttr_ms)}"
@@ -332,8 +364,11 @@ class Slot:
 
     def _untold_parts(self, handed: Handed, why: str, is_by_node: bool) -> Iterator[Part]:
         states = bytes(handed.record.states)
+        left = handed.leftovers()  # these are reported when they are stored (node/pools.adopted_tasks.py)
         ends = [
-            None if told else _ended(handed.work.mode, states[position], position in handed.timed_out)
+            None
+            if told or position in left
+            else _ended(handed.work.mode, states[position], position in handed.timed_out)
             for position, told in enumerate(handed.told)
         ]
         # Tasks before the last one that began have returned. They are in doubt if their results were not stored

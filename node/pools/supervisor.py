@@ -236,13 +236,16 @@ class WorkerSupervisor:
         if self._shrinking is not None:
             self._shrinking.cancel()
 
-    def kill(self, why: str, killed_for: str = "") -> None:
+    def kill(self, why: str, killed_for: str, spares_ended: bool) -> None:
         """Sends SIGKILL to all workers that have tasks. These are reported later, when the loop learns of the ends.
 
         The other workers stay, because a start takes much processor time, which can cost a busy node its lease."""
         for slot in self.all:
-            if slot.process is not None and slot.handed:
-                slot.process.kill(why, killed_for)
+            if slot.process is None or not slot.handed or (spares_ended and not slot.may_take_effect):
+                continue
+            slot.process.kill(why, killed_for)
+            for handed in () if spares_ended else slot.handed.values():
+                handed.storing.clear()
 
     def set_lease(self, until_ns: int) -> None:
         now_ns = time.clock_gettime_ns(BOOT_CLOCK)

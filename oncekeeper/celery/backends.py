@@ -3,6 +3,8 @@
 The tracer would report a failure, and send what follows the task, too. So the task is in doubt instead, and its
 canvas goes on after a check or a resolution. But a doubt would run a task with ``acks_late`` again. Such a task
 waits for the backend, and is executed even if the backend never takes its result.
+
+The backend may be in the cluster's own database. So while the cluster cannot be reached either, every task waits.
 """
 
 from __future__ import annotations
@@ -41,24 +43,37 @@ def guard(backend: Any) -> None:
 def _guarded(backend: Any, mark_as_done: Callable[..., None]) -> Callable[..., None]:
     @wraps(mark_as_done)
     def mark(task_id: str, *args: Any, **kwargs: Any) -> None:
+        if (sends := sends_here()) is None or not sends.holds:
+            mark_as_done(task_id, *args, **kwargs)
+            return
+        sends.end_code()
         try:
             mark_as_done(task_id, *args, **kwargs)
         except Exception as error:
-            if isinstance(error, EncodeError) or (sends := sends_here()) is None or not sends.holds:
+            if isinstance(error, EncodeError):
                 raise
-            if not sends.doubt_reruns:
-                reason = InDoubt(f"it has returned, but the result backend could not record that: {error!r}")
-                raise Interrupted(reason) from error
+            was_away = sends.await_cluster()
+            if not (sends.doubt_reruns or was_away):
+                raise _doubt(error) from error
             _log.warning("it has returned, and waits until the result backend records that: %r", error)
-            _wait_for(backend, task_id)
+            _wait_for(backend, task_id, OUTAGE_S if sends.doubt_reruns else _EXTEND_S)
             sends.is_repeated = True  # the first call may have sent the callback of a chord
-            mark_as_done(task_id, *args, **kwargs)  # after another error, Celery records a failure
+            try:
+                mark_as_done(task_id, *args, **kwargs)
+            except Exception as again:
+                if sends.doubt_reruns:
+                    raise  # Celery records a failure
+                raise _doubt(again) from again
 
     return mark
 
 
-def _wait_for(backend: Any, task_id: str) -> None:
-    until = time.monotonic() + OUTAGE_S
+def _doubt(error: Exception) -> Interrupted:
+    return Interrupted(InDoubt(f"it has returned, but the result backend could not record that: {error!r}"))
+
+
+def _wait_for(backend: Any, task_id: str, wait_s: float) -> None:
+    until = time.monotonic() + wait_s
     while time.monotonic() < until:
         current_task().extend(_EXTEND_S)
         try:

@@ -42,6 +42,7 @@ class Sends:
         """Whether the task's code runs again if this attempt ends in doubt."""
         self.in_place: str | None = None
         """Celery's id of the running task, if a message with that id means another try of this very task."""
+        self._has_code_ended = False
         self._again: ReadyMessage | None = None
         self._client = client
         self._task_id = task_id
@@ -79,6 +80,8 @@ class Sends:
     def add(self, client: Client, message: ReadyMessage) -> None:
         if client is self._client and self._chord is not None:
             name, sent = self._chord
+            if self.holds:
+                self.end_code()
             self._once(message, f"chord/{name}/{len(sent)}")
             sent.append(message)
         elif client is self._client and self.holds and message.celery_id == self.in_place:
@@ -88,6 +91,25 @@ class Sends:
         else:
             message.to(client, now=True)
 
+    def end_code(self) -> None:
+        """Call it when the task's own code has ended. From then on the task may outlast an outage of any length."""
+        if not self._has_code_ended:
+            self._has_code_ended = True
+            current_task()._end_code()
+
+    def await_cluster(self) -> bool:
+        """Returns when the cluster's log can be reached, and says whether it could not at first."""
+        tries = 0
+
+        def ask() -> None:
+            nonlocal tries
+            tries += 1
+            self._client.has_key(self._task_id, since=datetime.now(UTC))
+
+        if self._client.has_marks:  # Kafka is no result backend
+            persistently(ask)
+        return tries > 1
+
     def forget_retry(self) -> None:
         """The task's code has asked for a retry, which must not happen. Nothing else is held while it runs."""
         self._again = None
@@ -95,6 +117,7 @@ class Sends:
 
     def retry_if_asked(self) -> None:
         """Raises Retry if Celery has sent the task again, and that must happen in place."""
+        self.end_code()
         if self._again is None:
             return
         for message in self._held:  # of ``on_retry``, for example

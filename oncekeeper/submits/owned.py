@@ -34,6 +34,8 @@ An attempt takes three steps:
    the new tasks and a *mark* for the running task, and deletes the notes.
 3. The work journal says "finished", and the node settles the task.
 
+If the log is away, step 2 waits for it, and outlasts the worker (worker/ended_tasks.py).
+
 If the worker dies between 1 and 2, the next attempt submits anew. A check that finds no effect first erases the
 notes, so that a late check cannot store them. If a check or a person says "executed", the noted tasks are stored
 with a mark, and then the task counts as executed. If the worker dies between 2 and 3, the mark is found before a
@@ -581,6 +583,20 @@ class OwnedTasks:
                         f"task {self.task.id_text} has returned before, and what it submitted is stored"
                     )
                 self._finish(some, SubmitState.STORED)
+
+    def unstored(self) -> tuple[list[TaskBatch], int] | None:
+        """Returns the tasks that ``store`` has left to store, and how many notes its mark replaces. Returns None if
+        it must do more than one write to our own log. Does not wait for a ``store`` that is under way."""
+        with fork_safety.none_meanwhile():
+            submits = list(self._waiting)
+        if self.earlier_fence or self.is_in_doubt or not all(self._is_home(each.client) for each in submits):
+            return None
+        if not submits:
+            return [], 0
+        batches, early = batches_of(submits), self._early.get(_cluster_of(submits[0].client))
+        if ahead_of(batches, batches_of(self._in_outbox)):
+            return None
+        return batches if early is None else early.not_stored(batches), self._notes
 
     def _is_home(self, client: OwnedStore) -> bool:
         return self._attempt.host is not None and self._attempt.host.results.is_home(client)

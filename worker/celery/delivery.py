@@ -17,6 +17,7 @@ Acknowledgements decide nothing. Mostly the task's own process says how it ended
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from datetime import UTC, datetime
@@ -44,6 +45,7 @@ from oncekeeper.worker.ticket_runner import task_of
 from oncekeeper.worker.tickets import CodeStage, TicketTable
 from oncekeeper.worker.work_journal import State
 
+RETURNED_S = 30.0
 _UNREAD = "InvalidTaskError: Celery's worker has refused the message; its log says why"
 
 _decode = msgspec.msgpack.Decoder(TaskEnded).decode
@@ -68,7 +70,9 @@ class Delivery:
         self.request: Any = None
         self.is_in_pool = self.is_requeued = self.is_sent_again = False
         self._is_hidden = False  # whether Celery must not record an end
+        self.job: Any = None  # the pool's handle of the task
         self._has_failed = False
+        self._spared_until_s = 0.0
         self._declared = declared
         self._table = table
         self._on_end = on_end
@@ -76,6 +80,16 @@ class Delivery:
     @property
     def is_valid(self) -> bool:
         return self._table.is_valid(self.handed.ticket)
+
+    def outlasts_limit(self) -> bool:
+        """Ask it from the hard time limit on. A task whose code has ended may only be waiting for the database."""
+        ticket, now_s = self.handed.ticket, time.monotonic()
+        if (stage := self._table.stage(ticket)) is not CodeStage.RETURNED:
+            return stage is CodeStage.RECORDED
+        # It may also hang in a hook. A lost lease shows an outage, but only after some seconds.
+        if not self._spared_until_s or not self._table.has_lease(ticket):
+            self._spared_until_s = now_s + RETURNED_S
+        return now_s < self._spared_until_s
 
     @property
     def _runner(self) -> TaskRunner:

@@ -34,6 +34,7 @@ from oncekeeper.worker.ticket_runner import task_of
 from oncekeeper.worker.tickets import ROWS, TicketTable
 
 LOOK_S = 0.2
+LIMIT_LOOK_S = 1.0
 COMPANION_LOST = "the process that keeps this worker's lease has ended"
 
 _decode_call = msgspec.json.Decoder(CeleryCall).decode
@@ -57,6 +58,7 @@ class TaskFeed:
         self._pid = os.getpid()
         self._is_waking = self._is_stopped = self._is_lost = False
         self._apply = worker.pool.apply_async
+        self._limit_keeper: object = None
 
     # --- start and stop -----------------------------------------------------------------------------------------
 
@@ -266,7 +268,22 @@ class TaskFeed:
     def _to_pool(self, delivery: Delivery, fields: dict[str, Any], options: dict[str, Any]) -> Any:
         delivery.is_in_pool = True
         given = self._journal, self._worker.hostname, msgspec.msgpack.encode(delivery.handed), fields
-        return self._apply(run_in_pool, given, **delivery.callbacks(options))
+        delivery.job = self._apply(run_in_pool, given, **delivery.callbacks(options))
+        self._watch_hard_limits()
+        return delivery.job
+
+    def _watch_hard_limits(self) -> None:
+        """The pool prefork makes the object that keeps the time limits only when it starts."""
+        keeper = getattr(self._worker.pool, "_pool", None)
+        if keeper is not None and keeper is not self._limit_keeper and hasattr(keeper, "on_hard_timeout"):
+            self._limit_keeper = keeper
+            keeper.on_hard_timeout = partial(self._at_hard_limit, keeper.on_hard_timeout)
+
+    def _at_hard_limit(self, kill: Callable[[Any], None], job: Any) -> None:
+        if any(each.job is job and each.outlasts_limit() for each in self._delivered.values()):
+            self._worker.timer.call_after(LIMIT_LOOK_S, self._at_hard_limit, (kill, job))
+        else:
+            kill(job)  # it ignores a job that has ended
 
     def _ended(self, ended: f.TaskEnded) -> None:
         if self._delivered.pop(ended.ticket, None) is not None:

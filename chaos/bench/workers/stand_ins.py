@@ -72,7 +72,7 @@ class StandInPools(WorkerPools):
             [Report(work.number, (Part(0, count, Ended.DONE),), began_ms, wall_ms(), busy_us, 0)]
         )
 
-    def kill_all(self, why: str = "") -> None:
+    def kill_all(self, why: str = "", spares_ended: bool = False) -> None:
         sys.exit("a stand-in has lost its lease")
 
 
