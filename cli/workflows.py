@@ -34,6 +34,12 @@ from oncekeeper.text.words import counted
 
 SHOWN_CHARS = 60  # of a value in a table
 CANCEL_S = 20.0
+_RETRIED = {
+    "steps": "starts its failed steps again",
+    "undo": "tries its failed undo again",
+    "result": "goes on with that result",
+    "waits": "has not failed, and submits again what it waits for",
+}
 
 workflow_app = Typer(no_args_is_help=True)
 RunArgument = Annotated[
@@ -222,7 +228,7 @@ def cancel(
     how = (
         "is cancelled"
         if answer["state"] == "cancelled"
-        else "will get the cancellation, and may undo its steps"
+        else f"will get the cancellation, and may undo its steps; to follow that: oncekeeper why {answer['id']}"
     )
     if answer["state"] == "stopped":
         how = "is stopped, and gets the cancellation when it goes on. To end it now, add --force"
@@ -240,13 +246,17 @@ def retry(
     ] = None,
     cluster: ClusterOption = None,
     json: JsonOption = False,
-) -> None:
-    """Let a failed run go on from its failed step, or a stopped one try its function again."""
+) -> int:
+    """Let a failed run go on from its failed step or undo, or a stopped one try its function again.
+
+    The exit code is 1 if the failed step may not start again."""
     body, api = {} if result is None else {"result": _json_in("--result", result)}, connect(cluster)
     answer = api.act(f"/v1/runs/{run_named(api, run)}/retry", 0.0, **body)
-    how = "tries its function again; to see how that ends: oncekeeper why"
+    how = _RETRIED.get(answer.get("effect", ""), "tries its function again")
+    said = f"run {answer['id']} {how}; to see how that ends: oncekeeper why {answer['id']}"
     notes = [f"run {answer['id']}: {note}" for note in answer.get("notes", ())]
-    tell(answer, json, "\n".join(notes) or f"run {answer['id']} {how} {answer['id']}")
+    tell(answer, json, "\n".join(notes) or said)
+    return FAILED if answer.get("effect") == "blocked" else DONE
 
 
 @workflow_app.command("replay")

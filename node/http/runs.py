@@ -18,7 +18,7 @@ from oncekeeper.node.api import ApiError, NodeApi, fresh
 from oncekeeper.node.http.requests import JSON, QUEUES, ROLE, WHO, ActBody, After, Query, Text
 from oncekeeper.node.http.submit import Origin, submit_body
 from oncekeeper.node.http.tasks import WAIT_MS_MAX
-from oncekeeper.node.operations.steer_runs import RunSteering
+from oncekeeper.node.operations.steer_runs import RetryEffect, RunSteering
 from oncekeeper.node.operations.worker_rights import check_all_queues
 from oncekeeper.node.views.runs import following, listing, timeline
 from oncekeeper.node.views.runs.loading import find_summary, history_of, summary_of
@@ -159,6 +159,12 @@ async def post_steps(node: NodeApi, id: TaskId, body: ActBody, request: web.Requ
 
 class RunRetryAnswer(RunActAnswer):
     notes: Annotated[list[str], Meta(description="why a failed step is not started, and which children wait")]
+    effect: Annotated[
+        RetryEffect,
+        Meta(
+            description="what is tried again; blocked: only the function, because its failed step may not start"
+        ),
+    ]
 
 
 class RunRetryBody(ActBody):

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Mapping
 from functools import partial
-from typing import NamedTuple, Protocol
+from typing import Literal, NamedTuple, Protocol
 
 import msgspec
 from attrs import define
@@ -46,10 +46,14 @@ class RunsNode(LedgerAndLog, PageWriter, Protocol):
     def handlers(self) -> Mapping[str, HandlerInfo]: ...
 
 
+RetryEffect = Literal["steps", "undo", "result", "function", "blocked", "waits"]
+
+
 class Retried(NamedTuple):
     state: e.RunState
     notes: list[str]
     """For people: what the retry has done or left, if that is not what its name says."""
+    effect: RetryEffect
 
 
 @define(eq=False)
@@ -110,6 +114,9 @@ class RunSteering:
         while histories:
             history = await reopen_steps(self._node, histories.pop(), self._now_ms, self._by)
             is_forced = history.end is not None
+            held = [] if is_forced else [step for step in history.pending.values() if step.is_held]
+            for step in (step for step in held if step.inheritance and not step.is_stopped):
+                await self._bequeath(history, step)
             steps = [
                 step for step in history.pending.values() if is_forced or step.cancel or step.is_withdrawn
             ]
@@ -119,8 +126,27 @@ class RunSteering:
             for step in (step for step in steps if step.called.kind == "child"):
                 if (child := await self._cancel_child(history, step)) is not None:
                     histories.append(child)
-            if held := [step.called.serial for step in steps if step.is_held]:
-                await append_to(self._node, history, self._now_ms, partial(_free, held))
+            if serials := [step.called.serial for step in held]:
+                await append_to(self._node, history, self._now_ms, partial(_free, serials))
+
+    async def _bequeath(self, parent: RunHistory, step: RunStep) -> None:
+        """Tells a child that has not begun which undos it must not repeat."""
+        run = id_text(parent.id_of(step))
+
+        def inherit(draft: Draft) -> None:
+            self._open_child(draft, parent, step)
+            if draft.history.state == "pending" and not draft.history.debts.done:
+                draft.add(e.Inherited(step.inheritance))
+
+        child = await find_history(self._node, run) or RunHistory(run)
+        await append_to(self._node, child, self._now_ms, inherit)
+
+    def _open_child(self, draft: Draft, parent: RunHistory, step: RunStep) -> None:
+        if not draft.history.is_opened:
+            birth = birth_of(parent.key_of(step), self._now_ms, "")
+            draft.add(
+                e.Opened(draft.history.run, birth, step.called.handler, step.called.queue, self._now_ms)
+            )
 
     async def _stop(self, history: RunHistory, steps: list[RunStep]) -> None:
         node, by = self._node, history.cancel.by if history.cancel else self._by
@@ -148,10 +174,8 @@ class RunSteering:
         )
 
         def cancel(draft: Draft) -> None:
-            history, called = draft.history, step.called
-            if not history.is_opened:
-                birth = birth_of(parent.key_of(step), self._now_ms, "")
-                draft.add(e.Opened(run, birth, called.handler, called.queue, self._now_ms))
+            history = draft.history
+            self._open_child(draft, parent, step)
             is_news = history.end is None and (history.cancel is None or history.cancel.number < asked.number)
             if ends_at_once or is_news:
                 self._cancel(draft, asked, ends_at_once)
@@ -224,7 +248,7 @@ class RunSteering:
             )
         for child in children if result is None else ():
             notes.append(await self._retry_child(child))
-        return Retried(state, notes[:NOTES_MAX])
+        return Retried(state, notes[:NOTES_MAX], "result" if result is not None else _effect_of_retry(halt))
 
     async def _halted_children(self, history: RunHistory) -> AsyncIterator[RunHistory]:
         """Yields the children, and theirs, that wait for a person while this run waits for them."""
@@ -251,6 +275,16 @@ class RunSteering:
 
         await append_to(self._node, child, self._now_ms, retry)
         return f"the failed undo of {name}, is tried again"
+
+
+def _effect_of_retry(halt: e.Halted | None) -> RetryEffect:
+    if halt is None:
+        return "waits"
+    if halt.undo:
+        return "undo"
+    if halt.obstacle:
+        return "blocked"
+    return "steps" if halt.redo else "function"
 
 
 def _takes_result(history: RunHistory) -> bool:

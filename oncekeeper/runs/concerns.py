@@ -14,4 +14,5 @@ class Concern(StrEnum):
     UNSURE = "steps of a workflow run may have taken effect, and are not undone"
     UNDONE_TWICE = "a workflow run and its child have both called the same undo"
     CLEAN_UP = "a clean-up of a workflow run may be missing"
+    SPARED = "a cancelled workflow run has tried a failed step again, because that looked like a clean-up"
     CAUGHT_CANCEL = "a workflow has caught its cancel again and again"

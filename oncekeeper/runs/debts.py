@@ -4,7 +4,8 @@ A step's undo becomes a *debt* when the step takes effect. It stays one until th
 function has made the step final. A child that succeeds hands its debts to its parent. A restart keeps them.
 
 The function may call an undo by hand: before its run does, after it, or in a child. So a run also remembers the
-undos that are *done*, until such a call or a debt of its parent has been set off against them.
+undos that are *done*, until such a call or a debt of its parent has been set off against them. A child
+*inherits* those that its parent has done, and tells its parent which of them it has spent.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ DONE_MAX: Final = 1_000
 DONE_BYTES_MAX: Final = 1 << 18
 """A run remembers so many undos that are done, and passes on so many bytes of them. The newest ones count."""
 
+_OF_PARENT: Final = "^"
 _fields_of = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
@@ -32,6 +34,8 @@ class RunDebts:
         """The serial of the last step that was started to pay a debt."""
         self.final_serial = 0
         """The steps up to this one are final."""
+        self.final_earlier: tuple[e.Undo, ...] = ()
+        """The undos from before the last restart that a commit has dropped."""
         self.is_declared = bool(self.owed)
         """Whether the run has shown that its code says what undoes."""
         self.done: dict[str, e.DoneUndo] = {}
@@ -70,7 +74,10 @@ class RunDebts:
         self._repay(step)
         serial = step.called.serial
         for done in step.finished.outcome.done:
-            self._hear(msgspec.structs.replace(done, name=f"{serial}/{done.name}"), serial)
+            if done.is_spent:
+                self.spend(done.name.removeprefix(_OF_PARENT))
+            elif not done.name.startswith(_OF_PARENT):
+                self._hear(msgspec.structs.replace(done, name=f"{serial}/{done.name}"), serial)
         if (offer := step.offer) is not None and step.took_effect and step.repays is None:
             self.remember(e.DoneUndo(str(serial), offer.handler, offer.body, by_hand=True))
         undos = step.finished.outcome.undos
@@ -100,11 +107,18 @@ class RunDebts:
         if len(self.done) > DONE_MAX:
             del self.done[next(iter(self.done))]
 
+    def spend(self, name: str) -> None:
+        """From now on, a call of this undo is no repetition."""
+        if not name.startswith(_OF_PARENT):
+            self.done.pop(name, None)
+        elif name in self.done:
+            self.done[name] = msgspec.structs.replace(self.done[name], is_spent=True)
+
     def _forget(self, undo: e.Undo | None) -> None:
         """The same step has taken effect once more, so a call of its undo is no repetition."""
-        for done in [*self.done.values()] if undo else ():
-            if undo and not done.by_hand and (done.handler, done.body) == (undo.handler, undo.body):
-                del self.done[done.name]
+        for done in [*self.paid()]:
+            if undo and (done.handler, done.body) == (undo.handler, undo.body):
+                self.spend(done.name)
 
     def _hear(self, done: e.DoneUndo, child: int) -> None:
         if done.name in self._heard:
@@ -118,15 +132,14 @@ class RunDebts:
             key for key in self.newest_first() if key[0] != child and _is_call_of(done, self.complete(key))
         )
         key = next(owed, None)
-        paid = next(
-            (each for each in self.done.values() if not each.by_hand and _is_call_of(done, each)), None
-        )
+        paid = next((each for each in self.paid() if _is_call_of(done, each)), None)
         if key is not None:
             if self.payers.get(key) and not self._steps[self.payers[key]].has_failed:
                 self.repeated.append(done)
             self._settle(key)
         elif paid is not None:
-            self.repeated.append(self.done.pop(paid.name))
+            self.repeated.append(paid)
+            self.spend(paid.name)
         else:
             self.remember(done)
 
@@ -138,6 +151,7 @@ class RunDebts:
         self.is_declared = True
         if serials is None:
             self.final_serial = last_serial
+            self.final_earlier += tuple(undo for key, undo in self.owed.items() if not key[0])
             self.owed.clear()
             return
         for serial in serials:
@@ -150,6 +164,18 @@ class RunDebts:
 
     def is_final(self, step: RunStep) -> bool:
         return step.is_settled or step.called.serial <= self.final_serial
+
+    def paid(self) -> Iterator[e.DoneUndo]:
+        """Yields the undos that a call by hand would repeat, the newest first."""
+        return (each for each in reversed(self.done.values()) if not (each.by_hand or each.is_spent))
+
+    def inheritance(self) -> tuple[e.DoneUndo, ...]:
+        """Returns what a child that starts now must know of the undos that are done."""
+        return tuple(
+            msgspec.structs.replace(each, name=_OF_PARENT + each.name)
+            for each in self.to_pass_on()
+            if not (each.by_hand or each.is_spent)
+        )
 
     def to_pass_on(self) -> tuple[e.DoneUndo, ...]:
         """Returns what a parent, or the next round, must know of the undos that are done."""

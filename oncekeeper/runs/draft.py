@@ -61,6 +61,7 @@ class Draft:
         self._per = per
         self._tasks: list[TaskBatch] = []
         self._has_summary = self._has_given_keys = False
+        self._asks_node = False  # one turn does all that the page calls for
 
     @property
     def is_full(self) -> bool:
@@ -91,7 +92,7 @@ class Draft:
         for loose in loose_ends(self.history, has_succeeded=True):
             self.flag(*loose)
         self._tasks += self._to_failed_children()
-        self.add(restarted)
+        self.add(replace(restarted, staying=staying(self.history)))
 
     def end(self, outcome: e.Conclusion) -> None:
         self.resume()
@@ -160,7 +161,7 @@ class Draft:
         match entry:
             case e.Called() if not entry.done_by:
                 yield from self._of_step(self.history.steps[entry.serial])
-                yield from self._to_steer() if entry.gets_cancel else ()
+                yield from self._to_steer() if entry.gets_cancel or entry.inherits else ()
             case e.UndoCalled():
                 yield from self._of_step(self.history.steps[entry.called.serial])
             case e.ChildFreed():
@@ -229,7 +230,9 @@ class Draft:
         return self._signed(header).with_tasks(ids, (bytes(called.body),), (history.key_of(step),))
 
     def _to_steer(self) -> Iterator[TaskBatch]:
-        if any(step.is_closed or step.is_withdrawn or step.cancel for step in self.history.pending.values()):
+        steps = () if self._asks_node else self.history.pending.values()
+        if any(step.is_closed or step.is_withdrawn or step.is_held or step.cancel for step in steps):
+            self._asks_node = True
             yield self._turn(events.WakeUp(steers=True))
 
     def _flag_letter(self, number: int, flagged: e.Flagged) -> TaskBatch:
@@ -270,7 +273,7 @@ class Draft:
 
     def _to_parent(self, mark: int, outcome: e.Conclusion) -> Iterator[TaskBatch]:
         if self.history.began is not None and (parent := self.history.began.parent) is not None:
-            stays = staying(self.history) if outcome.state == "succeeded" else ""
+            stays = staying(self.history, of_failed_children=outcome.state != "succeeded")
             outcome = replace(outcome, done=self.history.debts.to_pass_on(), staying=stays)
             event = events.ChildEnded(parent.serial, mark, outcome)
             yield self._task(

@@ -53,11 +53,13 @@ class DoneUndo(msgspec.Struct, frozen=True, omit_defaults=True):
     """An undo that has succeeded, and that the function or a parent must not call once more."""
 
     name: str
-    """Its serial; after that of the child, if it was one of a child's."""
+    """Its serial; after that of the child, if it was one of a child's; after "^", if it is the parent's."""
     handler: str
     body: Raw
     by_hand: bool = False
     """A child's function has called it, and had no such debt. Otherwise a run has called it for a debt."""
+    is_spent: bool = False
+    """It is the parent's, and a call was set off against it, or its step was taken again."""
 
 
 class Conclusion(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -76,7 +78,7 @@ class Conclusion(msgspec.Struct, frozen=True, omit_defaults=True):
     done: tuple[DoneUndo, ...] = ()
     """Of a child run."""
     staying: str = ""
-    """Of a child run that has succeeded: names the steps that its commits have made final."""
+    """Of a child run: names the steps that its commits have made final."""
 
 
 class _Entry(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="is", tag=str.lower):
@@ -145,6 +147,8 @@ class Called(_Entry, frozen=True):
     """It was started in an ``except`` that handles no cancel, and in no ``finally``."""
     done_by: str = ""
     """It has no task, because it would repeat the DoneUndo with this name."""
+    inherits: bool = False
+    """A child that must know, before it begins, which undos the run has done."""
 
 
 class Slept(_Entry, frozen=True):
@@ -248,6 +252,12 @@ class MayRepayParent(_Entry, frozen=True):
     body: Raw
 
 
+class Inherited(_Entry, frozen=True):
+    """The parent had done these undos when it started this run."""
+
+    done: tuple[DoneUndo, ...]
+
+
 class UndoCalled(_Entry, frozen=True):
     """The run has started an undo, which is a step that the function knows nothing of."""
 
@@ -284,7 +294,7 @@ class Reopening(_Entry, frozen=True):
 
 
 class ChildFreed(_Entry, frozen=True):
-    """The child of a Called with ``gets_cancel`` has that cancel, and may begin."""
+    """The child of a Called with ``gets_cancel`` or ``inherits`` has that in its history, and may begin."""
 
     serial: int
 
@@ -409,6 +419,8 @@ class Restarted(_Entry, frozen=True):
     is_declared: bool = False
     done: tuple[DoneUndo, ...] = ()
     """Both as in ``RunDebts``."""
+    staying: str = ""
+    """Names the steps that commits have made final."""
 
 
 class RunEnded(_Entry, frozen=True):
@@ -421,7 +433,7 @@ class RunEnded(_Entry, frozen=True):
 Arrival = Finished | Arrived | Rang
 Wait = Called | Slept | Receiving
 Decision = Wait | Took | Woke | GotCancel | Recorded | Branched | ValueSet | Emitted | MadeFinal | Undoing
-AboutUndos = Undoable | Repays | MayRepayParent | UndoCalled | Undone | Unwinding
+AboutUndos = Undoable | Repays | MayRepayParent | Inherited | UndoCalled | Undone | Unwinding
 Entry = (
     Arrival | Decision | Opened | Began | Armed | Blocked | CancelAsked | Halted | FailureTold
     | Resumed | Restarted | RunEnded | AboutUndos | Flagged | Reopening | Reopened | ChildFreed
@@ -432,7 +444,7 @@ def format_of(entry: Entry) -> int:
     """Returns the lowest format whose readers do the right thing with this entry."""
     match entry:
         case Called():
-            is_new = entry.is_shielded or entry.gets_cancel or bool(entry.done_by)
+            is_new = entry.is_shielded or entry.gets_cancel or entry.inherits or bool(entry.done_by)
         case Finished():
             is_new = entry.is_step_failure or bool(entry.outcome.undos) or entry.outcome.is_undone
         case CancelAsked():

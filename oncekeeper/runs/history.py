@@ -73,6 +73,7 @@ class RunHistory:
         self.cancels: dict[int, e.CancelAsked] = {}  # by number
         self.cancel_before_restart: e.CancelAsked | None = None
         """The one that the function had got by its last restart."""
+        self.staying_before_restart = ""
         self.unwinding: e.Unwinding | None = None
         self.halt: e.Halted | None = None
         self.halted_ms = 0
@@ -228,6 +229,7 @@ class RunHistory:
                     self.steps[entry.serial].reopening = entry
                 case e.ChildFreed():
                     self.steps[entry.serial].is_held = False
+                    self.steps[entry.serial].inheritance = ()
                 case e.Reopened():
                     self.steps[entry.serial].is_closed = False
                 case e.Halted():
@@ -299,8 +301,11 @@ class RunHistory:
         if called.gets_cancel:
             step.cancel = self.cancel
             step.is_held = True
+        if called.inherits:
+            step.inheritance = self.debts.inheritance()
+            step.is_held = True
         if called.done_by:
-            self.debts.done.pop(called.done_by, None)
+            self.debts.spend(called.done_by)
             lost = e.Conclusion(
                 "lost", error="the run had called this undo already, and keeps no result of that"
             )
@@ -329,6 +334,9 @@ class RunHistory:
                 self.debts.assign(self.steps[entry.serial], entry.debt)
             case e.MayRepayParent():
                 self.steps[entry.serial].offer = entry
+            case e.Inherited():
+                for done in entry.done:
+                    self.debts.remember(done)
             case e.UndoCalled():
                 self.debts.assign(self._begin_step(entry.called, at_ms, 0), entry.debt)
             case e.Undone():
@@ -377,6 +385,7 @@ class RunHistory:
         self.clock_ms = entry.clock_ms
         if entry.cancel is not None:
             self.cancel = self.cancels[entry.cancel.number] = entry.cancel
+        self.staying_before_restart = entry.staying
         self.closing_order = -1 if entry.cancel else 0
         self.cancel_before_restart = entry.cancel if entry.has_got_cancel else None
         self.debts = RunDebts(self.steps, entry.undos)

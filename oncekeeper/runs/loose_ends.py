@@ -39,10 +39,33 @@ def loose_ends(history: RunHistory, has_succeeded: bool) -> Iterator[LooseEnd]:
     yield from unsure_steps(history, has_succeeded)
     if lost := [step for step in steps if _is_lost_clean_up(history, step)]:
         yield Concern.CLEAN_UP, f"these steps may be clean-ups, and have not succeeded: {named(lost)}"
+    if spared := _spared_attempts(history):
+        yield (
+            Concern.SPARED,
+            f"these steps in an except have run in spite of its cancel: {named(spared)}. "
+            "If they are new work, start them behind that block",
+        )
 
 
-def staying(history: RunHistory) -> str:
-    """Names the steps that took effect and that a commit keeps from being undone, also in children."""
+def _spared_attempts(history: RunHistory) -> list[RunStep]:
+    """In a run that declares nothing, a step in an ``except`` may be an undo or new work, such as dunning. Only a
+    person can tell. If the same handler had failed in ordinary code, new work is likely."""
+    if history.cancel is None or history.cancel.rule != "once":
+        return []
+    failed = {
+        step.called.handler for step in history.failed.values() if not (step.is_clean_up or step.cancel)
+    }
+    return [
+        step
+        for step in history.steps.values()
+        if step.called.is_fallback and not step.called.is_shielded and step.called.handler in failed
+        if step.took_effect and step.order > history.closing_order
+    ]
+
+
+def staying(history: RunHistory, of_failed_children: bool = False) -> str:
+    """Names the steps that took effect and that a commit keeps from being undone, also in children and before a
+    restart. A child that has not succeeded names its own in a dead letter."""
     ended = [(step, step.finished.outcome) for step in history.steps.values() if step.finished]
     own = [
         step
@@ -50,8 +73,10 @@ def staying(history: RunHistory) -> str:
         if step.took_effect and (step.undo or outcome.undos)
         if history.debts.is_final(step) and not step.is_undone
     ]
-    parts = [each for each in (named(own), *(outcome.staying for _, outcome in ended)) if each]
-    return cut(", ".join(parts), _STAYING_CHARS_MAX)
+    of_children = [outcome.staying for step, outcome in ended if step.took_effect or of_failed_children]
+    earlier = _listed([(undo.step, undo.body) for undo in history.debts.final_earlier])
+    parts = (named(own), *of_children, earlier, history.staying_before_restart)
+    return cut(", ".join(filter(None, parts)), _STAYING_CHARS_MAX)
 
 
 def half_done(history: RunHistory, kept_out: str = "") -> Iterator[LooseEnd]:

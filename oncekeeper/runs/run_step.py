@@ -33,7 +33,8 @@ class RunStep(msgspec.Struct, eq=False):
     is_closed: bool = False
     """It is retried, but the ledger may still count its task as ended."""
     is_held: bool = False
-    """A child whose task is submitted only when its history has the cancel."""
+    """A child whose task is submitted only when its history has the cancel, and the ``inheritance``."""
+    inheritance: tuple[e.DoneUndo, ...] = ()
     reopening: e.Reopening | None = None
     may_have_run: bool = False
     """One of its attempts has failed, and may have taken effect."""

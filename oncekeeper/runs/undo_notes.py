@@ -76,8 +76,7 @@ def done_before(history: RunHistory, handler: Handler, body: bytes) -> str:
     """Returns the name of the DoneUndo that this call would repeat; "" if there is none."""
     if not handler.is_an_undo or debt_of(history, handler, body, history.serial):
         return ""
-    for done in reversed(history.debts.done.values()):
-        is_candidate = done.handler == handler.name and not done.by_hand
-        if is_candidate and handler.signature.are_equal(bytes(done.body), body):
+    for done in history.debts.paid():
+        if done.handler == handler.name and handler.signature.are_equal(bytes(done.body), body):
             return done.name
     return ""

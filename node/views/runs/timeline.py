@@ -142,9 +142,28 @@ def _summary(history: RunHistory, labels: Mapping[int, str], now_ms: int) -> Ite
         if history.unwinding is not None:
             left = counted(len(history.debts.owed), "step")
             yield f"It has {left} left to undo: {history.unwinding.outcome.error}"
+        yield from islice(_spared(history), _NAMED_MAX)
         yield from [*_waits(history, labels, now_ms)] or ["It waits for a worker to call its function."]
+    yield from islice(_kept_by_failed_children(history), _NAMED_MAX)
     for text in islice(history.flags, _NAMED_MAX):
         yield f"A dead letter says: {text}"
+
+
+def _kept_by_failed_children(history: RunHistory) -> Iterator[str]:
+    for step in history.failed.values():
+        if step.finished is not None and (outcome := step.finished.outcome).staying:
+            child = f"its {outcome.state} child {step.called.handler}"
+            yield f"These steps of {child} stay, because of commit(): {outcome.staying}"
+
+
+def _spared(history: RunHistory) -> Iterator[str]:
+    """Names the open steps that a cancel has only guessed to be clean-ups."""
+    for step in history.pending.values() if history.cancel else ():
+        if step.called.is_fallback and not (step.is_stopped or step.called.is_shielded):
+            yield (
+                f"The cancel spares step {step.called.handler}, because it was started in an except, and may undo "
+                f"something. To stop it: oncekeeper workflow cancel {history.run} --force"
+            )
 
 
 def _waits(history: RunHistory, labels: Mapping[int, str], now_ms: int) -> Iterator[str]:

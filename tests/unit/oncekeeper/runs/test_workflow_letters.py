@@ -2,7 +2,10 @@
 
 from contextlib import suppress
 
-from oncekeeper import App, GiveUp, StepFailed
+import pytest
+
+from oncekeeper import App, GiveUp, StepFailed, workflows
+from tests.support.workflow_shop import BookingShop, Shop, cancelled, letters
 
 
 def test_a_failed_step_into_which_a_task_was_merged_keeps_its_letter(oncekeeper_cluster):
@@ -43,3 +46,62 @@ def test_a_message_that_comes_after_the_end_of_its_run_is_a_dead_letter(oncekeep
     oncekeeper_cluster.run_until_idle()
     (reason,) = oncekeeper_cluster.dead_letters().values()
     assert "'paid' has come after the end of its run" in reason
+
+
+@pytest.mark.parametrize("commits_in", [0, 1])
+def test_the_letter_after_a_commit_names_the_steps_from_before_a_restart(oncekeeper_cluster, commits_in):
+    shop = BookingShop()
+
+    @shop.app.workflow
+    def rounds(number: int = 0) -> None:
+        shop.book("a") if number == 0 else None
+        workflows.commit() if number == commits_in else None
+        rounds.restart(number + 1) if number < 2 else workflows.receive("never")
+
+    cancelled(oncekeeper_cluster, rounds)
+    (letter,) = letters(oncekeeper_cluster)
+    assert 'these steps stay, because of commit(): shop.book {"text":"a"' in letter
+    assert shop.done == ["a"]
+
+
+def test_a_parent_says_what_the_commit_of_its_failed_child_keeps(oncekeeper_cluster):
+    shop = BookingShop()
+
+    @shop.app.workflow
+    def child(depth: int) -> None:
+        if depth:
+            child(depth - 1)
+        shop.book("a")
+        workflows.commit()
+        raise LookupError
+
+    run = shop.workflow(lambda: child(1)).submit()
+    oncekeeper_cluster.run_until_idle()
+    said = 'These steps of its failed child shop.child stay, because of commit(): shop.book {"text":"a"}'
+    assert said in run.info()["summary"]
+
+
+@pytest.mark.parametrize(("later", "named"), [("charge", [True]), ("refund", [])])
+def test_a_new_attempt_that_a_cancel_has_taken_for_a_clean_up_is_named(oncekeeper_cluster, later, named):
+    shop = Shop()
+    shop.broken = {"first"}
+
+    @shop.app.task
+    def refund(text: str) -> None:
+        shop.do(text)
+
+    def code():
+        try:
+            shop.do("first")
+        except StepFailed:
+            (shop.do if later == "charge" else refund).options(delay="3d").submit(later).result()
+
+    run = shop.workflow(code).submit()
+    oncekeeper_cluster.advance("1d")
+    run.cancel()
+    assert any("The cancel spares step" in each for each in run.info()["summary"])
+    oncekeeper_cluster.advance("3d")
+    assert shop.done == [later]
+    assert [
+        'in spite of its cancel: shop.do {"text":"charge"}' in each for each in letters(oncekeeper_cluster)
+    ] == named

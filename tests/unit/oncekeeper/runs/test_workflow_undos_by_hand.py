@@ -68,18 +68,51 @@ def play(shop, book, undo):
 @pytest.mark.parametrize(
     ("booked", "undone"),
     [("plainly", way) for way in ("key", "child", "grandchild", "failing child")]
-    + [(booked, way) for booked in ("in a block", "in a child") for way in ("call", "key")],
+    + [
+        (booked, way)
+        for booked in ("in a block", "in a child")
+        for way in ("call", "key", "child", "grandchild", "failing child")
+    ],
 )
 def test_an_undo_runs_once(cluster, shop, ways, booked, undone):
     run = play(shop, ways[booked], ways[undone])
-    assert (len(letters(cluster)), run.status(), shop.done) == (1, "failed", ["a", "undo A"])
+    told = [each for each in letters(cluster) if "have not succeeded: shop.give_back" not in each]
+    assert (len(told), run.status(), shop.done) == (1, "failed", ["a", "undo A"])
 
 
-def test_a_child_that_repeats_the_undo_of_a_block_is_named(cluster, shop, ways):
-    run = play(shop, ways["in a block"], ways["child"])
-    cluster.run_until_idle()
-    run.cancel()
+def test_a_child_that_was_begun_earlier_and_repeats_the_undo_of_a_block_is_named(cluster, shop, ways):
+    @shop.app.workflow
+    def later() -> None:
+        workflows.sleep("1h")
+        ways["call"]("a")
+
+    def code():
+        child = later.submit()
+        with suppress(StepFailed):
+            ways["in a block"]()
+        child.result()
+
+    shop.workflow(code).submit().result()
     assert ["a child has called these undos" in each for each in letters(cluster)] == [True]
+
+
+@pytest.mark.parametrize("way", ["call", "child"])
+def test_a_step_that_a_child_takes_again_for_good_can_be_undone_by_hand(cluster, shop, ways, way):
+    @shop.app.workflow
+    def book_for_good(is_done: bool = False) -> None:
+        if not is_done:
+            shop.book("a")
+            workflows.commit()
+            book_for_good.restart(is_done=True)
+
+    def code():
+        with suppress(StepFailed):
+            ways["in a block"]()
+        book_for_good()
+        ways[way]("a")
+
+    shop.workflow(code).submit().result()
+    assert (shop.done, letters(cluster)) == (["a", "undo A", "a", "undo A"], [])
 
 
 def test_a_step_that_is_taken_again_can_be_undone_by_hand(cluster, shop, ways):
