@@ -12,7 +12,6 @@ import asyncio
 import hashlib
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping
-from itertools import zip_longest
 from typing import TYPE_CHECKING
 
 from attrs import define, field
@@ -20,6 +19,7 @@ from attrs import define, field
 from oncekeeper.errors import LogUnusable
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.effects.retrying_log import DISK_RETRY_MS
+from oncekeeper.node.views.task.served_queues import possible_owners
 
 # These imports load all of Raft. The in-memory cluster for users' tests needs only owned_by(), so they do not run.
 if TYPE_CHECKING:
@@ -33,8 +33,6 @@ _log = logging.getLogger("oncekeeper.node")
 EVEN = 2
 """From this version of the ledger on, every node owns its full share of partitions. All nodes must change to this
 at the same moment. Otherwise a partition could have no owner until the last node is upgraded."""
-ALL_QUEUES = 7
-"""From this version on, nodes use ``of_all_queues``."""
 
 
 def _all_of(served: Iterable[Collection[str]]) -> frozenset[str]:
@@ -81,15 +79,17 @@ class Assignment:
         self._seen = self._ledger.version, nodes
         self._turn += 1
         turn = self._turn
+        self._notes.pop("queues", None)
         if not takes_part:
             self._feed(m.Assigned({}))
             return
-        chosen = of_all_queues(self._log.partitions, nodes) if self._ledger.version >= ALL_QUEUES else nodes
+        chosen = possible_owners(self._log.partitions, nodes, self._ledger.version)
         owner_of = owners(self._log.partitions, chosen, even=self._ledger.version >= EVEN)
         owned = frozenset(number for number, node in owner_of.items() if node == self._config.node_id)
         served: dict[int, frozenset[str]] = {}
         if self._config.served_queues:
             served = {number: nodes[node] for number, node in owner_of.items()}
+            self._note_stranded(_all_of(served.values()))
 
         def answer(committed: Mapping[int, int]) -> None:
             if turn == self._turn:  # else the owners have changed while we waited for the log
@@ -102,6 +102,15 @@ class Assignment:
                 asyncio.get_running_loop().call_later(DISK_RETRY_MS / 1000, self.assign)
 
         self._log.ask(lambda log: log.committed(), answer, failed)
+
+    def _note_stranded(self, of_owners: frozenset[str]) -> None:
+        """Tasks are forwarded only to the owners of partitions."""
+        if "*" not in of_owners and (stranded := self._config.served_queues - of_owners):
+            self._notes["queues"] = (
+                f"it gets no partition, so the tasks of {', '.join(sorted(stranded))} wait. The task log has only "
+                f"{self._log.partitions} partitions for the nodes' different sets of queues: give more nodes the "
+                "same `queues`"
+            )
 
 
 def owners(partitions: int, nodes: Iterable[str], *, even: bool = True) -> dict[int, str]:
@@ -129,16 +138,6 @@ def owners(partitions: int, nodes: Iterable[str], *, even: bool = True) -> dict[
         loads[node] += 1
         chosen[partition] = node
     return chosen
-
-
-def of_all_queues(partitions: int, nodes: Mapping[str, frozenset[str]]) -> list[str]:
-    """Returns the nodes that may own partitions. If there are too many, each set of queues gives one in turn.
-    Otherwise the only node for a queue could be left without a partition, and its tasks would wait."""
-    alike: dict[frozenset[str], list[str]] = {}
-    for node in sorted(nodes):
-        alike.setdefault(nodes[node], []).append(node)
-    in_turn = [node for row in zip_longest(*alike.values()) for node in row if node]
-    return in_turn[:partitions] if len(alike) > 1 else in_turn
 
 
 def owned_by(node: str, partitions: int, nodes: Iterable[str]) -> frozenset[int]:

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Set
+from itertools import zip_longest
 
 from oncekeeper.node.api import NodeApi
 from oncekeeper.worker.messages import HandlerInfo
 
 CELERYS_QUEUE = "celery.oncekeeper"
 """The queue of the Celery adapter's own handlers (oncekeeper/celery/names.py)."""
+ALL_QUEUES = 7
+WIDEST_FIRST = 8
+"""From these versions of the ledger on, nodes use ``of_all_queues`` and ``_widest_first``. All nodes must change at
+the same moment, or a partition could have no owner."""
 
 
 def declared_queues(handlers: Mapping[str, HandlerInfo]) -> set[str]:
@@ -30,12 +35,45 @@ def with_implied(served: frozenset[str], handlers: Mapping[str, HandlerInfo]) ->
     return served and served | declared_queues(handlers) & {CELERYS_QUEUE}
 
 
+def possible_owners(partitions: int, nodes: Mapping[str, frozenset[str]], version: int) -> list[str]:
+    """Returns the nodes that may own partitions. ``nodes`` has the queues of each."""
+    if version >= WIDEST_FIRST and len({*nodes.values()}) > partitions:
+        return _widest_first(partitions, nodes)
+    return of_all_queues(partitions, nodes) if version >= ALL_QUEUES else [*nodes]
+
+
+def of_all_queues(partitions: int, nodes: Mapping[str, frozenset[str]]) -> list[str]:
+    """If there are too many nodes, each set of queues gives one in turn. Otherwise the only node for a queue could
+    be left without a partition, and its tasks would wait."""
+    alike: dict[frozenset[str], list[str]] = {}
+    for node in sorted(nodes):
+        alike.setdefault(nodes[node], []).append(node)
+    in_turn = [node for row in zip_longest(*alike.values()) for node in row if node]
+    return in_turn[:partitions] if len(alike) > 1 else in_turn
+
+
+def _widest_first(partitions: int, nodes: Mapping[str, frozenset[str]]) -> list[str]:
+    """Not every set of queues can have a partition. So each goes to the node that adds the most queues."""
+    chosen: list[str] = []
+    left = {node: nodes[node] for node in sorted(nodes)}  # with the queues that no chosen node names
+    while len(chosen) < partitions:
+        node = max(left, key=lambda name: (not nodes[name], len(left[name])))
+        chosen.append(node)
+        left = {name: queues - nodes[node] for name, queues in left.items() if nodes[name] != nodes[node]}
+    return chosen
+
+
 def unserved_queues(node: NodeApi, found: Set[str]) -> list[str]:
     """Returns the queues from which neither a live node nor a remote worker takes tasks.
 
     ``found``: the queues of tasks that wait, as far as nodes have read them. The application need not name them.
     """
-    served = node.ledger.served_queues().values()
+    nodes, identity = node.ledger.served_queues(), node.identity
+    if not identity.log.startswith("kafka"):  # there each queue has its own partitions
+        nodes = {
+            name: nodes[name] for name in possible_owners(identity.partitions, nodes, node.ledger.version)
+        }
+    served = nodes.values()
     remote = {lease.queues for lease in node.ledger.leases.values()}
     if not (served and all(served) and all(remote)):
         return []

@@ -14,9 +14,10 @@ from oncekeeper.node.cluster.config import NodeConfig
 from oncekeeper.node.effects.proposer import Proposer
 from oncekeeper.node.pools.evidence import Evidence
 from oncekeeper.node.ports import Clock
-from oncekeeper.node.session.assignment import of_all_queues, owned_by, owners
+from oncekeeper.node.session.assignment import Assignment, owned_by, owners
 from oncekeeper.node.session.session import Lease, SessionKeeper
 from oncekeeper.node.session.testimony import testimonies, writers
+from oncekeeper.node.views.task.served_queues import of_all_queues
 from oncekeeper.raft.ledger.codec import decode_proposal
 from oncekeeper.raft.ledger.commands import (
     Done,
@@ -26,6 +27,7 @@ from oncekeeper.raft.ledger.commands import (
     Leave,
     Testimony,
 )
+from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.raft.members import Member, Members
 from oncekeeper.raft.proposals import Applied, Outcome
 from tests.support.ledger_driver import Driver
@@ -238,3 +240,26 @@ def test_the_only_node_of_a_queue_may_own_a_partition_among_too_many_nodes() -> 
     nodes = dict.fromkeys("abc", frozenset({"default"}))
     assert of_all_queues(2, nodes) == ["a", "b", "c"]
     assert of_all_queues(2, nodes | {"z": frozenset({"mail"})}) == ["a", "z"]
+
+
+def assigned(name, partitions, **queues):
+    """Returns the partitions and the notes of one of the nodes that serve these queues."""
+    nodes = {node: frozenset(some.split()) for node, some in queues.items()}
+    config = SimpleNamespace(node_id=name, takes_tasks=True, served_queues=nodes[name])
+    log = SimpleNamespace(group=None, partitions=partitions, ask=lambda _work, answer, _failed: answer({}))
+    ledger = SimpleNamespace(version=NEWEST, served_queues=lambda: nodes)
+    notes, told = {"queues": "an earlier note"}, []
+    session = SimpleNamespace(session=1, fenced=False, is_aside=False)
+    Assignment(config, log, ledger, session, notes, told.append).assign()
+    return len(told[0].positions), [*notes.values()]
+
+
+@pytest.mark.parametrize("wide", ["", "sms push"])
+def test_among_too_many_sets_of_queues_the_owners_serve_all_queues_if_they_can(wide) -> None:
+    queues = {"a": "mail", "b": "sms", "z": wide}
+    assert [assigned(name, 2, **queues) for name in queues] == [(1, []), (0, []), (1, [])]
+
+
+def test_a_node_says_so_if_its_queue_waits_for_lack_of_a_partition() -> None:
+    count, (note,) = assigned("c", 2, a="mail", b="sms", c="video")
+    assert (count, "tasks of video wait" in note, "only 2 partitions" in note) == (0, True, True)

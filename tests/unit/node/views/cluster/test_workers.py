@@ -69,6 +69,12 @@ def test_a_queue_that_only_a_remote_worker_serves_is_served(node):
     assert unserved_queues(node, {"mail", "video"}) == []
 
 
+def test_a_queue_is_not_served_by_a_node_that_gets_no_partition(node):
+    for name in "abcd":
+        node.apply(Heartbeat(node.join(name), NEWEST, queues=(f"of-{name}",)))
+    assert (node.identity.partitions, unserved_queues(node, {"of-c", "of-d"})) == (3, ["default", "of-d"])
+
+
 def test_only_a_worker_with_old_tasks_is_asked_and_only_our_tasks_count(node):
     busy, _idle = enlist(node, "busy"), enlist(node, "idle")
     sent, asked, clock = SentWorks(), [], iter(range(0, 1 << 30, ROUND_MS))
