@@ -23,9 +23,7 @@ class Bindings:
         """Returns the highest priority that the queue tells apart, if it declares one."""
         if name in self.priorities_max:
             return self.priorities_max[name]
-        queue = current_app.amqp.queues.get(name)
-        most = queue and (queue.max_priority or (queue.queue_arguments or {}).get(PRIORITY_MAX))
-        return int(most) if most else None
+        return priority_max_of(current_app.amqp.queues.get(name))
 
     def queues_of(self, exchange: str, routing_key: str) -> list[str]:
         """Raises NotSupported if the message would reach no queue, or every worker."""
@@ -50,6 +48,11 @@ class Bindings:
                 "name the queue in task_queues",
             )
         return sorted(found)
+
+
+def priority_max_of(queue: Queue | None) -> int | None:
+    most = queue and (queue.max_priority or (queue.queue_arguments or {}).get(PRIORITY_MAX))
+    return int(most) if most else None
 
 
 def is_routed(kind: str, pattern: str, routing_key: str) -> bool:

@@ -50,11 +50,13 @@ from oncekeeper import (
     current_task,
 )
 from oncekeeper.celery import backends, revokes
+from oncekeeper.celery.bindings import priority_max_of
 from oncekeeper.celery.clients import persistently
 from oncekeeper.celery.errors import NotSupported
 from oncekeeper.celery.interrupter import Interrupted, Watched
 from oncekeeper.celery.merged import merged_calls
 from oncekeeper.celery.message import STEP, CeleryCall, message_of, ready
+from oncekeeper.celery.names import fit
 from oncekeeper.celery.sends import Sends, sends_here
 from oncekeeper.celery.values import value_options
 from oncekeeper.celery.worker import CeleryWorker
@@ -226,8 +228,12 @@ class TaskRunner:
         message.properties["delivery_tag"] = os.urandom(8).hex()
         message.headers.pop("compression", None)  # kombu has decompressed the body
         conf = self._worker.app.conf
+        declared = (each for name, each in self._worker.app.amqp.queues.items() if fit(name) == queue)
+        most = priority_max_of(next(declared, None))
         with sends.holding():
-            again = ready(message, conf.broker_write_url, queue, conf.broker_transport_options)
+            again = ready(
+                message, conf.broker_write_url, queue, conf.broker_transport_options, priority_max=most
+            )
             sends.add(self._app.client, again)
 
     def _trace(self, attempt: _Attempt) -> object:

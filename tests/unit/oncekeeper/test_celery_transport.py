@@ -11,6 +11,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
 import pytest
 from celery import Celery
 from celery.beat import Scheduler
@@ -24,7 +25,10 @@ from oncekeeper.celery import beat, beat_runs, bindings, own_beat
 from oncekeeper.celery.clients import client_of
 from oncekeeper.celery.consumers import Consumers
 from oncekeeper.celery.errors import NotSupported
+from oncekeeper.celery.message import CeleryCall, message_of
 from oncekeeper.celery.names import fit
+from oncekeeper.celery.runner import TaskRunner
+from oncekeeper.celery.sends import Sends
 from oncekeeper.handlers import Running
 from oncekeeper.message.envelope import NAME, TaskBatch
 from oncekeeper.node.cluster.directory import create
@@ -248,6 +252,24 @@ def test_priorities_are_equal_or_differ_as_on_the_former_broker(app: Celery, opt
     for priority in (0, 1, 3, 5, 9, 20):
         app.send_task("add", priority=priority, task_id=f"{priority:02}")
     assert [task.priority for task in sorted(stored(app), key=lambda task: task.keys)] == ours
+
+
+@pytest.mark.parametrize("name", ["mail", "mail out"])
+def test_a_message_that_is_sent_again_keeps_its_priority(app: Celery, name):
+    app.conf.update(task_queues=[Queue(name, max_priority=50)])
+    app.send_task("add", queue=name, priority=9)
+    (first,) = stored(app)
+    message = message_of("add", msgspec.json.decode(first.bodies[0], type=CeleryCall), None)
+    client = client_of(app.conf.broker_url)
+
+    @app.task(name="add", shared=False)
+    def task(): ...
+
+    runner = TaskRunner(SimpleNamespace(client=client), SimpleNamespace(app=app), task)
+    sends = Sends(client, "1", None, False)
+    runner._send_again(SimpleNamespace(message=message), sends, first.queue)
+    sends.store()
+    assert [task.priority for task in stored(app)] == [18, 18]
 
 
 def test_a_retry_goes_to_the_end_of_its_queue_and_another_delayed_task_does_not(app: Celery):
