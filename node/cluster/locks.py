@@ -15,6 +15,7 @@ from pathlib import Path
 
 from oncekeeper.host.pidfds import open_process, signal_process
 from oncekeeper.host.systems import IS_LINUX, try_lock
+from oncekeeper.host.systems import is_held as is_held
 from oncekeeper.node.cluster.files import ClusterError
 
 RESTART_LOCK = "restart.lock"
@@ -43,19 +44,6 @@ def hold_lock(path: Path, what: str) -> Iterator[None]:
         # Write over the former pid, so that the file keeps its block: a full disk would not give it a new one.
         os.ftruncate(file, os.pwrite(file, f"{os.getpid():<10}\n".encode(), 0))
         yield
-    finally:
-        os.close(file)
-
-
-def is_held(path: Path) -> bool:
-    """Whether a live process holds the lock."""
-    try:
-        file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    except (FileNotFoundError, NotADirectoryError):
-        return False
-    try:
-        # A shared lock, so that two processes that ask at the same time do not take each other for the holder.
-        return not try_lock(file, shared=True)
     finally:
         os.close(file)
 

@@ -19,7 +19,7 @@ import socket
 import ssl
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Any, NamedTuple, cast
 
 import msgspec
@@ -28,7 +28,7 @@ from oncekeeper.connection import submit_socket
 from oncekeeper.connection.proxies import OF_BALANCER, is_of_node, proxy_text, tls_advice, unused_proxy
 from oncekeeper.connection.watched_socket import NodeSilent, WatchedSocket
 from oncekeeper.errors import ClusterUnreachable, Refused, UnknownTask
-from oncekeeper.host.systems import is_readable
+from oncekeeper.host.systems import IS_POSIX, is_held, is_readable
 from oncekeeper.message.decoding_errors import UNDECODABLE
 
 IDLE_MAX = 20  # connections to each node that are kept
@@ -103,6 +103,13 @@ def refusal_of(status: int, answer: dict[str, Any], was_sent_before: bool) -> Re
         text += "; but this request was sent before and got no answer, so it may have been carried out"
         answer["unknown"] = True
     return (UnknownTask if status == 404 else Refused)(text, status, answer.get("field"), answer)
+
+
+def _why_none_listens(directory: str) -> str:
+    with suppress(OSError):  # only the cluster's user may open the lock
+        if IS_POSIX and is_held(os.path.join(directory, "supervisor.lock")):
+            return f"no node of the cluster in {directory} answers, and its supervisor is starting them: ask again"
+    return f"the cluster in {directory} is stopped. To start it: oncekeeper cluster up"
 
 
 class ApiClient:
@@ -208,7 +215,7 @@ class ApiClient:
             raise refusal_of(reply.status, answer, maybe and method != "GET")
         text = f"no node of {self._name} can serve this ({'; '.join(failures)})"
         if refusals == count and os.path.isabs(self._name):
-            text = f"the cluster in {self._name} is stopped. To start it: oncekeeper cluster up"
+            text = _why_none_listens(self._name)
         elif refusals == count:
             text = (
                 f"no node of {self._name} can serve this: each refuses the connection. The cluster is stopped, "

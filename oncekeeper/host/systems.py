@@ -130,6 +130,19 @@ def try_lock(fd: int, *, shared: bool = False) -> bool:
     return True
 
 
+def is_held(path: str | os.PathLike[str]) -> bool:
+    """Whether a live process holds the lock."""
+    try:
+        file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    try:
+        # A shared lock, so that two processes that ask at the same time do not take each other for the holder.
+        return not try_lock(file, shared=True)
+    finally:
+        os.close(file)
+
+
 def wait_for_lock(fd: int) -> None:
     import fcntl
 

@@ -5,17 +5,19 @@ from __future__ import annotations
 import os
 import sys
 import time
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from oncekeeper import App, Client, Handle, NoCluster
+from oncekeeper import App, Client, ClusterUnreachable, Handle, NoCluster
 from oncekeeper.cli.api import connect
 from oncekeeper.cli.changed_code import changed_code, keep_loaded
 from oncekeeper.cli.output import BadUsage
 from oncekeeper.cli.preparing import app_named, check_application
 from oncekeeper.node.cluster.directory import create
+from oncekeeper.node.cluster.locks import hold_lock
 from oncekeeper.text.hints import RESTART, not_registered
 from tests.support.cli_shop import oncekeeper, write_app
 
@@ -38,6 +40,15 @@ def test_a_command_in_a_subfolder_finds_the_cluster_and_says_that_it_is_stopped(
     assert oncekeeper(Path.cwd(), "status", expect=3) == {
         "error": f"the cluster in {stopped} is stopped. To start it: oncekeeper cluster up"
     }
+
+
+def test_a_cluster_whose_supervisor_runs_is_not_called_stopped(stopped: Path) -> None:
+    with (
+        hold_lock(stopped / "supervisor.lock", "a supervisor"),
+        closing(Client(str(stopped))) as client,
+        pytest.raises(ClusterUnreachable, match="its supervisor is starting them"),
+    ):
+        client.request("GET", "/v1/status")
 
 
 def test_a_program_in_a_subfolder_is_only_told_of_the_cluster_above(stopped: Path) -> None:
