@@ -67,6 +67,25 @@ def pack_all() -> None:
     for boxes in ([-1] * 30, range(30)):  # the first ones are quick, so that the others are claimed ahead
         for step in [*map(pack.submit, boxes)]:
             step.result()
+
+
+@app.task
+def book(what: str) -> str:
+    if what == "payment":
+        raise GiveUp("the card is declined")
+    return what.upper()
+
+
+@book.undo
+def unbook(what: str, result: str) -> None:
+    if what == "flight" and not (HERE / "airline").exists():
+        raise GiveUp("the airline does not answer")
+
+
+@app.workflow
+def trip() -> None:
+    for what in ("flight", "hotel", "payment"):
+        book(what)
 """
 
 
@@ -206,6 +225,25 @@ def test_the_console_finds_a_run_and_shows_its_timeline(place, tmp_path):
         assert not page.evaluate("document.documentElement.scrollWidth > innerWidth")
         page.get_by_role("button", name="Cancel").click()
         expect(page.locator(".head .state")).to_have_text("cancelled", timeout=PATIENCE_MS)
+    assert complaints == []
+
+
+@pytest.mark.nightly
+def test_the_console_shows_undos_and_retries_one_that_has_failed(place, tmp_path):
+    folder, flows = place
+    run, complaints = flows.trip.submit(), []
+    eventually("an undo has failed", lambda: run.status() == "failed")
+    with chromium() as browse, browse(complaints) as page:
+        sign_in(page, Shop(folder, {}))
+        visit(page, "workflows")
+        page.get_by_role("link", name=run.id, exact=True).click()
+        expect(page.locator("main")).to_contain_text("the airline does not answer", timeout=PATIENCE_MS)
+        expect(page.locator("tbody tr", has_text="undo flows.unbook")).to_have_count(2)
+        page.screenshot(path=tmp_path / "failed.png", full_page=True)
+        (folder / "airline").touch()
+        page.get_by_role("button", name="Retry").click()
+        expect(page.locator("main")).to_contain_text("is over", timeout=PATIENCE_MS)
+        page.screenshot(path=tmp_path / "undone.png", full_page=True)
     assert complaints == []
 
 

@@ -22,7 +22,7 @@ from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.pools.evidence import read_testimony
 from oncekeeper.raft.ledger.commands import AllocateIds, Fact, RaiseVersion, Result
 from oncekeeper.raft.ledger.versions import NEWEST
-from oncekeeper.worker.messages import Ended, Mode
+from oncekeeper.worker.messages import WITHHELD, Ended, Mode
 from tests.support.http_node import TOKEN, Caller, FakeNode, one
 from tests.support.worker_pool import Bench, bench, body
 
@@ -243,3 +243,22 @@ async def test_the_example_in_javascript_writes_each_letter_once(
             program.kill()
             program.wait()
         assert sorted(path.name for path in (tmp_path / "letters").iterdir()) == ["1.letter", "3.letter"]
+
+
+async def test_a_withheld_task_goes_to_no_program_and_a_pulled_one_goes_on(
+    node: FakeNode, call: Caller, tmp_path: Path
+) -> None:
+    async with pulling(node, tmp_path) as it:
+        waiting = await asking(node, call, "the first")
+        pulled = it.submit(SEND, [body(to="a")])
+        assert [task["task"] for task in await waiting] == ["1"]
+        waiting = await asking(node, call, "the second", wait_ms=100)
+        withheld = it.submit(SEND, [body(to="b")], start=2)
+        it.pools.withhold([1, 2])
+        assert await waiting == []
+        await call.post("/v1/pull/answers", {"answers": [{"task": "1", "fence": 5, "ended": "done"}]})
+        ends = [*await it.ends(pulled, 1), *await it.ends(withheld, 1)]
+        assert [(each.ended, each.error) for each in ends] == [
+            (Ended.DONE, ""),
+            (Ended.NOT_STARTED, WITHHELD),
+        ]

@@ -1,11 +1,17 @@
 """A ticket is either withdrawn, or its task starts once."""
 
+import asyncio
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from oncekeeper.dedup.ids import Ids
 from oncekeeper.host.systems import boot_ns
+from oncekeeper.node.companion.lease_tasks import LeaseTasks
+from oncekeeper.node.companion.ticket_desk import TicketDesk
 from oncekeeper.worker.lineage import Lineage
+from oncekeeper.worker.messages import Ended, Mode, Work
 from oncekeeper.worker.tickets import NEVER, TaskTicket, TicketTable
 from oncekeeper.worker.work_journal import DATA_AT, Journal, State
 
@@ -41,3 +47,19 @@ def test_a_started_task_can_neither_start_again_nor_go_back(table: TicketTable):
 def test_no_task_starts_after_the_lease(table: TicketTable):
     table.allow(TICKET, boot_ns(), NEVER)
     assert (table.enter(TICKET, PROCESS), table.withdraw(TICKET, only_unstarted=True)) == (False, True)
+
+
+async def test_celerys_worker_cannot_start_a_withheld_task_and_a_started_one_goes_on(tmp_path: Path):
+    handed, reports = [], []
+    desk = TicketDesk(Journal(tmp_path / "journal", 1, "boot"), 0, handed.append)
+    tasks = LeaseTasks({}, "", desk, reports.extend, lambda: None, lambda: None)
+    tasks.set_lease(boot_ns() + 600 * 10**9)
+    tasks.submit(Work(1, Mode.RUN, "celery.add", Ids(((1, 3),)), 5, 1, 0, (b"{}",) * 3))
+    started, withheld, other = (each.ticket for each in handed)
+    with closing(TicketTable(desk.journal.path)) as table:
+        assert table.enter(started, PROCESS)
+        tasks.withhold([1, 2])
+        assert (table.enter(withheld, OTHER), table.enter(other, OTHER)) == (False, True)
+        assert table.is_valid(started)
+    await asyncio.sleep(0)
+    assert [(part.at, part.ended) for each in reports for part in each.parts] == [(1, Ended.NOT_STARTED)]
