@@ -181,7 +181,8 @@ def close(
     json: JsonOption = False,
 ) -> int:
     """Close dead letters for good. They count as cancelled, and cannot be retried. Tasks that are blocked by
-    `after` will never run. The next task of an `ordered` value starts."""
+    `after` will never run. The next task of an `ordered` value starts. A workflow's failed run is given up with its
+    letter, and then undoes its steps."""
     if bool(task_ids) == bool(cause) or (dry_run and not cause):
         raise BadUsage("give either ids, or --cause (and with it --dry-run)")
     if task_ids:
@@ -265,6 +266,8 @@ def _change_each(
             continue
         if not json:
             print(f"{task_id} {done if isinstance(done, str) else done[answers[-1]['state']]}")
+            if "note" in answers[-1]:
+                print(answers[-1]["note"])
     if json:
         print_json(answers[0] if len(paths) == 1 else answers)
     for each in refused:

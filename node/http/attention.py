@@ -24,7 +24,7 @@ from oncekeeper.node.views.attention.needs import (
     needs,
 )
 from oncekeeper.node.views.counts.queues import list_queues
-from oncekeeper.node.views.runs.troubled_runs import troubled_runs
+from oncekeeper.node.views.runs.troubled_runs import TroubledRuns, troubled_runs, without_letters
 from oncekeeper.node.views.task.inquiry import Inquiry
 
 
@@ -49,7 +49,9 @@ async def get_attention(node: NodeApi) -> AttentionAnswer:
     if status.tasks["dead"]:
         found = await get_errors(node, ErrorsQuery(hours=CAUSE_HOURS))
         causes = msgspec.convert(found, Causes, from_attributes=True)
-    wanted = [*needs(status, doubts, causes.errors, queues)]
+    runs = TroubledRuns([], 0)
     with suppress(LogUnusable):  # the nodes' notes tell of that
-        wanted += await troubled_runs(node, wall_ms())
+        runs = await troubled_runs(node, wall_ms())
+    status, errors = without_letters(status, causes.errors, runs.letters)
+    wanted = [*needs(status, doubts, errors, queues), *runs.needs]
     return AttentionAnswer([NeedRow(**asdict(need), command=command_of(need)) for need in wanted])

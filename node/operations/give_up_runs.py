@@ -14,6 +14,7 @@ from oncekeeper.node.operations.run_pages import PageWriter, append_to
 from oncekeeper.node.views.runs.loading import find_history
 from oncekeeper.runs import entries as e
 from oncekeeper.runs.draft import Draft
+from oncekeeper.runs.history import RunHistory
 from oncekeeper.runs.names import LETTER_KEY, letter_key, run_in
 from oncekeeper.runs.undo_notes import may_need_undo
 from oncekeeper.worker.messages import HandlerInfo
@@ -39,8 +40,7 @@ async def give_up_failure(node: PageWriter, letter: str, now_ms: int, handlers: 
     """Gives a run up if it still has the failure whose dead letter has the key ``letter``."""
 
     def end(draft: Draft) -> None:
-        history, halt = draft.history, draft.history.halt
-        if halt and halt.is_failure and letter_key(history.run, history.opened.birth, halt.serial) == letter:
+        if (halt := _failure_told_by(letter, draft.history)) is not None:
             outcome = e.Conclusion("failed", e.NULL, halt.error, halt.error_class, is_undone=True)
             if halt.undo:
                 draft.end(outcome)
@@ -49,6 +49,28 @@ async def give_up_failure(node: PageWriter, letter: str, now_ms: int, handlers: 
 
     if (history := await find_history(node, run_in(letter, ""))) is not None:
         await append_to(node, history, now_ms, end)
+
+
+def _failure_told_by(letter: str, history: RunHistory) -> e.Halted | None:
+    halt = history.halt
+    is_told = (
+        halt and halt.is_failure and letter_key(history.run, history.opened.birth, halt.serial) == letter
+    )
+    return halt if is_told else None
+
+
+async def what_closing_does(node: PageWriter, task_id: TaskId) -> str:
+    """Returns a sentence if closing this dead letter gives a run up; else ""."""
+    for letter in await node.with_log(partial(_letters, [task_id])) if isinstance(task_id, bytes) else ():
+        history = await find_history(node, run_in(letter, ""))
+        if history is not None and (halt := _failure_told_by(letter, history)) is not None:
+            rest = (
+                "a new dead letter names what is not undone"
+                if halt.undo
+                else "undoes the steps that have an undo"
+            )
+            return f"run {history.run} is given up, and {rest}"
+    return ""
 
 
 async def give_up_closed(node: PageWriter, closed: Sequence[TaskId], now_ms: int, handlers: Handlers) -> None:

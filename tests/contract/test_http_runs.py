@@ -3,19 +3,30 @@
 import codecs
 import json
 import os
+from types import SimpleNamespace
 from urllib.parse import quote
 
 import pytest
 from msgspec import Raw
 
+from oncekeeper import GiveUp
+from oncekeeper.cli import workflows as commands
 from oncekeeper.connection.discovery import role_token
-from oncekeeper.dedup.ids import Ids
+from oncekeeper.dedup.ids import Ids, id_text
+from oncekeeper.log.port import ParkedTask
 from oncekeeper.log.remote_calls import PATH, AppendTasks
 from oncekeeper.message.envelope import Header
 from oncekeeper.message.rows import encode_batch
+from oncekeeper.message.times import wall_ms
+from oncekeeper.message.wire import encode_task
+from oncekeeper.node.history.model import Attempt, Ending
+from oncekeeper.raft.ledger.commands import RaiseVersion, Result
+from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.runs import entries as e
+from oncekeeper.runs.concerns import Concern
 from oncekeeper.runs.draft import Draft
 from oncekeeper.runs.history import RunHistory
+from oncekeeper.worker.causes import cause_of
 from tests.support.http_node import TOKEN, handler
 
 SEND = "/v1/workflows/shop.flow/messages"
@@ -31,7 +42,25 @@ def store(node, run, *entries, arguments="{}", workflow="shop.flow"):
     draft = Draft(RunHistory(run), 1_000, lambda: Ids((), (os.urandom(16),)))
     for entry in (e.Opened(run, "b", workflow, "default", 1_000), e.Began(Raw(arguments)), *entries):
         draft.add(entry)
-    node.log.append_pages([draft.write()])
+    node.log.append_pages([write := draft.write()])
+    return write
+
+
+def with_dead_letters(node, run, *entries):
+    """Stores a run whose letters are dead already. Returns their ids."""
+    node.apply(*(RaiseVersion(version, ()) for version in range(node.ledger.version + 1, NEWEST + 1)))
+    letters = [task for task in store(node, run, *entries).batches if task.handler == "shop.flow:halted"]
+    for task in letters:
+        body = json.loads(task.bodies[0])
+        error = GiveUp(body.get("flag", "the run has failed"))
+        error.oncekeeper_cause = body.get("cause")
+        cause = cause_of(error, str(error))
+        node.log.park([ParkedTask("dead", *task.ids, encode_task(task), str(error), 5)])
+        fence = node.settle(node.join(), task.ids, Result.DEAD)
+        head = task.ids, "default", task.handler, "n1", fence, 1, 1, 1, wall_ms()
+        node.records.add_attempts([Attempt(*head, Ending.DEAD, error=str(error), cause=cause)])
+    node.records.flush()
+    return [id_text(*task.ids) for task in letters]
 
 
 @pytest.mark.parametrize(
@@ -78,6 +107,45 @@ def test_attention_names_the_runs_that_need_a_person(node, call, loop):
     ]
     assert [each["id"] for each in loop.run(call.get("/v1/runs?state=stopped")).body["runs"]] == ["3"]
     assert "no workflow shop.gone" in loop.run(call.get("/v1/runs/3/result")).body["error"]
+
+
+FAILURE = e.Halted(1, "the card is declined", is_failure=True)
+
+
+def test_attention_names_a_failed_run_once_and_keeps_its_other_letters(node, call, loop):
+    with_dead_letters(node, "1", FAILURE, e.Flagged("a is not undone", Concern.NOT_UNDONE.value))
+    needs = loop.run(call.get("/v1/attention")).body["needs"]
+    assert [each["title"] for each in needs if each["kind"] in ("run", "cause", "dead")] == [
+        f"1 dead letter: {Concern.NOT_UNDONE}",
+        "Run 1 (shop.flow) has failed",
+    ]
+
+
+def test_the_letter_of_a_run_leads_to_the_run_and_its_closing_says_what_follows(node, call, loop):
+    (letter,) = with_dead_letters(node, "1", FAILURE)
+    advice = loop.run(call.get(f"/v1/tasks/{letter}/why")).body["summary"][-1]
+    assert ("oncekeeper workflow show 1" in advice, "task retry" in advice) == (True, False)
+    notes = [loop.run(call.post(f"/v1/tasks/{letter}/close", {})).body.get("note") for _ in range(2)]
+    assert notes == ["run 1 is given up, and undoes the steps that have an undo", None]
+
+
+@pytest.mark.parametrize(
+    ("changes", "said", "code"),
+    [
+        ({}, "tries its function again", 0),
+        ({"redo": (1,)}, "starts its failed steps again", 0),
+        ({"redo": (1,), "undo": 1}, "tries its failed undo again", 0),
+        ({"obstacle": "it was stopped or cancelled"}, "its failed step is not started again", 1),
+    ],
+)
+def test_a_retry_says_what_it_tries_again(node, call, loop, monkeypatch, capsys, changes, said, code):
+    step = e.Called(1, "step", "shop.charge", "default", Raw(b"{}"))
+    halt = e.Halted(2, "declined", is_failure=True, position=1, **changes)
+    store(node, "1", step, e.Finished(1, e.Conclusion("failed")), halt)
+    api = SimpleNamespace(act=lambda path, _: loop.run(call.post(path, {})).body)
+    monkeypatch.setattr(commands, "connect", lambda _: api)
+    monkeypatch.setattr(commands, "run_named", lambda _, run: run)
+    assert (commands.retry("1"), said in capsys.readouterr().out) == (code, True)
 
 
 def test_a_run_whose_workflow_is_gone_is_shown_as_stopped(node, call, loop):

@@ -111,6 +111,8 @@ def _summary(history: RunHistory, labels: Mapping[int, str], now_ms: int) -> Ite
     if history.end is not None:
         outcome = history.end.outcome
         yield f"{run} has succeeded." if outcome.state == "succeeded" else f"{run} is over: {outcome.error}."
+        if undone := sum(step.took_effect for step in history.steps.values() if step.repays):
+            yield f"It has undone {counted(undone, 'step')}."
         if history.inbox_length:
             yield f"It has never received {counted(history.inbox_length, 'message')} that it was sent."
     elif history.began is None:
@@ -118,6 +120,7 @@ def _summary(history: RunHistory, labels: Mapping[int, str], now_ms: int) -> Ite
     elif halt is not None:
         yield f"{run} has {history.state}: {halt.error}"
         if halt.undo:
+            yield f"The undo's arguments: {_text(history.steps[halt.undo].called.body)}"
             yield f"To try that undo again: oncekeeper workflow retry {history.run}"
             yield f"If you have done its work by hand: oncekeeper workflow retry {history.run} --result null"
             yield f"To give up all its undos: oncekeeper workflow cancel {history.run} --force"

@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from functools import partial
+from typing import NamedTuple
 
+from msgspec.structs import replace
+
+from oncekeeper.dedup.ids import keyed_id
 from oncekeeper.log.port import TaskLog
 from oncekeeper.log.run_port import HistoryRecord, SummaryCursor, runs_of
-from oncekeeper.node.views.attention.needs import Need
+from oncekeeper.node.views.attention.needs import KnownCause, Need, Status
 from oncekeeper.node.views.runs.listing import SEARCHED_MAX, shown_key
 from oncekeeper.node.views.runs.loading import RunsAtHand, as_shown
+from oncekeeper.node.views.task.state import ledger_state
 from oncekeeper.node.views.task.texts import when
+from oncekeeper.runs.concerns import Concern
 from oncekeeper.runs.draft import LETTER_DELAY_MS
 from oncekeeper.runs.entries import RunSummary, summary_in
+from oncekeeper.runs.names import HALTED, letter_key
 from oncekeeper.text.words import counted
 
 NAMED_MAX = 10
@@ -20,7 +27,13 @@ PAGES_MAX = 50
 """Among more runs than these pages hold, some may be missed here. Their dead letters are still listed."""
 
 
-async def troubled_runs(node: RunsAtHand, now_ms: int) -> list[Need]:
+class TroubledRuns(NamedTuple):
+    needs: list[Need]
+    letters: int
+    """How many of the runs have a dead letter that says the same."""
+
+
+async def troubled_runs(node: RunsAtHand, now_ms: int) -> TroubledRuns:
     """Raises LogUnusable."""
     found = [each async for each in _summaries(node) if _needs_person(each, now_ms)]
     found.sort(key=lambda each: each.at_ms)
@@ -28,7 +41,30 @@ async def troubled_runs(node: RunsAtHand, now_ms: int) -> list[Need]:
     if more := len(found[NAMED_MAX:]):
         title = f"{counted(more, 'more run has', 'more runs have')} failed or stopped"
         needs.append(Need("runs", title, count=more))
-    return needs
+    return TroubledRuns(needs, sum(_has_letter(node, each) for each in found))
+
+
+def _has_letter(node: RunsAtHand, summary: RunSummary) -> bool:
+    opened = summary.opened
+    letter = keyed_id(opened.queue, letter_key(opened.run, opened.birth, summary.halt))
+    return ledger_state(node.ledger, letter) == "dead"
+
+
+def without_letters(
+    status: Status, causes: Sequence[KnownCause], letters: int
+) -> tuple[Status, list[KnownCause]]:
+    """Leaves out the letters of failed and stopped runs, if the troubled runs account for all of them."""
+    of_runs = [*filter(_is_of_halts, causes)]
+    count = sum(cause.dead for cause in of_runs)
+    if count > letters:
+        return status, [*causes]
+    tasks = status.tasks | {"dead": max(0, status.tasks["dead"] - count)}
+    return replace(status, tasks=tasks), [cause for cause in causes if cause not in of_runs]
+
+
+def _is_of_halts(cause: KnownCause) -> bool:
+    is_of_runs = bool(cause.dead_handlers) and all(name.endswith(HALTED) for name in cause.dead_handlers)
+    return is_of_runs and not cause.dead_more and cause.title not in [*Concern]
 
 
 def _needs_person(summary: RunSummary, now_ms: int) -> bool:

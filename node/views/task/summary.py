@@ -24,7 +24,7 @@ from oncekeeper.node.views.task.why import (
     waits_for,
 )
 from oncekeeper.raft.ledger.value_table import EXPIRED
-from oncekeeper.runs.names import is_flag_key, run_of_step
+from oncekeeper.runs.names import LETTER_KEY, is_flag_key, run_in, run_of_step
 from oncekeeper.text.cutting import cut_bytes
 from oncekeeper.text.words import begun, counted, in_state, is_worker, named, span_text, with_and
 
@@ -194,6 +194,9 @@ def _dead(facts: Facts) -> Iterator[str]:
         yield f"It is a step of run {run}, which will get this failure."
     elif is_flag_key(facts.key):
         yield f"No run waits for it. When you have seen to what it says: oncekeeper task close {name}"
+    elif facts.key.startswith(LETTER_KEY):
+        run = run_in(facts.key, "")
+        yield f"It stands for run {run}. To see how that can go on, or be given up: oncekeeper workflow show {run}"
     elif facts.value is not None and facts.value.holds:
         yield f"{remedy}: `oncekeeper task retry {name}`. To go on without it: `oncekeeper task close {name}`."
     else:

@@ -105,3 +105,15 @@ def test_a_new_attempt_that_a_cancel_has_taken_for_a_clean_up_is_named(oncekeepe
     assert [
         'in spite of its cancel: shop.do {"text":"charge"}' in each for each in letters(oncekeeper_cluster)
     ] == named
+
+
+def test_a_run_says_which_undo_has_failed_and_how_many_steps_it_has_undone(oncekeeper_cluster):
+    shop = BookingShop()
+    shop.broken = {"c", "undo A"}
+    run = shop.workflow(lambda: [*map(shop.book, "abc")]).submit()
+    oncekeeper_cluster.run_until_idle()
+    assert """The undo's arguments: {"text":"a","result":"A"}""" in run.info()["summary"]
+    shop.broken = set()
+    run.retry()
+    oncekeeper_cluster.run_until_idle()
+    assert "It has undone 2 steps." in run.info()["summary"]

@@ -125,7 +125,7 @@ def test_the_retry_of_a_parent_tries_the_failed_undo_of_its_child(cluster, shop,
     run = shop.workflow(child).submit()
     cluster.run_until_idle()
     child_id = run.info()["timeline"][1]["task"]
-    (need,) = at_once(troubled_runs(WorldAsNode(cluster._world), cluster._world.wall_ms))
+    (need,) = at_once(troubled_runs(WorldAsNode(cluster._world), cluster._world.wall_ms)).needs
     assert child_id in need.title
     assert f"a child of run {run.id}" in need.title
     with pytest.raises(Refused, match=f"Give it to its child: run {child_id}"):
