@@ -91,6 +91,8 @@ class TaskHost:
         self.on_code_ended: Callable[[CurrentTask, Any], None] = lambda task, storing: None
         """Call it when a task can have no further effect, and may have to wait for the task log. It gets the
         task's ``PendingWrites`` (worker/ended_tasks.py), or None if an adapter still works inside the handler."""
+        self.may_wait: Callable[[float], bool] = lambda waited_s: False
+        """Whether a handler that has waited so long for the task log may go on waiting."""
         self.cluster_of_marks = ""
         """Set by a cluster in memory. All of them give out the same ids, and tests may share a database."""
         self.runs: Any = None

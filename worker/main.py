@@ -85,6 +85,7 @@ from oncekeeper.worker.source_digest import source_digest
 from oncekeeper.worker.work_journal import WorkerJournal
 
 MARKS_S = 5.0
+ADMITTED_POLL_S = 0.05
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 RECEIVE_BYTES = 256 * 1024
 NO_APPLICATION = 3  # exit status
@@ -362,7 +363,8 @@ def main(text: str) -> None:
     rules = ProcessRules(**app._process_rules)
     sock.sendall(encode(WorkerHello(os.getpid(), infos, "", threads, app.processes or 0, source, rules)))
     if app.outbox is not None and spec.kind == "io" and spec.has_outbox:  # in the workers that every node has
-        threading.Thread(target=app.outbox.serve, args=(app.client,), name="outbox", daemon=True).start()
+        serve = partial(app.outbox.serve, app.client)
+        threading.Thread(target=when_admitted, args=(journal, serve), name="outbox", daemon=True).start()
     context = task_context()
     # In an I/O worker the loop is shared, so this hands the coroutine to the thread that runs it.
     wait = loop.run_until_complete
@@ -372,6 +374,7 @@ def main(text: str) -> None:
     }
     watch_forks(sock)
     with as_a_worker(results):
+        hosts[-1].may_wait = journal.may_wait
         call = in_own_app_context(lambda function: function())
         hosts[-1].in_new_context = lambda function: context.copy().run(call, function)
         hosts[-1].at_thread_stop = lambda: context.copy().run(call_thread_stop_hooks, app.thread_stop_hooks)
@@ -388,6 +391,13 @@ def main(text: str) -> None:
         except BaseException as error:  # noqa: BLE001 - a signal handler of the application raised it between two tasks
             leave(error)
         end(app.stop_hooks, loop)
+
+
+def when_admitted(journal: WorkerJournal, serve: Callable[[], None]) -> None:
+    """Calls ``serve`` at the first lease. Until then the cluster may turn out to be another application's."""
+    while not journal.lease[0]:
+        time.sleep(ADMITTED_POLL_S)
+    serve()
 
 
 def prepare_all_marks(app: App) -> None:

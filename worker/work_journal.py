@@ -74,6 +74,8 @@ CELL_COUNT = THREAD_CELLS + COROUTINE_CELLS
 CELLS_BYTES = 16 * CELL_COUNT
 FILE_BYTES = 4 * 1024 * 1024
 GRANULE = 64
+WAIT_S_MAX = 60.0
+RAISE_NS = 1_500_000_000  # how long before its deadline a handler that waits for the log gets an error
 SOME_POSITION = 0xFFFFFFFF  # in a cell: the running task is the one that its state byte marks as started
 RUN = struct.Struct("<QQ")
 
@@ -296,6 +298,13 @@ class WorkerJournal:
     def turn(self) -> None:
         """Stores the event loop's pulse. Only the event loop calls this."""
         self._pulse[2] = time.clock_gettime_ns(BOOT_CLOCK)
+
+    def may_wait(self, waited_s: float) -> bool:
+        """As ``TaskHost.may_wait``. Without a lease the whole database is away, and the wait may last until just
+        before this process would be killed."""
+        now_ns = time.clock_gettime_ns(BOOT_CLOCK)
+        is_early = waited_s < WAIT_S_MAX or now_ns >= self.lease[0]
+        return is_early and time_left_ns(self._view, now_ns + RAISE_NS) > 0
 
     def withheld(self, entry: int) -> memoryview:
         """Returns the entry's word that says whether its tasks are withheld."""

@@ -54,6 +54,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from enum import Enum
+from functools import partial
 from heapq import heappop, heappush
 from itertools import count
 from typing import Any, NamedTuple, cast
@@ -63,10 +64,11 @@ from oncekeeper.dedup.ids import Ids, TaskId, ids_of
 from oncekeeper.errors import AlreadyExecuted, LogUnusable, SubmitFailed, UnknownSubmit
 from oncekeeper.host import fork_safety
 from oncekeeper.log.keys import known_keys
-from oncekeeper.log.port import KeyedLog, UnknownAppend, Unsent
+from oncekeeper.log.port import KeyedLog, TaskLog, UnknownAppend, Unsent
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.submits import inherited
 from oncekeeper.submits.owned_records import EarlyTasks, OwnedStore, digest_of, mark_of, note_of
+from oncekeeper.submits.patience import patiently
 from oncekeeper.submits.value_order import ahead_of
 
 TOGETHER_MAX = 65_536
@@ -232,7 +234,7 @@ class OwnedTasks:
     # --- submitting -------------------------------------------------------------------------------------------
 
     def route(self, client: OwnedStore) -> SubmitRoute:
-        has_marks = client.has_marks
+        has_marks = patiently(self.task, lambda: client.has_marks)
         # A client that has only addresses does not know its cluster. It may be ours.
         is_elsewhere = client.cluster_id not in ("", self._home)
         is_noted = (has_marks and client.cluster_id == self._home) or (self.needs_keys and not is_elsewhere)
@@ -268,7 +270,9 @@ class OwnedTasks:
         if not client.has_marks:
             return take(len(bodies))
         with self._writing:
-            return self._early_tasks(client).ids_of(queue, handler, bodies, take)
+            return patiently(self.task, lambda: self._early_tasks(client)).ids_of(
+                queue, handler, bodies, take
+            )
 
     def _early_tasks(self, client: OwnedStore) -> EarlyTasks:
         if (cluster := _cluster_of(client)) not in self._early:
@@ -294,7 +298,7 @@ class OwnedTasks:
         there: set[TaskId] | None = None
         if client.has_marks:
             try:
-                there = client.with_log(lambda log: log.known(batches) if isinstance(log, KeyedLog) else None)
+                there = patiently(self.task, partial(client.with_log, partial(_known, batches)))
             except LogUnusable as error:
                 raise SubmitFailed(f"nothing was stored: {error}") from error
         for each in submits:
@@ -323,7 +327,7 @@ class OwnedTasks:
                 self._store_early(self._in_state(SubmitState.HELD))
             # Otherwise the notes could list the submits of the lost transaction, and those of its repetition too.
             if self._lost_commit is None:
-                self._write_notes(submits)
+                patiently(self.task, partial(self._write_notes, submits))
             with fork_safety.none_meanwhile():
                 if self._attempt.phase is not Phase.RUNNING:
                     return False
@@ -666,6 +670,10 @@ def named(tasks: Counter[str]) -> str:
     """Returns a text such as "3 tasks (shop.pack, shop.mail)"."""
     names = [name for name, _ in tasks.most_common(_NAMES_MAX)] + ["…"] * (len(tasks) > _NAMES_MAX)
     return f"{tasks.total()} task{'s' * (tasks.total() != 1)} ({', '.join(names)})"
+
+
+def _known(batches: Sequence[TaskBatch], log: TaskLog) -> set[TaskId] | None:
+    return log.known(batches) if isinstance(log, KeyedLog) else None
 
 
 def _pop_after(submits: list[Submit], order: int) -> list[Submit]:

@@ -67,8 +67,17 @@ def export() -> None:
     wait_for("go-on")
 
 
+@app.task
+def order(n: int) -> None:
+    record("began", n)
+    wait_for("away")
+    record("effects", n)
+    follow.options(key=str(n)).submit(n)
+
+
 def with_log_unless_away(client: Client, work, with_log=Client.with_log):
     if (home() / "away").exists():
+        record("refused", 1)
         raise LogUnusable("the log is away")
     return with_log(client, work)
 
@@ -111,7 +120,7 @@ def stored() -> tuple[dict[object, bytes], list[bytes]]:
     return {each.id: each.text for each in results}, sorted(b for each in items for b in each.batch.bodies)
 
 
-@pytest.mark.parametrize("submits", [False, True])
+@pytest.mark.parametrize("submits", [False, pytest.param(True, marks=pytest.mark.nightly)])
 async def test_neither_grace_nor_time_limit_kills_a_handler_that_has_returned(tmp_path, monkeypatch, submits):
     async with workers(tmp_path, monkeypatch) as it:
         long = it.submit("away.export", [body()], start=50, ttr_ms=10**9, grace_ms=LONG_MS)
@@ -157,6 +166,17 @@ async def test_finished_tasks_outlast_the_kill_of_their_process_for_one_that_sti
         ]
     assert sorted(lines("effects")) == ["1", "2", "3"]
     assert stored() == ({1: b"1", 2: b"2", 3: b"3"}, [b'{"n":2}', b'{"n":3}'])
+
+
+@pytest.mark.parametrize(("grace_ms", "ended"), [(LONG_MS, Ended.DONE), (1_400, Ended.RAISED)])
+async def test_a_submit_waits_for_the_log_but_not_until_a_kill(tmp_path, monkeypatch, grace_ms, ended):
+    async with workers(tmp_path, monkeypatch, cpu_workers=0) as it:
+        number = it.submit("away.order", [body(n=1)], grace_ms=grace_ms)
+        await begin_outage(it, began=1, ended=0)
+        await eventually_async("it has tried", lambda: number in it.ended or len(lines("refused")) > 2)
+        end_outage(it)
+        assert [each.ended for each in await it.ends(number, 1)] == [ended]
+    assert (lines("effects"), stored()[1]) == (["1"], [b'{"n":1}'] if ended is Ended.DONE else [])
 
 
 async def test_tasks_that_wait_behind_finished_ones_go_back_and_a_stop_names_what_it_loses(

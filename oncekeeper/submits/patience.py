@@ -1,0 +1,47 @@
+"""Lets a handler's submit wait for a task log that is away.
+
+An error would fail the task, perhaps after its effect. The submit cannot return at once either: without its note,
+it would be lost if the task later counts as executed (oncekeeper/submits/owned.py).
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+import time
+from collections.abc import Callable
+from typing import TypeVar
+
+from oncekeeper.context import CurrentTask, attempt_of
+from oncekeeper.errors import LogUnusable, SubmitFailed, UnknownSubmit
+from oncekeeper.log.port import TooLarge
+
+T = TypeVar("T")
+
+_AGAIN_S = 0.2
+
+_log = logging.getLogger("oncekeeper.client")
+
+
+def patiently(task: CurrentTask, act: Callable[[], T]) -> T:
+    """Calls ``act`` until the log can be reached. Raises its last error if the task must not wait any longer."""
+    began_s = None
+    while True:
+        try:
+            return act()
+        except (LogUnusable, SubmitFailed, UnknownSubmit) as error:
+            host, waited_s = attempt_of(task).host, 0.0 if began_s is None else time.monotonic() - began_s
+            is_hopeless = isinstance(error.__cause__, TooLarge) or _blocks_loop()
+            if is_hopeless or host is None or not host.may_wait(waited_s):
+                raise
+            if began_s is None:
+                _log.warning("a submit waits until the task log can be reached: %s", error)
+                began_s = time.monotonic()
+        task.extend(task.ttr_ms / 1000)
+        time.sleep(_AGAIN_S)
+
+
+def _blocks_loop() -> bool:
+    """Whether a coroutine has called ``submit``. Its wait would hold up all others."""
+    asyncio = sys.modules.get("asyncio")
+    return asyncio is not None and asyncio._get_running_loop() is not None
