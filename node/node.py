@@ -112,6 +112,7 @@ class Node(Wiring):
         self.incarnation = self._next_incarnation(seen + 1)
         await self.jobs.versions.raise_new_ledger()
         await self._be_admitted()
+        await self.jobs.catch_up()
         self.runners.begin()
         if self.config.app and self._has_newest_code:
             self.jobs.schedules.declare(self.runners.handlers)

@@ -33,6 +33,7 @@ from oncekeeper.raft.ledger.commands import (
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.port import ReplicaPort
 from oncekeeper.raft.replica import Replica
+from oncekeeper.raft.stored.replica import StoredReplica
 from oncekeeper.sql.outbox_look import OutboxLook
 from oncekeeper.worker.messages import HandlerInfo
 
@@ -61,6 +62,7 @@ class LeaderJobs:
     ) -> None:
         config, log, clock = parts.config, parts.log, parts.clock
         self._parts = parts
+        self._ledger = ledger
         self._replica = replica
         self._proposer = proposer
         self._guard = guard
@@ -70,6 +72,8 @@ class LeaderJobs:
             return replica.is_leader
 
         self.time = TimeKeeper(config.node_id, ledger, proposer, clock, is_leader, barrier)
+        if isinstance(replica, StoredReplica):
+            self.time.database_ms = lambda: replica.standing.at_ms
         self._requeuer = TaskRequeuer(
             ledger, disk, is_leader=self.leads, barrier=barrier, wake=parts.wake.wake
         )
@@ -96,6 +100,12 @@ class LeaderJobs:
             notes=notes,
             reached=crash.reached,
         )
+
+    async def catch_up(self) -> None:
+        """Lets the time count in which no container has run. Call it before ``start``."""
+        before_ms = self._ledger.now_ms
+        await self.time.catch_up()
+        self._renewer.clock_has_leapt(before_ms)
 
     def start(self) -> None:
         """Starts the jobs that run at intervals. Call it when the node is admitted."""

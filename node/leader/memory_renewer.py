@@ -54,6 +54,7 @@ _log = logging.getLogger("oncekeeper.node")
 FIRST_MS = 600_000
 """The time from the start of the node, or from a pass that was not complete, to the next pass."""
 PASS_MS = 6 * 3_600_000
+AFTER_LEAP_MS = 4_000  # by then this node leads, unless another one has started with it
 STEP_MS = 500
 PAGE_ROWS = 256
 PAGE_BYTES = 4 << 20
@@ -77,8 +78,15 @@ class MemoryRenewer:
     """The ``after`` of tasks in this pass. Many tasks may wait for the same large group."""
     _failure: Exception | None = field(default=None, init=False)
 
+    _first_ms: int = field(default=FIRST_MS, init=False)
+
+    def clock_has_leapt(self, from_ms: int) -> None:
+        """Call it before ``run``. Containers that run only for minutes would otherwise never make a pass."""
+        if self._ledger.now_ms // PASS_MS != from_ms // PASS_MS:
+            self._first_ms = AFTER_LEAP_MS
+
     async def run(self) -> None:
-        wait_ms = FIRST_MS
+        wait_ms = self._first_ms
         while True:
             await asyncio.sleep(wait_ms / 1000)
             wait_ms = PASS_MS if self._is_leader() and await self.renew_all() else FIRST_MS

@@ -1,7 +1,7 @@
 """While this node leads, moves the ledger's clock on by the time that has passed here.
 
 Time without a leader is not counted, and a long wait for a commit counts only as one step. That only makes leases
-longer, which is safe.
+longer, which is safe. Containers make up for it by their database's clock (raft/ledger/standstills.py).
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from oncekeeper.node.effects.proposer import Proposer
 from oncekeeper.node.ports import Clock
 from oncekeeper.raft.ledger.commands import Advance
 from oncekeeper.raft.ledger.ledger import Ledger
+from oncekeeper.raft.ledger.standstills import STANDSTILL_MS
 
 ADVANCE_MS = 500
 WINDOW_KEPT_MS = 2_000
@@ -35,6 +36,8 @@ class TimeKeeper:
     _windows: dict[int, float] = field(factory=dict, init=False)
     """When the ledger last had starts under each window."""
     longest_ms = ADVANCE_MS
+    database_ms: Callable[[], int] = field(default=lambda: 0, init=False)
+    """In a container: returns the time of the last row that it has read."""
     _is_due: asyncio.Event = field(factory=asyncio.Event, init=False)
 
     def step_soon(self) -> None:
@@ -59,9 +62,17 @@ class TimeKeeper:
                 await self._advance(int(now - last))
             last = now
 
+    async def catch_up(self) -> None:
+        """Call it before a container joins. The delays that its first tasks begin must count from the true time."""
+        if 0 < self._ledger.database_ms < self.database_ms() - STANDSTILL_MS:
+            await self._proposer.propose((self._command(0),))
+
+    def _command(self, elapsed_ms: int) -> Advance:
+        return Advance(self._node_id, elapsed_ms, self.database_ms(), self._ledger.database_ms)
+
     async def _advance(self, elapsed_ms: int) -> None:
         try:
-            await self._proposer.propose((Advance(self._node_id, elapsed_ms),), timeout_ms=ADVANCE_MS)
+            await self._proposer.propose((self._command(elapsed_ms),), timeout_ms=ADVANCE_MS)
         except (Unavailable, OutcomeUnknown):
             # The disks may stall. Further steps would be committed all at once, and lapse the sessions of nodes
             # that only waited for the same disks.

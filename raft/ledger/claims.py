@@ -49,6 +49,7 @@ from oncekeeper.raft.ledger.late_words import hear_late
 from oncekeeper.raft.ledger.leases import LEASES_SINCE
 from oncekeeper.raft.ledger.limit_queue import TICKET_MS, LimitTicket, Waiter
 from oncekeeper.raft.ledger.limits import ANY_REVISION, NO_LIMIT, START_WITHIN_MS_MAX
+from oncekeeper.raft.ledger.standstills import note_work
 from oncekeeper.raft.ledger.state import LedgerCorrupt, LedgerState, TaskValue, check_number, put, reject
 from oncekeeper.raft.ledger.suspects import Word, standing, take_word
 from oncekeeper.raft.ledger.value_table import VALUES_SINCE
@@ -63,6 +64,7 @@ _WORDS = {
 
 
 def claim(state: LedgerState, command: Claim) -> Answered:
+    note_work(state)
     ids = command.ids
     total = state.check_ids("ids", ids)
     check_number("attempt", command.attempt, 0, 2**31)
@@ -239,6 +241,7 @@ def _away(state: LedgerState, ids: Ids, fence: int, ms: int) -> None:
 
 
 def settle(state: LedgerState, command: Settle) -> Answered:
+    note_work(state)
     total = 0
     for settlement in command.settlements:
         total += state.check_ids("settlements.ids", settlement.ids)

@@ -169,6 +169,10 @@ class Advance(msgspec.Struct, frozen=True, array_like=True, tag="A"):
 
     timekeeper: str
     elapsed_ms: int
+    database_ms: int = 0
+    """Version 8, from containers: the time of the database's clock (raft/ledger/standstills.py)."""
+    after_ms: int = 0
+    """The last such time that the proposer has seen in the ledger."""
 
 
 class RaiseVersion(msgspec.Struct, frozen=True, array_like=True, tag="W"):

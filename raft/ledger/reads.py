@@ -107,6 +107,11 @@ class LedgerReads:
         return self._state.now_ms
 
     @property
+    def database_ms(self) -> int:
+        """The time of the database's clock when the ledger's clock last moved; 0 for nodes with disks."""
+        return self._state.database_ms
+
+    @property
     def settings(self) -> LedgerSettings:
         return self._state.settings
 

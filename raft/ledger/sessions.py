@@ -4,7 +4,7 @@ A session is a node's lease. Ledger time moves only by ``Advance``, in which the
 much monotonic time has passed. One ``Advance`` adds a limited time at most. The first ``Advance`` of a new
 timekeeper adds nothing, because the time that it measured may overlap with time that its predecessor has added
 already. If ledger time ran too fast, a session could lapse before its node has stopped working. If it runs a little
-slow, a session only lapses later.
+slow, a session only lapses later. raft/ledger/standstills.py makes up for long times without a timekeeper.
 
 So ledger time ends a session up to two seconds late, and later still if the leader has died. From version 5 on,
 the leader does not wait for that: it measures by itself how long a node has been silent, and proposes ``Lapse``
@@ -33,6 +33,7 @@ from oncekeeper.raft.ledger.commands import (
     SessionOpened,
 )
 from oncekeeper.raft.ledger.retention import retire
+from oncekeeper.raft.ledger.standstills import catch_up
 from oncekeeper.raft.ledger.state import (
     LedgerState,
     NodeSeen,
@@ -153,15 +154,16 @@ def advance(state: LedgerState, command: Advance) -> Advanced:
     check_name("timekeeper", command.timekeeper)
     if command.elapsed_ms < 0:
         reject(f"elapsed_ms={command.elapsed_ms} must not be negative: ledger time only grows")
+    before = state.now_ms
+    catch_up(state, command)
     if command.timekeeper != state.timekeeper:
         takes_over = state.timekeeper != ""
         state.timekeeper = command.timekeeper
-        if takes_over:
+        if takes_over and state.now_ms == before:
             state.limits.tick(state.now_ms, state.sessions)
             state.values.tick(state.now_ms)
             return Advanced(state.now_ms)
-    before = state.now_ms
-    state.now_ms = before + min(command.elapsed_ms, state.settings.advance_ms_max)
+    state.now_ms += min(command.elapsed_ms, state.settings.advance_ms_max)
     lose_silent(state)
     state.limits.tick(state.now_ms, state.sessions)
     state.values.tick(state.now_ms)

@@ -114,6 +114,8 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     schedule_clocks: tuple[tuple[str, ScheduleClock], ...] = ()
     set_aside: tuple[tuple[str, SetAside], ...] = ()
     declared_index: int = 0
+    database_ms: int = 0
+    worked_ms: int = 0
 
 
 _FIELDS = {
@@ -124,7 +126,7 @@ _FIELDS = {
     5: (22, 24),
     6: (29, 24),
     7: (33, 24),
-    8: (43, 24),
+    8: (45, 24),
 }
 """How many fields of _Body, and how many of LedgerSettings, are written, by version of the ledger."""
 
@@ -245,6 +247,8 @@ def freeze(state: LedgerState) -> FrozenState:
         schedule_clocks=tuple(sorted(state.schedule_clocks.items())),
         set_aside=tuple(sorted(state.set_aside.items())),
         declared_index=state.declared_index,
+        database_ms=state.database_ms,
+        worked_ms=state.worked_ms,
     )
     row = dict(zip(_Body.__struct_fields__[:body_fields], astuple(body), strict=False))
     row["settings"] = astuple(state.settings)[:setting_fields]
@@ -299,6 +303,8 @@ def state_from(data: ByteReader, bloom_seed: int, speaks: int) -> LedgerState:
     state.index = body.index
     state.now_ms = body.now_ms
     state.timekeeper = body.timekeeper
+    state.database_ms = body.database_ms
+    state.worked_ms = body.worked_ms
     state.next_id = body.next_id
     state.last_session = body.last_session
     state.nodes = dict(body.nodes)

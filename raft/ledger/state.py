@@ -303,6 +303,8 @@ class LedgerState:
         self.index = 0
         self.now_ms = 0
         self.timekeeper = ""
+        self.database_ms = 0  # the database's clock at the last Advance; 0 for nodes with disks
+        self.worked_ms = 0  # the proposer's wall clock then, or at a later claim or settlement
         self.next_id = 1
         self.last_session = 0
         self.sessions: dict[int, Session] = {}

@@ -102,6 +102,11 @@ class Tokens:
                 return
             self._forget(proposer)
 
+    def prolong(self, by_ms: int) -> None:
+        """Remembers all proposers so much longer."""
+        for known in self._proposers.values():
+            known.used_ms += by_ms
+
     def rows(self) -> tuple[ProposerRow, ...]:
         return tuple(
             ProposerRow(proposer, known.highest, known.floor, known.used_ms, tuple(known.window.items()))

@@ -93,6 +93,7 @@ last, a recovery can name the leads that it has lost, and nodes tell each other 
 order (``SUBMITS_SINCE``).
 A late retry or a late copy undoes no cancel and no reschedule (raft/ledger/steering.py). The application's versions
 have ranks (raft/ledger/code_versions.py), and schedules follow a clock that has leapt (raft/ledger/leaps.py).
+The clock of containers catches up after a standstill (raft/ledger/standstills.py).
 A cancel can let the present attempt end, and a workflow's retry can reopen the closed letter of its step."""
 
 NEW_COMMANDS: Final[Mapping[type, int]] = {

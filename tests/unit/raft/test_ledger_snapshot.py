@@ -9,6 +9,7 @@ from oncekeeper.raft.ledger import snapshot
 from oncekeeper.raft.ledger.codec import CodecError, open_snapshot
 from oncekeeper.raft.ledger.commands import (
     Admit,
+    Advance,
     Cancel,
     Claim,
     Declare,
@@ -19,6 +20,7 @@ from oncekeeper.raft.ledger.commands import (
     Leave,
     MoveSchedule,
     PauseSchedule,
+    Proposal,
     PutAccess,
     PutClass,
     PutLimit,
@@ -85,6 +87,8 @@ def test_a_restored_ledger_has_all_that_was_stored() -> None:
     driver.do(Declare("n3", "shop", bytes(16), b"h"))
     driver.do(MoveSchedule("apart", driver.ledger.schedules["apart"].revision, 1, 500_000))
     driver.do(DeleteSchedule("s", "hand", seen_index=driver.index, sets_aside=True))
+    driver.index += 1
+    driver.ledger.apply_proposal(driver.index, Proposal(2, 1, (Advance("t", 0, 5000),), wall_ms=6000))
     stored = driver.ledger.snapshot()
     body = open_snapshot(stored)[1]
     row = msgspec.msgpack.decode(body.take(body.unpack(snapshot._APART)[1]))

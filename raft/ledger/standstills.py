@@ -1,0 +1,72 @@
+"""Lets the ledger's clock catch up after it has stood still, because no container ran or reached the database.
+Version 8.
+
+Retries, rates, debounces and the memory of keys count in ledger time. So the first ``Advance`` after a standstill
+adds the time that has passed. Three rules keep that from ending anything early:
+
+- Only time counts on which the database's clock and the containers' clocks agree.
+- It counts from the last claim or settlement. After an outage these may come before the ``Advance``, and the
+  delays that they begin must not be cut short.
+- Sessions, leases and graces move with the clock, and so does the memory of proposals. Their holders may only have
+  lost the database.
+
+Nodes with disks have no common clock, and name none.
+"""
+
+from __future__ import annotations
+
+from typing import Final, TypeVar
+
+from msgspec.structs import replace
+
+from oncekeeper.raft.ledger.absences import absent_named
+from oncekeeper.raft.ledger.commands import Advance
+from oncekeeper.raft.ledger.state import LedgerState, Session, WorkerLease
+
+Holder = TypeVar("Holder", bound=Session | WorkerLease)
+
+STANDSTILLS_SINCE: Final = 8
+STANDSTILL_MS: Final = 5_000
+"""A change of the leader stops the clock for less than this."""
+RETURN_MS_MAX: Final = 60_000
+"""How much longer the others may take to come back from an outage, after the first container has."""
+RETENTION_PARTS: Final = 4
+"""One standstill counts for at most this part of the time for which ends are remembered. The leader must be able to
+renew what waiting tasks need before it is forgotten (node/leader/memory_renewer.py)."""
+
+
+def note_work(state: LedgerState) -> None:
+    """Call it for each claim and settlement."""
+    if state.database_ms:
+        state.worked_ms = max(state.worked_ms, state.wall_ms)
+
+
+def catch_up(state: LedgerState, command: Advance) -> None:
+    # A command that has waited for the database is older than the times that the ledger has.
+    if state.version < STANDSTILLS_SINCE or not command.database_ms or command.after_ms != state.database_ms:
+        return
+    away_ms = command.database_ms - state.database_ms if state.database_ms else 0
+    passed_ms = min(away_ms, state.wall_ms - state.worked_ms)
+    state.database_ms = command.database_ms
+    state.worked_ms = state.wall_ms
+    if away_ms <= STANDSTILL_MS:
+        return
+    settings = state.settings
+    most_ms = min(settings.keyed_retention_ms, settings.closed_retention_ms) // RETENTION_PARTS
+    leap_ms = max(0, min(passed_ms, most_ms) - settings.advance_ms_max)  # the command adds its own step
+    has_outlived = command.timekeeper in state.session_of or absent_named(state, command.timekeeper)
+    _prolong_holders(state, leap_ms + (min(away_ms, RETURN_MS_MAX) if has_outlived else 0))
+    for _ in range(2):  # a rate's window begins at the second step after a start
+        state.limits.tick(state.now_ms, state.sessions)
+        state.values.tick(state.now_ms)
+    state.tokens.prolong(leap_ms)
+    state.now_ms += leap_ms
+
+
+def _prolong_holders(state: LedgerState, by_ms: int) -> None:
+    def prolonged(holders: dict[int, Holder]) -> dict[int, Holder]:
+        return {number: replace(each, expires_ms=each.expires_ms + by_ms) for number, each in holders.items()}
+
+    state.sessions.update(prolonged(state.sessions))
+    state.leases.update(prolonged(state.leases))
+    state.absent.update(prolonged(state.absent))
