@@ -64,6 +64,7 @@ nav:
       - operate/releases.md
       - operate/new-code.md
       - operate/backup.md
+      - operate/staging.md
       - operate/security.md
       - operate/encryption.md
   - Reference:

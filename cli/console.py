@@ -29,7 +29,7 @@ from oncekeeper.node.cluster.locks import hold_lock, is_held, lock_holder
 from oncekeeper.node.cluster.spawning import die_with
 
 if TYPE_CHECKING:
-    from oncekeeper.console.access import Person
+    from oncekeeper.console.access import Person, Signer
     from oncekeeper.console.settings import Settings
 
 LOOPBACK = "127.0.0.1"
@@ -128,7 +128,6 @@ def _settings(named: Path | None, directory: Path | None) -> Settings:
 
 
 def _run(api: Api, listen: str, url: str, settings: Settings, ready: Any) -> None:
-    from oncekeeper.console.access import Signer
     from oncekeeper.console.listening import PORTS, serve
     from oncekeeper.console.node_client import ContainerClient, NodeClient
     from oncekeeper.console.server import ConsoleServer
@@ -157,7 +156,7 @@ def _run(api: Api, listen: str, url: str, settings: Settings, ready: Any) -> Non
 
         nodes = ContainerClient(api.database, StandInClient(api.database).ask_stand_in)
         note("This console keeps no file. When it ends, it forgets notes, saved searches and snoozes.")
-    made = ConsoleServer(nodes, Signer(token), api.name, url, file, provider, settings.webhook, ring)
+    made = ConsoleServer(nodes, _signer(api), api.name, url, file, provider, settings.webhook, ring)
     shown = f"[{host}]" if ":" in host else host
     try:
         asyncio.run(serve(made, host, ports, lambda port: ready(url or f"http://{shown}:{port}/")))
@@ -195,10 +194,22 @@ def link_or_address(directory: Path, output: TextIO) -> str:
     return running_link(directory) if output.isatty() else _without_link(running_url(directory))
 
 
-def link_to(api: Api, url: str, person: Person) -> str:
+def _signer(api: Api) -> Signer:
     from oncekeeper.console.access import Signer
 
-    return f"{url.rstrip('/')}/#/login/{Signer(api.way[1]).link(person)}"
+    if not api.database:
+        return Signer(api.way[1])
+    from oncekeeper.diskless.passes import DatabasePasses
+    from oncekeeper.diskless.schema import open_cluster
+    from oncekeeper.log.postgresql.address import parse_url
+
+    if open_cluster(api.database, create=False).version == 1:
+        open_cluster(api.database, create=True)  # the list of links needs version 2
+    return Signer(api.way[1], passes=DatabasePasses(parse_url(api.database)))
+
+
+def link_to(api: Api, url: str, person: Person) -> str:
+    return f"{url.rstrip('/')}/#/login/{_signer(api).link(person)}"
 
 
 def running_link(directory: Path) -> str:

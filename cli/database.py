@@ -114,7 +114,8 @@ def move(
 def recover(json: JsonOption = False) -> int:
     """Say that the database went back to an earlier time. Waiting tasks may have run, so they are put in doubt.
 
-    Containers notice most restores by themselves. Run it before they start if a snapshot of the disk was put back.
+    Containers notice most restores by themselves. If a snapshot of the disk was put back, run it before they
+    start, and before programs submit.
     """
     _say("RECOVER")
     tell({"recovers": True}, json, "the next container that starts recovers the cluster; running ones stop")
@@ -133,6 +134,32 @@ def accept(json: JsonOption = False) -> int:
     return DONE
 
 
+@database_app.command("make-staging")
+def make_staging(
+    force: Annotated[
+        bool, Option("--force", help="Also if it may be production, or has been used since it was copied.")
+    ] = False,
+    json: JsonOption = False,
+) -> int:
+    """Turn a copy of production's database into a new cluster, which runs none of production's work.
+
+    It deletes all tasks, workflow runs, rows of the outbox, keys and history, and pauses all schedules. Run it
+    before containers or programs use the copy.
+    """
+    url = database_url()
+    from oncekeeper.node.diskless.staging import make_staging
+
+    made = make_staging(url, is_forced=force)
+    lines = [
+        f"{made.database} is now a new cluster without tasks. Paused schedules: {len(made.schedules)}.",
+        f"Deleted rows of the outbox: {made.outbox_rows}. If your outbox is in another database, empty its copy.",
+    ]
+    if made.shares_database:
+        lines[1] = "The original is in this database, too. So the outbox stays, and staging must not use it."
+    tell(made._asdict(), json, "\n".join(lines))
+    return DONE
+
+
 def _say(act: str) -> bool:
     """Appends a person's word to the ledger's list. Returns whether the cluster waits for a recovery."""
     url = database_url()
@@ -141,12 +168,16 @@ def _say(act: str) -> bool:
     from oncekeeper.diskless.schema import open_cluster
     from oncekeeper.log.postgresql.address import parse_url
     from oncekeeper.log.postgresql.connection import Connection
+    from oncekeeper.log.postgresql.origin import leave_origin
     from oncekeeper.raft.stored.postgresql import append_act, read_standing
     from oncekeeper.raft.stored.rows import Act, ListUnusable
 
-    address = parse_url(open_cluster(url, create=False).log.url)
+    identity = open_cluster(url, create=False)
+    address = parse_url(identity.log.url)
     try:
         with closing(Connection(address)) as connection:
+            if Act[act] is Act.RECOVER and identity.version > 1:
+                leave_origin(connection, read_standing(connection).origin)  # later tasks cannot have run
             append_act(connection, Act[act])
             return read_standing(connection).restored_ms > 0
     except (psycopg.Error, ListUnusable) as error:

@@ -5,15 +5,20 @@ names a person, and says whether this person may act or only look. Other people 
 (``keys.py``), or at an OpenID Connect provider (``sign_in.py``). Both the link and the session's cookie are texts
 that are signed with a key made from the token. So a session survives a restart of the console, and ends if the
 token changes.
+
+Containers keep their token in the database, so each copy of that has it, too. For them a signature is not enough: a
+link or session must also be on the database's list (oncekeeper/diskless/passes.py).
 """
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import hashlib
 import hmac
 import secrets
 from collections.abc import Callable
+from typing import Protocol
 
 import msgspec
 
@@ -75,9 +80,21 @@ class Seal:
         return _base64(hashlib.blake2b(text.encode(), key=self._key, digest_size=16).digest())
 
 
+class PassList(Protocol):
+    """The links and sessions that were issued. Both methods may block, and raise LogUnusable."""
+
+    def add(self, signed: str, lives_s: int) -> None: ...
+
+    def has(self, signed: str) -> bool: ...
+
+
 class Signer:
-    def __init__(self, token: str, clock_ms: Callable[[], int] = wall_ms) -> None:
+    def __init__(
+        self, token: str, clock_ms: Callable[[], int] = wall_ms, passes: PassList | None = None
+    ) -> None:
         """``token``: the cluster's token for the HTTP API."""
+        self._passes = passes
+        self._listed: set[str] = set()  # so that a session goes on while the database is away
         self._seal = Seal(token, b"oncekeeper-cons")
         self._clock_ms = clock_ms
 
@@ -91,6 +108,17 @@ class Signer:
         found = self.check(SESSION, session)
         return found.person if found is not None else None
 
+    async def is_issued(self, kind: str, signed: str) -> bool:
+        """Whether it is valid, and was made for this cluster and not for a copy. Raises LogUnusable."""
+        if self.check(kind, signed) is None:
+            return False
+        if self._passes is None or signed in self._listed:
+            return True
+        if not await asyncio.to_thread(self._passes.has, signed):
+            return False
+        self._listed = {each for each in self._listed if self.check(SESSION, each)} | {signed}
+        return True
+
     def check(self, kind: str, signed: str) -> _Pass | None:
         """Returns what was signed, or None if it was changed, has ended, or is of another kind."""
         content = self._seal.open(signed)
@@ -103,7 +131,10 @@ class Signer:
     def _sign(self, kind: str, person: Person) -> str:
         made = self._clock_ms(), secrets.token_urlsafe(6)
         content = _Pass(kind, person.name, person.may_act, *made, person.is_admin, person.revision)
-        return self._seal.close(msgspec.json.encode(content))
+        signed = self._seal.close(msgspec.json.encode(content))
+        if self._passes is not None:
+            self._passes.add(signed, LIVES_S[kind])
+        return signed
 
 
 def _base64(content: bytes) -> bytes:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import html
+import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
@@ -21,7 +22,7 @@ from urllib.parse import urlsplit
 import msgspec
 from aiohttp import web
 
-from oncekeeper.console.access import SESSION_S, OneTimeLinks, Person, Signer
+from oncekeeper.console.access import LINK, SESSION, SESSION_S, OneTimeLinks, Person, Signer
 from oncekeeper.console.keys import REMOVE, KeyHolders
 from oncekeeper.console.node_client import Answer, NodeClient, error_of
 from oncekeeper.console.requests import PERSON, RequestRefused, decode, pass_on, reply
@@ -34,6 +35,7 @@ from oncekeeper.console.store_routes import StoreRoutes
 from oncekeeper.console.watcher import Picture, Watcher
 from oncekeeper.console.webhook import Webhook
 from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
+from oncekeeper.errors import LogUnusable
 from oncekeeper.message import envelope
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.cluster.addresses import is_loopback
@@ -231,8 +233,15 @@ class ConsoleServer:
             raise RequestRefused(403, "X-Oncekeeper: this header is missing", "X-Oncekeeper")
 
     async def _signed_in(self, request: web.Request) -> Person | None:
-        person = self._signer.person_of(request.cookies.get(self._cookie, ""))
+        session = request.cookies.get(self._cookie, "")
+        person = self._signer.person_of(session) if await self._is_issued(SESSION, session) else None
         return person if person is not None and await self._keys.may_stay(person) else None
+
+    async def _is_issued(self, kind: str, signed: str) -> bool:
+        try:
+            return await self._signer.is_issued(kind, signed)
+        except LogUnusable as error:
+            raise _database_away(error) from None
 
     async def _person(self, request: web.Request) -> Person:
         person = await self._signed_in(request)
@@ -247,7 +256,7 @@ class ConsoleServer:
     async def _login(self, request: web.Request) -> web.Response:
         given = await decode(request, Login)
         try:
-            person = await self._keys.holder(given.key) if given.key else self._links.enter(given.link)
+            person = await (self._keys.holder(given.key) if given.key else self._enter(given.link))
         except NotStored as error:
             why = f"the console cannot store that it was used: {error}"
             raise RequestRefused(
@@ -256,11 +265,18 @@ class ConsoleServer:
         if person is None:
             raise RequestRefused(401, "This link has expired, or was already used.")
         response = reply(self._me_of(person))
-        self._let_in(response, person, "with a key" if given.key else "with a link")
+        await self._let_in(response, person, "with a key" if given.key else "with a link")
         return response
 
-    def _let_in(self, response: web.Response, person: Person, how: str) -> None:
-        self._set_cookie(response, self._cookie, self._signer.session(person), SESSION_S, "Strict")
+    async def _enter(self, link: str) -> Person | None:
+        return self._links.enter(link) if await self._is_issued(LINK, link) else None
+
+    async def _let_in(self, response: web.Response, person: Person, how: str) -> None:
+        try:
+            session = await asyncio.to_thread(self._signer.session, person)
+        except LogUnusable as error:
+            raise _database_away(error) from None
+        self._set_cookie(response, self._cookie, session, SESSION_S, "Strict")
         self._store.add_activity(Activity(wall_ms(), person.name, SIGN_IN, how, 0, ""))
 
     def _set_cookie(
@@ -305,7 +321,7 @@ class ConsoleServer:
             response = _refusal(error)
         else:
             response = web.Response(status=303, headers={"Location": "./"})
-            self._let_in(response, person, where)
+            await self._let_in(response, person, where)
         response.del_cookie(cookie, path=self._url.path or "/")
         return response
 
@@ -407,6 +423,11 @@ def _activity_of(name: str, path: str, body: dict[str, Any], answer: Answer) -> 
     return Activity(
         wall_ms(), name, act, target, count if kind in ("tasks", "suspects", "late-effects") else 0, outcome
     )
+
+
+def _database_away(error: LogUnusable) -> RequestRefused:
+    logging.getLogger("oncekeeper.console").error("a sign-in cannot be checked: %s", error)
+    return RequestRefused(503, "Your access cannot be checked at the moment: the database is away.")
 
 
 def _refusal(error: SignInFailed) -> web.Response:

@@ -15,6 +15,7 @@ from oncekeeper.dedup.ids import Ids
 from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.delay_port import WaitReads
+from oncekeeper.log.former_data import FormerData
 from oncekeeper.log.port import Item, TaskLog
 from oncekeeper.node.chaos_hooks import Recorder
 from oncekeeper.node.cluster.bundles import BundleStore
@@ -319,6 +320,10 @@ class RestoreNotePart(Protocol):
 
     def is_of(self, node: str) -> bool:
         """Whether the directory of this node was put back, too."""
+        ...
+
+    def former_data(self, log: TaskLog) -> FormerData | None:
+        """Returns which part of the log came with the copy, if that is known. Raises LogUnusable."""
         ...
 
     def lock(self) -> AbstractContextManager[None]:

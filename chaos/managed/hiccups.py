@@ -107,7 +107,7 @@ def staging_copy(production: Production) -> None:
     name = f"staging_{now_ns()}"
     database.load(database.dump(), database.primary, name)
     url = database.programs_url(name)
-    production.command(url, "database", "make-staging", "--yes")
+    production.command(url, "database", "make-staging")
     (home := production.folder / name).mkdir()
     sink = Sink(home / "effects")
     with ContainerProcesses(url, APP, home, production.folder / "containers", {HOME: str(home)}) as staging:

@@ -62,6 +62,9 @@ class RestoreNote:
         """Whether the directory of this node was put back, too."""
         return (self._folder / "nodes" / node).is_dir()
 
+    def former_data(self, log: object) -> None:
+        """Only the time in the note tells which tasks came with the copy."""
+
     def lock(self) -> AbstractContextManager[None]:
         """The lock for the one node that recovers the cluster. Raises Locked if another node holds it."""
         return hold_lock(self._folder / "restored.lock", "the recovery of a restored cluster")

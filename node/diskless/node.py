@@ -9,25 +9,30 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from math import inf
 from typing import Final
 
 from msgspec.structs import replace
 
+from oncekeeper.log.former_data import FormerData
+from oncekeeper.log.port import TaskLog
+from oncekeeper.node.api import OutcomeUnknown, Unavailable
 from oncekeeper.node.cluster.locks import Locked
 from oncekeeper.node.coordinator.base.messages import WorkersReady
 from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
+from oncekeeper.node.effects.retrying_log import RetryingLog
 from oncekeeper.node.node import Node
 from oncekeeper.node.pools.events import PoolEvent, Printed
 from oncekeeper.node.ports import Parts
 from oncekeeper.node.session.generation import WAIT_S, GenerationGuard
 from oncekeeper.node.telemetry.notes import WENT_BACK
-from oncekeeper.raft.ledger.commands import Heartbeat
+from oncekeeper.raft.ledger.commands import Heartbeat, StartIds
 from oncekeeper.raft.stored.replica import StoredReplica
 
 _log = logging.getLogger("oncekeeper.node")
 
+PROPOSE_MS: Final = 2_000
 ADVANCE_MS: Final = 1_020
 """Just above the time between heartbeats, so that at rest the ledger's clock moves only in their rows."""
 
@@ -55,6 +60,14 @@ class StoredNote:
 
     def is_of(self, node: str) -> bool:
         return True
+
+    def former_data(self, log: TaskLog) -> FormerData | None:
+        """The list alone does not know it (node/diskless/database_note.py)."""
+        return None
+
+    def first_id(self, log: TaskLog, allocated: int) -> int:
+        """Returns the lowest id that cannot have been given out, also if the database went back unnoticed."""
+        return 0
 
     @contextmanager
     def lock(self) -> Iterator[None]:
@@ -152,9 +165,22 @@ class DisklessNode(Node):
             await asyncio.sleep(WAIT_S)
 
     async def _be_admitted(self) -> None:
+        await self._skip_lost_ids()
         await super()._be_admitted()
         self.replica.stay_in_era()
         self.replica.offer_to_lead(not self._stop.is_set())
+
+    async def _skip_lost_ids(self) -> None:
+        """A start of the server may hide a restore, and programs may hold ids that the ledger has forgotten."""
+        note = self.parts.restore_note
+        assert isinstance(note, StoredNote)
+        allocated = self.ledger.counts().allocated
+        first = await RetryingLog(self.log, self.notes).run(lambda log: note.first_id(log, allocated))
+        # During a recovery our proposal would not count, and the recovery leaps further.
+        while first > allocated + 1 and not self.replica.restored_ms:
+            with suppress(Unavailable, OutcomeUnknown):
+                await self.proposer.propose((StartIds(first),), PROPOSE_MS)
+                return
 
     async def _recover(self) -> None:
         """First waits for the tasks of containers that are paused or cut off, and so cannot hear of the recovery.

@@ -16,7 +16,8 @@ from oncekeeper.node.cluster.config import NodeConfig
 from oncekeeper.node.cluster.incarnation import Incarnations
 from oncekeeper.node.cluster.roster import Roster
 from oncekeeper.node.diskless.answerer import Answerer
-from oncekeeper.node.diskless.node import DisklessNode, StoredNote
+from oncekeeper.node.diskless.database_note import DatabaseNote
+from oncekeeper.node.diskless.node import DisklessNode
 from oncekeeper.node.diskless.peers import ContainerPeers
 from oncekeeper.node.effects.log_access import RemoteLog
 from oncekeeper.node.history.shared import SharedHistory
@@ -33,7 +34,8 @@ from oncekeeper.raft.stored.replica import StoredReplica
 
 
 def container_parts(config: NodeConfig, listener: LogListener, history: SharedHistory, umask: int) -> Parts:
-    roster, note = Roster(config.node_id, config.peers, 0, lambda index, peers: None), StoredNote(wall_ms)
+    roster = Roster(config.node_id, config.peers, 0, lambda index, peers: None)
+    note = DatabaseNote(wall_ms)
 
     def make_replica(ledger: Ledger, *callbacks: Any) -> StoredReplica:
         rows = PostgresRows(parse_url(config.log))

@@ -14,6 +14,7 @@ any node takes work or gives out an id:
    the nodes, so their leases are closed only when their time has passed.
 3. Every task that waits in the log and may have started is put in doubt, as if a node had been lost with it: it is
    claimed in a session that ends at once. The record's horizon, reach and time tell which cannot have started.
+   For containers, the database tells which tasks it has got since it went back (oncekeeper/log/former_data.py).
    Then each handler's ``on_doubt`` decides. The session's incarnation is in no work journal, so nobody reports
    that the task never started.
 4. Tasks that were parked in the lost time are dead letters again, or wait for a person again. Ordered ones
@@ -59,6 +60,7 @@ from oncekeeper.dedup.ids import NO_IDS, Ids, TaskId, ids_of
 from oncekeeper.dedup.runmap import RunMap
 from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.log.delay_port import WHEN_RESUMED_MS, WaitRow
+from oncekeeper.log.former_data import FormerData
 from oncekeeper.log.generation import Generation
 from oncekeeper.log.pages import Entry, PageCursor, ParkedCursor, PartitionCursor, StoreCursor, pages
 from oncekeeper.log.port import Fetched, ParkedTask, TaskLog
@@ -134,10 +136,14 @@ class _LostTime:
     reach: Reach | None
     retries_ms: float = inf
     """Retries that were due at this time of the ledger, or later, have not started."""
+    former: FormerData | None = None
+    """If it is known, it decides in place of ``until_ms`` and ``reach``."""
 
     def reached(self, item: Fetched) -> Ids:
         """Returns those of the tasks that are within the reach."""
         batch = item.batch
+        if self.former is not None:
+            return self.former.among(item)
         if self.reach is None:
             return batch.ids
         end = self.reach.end(stream_of(batch.queue, batch.handler), item.partition, batch.submitted_ms)
@@ -145,8 +151,8 @@ class _LostTime:
 
     def begun(self, item: Fetched) -> Ids:
         """Returns those of the tasks that may have started at this place, by the times in their message."""
-        is_early = item.batch.submitted_ms < self.until_ms and item.batch.due_ms < self.due_ms
-        return self.reached(item) if is_early else NO_IDS
+        is_early = self.former is not None or item.batch.submitted_ms < self.until_ms
+        return self.reached(item) if is_early and item.batch.due_ms < self.due_ms else NO_IDS
 
 
 @dataclass(frozen=True, slots=True)
@@ -208,14 +214,23 @@ class Recovery:
         # After an interrupted recovery the ids have leapt, and the comparison says nothing.
         is_recent = not former.is_recovering and progress_of(self.ledger) >= former.progress
         await self._close_sessions()
-        await self._start_ids(max(noted_ms, now_ms), max(seen.progress, begun.progress).allocated)
+        data = await self.log.run(self.note.former_data)
+        ids_ms = max(noted_ms, now_ms) if data is None else data.ids_ms
+        await self._start_ids(ids_ms, max(seen.progress, begun.progress).allocated)
         # A program with a fast clock may have pushed the horizon far ahead. That has not made any task due.
         due_ms = min(at_ms, max(noted_ms, now_ms) + LEASE_MS)
-        lost = _LostTime(at_ms, due_ms, None)
+        lost = _LostTime(at_ms, due_ms if data is None else data.due_before(due_ms), None, former=data)
         if has_reach and not self.note.is_exact:
             retries_ms = former.progress.now_ms + LEASE_MS if is_recent else inf
             lost = _LostTime(at_ms, due_ms, begun.reach, retries_ms)
         await self._recover(lost, now_ms)
+        # If the server was restarted meanwhile, its tasks have moved up, and old ones may have seemed new.
+        while lost.former is not None:
+            data = await self.log.run(self.note.former_data)
+            if data is not None and data.life == lost.former.life:
+                break
+            lost = _LostTime(at_ms, lost.due_ms, None, former=data)
+            await self._recover(lost, now_ms)
         done = replace(
             begun,
             is_recovering=False,
@@ -334,7 +349,7 @@ class Recovery:
         """Puts stored tasks in doubt if they were due in the lost time, or if their queue was paused: it may have
         been resumed in the lost time. For the other stored tasks, see ``_timed_by_rule``."""
         # If a row was due, ignore the ledger's due time for the retry: somebody may have rescheduled the retry.
-        by_rows = _LostTime(lost.until_ms, lost.due_ms, lost.reach)
+        by_rows = _LostTime(lost.until_ms, lost.due_ms, lost.reach, former=lost.former)
         due = StoreCursor(PAGE, partitions, until_ms=lost.due_ms)
         untimed = StoreCursor(PAGE, partitions, after=WaitRow(WHEN_RESUMED_MS, 0, 0))
         for cursor, period in (due, by_rows), (untimed, lost):

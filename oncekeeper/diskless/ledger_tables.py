@@ -2,6 +2,9 @@
 
 Rows are only inserted and deleted, never updated. So a long transaction of somebody else does not slow appends
 down.
+
+This is version 1, which never changes. Version 2 replaces ``ledger_copy`` and ``ledger_origin``
+(oncekeeper/log/postgresql/origin.py).
 """
 
 from __future__ import annotations

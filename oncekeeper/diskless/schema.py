@@ -17,13 +17,15 @@ from pathlib import Path
 
 import psycopg
 
-from oncekeeper.diskless import history_tables, ledger_tables, questions
+from oncekeeper.diskless import backlog_tables, history_tables, ledger_tables, passes, questions
 from oncekeeper.diskless.questions import MOVED as MOVED
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.plugins import LogAddress, ring_of
 from oncekeeper.log.port import LogMissing
+from oncekeeper.log.postgresql import origin
 from oncekeeper.log.postgresql.address import PostgresAddress, parse_url
 from oncekeeper.log.postgresql.connection import Connection
+from oncekeeper.log.postgresql.lives import VERSION
 from oncekeeper.log.postgresql.provider_urls import public_url
 from oncekeeper.log.postgresql.schema import DISKLESS, check_server, create_tables, lock_schema
 from oncekeeper.log.postgresql.urls import OWN_SCHEMA, has_schema, has_table, hiding_schema, missing_right
@@ -31,10 +33,12 @@ from oncekeeper.text.variables import variable
 
 KEYS_VARIABLE = "ONCEKEEPER_ENCRYPTION_KEYS"
 _ENCRYPTS = "encrypts"
-_TABLES = "tables"
 _VERSION_1 = (ledger_tables.SCHEMA, questions.SCHEMA, history_tables.SCHEMA)
 _VERSION_2: tuple[str, ...] = (
     # Processes of version 1 go on working with these tables.
+    origin.SCHEMA,
+    passes.SCHEMA,
+    backlog_tables.SCHEMA,
 )
 MIGRATIONS: tuple[tuple[str, ...], ...] = (_VERSION_1, _VERSION_2)
 """Item N leads from version N to version N + 1. A released item never changes."""
@@ -44,7 +48,19 @@ LOCK_MS = 500
 """A migration waits this long for a table, and then begins again. All who need that table wait behind it."""
 _AGAIN_S = 1.0
 _TRIES = 40
-_HISTORY_TABLES = ["about", "lives", "causes", "attempts", "events"]  # the first container creates them
+# Running processes may have other users, who must be able to use the new tables as they use the old ones.
+_META = "pg_class m WHERE m.oid = (SELECT tableoid FROM meta LIMIT 1)"
+_AS_OWNER = (
+    f"SELECT set_config('role', pg_get_userbyid(relowner), true) FROM {_META}"
+    " AND pg_has_role(relowner, 'MEMBER') AND has_schema_privilege(relowner, relnamespace, 'CREATE')"
+)
+_GRANTS = (
+    "SELECT c.oid::regclass::text, CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END,"
+    f" string_agg(privilege_type, ', ') FROM (SELECT * FROM {_META}) old, aclexplode(old.relacl), pg_class c"
+    " WHERE c.relnamespace = old.relnamespace AND c.relkind IN ('r', 'v') AND grantee <> c.relowner"
+    " AND c.xmin::text = (txid_current() & 4294967295)::text GROUP BY 1, 2"
+)
+HISTORY_TABLES = ["about", "lives", "causes", "attempts", "events"]  # the first container creates them
 
 
 @dataclass(frozen=True)
@@ -167,7 +183,7 @@ def _version(meta: Mapping[str, str], address: PostgresAddress) -> int:
             f"{address}: has format {meta[DISKLESS]}, and this version reads up to {len(MIGRATIONS)}: use the "
             "version of Oncekeeper that wrote it"
         )
-    return int(meta.get(_TABLES, meta[DISKLESS]))
+    return int(meta.get(VERSION, meta[DISKLESS]))
 
 
 def _migrated(connection: Connection, address: PostgresAddress, partitions: int) -> dict[str, str]:
@@ -182,7 +198,9 @@ def _migrate(connection: Connection, address: PostgresAddress, partitions: int) 
     found = _version(_meta(connection), address)
     if found >= len(MIGRATIONS):
         return  # another process was first
-    if not found:
+    if found:
+        connection.execute(_AS_OWNER)
+    else:
         _check_place(connection, address)
         create_tables(connection, partitions, secrets.token_hex(16))
         rows = {DISKLESS: "0", "bloom_seed": str(secrets.randbits(32)), "secret": secrets.token_hex(32)}
@@ -190,7 +208,9 @@ def _migrate(connection: Connection, address: PostgresAddress, partitions: int) 
     for migration in MIGRATIONS[found:]:
         for statements in migration:
             connection.raw.execute(statements.format(schema=f'"{connection.schema}"').encode())
-    for name, version in (DISKLESS, OLDEST_READER), (_TABLES, len(MIGRATIONS)):
+    for table, user, rights in connection.execute(_GRANTS).fetchall() if found else ():
+        connection.raw.execute(f"GRANT {rights} ON {table} TO {user}".encode())
+    for name, version in (DISKLESS, OLDEST_READER), (VERSION, len(MIGRATIONS)):
         connection.execute(
             "INSERT INTO meta VALUES (?, ?) ON CONFLICT (name) DO UPDATE SET value = excluded.value",
             (name, str(version)),
@@ -217,7 +237,7 @@ def _names_in_use(connection: Connection) -> list[str]:
         " SELECT nspname || '.' || relname FROM named WHERE nspname = ?1 AND relname = ANY(?2::name[])"
         " OR nspname <> ?1 AND ARRAY[nspname, ?1] <@ current_schemas(false) AND (relname = ANY(?2::name[])"
         "  OR relname IN (SELECT relname FROM named WHERE xmin = (SELECT xmin FROM meta LIMIT 1))) ORDER BY 1",
-        (connection.schema, _HISTORY_TABLES),
+        (connection.schema, HISTORY_TABLES),
     )
     return [name for (name,) in found.fetchall()]
 

@@ -9,9 +9,11 @@ rows that are no marks, but *witnesses*. They are lost together with the marks, 
   it for tasks that are older than the table, because the ledger does not know the time of a claim. All that a check
   knows is that the claim came after the submit.
 
-On PostgreSQL a witness also names the file of its table. A table that was loaded from a dump has another file, so
-the witnesses of the dump do not count. A copy of the database's files needs no such care: it lacks a mark only if
-it lacks the effect, too.
+On PostgreSQL, witnesses that were loaded from a dump do not count. A further row names the transaction that wrote
+the witness of time, and loading changes that, while ``VACUUM FULL`` does not. Until that row exists, the witness
+must name the present file of its table. The test of oncekeeper/log/postgresql/origin.py cannot serve here: it needs
+a column of its own, and it also notices a copy of the database's files, which lacks a mark only if it lacks the
+effect, too.
 
 A table may have marks and no witness at all, because an earlier release made it, or because old rows were deleted.
 Then the new witness has the time of the oldest marks.
@@ -39,6 +41,7 @@ from oncekeeper.sql.mark_table import MarkTable
 RENEW_S = 30.0
 """How often a busy worker makes sure that the table still has its witnesses."""
 _OF_TIME = "+time"
+_OF_WRITER = "+writer"
 _AGE_S = {
     "postgresql": 'extract(epoch FROM clock_timestamp() - min("at"))',
     # A mark has whole seconds, so it may be nearly one second younger than it says.
@@ -53,6 +56,14 @@ class _Reach(NamedTuple):
     key: str  # of the witness of time
     since_ms: int
     fence: float = math.inf
+
+
+class _Row(NamedTuple):
+    kind: str
+    key: str
+    number: int
+    writer: int  # the transaction that wrote the row; 0 on SQLite
+    file: int  # of the table, when the row was read
 
 
 class Witness:
@@ -72,19 +83,16 @@ class Witness:
     def renew(self, execute: Execute, marks: MarkTable, starting: CurrentTask | None = None) -> _Reach:
         """Inserts the witnesses that the table lacks. ``starting``: an attempt that is about to run."""
         self._renewed_s, self._reach = time.monotonic(), None
-        file = _file_of(execute, marks)
-        rows = execute(
-            f"SELECT cluster, task_id, fence FROM {marks.name} WHERE cluster IN (:time, :fence)",
-            {"time": _OF_TIME, "fence": f"+{marks.cluster}"},
-        )
-        times = {key: ms for kind, key, ms in rows if kind == _OF_TIME and key.startswith(f"{file} ")}
+        rows = _rows_of(execute, marks)
+        times = _own_times(execute, marks, rows)
         if not times:
-            is_loaded = any(kind == _OF_TIME for kind, _, _ in rows)
+            is_loaded = any(row.kind == _OF_TIME for row in rows)
             age_ms = 0 if is_loaded else _age_ms(execute, marks)
             since_ms = wall_ms() - age_ms  # by our clock, as the times of claims and submits
-            marks.insert_witness(execute, _OF_TIME, key := f"{file} {since_ms}", since_ms)
-            times[key] = since_ms
-        fences = [fence for kind, key, fence in rows if kind != _OF_TIME and key.rpartition(" ")[0] in times]
+            marks.insert_witness(execute, _OF_TIME, key := f"{_file_of(execute, marks)} {since_ms}", since_ms)
+            times = _own_times(execute, marks, _rows_of(execute, marks)) or {key: since_ms}
+        of_fences = (row for row in rows if row.kind == f"+{marks.cluster}")
+        fences = [row.number for row in of_fences if row.key.rpartition(" ")[0] in times]
         first = min(times, key=times.__getitem__)
         reach = _Reach(first, times[first], min(fences, default=math.inf))
         if starting is not None and _extends(reach, starting):
@@ -100,7 +108,7 @@ class Witness:
         while (reach := self.renew(execute, marks)).since_ms < since_ms:
             # An INSERT would be wrong if somebody has just emptied the table. The new key voids the witnesses of
             # fences, also one that a worker is inserting now.
-            key = f"{reach.key.partition(' ')[0]} {since_ms}-{os.urandom(4).hex()}"
+            key = f"{_file_of(execute, marks)} {since_ms}-{os.urandom(4).hex()}"
             execute(
                 f'UPDATE {marks.name} SET task_id = :key, fence = :since, "at" = :at'
                 " WHERE cluster = :time AND task_id = :old",
@@ -134,12 +142,40 @@ def _extends(reach: _Reach, task: CurrentTask) -> bool:
     return task.claimed_ms is not None and task.claimed_ms >= reach.since_ms and task.fence < reach.fence
 
 
+def _rows_of(execute: Execute, marks: MarkTable) -> list[_Row]:
+    writer = "CAST(CAST(xmin AS text) AS bigint)" if marks.dialect == "postgresql" else "0"
+    rows = execute(
+        f"SELECT cluster, task_id, fence, {writer}, {_file(marks)} FROM {marks.name}"
+        " WHERE cluster IN (:time, :writer, :fence)",
+        {"time": _OF_TIME, "writer": _OF_WRITER, "fence": f"+{marks.cluster}"},
+    )
+    return [_Row(*row) for row in rows]
+
+
+def _own_times(execute: Execute, marks: MarkTable, rows: list[_Row]) -> dict[str, int]:
+    """Returns the witnesses of time that were not loaded, by their keys. Notes the writers of new ones."""
+    writers = {row.key: row.number for row in rows if row.kind == _OF_WRITER}
+    times = {}
+    for row in (row for row in rows if row.kind == _OF_TIME):
+        if row.key not in writers and row.key.startswith(f"{row.file} "):
+            writers[row.key] = row.writer
+            if row.writer:
+                marks.insert_witness(execute, _OF_WRITER, row.key, row.writer)
+        if writers.get(row.key) == row.writer:
+            times[row.key] = row.number
+    return times
+
+
 def _file_of(execute: Execute, marks: MarkTable) -> int:
+    return int(execute(f"SELECT {_file(marks)}")[0][0])
+
+
+def _file(marks: MarkTable) -> str:
     if marks.dialect != "postgresql":
-        return 0
+        return "0"
     table = "CAST('{}' AS regclass)".format(marks.name.replace("'", "''"))
     # A partitioned table has no file.
-    return int(execute(f"SELECT coalesce(pg_relation_filenode({table}), CAST({table} AS oid))")[0][0])
+    return f"CAST(coalesce(pg_relation_filenode({table}), CAST({table} AS oid)) AS bigint)"
 
 
 def _age_ms(execute: Execute, marks: MarkTable) -> int:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 import psycopg
@@ -19,6 +20,7 @@ from oncekeeper.host.systems import return_free_memory
 from oncekeeper.log.postgresql.address import PostgresAddress
 from oncekeeper.log.postgresql.connection import Connection
 from oncekeeper.log.postgresql.loop_connection import LoopConnection
+from oncekeeper.log.postgresql.origin import WENT_BACK
 from oncekeeper.log.postgresql.server_connection import ORPHAN_LOCK_MS
 from oncekeeper.raft.consensus.base import StateMachine
 from oncekeeper.raft.messages import INDEX_MAX, TOKEN_END
@@ -110,7 +112,14 @@ class PostgresRows:
 
     async def exchange(self, known: ListState | None, mark: int, body: bytes | None) -> NewRows:
         place = (None, None) if known is None else (known.number, known.mark)
-        return _page(await self._ask(_EXCHANGE, *place, mark, body), body or b"")
+        try:
+            return _page(await self._ask(_EXCHANGE, *place, mark, body), body or b"")
+        except RowLost:
+            if known is not None:
+                # This only spares later tasks the doubt. It fails if the tables went back to version 1.
+                with suppress(StoreAway):
+                    await self._ask(WENT_BACK, known.origin)
+            raise
 
     def announce(self, number: int) -> None:
         # Not with the append: during its commit, it would keep all others waiting who notify.

@@ -89,6 +89,8 @@ class StoredReplica:
     _write_at_s = _led_s = -inf
     _unvouched_s = inf
     _trouble = UNASKED
+    unused_origin = ""
+    """The origin, if it came with or during the present recovery. Then no container has worked in it."""
 
     def __attrs_post_init__(self) -> None:
         self._snapshots = SnapshotWriter(self._store, self.machine, self._snapshot_rows)
@@ -239,7 +241,7 @@ class StoredReplica:
         for each in barriers:
             each.set_result(None)
         self._follow_nodes()
-        if self.is_leader:
+        if self.is_leader and not self.standing.restored_ms:  # a snapshot would hide ``unused_origin``
             self._snapshots.write_if_due(self.standing)
 
     async def _write(self, commands: list[bytes]) -> NewRows:
@@ -282,8 +284,13 @@ class StoredReplica:
         standing, rest_s = self.standing, self._clock() + APPLY_S
         for row in rows:
             body = decode(row.body, RowBody)
+            former_origin = standing.origin
             counts = standing.take(row, body)
             self._check(standing)
+            if not standing.restored_ms:
+                self.unused_origin = ""
+            elif standing.origin != former_origin:
+                self.unused_origin = standing.origin
             if row.origin == standing.origin:
                 self._unvouched_s = inf
             if body.node == self.node_id:

@@ -3,15 +3,22 @@
 from __future__ import annotations
 
 import re
+import sys
+import time
+from contextlib import closing
 
 import psycopg
 import pytest
 
+from oncekeeper import Client
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.errors import NoContainer
+from oncekeeper.log.former_data import SKEW_MS
 from tests.support.diskless_shop import TASKS, diskless_shop
 from tests.support.postgres import PostgresServer, running_server
+from tests.support.programs import ROOT, run_program
 
+STAGING_PAGE = ROOT / "docs/operate/staging.md"
 QUICK = {"grace_ms": 100}
 MARKED = """
 import sqlalchemy
@@ -20,6 +27,22 @@ from oncekeeper import checks
 @app.task(on_doubt=checks.sql(sqlalchemy.create_engine("postgresql+psycopg://postgres@127.0.0.1:{}/postgres")))
 def marked(text: str) -> None:
     note(text)
+"""
+OUTBOX = """
+import sqlalchemy
+
+engine = sqlalchemy.create_engine("postgresql+psycopg://postgres@127.0.0.1:{}/postgres")
+
+def order(text):
+    with engine.begin() as connection:
+        note.submit_in(connection, text)
+"""
+SCHEDULED = """
+from oncekeeper import every
+
+@app.task(schedule=every("1s"))
+def tick() -> None:
+    note("tick")
 """
 
 
@@ -69,6 +92,84 @@ def test_after_a_restore_nothing_runs_twice_and_no_id_is_given_out_again(tmp_pat
 
 
 @pytest.mark.nightly
+def test_after_a_restore_that_nobody_notices_a_program_s_ids_are_not_given_out_again(tmp_path):
+    with running_server() as server, diskless_shop(tmp_path, server.port) as shop:
+        shop.start("a")
+        shop.wait_up()
+        shop.stop("a")
+        server.copy()
+        shop.start("a")
+        shop.wait_up()
+        lost = shop.submit("note", "lost")
+        shop.wait_for("lost")
+        shop.stop("a")
+        server.put_back()
+        shop.start("b")
+        shop.wait_up()
+        with closing(Client(shop.url)) as other:
+            new = [other.submit("shop.note", {"text": f"new-{n}"}, queue="default") for n in range(3)]
+            assert min(int(each.id) for each in new) > int(lost.id) + 1
+        shop.wait_for("new-0", "new-1", "new-2")
+        shop.submit("note", "old-range")
+        shop.wait_for("old-range")
+        assert (shop.stop("b"), shop.effects()) == ([0], ["lost", "new-0", "new-1", "new-2", "old-range"])
+
+
+@pytest.mark.nightly
+def test_after_a_promotion_old_rows_of_the_outbox_are_in_doubt_and_new_tasks_and_rows_run(tmp_path, request):
+    with running_server() as server, diskless_shop(tmp_path, server.port) as shop:
+        (tmp_path / "tasks.py").write_text(
+            OUTBOX.format(server.port) + TASKS.replace('"shop"', '"shop", outbox=engine')
+        )
+        shop.start("a")
+        shop.wait_up()
+        shop.stop("a")
+        run_program([sys.executable, "-c", "import tasks; tasks.order('old-row')"], cwd=tmp_path)
+        request.addfinalizer((copy := PostgresServer(of=server)).remove)
+        server.kill()
+        copy.port = server.port
+        copy.start()
+        copy.promote()
+        time.sleep(SKEW_MS / 1000)
+        run_program([sys.executable, "-c", "import tasks; tasks.order('new-row')"], cwd=tmp_path)
+        shop.submit("note", "new-task")
+        shop.start("b", settings=QUICK)
+        shop.wait_for("new-row", "new-task")
+        assert shop.command("status")["tasks"]["suspect"] == 1
+        assert (shop.stop("b"), shop.effects()) == ([0], ["new-row", "new-task"])
+
+
+@pytest.mark.nightly
+def test_a_staging_copy_runs_no_task_and_no_schedule_of_production(tmp_path):
+    with running_server() as server, diskless_shop(tmp_path, server.port) as shop:
+        (tmp_path / "tasks.py").write_text(TASKS + SCHEDULED)
+        shop.start("a")
+        shop.wait_for("tick")
+        assert (
+            "containers work in it" in shop.command("database", "make-staging", "--force", expect=1)["error"]
+        )
+        shop.submit("doubt", "doubted")
+        shop.wait_for("doubted")
+        shop.stop("a")
+        shop.submit("note", "waiting")
+        shop.submit("note", "delayed", delay=1)
+        assert "nothing shows" in shop.command("database", "make-staging", expect=1)["error"]
+        server.run_client("pg_dump", "-Fc", "-f", tmp_path / "dump", "postgres")
+        server.run_client("pg_restore", "--clean", "-d", "postgres", tmp_path / "dump")
+        (line,) = re.findall(r"(?m)^\$ oncekeeper (.*)", STAGING_PAGE.read_text())
+        assert shop.command(*line.split())["schedules"] == ["shop.tick"]
+        (tmp_path / "effects").write_text("")
+        shop.start("b")
+        shop.wait_up("b")
+        shop.command("submit", "shop.note", "--body", '{"text": "own"}', "--delay", "3s")
+        shop.wait_for("own")
+        assert (shop.effects(), shop.command("status")["tasks"]["suspect"]) == (["own"], 0)
+        shop.command("schedule", "resume", "shop.tick")
+        shop.wait_for("tick")
+        assert shop.stop("b") == [0]
+
+
+@pytest.mark.nightly
 def test_people_hear_of_each_wait_after_a_restore_and_at_once_of_lost_marks(tmp_path, request):
     with running_server() as server, diskless_shop(tmp_path, server.port) as shop:
         (tmp_path / "tasks.py").write_text(TASKS + MARKED.format(server.port))
@@ -77,7 +178,8 @@ def test_people_hear_of_each_wait_after_a_restore_and_at_once_of_lost_marks(tmp_
         shop.stop("a")
         task = shop.submit("marked", "x")
         with psycopg.connect(shop.url, autocommit=True) as admin:
-            admin.execute("VACUUM FULL oncekeeper_effects")  # a new file, as after a dump
+            for persistence in ("UNLOGGED", "LOGGED"):  # all rows are written anew, as by a dump
+                admin.execute(f"ALTER TABLE oncekeeper_effects SET {persistence}")
         request.addfinalizer((copy := PostgresServer(of=server)).remove)
         server.kill()
         copy.port = server.port

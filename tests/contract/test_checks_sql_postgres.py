@@ -30,7 +30,7 @@ from oncekeeper.worker.failures import ended_by
 from oncekeeper.worker.handlers import calls_of
 from oncekeeper.worker.messages import Ended
 from tests.support.lost_marks_suite import *  # noqa: F403
-from tests.support.lost_marks_suite import LOST, Shop, crash_after_the_commit
+from tests.support.lost_marks_suite import LOST, Shop, a_moment_later, crash_after_the_commit
 from tests.support.postgres import CommitProxy, end_connection, not_as_guest, running_postgres
 
 SCHEMA = """
@@ -528,7 +528,22 @@ def shop(proxy: CommitProxy) -> Iterator[Shop]:
     engine.dispose()
 
 
-@pytest.mark.parametrize("emptied", ["TRUNCATE marks", "DROP TABLE marks; CREATE TABLE marks (LIKE dump)"])
+def test_marks_that_were_rewritten_by_vacuum_still_decide(shop: Shop) -> None:
+    with InMemoryCluster() as cluster:
+        cluster.submit(shop.sell, 1).result()
+        cluster.crash(shop.sell, at="start", node=True)
+        handle = cluster.submit(shop.sell, 2)
+        cluster.run()
+        a_moment_later()
+        shop.sql("CLUSTER marks USING marks_pkey")
+        cluster.run_until_idle()
+        assert handle.id not in cluster.suspects()
+    assert shop.sales() == [1, 2]
+
+
+@pytest.mark.parametrize(
+    "emptied", ["TRUNCATE marks", "DELETE FROM marks", "DROP TABLE marks; CREATE TABLE marks (LIKE dump)"]
+)
 def test_marks_that_were_loaded_from_a_dump_say_nothing_of_later_tasks(shop: Shop, emptied: str) -> None:
     with InMemoryCluster() as cluster:
         cluster.submit(shop.sell, 1).result()

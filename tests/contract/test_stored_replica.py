@@ -187,13 +187,6 @@ async def test_a_dump_is_noticed_also_on_a_new_server_that_numbers_its_tables_al
                 await applied(replica, b"after")
 
 
-def test_a_copy_whose_view_was_not_filled_has_another_origin(url):
-    before = one(url, "SELECT {}.ledger_origin()")
-    with connected(url) as connection:
-        connection.raw.execute(f"REFRESH MATERIALIZED VIEW {connection.schema}.ledger_copy WITH NO DATA")
-    assert one(url, "SELECT {}.ledger_origin()") not in (before, None)
-
-
 async def test_a_leader_that_was_paused_tells_its_node_that_it_leads_again(url):
     clock, roles = [0.0], []
     async with stored(url, clock=lambda: clock[0], on_status=lambda now: roles.append(now.role)) as replica:
@@ -224,7 +217,7 @@ async def test_a_replica_leads_although_each_commit_takes_five_seconds(url, monk
 async def test_a_dump_from_before_the_first_replica_is_noticed(url, monkeypatch):
     monkeypatch.setattr(replicas, "WITNESS_WAIT_S", 0)
     with connected(url) as connection:  # as a restore does
-        connection.raw.execute(f"REFRESH MATERIALIZED VIEW {connection.schema}.ledger_copy")
+        connection.raw.execute(f"UPDATE {connection.schema}.ledger_origins SET name = name")
     async with stored(url) as replica:
         await until(lambda: replica.status().ready)
         assert replica.restored_ms

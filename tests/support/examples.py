@@ -59,6 +59,7 @@ TESTED_BY: dict[str, dict[str, int]] = {
     "operate/security.md": {COMMANDS: 2, PROCEDURES: 2},
     "operate/services.md": {PROCEDURES: 1, COMMANDS: 2, COMPARED: 4, "contract/test_deploy.py": 2},
     "operate/sizing.md": {COMMANDS: 1, COMPARED: 1},
+    "operate/staging.md": {"cluster/test_diskless_restore.py": 1},
     "reference/cli.md": {COMMANDS: 1},
     "reference/diskless.md": {"cluster/test_run_command.py": 1},
     "reference/outbox.md": {"contract/test_outbox.py": 1},

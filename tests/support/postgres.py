@@ -34,8 +34,8 @@ not_as_guest = pytest.mark.skipif(AS_GUEST, reason="the test needs a superuser, 
 
 
 class PostgresServer(postgres_server.PostgresServer):
-    def __init__(self, of: PostgresServer | None = None) -> None:
-        super().__init__(Path(tool("get-postgres")), of)
+    def __init__(self, of: PostgresServer | None = None, *, follows: bool = True) -> None:
+        super().__init__(Path(tool("get-postgres")), of, follows=follows)
 
 
 @contextmanager

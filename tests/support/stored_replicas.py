@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import asynccontextmanager, closing
 from uuid import uuid4
 
-from oncekeeper.diskless.ledger_tables import SCHEMA
+from oncekeeper.diskless.schema import open_cluster
 from oncekeeper.log.postgresql.address import parse_url
 from oncekeeper.log.postgresql.connection import Connection
 from oncekeeper.raft.stored.postgresql import PostgresRows
@@ -21,8 +21,7 @@ def new_list(port):
     """Returns the URL of a new schema with the ledger's tables."""
     schema = f"s{uuid4().hex}"
     url = f"postgresql://postgres@127.0.0.1:{port}/postgres?schema={schema}"
-    with connected(url) as connection:
-        connection.raw.execute(f"CREATE SCHEMA {schema};" + SCHEMA.format(schema=schema))
+    open_cluster(url, create=True, partitions=1)
     return url
 
 

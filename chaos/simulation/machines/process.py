@@ -236,6 +236,9 @@ class SimulatedRestoreNote:
     def is_of(self, node: str) -> bool:
         return True
 
+    def former_data(self, log: object) -> None:
+        pass
+
     @contextlib.contextmanager
     def lock(self) -> Iterator[None]:
         world = self._process.world

@@ -4,9 +4,10 @@ PostgreSQL may then lack its last commits: a replica that was behind was promote
 offsets could be given out a second time. A node that has read up to offset 1,000 would never see new tasks at 990,
 and what it still wants to commit or delete would hit tasks that it does not know.
 
-Therefore each start of the server begins a new *life* of the log. Before anybody writes, all tasks that are not
-committed yet are moved up, together with the ends and the committed positions. So everything that nodes remember of
-former lives lies below the committed positions, where it does no harm:
+Therefore each start of the server, and each loading of the tables, begins a new *life* of the log. That is only a
+precaution: oncekeeper/log/postgresql/origin.py decides whether the database went back. Before anybody writes, all
+tasks that are not committed yet are moved up, together with the ends and the committed positions. So everything
+that nodes remember of former lives lies below the committed positions, where it does no harm:
 
 - A node that continues from its old offset finds a mark (a row without a message), which says that there is nothing
   more up to the new place of the first task that is not committed. So the node reads all of these tasks again. The
@@ -29,6 +30,7 @@ import msgspec
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.delay_table import OFFSETS, SHIFT
 from oncekeeper.log.postgresql.connection import Connection
+from oncekeeper.log.postgresql.origin import follow_origin
 from oncekeeper.log.tables.retention import LIFE_MARK
 from oncekeeper.message.formats import after_format_line
 
@@ -38,9 +40,12 @@ LIFE_OFFSETS = 10_000_000
 
 _SERVER = "m.tableoid::text || ' ' || extract(epoch FROM pg_postmaster_start_time())::text || ' '"
 """This text changes when the server is started, and when the table ``meta`` (m) is restored."""
-LIFE = f"{_SERVER} || extract(epoch FROM clock_timestamp())::text"
-STANDS = f"starts_with(m.value, {_SERVER})"
-"""Whether the life in this row of ``meta`` began on the server as it runs now."""
+LIFE = f"{_SERVER} || extract(epoch FROM clock_timestamp())::text || ' ' || (txid_current() & 4294967295)"
+STANDS = f"starts_with(m.value, {_SERVER}) AND split_part(m.value, ' ', 4) IN ('', m.xmin::text)"
+"""Whether the life in this row of ``meta`` began on the server as it runs now, and the row was not loaded since.
+Lives that release 0.3.0 began do not name their transaction."""
+VERSION = "tables"
+"""``meta`` has this row from version 2 of the containers' tables on, which have an origin."""
 
 
 class Seen:
@@ -132,9 +137,12 @@ def follow_life(connection: Connection, seen: Seen) -> Lives:
     with seen.lock:
         while True:
             # Read the life before the marks: if a new life begins in between, the next write notices it.
-            ((life, stands),) = connection.execute(
-                f"SELECT value, {STANDS} FROM meta m WHERE name = 'life'"
+            ((life, stands, has_origin),) = connection.execute(
+                f"SELECT value, {STANDS}, EXISTS (SELECT FROM meta WHERE name = '{VERSION}')"
+                " FROM meta m WHERE name = 'life'"
             ).fetchall()
+            if has_origin:
+                follow_origin(connection)  # before our first task, which then cannot have run elsewhere
             rows = connection.execute(
                 "SELECT place, count, crc FROM batches WHERE first_id = ? ORDER BY place", (LIFE_MARK,)
             )
