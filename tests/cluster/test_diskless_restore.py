@@ -30,11 +30,13 @@ def marked(text: str) -> None:
 """
 OUTBOX = """
 import sqlalchemy
+from oncekeeper.tables import metadata
 
 engine = sqlalchemy.create_engine("postgresql+psycopg://postgres@127.0.0.1:{}/postgres")
 
 def order(text):
     with engine.begin() as connection:
+        metadata.create_all(connection)
         note.submit_in(connection, text)
 """
 SCHEDULED = """

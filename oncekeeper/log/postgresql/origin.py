@@ -68,6 +68,7 @@ CREATE TABLE IF NOT EXISTS {{schema}}.ledger_origins (
     looked_ms bigint NOT NULL DEFAULT {_NOW_MS},
     server_start timestamptz,
     database_oid oid,
+    file text,  -- of this table. Its path has the database's oid, and is much quicker to get
     signs jsonb NOT NULL DEFAULT jsonb_build_object(),
     -- Ids have yet to leap over this much time, and have last leapt to this id.
     silent_ms bigint NOT NULL DEFAULT 0,
@@ -143,6 +144,7 @@ BEGIN
     END IF;
     UPDATE {{schema}}.ledger_origins SET looked_ms = {_NOW_MS}, silent_ms = one.silent_ms,
         server_start = pg_postmaster_start_time(), database_oid = {_DATABASE},
+        file = pg_relation_filepath(tableoid),
         signs = jsonb_build_object('backup', '') || signs || found_signs;
     RETURN one.name;
 END $$;
@@ -157,9 +159,11 @@ BEGIN
     RETURN (SELECT first_id FROM {{schema}}.ledger_origins);
 END $$;
 
--- The first origin has the name that the test of version 1 gives, so that an upgrade changes nothing.
+-- The first origin has the name that the test of version 1 gives, so that an upgrade changes nothing. Appends
+-- wait meanwhile, because one that had begun the old test would fail.
 DO $$
 BEGIN
+    PERFORM pg_advisory_xact_lock(1818584167, '{{schema}}.ledger_rows'::regclass::oid::integer);
     {_WRITES};
     INSERT INTO {{schema}}.ledger_origins (name) VALUES ({{schema}}.ledger_origin())
         ON CONFLICT (is_present) DO UPDATE SET name = '';
@@ -171,7 +175,7 @@ DECLARE
     present text;
 BEGIN
     SELECT name INTO present FROM {{schema}}.ledger_origins WHERE is_present AND loaded_at IS NULL
-        AND server_start = pg_postmaster_start_time() AND database_oid = {_DATABASE};
+        AND server_start = pg_postmaster_start_time() AND file = pg_relation_filepath(tableoid);
     IF NOT FOUND THEN
         present := {{schema}}.ledger_look(NULL);
     END IF;
