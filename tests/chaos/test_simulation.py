@@ -137,6 +137,11 @@ RUNS = {
         2,
         {"ran in the lost time"},
     ),
+    "the database of containers is away for longer than a grace": (
+        RunOptions(diskless=True, fault="the database is away for long"),
+        2,
+        {"a finished task waits for the database"},
+    ),
     "containers have no disks": (RunOptions(diskless=True), 4, set()),
     "the ledger forgets ended tasks": (RunOptions(long_lives=True), 3, set()),
     "a queue stays paused for longer than the ledger remembers": (

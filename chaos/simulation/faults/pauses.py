@@ -7,10 +7,12 @@ from functools import partial
 
 from oncekeeper.chaos.simulation.faults.aimed_at_workers import AimedAtWorkers
 from oncekeeper.chaos.simulation.faults.strikes import FaultKinds, Healer, heal_each
+from oncekeeper.chaos.simulation.machines.database import OUTAGE
 from oncekeeper.chaos.simulation.world import PARTITIONS
 from oncekeeper.worker.messages import Work
 
 ABSENT, ALL_SLEEP = "a holder is absent", "all machines sleep"
+OUTAGE_S = 7.0  # beyond the short grace; so long that the ledger's clock catches up
 
 
 class Pauses(AimedAtWorkers):
@@ -23,6 +25,8 @@ class Pauses(AimedAtWorkers):
     def pause_needs_s(self, name: str) -> float:
         world = self.world
         lease_ms = world.worker_lease_ms if world.workers else world.session_ms
+        if name == OUTAGE:
+            return (lease_ms + world.grace_ms) / 1000 + OUTAGE_S
         return (lease_ms + world.grace_ms) / 1000 + 2.5 if name in (ABSENT, ALL_SLEEP) else 0.0
 
     def _beside_long_tasks(self, strike: Callable[[str, float], Healer | None], until: float) -> Healer:
@@ -49,6 +53,9 @@ class Pauses(AimedAtWorkers):
             world.long_work -= 1
 
         return heal
+
+    def long_outage(self, until: float) -> Healer:
+        return self._beside_long_tasks(lambda _, __: self.world.database.restart(until), until)
 
     def _be_absent(self, host: str, until: float) -> Healer | None:
         agents = [each for each in self.agents.live if each.name == host]

@@ -17,6 +17,7 @@ from oncekeeper.chaos.simulation.faults.pauses import Pauses
 from oncekeeper.chaos.simulation.faults.slowness import SLOW_FOR_S, Slowness
 from oncekeeper.chaos.simulation.faults.strikes import FaultKinds, Healer, slow_down
 from oncekeeper.chaos.simulation.machines.agents import SimulatedAgents
+from oncekeeper.chaos.simulation.machines.database import OUTAGE
 from oncekeeper.chaos.simulation.machines.files import any_bit
 from oncekeeper.chaos.simulation.machines.nodes import SimulatedNodes
 from oncekeeper.chaos.simulation.world import LONG_PAUSE, World
@@ -73,6 +74,7 @@ class RandomFaults(AimedFaults, AimedAtClocks, Pauses, Slowness):
         if world.options.diskless:
             self._kinds["the database restarts"] = (12, world.database.restart)
             self._kinds["the database fails over"] = (8, lambda until: world.database.restart(until, True))
+            self._kinds[OUTAGE] = (4, self.long_outage)
 
     @property
     def kinds(self) -> list[str]:

@@ -18,6 +18,7 @@ from oncekeeper.raft.stored.store import Load, NewRows, RowLost, RowTrimmed, Sto
 
 T = TypeVar("T")
 
+OUTAGE = "the database is away for long"
 ANSWER_S = 1.5
 RESEND_S = 0.2
 PAGE_ROWS = 7

@@ -3,7 +3,7 @@
 The rest of node/pools/ is real: pools, supervisor, slots and journals. A simulated process runs a task as a
 series of steps in virtual time. It may die between any two steps:
 
-    lease? -> start mark -> … -> effect, at the sink -> … -> finish mark -> … -> report
+    lease? -> start mark -> … -> effect, at the sink -> … -> storing -> finish mark -> … -> report
 
 The journals are in the machine's memory (chaos/simulation/machines/machine.py). So they survive the process, but
 not a reboot of the machine. The reaper is a timer.
@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from oncekeeper.chaos.simulation import workload
+from oncekeeper.chaos.simulation.machines.database import OUTAGE
 from oncekeeper.chaos.simulation.machines.loop import ProcessLoop, current
 from oncekeeper.chaos.simulation.machines.machine import (
     IncarnationRecord,
@@ -33,11 +34,21 @@ from oncekeeper.node.pools.pools import NODE_FAILED
 from oncekeeper.node.pools.slot import Slot
 from oncekeeper.node.pools.supervisor import DOUBTS, WorkerSupervisor
 from oncekeeper.worker.deadlines import POLL_NS, REAPED_AT
-from oncekeeper.worker.frames import Down, Job, LookAtOutbox, OutboxSeen, ReportFrame, Stop, WorkerHello
+from oncekeeper.worker.frames import (
+    Down,
+    HandlerEnded,
+    Job,
+    LookAtOutbox,
+    OutboxSeen,
+    ReportFrame,
+    Stop,
+    WorkerHello,
+)
 from oncekeeper.worker.messages import APART, Ended, Mode, Part, Report, Work
 from oncekeeper.worker.work_journal import State
 
 THREADS = 4
+STORING_S = 0.1
 
 
 def machine_here() -> Machine:
@@ -105,6 +116,8 @@ class SimulatedWorker(MachineProcess):
         """How many tasks are running now, by queue and handler."""
         self._started: set[TaskId] = set()
         """The tasks that are inside their handler."""
+        self._storing: set[TaskId] = set()
+        """The tasks whose handlers have returned, and which wait for the database. The node was told."""
         self.sent: dict[int, tuple[Work, int]] = {}
         """By number: each Work of the node, and for how many of its tasks the node has not read a report."""
 
@@ -134,6 +147,10 @@ class SimulatedWorker(MachineProcess):
     def fenced(self) -> None:
         """Lets the judge compare the time of this kill with the graces that the manual promises."""
         world = self.machine.world
+        if self._storing and not self._started and world.options.fault == OUTAGE:
+            world.judge.violated(
+                9, f"needless doubt: {self.machine.name} kills finished tasks", *self._storing
+            )
         runs = (work for work, _ in self.sent.values() if work.mode is Mode.RUN)
         deadline_ms = self.journal.life_ns / 1e6 + min(map(world.promised_grace_ms, runs), default=0)
         early_ms = deadline_ms - 1000 * self.machine.clock.time()
@@ -227,6 +244,7 @@ class SimulatedWorker(MachineProcess):
             return
         yield plan.after_s
         self._left(work, task_id)
+        yield from self._store(work, task_id)
         states[position] = State.FINISHED
         self.journal.cells[cell] = 0
         if plan.crash == "finished":
@@ -234,6 +252,19 @@ class SimulatedWorker(MachineProcess):
             return
         yield plan.tell_s
         self._report(job, position, Ended.DONE, int((plan.before_s + plan.after_s) * 1e6) + 1)
+
+    def _store(self, work: Work, task_id: TaskId) -> Iterator[float]:
+        """Waits while the database of containers is down, as a task does that has a result or submits."""
+        world = self.machine.world
+        if world.options.diskless and world.scheduler.now < world.database.down_until:
+            world.judge.reached.add("a finished task waits for the database")
+            self._say(HandlerEnded(work.fence, task_id, only_stores=True))
+            while world.scheduler.now < world.database.down_until:
+                yield STORING_S
+                self._storing.add(task_id)
+                while self.tasks and not self._may_start(self.tasks[0][0].work):
+                    self._report(*self.tasks.popleft(), Ended.NOT_STARTED, 0, "the node's lease ran out")
+            self._storing.discard(task_id)
 
     def _end(self, work: Work, task_id: TaskId, effect: Callable[[], None] | None) -> None:
         """Runs the rest of the handler. ``effect`` is None if the handler raises."""

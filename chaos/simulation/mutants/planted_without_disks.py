@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from oncekeeper.chaos.simulation.machines.database import OUTAGE
 from oncekeeper.chaos.simulation.mutants.plant import Plant, edit
+from oncekeeper.node.pools.slot import Handed
 from oncekeeper.raft.stored.rows import ListState
 from oncekeeper.raft.stored.snapshots import SnapshotWriter
 
@@ -18,6 +20,12 @@ PLANTS_WITHOUT_DISKS = (
         "no container takes the lead from one that is silent",
         edit(ListState, "_choose_leader", "or is_silent", ""),
         {"diskless": True, "fault": "kill the leader"},
+    ),
+    Plant(
+        "a-finished-task-has-a-deadline",
+        "a task that only waits for the database is killed when its grace is over",
+        edit(Handed, "handler_ended", "self.journal.exempt(self.record, position, 1)", "pass"),
+        {"diskless": True, "fault": OUTAGE},
     ),
     Plant(
         "a-snapshot-of-a-later-row",
