@@ -11,12 +11,14 @@ from typing import Annotated
 import typer
 from typer import Option
 
+from oncekeeper.cli.database_apps import apps
 from oncekeeper.cli.options import AppDirOption, AppOption, CoordinateOnlyOption, JsonOption
 from oncekeeper.cli.output import DONE, BadUsage, CliError, tell
 from oncekeeper.cli.run import database_url
 from oncekeeper.connection.cluster_names import CLUSTER_VARIABLE, DIRECTORY_DEFAULT
 
 database_app = typer.Typer(no_args_is_help=True)
+database_app.command("apps")(apps)
 
 
 @database_app.command("migrate")

@@ -10,10 +10,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
 from msgspec.structs import replace
 
+from oncekeeper.errors import OncekeeperError
 from oncekeeper.node.api import Unavailable
 from oncekeeper.node.cluster.supervisor import EXIT_BAD_CONFIG
 from oncekeeper.node.effects.retrying_log import RetryingLog
@@ -29,6 +31,7 @@ from oncekeeper.node.wiring import Wiring
 from oncekeeper.raft.ledger.commands import Answer, Command
 from oncekeeper.raft.replica import Replica
 from oncekeeper.text.words import counted
+from oncekeeper.worker.messages import HandlerInfo
 
 _log = logging.getLogger("oncekeeper.node")
 
@@ -39,6 +42,8 @@ STORING_TICKS = 30
 
 class Node(Wiring):
     _storing_ticks = 0
+    admit_application: Callable[[str, Iterable[HandlerInfo]], Awaitable[None]] | None = None
+    """Gets the name and the handlers of the application before the node joins. May raise OncekeeperError."""
 
     def __init__(self, parts: Parts) -> None:
         super().__init__(parts)
@@ -204,6 +209,11 @@ class Node(Wiring):
         await self.pools.start()
         if wrong := self._check_handlers(self.pools.handlers):
             raise WorkerStartError(wrong)
+        if self.admit_application is not None:
+            try:
+                await self.admit_application(self.pools.application, self.pools.handlers.values())
+            except OncekeeperError as error:
+                raise WorkerStartError(str(error)) from None
         slots = {lane: count for lane, count in self.parts.slots.items() if lane not in self._sized}
         self._feed(replace(self.runners.known(slots), without_spare=self.parts.without_spare))
 

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, Unpack, cas
 
 from oncekeeper.client import Client
 from oncekeeper.connection.dev_follower import DevFollower
+from oncekeeper.context import workers
 from oncekeeper.conversion.parameters import called, is_method
 from oncekeeper.declarations.hooks import FailureHook, Hook, Middleware, check_middleware, failure_middleware
 from oncekeeper.declarations.includes import check_include, import_included
@@ -30,10 +31,12 @@ from oncekeeper.errors import (
     InvalidTask,
     NoCluster,
     OncekeeperError,
+    SubmitFailed,
     UnknownTask,
 )
 from oncekeeper.handle import Handle
 from oncekeeper.handlers import Answer, Defaults, Handler, TaskOptions, WorkflowOptions, is_async
+from oncekeeper.host import fork_safety
 from oncekeeper.host.libraries import require
 from oncekeeper.letters import ON_CANCELLED, ON_DEAD, ON_HELD, Letter
 from oncekeeper.message.times import wall_ms
@@ -260,6 +263,9 @@ class App:
         # Refuse wrong defaults here, and not at the first task.
         self._make(name, lambda: None, {})
         self.name = name
+        self._application = name
+        """By this name a cluster in PostgreSQL knows it. Adapters add that of the project."""
+        self._may_submit = False
         self.submit_now = submit_now
         self.handlers: dict[str, Handler] = {}
         self.outbox: DatabaseOutbox | None = None
@@ -580,6 +586,22 @@ class App:
                 self._dev = made._dev
         elif self._dev is not None and client is self._dev.current:
             client = self._clients[""] = self._dev.newest()
+        return client
+
+    def _client_for_submits(self) -> Client:
+        """Raises SubmitFailed if the cluster belongs to another application, whose containers would never run the
+        tasks. The database is asked until it has agreed once."""
+        client = self.client
+        if not self._may_submit and type(url := client.cluster.database) is str and url and not workers:
+            # Not at the top: it needs psycopg.
+            from oncekeeper.diskless.applications import Application, check_submitter
+
+            fork_safety.check()
+            try:
+                check_submitter(url, Application(self._application, self.name, tuple(self.handlers)))
+            except OncekeeperError as error:
+                raise SubmitFailed(f"nothing was stored: {error}") from error
+        self._may_submit = True
         return client
 
     def handle(

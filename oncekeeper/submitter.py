@@ -47,11 +47,14 @@ class SubmittingApp(Protocol):
     outbox: DatabaseOutbox | None
     _clients: dict[str, Client]
     _dev: DevFollower[Client] | None
+    _may_submit: bool
 
     @property
     def client(self) -> Client: ...
 
     def wall_ms(self) -> int: ...
+
+    def _client_for_submits(self) -> Client: ...
 
 
 class Submitter(Generic[P, R]):
@@ -85,7 +88,7 @@ class Submitter(Generic[P, R]):
             return call.steps.submit(self.handler, self._options, body)  # type: ignore[no-any-return]
         if self._app.outbox is not None and (transaction := self._transaction_here()) is not None:
             return self._put_one(transaction, body)
-        client = self._app.client
+        client = self._app._client_for_submits()
         if self.handler.per and takes_first_id(self.handler.per, self._options):
             store = partial(self._store_one, client, body)
             return client._submit_unique(self.handler.name, body, store, signature)
@@ -171,7 +174,7 @@ class Submitter(Generic[P, R]):
             client = None
         is_mocked = getattr(self.submit, "__func__", None) is not _SUBMIT
         asks_node = self.handler.per and takes_first_id(self.handler.per, self._options)
-        is_plain = not (is_mocked or asks_node) and self._app._dev is None
+        is_plain = not (is_mocked or asks_node) and self._app._dev is None and self._app._may_submit
         if client is not None and is_plain and client._never_waits(self._options):
             # Only the storing leaves the event loop. A thread for each call would cost more than the other steps.
             body = self.handler.signature.body_of(args, kwargs)
@@ -210,7 +213,7 @@ class Submitter(Generic[P, R]):
             return self._put_many(transaction, [body for bodies in chunks for body in bodies], keys)
         if isinstance(items, Sequence):
             chunks = list(chunks)
-        client, signature = self._app.client, self.handler.signature
+        client, signature = self._app._client_for_submits(), self.handler.signature
         header = self._header(client.wall_ms)
         wanted = iter(keys) if keys is not None else None
         try:

@@ -20,6 +20,7 @@ class Serve(_Frame, frozen=True):
     handlers: tuple[HandlerInfo, ...]
     queues: tuple[str, ...]
     source: str = ""  # as in an Enlistment
+    application: str = ""  # as in a WorkerHello
 
 
 class Capacity(_Frame, frozen=True):

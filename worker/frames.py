@@ -97,6 +97,7 @@ class WorkerHello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
     )
     source: str = ""  # in a remote worker: a digest of the application (worker/source_digest.py)
     rules: ProcessRules = ProcessRules()
+    application: str = ""  # as ``App._application``; "": the ``app`` of its handlers
 
 
 class ReportFrame(msgspec.Struct, frozen=True, array_like=True, tag="reported"):

@@ -361,7 +361,11 @@ def main(text: str) -> None:
         source_digest(spec.app_dir, filter(None, modules)) if spec.is_remote and spec.kind == "io" else ""
     )
     rules = ProcessRules(**app._process_rules)
-    sock.sendall(encode(WorkerHello(os.getpid(), infos, "", threads, app.processes or 0, source, rules)))
+    sock.sendall(
+        encode(
+            WorkerHello(os.getpid(), infos, "", threads, app.processes or 0, source, rules, app._application)
+        )
+    )
     if app.outbox is not None and spec.kind == "io" and spec.has_outbox:  # in the workers that every node has
         serve = partial(app.outbox.serve, app.client)
         threading.Thread(target=when_admitted, args=(journal, serve), name="outbox", daemon=True).start()

@@ -75,7 +75,7 @@ class ServedLease:
             with quick_imports():
                 from oncekeeper.node.companion import private_node
 
-            self.node = private_node.PrivateNode(companion.cluster.database, serve.queues, companion.folder)
+            self.node = private_node.PrivateNode(companion.cluster.database, serve, companion.folder)
         self.connects: Connects = [self.node.connect] if self.node else connects_to(companion.cluster)
         self.is_replaced = asyncio.Event()
         self.agent: Agent[LeaseTasks] = Agent(

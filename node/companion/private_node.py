@@ -9,35 +9,54 @@ from __future__ import annotations
 import asyncio
 import signal
 import tempfile
-from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path
 
 from oncekeeper.errors import OncekeeperError
 from oncekeeper.node.agent.failed_callbacks import end_at_once
+from oncekeeper.node.diskless.admission import admit_application
 from oncekeeper.node.diskless.container_runner import ContainerRunner
 from oncekeeper.node.links import Link, LinkBroken
 from oncekeeper.node.views.task.served_queues import CELERYS_QUEUE
+from oncekeeper.worker.companion_frames import Serve
 
 POLL_S = 0.02
 
 
 class PrivateNode:
-    def __init__(self, url: str, queues: Collection[str], folder: Path) -> None:
-        self._url, self._queues, self._folder = url, ",".join((*queues, CELERYS_QUEUE)), folder
+    def __init__(self, url: str, serve: Serve, folder: Path) -> None:
+        self._url = url
+        self._serve = serve
+        self._folder = folder
         self._container: ContainerRunner | None = None
         self._is_stopped = False
+        self._refusal: OncekeeperError | None = None
         self._serving: set[asyncio.Task[None]] = set()
 
     async def run(self) -> None:
         """Raises ConfigError or OncekeeperError."""
         with tempfile.TemporaryDirectory(dir=self._folder, ignore_cleanup_errors=True) as name:
+            queues = ",".join((*self._serve.queues, CELERYS_QUEUE))
             container = self._container = ContainerRunner(
-                self._url, {"app": "", "queues": self._queues}, Path(name)
+                self._url, {"app": "", "queues": queues}, Path(name)
             )
             container.config = replace(container.config, coordinate_only=True)
-            if not self._is_stopped and await container.run(_leave_stopping_to_the_worker):
-                raise OncekeeperError("its node has stopped")
+            if not self._is_stopped and await container.run(self._built):
+                raise self._refusal or OncekeeperError("its node has stopped")
+
+    def _built(self) -> None:
+        _leave_stopping_to_the_worker()
+        node = self._container and self._container.node
+        assert node
+        node.admit_application = lambda *_: self._admit(node.config.log)
+
+    async def _admit(self, url: str) -> None:
+        """The node has no application of its own, so the worker's counts."""
+        try:
+            await admit_application(url, self._serve.application, self._serve.handlers)
+        except OncekeeperError as error:
+            self._refusal = error
+            raise
 
     async def connect(self) -> Link:
         """Waits until the node has joined."""

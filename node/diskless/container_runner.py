@@ -11,6 +11,7 @@ from pathlib import Path
 
 from oncekeeper.diskless.schema import open_cluster
 from oncekeeper.log.postgresql.address import parse_url
+from oncekeeper.node.diskless.admission import admit_application
 from oncekeeper.node.diskless.config import check_partitions, given_settings, in_cluster, own_config
 from oncekeeper.node.diskless.container_metrics import ContainerMetrics
 from oncekeeper.node.diskless.database_wait import when_database_answers
@@ -38,6 +39,7 @@ class ContainerRunner:
 
         def built(node: Node) -> None:
             self.node = node
+            node.admit_application = partial(admit_application, node.config.log)
             self.metrics.follow(node, LocalNodeApi(node))
             on_built()
 

@@ -226,6 +226,10 @@ class WorkerPools:
         """In a remote worker: a digest of the application's source."""
         return self._supervisor.source
 
+    @property
+    def application(self) -> str:
+        return self._supervisor.application
+
     def rooms(self) -> dict[str, int]:
         """Returns how many tasks of each lane can run at once, also in processes that are started on demand."""
         return self._dispatcher.rooms()

@@ -73,7 +73,7 @@ class WorkerSupervisor:
     _is_started = False
     _stopping = False
     _hello_came = False
-    source = ""
+    source = application = ""
     """As in the last WorkerHello that had one."""
     _handlers: frozenset[str] = field(default=frozenset(), init=False)
     """The names of the handlers that the first process with the present code has reported."""
@@ -400,6 +400,7 @@ class WorkerSupervisor:
         if any(info.kind == ISOLATED for info in hello.handlers) and not self._wanted[ISOLATED]:
             self._start_isolated(hello.rules.start_together)
         self.source = hello.source or self.source
+        self.application = hello.application or self.application
         self._on_hello({info.name: info for info in hello.handlers}, is_changed)
         if not self._hello.done():
             self._hello.set_result(None)

@@ -11,7 +11,7 @@ from oncekeeper import App, ApplicationError, InvalidHandler, current_worker
 from oncekeeper.celery import beat, clients, endings, settings
 from oncekeeper.celery.doubt import on_doubt_of
 from oncekeeper.celery.message import CeleryCall, ttr_of
-from oncekeeper.celery.names import APP, fit
+from oncekeeper.celery.names import APP, application_of, fit
 from oncekeeper.celery.priorities import queue_orders_of
 from oncekeeper.celery.runner import TaskRunner
 from oncekeeper.celery.values import calling, rate_of, value_options
@@ -41,6 +41,7 @@ def app_of(celery: Celery) -> App:
     app = (
         App(APP, threads=worker.concurrency) if worker.has_threads else App(APP, processes=worker.concurrency)
     )
+    app._application = application_of(celery.main)
     clients.served[url] = app
     runners = declare_tasks(app, worker)
     if beat.has_rows(celery):

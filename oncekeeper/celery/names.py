@@ -32,5 +32,10 @@ def handler_of(task_name: str) -> str:
     return f"{APP}.{fit(task_name)}"
 
 
+def application_of(main: str | None) -> str:
+    """Returns the name by which a cluster in PostgreSQL knows the Celery application with this ``main``."""
+    return f"{APP}:{fit(main)}" if main and main != "__main__" else APP
+
+
 def hostname_of(node: str) -> str:
     return f"celery@{node}"

@@ -33,6 +33,8 @@ class ProjectApp(App):
             super().__init__(given.name, include=include, threads=given.threads, **defaults)
         except (InvalidHandler, TypeError) as error:
             raise WrongSetting(f"ONCEKEEPER: {error}") from None
+        if "NAME" not in getattr(settings, "ONCEKEEPER", {}) and (module := settings.SETTINGS_MODULE):
+            self._application += ":" + module.partition(".")[0]
         self.outbox = DjangoOutbox(self, given.databases)
         look_after_connections(self)
         self.worker_start(self._beware_of_dev)

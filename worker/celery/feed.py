@@ -19,7 +19,7 @@ from kombu import Message
 
 from oncekeeper import OncekeeperError
 from oncekeeper.celery.message import CeleryCall, message_of
-from oncekeeper.celery.names import fit
+from oncekeeper.celery.names import application_of, fit
 from oncekeeper.host.systems import is_readable, unlock, wait_for_lock
 from oncekeeper.node.pools.pools import CHECK_MS
 from oncekeeper.raised.reading import one_line
@@ -164,7 +164,8 @@ class TaskFeed:
                 each.end()
 
     def _serve(self) -> None:
-        self._link.send(f.Serve(self.declared.infos, tuple(sorted(self._queues)), self.declared.source))
+        queues, application = tuple(sorted(self._queues)), application_of(self._worker.app.main)
+        self._link.send(f.Serve(self.declared.infos, queues, self.declared.source, application))
 
     def _wake(self) -> None:
         if not self._is_waking:
