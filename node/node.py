@@ -25,6 +25,7 @@ from oncekeeper.node.pools.events import (
 )
 from oncekeeper.node.ports import HttpPart, Parts
 from oncekeeper.node.recovery.copied import OldCopy
+from oncekeeper.node.recovery.outbox_rows import until_rows_are_moved
 from oncekeeper.node.recovery.recovery import Recovery
 from oncekeeper.node.remote.newest_handlers import newest_handlers
 from oncekeeper.node.wiring import Wiring
@@ -154,6 +155,11 @@ class Node(Wiring):
             await asyncio.sleep(0.02)
 
     async def _recover(self) -> None:
+        has_outbox = any(info.has_outbox for info in self.pools.handlers.values())
+        if has_outbox:
+            # Workers serve the outbox from their first lease on. This one is over already, so no task starts.
+            self.pools.set_lease(self.clock.lease_ms() * 1_000_000)
+            await until_rows_are_moved(self.runners.look_at_outbox)
         # The work journals do not name this incarnation. So nobody testifies that the tasks that are put in doubt
         # under it never started.
         alone = self.parts.incarnations.next()
@@ -168,6 +174,7 @@ class Node(Wiring):
             self._may_log_be_ahead,
             log_keeps_reach=self._may_log_be_ahead and self.log.group is None,
             finished=self.parts.finished,
+            has_outbox=has_outbox,
         )
         await recovery.run(self.clock.wall_ms())
         self.incarnation = self._next_incarnation(alone + 1)

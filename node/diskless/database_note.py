@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import TypeVar
 
 import psycopg
@@ -21,7 +22,8 @@ T = TypeVar("T")
 class DatabaseNote(StoredNote):
     def former_data(self, log: TaskLog) -> FormerData | None:
         origin = self.replica.unused_origin
-        return _ask(log, lambda connection: read_former_data(connection, origin))
+        data = _ask(log, lambda connection: read_former_data(connection, origin))
+        return data and replace(data, recovery_ms=self.replica.restored_ms)
 
     def first_id(self, log: TaskLog, allocated: int) -> int:
         return _ask(log, lambda connection: first_id(connection, allocated))

@@ -45,6 +45,7 @@ With the log in PostgreSQL, these tasks are in doubt afterwards, besides those t
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -170,6 +171,8 @@ class Recovery:
     """Whether nodes keep a reach in this kind of log (node/session/reach.py)."""
     finished: Callable[[Ids], Awaitable[list[Finished]]] | None = None
     """Asks the history in PostgreSQL, if there is one, which of these tasks have finished."""
+    has_outbox: bool = False
+    """Whether workers have just emptied an outbox into the log (outbox_rows.py)."""
     _parked: ExecutedSet = field(default_factory=lambda: ExecutedSet(0))
     """The tasks that the log has parked."""
     _found: ExecutedSet = field(default_factory=lambda: ExecutedSet(0))
@@ -214,7 +217,7 @@ class Recovery:
         # After an interrupted recovery the ids have leapt, and the comparison says nothing.
         is_recent = not former.is_recovering and progress_of(self.ledger) >= former.progress
         await self._close_sessions()
-        data = await self.log.run(self.note.former_data)
+        data = await self._former_data()
         ids_ms = max(noted_ms, now_ms) if data is None else data.ids_ms
         await self._start_ids(ids_ms, max(seen.progress, begun.progress).allocated)
         # A program with a fast clock may have pushed the horizon far ahead. That has not made any task due.
@@ -226,7 +229,7 @@ class Recovery:
         await self._recover(lost, now_ms)
         # If the server was restarted meanwhile, its tasks have moved up, and old ones may have seemed new.
         while lost.former is not None:
-            data = await self.log.run(self.note.former_data)
+            data = await self._former_data()
             if data is not None and data.life == lost.former.life:
                 break
             lost = _LostTime(at_ms, lost.due_ms, None, former=data)
@@ -246,6 +249,14 @@ class Recovery:
         if seen.life:
             await self.log.run(lambda log: put_restored_ids(log, done.progress.allocated))
         await self.log.run(lambda log: put(log, done))
+
+    async def _former_data(self) -> FormerData | None:
+        data = await self.log.run(self.note.former_data)
+        if data is None or not self.has_outbox:
+            return data
+        # Each container waits this long before it lets its workers move rows (node/diskless/node.py).
+        wait_ms = self.config.session_timeout_ms + self.config.grace_ms
+        return dataclasses.replace(data, outbox_ms=data.recovery_ms + wait_ms)
 
     def _is_done_elsewhere(self, record: Generation, noted_ms: int) -> bool:
         """Whether a node on another machine, which had a note too, has recovered this ledger since."""

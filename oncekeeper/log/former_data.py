@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from math import inf
 from typing import Final
 
 from oncekeeper.dedup.ids import Ids
@@ -28,12 +29,17 @@ class FormerData:
     """When a process of ours first looked at the new database."""
     submitted_ms: int | None
     """When it got its first task, if it has one."""
+    recovery_ms: int = 0
+    """When the recovery began."""
+    outbox_ms: float = inf
+    """From this time on, workers have moved the rows of an outbox. Most rows have no time, so each may be old."""
 
     def among(self, item: Fetched) -> Ids:
         """Returns those of the tasks that the predecessor had, too."""
         batch = item.batch
-        # An old task may have got a new place: it was a row of an outbox, or a container has moved it there before
-        # it noticed the change.
+        if batch.keys and item.stored_ms >= self.outbox_ms - SKEW_MS:
+            return batch.ids
+        # A container may have moved an old task to a new place before it noticed the change.
         has_waited = item.stored_ms - batch.submitted_ms > SKEW_MS
         if has_waited and batch.submitted_ms < self.written_ms + SKEW_MS:
             return batch.ids

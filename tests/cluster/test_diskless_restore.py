@@ -118,7 +118,7 @@ def test_after_a_restore_that_nobody_notices_a_program_s_ids_are_not_given_out_a
 
 
 @pytest.mark.nightly
-def test_after_a_promotion_old_rows_of_the_outbox_are_in_doubt_and_new_tasks_and_rows_run(tmp_path, request):
+def test_after_a_promotion_old_rows_of_the_outbox_are_in_doubt_and_new_tasks_run(tmp_path, request):
     with running_server() as server, diskless_shop(tmp_path, server.port) as shop:
         (tmp_path / "tasks.py").write_text(
             OUTBOX.format(server.port) + TASKS.replace('"shop"', '"shop", outbox=engine')
@@ -133,10 +133,11 @@ def test_after_a_promotion_old_rows_of_the_outbox_are_in_doubt_and_new_tasks_and
         copy.start()
         copy.promote()
         time.sleep(SKEW_MS / 1000)
-        run_program([sys.executable, "-c", "import tasks; tasks.order('new-row')"], cwd=tmp_path)
-        shop.submit("note", "new-task")
+        shop.submit("note", "new-task", key="new")
         shop.start("b", settings=QUICK)
-        shop.wait_for("new-row", "new-task")
+        shop.wait_for("new-task")
+        run_program([sys.executable, "-c", "import tasks; tasks.order('new-row')"], cwd=tmp_path)
+        shop.wait_for("new-row")
         assert shop.command("status")["tasks"]["suspect"] == 1
         assert (shop.stop("b"), shop.effects()) == ([0], ["new-row", "new-task"])
 
