@@ -16,6 +16,7 @@ from oncekeeper.node.cluster.config import NodeConfig
 from oncekeeper.node.cluster.incarnation import Incarnations
 from oncekeeper.node.cluster.roster import Roster
 from oncekeeper.node.diskless.answerer import Answerer
+from oncekeeper.node.diskless.backlog_reporter import BacklogReporter, ReportWriter
 from oncekeeper.node.diskless.database_note import DatabaseNote
 from oncekeeper.node.diskless.node import DisklessNode
 from oncekeeper.node.diskless.peers import ContainerPeers
@@ -95,4 +96,5 @@ async def run_container(
     api.watch.rest_scans = 2
     server = HttpServer(api, config.http, http_token(secret))
     answerer = Answerer(api, server, listener, parse_url(config.log).schema)
-    return await run_until_stopped(node, api, answerer, on_node)
+    writer = ReportWriter(api, listener.ask, parse_url(config.log).schema)
+    return await run_until_stopped(node, api, BacklogReporter(node, writer, answerer), on_node)

@@ -28,10 +28,10 @@ from oncekeeper.log.port import TaskLog
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import LocalStatus, NodeApi, ask_all
 from oncekeeper.node.views.counts.census import ROWS_AT_ONCE, Budget, Census, take_census
-from oncekeeper.node.views.counts.open_tasks import Positions, counted_max, positions_of, stored_of_paused
+from oncekeeper.node.views.counts.open_tasks import counted_max, positions_of, stored_of_paused
 from oncekeeper.node.views.counts.queues import list_queues
 from oncekeeper.node.views.task.served_queues import known_queues
-from oncekeeper.node.views.task.state import Circumstances, Reason, ShownState, statuses
+from oncekeeper.node.views.task.state import Circumstances, Reason, ShownState, ledger_left_ms, statuses
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.schedules import parse
 
@@ -79,7 +79,7 @@ async def count_backlog(node: NodeApi, *, has_leader: bool) -> BacklogReport:
     is_estimated = not (reads_log and census.is_whole)
     if is_estimated:
         ends = await _frontiers(node)
-        groups += await _uncounted(node, at, groups, now_ms)
+        groups += await _uncounted(node, groups, now_ms)
     if not has_leader and ledger.counts().retrying:
         groups += await _freed(node, census, now_ms)
     groups += _of_schedules(ledger)
@@ -100,8 +100,8 @@ def _standing_lines(ledger: Ledger, now_ms: int) -> Iterator[tuple[int, int]]:
             first = ledger.describe(permit.id)
             if first.state == "dead" or first.held_by:
                 yield when_admitted(permit.key), EVER_MS
-            elif first.state == "waiting" and first.due_ms > ledger.now_ms:
-                yield when_admitted(permit.key), now_ms + first.due_ms - ledger.now_ms
+            elif first.state == "waiting" and (left_ms := ledger_left_ms(ledger, first.due_ms, now_ms)) > 0:
+                yield when_admitted(permit.key), now_ms + left_ms
 
 
 @dataclass
@@ -162,13 +162,16 @@ async def _frontiers(node: NodeApi) -> dict[int, int]:
     return {view.partition: view.frontier for report in reports for view in report.partitions}
 
 
-async def _uncounted(node: NodeApi, at: Positions, counted: list[TaskGroup], now_ms: int) -> list[TaskGroup]:
+async def _uncounted(node: NodeApi, counted: list[TaskGroup], now_ms: int) -> list[TaskGroup]:
     """Returns what the containers have in memory, or have left in the store, beyond the ``counted`` tasks."""
     waiting, running = Counter[str](), Counter[str]()
     for each in counted:
         waiting[each.queue] += 0 if each.due_ms else each.tasks
         running[each.queue] += each.running
     rows = {row.queue: row for row in (await list_queues(node, counts=False)).queues}
+    at = await node.with_log(
+        positions_of
+    )  # last, because tasks move from the log through memory to the store
     groups = []
     for queue in sorted(rows.keys() | waiting.keys()):
         group = TaskGroup(queue, since_ms=now_ms)

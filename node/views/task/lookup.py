@@ -34,6 +34,7 @@ from oncekeeper.node.views.task.state import (
     PENDING,
     ShownState,
     circumstances_of,
+    ledger_left_ms,
     ledger_state,
     state_in_history,
     state_in_log,
@@ -123,7 +124,7 @@ async def basic_facts(
     if status.state is ShownState.UNKNOWN and batch is None and not history.events:
         return None
     copies = [*parked_messages(found.parked), *(entry.batch for entry in found.entries)]
-    due_in_ms = max(standing.due_ms - ledger.now_ms, status.due_ms - now_ms)
+    due_in_ms = max(ledger_left_ms(ledger, standing.due_ms, now_ms), status.due_ms - now_ms)
     facts = Facts(
         id=task_id,
         state=status.state,

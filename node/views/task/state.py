@@ -24,6 +24,7 @@ from oncekeeper.node.history.model import Attempt, Ending
 from oncekeeper.node.views.task.merged_tasks import acting_for
 from oncekeeper.raft.ledger.commands import Outcome
 from oncekeeper.raft.ledger.ledger import Ledger
+from oncekeeper.raft.ledger.standstills import STANDSTILL_MS
 from oncekeeper.raft.ledger.value_table import Permit
 
 LEDGER_LAG_MS = 2000
@@ -148,11 +149,18 @@ def _alike(ledger: Ledger, ids: Ids, *, is_postponed: bool) -> Iterable[Ids]:
     return (part for part, _, _ in cut(ids, [(len(list(alike)), None) for _, alike in kinds]))
 
 
+def ledger_left_ms(ledger: Ledger, due_ms: int, now_ms: int) -> int:
+    """Returns how far a time of the ledger is ahead. While no container runs, the ledger's clock stands still, and
+    the next container makes up for that. ``now_ms`` is of the epoch."""
+    stood_ms = now_ms - ledger.database_ms if ledger.database_ms and now_ms < EVER_MS else 0
+    return due_ms - ledger.now_ms - (stood_ms if stood_ms > STANDSTILL_MS else 0)
+
+
 def _unclaimed(ledger: Ledger, task_id: TaskId, known: Circumstances, now_ms: int) -> TaskStatus:
     standing, permit, due_ms = ledger.describe(task_id), ledger.values.permits.get(task_id), known.due_ms
     if standing.state != "waiting" and permit is None and known.if_new is not ShownState.WAITING:
         return TaskStatus(known.if_new)
-    left_ms = standing.due_ms - ledger.now_ms
+    left_ms = ledger_left_ms(ledger, standing.due_ms, now_ms)
     # The ledger's clock stands still while there is no majority, so a retry may be due later than its row says.
     if left_ms > 0 and standing.why in ("retry", "ruled") and now_ms + left_ms > due_ms + LEDGER_LAG_MS:
         due_ms = now_ms + left_ms

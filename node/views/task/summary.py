@@ -15,6 +15,7 @@ from oncekeeper.node.telemetry.activity import NodeStep
 from oncekeeper.node.views.task.state import ShownState
 from oncekeeper.node.views.task.task_facts import Facts, closing, expired_unpulled, lacks_check
 from oncekeeper.node.views.task.why import (
+    NO_CONTAINER,
     because,
     by_whom,
     first_line,
@@ -94,6 +95,8 @@ def summary(facts: Facts) -> list[str]:
         lines.append(f"{with_and(facts.unreachable)} did not answer, so something may be missing here.")
     elif facts.value is not None and facts.value.holds:
         lines.insert(1, facts.value.holds)
+    if facts.no_container:
+        lines.append(NO_CONTAINER)
     return lines
 
 
