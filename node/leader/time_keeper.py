@@ -16,7 +16,7 @@ from oncekeeper.node.effects.proposer import Proposer
 from oncekeeper.node.ports import Clock
 from oncekeeper.raft.ledger.commands import Advance
 from oncekeeper.raft.ledger.ledger import Ledger
-from oncekeeper.raft.ledger.standstills import STANDSTILL_MS
+from oncekeeper.raft.ledger.standstills import STANDSTILL_MS, STANDSTILLS_SINCE
 
 ADVANCE_MS = 500
 WINDOW_KEPT_MS = 2_000
@@ -64,7 +64,9 @@ class TimeKeeper:
 
     async def catch_up(self) -> None:
         """Call it before a container joins. The delays that its first tasks begin must count from the true time."""
-        if 0 < self._ledger.database_ms < self.database_ms() - STANDSTILL_MS:
+        # Also in a new ledger, which has no such time yet: its first container may stop before it has made a step.
+        is_behind = self._ledger.database_ms < self.database_ms() - STANDSTILL_MS
+        if is_behind and self._ledger.version >= STANDSTILLS_SINCE:
             await self._proposer.propose((self._command(0),))
 
     def _command(self, elapsed_ms: int) -> Advance:

@@ -1,7 +1,10 @@
 """The ledger's clock catches up when containers come back, and that ends nothing early."""
 
+from unittest import mock
+
 import pytest
 
+from oncekeeper.node.leader.time_keeper import TimeKeeper
 from oncekeeper.raft.ledger import commands as c
 from oncekeeper.raft.ledger.absences import deadline_ms
 from oncekeeper.raft.ledger.commands import Outcome
@@ -116,6 +119,19 @@ def test_one_standstill_cannot_make_the_ledger_forget_what_it_had_no_time_to_ren
     it.stand_still(365 * 24 * HOUR_MS)
     it.advance()
     assert it.ledger.now_ms == it.ledger.settings.closed_retention_ms // 4 - 1000
+
+
+async def test_time_passes_after_a_first_container_that_stopped_before_its_first_step():
+    it = Containers(version=7)
+    it.raise_version(NEWEST)
+    proposer = mock.AsyncMock()
+    proposer.propose.side_effect = lambda commands: it.apply(*commands)
+    for name in ("first", "second"):
+        keeper = TimeKeeper(name, it.ledger, proposer, None, None, None)
+        keeper.database_ms = lambda: it.database_ms
+        await keeper.catch_up()
+        it.stand_still(HOUR_MS)
+    assert it.ledger.now_ms == HOUR_MS - 1000
 
 
 def test_version_7_counts_no_standstill():
