@@ -16,8 +16,8 @@ from oncekeeper.node.cluster.free_ports import free_ports
 
 APP = "oncekeeper.chaos.managed.app:app"
 DRAIN_S = 300
-CONNECTIONS_EACH = 8
-"""The bound in docs/reference/diskless.md, for a container with this application's worker processes."""
+CONNECTIONS_EACH = 13
+"""The bound in docs/reference/task-logs.md, for a container with this application's worker processes."""
 _FAILED_PROBES_MAX = 3
 _LOOK_S = 1.0
 

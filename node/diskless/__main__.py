@@ -37,7 +37,6 @@ def run(settings: list[str], health: str | None, logs_json: bool) -> int:
         import_pysyncobj()
         import asyncio
         import logging
-        from contextlib import nullcontext
 
         import uvloop
 
@@ -55,10 +54,10 @@ def run(settings: list[str], health: str | None, logs_json: bool) -> int:
     async def serve(container: ContainerRunner) -> int:
         for number in STOPS:
             asyncio.get_running_loop().add_signal_handler(number, container.stop)
-        address = Address.parse(health, "health") if health else None
-        async with (
-            health_port(address, container.takes_work, container.metrics.text) if address else nullcontext()
-        ):
+        if not health:
+            return await container.run()
+        address = Address.parse(health, "health")
+        async with health_port(address, container.takes_work, container.troubles, container.metrics.text):
             return await container.run()
 
     try:

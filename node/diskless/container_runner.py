@@ -10,11 +10,14 @@ from functools import partial
 from pathlib import Path
 
 from oncekeeper.diskless.schema import open_cluster
+from oncekeeper.errors import LogUnusable
 from oncekeeper.log.postgresql.address import parse_url
 from oncekeeper.node.diskless.admission import admit_application
 from oncekeeper.node.diskless.config import check_partitions, given_settings, in_cluster, own_config
 from oncekeeper.node.diskless.container_metrics import ContainerMetrics
 from oncekeeper.node.diskless.database_wait import when_database_answers
+from oncekeeper.node.diskless.database_watch import DatabaseWatch
+from oncekeeper.node.diskless.node import DisklessNode
 from oncekeeper.node.diskless.system import run_container
 from oncekeeper.node.local_api import LocalNodeApi
 from oncekeeper.node.node import Node
@@ -29,7 +32,8 @@ class ContainerRunner:
         self._url = url
         self._settings = given_settings(flags)
         self.config = own_config(self._settings, folder)
-        self.node: Node | None = None
+        self.node: DisklessNode | None = None
+        self._watch = DatabaseWatch(url)
         self.metrics = ContainerMetrics()
         self._is_stopped = False
         self._duties: list[asyncio.Task[object]] = []
@@ -38,8 +42,10 @@ class ContainerRunner:
         """Returns the exit code. Raises ConfigError or OncekeeperError."""
 
         def built(node: Node) -> None:
+            assert isinstance(node, DisklessNode)
             self.node = node
             node.admit_application = partial(admit_application, node.config.log)
+            self._duties.append(asyncio.create_task(self._watch.run(node)))
             self.metrics.follow(node, LocalNodeApi(node))
             on_built()
 
@@ -54,7 +60,10 @@ class ContainerRunner:
             if "partitions" in self._settings:
                 check_partitions(self.config.partitions, identity)
             _log.info("node %s, pid %d, on %s", self.config.node_id, os.getpid(), parse_url(identity.log.url))
-            return await run_container(in_cluster(self.config, identity), identity.secret, built)
+            code = await run_container(in_cluster(self.config, identity), identity.secret, built)
+            if self._watch.stopped_for:
+                raise LogUnusable(self._watch.stopped_for)
+            return code
         finally:
             self.stop()
 
@@ -66,4 +75,7 @@ class ContainerRunner:
             self.node.stop()
 
     def takes_work(self) -> bool:
-        return self.node is not None and self.node.takes_work
+        return self.node is not None and self.node.takes_work and not self.node.holds_claims
+
+    def troubles(self) -> list[str]:
+        return self._watch.troubles(self.node)

@@ -28,7 +28,7 @@ async def when_database_answers(ask: Callable[[], T]) -> T:
     pause_s, tell_s = PAUSE_S_MIN, 0.0
     while True:
         try:
-            return await _in_daemon_thread(ask)
+            return await in_daemon_thread(ask)
         except OncekeeperError as error:
             if not _may_pass(error):
                 raise
@@ -47,7 +47,7 @@ def _may_pass(error: BaseException | None) -> bool:
     return hindrance_of(error) not in (*REFUSALS, Hindrance.WRONG_URL)
 
 
-def _in_daemon_thread(ask: Callable[[], T]) -> asyncio.Future[T]:
+def in_daemon_thread(ask: Callable[[], T]) -> asyncio.Future[T]:
     """Unlike with ``asyncio.to_thread``, a process that stops does not wait for a silent database."""
     answer: Future[T] = Future()
 

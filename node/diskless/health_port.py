@@ -18,7 +18,10 @@ METRICS = ("/metrics", "/v1/metrics")
 
 @asynccontextmanager
 async def health_port(
-    address: Address, takes_work: Callable[[], bool], metrics: Callable[[], Awaitable[str]]
+    address: Address,
+    takes_work: Callable[[], bool],
+    troubles: Callable[[], list[str]],
+    metrics: Callable[[], Awaitable[str]],
 ) -> AsyncIterator[None]:
     """Raises ConfigError if it cannot listen there."""
 
@@ -30,8 +33,10 @@ async def health_port(
         elif request.path in METRICS:
             response = reply(await metrics())
         else:
-            is_ok = takes_work() or request.query.get("ready", "0") in ("0", "false")
-            document = {"ok": is_ok, "takes_work": takes_work()}
+            # Troubles never fail the liveness probe: a kill would put the tasks of this container in doubt.
+            found = troubles()
+            is_ok = (takes_work() and not found) or request.query.get("ready", "0") in ("0", "false")
+            document = {"ok": is_ok, "takes_work": takes_work(), "troubles": found}
             response = web.json_response(document, status=200 if is_ok else 503)
         response.force_close()
         return response

@@ -19,7 +19,7 @@ from oncekeeper.log.former_data import FormerData
 from oncekeeper.log.port import TaskLog
 from oncekeeper.node.api import OutcomeUnknown, Unavailable
 from oncekeeper.node.cluster.locks import Locked
-from oncekeeper.node.coordinator.base.messages import WorkersReady
+from oncekeeper.node.coordinator.base.messages import Drain, WorkersReady
 from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.effects.retrying_log import RetryingLog
 from oncekeeper.node.node import Node
@@ -103,6 +103,8 @@ class DisklessNode(Node):
     replica: StoredReplica
     _guard_kind = SameDatabase
     _recovers_at_ms = inf
+    holds_claims = False
+    """Whether it claims only tasks that may simply run again."""
 
     def __init__(self, parts: Parts) -> None:
         super().__init__(parts)
@@ -113,6 +115,18 @@ class DisklessNode(Node):
     def stop(self) -> None:
         self.replica.offer_to_lead(False)
         super().stop()
+
+    def hold_claims(self, holds: bool) -> None:
+        self.holds_claims = holds
+        self._tell_ready_workers()
+
+    async def finish_tasks(self) -> None:
+        """Claims nothing more, and waits for the running handlers while the ledger can record their ends. Unlike
+        ``stop`` it has no deadline, because no platform is about to kill this process."""
+        self._feed(Drain())
+        await self.session.hand_on()
+        while self.coordinator.running_tasks > self.pools.storing and self.replica.status().has_quorum:
+            await asyncio.sleep(WAIT_S)
 
     def _coordinator_settings(self) -> CoordinatorSettings:
         # No journal will show that a claimed task has not started, and no restart that this node is dead.
@@ -128,7 +142,11 @@ class DisklessNode(Node):
 
     def _tell_ready_workers(self) -> None:
         # Later, because the pools may be in the middle of a change.
-        asyncio.get_running_loop().call_soon(lambda: self._feed(WorkersReady(self.pools.ready_rooms())))
+        asyncio.get_running_loop().call_soon(lambda: self._feed(WorkersReady(self._ready_rooms())))
+
+    def _ready_rooms(self) -> dict[str, int]:
+        rooms = self.pools.ready_rooms()
+        return dict.fromkeys(rooms, 0) if self.holds_claims else rooms
 
     def _may_come(self, handler: str) -> bool:
         """Programs and containers are deployed together, and a program may be ready first."""

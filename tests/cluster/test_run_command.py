@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import http.client
+import json
 import os
 import shlex
 import signal
@@ -19,6 +20,7 @@ from oncekeeper import SubmitFailed, UnknownSubmit
 from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
 from oncekeeper.log.postgresql.rush import Rush
 from oncekeeper.node.cluster.free_ports import free_ports
+from oncekeeper.node.diskless.database_watch import REFUSED_S
 from tests.support.diskless_shop import TASKS, DisklessShop, diskless_shop
 from tests.support.places import SHORT_GRACES
 from tests.support.postgres import PostgresServer, running_server
@@ -47,6 +49,12 @@ def probe(port: int, path: str) -> int:
         return connection.getresponse().status
 
 
+def troubles(port: int) -> list[str]:
+    with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=WAIT_S)) as connection:
+        connection.request("GET", "/v1/health")
+        return json.load(connection.getresponse())["troubles"]
+
+
 def test_it_waits_for_the_database_and_lets_its_task_end_when_it_is_replaced(
     shop: DisklessShop, server: PostgresServer
 ) -> None:
@@ -59,6 +67,7 @@ def test_it_waits_for_the_database_and_lets_its_task_end_when_it_is_replaced(
         503,
         404,
     ]
+    assert troubles(port) == ["start: the database cannot be reached"]
     server.start()
     eventually("it is ready", lambda: probe(port, "/v1/health?ready=1") == 200)
     slow = shop.submit("wait", "slow")
@@ -104,6 +113,62 @@ def test_it_waits_for_a_free_connection_and_may_be_stopped_meanwhile(
         admin.execute("ALTER ROLE guest CONNECTION LIMIT 20")
     shop.wait_up()
     assert shop.submit("note", "one").result(WAIT_S) == "one"
+
+
+@nightly
+def test_it_is_not_ready_while_only_its_history_is_stuck(shop: DisklessShop, server: PostgresServer) -> None:
+    (port,) = free_ports(1)
+    shop.start("a", "--health", f"127.0.0.1:{port}")
+    shop.submit("note", "first").result(WAIT_S)
+    with psycopg.connect(server.url) as person:
+        made = "SELECT FROM pg_tables WHERE tablename = 'lives'"
+        eventually("the history has its tables", lambda: person.execute(made).fetchall())
+        person.execute("LOCK oncekeeper.lives")
+        shop.submit("note", "second")
+        eventually("it says so", lambda: [each.partition(":")[0] for each in troubles(port)] == ["history"])
+        assert [probe(port, "/v1/health"), probe(port, "/v1/health?ready=1")] == [200, 503]
+    eventually("it is ready", lambda: probe(port, "/v1/health?ready=1") == 200)
+
+
+@nightly
+def test_a_refused_container_claims_nothing_and_exits_when_it_has_saved_all(
+    shop: DisklessShop, server: PostgresServer
+) -> None:
+    def allow_logins(word: str) -> None:
+        admin.execute(f"ALTER ROLE guest {word}")
+        if word == "NOLOGIN":  # it closes this connection by itself, when it has not used it for some seconds
+            history = "SELECT FROM pg_stat_activity WHERE query LIKE '/* oncekeeper history%'"
+            eventually("the history is closed", lambda: not admin.execute(history).fetchall())
+
+    (port,) = free_ports(1)
+    refused = "login: the database refuses the user"
+    with psycopg.connect(server.url, autocommit=True) as admin:
+        admin.execute("CREATE ROLE guest LOGIN; CREATE SCHEMA oncekeeper AUTHORIZATION guest")
+        shop.url = server.url.replace("postgres@", "guest@")
+        shop.start("old", "--health", f"127.0.0.1:{port}", "--drain", "0.5")
+        shop.wait_up()
+        long = shop.submit("wait", "long")
+        shop.wait_for("long-began")
+
+        allow_logins("NOLOGIN")
+        first = shop.submit("note", "first")
+        shop.wait_up(line="claims no new tasks")
+        assert (refused in troubles(port), probe(port, "/v1/health?ready=1")) == (True, 503)
+        allow_logins("LOGIN")
+        eventually("a short refusal is over", lambda: probe(port, "/v1/health?ready=1") == 200)
+
+        allow_logins("NOLOGIN")
+        second = shop.submit("note", "second")
+        eventually("it is refused again", lambda: shop.log_text("old").count("claims no new tasks") == 2)
+        held = shop.submit("note", "held")
+        eventually("it gives up", lambda: "and exits" in shop.log_text("old"), 2 * REFUSED_S)
+        (shop.app_dir / "long").touch()
+        assert shop.ended("old") == 1
+        assert shop.effects() == ["first", "long", "long-began", "second"]
+        allow_logins("LOGIN")
+    shop.start("new")
+    assert [each.result(WAIT_S) for each in (first, second, long, held)] == ["first", "second", None, "held"]
+    assert shop.effects() == ["first", "held", "long", "long-began", "second"]
 
 
 @nightly

@@ -9,4 +9,6 @@ It has the tables of the embedded log (oncekeeper/log/tables/log.py), and differ
 - ``NOTIFY`` wakes the nodes (oncekeeper/log/postgresql/listener.py), and not a datagram after the commit.
 - The last commits can be lost not only when a backup is restored, but also in a failover, while nodes run. Offsets
   must not be reused then (oncekeeper/log/postgresql/lives.py).
+
+All connections to PostgreSQL, also those of ledger and history, are oncekeeper/log/postgresql/server_connection.py.
 """

@@ -121,7 +121,7 @@ class ServerRecord:
             self._failed[purpose] = NotedHindrance(hindrance, time.monotonic())
             if hindrance in REFUSALS and self.refusal is None:
                 self.refusal = self._failed[purpose]
-            elif hindrance is Hindrance.AWAY:
+            elif hindrance not in (*REFUSALS, Hindrance.SILENT):
                 self.refusal = None  # an outage must not count as a part of a long refusal
 
     def last_hindrance(self, purpose: Purpose) -> NotedHindrance | None:
