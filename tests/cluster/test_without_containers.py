@@ -285,11 +285,10 @@ def test_a_large_backlog_is_estimated_while_a_container_works_on_it(shop):
 
     def is_counted():
         row = shop.view()["default"]
-        assert row.backlog > 0
-        return row.running and row.estimated and row.backlog == pytest.approx(1_000_000, rel=0.05)
+        assert row.backlog == pytest.approx(1_000_000, rel=0.05)
+        return row.running and row.estimated
 
-    # Tasks that the container moves into the store are missing until its next report.
-    eventually("it has counted all", is_counted, 150, pause_s=1)
+    eventually("it has counted", is_counted, 120, pause_s=1)
 
 
 @pytest.mark.nightly

@@ -26,7 +26,7 @@ from oncekeeper.log.locating import parked_messages
 from oncekeeper.log.pages import EVER_MS, Entry, ParkedCursor, decoded, pages
 from oncekeeper.log.port import TaskLog
 from oncekeeper.message.times import wall_ms
-from oncekeeper.node.api import LocalStatus, NodeApi, ask_all
+from oncekeeper.node.api import LocalStatus, NodeApi, PartitionStatus, ask_all
 from oncekeeper.node.views.counts.census import ROWS_AT_ONCE, Budget, Census, take_census
 from oncekeeper.node.views.counts.open_tasks import counted_max, positions_of, stored_of_paused
 from oncekeeper.node.views.counts.queues import list_queues
@@ -78,8 +78,9 @@ async def count_backlog(node: NodeApi, *, has_leader: bool) -> BacklogReport:
     ends = census.ends
     is_estimated = not (reads_log and census.is_whole)
     if is_estimated:
-        ends = await _frontiers(node)
-        groups += await _uncounted(node, groups, now_ms)
+        views = await _partition_views(node)
+        ends = {number: view.frontier for number, view in views.items()}  # the SQL view estimates the rest
+        groups += await _uncounted(node, groups, sum(view.waiting for view in views.values()), now_ms)
     if not has_leader and ledger.counts().retrying:
         groups += await _freed(node, census, now_ms)
     groups += _of_schedules(ledger)
@@ -155,15 +156,18 @@ def _groups_in(census: Census, now_ms: int) -> list[TaskGroup]:
     return [*due.values(), *(each for times in later.values() for each in times)]
 
 
-async def _frontiers(node: NodeApi) -> dict[int, int]:
-    """Returns how far the containers have read the partitions. The view estimates what lies beyond."""
+async def _partition_views(node: NodeApi) -> dict[int, PartitionStatus]:
     others, _ = await ask_all(node, "/v1/status?local=1", LocalStatus)
     reports = node.local_status(), *others.values()
-    return {view.partition: view.frontier for report in reports for view in report.partitions}
+    return {view.partition: view for report in reports for view in report.partitions}
 
 
-async def _uncounted(node: NodeApi, counted: list[TaskGroup], now_ms: int) -> list[TaskGroup]:
-    """Returns what the containers have in memory, or have left in the store, beyond the ``counted`` tasks."""
+async def _uncounted(
+    node: NodeApi, counted: list[TaskGroup], read_tasks: int, now_ms: int
+) -> list[TaskGroup]:
+    """Returns what the containers have read, or have left in the store, beyond the ``counted`` tasks.
+
+    Of the ``read_tasks`` that wait, they keep only some in memory. The others are taken to have the same queues."""
     waiting, running = Counter[str](), Counter[str]()
     for each in counted:
         waiting[each.queue] += 0 if each.due_ms else each.tasks
@@ -172,13 +176,14 @@ async def _uncounted(node: NodeApi, counted: list[TaskGroup], now_ms: int) -> li
     at = await node.with_log(
         positions_of
     )  # last, because tasks move from the log through memory to the store
+    weight = max(1.0, read_tasks / max(1, sum(row.waiting for row in rows.values())))
     groups = []
     for queue in sorted(rows.keys() | waiting.keys()):
         group = TaskGroup(queue, since_ms=now_ms)
         if not node.ledger.paused(queue):
             group.tasks = sum([await stored_of_paused(node, at, number, queue) for number in at.untimed])
         if row := rows.get(queue):
-            group.tasks += row.waiting
+            group.tasks += round(row.waiting * weight)
             group.running = max(0, row.running - running[queue])
             group.since_ms -= row.oldest_ms_ago or 0
         group.tasks = max(0, group.tasks - waiting[queue])
