@@ -41,12 +41,12 @@ class ContainerRunner:
     async def run(self, on_built: Callable[[], None] = lambda: None) -> int:
         """Returns the exit code. Raises ConfigError or OncekeeperError."""
 
-        def built(node: Node) -> None:
+        def built(node: Node, api: LocalNodeApi) -> None:
             assert isinstance(node, DisklessNode)
             self.node = node
             node.admit_application = partial(admit_application, node.config.log)
             self._duties.append(asyncio.create_task(self._watch.run(node)))
-            self.metrics.follow(node, LocalNodeApi(node))
+            self.metrics.follow(node, api)
             on_built()
 
         ask = partial(open_cluster, self._url, create=True, partitions=self.config.partitions)

@@ -82,7 +82,7 @@ def _number_in(text: str) -> int:
 
 
 async def run_container(
-    config: NodeConfig, secret: bytes, on_node: Callable[[Node], None] = lambda node: None
+    config: NodeConfig, secret: bytes, on_node: Callable[[Node, LocalNodeApi], None]
 ) -> int:
     """Runs one node until it is told to stop. Returns its exit code. ``on_node`` gets it before it starts."""
     umask = os.umask(0o077)  # as in run_node
@@ -97,4 +97,6 @@ async def run_container(
     server = HttpServer(api, config.http, http_token(secret))
     answerer = Answerer(api, server, listener, parse_url(config.log).schema)
     writer = ReportWriter(api, listener.ask, parse_url(config.log).schema)
-    return await run_until_stopped(node, api, BacklogReporter(node, writer, answerer), on_node)
+    return await run_until_stopped(
+        node, api, BacklogReporter(node, writer, answerer), lambda _: on_node(node, api)
+    )
