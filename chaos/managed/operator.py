@@ -27,10 +27,13 @@ class Operator:
             for name in {each["name"] for each in absent} & set(dead_nodes):
                 self._client.request("POST", "/v1/nodes/lost", json={"name": name})
             listed = self._ask("/v1/suspects?limit=1000")
-            for each in listed["suspects"]:
-                if each["held"]:
-                    number = self._ask(f"/v1/tasks/{each['id']}")["body"]["n"]
-                    self._resolve(each, took_effect(number, each.get("doubt") or each["why"]))
+            held = [each for each in listed["suspects"] if each["held"]]
+            bodies = [self._ask(f"/v1/tasks/{each['id']}").get("body") for each in held]
+            for each, body in zip(held, bodies, strict=True):
+                if body:
+                    self._resolve(each, took_effect(body["n"], each.get("doubt") or each["why"]))
+                elif not any(bodies) and len(held) == listed["total"]:
+                    self._resolve(each, True)  # only a note named it, and its parent has not stored it
         except OncekeeperError as error:
             self.obstacle = str(error)
             return False

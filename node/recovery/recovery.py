@@ -24,7 +24,8 @@ any node takes work or gives out an id:
    wait nowhere else. This is certain, because a node moves a position only after it has settled the tasks below it.
    If such a task has a second copy that waits, it is in doubt: it may have run at the first place.
    Tasks in doubt have ended, too, if the history in PostgreSQL has an attempt that finished after their submit.
-6. Tasks in doubt that the log does not have wait for a person.
+6. Tasks in doubt that the log does not have wait for a person. So do those that it has only as the notes of a
+   task in doubt (noted_children.py).
 7. Other tasks that the log does not have are cancelled if they have a permit for their value. They would hold back
    that value for ever, or later submits would be merged into them.
 
@@ -73,6 +74,7 @@ from oncekeeper.node.effects.retrying_log import RetryingLog
 from oncekeeper.node.history.model import Finished, HistoryAway, SearchTooLong
 from oncekeeper.node.ports import RestoreNotePart
 from oncekeeper.node.recovery.lost_merges import ENDED, LostMerges
+from oncekeeper.node.recovery.noted_children import noted_children
 from oncekeeper.node.recovery.parked_permits import admissions_of
 from oncekeeper.node.session.generation import (
     HORIZONS_SINCE,
@@ -267,6 +269,11 @@ class Recovery:
         return is_other and is_later and self.ledger.counts().allocated >= leapt
 
     async def _recover(self, lost: _LostTime, now_ms: int) -> None:
+        if lost.reach is None:  # else the log is no copy, and has deleted the notes of all that it has stored
+            async for ids, reason in noted_children(self.ledger, self.log):
+                await self._doubt([ids])
+                for part in _merged([ids]):
+                    await self._hold(part, reason)
         committed = await self.log.run(lambda log: log.committed())
         merges = LostMerges(self.ledger, self.log, self._found)
         passed = [

@@ -39,6 +39,14 @@ def order(text):
         metadata.create_all(connection)
         note.submit_in(connection, text)
 """
+PARENT = """
+@app.task
+def parent() -> None:
+    note.submit("child")
+    note("submitted")
+    while not (home / "go").exists():
+        time.sleep(0.05)
+"""
 SCHEDULED = """
 from oncekeeper import every
 
@@ -91,6 +99,34 @@ def test_after_a_restore_nothing_runs_twice_and_no_id_is_given_out_again(tmp_pat
         shop.wait_for("old-range", "new-1", "new-2")
         assert shop.stop("b", "c") == [0, 0]
         assert shop.effects() == ["lost", "new-1", "new-2", "old-range", "waited"]
+
+
+@pytest.mark.nightly
+def test_a_child_that_ran_in_the_lost_time_does_not_run_again_when_its_parent_is_resolved(tmp_path):
+    with running_server() as server, diskless_shop(tmp_path, server.port) as shop:
+        (tmp_path / "tasks.py").write_text(TASKS + PARENT)
+        shop.start("a")
+        shop.wait_up()
+        parent = shop.client.submit("shop.parent", {}, queue="default").id
+        shop.wait_for("submitted")
+        server.copy()
+        (tmp_path / "go").touch()
+        shop.wait_for("child")
+        shop.stop("a")
+        server.put_back()
+        shop.command("database", "recover")
+        shop.start("b", settings=QUICK)
+        shop.wait_up()
+        resolve = ("in-doubt", "resolve", "--executed", "--reason", "it is in the file")
+        shop.command(*resolve, parent)
+        shop.submit("note", "later")
+        shop.wait_for("later")
+        shop.command("wait", "--idle")
+        assert shop.effects() == ["child", "later", "submitted"]
+        (child,) = shop.command("in-doubt", "list")["suspects"]
+        assert (child["handler"], f"task {parent} had submitted it" in child["reason"]) == ("shop.note", True)
+        shop.command(*resolve, child["id"])
+        assert (shop.stop("b"), shop.effects()) == ([0], ["child", "later", "submitted"])
 
 
 @pytest.mark.nightly
