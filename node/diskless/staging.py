@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 import psycopg
 import psycopg.sql
 
+from oncekeeper.diskless.applications import is_containers_place
 from oncekeeper.diskless.schema import HISTORY_TABLES, MIGRATIONS, MOVED, Identity, open_cluster, unusable
 from oncekeeper.log.postgresql.address import parse_url
 from oncekeeper.log.postgresql.connection import TABLES, Connection
@@ -96,6 +97,8 @@ def _refuse_original(connection: Connection, standing: ListState, is_forced: boo
         doubt = "nothing shows that it is a copy, or containers have used it since it was copied"
     elif origin.cause not in _SURE_COPIES:
         doubt = f"{CAUSES.get(origin.cause, 'it has changed')}, which may also happen to production"
+    elif is_containers_place(connection):
+        doubt = "containers have used this very address, so it may be production after a restore"
     elif origin.has_new_tasks:
         doubt = "tasks were submitted to it since it was copied"
     else:

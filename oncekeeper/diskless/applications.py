@@ -24,6 +24,7 @@ from oncekeeper.log.postgresql.urls import has_table
 from oncekeeper.text.words import with_and
 
 _ROW = "applications"
+_PLACE_ROW = "place"
 _SAMPLE_MAX = 100
 _BUILT_IN = re.compile(r"celery\.(celery\.|beat:)|[^.]+\.(oncekeeper[.:]|on_(dead|held)$)")
 """The handlers that different projects have in common."""
@@ -60,6 +61,21 @@ def admit(url: str, application: Application) -> None:
     """For a container. Raises OtherApplication or LogUnusable."""
     with _connected(url) as connection:
         _change(connection, lambda known: _with(connection, url, known, application))
+        connection.execute(
+            "INSERT INTO meta VALUES (?1, ?2) ON CONFLICT (name) DO UPDATE SET value = ?2 WHERE meta.value <> ?2",
+            (_PLACE_ROW, _place(connection)),
+        )
+
+
+def is_containers_place(connection: Connection) -> bool:
+    """Whether the last container that was admitted had this connection's address. A copy keeps the original's."""
+    same = "SELECT FROM meta WHERE name = ? AND value = ?"
+    return connection.execute(same, (_PLACE_ROW, _place(connection))).rowcount > 0
+
+
+def _place(connection: Connection) -> str:
+    server = connection.raw.info
+    return f"{server.host}:{server.port}/{server.dbname}/{connection.schema}"
 
 
 def check_submitter(url: str, application: Application) -> None:

@@ -195,6 +195,10 @@ def test_a_staging_copy_runs_no_task_and_no_schedule_of_production(tmp_path):
         assert "nothing shows" in shop.command("database", "make-staging", expect=1)["error"]
         server.run_client("pg_dump", "-Fc", "-f", tmp_path / "dump", "postgres")
         server.run_client("pg_restore", "--clean", "-d", "postgres", tmp_path / "dump")
+        assert "this very address" in shop.command("database", "make-staging", expect=1)["error"]
+        server.run_client("createdb", "staging")
+        server.run_client("pg_restore", "-d", "staging", tmp_path / "dump")
+        shop.url = shop.url.removesuffix("postgres") + "staging"
         (line,) = re.findall(r"(?m)^\$ oncekeeper (.*)", STAGING_PAGE.read_text())
         assert shop.command(*line.split())["schedules"] == ["shop.tick"]
         (tmp_path / "effects").write_text("")
