@@ -2,7 +2,7 @@
 
 Such a task can have no further effect. So the node lets neither its grace nor its time limit end the process. The
 node also gets a copy of what is left to store, because another task may still be a reason to kill the process
-(node/pools.adopted_tasks.py).
+(node/pools/adopted_tasks.py).
 
 Nearly all tasks are stored within milliseconds. The node never hears of these.
 """

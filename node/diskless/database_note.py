@@ -8,9 +8,9 @@ from typing import TypeVar
 
 import psycopg
 
-from oncekeeper.diskless.schema import unusable
 from oncekeeper.log.former_data import FormerData
 from oncekeeper.log.port import TaskLog
+from oncekeeper.log.postgresql.address import unusable
 from oncekeeper.log.postgresql.connection import Connection
 from oncekeeper.log.postgresql.log import PostgresLog
 from oncekeeper.log.postgresql.origin import first_id, read_former_data

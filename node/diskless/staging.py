@@ -19,8 +19,8 @@ import psycopg
 import psycopg.sql
 
 from oncekeeper.diskless.applications import is_containers_place
-from oncekeeper.diskless.schema import HISTORY_TABLES, MIGRATIONS, MOVED, Identity, open_cluster, unusable
-from oncekeeper.log.postgresql.address import parse_url
+from oncekeeper.diskless.schema import HISTORY_TABLES, MIGRATIONS, MOVED, Identity, open_cluster
+from oncekeeper.log.postgresql.address import parse_url, unusable
 from oncekeeper.log.postgresql.connection import TABLES, Connection
 from oncekeeper.log.postgresql.lives import VERSION, begin_life
 from oncekeeper.log.postgresql.origin import CAUSES, follow_origin, read_origin

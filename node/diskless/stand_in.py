@@ -58,10 +58,11 @@ from oncekeeper.raft.stored.store import RowLost, RowTrimmed, StoreAway
 from oncekeeper.worker.messages import HandlerInfo
 
 VIEWS: Final = (
-    "me access nodes status attention charts list task why logs tree graph states runs run errors suspects"
-    " suspect_causes late_effects queues handlers schedules schedule schedule_runs schedule_times"
-)
-CHANGES: Final = "pause resume rule dismiss pause_schedule resume_schedule"
+    "me", "access", "nodes", "status", "attention", "charts", "list", "task", "why", "logs", "tree", "graph",
+    "states", "runs", "run", "errors", "suspects", "suspect_causes", "late_effects", "queues", "handlers",
+    "schedules", "schedule", "schedule_runs", "schedule_times",
+)  # fmt: skip
+CHANGES: Final = ("pause", "resume", "rule", "dismiss", "pause_schedule", "resume_schedule")
 """The names of the routes that need no worker, and no node that has tasks in its memory."""
 IDLE_S: Final = 10.0
 """After this long without a request, the ledger and the connections are given up."""
@@ -89,7 +90,7 @@ class StandIn:
         atexit.register(self.close)
 
     def serves(self, request: ApiRequest) -> bool:
-        return route_name(request) in (*VIEWS.split(), *CHANGES.split())
+        return route_name(request) in (*VIEWS, *CHANGES)
 
     def ask(self, request: ApiRequest) -> Future[Reply]:
         """The status is 503 if the database cannot be used."""
@@ -219,7 +220,7 @@ class _IdleNode:
         status, content = await self._server.answer(request)
         if self._replica.is_refused:
             raise ListUnusable(NOT_COUNTED)
-        if name in CHANGES.split() and status == 200:
+        if name in CHANGES and status == 200:
             with suppress(LogUnusable):  # then the view asks for a container, which reports
                 writer = ReportWriter(self._api, self._rows, self._address.schema)
                 await writer.write(self._replica.standing.number, has_leader=False)

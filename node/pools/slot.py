@@ -364,7 +364,7 @@ class Slot:
 
     def _untold_parts(self, handed: Handed, why: str, is_by_node: bool) -> Iterator[Part]:
         states = bytes(handed.record.states)
-        left = handed.leftovers()  # these are reported when they are stored (node/pools.adopted_tasks.py)
+        left = handed.leftovers()  # these are reported when they are stored (node/pools/adopted_tasks.py)
         ends = [
             None
             if told or position in left

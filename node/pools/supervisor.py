@@ -73,8 +73,9 @@ class WorkerSupervisor:
     _is_started = False
     _stopping = False
     _hello_came = False
-    source = application = ""
-    """As in the last WorkerHello that had one."""
+    application = ""
+    source = ""
+    """Both as in the last WorkerHello that had one."""
     _handlers: frozenset[str] = field(default=frozenset(), init=False)
     """The names of the handlers that the first process with the present code has reported."""
     _changing: tuple[Slot, Spec, asyncio.Future[None]] | None = field(default=None, init=False)

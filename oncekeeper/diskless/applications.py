@@ -17,8 +17,8 @@ import msgspec
 import psycopg
 from msgspec.structs import replace
 
-from oncekeeper.errors import LogUnusable, OncekeeperError
-from oncekeeper.log.postgresql.address import parse_url
+from oncekeeper.errors import OncekeeperError
+from oncekeeper.log.postgresql.address import parse_url, unusable
 from oncekeeper.log.postgresql.connection import Connection
 from oncekeeper.log.postgresql.urls import has_table
 from oncekeeper.text.words import with_and
@@ -109,7 +109,7 @@ def _connected(url: str) -> Iterator[Connection]:
         with closing(Connection(address)) as connection:
             yield connection
     except psycopg.Error as error:
-        raise LogUnusable(f"{address}: {' '.join(str(error).split())}") from error
+        raise unusable(address, error) from error
 
 
 def _read(connection: Connection) -> tuple[str, _Names]:

@@ -15,11 +15,11 @@ import psycopg
 from oncekeeper.connection.api_client import ApiClient, NoReply, Reply, refusal_of
 from oncekeeper.diskless.asker import LATE_S, Asker, OpenQuestion
 from oncekeeper.diskless.questions import ApiRequest
-from oncekeeper.diskless.schema import identity_at, unusable
+from oncekeeper.diskless.schema import identity_at
 from oncekeeper.encryption.keyring import NO_KEYS
 from oncekeeper.errors import ClusterUnreachable, Refused
 from oncekeeper.log.plugins import ring_of
-from oncekeeper.log.postgresql.address import parse_url
+from oncekeeper.log.postgresql.address import parse_url, unusable
 from oncekeeper.log.postgresql.connection import Connection
 
 

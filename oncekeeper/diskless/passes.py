@@ -11,8 +11,7 @@ from typing import Any, Final
 
 import psycopg
 
-from oncekeeper.errors import LogUnusable
-from oncekeeper.log.postgresql.address import PostgresAddress
+from oncekeeper.log.postgresql.address import PostgresAddress, unusable
 from oncekeeper.log.postgresql.connection import Connection
 
 SCHEMA: Final = """
@@ -42,7 +41,7 @@ class DatabasePasses:
             with closing(Connection(self._address)) as connection:
                 return connection.execute(statement.format(f'"{connection.schema}"'), values).fetchall()
         except psycopg.Error as error:
-            raise LogUnusable(f"{self._address}: {' '.join(str(error).split())}") from error
+            raise unusable(self._address, error) from error
 
 
 def _digest(signed: str) -> bytes:

@@ -23,7 +23,7 @@ from oncekeeper.errors import LogUnusable
 from oncekeeper.log.plugins import LogAddress, ring_of
 from oncekeeper.log.port import LogMissing
 from oncekeeper.log.postgresql import origin
-from oncekeeper.log.postgresql.address import PostgresAddress, parse_url
+from oncekeeper.log.postgresql.address import PostgresAddress, parse_url, unusable
 from oncekeeper.log.postgresql.connection import Connection
 from oncekeeper.log.postgresql.lives import VERSION
 from oncekeeper.log.postgresql.provider_urls import public_url
@@ -94,10 +94,6 @@ def open_cluster(
             return identity_at(connection, url, create, partitions, encryption_keys, migrate)
     except psycopg.Error as error:
         raise unusable(address, error) from error
-
-
-def unusable(address: PostgresAddress, error: psycopg.Error) -> LogUnusable:
-    return LogUnusable(f"{address}: {' '.join(str(error).split())}")
 
 
 def identity_at(

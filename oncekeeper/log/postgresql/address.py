@@ -6,6 +6,7 @@ import msgspec
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
 
+from oncekeeper.errors import LogUnusable
 from oncekeeper.log.postgresql.provider_urls import secrets_of
 from oncekeeper.log.postgresql.urls import is_clear, split_schema
 
@@ -40,3 +41,7 @@ def parse_url(url: str, called: str = "log") -> PostgresAddress:
         )
     place = f"{given.get('host', 'localhost')}/{given.get('dbname', given.get('user', ''))}"
     return PostgresAddress({**given, **secrets_of(url)}, schema, f"PostgreSQL {place}, schema {schema}")
+
+
+def unusable(address: PostgresAddress, error: psycopg.Error) -> LogUnusable:
+    return LogUnusable(f"{address}: {' '.join(str(error).split())}")
