@@ -244,17 +244,24 @@ def retry(
         str | None,
         Option(metavar="JSON", help="A step's lost result; or null, if you have done a failed undo by hand."),
     ] = None,
+    step: Annotated[
+        str | None,
+        Option(metavar="ID", help="The step or undo that --result is for, as `workflow show` prints it."),
+    ] = None,
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> int:
     """Let a failed run go on from its failed step or undo, or a stopped one try its function again.
 
     The exit code is 1 if the failed step may not start again."""
-    body, api = {} if result is None else {"result": _json_in("--result", result)}, connect(cluster)
+    body: dict[str, Any] = {} if step is None else {"step": step}
+    if result is not None:
+        body["result"] = _json_in("--result", result)
+    api = connect(cluster)
     answer = api.act(f"/v1/runs/{run_named(api, run)}/retry", 0.0, **body)
     how = _RETRIED.get(answer.get("effect", ""), "tries its function again")
     said = f"run {answer['id']} {how}; to see how that ends: oncekeeper why {answer['id']}"
-    notes = [f"run {answer['id']}: {note}" for note in answer.get("notes", ())]
+    notes = [one_line(f"run {answer['id']}: {note}") for note in answer.get("notes", ())]
     tell(answer, json, "\n".join(notes) or said)
     return FAILED if answer.get("effect") == "blocked" else DONE
 

@@ -56,7 +56,7 @@ def ask_about_run(
             case "steps":
                 return {"state": await RunSteering(node, world.wall_ms, SUBMITTER + run).steer_steps(run)}
             case "retry":
-                return (await steering.retry(run, given.get("result")))._asdict()
+                return (await steering.retry(run, given.get("result"), given.get("step")))._asdict()
             case _:
                 return await timeline.run_page(node, run, world.wall_ms, limit=1000)
 

@@ -158,7 +158,9 @@ async def post_steps(node: NodeApi, id: TaskId, body: ActBody, request: web.Requ
 
 
 class RunRetryAnswer(RunActAnswer):
-    notes: Annotated[list[str], Meta(description="why a failed step is not started, and which children wait")]
+    notes: Annotated[
+        list[str], Meta(description="what has got the result, and what the retry has left as it is")
+    ]
     effect: Annotated[
         RetryEffect,
         Meta(
@@ -168,9 +170,13 @@ class RunRetryAnswer(RunActAnswer):
 
 
 class RunRetryBody(ActBody):
-    result: Annotated[msgspec.Raw, Meta(description="of the step for whose lost result it has stopped")] = (
-        msgspec.field(default_factory=msgspec.Raw)
-    )
+    result: Annotated[
+        msgspec.Raw, Meta(description="a step's lost result; or null, if a person has done a failed undo")
+    ] = msgspec.field(default_factory=msgspec.Raw)
+    step: Annotated[
+        str | None,
+        Meta(description="the run's `result_for`; needed for an undo, and a result that an undo takes"),
+    ] = None
 
 
 async def post_retry(node: NodeApi, id: TaskId, body: RunRetryBody) -> RunRetryAnswer:
@@ -181,7 +187,7 @@ async def post_retry(node: NodeApi, id: TaskId, body: RunRetryBody) -> RunRetryA
     """
     _check_value("result", body.result or NULL)
     steering = RunSteering(node, wall_ms(), body.name())
-    return RunRetryAnswer(id_text(id), *await steering.retry(id_text(id), body.result or None))
+    return RunRetryAnswer(id_text(id), *await steering.retry(id_text(id), body.result or None, body.step))
 
 
 class MessageBody(msgspec.Struct, forbid_unknown_fields=True):

@@ -23,6 +23,7 @@ from oncekeeper.node.operations.cancel_and_retry import cancel_all
 from oncekeeper.node.operations.give_up_runs import give_up
 from oncekeeper.node.operations.reopen_steps import reopen_steps
 from oncekeeper.node.operations.run_pages import PageWriter, append_to
+from oncekeeper.node.operations.supply_result import supply_result
 from oncekeeper.node.views.runs.loading import find_history, history_of, no_run
 from oncekeeper.node.views.task.current_states import current_statuses
 from oncekeeper.node.views.task.state import ShownState, ledger_state
@@ -210,7 +211,10 @@ class RunSteering:
             await asyncio.sleep(BEGIN_PAUSE_S)
         raise Unavailable("the run is just beginning, or the worker that began it is lost: ask again")
 
-    async def retry(self, run: str, result: msgspec.Raw | None) -> Retried:
+    async def retry(self, run: str, result: msgspec.Raw | None, step: str | None = None) -> Retried:
+        """``step``: the id of the task that ``result`` is for."""
+        if step is not None and result is None:
+            raise ApiError(400, "step: goes only with a result", "step")
         history = await history_of(self._node, run)
         halt, notes = history.halt, []
         children = [each async for each in self._halted_children(history)]
@@ -222,16 +226,7 @@ class RunSteering:
                     409, f"nothing to retry: the run is over, and {_ended(history)}", state=history.state
                 )
             if result is not None:
-                if halt is None or not (halt.needs or halt.undo):
-                    why = "result: the run has not stopped for a step's result"
-                    hints = [
-                        f". Give it to its child: run {each.run}" for each in children if _takes_result(each)
-                    ]
-                    raise ApiError(409, "".join([why, *hints[:1]]), "result")
-                draft.resume(by=self._by)
-                draft.add(
-                    e.Finished(halt.needs or halt.undo, e.Conclusion("succeeded", result), is_supplied=True)
-                )
+                notes[:] = [supply_result(draft, result, step, children, self._by)]
             elif halt is not None and halt.needs:
                 raise ApiError(409, f"result: is needed, because {halt.error}", "result")
             elif halt is None or not halt.is_failure:
@@ -285,10 +280,6 @@ def _effect_of_retry(halt: e.Halted | None) -> RetryEffect:
     if halt.obstacle:
         return "blocked"
     return "steps" if halt.redo else "function"
-
-
-def _takes_result(history: RunHistory) -> bool:
-    return history.halt is not None and bool(history.halt.needs or history.halt.undo)
 
 
 def _ended(history: RunHistory) -> str:

@@ -25,6 +25,7 @@ from oncekeeper.retries import GiveUp
 from oncekeeper.runs import entries as e
 from oncekeeper.runs.function_call import Watch
 from oncekeeper.runs.run_job import LetterRan, LiveRun, RunJob, RunSetting, RunTurn
+from oncekeeper.runs.supplied import letter_of_halt
 
 TURNS_MAX: Final = 256
 LONG_DECISIONS: Final = 100
@@ -144,7 +145,7 @@ class RunEngine:
             self.on_stop(job.run, halt)
         for turn in job.turns:
             if halt is not None and isinstance(turn.event, LetterRan) and turn.event.halt == halt.serial:
-                turn.error = GiveUp(f"the run has {'failed' if halt.is_failure else 'stopped'}: {halt.error}")
+                turn.error = GiveUp(letter_of_halt(history))
             if turn.error is None:
                 turn.done.set_result(history.state)
             else:

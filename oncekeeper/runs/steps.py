@@ -34,6 +34,7 @@ from oncekeeper.runs.recorded_values import result_of
 from oncekeeper.runs.replay import RunReplay
 from oncekeeper.runs.run_step import RunStep
 from oncekeeper.runs.step_block import StepBlock
+from oncekeeper.runs.supplied import supply_command
 from oncekeeper.runs.undo_notes import debt_of, done_before, note_undo
 from oncekeeper.submits.options import Options
 
@@ -253,10 +254,10 @@ class RunSteps:
         step, handler = self._started[task_id]
         if handler.signature.returns_nothing:
             return
-        called, run = step.called, self._replay.history.run
+        called = step.called
         self._replay.halt(
             f"step {called.handler} took effect, but its result is not known ({lost}). "
-            f"Supply it: oncekeeper workflow retry {run} --result JSON",
+            f"Supply it: {supply_command(self._replay.history, step)}",
             needs=called.serial,
         )
 

@@ -9,6 +9,7 @@ from oncekeeper.runs import entries as e
 from oncekeeper.runs.draft import Draft
 from oncekeeper.runs.history import VALUE_BYTES_MAX, RunHistory
 from oncekeeper.runs.run_step import DebtKey, RunStep
+from oncekeeper.runs.supplied import supply_command
 
 
 def undo_next(draft: Draft) -> e.Conclusion | e.Halted | None:
@@ -72,6 +73,6 @@ def _lacks_result(history: RunHistory, key: DebtKey) -> e.Halted:
     undo = history.debts.owed[key]
     error = (
         f"step {undo.step} took effect, and its undo {undo.handler} needs its result, which is not known. "
-        f"Supply it: oncekeeper workflow retry {history.run} --result JSON"
+        f"Supply it: {supply_command(history, history.steps[key[0]])}"
     )
     return e.Halted(history.serial + 1, error, position=len(history.decisions), needs=key[0])

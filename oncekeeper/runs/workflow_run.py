@@ -308,20 +308,23 @@ class WorkflowRun(Generic[R]):
     async def cancel_async(self, *, force: bool = False) -> RunState:
         return await in_thread(lambda: self.cancel(force=force))
 
-    def retry(self, *, result: object = _NO_RESULT) -> RunState:
+    def retry(self, *, result: object = _NO_RESULT, step: str | None = None) -> RunState:
         """Lets a failed run go on from its failed step, or a stopped one try its function again. Returns its state.
 
         ``result``: that of the step for whose lost result the run has stopped. If an undo has failed, any result
-        says that a person has done its work."""
-        body = {} if result is _NO_RESULT else {"result": msgspec.Raw(text_of(result, "result"))}
+        says that a person has done its work. ``step``: the id of that step's or undo's task, as in
+        ``info()["result_for"]``. It is needed for an undo, and for a result that an undo takes."""
+        body: dict[str, object] = {} if step is None else {"step": step}
+        if result is not _NO_RESULT:
+            body["result"] = msgspec.Raw(text_of(result, "result"))
         answer = self._request("POST", "retry", **body)
         for note in answer.get("notes", ()):
             logging.getLogger("oncekeeper").warning("run %s: %s", self.id, note)
         state: RunState = answer["state"]
         return state
 
-    async def retry_async(self, *, result: object = _NO_RESULT) -> RunState:
-        return await in_thread(lambda: self.retry(result=result))
+    async def retry_async(self, *, result: object = _NO_RESULT, step: str | None = None) -> RunState:
+        return await in_thread(lambda: self.retry(result=result, step=step))
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, WorkflowRun) and other.id == self.id

@@ -18,6 +18,7 @@ from oncekeeper.node.views.task.texts import when
 from oncekeeper.runs import entries as e
 from oncekeeper.runs.history import RunHistory
 from oncekeeper.runs.run_step import RunStep
+from oncekeeper.runs.supplied import awaited_step, supply_command
 from oncekeeper.text.cutting import cut_bytes
 from oncekeeper.text.words import counted, in_state, span_text, state_name
 
@@ -56,6 +57,10 @@ class RunAnswer(msgspec.Struct, kw_only=True):
     error: str | None
     trace: str | None
     needs_result: Annotated[bool, Meta(description="it has stopped until a retry supplies a step's result")]
+    result_for: Annotated[
+        str | None,
+        Meta(description="the task of that step, or of an undo that has failed: the `step` of a retry"),
+    ]
     is_cancelling: bool
     is_up_to_parent: Annotated[bool, Meta(description="it has failed, and only its parent can be retried")]
     is_over: Annotated[bool, Meta(description="a failed run is not over while it can be retried")]
@@ -74,6 +79,7 @@ async def run_page(node: RunsAtHand, run: str, now_ms: int, before: int = 0, lim
     labels = await _labels(node, history)
     rows = _Rows(history, labels)
     began, halt, outcome = history.began, history.halt, history.end and history.end.outcome
+    awaited = awaited_step(history)
     answer = RunAnswer(
         id=run, workflow=history.opened.workflow, queue=history.opened.queue, state=history.state,
         summary=[*_summary(history, labels, now_ms)], key=shown_key(began.key) if began else None,
@@ -81,7 +87,7 @@ async def run_page(node: RunsAtHand, run: str, now_ms: int, before: int = 0, lim
         parent=began.parent.run if began and began.parent else None, result=outcome and outcome.result,
         error=(outcome.error if outcome else halt.error if halt else "") or None,
         trace=(halt and halt.trace) or (history.unwinding and history.unwinding.trace) or None,
-        needs_result=bool(halt and halt.needs),
+        needs_result=bool(halt and halt.needs), result_for=awaited and id_text(history.id_of(awaited)),
         is_cancelling=bool(history.cancel or history.unwinding) and history.end is None,
         is_up_to_parent=history.is_up_to_parent,
         is_over=history.end is not None, values={name: each.value for name, each in history.values.items()},
@@ -122,7 +128,7 @@ def _summary(history: RunHistory, labels: Mapping[int, str], now_ms: int) -> Ite
         if halt.undo:
             yield f"The undo's arguments: {_text(history.steps[halt.undo].called.body)}"
             yield f"To try that undo again: oncekeeper workflow retry {history.run}"
-            yield f"If you have done its work by hand: oncekeeper workflow retry {history.run} --result null"
+            yield f"If you have done its work by hand: {supply_command(history, history.steps[halt.undo])}"
             yield f"To give up all its undos: oncekeeper workflow cancel {history.run} --force"
         elif history.is_up_to_parent and history.parent is not None:
             yield f"Its parent, run {history.parent.run}, has got that failure."

@@ -79,9 +79,11 @@ def test_a_failed_undo_holds_the_run_until_a_person_decides(cluster, shop, way):
         (letter,) = letters(cluster)
         assert "shop.unbook has not undone step shop.book" in letter
     shop.broken = set()
-    {"retry": run.retry, "by hand": lambda: run.retry(result=None), "force": lambda: run.cancel(force=True)}[
-        way
-    ]()
+    {
+        "retry": run.retry,
+        "by hand": lambda: run.retry(result=None, step=run.info()["result_for"]),
+        "force": lambda: run.cancel(force=True),
+    }[way]()
     left = letters(cluster)
     assert shop.done[2:] == {"retry": ["undo B", "undo A"], "by hand": ["undo A"], "force": []}[way]
     assert (run.status(), [each.count("shop.unbook") for each in left]) == (
@@ -169,17 +171,6 @@ def test_a_wrong_undo_is_refused_with_its_cause():
         step.undo(name="second")(lambda: None)
     with pytest.raises(InvalidHandler, match="stands for others"):
         app.task(name="merged", unique="waiting")(lambda order: None).undo(name="third")(lambda: None)
-
-
-def test_an_undo_waits_for_a_lost_result(cluster, shop):
-    shop.do.undo(shop.unbook)
-    run = shop.workflow(lambda: [shop.do.submit("mute").result(default=""), workflows.receive("x")]).submit()
-    cluster.crash(shop.do, "return")
-    cluster.advance("1m")
-    run.cancel()
-    assert "needs its result" in letters(cluster)[0]
-    run.retry(result="M")
-    assert (letters(cluster), shop.done) == ([], ["mute", "undo M"])
 
 
 @pytest.mark.parametrize("copes", [False, True])

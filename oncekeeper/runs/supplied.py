@@ -1,0 +1,49 @@
+"""What people are told of the step or undo for whose result a run waits (pure).
+
+Their command names its task. Otherwise a second press would count for the next one, which nobody has seen.
+"""
+
+from __future__ import annotations
+
+from oncekeeper.dedup.ids import id_text
+from oncekeeper.runs.history import RunHistory
+from oncekeeper.runs.loose_ends import named
+from oncekeeper.runs.run_step import RunStep
+from oncekeeper.text.cutting import cut
+
+_LETTER_CHARS = 480
+"""A longer dead letter is cut at its end, where the command stands."""
+_REASON_CHARS_MIN = 80
+
+
+def awaited_step(history: RunHistory) -> RunStep | None:
+    """Returns the step whose result is lost, or the undo that has failed."""
+    halt = history.halt
+    return None if halt is None else history.steps.get(halt.needs or halt.undo)
+
+
+def must_be_named(step: RunStep) -> bool:
+    """Programs for release 0.3.0 name no step, and know no undos."""
+    return step.repays is not None or (step.undo is not None and step.undo.result != "none")
+
+
+def described(step: RunStep) -> str:
+    return f"{'step' if step.repays is None else 'undo'} {named([step])}"
+
+
+def supply_command(history: RunHistory, step: RunStep) -> str:
+    result = "null" if step.has_failed else "JSON"
+    return f"oncekeeper workflow retry {history.run} --step {id_text(history.id_of(step))} --result {result}"
+
+
+def letter_of_halt(history: RunHistory) -> str:
+    halt = history.halt
+    assert halt is not None
+    if not halt.undo:
+        return f"the run has {'failed' if halt.is_failure else 'stopped'}: {halt.error}"
+    undo = history.steps[halt.undo]
+    by_hand = f". If you have done {named([undo])} by hand: {supply_command(history, undo)}"
+    return (
+        cut(f"the run has failed: {halt.error}", max(_LETTER_CHARS - len(by_hand), _REASON_CHARS_MIN))
+        + by_hand
+    )

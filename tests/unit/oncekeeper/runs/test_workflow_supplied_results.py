@@ -1,0 +1,81 @@
+"""A result that a person supplies counts only for the step or undo that the person has seen."""
+
+import re
+
+import pytest
+
+from oncekeeper import GiveUp, Refused, workflows
+from tests.support.workflow_shop import BookingShop, letters
+
+
+@pytest.fixture
+def cluster(oncekeeper_cluster):
+    return oncekeeper_cluster
+
+
+@pytest.fixture
+def shop(cluster):
+    return BookingShop()
+
+
+def step_in(texts):
+    (step,) = re.findall(r"workflow retry \w+ --step (\w+) --result", "\n".join(texts))
+    return step
+
+
+def test_a_second_press_does_not_vouch_for_the_next_undo(cluster, shop, caplog):
+    shop.broken = {"c", "undo B", "undo A"}
+    run = shop.workflow(lambda: [*map(shop.book, "abc")]).submit()
+    first = step_in(letters(cluster))
+    assert step_in(run.info()["summary"]) == run.info()["result_for"] == first
+    run.retry(result=None, step=first)
+    assert 'undo shop.unbook {"text":"b","result":"B"} is marked as done by hand' in caplog.text
+    second = step_in(letters(cluster))
+    for again in ({}, {"step": first}):
+        with pytest.raises(Refused, match=re.escape('undo shop.unbook {"text":"a","result":"A"}')):
+            run.retry(result=None, **again)
+    assert step_in(letters(cluster)) == second != first
+    shop.broken = set()
+    run.retry()
+    cluster.run_until_idle()
+    assert shop.done == ["a", "b", "undo A"]
+
+
+def test_a_long_error_leaves_room_for_the_command_in_the_letter(cluster, shop):
+    @shop.do.undo
+    def grumble(text: str) -> None:
+        raise GiveUp("no " * 500)
+
+    shop.broken = {"b"}
+    run = shop.workflow(lambda: [shop.do("a" * 500), shop.do("b")]).submit()
+    assert step_in(letters(cluster)) == run.info()["result_for"]
+
+
+def test_a_lost_result_that_an_undo_takes_must_name_its_step(cluster, shop, caplog):
+    shop.do.undo(shop.unbook)
+    run = shop.workflow(lambda: [shop.do.submit("mute").result(default=""), workflows.receive("x")]).submit()
+    cluster.crash(shop.do, "return")
+    cluster.advance("1m")
+    run.cancel()
+    (letter,) = letters(cluster)
+    assert "needs its result" in letter
+    with pytest.raises(Refused, match="step: is needed"):
+        run.retry(result="M")
+    run.retry(result="M", step=step_in([letter]))
+    assert (letters(cluster), shop.done) == ([], ["mute", "undo M"])
+    assert 'step shop.do {"text":"mute"} has got that result' in caplog.text
+
+
+def test_the_command_for_a_lost_result_does_not_count_for_the_next_one(cluster, shop):
+    run = shop.workflow(lambda: shop.do("mute a") + shop.do("mute b")).submit()
+    cluster.crash(shop.do, "return")
+    first = step_in(letters(cluster))
+    with pytest.raises(Refused, match="step: goes only with a result"):
+        run.retry(step=first)
+    cluster.crash(shop.do, "return")
+    run.retry(result="A", step=first)
+    second = step_in(letters(cluster))
+    with pytest.raises(Refused, match="does not wait for a result of task"):
+        run.retry(result="A", step=first)
+    run.retry(result="B", step=second)
+    assert run.result() == "AB"
