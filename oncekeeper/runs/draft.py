@@ -166,6 +166,10 @@ class Draft:
                 yield from self._of_step(self.history.steps[entry.called.serial])
             case e.ChildFreed():
                 yield from self._of_step(self.history.steps[entry.serial])
+            case e.CodeFits():
+                for serial in (serial for serial in entry.steps if serial in self.history.pending):
+                    yield from self._of_step(self.history.steps[serial])
+                yield from self._to_steer()
             case e.Reopened():
                 yield from self._of_step(self.history.steps[entry.serial], with_task=False)
             case e.Flagged():
@@ -195,6 +199,8 @@ class Draft:
     def _of_step(self, step: RunStep, with_task: bool = True) -> Iterator[TaskBatch]:
         history, called = self.history, step.called
         ids = Ids((), (history.id_of(step),))
+        if called.serial in history.awaiting_code:
+            return
         if step.mark:
             yield self._to_child(step, events.Again(step.mark))
             return

@@ -284,6 +284,12 @@ class Flagged(_Entry, frozen=True):
     """A value of concerns.py."""
 
 
+class CodeFits(_Entry, frozen=True):
+    """After a retry, today's function has made all decisions that were kept. So these failed steps start again."""
+
+    steps: tuple[int, ...]
+
+
 class Reopening(_Entry, frozen=True):
     """A node takes back the end of this step that has this fence and ledger time
     (node/operations/reopen_steps.py)."""
@@ -395,7 +401,8 @@ class Resumed(_Entry, frozen=True):
     is_retry: bool = False
     by: str = ""
     keeps_ids: bool = False
-    """The failed steps keep their ids, and the stream takes no item twice. Release 0.3.0 did neither."""
+    """The failed steps wait for CodeFits and keep their ids, and the stream takes no item twice. Release 0.3.0 did
+    none of that."""
 
 
 class Restarted(_Entry, frozen=True):
@@ -436,7 +443,7 @@ Decision = Wait | Took | Woke | GotCancel | Recorded | Branched | ValueSet | Emi
 AboutUndos = Undoable | Repays | MayRepayParent | Inherited | UndoCalled | Undone | Unwinding
 Entry = (
     Arrival | Decision | Opened | Began | Armed | Blocked | CancelAsked | Halted | FailureTold
-    | Resumed | Restarted | RunEnded | AboutUndos | Flagged | Reopening | Reopened | ChildFreed
+    | Resumed | Restarted | RunEnded | AboutUndos | Flagged | CodeFits | Reopening | Reopened | ChildFreed
 )  # fmt: skip
 
 
@@ -457,7 +464,8 @@ def format_of(entry: Entry) -> int:
             is_new = entry.is_declared or (entry.cancel is not None and format_of(entry.cancel) > 1)
         case _:
             is_new = isinstance(
-                entry, MadeFinal | Undoing | AboutUndos | Flagged | Reopening | Reopened | ChildFreed
+                entry,
+                MadeFinal | Undoing | AboutUndos | Flagged | CodeFits | Reopening | Reopened | ChildFreed,
             )
     return 2 if is_new else 1
 

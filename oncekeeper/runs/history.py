@@ -89,6 +89,8 @@ class RunHistory:
         self.pending: dict[int, RunStep] = {}
         self.failed: dict[int, RunStep] = {}
         """Also those that were cancelled. The one that has ended last is the last."""
+        self.awaiting_code = frozenset[int]()
+        """The steps of a retry that must not start yet, because a deploy may have removed them."""
         self.debts = RunDebts(self.steps)
         self.undoing: e.Undoing | None = None
         self.undone_steps: set[int] = set()
@@ -225,6 +227,9 @@ class RunHistory:
                     self._cancel(entry)
                 case e.Flagged():
                     self.flags[entry.text] = entry, at_ms
+                case e.CodeFits():
+                    self.awaiting_code = frozenset()
+                    self._reopen(entry.steps)
                 case e.Reopening():
                     self.steps[entry.serial].reopening = entry
                 case e.ChildFreed():
@@ -375,7 +380,14 @@ class RunHistory:
             if not step.mark:  # a child run that has begun goes on from its own failed step
                 step.tries += 1
                 step.key_number += not keeps_ids
-                step.is_closed = keeps_ids
+        if keeps_ids and failure.undo:  # an undo is owed, whatever the function is by now
+            self._reopen(failure.redo)
+        elif keeps_ids:
+            self.awaiting_code = frozenset(failure.redo)
+
+    def _reopen(self, serials: Iterable[int]) -> None:
+        for step in (self.pending[serial] for serial in serials if serial in self.pending):
+            step.is_closed = not step.mark
 
     def _restart(self, entry: e.Restarted) -> None:
         self._begin_round()

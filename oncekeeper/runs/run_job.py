@@ -301,7 +301,11 @@ class RunJob:
                 self._has_overrun = True
                 self._begin_again()  # it was interrupted at any line, perhaps while it changed the history
                 return False
-            if (ending := live.call.ending) is not None:
+            ending = live.call.ending
+            # A function waits or ends only behind its last decision. At a mismatch it is stopped.
+            if history.awaiting_code and replay.stop is None and (ending is not None or replay.is_waiting):
+                draft.add(e.CodeFits(tuple(sorted(history.awaiting_code))))
+            if ending is not None:
                 live.abandon_call()
                 self._conclude(draft, ending)
             elif replay.is_waiting and not (

@@ -106,7 +106,10 @@ async def _labels(node: LedgerAndLog, history: RunHistory) -> dict[int, str]:
     asked = [*islice(doubted, ASKED_MAX), *islice(ids, ASKED_MAX)]
     found = await current_statuses(node, {ids[serial]: None for serial in asked})
     labels = {serial: found[ids[serial]].label for serial in asked}
-    return {serial: "waiting" if label == "unknown" else label for serial, label in labels.items()}
+    return {
+        serial: "waiting" if label == "unknown" or serial in history.awaiting_code else label
+        for serial, label in labels.items()
+    }
 
 
 # --- the sentences ------------------------------------------------------------------------------------------------

@@ -126,3 +126,51 @@ def test_a_function_that_never_reaches_a_step_stops_its_own_run_only(oncekeeper_
     stuck, other = spins.submit(), flow.submit()
     assert other.result() == "A"
     assert "without reaching a step" in stuck.info()["error"]
+
+
+def _failed_at_a_removed_step(cluster, shop, place):
+    """Returns a run whose step "fee" has failed and was then removed, and a list that brings it back."""
+
+    @shop.app.workflow
+    def child() -> None:
+        shop.do("fee") if place != "of a child" or has_fee else shop.do("other")
+
+    def code():
+        shop.do("a")
+        if has_fee or place == "of a child":
+            shop.do("fee") if place == "own" else child()
+        return shop.do("z")
+
+    shop.broken, has_fee = {"fee"}, [True]
+    run = shop.workflow(code).submit()
+    cluster.run_until_idle()
+    shop.broken = set()
+    has_fee.clear()
+    return run, has_fee
+
+
+@LENIENT
+@pytest.mark.parametrize("by_letter", [False, True])
+@pytest.mark.parametrize("place", ["own", "child", "of a child"])
+def test_a_retry_starts_a_failed_step_only_when_the_code_fits(oncekeeper_cluster, shop, place, by_letter):
+    run, has_fee = _failed_at_a_removed_step(oncekeeper_cluster, shop, place)
+    oncekeeper_cluster.retry(*oncekeeper_cluster.dead_letters()) if by_letter else run.retry()
+    oncekeeper_cluster.advance("1s")
+    run.retry()  # submits again what the run waits for
+    oncekeeper_cluster.advance("2m")
+    (letter,) = oncekeeper_cluster.dead_letters().values()
+    assert ("does not fit its history" in letter, shop.done) == (True, ["a"])
+    has_fee.append(True)
+    assert (run.result(timeout="11m"), shop.done) == ("Z", ["a", "fee", "z"])
+
+
+@LENIENT
+@pytest.mark.parametrize("place", ["own", "child", "of a child"])
+def test_a_cancel_stops_a_retry_that_waits_for_code_that_fits(oncekeeper_cluster, shop, place):
+    run, has_fee = _failed_at_a_removed_step(oncekeeper_cluster, shop, place)
+    run.retry()
+    oncekeeper_cluster.advance("1s")
+    run.cancel()
+    has_fee.append(True)
+    oncekeeper_cluster.advance("11m")
+    assert (run.status(), shop.done) == ("cancelled", ["a"])
