@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, Protocol, TypeVar, cast
 
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, in_order, parts_of
 from oncekeeper.errors import InvalidTask, NoCluster, ResultLost
+from oncekeeper.host.own_threads import in_thread
 from oncekeeper.message.flows import with_flows
 from oncekeeper.message.validation import check_number_after
 from oncekeeper.submits import inherited
@@ -348,12 +349,6 @@ def seconds_of(timeout: Duration | None) -> float | None:
     from oncekeeper.message.times import duration_ms
 
     return duration_ms(timeout) / 1000
-
-
-async def in_thread(ask: Callable[[], R]) -> R:
-    import asyncio  # not at the top: programs without an event loop would wait for its import
-
-    return await asyncio.to_thread(ask)
 
 
 def program() -> str:

@@ -20,6 +20,7 @@ from oncekeeper.errors import (
 )
 from oncekeeper.handle import Handle, Handles
 from oncekeeper.handlers import Handler
+from oncekeeper.host.own_threads import in_thread
 from oncekeeper.message.envelope import Header
 from oncekeeper.message.validation import check_key
 from oncekeeper.submits import inherited
@@ -158,12 +159,10 @@ class Submitter(Generic[P, R]):
         return outbox
 
     async def _in_thread(self, submit: Callable[[], T]) -> T:
-        import asyncio  # not at the top: programs without an event loop would wait for its import
-
         if inherited.workflow.get() is not None:
             return submit()
         outbox = self._app.outbox
-        return await (asyncio.to_thread(submit) if outbox is None else outbox.call_async(submit))
+        return await (in_thread(submit) if outbox is None else outbox.call_async(submit))
 
     async def submit_async(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Like ``submit``, but does not block the event loop while the disk writes."""

@@ -121,7 +121,7 @@ class _RowClient(RowClient):
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self.in_test = is_testing()
-        # status_async asks in a thread of asyncio, which would not see the rows of a TestCase.
+        # status_async asks in another thread, which would not see the rows of a TestCase.
         self._executor = djangos_executor() if self.in_test else None
         self.advice = (
             "call oncekeeper.django.testing.run_tasks() first, or use an InMemoryCluster"

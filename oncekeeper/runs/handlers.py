@@ -21,6 +21,7 @@ from oncekeeper.dedup.ids import TaskId, id_text, keyed_id, parse_id
 from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.errors import InvalidTask, Refused, ResultLost, UnknownTask
 from oncekeeper.handlers import Handler
+from oncekeeper.host.own_threads import OwnThreads
 from oncekeeper.retries import GiveUp, Retry
 from oncekeeper.runs import entries as e
 from oncekeeper.runs import events
@@ -41,6 +42,8 @@ _OWN: dict[str, Any] = {
     "retry_delay_max": 30,
 }
 """A turn fails only while the log or the nodes are out of reach."""
+_threads = OwnThreads("oncekeeper-turns")
+"""Only turns ask the nodes in these. So no number of submits and questions of async tasks can hold up an undo."""
 
 
 class WorkflowHandler(Handler):
@@ -81,13 +84,13 @@ class WorkflowHandler(Handler):
         task = current_task()
         if isinstance(event, events.Tidy):
             letter = keyed_id(task.queue, letter_key(run, birth, event.halt))
-            await asyncio.to_thread(_close_letter, _client_of(task), letter)
+            await _threads.call(_close_letter, _client_of(task), letter)
         elif isinstance(event, events.WakeUp) and event.steers:
-            await asyncio.to_thread(_client_of(task)._ask_about_run, "POST", run, "steps", {})
+            await _threads.call(_client_of(task)._ask_about_run, "POST", run, "steps", {})
         elif isinstance(event, events.StepEnded) and task.after.ids:
             await self._step_ended(run, birth, event, next(iter(task.after.ids)))
         elif await self._take(run, birth, event) == "pending" and isinstance(event, events.Unstarted):
-            await asyncio.to_thread(_wait_for_start, _client_of(task), run)
+            await _threads.call(_wait_for_start, _client_of(task), run)
 
     async def _step_ended(self, run: str, birth: str, event: events.StepEnded, step: TaskId) -> None:
         task = current_task()
@@ -103,9 +106,7 @@ class WorkflowHandler(Handler):
             birth,
             event,
             step,
-            await asyncio.to_thread(
-                _outcome_of, _client_of(task), step, run, _host_of(task).results.handlers
-            ),
+            await _threads.call(_outcome_of, _client_of(task), step, run, _host_of(task).results.handlers),
         )
 
     async def _message(

@@ -25,7 +25,8 @@ from oncekeeper.errors import (
     UnencodableResult,
     UnknownTask,
 )
-from oncekeeper.handle import Handle, in_thread, seconds_of
+from oncekeeper.handle import Handle, seconds_of
+from oncekeeper.host.own_threads import in_thread
 from oncekeeper.message.times import Duration
 from oncekeeper.message.validation import check_key
 from oncekeeper.runs.entries import RunState
@@ -337,7 +338,7 @@ class WorkflowRun(Generic[R]):
 
 
 class _Pauses:
-    """A coroutine asks again and again, because a long request would hold one of the loop's few threads. The
+    """A coroutine asks again and again, because a long request would hold one of our few threads. The
     cluster in memory runs only while a request waits."""
 
     def __init__(self, client: Client) -> None:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from msgspec.structs import replace
 
 from oncekeeper.errors import InvalidTask
+from oncekeeper.host.own_threads import in_thread
 from oncekeeper.message.envelope import Header, TaskBatch
 from oncekeeper.message.parent_names import parent_text
 from oncekeeper.sql.database import UserDatabase
@@ -66,9 +67,7 @@ class DatabaseOutbox:
 
     async def call_async(self, submit: Callable[[], T]) -> T:
         """Calls ``submit`` for ``submit_async``, in a thread that may use the database."""
-        import asyncio  # not at the top: programs without an event loop would wait for its import
-
-        return await asyncio.to_thread(submit)
+        return await in_thread(submit)
 
     def row_client(
         self, client: Callable[[], Client], row: OwnRow | None = None, has_key: bool = False

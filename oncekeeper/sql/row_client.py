@@ -19,6 +19,7 @@ from oncekeeper.errors import (
     ResultTimeout,
     UnknownTask,
 )
+from oncekeeper.host.own_threads import in_thread
 from oncekeeper.message.envelope import time_text
 from oncekeeper.sql.outbox_rows import StoredRow, arguments_text
 from oncekeeper.sql.outbox_table import OutboxTable
@@ -130,17 +131,17 @@ class RowClient:
 
     async def result_async(self, task_id: TaskId, timeout_s: float | None = None) -> Any:
         if self.in_test:
-            await asyncio.to_thread(self._wait_until_moved, task_id)
+            await in_thread(self._wait_until_moved, task_id)
         began_s = time.monotonic()
         while True:
             try:
                 found = await self._client().result_async(task_id, timeout_s)
-                return await asyncio.to_thread(self._unless_refused, found) if self._has_key else found
+                return await in_thread(self._unless_refused, found) if self._has_key else found
             except ResultLost:
-                await asyncio.to_thread(self._unless_refused, None)
+                await in_thread(self._unless_refused, None)
                 raise
             except UnknownTask:
-                if not await asyncio.to_thread(self._may_wait, task_id, began_s, timeout_s):
+                if not await in_thread(self._may_wait, task_id, began_s, timeout_s):
                     raise
             await asyncio.sleep(POLL_S)
 

@@ -38,6 +38,7 @@ from sqlalchemy.util import await_only
 
 from oncekeeper.errors import SubmitFailed, UnknownSubmit
 from oncekeeper.host import fork_safety
+from oncekeeper.host.own_threads import in_thread
 from oncekeeper.sql.statements import first_word
 from oncekeeper.submits import inherited
 from oncekeeper.submits.owned import OwnedTasks, Transaction, owned_here
@@ -149,7 +150,7 @@ def take_from_block(owned: OwnedTasks) -> None:
 def _wait_for(owned: OwnedTasks, write: Callable[[], None]) -> None:
     # An async handler may also write through a plain engine, in a thread.
     if owned.database.dialect.is_async and _may_await():
-        await_only(asyncio.to_thread(write))
+        await_only(in_thread(write))
     else:
         write()
 

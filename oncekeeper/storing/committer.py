@@ -32,6 +32,7 @@ from copy import copy
 from typing import TYPE_CHECKING, Final
 
 from oncekeeper.errors import KeyConflict
+from oncekeeper.host.own_threads import in_thread
 from oncekeeper.log.group_commit import Batches, Outcome
 from oncekeeper.log.port import UnknownAppend
 from oncekeeper.storing.log_handle import LogHandle
@@ -103,7 +104,7 @@ class Committer:
         if waiting.size <= SHARED_BYTES_MAX:
             self._enqueue(waiting)
             return await future
-        return await asyncio.to_thread(self.store, batches)
+        return await in_thread(self.store, batches)
 
     def close(self) -> None:
         """Stores the rest of the queue first: submits of cancelled coroutines and of interrupted threads. Otherwise

@@ -29,6 +29,7 @@ from typing import Protocol
 from oncekeeper.context import running_task
 from oncekeeper.errors import InvalidTask
 from oncekeeper.host import fork_safety
+from oncekeeper.host.own_threads import in_thread
 from oncekeeper.message.envelope import AFTER_MAX
 from oncekeeper.submits import inherited
 from oncekeeper.submits.owned import (
@@ -140,10 +141,8 @@ class Together:
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         """Does not block the event loop while the disk writes."""
-        import asyncio  # not at the top: programs without an event loop would wait for its import
-
         self._close(kind)
-        await asyncio.to_thread(self._end)
+        await in_thread(self._end)
 
     def _close(self, kind: type[BaseException] | None) -> None:
         with fork_safety.none_meanwhile():
