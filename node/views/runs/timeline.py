@@ -17,6 +17,7 @@ from oncekeeper.node.views.task.current_states import current_statuses
 from oncekeeper.node.views.task.texts import when
 from oncekeeper.runs import entries as e
 from oncekeeper.runs.history import RunHistory
+from oncekeeper.runs.loose_ends import named
 from oncekeeper.runs.run_step import RunStep
 from oncekeeper.runs.supplied import awaited_step, supply_command
 from oncekeeper.text.cutting import cut_bytes
@@ -144,6 +145,8 @@ def _summary(history: RunHistory, labels: Mapping[int, str], now_ms: int) -> Ite
             yield f"To let it go on {how}: oncekeeper workflow retry {history.run}"
             undos = f", and undo {counted(len(history.debts.owed), 'step')}" if history.debts.owed else ""
             yield f"To give it up{undos}: oncekeeper workflow cancel {history.run}"
+            if open_steps := [*history.pending.values()]:
+                yield f"Its open steps and children go on, unless you cancel it: {named(open_steps)}"
         elif history.cancel is not None:
             yield "It gets its cancellation when it goes on."
             yield f"To end it now: oncekeeper workflow cancel {history.run} --force"

@@ -202,3 +202,41 @@ def test_a_step_that_has_raised_and_took_effect_is_not_said_to_have_died(cluster
     cluster.resolve(*cluster.in_doubt(), executed=True)
     cluster.run()
     assert "it has raised builtins.TimeoutError" in run.info()["error"]
+
+
+def _parent_of_a_waiting_child(cluster, shop, own_step):
+    """The step "x" of a grandchild waits in a paused queue, and "y" follows it."""
+
+    @shop.app.workflow
+    async def child(depth: int) -> None:
+        if depth:
+            await child(depth - 1)
+        else:
+            await shop.book.options(queue="closed").submit("x").result_async()
+            await shop.book.submit("y").result_async()
+
+    @shop.app.workflow(if_failed="wait")
+    def parent() -> None:
+        started = child.submit(1)
+        shop.book(own_step)
+        started.result()
+
+    cluster.pause("closed")
+    run = parent.submit()
+    cluster.advance(5)
+    return run
+
+
+@pytest.mark.parametrize(("act", "done"), [("retry", ["b"]), ("cancel", ["undo Y", "undo X"])])
+def test_the_child_of_a_failed_run_that_waits_goes_on_and_the_run_says_so(cluster, shop, act, done):
+    shop.broken = {"b"}
+    run = _parent_of_a_waiting_child(cluster, shop, "b")
+    assert run.status() == "failed"
+    assert "Its open steps and children go on, unless you cancel it: shop.child" in "".join(
+        run.info()["summary"]
+    )
+    cluster.resume("closed")
+    assert (len(letters(cluster)), shop.done) == (1, ["x", "y"])
+    shop.broken = set()
+    getattr(run, act)()
+    assert (letters(cluster), shop.done[2:]) == ([], done)
