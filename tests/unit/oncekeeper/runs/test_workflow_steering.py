@@ -240,3 +240,14 @@ def test_the_child_of_a_failed_run_that_waits_goes_on_and_the_run_says_so(cluste
     shop.broken = set()
     getattr(run, act)()
     assert (letters(cluster), shop.done[2:]) == ([], done)
+
+
+def test_a_cancel_has_stopped_the_steps_of_all_children_when_it_returns(cluster, shop):
+    run = _parent_of_a_waiting_child(cluster, shop, "b")
+    cluster.pause("default")  # so no turn can pass the cancel on
+    run.cancel()
+    cluster.resume("closed")
+    cluster.advance(5)
+    assert shop.done == ["b"]
+    cluster.resume("default")
+    assert (letters(cluster), run.status(), shop.done) == ([], "cancelled", ["b", "undo B"])
