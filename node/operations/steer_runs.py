@@ -24,7 +24,7 @@ from oncekeeper.node.operations.give_up_runs import give_up
 from oncekeeper.node.operations.reopen_steps import reopen_steps
 from oncekeeper.node.operations.run_pages import PageWriter, append_to
 from oncekeeper.node.operations.supply_result import supply_result
-from oncekeeper.node.views.runs.loading import find_history, history_of, no_run
+from oncekeeper.node.views.runs.loading import find_history, history_of, no_run, was_cancelled_early
 from oncekeeper.node.views.task.current_states import current_statuses
 from oncekeeper.node.views.task.state import ShownState, ledger_state
 from oncekeeper.raft.ledger.steering import STEERING_SINCE
@@ -215,7 +215,13 @@ class RunSteering:
         """``step``: the id of the task that ``result`` is for."""
         if step is not None and result is None:
             raise ApiError(400, "step: goes only with a result", "step")
-        history = await history_of(self._node, run)
+        if (history := await find_history(self._node, run)) is None:
+            await fresh(self._node)
+            if was_cancelled_early(self._node, run):
+                raise ApiError(
+                    409, "nothing to retry: the run was cancelled before it began", state="cancelled"
+                )
+            raise no_run(run)
         halt, notes = history.halt, []
         children = [each async for each in self._halted_children(history)]
 
@@ -235,7 +241,9 @@ class RunSteering:
                 _refuse_failed_child(history, "retry")
                 draft.resume(is_retry=True, by=self._by)
 
-        state = (await append_to(self._node, history, self._now_ms, retry)).state
+        history = await append_to(self._node, history, self._now_ms, retry)
+        if said := _cancelled(history):
+            notes.append(f"{said}, and a retry does not take that back")
         if halt is not None and halt.obstacle:
             notes.append(
                 f"its failed step is not started again, because {halt.obstacle}. It fails again, unless its "
@@ -243,7 +251,8 @@ class RunSteering:
             )
         for child in children if result is None else ():
             notes.append(await self._retry_child(child))
-        return Retried(state, notes[:NOTES_MAX], "result" if result is not None else _effect_of_retry(halt))
+        effect = "result" if result is not None else _effect_of_retry(halt)
+        return Retried(history.state, notes[:NOTES_MAX], effect)
 
     async def _halted_children(self, history: RunHistory) -> AsyncIterator[RunHistory]:
         """Yields the children, and theirs, that wait for a person while this run waits for them."""
@@ -280,6 +289,13 @@ def _effect_of_retry(halt: e.Halted | None) -> RetryEffect:
     if halt.obstacle:
         return "blocked"
     return "steps" if halt.redo else "function"
+
+
+def _cancelled(history: RunHistory) -> str:
+    """Says who has cancelled the run; "" if nobody has. The cancel of a failed run leaves no CancelAsked."""
+    if history.unwinding is not None and history.unwinding.outcome.state == "cancelled":
+        return history.unwinding.outcome.error
+    return f"it was cancelled by {history.cancel.by}" if history.cancel else ""
 
 
 def _ended(history: RunHistory) -> str:

@@ -9,6 +9,7 @@ class Concern(StrEnum):
 
     FAILED = "a workflow run has failed, and has called its undos (an undo that fails has its own letter)"
     FAILED_BEFORE_CANCEL = "steps of a workflow run had failed before it was cancelled"
+    RAISED_AFTER_CANCEL = "a cancelled workflow run has met an error, and has called its undos all the same"
     HALF_DONE = "a workflow run has ended early, and the steps before its commit() stay"
     NOT_UNDONE = "a workflow run has ended, and steps that took effect are not undone"
     UNSURE = "steps of a workflow run may have taken effect, and are not undone"

@@ -160,7 +160,10 @@ class FunctionEnd:
 
     def _unwinding(self, failure: e.Halted, unseen: Sequence[RunStep]) -> e.Unwinding:
         history = self._history
-        if history.parent is None or history.cancel is not None:
+        if history.cancel is not None:
+            why = f"it was cancelled, and began to undo its steps after this error: {failure.error}"
+            self._replay.flag(Concern.RAISED_AFTER_CANCEL, why)
+        elif history.parent is None:
             self._replay.flag(Concern.FAILED, f"it has failed, and began to undo its steps: {failure.error}")
         self._flag_half_done()
         for loose in failed_clean_ups(history, [step.called.serial for step in unseen]):

@@ -7,6 +7,7 @@ from itertools import islice
 
 import msgspec
 
+from oncekeeper.runs import entries as e
 from oncekeeper.runs.concerns import Concern
 from oncekeeper.runs.history import RunHistory
 from oncekeeper.runs.run_step import RunStep
@@ -15,6 +16,9 @@ from oncekeeper.text.cutting import cut, cut_bytes
 _NAMED_MAX = 3
 _BODY_BYTES = 80
 _STAYING_CHARS_MAX = 600
+_LIST_CHARS_MAX = 300
+"""With the words around it, that fits into the 500 characters of a dead letter."""
+_LISTS_MAX = 20
 
 LooseEnd = tuple[Concern, str]
 
@@ -23,13 +27,7 @@ def loose_ends(history: RunHistory, has_succeeded: bool) -> Iterator[LooseEnd]:
     """A restart counts as a success."""
     debts, steps = history.debts, [step for step in history.steps.values() if step.called.kind != "submit"]
     if not has_succeeded:
-        owed = [debts.owed[key] for key in debts.newest_first()]
-        owed += [step.undo for step in history.pending.values() if step.undo and not debts.is_final(step)]
-        if owed:
-            yield (
-                Concern.NOT_UNDONE,
-                f"it has ended without these undos: {_listed([(each.handler, each.body) for each in owed])}",
-            )
+        yield from _not_undone(history)
         yield from half_done(history)
     if twice := [(each.handler, each.body) for each in debts.repeated]:
         yield (
@@ -45,6 +43,36 @@ def loose_ends(history: RunHistory, has_succeeded: bool) -> Iterator[LooseEnd]:
             f"these steps in an except have run in spite of its cancel: {named(spared)}. "
             "If they are new work, start them behind that block",
         )
+
+
+def missing_undos(history: RunHistory) -> list[e.Undo]:
+    """For a run that ends early. Returns them in the order in which they are due."""
+    debts = history.debts
+    of_open_steps = [
+        step.undo
+        for serial, step in history.pending.items()
+        if step.undo and not debts.is_final(step)
+        if step.may_have_run or serial not in history.awaiting_code
+    ]
+    return [*of_open_steps, *(debts.complete(key) or debts.owed[key] for key in debts.newest_first())]
+
+
+def _not_undone(history: RunHistory) -> Iterator[LooseEnd]:
+    """A dead letter is short, so many undos take several."""
+    undos = missing_undos(history)
+    lists: list[str] = []
+    for at, undo in enumerate(undos):
+        text = _listed([(undo.handler, undo.body)])
+        if lists and len(lists[-1]) + len(text) <= _LIST_CHARS_MAX:
+            lists[-1] += f", {text}"
+        elif len(lists) < _LISTS_MAX:
+            lists.append(text)
+        else:
+            lists[-1] += f", and {len(undos) - at:,} more: oncekeeper workflow show {history.run}"
+            break
+    for number, text in enumerate(lists, 1):
+        part = f" (letter {number} of {len(lists)})" if len(lists) > 1 else ""
+        yield Concern.NOT_UNDONE, f"it has ended without these undos{part}: {text}"
 
 
 def _spared_attempts(history: RunHistory) -> list[RunStep]:

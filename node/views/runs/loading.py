@@ -81,11 +81,16 @@ async def read_on(node: LogAtHand, history: RunHistory) -> RunHistory:
 async def history_of(node: LedgerAndLog, run: str) -> RunHistory:
     """Raises ApiError 404."""
     if (history := await find_history(node, run)) is None:
-        standing = node.ledger.describe(parse_id(run))
-        if standing.state == "cancelled" and not standing.is_closed:
+        if was_cancelled_early(node, run):
             raise ApiError(404, f"run {run} was cancelled before it began, so it has no history", "id")
         raise no_run(run)
     return history
+
+
+def was_cancelled_early(node: LedgerAndLog, run: str) -> bool:
+    """Whether the task that would begin this run is cancelled."""
+    standing = node.ledger.describe(parse_id(run))
+    return standing.state == "cancelled" and not standing.is_closed
 
 
 def _read_on(reader: HistoryReader, log: TaskLog) -> bool:

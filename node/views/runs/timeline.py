@@ -17,7 +17,7 @@ from oncekeeper.node.views.task.current_states import current_statuses
 from oncekeeper.node.views.task.texts import when
 from oncekeeper.runs import entries as e
 from oncekeeper.runs.history import RunHistory
-from oncekeeper.runs.loose_ends import named
+from oncekeeper.runs.loose_ends import missing_undos, named
 from oncekeeper.runs.run_step import RunStep
 from oncekeeper.runs.supplied import awaited_step, supply_command
 from oncekeeper.text.cutting import cut_bytes
@@ -74,7 +74,7 @@ class RunAnswer(msgspec.Struct, kw_only=True):
 async def run_page(node: RunsAtHand, run: str, now_ms: int, before: int = 0, limit: int = 200) -> RunAnswer:
     """Raises ApiError 404."""
     history = await history_of(node, run)
-    shown = [(at_ms, entry) for at_ms, entry in history.timeline if _is_shown(entry)]
+    shown = _shown(history)
     end = min(before - 1, len(shown)) if before else len(shown)
     start = max(0, end - limit)
     labels = await _labels(node, history)
@@ -213,6 +213,15 @@ _SHOWN = (
 )  # fmt: skip
 
 
+def _shown(history: RunHistory) -> list[tuple[int, e.Entry | e.Undo]]:
+    """Returns what gets a row, each with its time."""
+    shown: list[tuple[int, e.Entry | e.Undo]] = [each for each in history.timeline if _is_shown(each[1])]
+    if history.state != "succeeded" and history.end is not None:
+        ended_ms = history.timeline[-1][0]
+        shown += [(ended_ms, undo) for undo in missing_undos(history)]
+    return shown
+
+
 def _is_shown(entry: e.Entry) -> bool:
     if isinstance(entry, e.Branched):
         return entry.name.isprintable()  # the mark of a ``together`` block is not
@@ -233,18 +242,22 @@ class _Rows:
             elif isinstance(entry, e.Finished):
                 self._ended_ms[entry.serial] = at_ms
 
-    def row(self, number: int, at_ms: int, entry: e.Entry) -> TimelineRow:
+    def row(self, number: int, at_ms: int, entry: e.Entry | e.Undo) -> TimelineRow:
         row = self._row(entry)
         row.number, row.at = number, when(at_ms)
         return row
 
-    def _row(self, entry: e.Entry) -> TimelineRow:
+    def _row(self, entry: e.Entry | e.Undo) -> TimelineRow:
         history = self._history
         match entry:
             case e.Called():
                 return self._of_step(history.steps[entry.serial])
             case e.UndoCalled():
                 return self._of_step(history.steps[entry.called.serial])
+            case e.Undo():
+                return TimelineRow(
+                    kind="undo", name=entry.handler, state="not done", arguments=_text(entry.body)
+                )
             case e.MadeFinal():
                 return TimelineRow(kind="run", name="made its steps final")
             case e.Undoing():

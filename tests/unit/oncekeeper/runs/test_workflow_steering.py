@@ -190,6 +190,9 @@ def test_a_run_that_was_cancelled_says_so(cluster, shop):
     run.cancel()
     with pytest.raises(UnknownTask, match="was cancelled before it began"):
         run.info()
+    with pytest.raises(Refused, match="nothing to retry: the run was cancelled before it began") as refused:
+        run.retry()
+    assert (refused.type, refused.value.status) == (Refused, 409)
 
 
 def test_a_step_that_has_raised_and_took_effect_is_not_said_to_have_died(cluster, shop):
@@ -251,3 +254,63 @@ def test_a_cancel_has_stopped_the_steps_of_all_children_when_it_returns(cluster,
     assert shop.done == ["b"]
     cluster.resume("default")
     assert (letters(cluster), run.status(), shop.done) == ([], "cancelled", ["b", "undo B"])
+
+
+def test_a_cancelled_run_whose_clean_up_fails_is_not_called_failed(cluster, shop):
+    def code():
+        shop.book("a")
+        try:
+            workflows.receive("never")
+        finally:
+            with workflows.shield():
+                shop.do("unlock")
+
+    shop.broken = {"unlock"}
+    cancelled(cluster, shop.workflow(code))
+    assert sorted(causes(cluster)) == sorted([Concern.RAISED_AFTER_CANCEL, Concern.CLEAN_UP])
+    assert sorted(("it was cancelled" in each, "it has failed" in each) for each in letters(cluster)) == [
+        (False, False),
+        (True, False),
+    ]
+
+
+@pytest.mark.parametrize("broken", ["nothing", "undo A"])
+def test_a_retry_during_a_cancel_says_that_the_cancel_stands(cluster, shop, caplog, broken):
+    shop.broken = {broken}
+    run = shop.workflow(lambda: [shop.book("a"), workflows.receive("never")]).submit()
+    cluster.advance(5)
+    run.cancel()
+    broken == "nothing" or cluster.run_until_idle()
+    run.retry()
+    assert "it was cancelled by a test, and a retry does not take that back" in caplog.text
+
+
+@pytest.mark.parametrize(("count", "are_all_named"), [(15, True), (200, False)])
+def test_a_forced_end_names_each_undo_that_is_missing(cluster, shop, count, are_all_named):
+    texts = [f"seat-{at}." for at in range(count)]
+
+    @shop.app.workflow
+    def child() -> None:
+        for text in texts[1:]:
+            shop.book.submit(text)
+
+    run = shop.workflow(lambda: [shop.book(texts[0]), child(), workflows.receive("never")]).submit()
+    cluster.run_until_idle()
+    run.cancel(force=True)
+    said = "\n".join(letters(cluster))
+    named = [text for text in texts if text in said]
+    assert (named == texts) == are_all_named
+    assert are_all_named or f"and {count - len(named)} more: oncekeeper workflow show {run.id}" in said
+    rows = [row for row in run.info()["timeline"] if (row["kind"], row["state"]) == ("undo", "not done")]
+    assert sorted(row["arguments"] for row in rows) == sorted(
+        f'{{"text":"{text}","result":"{text.upper()}"}}' for text in texts
+    )
+
+
+def test_a_forced_end_asks_for_no_undo_of_a_step_that_a_retry_has_not_started(cluster, shop):
+    shop.broken = {"a"}
+    run = shop.workflow(lambda: shop.book("a")).submit()
+    cluster.run_until_idle()
+    run.retry()
+    run.cancel(force=True)
+    assert (letters(cluster), shop.done) == ([], [])
