@@ -262,8 +262,8 @@ def retry(
     how = _RETRIED.get(answer.get("effect", ""), "tries its function again")
     said = f"run {answer['id']} {how}; to see how that ends: oncekeeper why {answer['id']}"
     notes = [one_line(f"run {answer['id']}: {note}") for note in answer.get("notes", ())]
-    is_misleading = bool(notes) and answer.get("effect") in ("blocked", "waits")
-    tell(answer, json, "\n".join(notes if is_misleading else [*notes, said]))
+    starts_nothing = bool(notes) and answer.get("effect") in ("blocked", "waits")
+    tell(answer, json, "\n".join(notes if starts_nothing else [*notes, said]))
     return FAILED if answer.get("effect") == "blocked" else DONE
 
 

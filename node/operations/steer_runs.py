@@ -242,8 +242,8 @@ class RunSteering:
                 draft.resume(is_retry=True, by=self._by)
 
         history = await append_to(self._node, history, self._now_ms, retry)
-        if said := _cancelled(history):
-            notes.append(f"{said}, and a retry does not take that back")
+        if history.cancellation:
+            notes.append(f"{history.cancellation}, and a retry does not take that back")
         if halt is not None and halt.obstacle:
             notes.append(
                 f"its failed step is not started again, because {halt.obstacle}. It fails again, unless its "
@@ -289,13 +289,6 @@ def _effect_of_retry(halt: e.Halted | None) -> RetryEffect:
     if halt.obstacle:
         return "blocked"
     return "steps" if halt.redo else "function"
-
-
-def _cancelled(history: RunHistory) -> str:
-    """Says who has cancelled the run; "" if nobody has. The cancel of a failed run leaves no CancelAsked."""
-    if history.unwinding is not None and history.unwinding.outcome.state == "cancelled":
-        return history.unwinding.outcome.error
-    return f"it was cancelled by {history.cancel.by}" if history.cancel else ""
 
 
 def _ended(history: RunHistory) -> str:

@@ -138,6 +138,13 @@ class RunHistory:
         return bool(halt and halt.is_failure and self.parent and not (halt.holds_parent or self.cancel))
 
     @property
+    def cancellation(self) -> str:
+        """Says who has cancelled the run; "" if nobody has. The cancel of a failed run leaves no CancelAsked."""
+        if self.unwinding is not None and self.unwinding.outcome.state == "cancelled":
+            return self.unwinding.outcome.error
+        return f"it was cancelled by {self.cancel.by}" if self.cancel else ""
+
+    @property
     def is_opened(self) -> bool:
         return bool(self.opened.birth)
 

@@ -1,6 +1,7 @@
-"""What people are told of the step or undo for whose result a run waits (pure).
+"""What people are told of a halted run, and of the step or undo for whose result it waits (pure).
 
-Their command names its task. Otherwise a second press would count for the next one, which nobody has seen.
+The command that supplies a result names its task. Otherwise a second press would count for the next one, which
+nobody has seen.
 """
 
 from __future__ import annotations
@@ -39,11 +40,12 @@ def supply_command(history: RunHistory, step: RunStep) -> str:
 def letter_of_halt(history: RunHistory) -> str:
     halt = history.halt
     assert halt is not None
+    if not halt.is_failure:
+        return f"the run has stopped: {halt.error}"
+    what = "was cancelled, and its clean-up has failed" if history.cancellation else "has failed"
+    reason = f"the run {what}: {halt.error}"
     if not halt.undo:
-        return f"the run has {'failed' if halt.is_failure else 'stopped'}: {halt.error}"
+        return reason
     undo = history.steps[halt.undo]
     by_hand = f". If you have done {named([undo])} by hand: {supply_command(history, undo)}"
-    return (
-        cut(f"the run has failed: {halt.error}", max(_LETTER_CHARS - len(by_hand), _REASON_CHARS_MIN))
-        + by_hand
-    )
+    return cut(reason, max(_LETTER_CHARS - len(by_hand), _REASON_CHARS_MIN)) + by_hand

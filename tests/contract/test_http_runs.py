@@ -186,3 +186,19 @@ def test_a_worker_cannot_submit_a_turn_through_its_log(call, loop):
     request = e.encode(AppendTasks([Raw(encode_batch(batch))]))
     answer = loop.run(call.post(PATH, data=request, token=role_token(TOKEN, "worker", ["mail"])))
     assert (answer.status, answer.body["field"]) == (400, "handler")
+
+
+def test_a_failed_undo_is_marked_as_done_only_by_its_id(node, call, loop):
+    undo = e.Called(1, "step", "shop.refund", "default", Raw(b'{"order":7}'), is_shielded=True)
+    store(
+        node,
+        "1",
+        e.UndoCalled(undo, (0, 0)),
+        e.Finished(1, e.Conclusion("failed")),
+        e.Halted(2, "the bank is closed", is_failure=True, redo=(1,), undo=1),
+    )
+    step = loop.run(call.get("/v1/runs/1")).body["result_for"]
+    bodies = ({}, {"step": "no id"}, {"step": "5"}, {"step": step}, {"step": step})
+    answers = [loop.run(call.post("/v1/runs/1/retry", {"result": None} | each)) for each in bodies]
+    assert [each.status for each in answers] == [409, 400, 409, 200, 409]
+    assert answers[3].body["notes"] == ['undo shop.refund {"order":7} is marked as done by hand']

@@ -314,3 +314,12 @@ def test_a_forced_end_asks_for_no_undo_of_a_step_that_a_retry_has_not_started(cl
     run.retry()
     run.cancel(force=True)
     assert (letters(cluster), shop.done) == ([], [])
+
+
+def test_the_letter_of_a_failed_undo_says_that_its_run_was_cancelled(cluster, shop):
+    shop.broken = {"undo A"}
+    run = shop.workflow(lambda: [shop.book("a"), workflows.receive("never")]).submit()
+    cluster.advance(5)
+    run.cancel()
+    (letter,) = letters(cluster)
+    assert "the run was cancelled, and its clean-up has failed: shop.unbook has not undone" in letter
