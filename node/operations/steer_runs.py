@@ -222,7 +222,8 @@ class RunSteering:
                     409, "nothing to retry: the run was cancelled before it began", state="cancelled"
                 )
             raise no_run(run)
-        halt, notes = history.halt, []
+        halt = history.halt
+        notes: list[str] = []
         children = [each async for each in self._halted_children(history)]
 
         def retry(draft: Draft) -> None:

@@ -88,7 +88,7 @@ async def run_page(node: RunsAtHand, run: str, now_ms: int, before: int = 0, lim
         parent=began.parent.run if began and began.parent else None, result=outcome and outcome.result,
         error=(outcome.error if outcome else halt.error if halt else "") or None,
         trace=(halt and halt.trace) or (history.unwinding and history.unwinding.trace) or None,
-        needs_result=bool(halt and halt.needs), result_for=awaited and id_text(history.id_of(awaited)),
+        needs_result=bool(halt and halt.needs), result_for=id_text(history.id_of(awaited)) if awaited else None,
         is_cancelling=bool(history.cancel or history.unwinding) and history.end is None,
         is_up_to_parent=history.is_up_to_parent,
         is_over=history.end is not None, values={name: each.value for name, each in history.values.items()},
