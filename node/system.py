@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from oncekeeper.connection.discovery import http_token
+from oncekeeper.connection.discovery import OwnNode, http_token, variables_of_node
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.host.systems import BOOT_CLOCK
 from oncekeeper.log.plugins import plugin_of, ring_of, source_of
@@ -345,6 +345,7 @@ async def run_node(config: NodeConfig) -> int:
     raise_descriptor_limit()
     set_up_logging(config.node_id)
     os.environ["ONCEKEEPER_CLUSTER"] = str(config.cluster_dir)  # for handlers that submit
+    os.environ.update(variables_of_node(config.cluster_id, OwnNode()))
     _log.info("node %s, pid %d, of cluster %s", config.node_id, os.getpid(), config.cluster_id)
     secret, tls = read_secret(config.cluster_dir), load_tls(config)
     node = Node(real_parts(config, secret, tls, umask))

@@ -1,8 +1,8 @@
 """Watches a container's connections: says why it cannot work, and stops it if only a restart can help.
 
 A new password shows only at the next login, while the open connections go on. From the first refusal the container
-claims no more tasks: a worker might be unable to store their results. If the refusal lasts, the container lets its
-tasks end, and exits, so that its platform starts another with the new password.
+claims no more tasks: it could not replace a connection that it loses, and so could not record their ends. If the
+refusal lasts, the container lets its tasks end, and exits, so that its platform starts one with the new password.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from oncekeeper.node.diskless.node import DisklessNode
 
 LOOK_S = 1.0
 LOGIN_S = 20.0
-"""While tasks run, the login is tested so often. Their workers may be refused, and have processes of their own."""
+"""While tasks run, the login is tested so often. The container may need no new connection for days."""
 REFUSED_S = 45.0
 """A shorter refusal may be a mistake that somebody undoes. An exit could then put finished tasks in doubt."""
 _LACKS: Final = {"log": "the task log cannot be reached", "workers": "no worker can start"}

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import logging
 import os
-from collections.abc import Callable
+import secrets
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from typing import Any
 
-from oncekeeper.connection.discovery import http_token, variables_for_workers
+from oncekeeper.connection.discovery import OwnNode, http_token, variables_for_workers, variables_of_node
 from oncekeeper.log.plugins import ring_of
 from oncekeeper.log.postgresql.address import parse_url
 from oncekeeper.log.postgresql.listener import LogListener
 from oncekeeper.log.postgresql.plugin import PLUGIN
 from oncekeeper.message.times import wall_ms
+from oncekeeper.node.cluster.addresses import Address
 from oncekeeper.node.cluster.config import NodeConfig
 from oncekeeper.node.cluster.incarnation import Incarnations
 from oncekeeper.node.cluster.roster import Roster
@@ -32,6 +36,8 @@ from oncekeeper.node.system import parts_with, raise_descriptor_limit, run_until
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.stored.postgresql import TOPIC, PostgresRows
 from oncekeeper.raft.stored.replica import StoredReplica
+
+_log = logging.getLogger("oncekeeper.node")
 
 
 def container_parts(config: NodeConfig, listener: LogListener, history: SharedHistory, umask: int) -> Parts:
@@ -97,6 +103,24 @@ async def run_container(
     server = HttpServer(api, config.http, http_token(secret))
     answerer = Answerer(api, server, listener, parse_url(config.log).schema)
     writer = ReportWriter(api, listener.ask, parse_url(config.log).schema)
-    return await run_until_stopped(
-        node, api, BacklogReporter(node, writer, answerer), lambda _: on_node(node, api)
-    )
+    async with _serving_workers(api):
+        return await run_until_stopped(
+            node, api, BacklogReporter(node, writer, answerer), lambda _: on_node(node, api)
+        )
+
+
+@asynccontextmanager
+async def _serving_workers(api: LocalNodeApi) -> AsyncIterator[None]:
+    """Serves the workers whose login the database refuses. Their token is valid only in this container."""
+    token = secrets.token_hex(32)
+    server = HttpServer(api, Address("127.0.0.1", 0), token)
+    try:
+        port = await server.start()
+    except OSError as error:
+        _log.warning("workers that the database refuses cannot use this container's connections: %s", error)
+    else:
+        os.environ.update(variables_of_node(api.identity.cluster_id, OwnNode(f"127.0.0.1:{port}", token)))
+    try:
+        yield
+    finally:
+        await server.stop()

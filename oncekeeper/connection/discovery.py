@@ -39,6 +39,8 @@ DEV_TERMINAL = "dev.terminal"  # has the path of the terminal in which `dev` run
 SECRET_BYTES = 32
 _HOME_VARIABLE = "_ONCEKEEPER_HOME"
 """A container tells its workers the cluster's id and URL. They must know the id also while the database is away."""
+_NODE_VARIABLE = "_ONCEKEEPER_NODE"
+"""A node tells its workers the cluster's id, and a container also its address and token (``OwnNode``)."""
 
 
 class NodeAddress(msgspec.Struct, frozen=True):
@@ -76,6 +78,13 @@ own_clusters: dict[str, OwnCluster] = {}
 only that cluster takes, at whichever address."""
 
 
+class OwnNode(msgspec.Struct, frozen=True):
+    """The node that has started this process. Both fields are empty if it has a disk: ``cluster.json`` names it."""
+
+    address: str = ""  # HOST:PORT, on loopback
+    token: str = ""
+
+
 class Cluster(msgspec.Struct, frozen=True, kw_only=True):
     """How a client reaches its cluster."""
 
@@ -96,6 +105,8 @@ class Cluster(msgspec.Struct, frozen=True, kw_only=True):
     database: str = ""
     """The URL, without its password, if the cluster is all in PostgreSQL. Then it has no ``urls``, and gets
     ``token``, ``cluster_id`` and ``log`` from ``opened``."""
+    own_node: OwnNode | None = None
+    """Set in a node of the cluster, and in its workers. If the log refuses their login, a node uses it for them."""
 
     @property
     def addresses(self) -> list[str]:
@@ -152,7 +163,7 @@ def find_cluster(
     Raises NoCluster, with the reason, if there is none."""
     place = place_of(given, environ)
     if isinstance(place, DatabasePlace):
-        return _by_database(place.url, environ)
+        return _with_own_node(_by_database(place.url, environ), environ)
     if isinstance(place, tuple):
         found = _by_addresses(place, environ)
         if (own := own_clusters.get(found.token)) is not None:
@@ -165,10 +176,22 @@ def find_cluster(
             f"{above.parent}, or set {CLUSTER_VARIABLE}={above}"
         )
     try:
-        return _by_directory(place or Path(DIRECTORY_DEFAULT).absolute())
+        return _with_own_node(_by_directory(place or Path(DIRECTORY_DEFAULT).absolute()), environ)
     except NoCluster as error:
         error.written = as_written(given, environ)
         raise
+
+
+def _with_own_node(cluster: Cluster, environ: Mapping[str, str] | None) -> Cluster:
+    cluster_id, *node = variable(_NODE_VARIABLE, environ).split(" ", 2)
+    if not cluster_id or cluster_id != cluster.cluster_id:
+        return cluster
+    return msgspec.structs.replace(cluster, own_node=OwnNode(*node))
+
+
+def variables_of_node(cluster_id: str, node: OwnNode) -> dict[str, str]:
+    """Returns what a node adds to its environment, so that its workers find ``Cluster.own_node``."""
+    return {_NODE_VARIABLE: f"{cluster_id} {node.address} {node.token}"}
 
 
 def _by_database(url: str, environ: Mapping[str, str] | None) -> Cluster:

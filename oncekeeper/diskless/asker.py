@@ -193,7 +193,13 @@ class Asker:
             question.failures[taker] = f"{taker}: {reply.refusal().get('error')}"
             self._new.append(question)
 
-    def _fail(self, question: OpenQuestion, why: str, kind: type[ClusterUnreachable] = NoContainer) -> None:
+    def _fail(
+        self,
+        question: OpenQuestion,
+        why: str,
+        kind: type[ClusterUnreachable] = NoContainer,
+        cause: Exception | None = None,
+    ) -> None:
         if question.failures:
             why, kind = (
                 f"no container can serve this ({'; '.join(question.failures.values())})",
@@ -201,6 +207,7 @@ class Asker:
             )
         error = kind(why if question.container or why.startswith(self._name) else f"{self._name}: {why}")
         error.maybe = question.maybe
+        error.__cause__ = cause
         question.reply.set_exception(error)
 
     def _fail_all(self, error: Exception, kind: type[ClusterUnreachable]) -> None:
@@ -209,4 +216,4 @@ class Asker:
         for question in asked:
             question.maybe = True
         for question in (*asked, *new):
-            self._fail(question, str(error), kind)
+            self._fail(question, str(error), kind, error)

@@ -19,6 +19,7 @@ from oncekeeper.diskless.schema import identity_at
 from oncekeeper.encryption.keyring import NO_KEYS
 from oncekeeper.errors import ClusterUnreachable, Refused
 from oncekeeper.log.plugins import ring_of
+from oncekeeper.log.port import is_refused_login
 from oncekeeper.log.postgresql.address import parse_url, unusable
 from oncekeeper.log.postgresql.connection import Connection
 
@@ -115,7 +116,9 @@ class OwnLine:
 class DatabaseClient(ApiClient):
     """A node's address is the name of its container."""
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, own_container: ApiClient | None = None) -> None:
+        """``own_container`` is asked if the database refuses this process's login."""
+        self._own_container = own_container
         line = OwnLine(url)
         super().__init__([], "", None, str(line.address))
         self.asker = Asker(line, self._name)
@@ -135,6 +138,12 @@ class DatabaseClient(ApiClient):
         question = self.asker.ask(ApiRequest(method, path, body, kind), timeout_s)
         try:
             reply = self._reply_to(question, timeout_s)
+        except ClusterUnreachable as error:
+            if self._own_container is None or error.maybe or not is_refused_login(error):
+                raise
+            return self._own_container.ask(
+                method, path, body, kind=kind, timeout_s=timeout_s, connect_s=connect_s, on_lost=on_lost
+            )
         finally:
             for container in question.lost:
                 on_lost(container)

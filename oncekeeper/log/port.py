@@ -115,6 +115,15 @@ class LogMissing(LogUnusable):
     """The directory or server can be reached, but has no log."""
 
 
+class LoginRefused(LogUnusable):
+    """The server runs, but gives this process no new connection. Those that are open may still work."""
+
+
+def is_refused_login(error: BaseException | None) -> bool:
+    """Whether this error is a LoginRefused, or was raised from one."""
+    return error is not None and (isinstance(error, LoginRefused) or is_refused_login(error.__cause__))
+
+
 class Unsent(Exception):
     """The append failed, and nothing was stored."""
 

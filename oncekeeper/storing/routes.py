@@ -1,8 +1,9 @@
 """The ways by which one client reaches its cluster: the task log, and HTTP connections to the nodes.
 
 A client that knows the cluster's data directory or database writes to the log itself, also when all nodes are down.
-In a remote worker it uses the log through a node, so that handlers have the same guarantees there. A client that
-has only addresses has no log, and sends its tasks to a node (posting.py).
+In a remote worker it uses the log through a node, so that handlers have the same guarantees there. A node's own
+workers do the same while the log refuses their login. A client that has only addresses has no log, and sends its
+tasks to a node (posting.py).
 """
 
 from __future__ import annotations
@@ -39,10 +40,11 @@ class ClientRoutes:
         self._connected_to = watch.cluster
         self._is_forking = False
         self._http: ApiClient | None = None
+        self._container: ApiClient | None = None
         self.log: LogHandle | None = None
         cluster, writer = watch.cluster, None
         if plugin is not None:
-            self.log = LogHandle(plugin, watch)
+            self.log = LogHandle(plugin, watch, None if cluster.own_node is None else self._nodes_log)
             if IS_LINUX and cluster.directory is not None:
                 writer = WriterLink(cluster.directory, cluster.cluster_id)
         elif cluster.own is not None:
@@ -80,9 +82,25 @@ class ClientRoutes:
             if database := self._watch.cluster.database:
                 from oncekeeper.diskless.client import DatabaseClient
 
-                http = self._http = self._http or DatabaseClient(database)
+                http = self._http = self._http or DatabaseClient(database, self._own_container())
                 return http
         return self._connect()
+
+    def _nodes_log(self) -> TaskLog:
+        """The caller holds ``lock``, so no fork comes between."""
+        from oncekeeper.storing.remote_log import (
+            WorkersTableLog,  # not at the top: few processes ever need it
+        )
+
+        return cast(TaskLog, WorkersTableLog(lambda: self._own_container() or self._connect()))
+
+    def _own_container(self) -> ApiClient | None:
+        from oncekeeper.connection.api_client import ApiClient  # the callers have imported it
+
+        node = self._watch.cluster.own_node
+        if self._container is None and node is not None and node.address:
+            self._container = ApiClient([node.address], node.token, None, "this container")
+        return self._container
 
     def _connect(self) -> ApiClient:
         """Does ``nodes`` once its module is imported. A caller that holds ``lock`` must use this, because a fork
@@ -124,7 +142,7 @@ class ClientRoutes:
 
     def close(self) -> None:
         with self.lock:
-            for part in (self.committer, self.log, self._http):
+            for part in (self.committer, self.log, self._http, self._container):
                 if part is not None:
                     part.close()
             self._http = None

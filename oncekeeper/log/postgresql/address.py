@@ -7,7 +7,9 @@ import psycopg
 from psycopg.conninfo import conninfo_to_dict
 
 from oncekeeper.errors import LogUnusable
+from oncekeeper.log.port import LoginRefused
 from oncekeeper.log.postgresql.provider_urls import secrets_of
+from oncekeeper.log.postgresql.server_record import REFUSALS, Hindrance, hindrance_of
 from oncekeeper.log.postgresql.urls import is_clear, split_schema
 
 
@@ -44,4 +46,5 @@ def parse_url(url: str, called: str = "log") -> PostgresAddress:
 
 
 def unusable(address: PostgresAddress, error: psycopg.Error) -> LogUnusable:
-    return LogUnusable(f"{address}: {' '.join(str(error).split())}")
+    kind = LoginRefused if hindrance_of(error) in (*REFUSALS, Hindrance.FULL) else LogUnusable
+    return kind(f"{address}: {' '.join(str(error).split())}")

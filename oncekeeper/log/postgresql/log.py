@@ -32,7 +32,7 @@ from oncekeeper.log.delay_table import OFFSETS, SHIFT, Database, Row
 from oncekeeper.log.other_writers import OtherWriters
 from oncekeeper.log.port import READ_ITEMS_MAX, Appended, Item, ParkedTask, TaskResult, UnknownAppend, Unsent
 from oncekeeper.log.postgresql import quick_append
-from oncekeeper.log.postgresql.address import PostgresAddress
+from oncekeeper.log.postgresql.address import PostgresAddress, unusable
 from oncekeeper.log.postgresql.connection import NOT_PREPARED, Connection
 from oncekeeper.log.postgresql.lives import STANDS, Lives, Seen, follow_life
 from oncekeeper.log.postgresql.rush import COVERED_S, RUSH, Rush
@@ -109,7 +109,7 @@ class PostgresLog(TableRunLog):
                 connection.raw.close()
             if isinstance(error, LogUnusable):
                 raise
-            raise LogUnusable(self._text(error)) from error
+            raise unusable(self.address, error) from error
         self._connection = connection
         return connection
 
