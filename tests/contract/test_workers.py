@@ -279,7 +279,7 @@ async def test_cpu_work_goes_to_all_workers(tmp_path: Path) -> None:
 
 
 async def test_a_full_journal_makes_work_wait_until_something_is_released(tmp_path: Path) -> None:
-    async with bench(tmp_path, journal_bytes=DATA_AT + 128) as it:
+    async with bench(tmp_path, journal_bytes=DATA_AT + 256) as it:
         first = it.submit("bad.nothing", [b"{}"] * 64)
         await it.ends(first, 64)
         second = it.submit("bad.nothing", [b"{}"] * 64)

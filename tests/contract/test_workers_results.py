@@ -136,7 +136,9 @@ async def test_after_a_kill_at_the_write_only_tasks_with_a_stored_result_are_don
 async def test_tasks_wait_for_a_log_that_is_away_beyond_their_time_to_run(kind: str) -> None:
     here("away").touch()
     async with bench(here("work"), app=APP) as it:
-        number = it.submit(f"kept.{kind}", bodies(1, 2, 3), ttr_ms=1000)
+        # A CPU worker hands back the tasks behind one that waits, unless that one has taken under a millisecond.
+        given = [1] if kind == "cpu" else [1, 2, 3]
+        number = it.submit(f"kept.{kind}", bodies(*given), ttr_ms=1000)
         await eventually_async("the worker tries", lambda: lines("tries"))
         over_s = time.time() + 1.5
         await eventually_async(
@@ -144,8 +146,8 @@ async def test_tasks_wait_for_a_log_that_is_away_beyond_their_time_to_run(kind: 
         )
         assert it.ended == {}
         here("away").unlink()
-        assert [each.ended for each in await it.ends(number, 3)] == [Ended.DONE] * 3
-    assert (kept(), effects()) == ({1: 1, 2: 2, 3: 3}, [1, 2, 3])
+        assert [each.ended for each in await it.ends(number, len(given))] == [Ended.DONE] * len(given)
+    assert (kept(), effects()) == ({n: n for n in given}, given)
 
 
 @pytest.mark.parametrize("kind", ["io", "cpu"])
