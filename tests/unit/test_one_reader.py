@@ -17,7 +17,8 @@ from tests.support.imports import sources
 
 ROOT = Path(__file__).parents[2]
 # Variables that Python, shells or we ourselves set. Nobody types them.
-_OTHERS_VARIABLES = "PWD|PATH|PYTHON[A-Z]+|ENVIRONMENT_VARIABLE|BOOT_ID_VARIABLE"
+# Others read these, so we must see them unchanged.
+_OTHERS_VARIABLES = "PWD|PATH|PYTHON[A-Z]+|PGSERVICE|PGPASSWORD|ENVIRONMENT_VARIABLE|BOOT_ID_VARIABLE"
 _TESTED_FOR = ("PYTEST_VERSION", "_ONCEKEEPER_COMPLETE")
 
 

@@ -194,7 +194,7 @@ class ServerConnection(psycopg.Connection[TupleRow]):
         must_write = given.get("target_session_attrs", "read-write") in ("read-write", "primary")
         if must_write:
             # Only libpq knows the hosts of a service file, so it must choose among them.
-            has_service = "service" in given or "PGSERVICE" in os.environ
+            has_service = "service" in given or os.environ.get("PGSERVICE") is not None
             given["target_session_attrs"] = "read-write" if has_service else "any"
         failures: list[psycopg.Error] = []
         for host in conninfo_attempts(given):
