@@ -17,7 +17,6 @@ from oncekeeper.errors import InvalidTask, OncekeeperError, RunCancelled, StepFa
 from oncekeeper.handle import Handle
 from oncekeeper.message.envelope import EPOCH, MS, TIME_MS_MAX
 from oncekeeper.message.times import Duration, duration_ms
-from oncekeeper.runs.blocks import SagaBlock, ShieldBlock
 from oncekeeper.runs.entries import Receiving, Slept
 from oncekeeper.runs.function_call import FunctionCall
 from oncekeeper.runs.workflow import Workflow
@@ -209,19 +208,20 @@ def settled(name: str, /) -> None:
 def saga() -> AbstractContextManager[None, None]:
     """Returns a ``with`` block that undoes its own steps if an error leaves it, and then raises that error. If it
     ends well, its steps are undone with those of the run. While it undoes, the run's other coroutines wait."""
-    return SagaBlock(_call("saga").undo_block)
+    return _call("saga").saga()
 
 
 def commit() -> None:
     """Makes the steps that the run has started so far final, so that nothing undoes them. Inside of ``saga()``,
-    that holds only for the steps of that block. Raises RunCancelled if a cancel has come first."""
+    that holds only for the steps of that block. It leaves out the blocks that are open in other coroutines.
+    Raises RunCancelled if a cancel has come first."""
     _call("commit").commit()
 
 
 def shield() -> AbstractContextManager[None, None]:
     """Returns a ``with`` block that no cancel enters: neither that of the run, nor one of asyncio from outside. Its
     steps, children and waits go on to their ends. It is for clean-ups in ``except`` and ``finally``."""
-    return ShieldBlock(_call("shield").replay.cancels.strand)
+    return _call("shield").shield()
 
 
 # --- what others see --------------------------------------------------------------------------------------------

@@ -33,6 +33,7 @@ from oncekeeper.runs import events
 from oncekeeper.runs.draft import Draft
 from oncekeeper.runs.history import RunHistory
 from oncekeeper.runs.loose_ends import failed_clean_ups
+from oncekeeper.runs.overtaking import obstacle_in_parents
 from oncekeeper.runs.restores import birth_of
 from oncekeeper.runs.run_step import RunStep
 from oncekeeper.worker.messages import HandlerInfo
@@ -225,6 +226,9 @@ class RunSteering:
         halt = history.halt
         notes: list[str] = []
         children = [each async for each in self._halted_children(history)]
+        obstacle = ""
+        if history.parent is not None:
+            obstacle = await self._node.with_log(partial(obstacle_in_parents, history.parent))
 
         def retry(draft: Draft) -> None:
             history, halt = draft.history, draft.history.halt
@@ -240,6 +244,9 @@ class RunSteering:
                 draft.tell(events.WakeUp(repairs=halt is None))
             else:
                 _refuse_failed_child(history, "retry")
+                if obstacle and history.must_heed_parents:
+                    why = f"cannot retry: {obstacle}. To give it up: oncekeeper workflow cancel {run}"
+                    raise ApiError(409, why, state=history.state)
                 draft.resume(is_retry=True, by=self._by)
 
         history = await append_to(self._node, history, self._now_ms, retry)

@@ -22,6 +22,12 @@ def sagas_here() -> tuple[SagaBlock, ...]:
     return _sagas.get()
 
 
+def end_if_outlived() -> None:
+    """Ends an asyncio task that was created in a saga which is undone by now."""
+    if not open_shields() and any(each.is_undone for each in sagas_here()):
+        raise asyncio.CancelledError
+
+
 class ShieldBlock:
     """A block that no cancel enters. ``strand`` returns the running asyncio task."""
 
@@ -51,23 +57,25 @@ class ShieldBlock:
 
 class SagaBlock:
     """A block that undoes its own steps if it raises. ``undo`` does that, and returns False if the error is none
-    of the function's."""
+    of the function's. While the block is open, it is among ``open_sagas``."""
 
-    def __init__(self, undo: Callable[[BaseException, tuple[int, ...]], bool]) -> None:
+    def __init__(
+        self, undo: Callable[[BaseException, tuple[int, ...]], bool], open_sagas: set[SagaBlock]
+    ) -> None:
         self.steps: list[int] = []
-        self.is_open = False
         self.is_undone = False
+        self._open_sagas = open_sagas
         self._undo = undo
         self._outer: tuple[SagaBlock, ...] = ()
 
     def __enter__(self) -> None:
-        self.is_open = True
+        self._open_sagas.add(self)
         self.is_undone = False
         self.steps = []
         self._outer = _sagas.get()
         _sagas.set((*self._outer, self))
 
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
-        self.is_open = False
+        self._open_sagas.discard(self)
         _sagas.set(self._outer)
         self.is_undone = error is not None and self._undo(error, tuple(self.steps))

@@ -11,7 +11,7 @@ undos that are *done*, until such a call or a debt of its parent has been set of
 from __future__ import annotations
 
 import copy
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 import msgspec
@@ -23,7 +23,7 @@ DONE_MAX: Final = 1_000
 DONE_BYTES_MAX: Final = 1 << 18
 """A run remembers so many undos that are done, and passes on so many bytes of them. The newest ones count."""
 
-_OF_PARENT: Final = "^"
+OF_PARENT: Final = "^"
 _fields_of = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
@@ -34,6 +34,8 @@ class RunDebts:
         """The serial of the last step that was started to pay a debt."""
         self.final_serial = 0
         """The steps up to this one are final."""
+        self.left_out = frozenset[int]()
+        """But not these, whose blocks were open in other coroutines."""
         self.final_earlier: tuple[e.Undo, ...] = ()
         """The undos from before the last restart that a commit has dropped."""
         self.is_declared = bool(self.owed)
@@ -75,8 +77,8 @@ class RunDebts:
         serial = step.called.serial
         for done in step.finished.outcome.done:
             if done.is_spent:
-                self.spend(done.name.removeprefix(_OF_PARENT))
-            elif not done.name.startswith(_OF_PARENT):
+                self.spend(done.name.removeprefix(OF_PARENT))
+            elif not done.name.startswith(OF_PARENT):
                 self._hear(msgspec.structs.replace(done, name=f"{serial}/{done.name}"), serial)
         if (offer := step.offer) is not None and step.took_effect and step.repays is None:
             self.remember(e.DoneUndo(str(serial), offer.handler, offer.body, by_hand=True))
@@ -109,7 +111,7 @@ class RunDebts:
 
     def spend(self, name: str) -> None:
         """From now on, a call of this undo is no repetition."""
-        if not name.startswith(_OF_PARENT):
+        if not name.startswith(OF_PARENT):
             self.done.pop(name, None)
         elif name in self.done:
             self.done[name] = msgspec.structs.replace(self.done[name], is_spent=True)
@@ -146,15 +148,14 @@ class RunDebts:
     def retried(self, step: RunStep) -> None:
         self.owed.pop((step.called.serial, 0), None)
 
-    def commit(self, serials: Collection[int] | None, last_serial: int) -> None:
-        """``serials``: None for all steps so far."""
-        self.is_declared = True
-        if serials is None:
+    def commit(self, made: e.MadeFinal, last_serial: int) -> None:
+        if made.steps is None:
             self.final_serial = last_serial
+            self.left_out = frozenset(made.left_out)
             self.final_earlier += tuple(undo for key, undo in self.owed.items() if not key[0])
-            self.owed.clear()
+            self.owed = {key: undo for key, undo in self.owed.items() if key[0] in self.left_out}
             return
-        for serial in serials:
+        for serial in made.steps:
             step = self._steps[serial]
             step.is_settled = True
             for at in range(len(step.finished.outcome.undos) or 1) if step.finished else ():
@@ -163,7 +164,8 @@ class RunDebts:
     # --- questions ----------------------------------------------------------------------------------------------
 
     def is_final(self, step: RunStep) -> bool:
-        return step.is_settled or step.called.serial <= self.final_serial
+        serial = step.called.serial
+        return step.is_settled or (serial <= self.final_serial and serial not in self.left_out)
 
     def paid(self) -> Iterator[e.DoneUndo]:
         """Yields the undos that a call by hand would repeat, the newest first."""
@@ -172,7 +174,7 @@ class RunDebts:
     def inheritance(self) -> tuple[e.DoneUndo, ...]:
         """Returns what a child that starts now must know of the undos that are done."""
         return tuple(
-            msgspec.structs.replace(each, name=_OF_PARENT + each.name)
+            msgspec.structs.replace(each, name=OF_PARENT + each.name)
             for each in self.to_pass_on()
             if not (each.by_hand or each.is_spent)
         )

@@ -69,6 +69,7 @@ class Draft:
 
     def add(self, entry: e.Entry) -> None:
         halt = self.history.halt
+        was_declared = self.history.debts.is_declared
         self.entries.append(entry)
         self._texts.append(text := e.encode(entry))
         self._size += len(text)
@@ -76,6 +77,18 @@ class Draft:
         self.history.apply(entry, self.now_ms)
         self._has_summary |= isinstance(entry, _CHANGE_THE_STATE)
         self._tasks += self._tasks_for(entry, halt)
+        if self.history.debts.is_declared and not was_declared:
+            self._harden_cancel()
+
+    def _harden_cancel(self) -> None:
+        """A cancel that came before the run's first declaration gets the rule that it would have got after that."""
+        cancel = self.history.cancel
+        if (
+            cancel is not None
+            and cancel.rule == "once"
+            and not (cancel.spares_steps or self.history.unwinding)
+        ):
+            self.add(replace(cancel, rule="always", number=cancel.number + 1))
 
     def resume(self, is_retry: bool = False, by: str = "") -> None:
         """Ends the present halt, if there is one."""

@@ -149,6 +149,8 @@ class Called(_Entry, frozen=True):
     """It has no task, because it would repeat the DoneUndo with this name."""
     inherits: bool = False
     """A child that must know, before it begins, which undos the run has done."""
+    undoes_a_task: bool = False
+    """Its handler is the undo of another one."""
 
 
 class Slept(_Entry, frozen=True):
@@ -189,9 +191,10 @@ class GotCancel(_Entry, frozen=True):
 
 
 class MadeFinal(_Entry, frozen=True):
-    """These steps are final; without ``steps``, all so far."""
+    """These steps are final; without ``steps``, all so far that are not ``left_out``."""
 
     steps: tuple[int, ...] | None = None
+    left_out: tuple[int, ...] = ()
 
 
 class Undoing(_Entry, frozen=True):
@@ -228,6 +231,10 @@ class Emitted(_Entry, frozen=True):
 
 
 # --- undos and retries ------------------------------------------------------------------------------------------
+
+
+class Declared(_Entry, frozen=True):
+    """The run's code has an undo, a ``shield``, a ``saga`` or a ``commit``. So it is none of release 0.3.0."""
 
 
 class Undoable(_Entry, frozen=True):
@@ -347,7 +354,7 @@ class Blocked(_Entry, frozen=True):
 class CancelAsked(_Entry, frozen=True):
     """Its ``rule`` says where the function gets RunCancelled. No cancel enters a shield.
 
-    - "always", if the run has declared an undo or a shield: at each step and wait.
+    - "always", if the run has Declared, or has undos of a child: at each step and wait.
     - "once", for all other runs: once in each strand, and not at a step in an ``except`` or a ``finally``.
     - "0.3.0": like "once", as the workers of that release do it.
     """
@@ -440,7 +447,7 @@ class RunEnded(_Entry, frozen=True):
 Arrival = Finished | Arrived | Rang
 Wait = Called | Slept | Receiving
 Decision = Wait | Took | Woke | GotCancel | Recorded | Branched | ValueSet | Emitted | MadeFinal | Undoing
-AboutUndos = Undoable | Repays | MayRepayParent | Inherited | UndoCalled | Undone | Unwinding
+AboutUndos = Declared | Undoable | Repays | MayRepayParent | Inherited | UndoCalled | Undone | Unwinding
 Entry = (
     Arrival | Decision | Opened | Began | Armed | Blocked | CancelAsked | Halted | FailureTold
     | Resumed | Restarted | RunEnded | AboutUndos | Flagged | CodeFits | Reopening | Reopened | ChildFreed

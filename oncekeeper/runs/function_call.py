@@ -16,9 +16,10 @@ from oncekeeper.errors import InvalidHandler
 from oncekeeper.handlers import Handler
 from oncekeeper.raised.reading import encodable, one_line
 from oncekeeper.runs import entries as e
-from oncekeeper.runs.blocks import sagas_here
+from oncekeeper.runs.blocks import SagaBlock, ShieldBlock, end_if_outlived, sagas_here
 from oncekeeper.runs.cancels import Doing
 from oncekeeper.runs.concerns import Concern
+from oncekeeper.runs.declarations import has_declaration
 from oncekeeper.runs.function_end import ERROR_CHARS_MAX, Ending, FunctionEnd, RestartAsked
 from oncekeeper.runs.function_thread import Abandoned
 from oncekeeper.runs.history import VALUE_BYTES_MAX, VALUES_MAX, RunHistory
@@ -41,6 +42,7 @@ class FunctionCall:
         self.replay = RunReplay(history, self._call_function)
         self.steps = RunSteps(self.replay, self.timer_for, self.until)
         self._watch = watch
+        self._open_sagas: set[SagaBlock] = set()
         self._loop: WorkflowLoop | None = None
         self._ending: Ending | None = None
 
@@ -136,10 +138,26 @@ class FunctionCall:
 
         self.replay.decide(e.Emitted, lambda _: True, make)
 
+    def shield(self) -> ShieldBlock:
+        self.replay.declare()
+        return ShieldBlock(self.replay.cancels.strand)
+
+    def saga(self) -> SagaBlock:
+        self.replay.declare()
+        return SagaBlock(self.undo_block, self._open_sagas)
+
     def commit(self) -> None:
-        saga = next((each for each in reversed(sagas_here()) if each.is_open), None)
-        steps = None if saga is None else tuple(saga.steps)
-        self.replay.begin(e.MadeFinal, lambda _: True, lambda _: e.MadeFinal(steps), "wait")
+        end_if_outlived()
+        self.replay.declare()
+        self.replay.begin(e.MadeFinal, lambda _: True, lambda _: self._made_final(), "wait")
+
+    def _made_final(self) -> e.MadeFinal:
+        """A block that is open in another coroutine may still raise, so it keeps its undos."""
+        around = [each for each in sagas_here() if each in self._open_sagas]
+        of_others = {serial for each in self._open_sagas.difference(around) for serial in each.steps}
+        if not around:
+            return e.MadeFinal(left_out=tuple(sorted(of_others)))
+        return e.MadeFinal(tuple(serial for serial in around[-1].steps if serial not in of_others))
 
     def undo_block(self, error: BaseException, steps: tuple[int, ...]) -> bool:
         """Waits until these steps are undone. Returns False if the error does not call for that."""
@@ -165,6 +183,8 @@ class FunctionCall:
         assert self.history.began is not None
         inherited.workflow.set(self)
         arguments = arguments_of(self.replay, self.handler.signature, bytes(self.history.began.body))
+        if has_declaration(self.handler.function):
+            self.replay.declare()
         if self._watch is not None:
             self._watch(self)
         try:

@@ -19,6 +19,7 @@ from oncekeeper.raised.reading import encodable, one_line, single
 from oncekeeper.runs import entries as e
 from oncekeeper.runs.concerns import Concern
 from oncekeeper.runs.loose_ends import failed_clean_ups, half_done, named, unsure_steps
+from oncekeeper.runs.overtaking import Overtaking, has_started
 from oncekeeper.runs.replay import RunReplay
 from oncekeeper.runs.run_step import RunStep
 from oncekeeper.runs.steps import RunSteps
@@ -107,6 +108,7 @@ class FunctionEnd:
         )
         cancels = self._replay.cancels
         has_got_it = cancels.is_lasting and bool(cancels.raises or self.restart)
+        has_got_it |= history.cancel.rule == "always" and bool(cancels.raises)  # before it was hardened
         return bool(self._errors or has_gap or history.debts.owed or has_got_it)
 
     def _flag_half_done(self) -> None:
@@ -180,11 +182,12 @@ class FunctionEnd:
         if error is None:
             error = self._steps.failure_of(unseen[0])
             remark = ", and it never asked for that result"
-        redo = self._repeatable(unseen)
+        overtaking = Overtaking(history, self._replay.news)
+        redo = tuple(step.called.serial for step in self._repeatable(unseen) if not overtaking.obstacle(step))
         culprit = self._steps.step_of(error)
         obstacle = ""
         if culprit is not None and culprit.called.serial not in redo and not is_undone:
-            obstacle = self._obstacle(culprit)
+            obstacle = self._obstacle(culprit, overtaking)
             remark += f" (a retry will not repeat that step, because {obstacle})"
         kind = f"{type(error).__module__}.{type(error).__qualname__}"
         text = str(error) if isinstance(error, StepFailed | UnencodableResult) else one_line(error)
@@ -197,7 +200,7 @@ class FunctionEnd:
             obstacle=obstacle,
         )  # fmt: skip
 
-    def _obstacle(self, step: RunStep) -> str:
+    def _obstacle(self, step: RunStep, overtaking: Overtaking) -> str:
         """Returns why this failed step is not repeatable."""
         assert step.finished is not None
         history = self._history
@@ -209,28 +212,25 @@ class FunctionEnd:
         act = next(filter(self._is_act, history.decisions[seen_at:]), None)
         if isinstance(act, e.Undoing):
             return "a saga() has undone steps that it may need"
+        if obstacle := overtaking.obstacle(step):
+            return obstacle
         if isinstance(act, e.Called):
-            return f"the run has started {act.handler} since, which may have undone its purpose"
+            return has_started(act)
         return "the run has acted on a failure since"
 
-    def _repeatable(self, unseen: Sequence[RunStep]) -> tuple[int, ...]:
-        """Returns the failed steps that a retry starts again.
-
-        If the function has acted after it saw a failure, it may have undone the purpose of each step that it had
-        started by then. A clean-up may have done that to a step whose end it has not waited for."""
+    def _repeatable(self, unseen: Sequence[RunStep]) -> list[RunStep]:
+        """Returns the failed steps that the function has not answered. If it has acted after it saw a failure, it
+        may have undone the purpose of each step that it had started by then, and no retry can take that back."""
         history, seen = self._history, self._steps.seen_failures
         acted = max((at for at, each in enumerate(history.decisions, 1) if self._is_act(each)), default=0)
         answered = max((at for at in seen.values() if at < acted), default=0)
-        cleaned = max((step.position for step in history.steps.values() if step.is_clean_up), default=0)
-        steps = [step for step in unseen if step.is_clean_up or step.position > cleaned]
-        steps += [history.steps[serial] for serial in seen]
-        return tuple(
-            step.called.serial
-            for step in steps
+        return [
+            step
+            for step in (*unseen, *(history.steps[serial] for serial in seen))
             if step.position > answered
             and _may_repeat(step)
             and not (history.cancel and self._is_before_cancel(step))
-        )
+        ]
 
     def _is_act(self, decision: e.Decision) -> bool:
         if isinstance(decision, e.Undoing):

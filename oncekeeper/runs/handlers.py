@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -28,6 +29,7 @@ from oncekeeper.runs import events
 from oncekeeper.runs.attempts import may_have_run
 from oncekeeper.runs.draft import DAY_MS
 from oncekeeper.runs.names import HALTED, MESSAGE, TURN, letter_key, parent_in
+from oncekeeper.runs.overtaking import obstacle_in_parents
 from oncekeeper.runs.run_engine import RunEngine
 from oncekeeper.runs.run_job import LetterRan, OutcomeNeeded, RunTurn
 from oncekeeper.runs.steps import check_size
@@ -130,12 +132,16 @@ class WorkflowHandler(Handler):
     async def _halted(
         self, run: str, birth: str, halt: int, key: str = "", flag: str = "", cause: str = ""
     ) -> None:
-        """``key``: that of the run, for people."""
+        """``key``: that of the run."""
         if flag:
             error = GiveUp(f"run {run}: {flag}")
             error.oncekeeper_cause = cause  # type: ignore[attr-defined]
             raise error
-        await self._take(run, birth, LetterRan(halt))
+        obstacle = ""
+        if (parent := parent_in(key)) is not None:
+            ask = partial(obstacle_in_parents, parent)
+            obstacle = await _threads.call(_client_of(current_task()).with_log, ask)
+        await self._take(run, birth, LetterRan(halt, obstacle))
 
     async def _take(
         self,

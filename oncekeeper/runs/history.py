@@ -138,6 +138,12 @@ class RunHistory:
         return bool(halt and halt.is_failure and self.parent and not (halt.holds_parent or self.cancel))
 
     @property
+    def must_heed_parents(self) -> bool:
+        """Whether a retry would go on with work for a parent, and not only undo or clean up."""
+        halt = self.halt
+        return bool(self.parent and halt and halt.is_failure and not (halt.undo or self.cancellation))
+
+    @property
     def cancellation(self) -> str:
         """Says who has cancelled the run; "" if nobody has. The cancel of a failed run leaves no CancelAsked."""
         if self.unwinding is not None and self.unwinding.outcome.state == "cancelled":
@@ -268,7 +274,7 @@ class RunHistory:
             case e.Called():
                 self._begin_step(entry, at_ms, len(self.decisions))
             case e.MadeFinal():
-                self.debts.commit(entry.steps, self.serial)
+                self.debts.commit(entry, self.serial)
             case e.Undoing():
                 self.undoing = entry
                 self.undone_steps.update(
@@ -309,7 +315,6 @@ class RunHistory:
     def _begin_step(self, called: e.Called, at_ms: int, position: int) -> RunStep:
         self.serial = called.serial
         step = self.steps[called.serial] = self.pending[called.serial] = RunStep(called, at_ms, position)
-        self.debts.is_declared |= called.is_shielded
         if called.gets_cancel:
             step.cancel = self.cancel
             step.is_held = True
@@ -330,6 +335,7 @@ class RunHistory:
         step = self.steps[finished.serial]
         step.finished = finished
         step.order = len(self.timeline)
+        step.ended_position = len(self.decisions)
         step.mark = max(step.mark, finished.mark)
         step.may_have_run |= finished.outcome.may_have_run
         self.pending.pop(finished.serial, None)
@@ -340,6 +346,8 @@ class RunHistory:
 
     def _note_undo(self, entry: e.AboutUndos, at_ms: int) -> None:
         match entry:
+            case e.Declared():
+                self.debts.is_declared = True
             case e.Undoable():
                 self.debts.declare(self.steps[entry.serial], entry.undo)
             case e.Repays():
@@ -377,6 +385,8 @@ class RunHistory:
             taken_back = self.decisions[failure.position :]
             self.streamed.update(bytes(each.value) for each in taken_back if isinstance(each, e.Emitted))
         del self.decisions[failure.position :]
+        for step in self.steps.values():
+            step.ended_position = min(step.ended_position, failure.position)
         for serial in failure.redo:
             step = self.pending[serial] = self.steps[serial]
             self.failed.pop(serial, None)

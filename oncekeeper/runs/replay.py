@@ -59,6 +59,8 @@ class RunReplay:
         """The open ``together`` block (oncekeeper/runs/step_block.py)."""
         self.moment = "start"
         """Names the last wait that has ended, alike in each replay. No time passes between two moments."""
+        self.news: list[int] = []
+        """The positions at which a message or a time has ended a wait."""
         self._branches: dict[str, bool] = {}
         self._marks_checked = 0  # a position
 
@@ -111,6 +113,11 @@ class RunReplay:
         if self.thread.is_abandoned:
             self.thread.unwind()
         self.draft.add(entry)
+
+    def declare(self) -> None:
+        """Notes that the code says what undoes."""
+        if not self.history.debts.is_declared:
+            self.add(e.Declared())
 
     def flag(self, concern: Concern, text: str) -> None:
         if not self.thread.is_abandoned:
@@ -200,6 +207,8 @@ class RunReplay:
         """Returns those of the waits that are over; none if the function has learnt of a cancellation instead."""
         self.refuse_in_block()
         over = self._next_over(waits, may_cancel, most)
+        if not all(isinstance(each, e.Called) for each in over):
+            self.news.append(self.position)
         # After a retry, the same wait ends at the same position once more.
         ended = (f"{each.serial}{'!' * self._has_failed(each)}" for each in over[:1])
         self.moment = " ".join([str(self.position), *ended])

@@ -47,6 +47,8 @@ class LetterRan(NamedTuple):
     """The task that reports the Halted with this serial runs."""
 
     halt: int
+    obstacle: str = ""
+    """What ``obstacle_in_parents`` says."""
 
 
 class RunTurn(msgspec.Struct, eq=False):
@@ -237,10 +239,11 @@ class RunJob:
                 draft.resume(is_retry=True, by="its parent")
             case events.WakeUp(gives_up=serial) if halt and halt.serial == serial and history.is_up_to_parent:
                 draft.end(e.Conclusion("failed", e.NULL, halt.error, halt.error_class))
-            case LetterRan(serial) if halt is not None and halt.serial == serial and halt.is_failure:
+            case LetterRan(serial, obstacle) if halt and halt.serial == serial and halt.is_failure:
+                is_blocked = bool(obstacle) and history.must_heed_parents
                 if not history.is_reported:
                     draft.add(e.FailureTold())
-                elif turn.attempt == 1:  # only a person's retry begins at 1 again
+                elif turn.attempt == 1 and not is_blocked:  # only a person's retry begins at 1 again
                     draft.resume(is_retry=True, by="the retry of its dead letter")
 
     def _step_ended(self, turn: RunTurn, serial: int, draft: Draft, results: Mapping[TaskId, bytes]) -> None:

@@ -24,6 +24,8 @@ class RunStep(msgspec.Struct, eq=False):
     finished: e.Finished | None = None
     order: int = 0
     """Steps that have ended later have higher numbers."""
+    ended_position: int = 0
+    """How many decisions the function had made when it ended."""
     mark: int = 0
     """The highest ``Finished.mark`` so far."""
     cancel: e.CancelAsked | None = None
@@ -57,6 +59,11 @@ class RunStep(msgspec.Struct, eq=False):
     @property
     def is_clean_up(self) -> bool:
         return self.called.is_undo or self.called.is_shielded
+
+    @property
+    def is_an_undo(self) -> bool:
+        """Whether it is a declared one, called by the run or by hand."""
+        return self.called.undoes_a_task or self.repays is not None
 
     @property
     def is_stopped(self) -> bool:

@@ -27,7 +27,7 @@ from oncekeeper.handle import Handle, Handles, TaskClient
 from oncekeeper.handlers import Handler
 from oncekeeper.message.validation import check_key
 from oncekeeper.runs import entries as e
-from oncekeeper.runs.blocks import open_shields, sagas_here
+from oncekeeper.runs.blocks import end_if_outlived, open_shields, sagas_here
 from oncekeeper.runs.handwritten import is_cleaning_up, is_fallback
 from oncekeeper.runs.history import VALUE_BYTES_MAX
 from oncekeeper.runs.recorded_values import result_of
@@ -128,14 +128,13 @@ class RunSteps:
                 is_cleaning_up(), is_shielded=bool(open_shields()),
                 gets_cancel=kind == "child" and replay.cancels.is_put_off, is_fallback=is_fallback(),
                 done_by=done_before(replay.history, handler, body),
-                inherits=kind == "child" and any(replay.history.debts.paid()),
+                inherits=kind == "child" and any(replay.history.debts.paid()), undoes_a_task=handler.is_an_undo,
             )  # fmt: skip
 
         def start() -> bytes:
-            if not open_shields() and any(each.is_undone for each in sagas_here()):
-                raise asyncio.CancelledError  # a task has outlived its block
+            end_if_outlived()
             if handler.undo is not None and kind != "submit":
-                self._harden_cancel()
+                replay.declare()
             loss = self._loss(handler, options, body)
             step = replay.history.steps[replay.begin(e.Called, fits, make, "step", loss).serial]
             for saga in sagas_here() if kind != "submit" else ():
@@ -145,12 +144,6 @@ class RunSteps:
             return task_id
 
         return start() if replay.block is None else cast(bytes, replay.block.add(start, make))
-
-    def _harden_cancel(self) -> None:
-        """A cancel that came before the run's first undo gets the rule that it would have got after that."""
-        replay, cancel = self._replay, self._replay.history.cancel
-        if cancel is not None and cancel.rule == "once" and not cancel.spares_steps and replay.is_live:
-            replay.add(msgspec.structs.replace(cancel, rule="always", number=cancel.number + 1))
 
     def _loss(self, handler: Handler, options: Options, body: bytes) -> str:
         """Returns the step's name if a cancel may lose a clean-up with it. A child or a delay is rather a new

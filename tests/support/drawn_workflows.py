@@ -76,8 +76,9 @@ def _statement(chance, depth, is_main, may_fail, is_alone):
         case "all":
             branch = {"is_main": False, "may_fail": False, "is_alone": is_alone and not may_fail}
             text = json.dumps([block(**branch) for _ in range(chance.randint(2, 4))])
-            # No retry repeats a step that was open while the function answered the failure of another.
-            return [kind, *json.loads(text.replace("mended", "works") if "fails" in text else text)]
+            # No retry repeats a step that was open while the function answered a failure or a time.
+            has_news = any(each in text for each in ("fails", "sleep", "timeout"))
+            return [kind, *json.loads(text.replace("mended", "works") if has_news else text)]
         case "child":
             return [kind, chance.random() < 0.5, block(is_main=False)]
     return [kind]

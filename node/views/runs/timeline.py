@@ -18,6 +18,7 @@ from oncekeeper.node.views.task.texts import when
 from oncekeeper.runs import entries as e
 from oncekeeper.runs.history import RunHistory
 from oncekeeper.runs.loose_ends import missing_undos, named
+from oncekeeper.runs.overtaking import followers
 from oncekeeper.runs.run_step import RunStep
 from oncekeeper.runs.supplied import awaited_step, supply_command
 from oncekeeper.text.cutting import cut_bytes
@@ -143,6 +144,8 @@ def _summary(history: RunHistory, labels: Mapping[int, str], now_ms: int) -> Ite
                 else "after you have changed its code"
             )
             yield f"To let it go on {how}: oncekeeper workflow retry {history.run}"
+            if halt.redo and (later := followers(history, history.steps[min(halt.redo)])):
+                yield f"First make sure that these later steps have not undone its purpose: {named(later)}"
             undos = f", and undo {counted(len(history.debts.owed), 'step')}" if history.debts.owed else ""
             yield f"To give it up{undos}: oncekeeper workflow cancel {history.run}"
             if open_steps := [*history.pending.values()]:
@@ -159,9 +162,22 @@ def _summary(history: RunHistory, labels: Mapping[int, str], now_ms: int) -> Ite
             yield f"It has {left} left to undo: {history.unwinding.outcome.error}"
         yield from islice(_spared(history), _NAMED_MAX)
         yield from [*_waits(history, labels, now_ms)] or ["It waits for a worker to call its function."]
+    if history.cancel is not None and history.state in ("succeeded", "failed"):
+        yield f"It was cancelled by {history.cancel.by}{_fate_of_cancel(history)}."
     yield from islice(_kept_by_failed_children(history), _NAMED_MAX)
     for text in islice(history.flags, _NAMED_MAX):
         yield f"A dead letter says: {text}"
+
+
+def _fate_of_cancel(history: RunHistory) -> str:
+    if history.state != "succeeded":
+        return ""
+    was_raised = (
+        history.cancel_before_restart is not None
+        or any(isinstance(each, e.GotCancel) for each in history.decisions)
+        or any(step.finished and step.finished.by_cancel for step in history.failed.values())
+    )
+    return ", but its function has gone on to its end" if was_raised else ", but that came too late"
 
 
 def _kept_by_failed_children(history: RunHistory) -> Iterator[str]:
