@@ -5,13 +5,15 @@ from __future__ import annotations
 import re
 import shlex
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 from oncekeeper.cli.api import Api, connect
 from oncekeeper.cli.options import task_ids_in
 from oncekeeper.cli.output import BadUsage, CliError
 from oncekeeper.dedup.ids import parse_id
+from oncekeeper.text.lists import items_in
 
 SEARCH_S = 10.0
 _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
@@ -87,11 +89,14 @@ def is_task_id(given: object) -> bool:
 
 
 def task_named(api: Api, name: str) -> str:
-    """Returns the id of the task with this key or Celery id. Raises CliError."""
+    """Returns the id of the task with this key, or of the newest with this Celery id. Raises CliError."""
+    return _task_named(api, name, lambda: next((str(row["id"]) for row in _with_celery_id(api, name)), None))
+
+
+def _task_named(api: Api, name: str, of_celery: Callable[[], str | None]) -> str:
     key, page = name.removeprefix("key:"), Page()
     is_uuid = _UUID.fullmatch(name) is not None
-    of_celery = (str(row["id"]) for row in _with_celery_id(api, name))
-    if is_uuid and (found := next(of_celery, None)):
+    if is_uuid and (found := of_celery()):
         return found
     for page in _pages(api, 1000, None, {"key": key}) if key else ():
         if len(page["tasks"]) > 1:
@@ -99,7 +104,7 @@ def task_named(api: Api, name: str) -> str:
             raise CliError(f"several queues have a task with the key {key!r}; give one of these ids: {each}")
         if page["tasks"]:
             return str(page["tasks"][0]["id"])
-    if key == name and (found := next(of_celery, None)):  # a sender may choose any text as Celery's id
+    if key == name and not is_uuid and (found := of_celery()):  # a sender may choose any text as Celery's id
         return found
     reach = page.get("searched", {}).get("summary", "")
     what = "the key or Celery id" if is_uuid else "the key"
@@ -110,27 +115,29 @@ def task_named(api: Api, name: str) -> str:
 
 
 def tasks_to_change(words: list[str], cluster: str | None) -> list[str]:
-    """As ``task_ids_in``, but a word may also be one of Celery's UUIDs. Raises CliError."""
-    ids = [_only_task_of(connect(cluster), word) if _UUID.fullmatch(word) else word for word in words]
-    try:
-        return task_ids_in(ids)
-    except BadUsage as error:
-        if not str(error).startswith("id="):
-            raise
-        raise BadUsage(f"{error}. `oncekeeper why NAME` shows the id for a key or a Celery id") from None
+    """As ``task_ids_in``, but a word may also be a key or a Celery id. Raises CliError."""
+    words = [word.rstrip("\r\n") for word in words]  # as from a file with CRLF
+    ids = {}
+    if names := [*filter(_is_name, words)]:
+        api = connect(cluster)
+        ids = {name: _task_named(api, name, partial(_only_task_of, api, name)) for name in names}
+    return task_ids_in([ids.get(word, word) for word in words])
 
 
-def _only_task_of(api: Api, celery_id: str) -> str:
+def _is_name(word: str) -> bool:
+    """A list of ids is no name, and neither are digits that were meant as an id."""
+    return word != "-" and not all(is_task_id(each) or each.isdigit() for each in items_in(word))
+
+
+def _only_task_of(api: Api, celery_id: str) -> str | None:
     states = {str(row["id"]): row["state"] for row in _with_celery_id(api, celery_id)}
     # The tries before one of Celery's retries are executed, and no command changes such a task.
     ids = [each for each, state in states.items() if state != "executed"] or list(states)[:1]
-    if not ids:
-        raise CliError(f"found no task with this Celery id; try: oncekeeper why {celery_id}")
     if len(ids) > 1:
         raise CliError(
             f"several tasks have the Celery id {celery_id}; give one of these ids: {', '.join(ids)}"
         )
-    return ids[0]
+    return ids[0] if ids else None
 
 
 def _with_celery_id(api: Api, name: str) -> Iterator[Page]:

@@ -103,7 +103,7 @@ def resolve(
         list[str] | None,
         Argument(
             metavar="[ID]…",
-            help="The tasks; - reads ids from standard input.",
+            help="Ids or keys; - reads ids from standard input.",
             autocompletion=completion.ids("suspect"),
         ),
     ] = None,
@@ -182,7 +182,7 @@ def resolve(
 def check(
     ids: Annotated[
         list[str] | None,
-        Argument(metavar="[ID]…", help="The tasks.", autocompletion=completion.ids("suspect")),
+        Argument(metavar="[ID]…", help="Ids or keys.", autocompletion=completion.ids("suspect")),
     ] = None,
     all_of_them: AllOption = False,
     by: Annotated[str | None, Option(help="Who asks; by default your user name.")] = None,
@@ -238,7 +238,9 @@ def twice(
 
 @in_doubt_app.command("dismiss")
 def dismiss(
-    ids: Annotated[list[str], Argument(metavar="ID...", help="The tasks; - reads ids from standard input.")],
+    ids: Annotated[
+        list[str], Argument(metavar="ID...", help="Ids or keys; - reads ids from standard input.")
+    ],
     reason: Annotated[str, Option(help="What you have found or done. `why` shows it.")] = "",
     cluster: ClusterOption = None,
     json: JsonOption = False,

@@ -61,7 +61,7 @@ NameArgument = Annotated[
 IdArguments = Annotated[
     list[str],
     Argument(
-        metavar="ID...", help="The tasks; - reads ids from standard input.", autocompletion=completion.ids()
+        metavar="ID...", help="Ids or keys; - reads ids from standard input.", autocompletion=completion.ids()
     ),
 ]
 DeadIdArguments = Annotated[

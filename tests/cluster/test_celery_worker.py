@@ -116,8 +116,9 @@ def test_commands_take_celerys_ids(shop: OwnShop):
     shop.echo.apply_async((1,), task_id='order "17"', queue="unserved")
     told = shop.command("why", 'order "17"')
     assert "`celery worker -Q unserved`" in told["summary"][1]
-    with pytest.raises(CliError, match="oncekeeper why"):
+    with pytest.raises(CliError, match="found no task"):
         tasks_to_change(["order-17"], str(shop.data))
+    assert tasks_to_change(['order "17"'], str(shop.data)) == [told["id"]]
     twice = shop.echo.apply_async((1,), queue="unserved")
     shop.command("task", "cancel", told["id"], twice.id)
     shop.fail.apply_async(kwargs={"name": "twice"}, task_id=twice.id)

@@ -5,7 +5,7 @@ import os
 import subprocess
 import sys
 from importlib.metadata import version
-from urllib.parse import parse_qsl
+from urllib.parse import parse_qs, parse_qsl, urlsplit
 
 import pytest
 
@@ -57,6 +57,34 @@ def test_with_json_there_is_one_document_and_nothing_else(asking):
     with serving({"GET /v1/status": (200, STATUS)}) as node:
         assert asking("status", nodes=[node]) == (0, STATUS, "")
         assert node.asked[0].token == "Bearer t0ken"
+
+
+@pytest.mark.parametrize("name", ["order 7, part 2", "key:1234", "0b9f6a1e-52c1-4c57-9d0e-6f1a2b3c4d5e"])
+@pytest.mark.parametrize(
+    ("words", "path"),
+    [
+        (["in-doubt", "resolve", "--executed", "--reason", "seen"], "/v1/suspects/rule"),
+        (["in-doubt", "check"], "/v1/suspects/check"),
+        (["task", "cancel"], "/v1/tasks/7/cancel"),
+    ],
+)
+def test_a_command_that_changes_a_task_takes_its_key(asking, name, words, path):
+    def search(asked):
+        is_wanted = parse_qs(urlsplit(asked.path).query).get("key") == [name.removeprefix("key:")]
+        return 200, {"tasks": [{"id": "7", "queue": "default"}] * is_wanted}
+
+    outcome = {"id": "7", "outcome": "ruled" if "resolve" in words else "executed"}
+    routes = {
+        "GET /v1/tasks": search,
+        "GET /v1/tasks/7": (200, {"state": "suspect", "fence": 3}),
+        f"POST {path}": (200, {"outcomes": [outcome]}),
+    }
+    with serving(routes) as node:
+        code, document, _ = asking(*words, name, "another", nodes=[node])
+        assert (code, document["error"].partition(",")[0]) == (1, "found no task with the key 'another'")
+        assert [each for each in node.asked if each.path == path] == []
+        assert asking(*words, name, nodes=[node])[0] == 0
+        assert node.asked[-1].path == path
 
 
 def test_attention_names_each_need_with_its_command(asking, capsys):
@@ -232,7 +260,7 @@ def test_a_refusal_is_a_failure_with_its_field(asking):
         (["submit", "shop.x", "--count", "0"], "count=0 must be from 1 to"),
         (["submit", "shop.x", "--count", "2", "--key", "a"], "key=a names one task, so count=2 must be 1"),
         (["submit", "shop.x", "--file", "none.jsonl"], "file=none.jsonl: there is no such file"),
-        (["task", "cancel", "x1"], "id='x1' must be decimal digits, or 'k' and 32 hexadecimal digits"),
+        (["task", "cancel", "9" * 30], "id="),
         (["task", "list", "--state", "odd"], "Invalid value for '--state'"),
         (["suspect", "rule", "1"], "say either --executed or --not-executed"),
         (["suspect", "rule", "--executed"], "name the tasks, or say --all"),
