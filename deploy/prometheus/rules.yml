@@ -22,6 +22,11 @@ groups:
         expr: |
           max by (cluster) (oncekeeper_diskless) == 1
           or max by (cluster) (last_over_time(oncekeeper:containers[1d])) unless on (cluster) oncekeeper_diskless
+      # A container exits soon after its login was refused, and the next one may not start.
+      - record: oncekeeper:refused
+        expr: |
+          sum by (cluster) (oncekeeper_troubles{part="login"})
+          or max by (cluster) (last_over_time(oncekeeper:refused[1d])) and on (cluster) oncekeeper:containers
       - record: oncekeeper:held
         expr: |
           max by (cluster) (oncekeeper_ledger_tasks{state="held"})
@@ -52,7 +57,9 @@ groups:
           summary: "{{ $labels.cluster }}: no majority of nodes; no task is started"
           runbook: docs/operate/runbook.md#no-majority-of-nodes
       - alert: OncekeeperDatabaseAway
-        expr: count by (cluster) (oncekeeper_raft_has_quorum == 0 and on (cluster, node) oncekeeper_diskless == 1)
+        expr: |
+          count by (cluster) (oncekeeper_raft_has_quorum == 0 and on (cluster, node) oncekeeper_diskless == 1)
+          or oncekeeper:refused > 0
         for: 1m
         labels: {severity: critical}
         annotations:

@@ -428,6 +428,23 @@ tests:
         exp_samples:
           - {labels: '{alertname="OncekeeperSuspectsWaitForYou"}', value: 1}
           - {labels: '{alertname="OncekeeperSuspectsForgotten"}', value: 1}
+  - name: a container exits because its password is refused, and only much later one starts with the new one
+    interval: 1m
+    input_series:
+      - {series: 'oncekeeper_diskless{cluster="c",node="a"}', values: '1 1 1 stale'}
+      - {series: 'oncekeeper_raft_has_quorum{cluster="c",node="a"}', values: '1 1 0 stale'}
+      - {series: 'oncekeeper_troubles{cluster="c",node="a",part="login"}', values: '0 0 1 stale'}
+      - {series: 'oncekeeper_diskless{cluster="c",node="b"}', values: '_x20 1 1 stale'}
+      - {series: 'oncekeeper_troubles{cluster="c",node="b",part="login"}', values: '_x20 0 0 stale'}
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: OncekeeperDatabaseAway
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: c}
+            exp_annotations:
+              summary: "c: 1 containers cannot use the database, and start no task"
+              runbook: docs/operate/runbook.md#the-database-is-away
+      - {eval_time: 30m, alertname: OncekeeperDatabaseAway, exp_alerts: []}
   - name: the database of two containers is away, and later they move to a Raft node that has no majority
     interval: 1m
     input_series:

@@ -57,7 +57,7 @@ def run(settings: list[str], health: str | None, logs_json: bool) -> int:
         if not health:
             return await container.run()
         address = Address.parse(health, "health")
-        async with health_port(address, container.takes_work, container.troubles, container.metrics.text):
+        async with health_port(address, container.health, container.metrics.text):
             return await container.run()
 
     try:

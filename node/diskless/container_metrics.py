@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Callable
 
+from oncekeeper.node.diskless.health import Health
 from oncekeeper.node.local_api import RELEASE, LocalNodeApi
 from oncekeeper.node.node import Node
 from oncekeeper.node.telemetry.metrics import Found, prometheus_text
@@ -15,7 +17,8 @@ KEPT_S = 1.0
 
 
 class ContainerMetrics:
-    def __init__(self) -> None:
+    def __init__(self, health: Callable[[], Health]) -> None:
+        self._health = health
         self._started_s = time.time()
         self._running: tuple[Node, LocalNodeApi] | None = None
         self._last: asyncio.Task[str] | None = None
@@ -36,9 +39,8 @@ class ContainerMetrics:
 
     async def _gather(self) -> Found:
         always: Found = {"build_info": {RELEASE: 1}, "start_time_seconds": self._started_s, "diskless": 1}
-        if self._running is None:
-            return {**always, "raft_has_quorum": 0, "takes_work": 0}
-        node, api = self._running
-        reaches_database = node.replica.status().has_quorum
-        found = await gather(api, asks_log=reaches_database)
-        return {**found, **always, "raft_has_quorum": int(reaches_database), "raft_votes": 0}
+        found: Found = {}
+        if self._running is not None:
+            node, api = self._running
+            found = await gather(api, asks_log=node.replica.status().has_quorum)
+        return {**found, **always, **self._health().metrics(), "raft_votes": 0}

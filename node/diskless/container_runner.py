@@ -17,6 +17,7 @@ from oncekeeper.node.diskless.config import check_partitions, given_settings, in
 from oncekeeper.node.diskless.container_metrics import ContainerMetrics
 from oncekeeper.node.diskless.database_wait import when_database_answers
 from oncekeeper.node.diskless.database_watch import DatabaseWatch
+from oncekeeper.node.diskless.health import Health
 from oncekeeper.node.diskless.node import DisklessNode
 from oncekeeper.node.diskless.system import run_container
 from oncekeeper.node.local_api import LocalNodeApi
@@ -34,7 +35,7 @@ class ContainerRunner:
         self.config = own_config(self._settings, folder)
         self.node: DisklessNode | None = None
         self._watch = DatabaseWatch(url)
-        self.metrics = ContainerMetrics()
+        self.metrics = ContainerMetrics(self.health)
         self._is_stopped = False
         self._duties: list[asyncio.Task[object]] = []
 
@@ -74,8 +75,6 @@ class ContainerRunner:
         if self.node is not None:
             self.node.stop()
 
-    def takes_work(self) -> bool:
-        return self.node is not None and self.node.takes_work and not self.node.holds_claims
-
-    def troubles(self) -> list[str]:
-        return self._watch.troubles(self.node)
+    def health(self) -> Health:
+        takes_work = self.node is not None and self.node.takes_work and not self.node.holds_claims
+        return Health(takes_work, self._watch.troubles(self.node))

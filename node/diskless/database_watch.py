@@ -45,11 +45,11 @@ class DatabaseWatch:
         self.stopped_for = ""
         """Why it has stopped the node; empty if it has not."""
 
-    def troubles(self, node: DisklessNode | None) -> list[str]:
-        """Says what does not work, in fixed words: everybody may ask a probe."""
+    def troubles(self, node: DisklessNode | None) -> dict[str, str]:
+        """Returns ``Health.troubles``."""
         found: dict[str, str] = {purpose: each.value for purpose, each in self._record.troubles().items()}
         if node is None:
-            return [f"start: {found.get('command', 'it waits for the database')}"]
+            return {"start": found.get("command", "it waits for the database")}
         found.pop("command", None)  # our own test of the login
         if (refusal := self._record.refusal) is not None:
             found["login"] = refusal.hindrance.value
@@ -62,7 +62,7 @@ class DatabaseWatch:
             found.setdefault(lacks, _LACKS[lacks])
         if storing := node.notes.get("storing"):
             found.setdefault("workers", storing)
-        return [f"{part}: {why}" for part, why in sorted(found.items())]
+        return found
 
     async def run(self, node: DisklessNode) -> None:
         """Returns when it has stopped the node."""

@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager
 from aiohttp import web
 
 from oncekeeper.node.cluster.addresses import Address, ConfigError
+from oncekeeper.node.diskless.health import Health
 from oncekeeper.node.http.requests import HEALTH, reply
 from oncekeeper.node.http.server import STRANGERS
 from oncekeeper.raft.transport.listener import Listener
@@ -18,10 +19,7 @@ METRICS = ("/metrics", "/v1/metrics")
 
 @asynccontextmanager
 async def health_port(
-    address: Address,
-    takes_work: Callable[[], bool],
-    troubles: Callable[[], list[str]],
-    metrics: Callable[[], Awaitable[str]],
+    address: Address, health: Callable[[], Health], metrics: Callable[[], Awaitable[str]]
 ) -> AsyncIterator[None]:
     """Raises ConfigError if it cannot listen there."""
 
@@ -34,9 +32,10 @@ async def health_port(
             response = reply(await metrics())
         else:
             # Troubles never fail the liveness probe: a kill would put the tasks of this container in doubt.
-            found = troubles()
-            is_ok = (takes_work() and not found) or request.query.get("ready", "0") in ("0", "false")
-            document = {"ok": is_ok, "takes_work": takes_work(), "troubles": found}
+            found = health()
+            is_ok = found.is_ready or request.query.get("ready", "0") in ("0", "false")
+            troubles = [f"{part}: {why}" for part, why in sorted(found.troubles.items())]
+            document = {"ok": is_ok, "takes_work": found.takes_work, "troubles": troubles}
             response = web.json_response(document, status=200 if is_ok else 503)
         response.force_close()
         return response

@@ -87,6 +87,7 @@ gauge     tasks_paused                              tasks whose queue a person h
 gauge     tasks_running                             tasks that the node has claimed
 gauge     tasks_stuck{cause}                        lower bound of the tasks that cannot move without a person
 gauge     tasks_waiting                             tasks that could run now, in the node's partitions
+gauge     troubles{part}                            1 if a container's `/v1/health` lists a trouble of this part
 counter   worker_kills_total{reason}                worker processes that were killed, or that died (crashed)
 counter   worker_restarts_total                     worker processes that were replaced
 gauge     workers{kind}                             worker processes

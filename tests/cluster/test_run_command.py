@@ -5,6 +5,7 @@ from __future__ import annotations
 import http.client
 import json
 import os
+import re
 import shlex
 import signal
 import sys
@@ -55,6 +56,14 @@ def troubles(port: int) -> list[str]:
         return json.load(connection.getresponse())["troubles"]
 
 
+def alarms(port: int) -> set[str]:
+    """Returns the metrics that say that the container cannot work."""
+    with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=WAIT_S)) as connection:
+        connection.request("GET", "/metrics")
+        text = connection.getresponse().read().decode()
+    return set(re.findall(r"(?m)^oncekeeper_((?:takes_work|raft_has_quorum) 0|troubles{.*} 1)$", text))
+
+
 def test_it_waits_for_the_database_and_lets_its_task_end_when_it_is_replaced(
     shop: DisklessShop, server: PostgresServer
 ) -> None:
@@ -68,6 +77,7 @@ def test_it_waits_for_the_database_and_lets_its_task_end_when_it_is_replaced(
         404,
     ]
     assert troubles(port) == ["start: the database cannot be reached"]
+    assert alarms(port) == {"takes_work 0", "raft_has_quorum 0", 'troubles{part="start"} 1'}
     server.start()
     eventually("it is ready", lambda: probe(port, "/v1/health?ready=1") == 200)
     slow = shop.submit("wait", "slow")
@@ -126,6 +136,7 @@ def test_it_is_not_ready_while_only_its_history_is_stuck(shop: DisklessShop, ser
         person.execute("LOCK oncekeeper.lives")
         shop.submit("note", "second")
         eventually("it says so", lambda: [each.partition(":")[0] for each in troubles(port)] == ["history"])
+        assert alarms(port) == {'troubles{part="history"} 1'}
         assert [probe(port, "/v1/health"), probe(port, "/v1/health?ready=1")] == [200, 503]
     eventually("it is ready", lambda: probe(port, "/v1/health?ready=1") == 200)
 
@@ -154,8 +165,10 @@ def test_a_refused_container_claims_nothing_and_exits_when_it_has_saved_all(
         first = shop.submit("note", "first")
         shop.wait_up(line="claims no new tasks")
         assert (refused in troubles(port), probe(port, "/v1/health?ready=1")) == (True, 503)
+        assert alarms(port) >= {"takes_work 0", "raft_has_quorum 0", 'troubles{part="login"} 1'}
         allow_logins("LOGIN")
         eventually("a short refusal is over", lambda: probe(port, "/v1/health?ready=1") == 200)
+        eventually("the metrics say so", lambda: not alarms(port))
 
         allow_logins("NOLOGIN")
         second = shop.submit("note", "second")

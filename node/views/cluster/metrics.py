@@ -159,6 +159,7 @@ def _of_node(node: NodeApi, status: LocalStatus) -> Found:
         "cannot_work": {lacks: int(status.lacks == lacks) for lacks in ("log", "workers")},
         "diskless": int(node.identity.diskless),
         "takes_work": int(status.takes_work),
+        "troubles": {},  # only a container has them (node/diskless/health.py)
         "raft_is_leader": int(status.role == "leader"),
         "raft_votes": int(status.role != "observer"),
         "raft_has_quorum": int(status.leader is not None),
