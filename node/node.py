@@ -171,6 +171,7 @@ class Node(Wiring):
             log,
             self.proposer,
             alone,
+            self.jobs.fire_for_recovery,
             self._may_log_be_ahead,
             log_keeps_reach=self._may_log_be_ahead and self.log.group is None,
             finished=self.parts.finished,

@@ -122,7 +122,7 @@ def pooled(
 ) -> Iterator[int]:
     """The port of a PgBouncer in front of a server, which gives each transaction another connection. It logs in as
     ``user``, whatever its clients say. With ``passwords``, an ``auth_file`` that every user may read, it checks
-    each client, and logs in under the client's name."""
+    each client, and logs in under the client's name. ``user`` may use its console."""
     (port,) = free_ports(1)
     settings = folder / "pgbouncer.ini"
     login = "" if passwords else f"user={user}"
@@ -130,7 +130,7 @@ def pooled(
     settings.write_text(
         f"[databases]\n* = host=127.0.0.1 port={server_port} {login}\n"
         f"[pgbouncer]\nlisten_addr=127.0.0.1\nlisten_port={port}\nunix_socket_dir=\n{check}\n"
-        f"pool_mode={mode}\n"
+        f"pool_mode={mode}\nadmin_users={user}\n"
     )
     log = folder / "pgbouncer.log"
     # Like the server, it refuses to run as root. So it reads its settings from an open file.

@@ -10,7 +10,8 @@ import os
 import time
 from pathlib import Path
 
-from oncekeeper import App, Retry, current_task
+from oncekeeper import App, Retry, current_task, every
+from oncekeeper.chaos.managed.judge import TICK_MS
 from oncekeeper.chaos.workload.sink import EFFECT, START, Sink
 from oncekeeper.chaos.workload.traps import HOME
 
@@ -49,6 +50,17 @@ def pay(n: int, seconds: float) -> None:
 @pay.check
 def was_paid(n: int, seconds: float) -> bool:
     return sink.has_effect(str(n))
+
+
+@app.task(schedule=every(TICK_MS / 1000), catch_up="all", overlap="allow", on_doubt="check")
+def tick() -> None:
+    """Its number is its time."""
+    work(current_task().scheduled_ms, 0)
+
+
+@tick.check
+def has_ticked() -> bool:
+    return sink.has_effect(str(current_task().scheduled_ms))
 
 
 @app.task(on_doubt="skip")

@@ -39,7 +39,9 @@ class ManagedDatabase:
         self.endpoint = stack.enter_context(closing(Relay(self.primary.port)))
         self._port = self.endpoint.port
         if has_pooler:
-            pooler = pooled(find_pgbouncer(), self._port, self.folder, passwords=self._write_passwords())
+            pooler = pooled(
+                find_pgbouncer(), self._port, self.folder, _PROGRAMS, passwords=self._write_passwords()
+            )
             self._port = stack.enter_context(pooler)
         self.front = stack.enter_context(closing(Relay(self._port)))
 
@@ -145,12 +147,15 @@ class ManagedDatabase:
             self.sql(f"ALTER SYSTEM RESET {name}", "SELECT pg_reload_conf()")
 
     def change_password(self) -> None:
-        """Open connections stay. PgBouncer notices the change of its file by itself."""
+        """Open connections stay."""
         self._password = secrets.token_hex(8)
         self.sql(
             "SET password_encryption = 'scram-sha-256'", f"ALTER ROLE {NAME} PASSWORD '{self._password}'"
         )
-        self._write_passwords()
+        if self.has_pooler:
+            self._write_passwords()
+            with psycopg.connect(self.programs_url("pgbouncer"), autocommit=True) as console:
+                console.execute("RELOAD")
 
         def is_accepted() -> bool:
             try:

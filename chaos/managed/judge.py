@@ -6,9 +6,12 @@ system could have prevented. Nothing excuses a second effect.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 S = 1_000_000_000
+TICK_MS = 5000
+"""The interval of the application's schedule."""
 END_STORED_NS = 15 * S
 """An effect of this age is known to the database, also on a busy machine."""
 CLOCKS_NS = 5 * S
@@ -73,3 +76,11 @@ def faults_of_effects(task: WatchedTask) -> list[str]:
     if any(each < task.due_ns for each in task.starts_ns):
         wrong.append(f"{task} started before it was due")
     return wrong
+
+
+def missing_firings(tasks: Iterable[WatchedTask]) -> list[str]:
+    """The schedule makes up for each missed time, so no fault excuses a gap."""
+    times = {task.number for task in tasks if task.handler == "tick" and task.effects_ns}
+    if not times:
+        return ["the schedule has never fired"]
+    return [f"tick({at}) has no effect" for at in range(min(times), max(times), TICK_MS) if at not in times]

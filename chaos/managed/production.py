@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import random
 import subprocess
 import time
@@ -55,6 +56,7 @@ class Production:
             self.settle(None, is_last=True)
         self.wrong += self.shop.failures
         self.wrong += [each for task in self.shop.tasks.values() for each in judge.faults_of_effects(task)]
+        self.wrong += judge.missing_firings(self.shop.tasks.values())
 
     # --- what faults use ------------------------------------------------------------------------------------
 
@@ -101,8 +103,10 @@ class Production:
 
     def command(self, url: str, *words: str) -> None:
         """Runs `oncekeeper WORDS`, and expects that it succeeds."""
-        command = child_command(*words, "--cluster", url)
-        ended = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S, check=False)
+        env = {**os.environ, "ONCEKEEPER_CLUSTER": url}
+        ended = subprocess.run(
+            child_command(*words), env=env, capture_output=True, text=True, timeout=WAIT_S, check=False
+        )
         self.expect(not ended.returncode, f"`{' '.join(words)}` has failed: {ended.stderr}")
 
     # --- the verdict ----------------------------------------------------------------------------------------

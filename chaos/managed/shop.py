@@ -66,8 +66,9 @@ class Shop:
                 self.task(task.number + 1, record.t_ns)
 
     def task(self, number: int, seen_ns: int) -> WatchedTask:
-        """Returns a task that was submitted here, or a receipt, which counts as submitted when first seen."""
-        return self.tasks.setdefault(number, WatchedTask(number, "receipt", seen_ns, seen_ns, due_ns=0))
+        """Returns a task that was submitted here, or a receipt or tick, which is submitted when first seen."""
+        handler = "receipt" if number % 2 else "tick"
+        return self.tasks.setdefault(number, WatchedTask(number, handler, seen_ns, seen_ns, due_ns=0))
 
     def _submit_all(self) -> None:
         export_ns = 0

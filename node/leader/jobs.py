@@ -20,7 +20,7 @@ from oncekeeper.node.leader.member_keeper import MemberKeeper
 from oncekeeper.node.leader.memory_renewer import MemoryRenewer
 from oncekeeper.node.leader.merge_lister import MergeLister
 from oncekeeper.node.leader.run_cleaner import RunCleaner
-from oncekeeper.node.leader.schedule_firer import ScheduleFirer
+from oncekeeper.node.leader.schedule_firer import Append, ScheduleFirer
 from oncekeeper.node.leader.silent_nodes import SilentNodes
 from oncekeeper.node.leader.task_requeuer import TaskRequeuer
 from oncekeeper.node.leader.time_keeper import TimeKeeper
@@ -142,14 +142,18 @@ class LeaderJobs:
     async def _propose(self, commands: tuple[Command, ...]) -> tuple[Answer, ...]:
         return (await self._proposer.propose(commands)).answers
 
-    async def _append_fired(self, batches: Sequence[TaskBatch]) -> None:
-        # In the ledger the bodies may be encrypted, each for itself. The log encrypts them in its own way.
+    async def fire_for_recovery(self, until_ms: int, append: Append) -> None:
+        await self.schedules.fire_for_recovery(until_ms, lambda batches: append(self._opened(batches)))
+
+    def _opened(self, batches: Sequence[TaskBatch]) -> list[TaskBatch]:
+        """In the ledger the bodies may be encrypted, each for itself. The log encrypts them in its own way."""
         try:
-            opened = [
-                replace(each, bodies=tuple(map(self._parts.ring.open, each.bodies))) for each in batches
-            ]
+            return [replace(each, bodies=tuple(map(self._parts.ring.open, each.bodies))) for each in batches]
         except InvalidTask as error:
             raise LogUnusable(f"a schedule's task cannot be decrypted: {error}; put it again") from error
+
+    async def _append_fired(self, batches: Sequence[TaskBatch]) -> None:
+        opened = self._opened(batches)
         if not self._guard.is_sure:
             raise LogUnusable("the task log has not confirmed that it belongs to this ledger")
         appended = await self._parts.log.run(lambda log: log.append(opened))

@@ -39,7 +39,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any, Final
 
-from attrs import define, field
+from attrs import define, evolve, field
 from msgspec.structs import replace
 
 from oncekeeper.dedup.firing_ids import firing_id
@@ -73,6 +73,8 @@ UNTRIED_MAX: Final = 30  # the most turns for which a queue is skipped after a f
 LOOK_MS: Final = 1_000  # how often the wall clock is looked at: it may jump
 SLICE: Final = 64  # schedules to compute before the event loop may serve Raft
 _BEHIND: Final = "clock of schedules"
+
+Append = Callable[[Sequence[TaskBatch]], Awaitable[object]]
 
 
 def firing_task(firing: Firing, era: int, now_ms: int) -> TaskBatch:
@@ -179,7 +181,7 @@ class ScheduleFirer:
     _is_leader: Callable[[], bool]
     _barrier: Callable[[], Awaitable[bool]]
     _propose: Callable[[tuple[Command, ...]], Awaitable[tuple[Answer, ...]]]
-    _append: Callable[[Sequence[TaskBatch]], Awaitable[object]]
+    _append: Append
     _spawn: Callable[[Coroutine[Any, Any, None]], object]
     _notes: dict[str, str]
     _reached: Callable[[str], None] = lambda step: None
@@ -250,6 +252,15 @@ class ScheduleFirer:
         if self.declarer is not None:
             await self.declarer.turn()  # so that nothing fires that the code has just removed
         await self._follow_clock()
+        return await self._fire_due()
+
+    async def fire_for_recovery(self, until_ms: int, append: Append) -> None:
+        """Fires what was due by that time, whether or not this node leads. ``append`` stores the tasks."""
+        past = evolve(self, wall_ms=lambda: until_ms, is_leader=lambda: True, append=append, notes={})
+        await past._launch()
+        await past._fire_due()
+
+    async def _fire_due(self) -> int:
         while commands := await self._due():
             self._reached("before_fire")
             answers = await self._propose(tuple(commands))

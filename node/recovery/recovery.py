@@ -24,9 +24,11 @@ any node takes work or gives out an id:
    wait nowhere else. This is certain, because a node moves a position only after it has settled the tasks below it.
    If such a task has a second copy that waits, it is in doubt: it may have run at the first place.
    Tasks in doubt have ended, too, if the history in PostgreSQL has an attempt that finished after their submit.
-6. Tasks in doubt that the log does not have wait for a person. So do those that it has only as the notes of a
+6. Schedules fire for the times that they have missed. These tasks are in doubt, because they may have been fired
+   in the lost time, too.
+7. Tasks in doubt that the log does not have wait for a person. So do those that it has only as the notes of a
    task in doubt (noted_children.py).
-7. Other tasks that the log does not have are cancelled if they have a permit for their value. They would hold back
+8. Other tasks that the log does not have are cancelled if they have a permit for their value. They would hold back
    that value for ever, or later submits would be merged into them.
 
 All steps can be repeated after a crash. One node does them, and the others wait.
@@ -67,11 +69,13 @@ from oncekeeper.log.generation import Generation
 from oncekeeper.log.pages import Entry, PageCursor, ParkedCursor, PartitionCursor, StoreCursor, pages
 from oncekeeper.log.port import Fetched, ParkedTask, TaskLog
 from oncekeeper.log.reach import Reach, stream_of
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.cluster.config import NodeConfig
 from oncekeeper.node.cluster.locks import Locked
 from oncekeeper.node.effects.proposer import Proposer
 from oncekeeper.node.effects.retrying_log import RetryingLog
 from oncekeeper.node.history.model import Finished, HistoryAway, SearchTooLong
+from oncekeeper.node.leader.schedule_firer import Append
 from oncekeeper.node.ports import RestoreNotePart
 from oncekeeper.node.recovery.lost_merges import ENDED, LostMerges
 from oncekeeper.node.recovery.noted_children import noted_children
@@ -167,6 +171,8 @@ class Recovery:
     proposer: Proposer
     incarnation: int
     """The incarnation for the claims of the recovery. This node does nothing else under it."""
+    fire: Callable[[int, Append], Awaitable[None]]
+    """Fires the schedules that were due by a time, and stores their tasks with the given function."""
     is_log_shared: bool = False
     """Whether nodes on other machines can reach the log."""
     log_keeps_reach: bool = False
@@ -296,6 +302,7 @@ class Recovery:
             if not is_parked
         )
         ended = await self._end(self._among((ids for ids, _ in passed), is_found=False))
+        await self.fire(lost.due_ms, self._store_firings)
         ended += await self._end_finished()
         missing = await self._hold_missing()
         await self._cancel_missing_with_permits(tuple(committed), lost)
@@ -313,6 +320,13 @@ class Recovery:
                 "later: oncekeeper access remove NAME",
                 names,
             )
+
+    async def _store_firings(self, batches: Sequence[TaskBatch]) -> None:
+        """The tasks that wait in the log already have been judged by their places there."""
+        ids = [batch.ids for batch in batches]
+        await self._doubt(self._among(ids, is_found=False))
+        await self.log.run(lambda log: log.append(batches))
+        self._find(ids)
 
     async def _hold_dependents(self, merges: LostMerges, committed: Mapping[int, int], now_ms: int) -> None:
         await merges.find(committed)

@@ -18,6 +18,7 @@ from msgspec.structs import replace as changed
 
 from oncekeeper.cli.clusters import restored as say_restored
 from oncekeeper.dedup.executed import ExecutedSet
+from oncekeeper.dedup.firing_ids import firing_id
 from oncekeeper.dedup.ids import Ids, TaskId, keyed_id
 from oncekeeper.log.delay_port import RUN, Deferral, when_resumed
 from oncekeeper.log.generation import Generation
@@ -29,6 +30,7 @@ from oncekeeper.node.cluster.config import ConfigError, load_config
 from oncekeeper.node.cluster.incarnation import Incarnations
 from oncekeeper.node.cluster.restored import RestoreNote
 from oncekeeper.node.history.model import Finished, HistoryAway
+from oncekeeper.node.leader.schedule_firer import ScheduleFirer
 from oncekeeper.node.recovery import recovery as recovering
 from oncekeeper.node.recovery.recovery import IDS_A_SECOND, LEAPS, Recovery
 from oncekeeper.node.session.generation import progress_of
@@ -44,11 +46,13 @@ from oncekeeper.raft.ledger.commands import (
     Joined,
     Proposal,
     PutAccess,
+    PutSchedule,
     RaiseVersion,
     Result,
     Settle,
     Settlement,
     StartIds,
+    Timetable,
 )
 from oncekeeper.raft.proposals import PAYLOAD_BYTES_MAX
 from tests.support.ledger_driver import Driver
@@ -93,6 +97,13 @@ class Restored:
         async def propose(commands: tuple[Command, ...]) -> Effects:
             return self.driver.apply(*commands)
 
+        async def answers(commands: tuple[Command, ...]) -> Any:
+            return self.driver.apply(*commands).answers
+
+        unused = cast(Any, None)
+        firer = ScheduleFirer(
+            self.driver.ledger, "n1", 60_000, unused, unused, unused, answers, unused, unused, {}
+        )
         log = SimpleNamespace(run=run)
         proposer = SimpleNamespace(propose=propose)
         self.recovery = Recovery(
@@ -102,6 +113,7 @@ class Restored:
             cast(Any, log),
             cast(Any, proposer),
             100,
+            firer.fire_for_recovery,
         )
 
     def recover(self) -> None:
@@ -126,6 +138,24 @@ def test_what_waits_in_the_copy_is_in_doubt_and_ids_begin_anew(tmp_path: Path, v
     by_minute = RESTORED_MS // 60_000 % LEAPS * 32 << 20
     first = (RESTORED_MS + 5000) // 1000 * IDS_A_SECOND if version == 2 else (1 << 32) + by_minute
     assert first <= allocated.start < first + 100
+
+
+@pytest.mark.parametrize(("catch_up", "count"), [("all", 3), ("latest", 1), ("none", 0)])
+def test_what_a_schedule_catches_up_on_is_in_doubt_and_in_the_log(
+    tmp_path: Path, catch_up: str, count: int
+) -> None:
+    restored = Restored(tmp_path, 2)
+    timetable = Timetable(
+        when="*/5 * * * *", zone="UTC", queue="q", handler="tick", body=b"{}", catch_up=catch_up
+    )
+    restored.driver.do(PutSchedule("tick", timetable, "hand", "me", COPIED_MS))
+    restored.recover()
+    times = [at for at in range(COPIED_MS, RESTORED_MS, 1000) if at % 300_000 == 0]
+    ledger = restored.driver.ledger
+    known = [ledger.describe(firing_id("tick", at, 0)) for at in times]
+    assert [each.state for each in known] == ["new"] * (3 - count) + ["suspect"] * count
+    assert not any(each.held_by for each in known)
+    assert (ledger.schedules["tick"].last_ms, ledger.firings) == (times[-1], {})
 
 
 def test_the_log_counts_only_tasks_that_have_become_suspects(
