@@ -60,9 +60,15 @@ class Shutdown:
     exit_code = 0
     """Not 0: a part of the node has failed. That may also happen while it winds down."""
     keeps_journals = True
+    has_given_up = False
+    """Whether the database will never take this container back, so that a drain would wait in vain."""
+
+    @property
+    def _drain_ms(self) -> int:
+        return 0 if self.has_given_up else self._parts.config.drain_ms_max
 
     async def wind_down(self, http: HttpPart) -> None:
-        drained_ms = self._parts.clock.monotonic_ms() + self._parts.config.drain_ms_max
+        drained_ms = self._parts.clock.monotonic_ms() + self._drain_ms
         telling = asyncio.ensure_future(self._tell_waits(drained_ms))
         try:
             await self._leave(drained_ms)
@@ -188,7 +194,7 @@ class Shutdown:
         A worker that hangs in the kernel cannot be killed. The node waits for it, unless the node has failed. Such
         workers hold the locks of their journals, so the node's next incarnation waits for them before it testifies.
         """
-        stopping = asyncio.ensure_future(self._pools.stop(self._parts.config.drain_ms_max / 1000))
+        stopping = asyncio.ensure_future(self._pools.stop(self._drain_ms / 1000))
         failed_s = 0.0
         while not stopping.done() and failed_s < FAILED_STOP_S:
             await asyncio.wait((stopping,), timeout=STOP_POLL_S)

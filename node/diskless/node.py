@@ -122,10 +122,19 @@ class DisklessNode(Node):
 
     async def finish_tasks(self) -> None:
         """Claims nothing more, and waits for the running handlers while the ledger can record their ends. Unlike
-        ``stop`` it has no deadline, because no platform is about to kill this process."""
+        ``stop`` it has no deadline, because no platform is about to kill this process.
+
+        If the ledger is out of reach, the handlers get the time of a drain, and nothing waits for the database:
+        until this process has ended, the platform starts no other."""
         self._feed(Drain())
         await self.session.hand_on()
         while self.coordinator.running_tasks > self.pools.storing and self.replica.status().has_quorum:
+            await asyncio.sleep(WAIT_S)
+        until_ms = self.clock.monotonic_ms() + self.config.drain_ms_max
+        while not self.replica.status().has_quorum:
+            if not self.pools.may_take_effect or self.clock.monotonic_ms() > until_ms:
+                self._shutdown.has_given_up = True
+                return
             await asyncio.sleep(WAIT_S)
 
     def _coordinator_settings(self) -> CoordinatorSettings:
