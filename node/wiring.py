@@ -436,7 +436,12 @@ class Wiring:
 
     def _leased(self, deadline_ms: int) -> None:
         self.pools.set_lease(deadline_ms * 1_000_000)
+        self.pools.resume_suspended(self._is_claimed)
         self.recorder.lease(self.session.session, deadline_ms, deadline_ms + self.config.fence_margin_ms)
+
+    def _is_claimed(self, task_id: TaskId, fence: int) -> bool:
+        known = self.ledger.describe(task_id)
+        return known.state == "claimed" and known.fence == fence
 
     def _fenced(self) -> None:
         self.pools.return_waiting(LEASE_OVER)

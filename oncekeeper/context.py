@@ -93,6 +93,9 @@ class TaskHost:
         task's ``PendingWrites`` (worker/ended_tasks.py), or None if an adapter still works inside the handler."""
         self.may_wait: Callable[[float], bool] = lambda waited_s: False
         """Whether a handler that has waited so long for the task log may go on waiting."""
+        self.suspend: Callable[[CurrentTask], bool] = lambda task: False
+        """If the node has no lease, lets the calling handler wait for the next one, however long that takes.
+        Returns whether it has waited."""
         self.cluster_of_marks = ""
         """Set by a cluster in memory. All of them give out the same ids, and tests may share a database."""
         self.runs: Any = None
@@ -145,6 +148,8 @@ class RunningAttempt(msgspec.Struct, eq=False):
     host: TaskHost | None = None
     holding: Holding = Holding.NONE
     phase: Phase = Phase.ENDED
+    only_thread: int = 0
+    """The id of the thread that runs the handler. 0 if it is async, or has started a thread or a call in a pool."""
     has_raised: bool = False
     owned: Any = None
     """The OwnedTasks (oncekeeper/submits/owned.py)."""

@@ -15,6 +15,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
+from threading import get_ident
 from typing import Any, TypeVar
 
 import msgspec
@@ -144,7 +145,7 @@ class AttemptRunner:
             task.__dict__[CALL] = self, arguments
             if not hosts:  # this process is not a worker, so it cannot store results or submits
                 return run(task, arguments)
-            attempt = task.__dict__[ATTEMPT] = RunningAttempt(hosts[-1], holding, running)
+            attempt = task.__dict__[ATTEMPT] = RunningAttempt(hosts[-1], holding, running, get_ident())
             keeps = keeps_all or (task.run_key and keeps_for_runs)
             if task.attempt > 1:
                 attempt.phase = ended

@@ -27,6 +27,8 @@ UNBOUND = 2**64 - 1
 ID_BYTES = 16  # of a run, and of a key
 POLL_NS = 100_000_000
 """How often to look while there is no lease. The node does not announce a new one, which lasts longer than this."""
+SUSPENDED = 2
+"""In a task's second byte: its handler waits until the node clears this (worker/suspension.py)."""
 _FINISHED = 2  # the states below it are those of tasks that run, or may start
 
 
@@ -37,7 +39,7 @@ def is_overdue(journal: memoryview, now_ns: int) -> bool:
 
 def may_take_effect(journal: memoryview, states_at: int, count: int) -> bool:
     """Whether a task of a record runs its handler, or may start to. A second byte for each task follows the state
-    bytes. The node sets it for a task that can have no further effect, whatever its state says."""
+    bytes. It is set for a task that can have no effect now, whatever its state says."""
     states, exempt = (
         journal[states_at : states_at + count],
         journal[states_at + count : states_at + 2 * count],

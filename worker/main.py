@@ -82,6 +82,7 @@ from oncekeeper.worker.setup import (
     task_context,
 )
 from oncekeeper.worker.source_digest import source_digest
+from oncekeeper.worker.suspension import suspend
 from oncekeeper.worker.work_journal import WorkerJournal
 
 MARKS_S = 5.0
@@ -379,6 +380,8 @@ def main(text: str) -> None:
     watch_forks(sock)
     with as_a_worker(results):
         hosts[-1].may_wait = journal.may_wait
+        if not spec.is_remote:  # a remote worker has no ledger in which to look for the claim
+            hosts[-1].suspend = partial(suspend, journal)
         call = in_own_app_context(lambda function: function())
         hosts[-1].in_new_context = lambda function: context.copy().run(call, function)
         hosts[-1].at_thread_stop = lambda: context.copy().run(call_thread_stop_hooks, app.thread_stop_hooks)

@@ -19,6 +19,7 @@ death of the machine, so the header has the machine's boot id.
   task. So no task starts after the lease has ended, even if the node was paused and could not tell the workers.
   Running tasks go on for the grace period in their record. Then the reaper kills the worker (worker/deadlines.py).
   The node *exempts* a task from that if its handler has ended, by a byte behind the state bytes. It is no evidence.
+  The worker sets the same byte while a handler is suspended (worker/suspension.py).
 
 The reaper holds an flock on the file until all programs that the worker has started are gone.
 """
@@ -37,7 +38,7 @@ from pathlib import Path
 
 import msgspec
 
-from oncekeeper.dedup.ids import KEY_BYTES, Ids
+from oncekeeper.dedup.ids import KEY_BYTES, Ids, TaskId
 from oncekeeper.host import systems
 from oncekeeper.host.systems import BOOT_CLOCK
 from oncekeeper.worker.deadlines import ENTRIES_AT as ENTRIES_AT
@@ -49,6 +50,7 @@ from oncekeeper.worker.deadlines import (
     LIFE_AT,
     RAN_ON_AT,
     REAPED_AT,
+    SUSPENDED,
     UNBOUND,
     is_overdue,
     may_take_effect,
@@ -102,6 +104,12 @@ def pack_header(size: int, incarnation: int, boot_id: str) -> bytes:
 
 def pack_ids(ids: Ids) -> bytes:
     return b"".join([RUN.pack(start, count) for start, count in ids.runs]) + b"".join(ids.keys)
+
+
+def unpack_ids(packed: bytes, runs: int) -> Ids:
+    keys_at = RUN.size * runs
+    keys = (packed[at : at + KEY_BYTES] for at in range(keys_at, len(packed), KEY_BYTES))
+    return Ids(tuple(RUN.iter_unpack(packed[:keys_at])), tuple(keys))
 
 
 def entry_crc(fence: int, mode: int, data_at: int, runs: int, keys: int, count: int, packed: bytes) -> int:
@@ -216,6 +224,15 @@ class Journal:
         first = record.states_at + len(record.states) + at
         self._view[first : first + count] = bytes((1,)) * count
 
+    def suspended(self, record: Record) -> list[int]:
+        """Returns the positions of the tasks whose handlers wait for ``resume``."""
+        first = record.states_at + len(record.states)
+        marks = bytes(self._view[first : first + len(record.states)])
+        return [at for at, mark in enumerate(marks) if mark == SUSPENDED] if SUSPENDED in marks else []
+
+    def resume(self, record: Record, at: int) -> None:
+        self._view[record.states_at + len(record.states) + at] = 0
+
     def may_take_effect(self, record: Record) -> bool:
         return may_take_effect(self._view, record.states_at, len(record.states))
 
@@ -298,6 +315,23 @@ class WorkerJournal:
     def turn(self) -> None:
         """Stores the event loop's pulse. Only the event loop calls this."""
         self._pulse[2] = time.clock_gettime_ns(BOOT_CLOCK)
+
+    @property
+    def has_lease(self) -> bool:
+        return time.clock_gettime_ns(BOOT_CLOCK) < self._view.cast("Q")[LIFE_AT // 8]
+
+    def exemption(self, fence: int, task_id: TaskId) -> memoryview | None:
+        """Returns the second byte of a task whose handler runs; None if it does not run."""
+        view = self._view
+        for at in range(ENTRIES_AT, ENTRIES_AT + ENTRY_BYTES * ENTRY_COUNT, ENTRY_BYTES):
+            its_fence, mode, data_at, runs, keys, count, _ = ENTRY.unpack_from(view, at + 8)
+            if not view[at] or (its_fence, mode) != (fence, Mode.RUN):
+                continue
+            states_at = data_at + RUN.size * runs + KEY_BYTES * keys
+            for position, each in enumerate(unpack_ids(bytes(view[data_at:states_at]), runs)):
+                if each == task_id and view[states_at + position] == State.STARTED:
+                    return view[states_at + count + position :][:1]
+        return None
 
     def may_wait(self, waited_s: float) -> bool:
         """As ``TaskHost.may_wait``. Without a lease the whole database is away, and the wait may last until just

@@ -32,8 +32,12 @@ def work(n: int, seconds: float) -> None:
 
 @app.task(keep_result=True)
 def order(n: int, seconds: float) -> int:
+    """A fault may begin before its submit, or between that and its end."""
+    record(START, n)
+    time.sleep(seconds / 2)
     receipt.submit(n + 1, 0)
-    work(n, seconds)
+    time.sleep(seconds / 2)
+    record(EFFECT, n)
     return -n
 
 

@@ -262,10 +262,7 @@ def _read_entry(data: bytes, at: int) -> tuple[int, Ids, bytes] | None:
         raise Unsound("a state byte is out of range")
     if mode != Mode.RUN:
         return None  # checks and validations have no effect, so there is nothing to testify
-    ids = Ids(
-        tuple(layout.RUN.iter_unpack(data[data_at:keys_at])),
-        tuple(data[key : key + KEY_BYTES] for key in range(keys_at, states_at, KEY_BYTES)),
-    )
+    ids = layout.unpack_ids(data[data_at:states_at], runs)
     # Add up the counts, because len() fails for damaged runs with more than 2**63 ids.
     if sum(length for _, length in ids.runs) + keys != count:
         raise Unsound(f"it names other than its {count} tasks")

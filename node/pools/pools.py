@@ -181,6 +181,12 @@ class WorkerPools:
         self._supervisor.set_lease(until_ns)
         self._dispatcher.wake()
 
+    def resume_suspended(self, is_claimed: Callable[[TaskId, int], bool]) -> None:
+        """Call it after each new lease. Lets the suspended handlers go on (worker/suspension.py), and kills those
+        whose claims are closed. ``is_claimed`` gets a task's id and fence."""
+        for slot in self._supervisor.all:
+            slot.resume_suspended(is_claimed)
+
     # --- work --------------------------------------------------------------------------------------------------
 
     def submit(self, work: Work) -> None:
@@ -278,6 +284,11 @@ class WorkerPools:
         stopped = tuple(self._run_times.often_stopped(now_ns))
         frozen = tuple(filter(None, map(Slot.frozen, self._supervisor.all)))
         return AtWork(frozenset(in_time.union(*behind)), overdue, lengthy, stopped, frozen)
+
+    @property
+    def may_take_effect(self) -> bool:
+        """Whether a handler runs, or may start."""
+        return any(slot.may_take_effect for slot in self._supervisor.all)
 
     @property
     def storing(self) -> int:

@@ -15,11 +15,12 @@ import asyncio
 import math
 import signal
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import msgspec
 
 from oncekeeper.context import TaskProgress
+from oncekeeper.dedup.ids import TaskId
 from oncekeeper.node.pools.events import Frozen
 from oncekeeper.node.pools.memory_bound import MemoryBound
 from oncekeeper.node.pools.process import WorkerProcess
@@ -247,6 +248,16 @@ class Slot:
         if not (left_ns := self.journal.time_left_ns(now_ns)):
             self.process.kill(GRACE_OVER, "fenced")
         return left_ns / 1e9
+
+    def resume_suspended(self, is_claimed: Callable[[TaskId, int], bool]) -> None:
+        """As ``WorkerPools.resume_suspended``."""
+        for handed in self.handed.values():
+            for position in self.journal.suspended(handed.record):
+                (task_id,) = handed.work.ids.part(position, 1)
+                if is_claimed(task_id, handed.work.fence):
+                    self.journal.resume(handed.record, position)
+                elif self.process is not None:
+                    self.process.kill(GRACE_OVER, "fenced")
 
     def excuse_pause(self, began_ns: int, pause_ns: int) -> None:
         """Gives the running tasks that had started before a pause that much more time to run."""

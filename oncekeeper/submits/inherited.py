@@ -111,6 +111,8 @@ def _start(start: Callable[[threading.Thread], None], thread: threading.Thread) 
     task, block = running_task(), open_block.get()
     if task is not None and attempt_of(task).phase is Phase.ENDED:
         task = None
+    if task is not None:
+        attempt_of(task).only_thread = 0
     has_owner = task is not None or (block is not None and block.is_open) or workflow.get() is not None
     if has_owner and not _in_pool.get():
         values = {each: each.get() for each in _variables} | {started_thread: started_thread.get() or thread}
@@ -140,7 +142,8 @@ _in_pool = ContextVar("oncekeeper_in_pool", default=False)
 
 def _hand_over(method: Callable[..., Any], pool: object, /, *args: Any, **kwargs: Any) -> Any:
     """Calls a method of a pool whose first argument is a function."""
-    task = running_task()
+    if (task := running_task()) is not None:
+        attempt_of(task).only_thread = 0
     values = {each: each.get() for each in _variables}
     # A ThreadPool starts its threads when it is made. If a handler has made it, they must forget that handler.
     has_nothing = task is None and all(each in (None, ()) for each in values.values())

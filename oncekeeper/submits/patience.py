@@ -31,8 +31,11 @@ def patiently(task: CurrentTask, act: Callable[[], T]) -> T:
             return act()
         except (LogUnusable, SubmitFailed, UnknownSubmit) as error:
             host, waited_s = attempt_of(task).host, 0.0 if began_s is None else time.monotonic() - began_s
-            is_hopeless = isinstance(error.__cause__, TooLarge) or _blocks_loop()
-            if is_hopeless or host is None or not host.may_wait(waited_s):
+            if host is None or isinstance(error.__cause__, TooLarge) or _blocks_loop():
+                raise
+            if host.suspend(task):
+                began_s = time.monotonic()
+            elif not host.may_wait(waited_s):
                 raise
             if began_s is None:
                 _log.warning("a submit waits until the task log can be reached: %s", error)

@@ -6,6 +6,9 @@ The log is a real one. It is away while a file in the test's folder says so, for
 from __future__ import annotations
 
 import asyncio
+import os
+import subprocess
+import threading
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -68,11 +71,26 @@ def export() -> None:
 
 
 @app.task
-def order(n: int) -> None:
+def order(n: int, beside: str = "") -> None:
+    if beside == "thread":
+        threading.Thread(target=wait_for, args=("go-on",), daemon=True).start()
+    elif beside:
+        subprocess.Popen(["sh", "-c", "exec sleep 60" if beside == "program" else "sleep 60 &"])
+    if beside == "daemon":
+        os.wait()
     record("began", n)
     wait_for("away")
     record("effects", n)
     follow.options(key=str(n)).submit(n)
+    record("went on", n)
+
+
+@app.task
+async def order_async(n: int, beside: str) -> None:
+    record("began", n)
+    await asyncio.to_thread(wait_for, "away")
+    record("effects", n)
+    await follow.options(key=str(n)).submit_async(n)
 
 
 def with_log_unless_away(client: Client, work, with_log=Client.with_log):
@@ -168,10 +186,42 @@ async def test_finished_tasks_outlast_the_kill_of_their_process_for_one_that_sti
     assert stored() == ({1: b"1", 2: b"2", 3: b"3"}, [b'{"n":2}', b'{"n":3}'])
 
 
-@pytest.mark.parametrize(("grace_ms", "ended"), [(LONG_MS, Ended.DONE), (1_400, Ended.RAISED)])
-async def test_a_submit_waits_for_the_log_but_not_until_a_kill(tmp_path, monkeypatch, grace_ms, ended):
+@pytest.mark.parametrize("is_claimed", [True, False])
+async def test_a_handler_outlasts_its_grace_in_a_submit_and_goes_on_only_under_its_claim(
+    tmp_path, monkeypatch, is_claimed
+):
     async with workers(tmp_path, monkeypatch, cpu_workers=0) as it:
-        number = it.submit("away.order", [body(n=1)], grace_ms=grace_ms)
+        number = it.submit("away.order", [body(n=1)], start=7, fence=9, grace_ms=LONG_MS)
+        await begin_outage(it, began=1, ended=0)
+        await eventually_async("it is suspended", lambda: not it.pools.may_take_effect)
+        assert all(slot.kill_at_deadline(boot_ns() + 10**14) for slot in it.pools._supervisor.all)
+        end_outage(it)
+        it.pools.resume_suspended(lambda *claim: is_claimed and claim == (7, 9))
+        assert [each.ended for each in await it.ends(number, 1)] == [
+            Ended.DONE if is_claimed else Ended.CRASHED
+        ]
+    assert (lines("effects"), lines("went on"), stored()[1]) == (
+        (["1"], ["1"], [b'{"n":1}']) if is_claimed else (["1"], [], [])
+    )
+
+
+@pytest.mark.parametrize(
+    ("beside", "grace_ms", "ended"),
+    [
+        ("thread", LONG_MS, Ended.DONE),
+        ("thread", 1_400, Ended.RAISED),
+        *(
+            pytest.param(each, 1_400, Ended.RAISED, marks=pytest.mark.nightly)
+            for each in ("program", "daemon", "loop")
+        ),
+    ],
+)
+async def test_if_more_of_a_handler_goes_on_its_submit_waits_but_not_until_a_kill(
+    tmp_path, monkeypatch, beside, grace_ms, ended
+):
+    async with workers(tmp_path, monkeypatch, cpu_workers=0) as it:
+        handler = "away.order_async" if beside == "loop" else "away.order"
+        number = it.submit(handler, [body(n=1, beside=beside)], grace_ms=grace_ms)
         await begin_outage(it, began=1, ended=0)
         await eventually_async("it has tried", lambda: number in it.ended or len(lines("refused")) > 2)
         end_outage(it)
