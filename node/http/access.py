@@ -53,7 +53,7 @@ async def get_access(node: NodeApi) -> AccessAnswer:
             by=each.by,
             expires=when(each.expires_ms),
             is_over=0 < each.expires_ms <= now_ms,
-            since_ms_ago=max(0, ledger.now_ms - each.since_ms),
+            since_ms_ago=max(0, ledger.time_at(now_ms) - each.since_ms),
             revision=each.revision,
         )
         for name, each in sorted(ledger.access.items())

@@ -44,7 +44,7 @@ async def get_attention(node: NodeApi) -> AttentionAnswer:
     """
     status = msgspec.convert(await get_status(node, LocalQuery()), Status, from_attributes=True)
     queues = msgspec.convert(await list_queues(node, counts=False), Queues, from_attributes=True).queues
-    doubts = await summaries_of(await doubt_groups(Inquiry(node)), node.ledger.now_ms)
+    doubts = await summaries_of(await doubt_groups(Inquiry(node)), node.ledger.time_at(wall_ms()))
     causes = Causes()
     if status.tasks["dead"]:
         found = await get_errors(node, ErrorsQuery(hours=CAUSE_HOURS))

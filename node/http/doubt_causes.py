@@ -10,6 +10,7 @@ from msgspec import Meta
 
 from oncekeeper.dedup.ids import id_text
 from oncekeeper.dedup.suspects import sort_key
+from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import Faults, NodeApi, faults_of
 from oncekeeper.node.http.requests import LocalQuery, Text
 from oncekeeper.node.views.attention.doubt_causes import LocalDoubts, doubt_groups, own_doubts, summaries_of
@@ -47,7 +48,7 @@ async def get_doubt_causes(node: NodeApi, query: DoubtCausesQuery) -> DoubtCause
     groups = [
         each for each in await doubt_groups(inquiry, query.handler) if query.cause in ("", each.cause.id)
     ]
-    answer = DoubtCausesAnswer(causes=await summaries_of(groups, node.ledger.now_ms))
+    answer = DoubtCausesAnswer(causes=await summaries_of(groups, node.ledger.time_at(wall_ms())))
     if query.cause and groups:
         tasks = groups[0].tasks
         listed = (await asyncio.to_thread(sorted, tasks, key=sort_key))[:LISTED_MAX]

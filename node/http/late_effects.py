@@ -9,6 +9,7 @@ import msgspec
 from msgspec import Meta
 
 from oncekeeper.dedup.ids import id_text
+from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import NodeApi, fresh
 from oncekeeper.node.http.requests import PRINTABLE, Query
 from oncekeeper.node.http.tasks import MANY_MAX, ManyAnswer, ManyBody, RefusedRow
@@ -40,7 +41,7 @@ async def get_late_effects(node: NodeApi, query: LateEffectsQuery) -> LateEffect
     An attempt of each went on after it had been resolved as not executed, as when a frozen machine wakes.
     """
     is_fresh = await fresh(node)
-    found, now_ms = node.ledger.late_effects(), node.ledger.now_ms
+    found, now_ms = node.ledger.late_effects(), node.ledger.time_at(wall_ms())
     rows = (
         LateEffectRow(
             id_text(task_id), effect.attempt, effect.node, effect.has_finished, now_ms - effect.at_ms

@@ -37,6 +37,7 @@ from oncekeeper.raft.ledger.commands import (
 )
 from oncekeeper.raft.ledger.leaps import TIME_MS_MAX
 from oncekeeper.raft.ledger.limits import Limit
+from oncekeeper.raft.ledger.standstills import time_at
 from oncekeeper.raft.ledger.state import (
     SEEN_ENDS_SINCE,
     STOPPED_SINCE,
@@ -246,7 +247,8 @@ def put_queue(state: LedgerState, command: PutQueue) -> Done:
     if known is None and len(state.queues) >= state.settings.queues_max:
         reject(f"queue: {len(state.queues)} queues are known, as many as queues_max allows")
     if known is None or known.paused != command.paused:
-        state.queues[command.queue] = QueueSetting(command.paused, command.by, state.now_ms)
+        since_ms = time_at(state, state.wall_ms)  # a person may do this while no container runs
+        state.queues[command.queue] = QueueSetting(command.paused, command.by, since_ms)
         if command.paused or known is not None:
             state.events.append(QueueChanged(command.queue, command.paused))
     return Done()

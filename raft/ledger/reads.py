@@ -17,6 +17,7 @@ from oncekeeper.raft.ledger.commands import Heartbeat, Outcome, Span
 from oncekeeper.raft.ledger.limits import LimitTable
 from oncekeeper.raft.ledger.overlaps import holds_back, overlap_of
 from oncekeeper.raft.ledger.renewal import is_fading
+from oncekeeper.raft.ledger.standstills import time_at
 from oncekeeper.raft.ledger.state import (
     Access,
     Counts,
@@ -105,6 +106,10 @@ class LedgerReads:
     @property
     def now_ms(self) -> int:
         return self._state.now_ms
+
+    def time_at(self, wall_ms: int) -> int:
+        """Returns ``now_ms`` for the ages that people see. It goes on while no container runs."""
+        return time_at(self._state, wall_ms)
 
     @property
     def database_ms(self) -> int:

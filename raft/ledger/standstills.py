@@ -51,9 +51,7 @@ def catch_up(state: LedgerState, command: Advance) -> None:
     state.worked_ms = state.wall_ms
     if away_ms <= STANDSTILL_MS:
         return
-    settings = state.settings
-    most_ms = min(settings.keyed_retention_ms, settings.closed_retention_ms) // RETENTION_PARTS
-    leap_ms = max(0, min(passed_ms, most_ms) - settings.advance_ms_max)  # the command adds its own step
+    leap_ms = _leap_ms(state, passed_ms)
     has_outlived = command.timekeeper in state.session_of or absent_named(state, command.timekeeper)
     _prolong_holders(state, leap_ms + (min(away_ms, RETURN_MS_MAX) if has_outlived else 0))
     for _ in range(2):  # a rate's window begins at the second step after a start
@@ -61,6 +59,21 @@ def catch_up(state: LedgerState, command: Advance) -> None:
         state.values.tick(state.now_ms)
     state.tokens.prolong(leap_ms)
     state.now_ms += leap_ms
+
+
+def time_at(state: LedgerState, wall_ms: int) -> int:
+    """Returns what the clock would show if it caught up at this time of the epoch. It is only for times that people
+    see, because it rests on a single clock."""
+    passed_ms = wall_ms - max(state.database_ms, state.worked_ms)
+    if not state.database_ms or passed_ms <= STANDSTILL_MS:
+        return state.now_ms
+    return state.now_ms + _leap_ms(state, passed_ms)
+
+
+def _leap_ms(state: LedgerState, passed_ms: int) -> int:
+    settings = state.settings
+    most_ms = min(settings.keyed_retention_ms, settings.closed_retention_ms) // RETENTION_PARTS
+    return max(0, min(passed_ms, most_ms) - settings.advance_ms_max)  # the command adds its own step
 
 
 def _prolong_holders(state: LedgerState, by_ms: int) -> None:

@@ -92,7 +92,9 @@ class HeldValues:
         detail = f"Task {task} holds back the later tasks for {value}"
         if cause == "long_first":
             since = span_text(ledger.now_ms - first.since_ms)
-            detail += f". It has been first for {since}, and {doing(ledger, ledger.describe(first.id))}"
+            detail += (
+                f". It has been first for {since}, and {doing(ledger.describe(first.id), ledger.now_ms)}"
+            )
         handlers = tuple(sorted({permit.handler for permit in permits})[:NAMES_MAX])
         return Stall(cause, len(permits), handlers, (queue,) if queue else (), task, detail)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from oncekeeper.dedup.ids import id_text
+from oncekeeper.message.times import wall_ms
 from oncekeeper.node.views.attention.needs import LateEffects
 from oncekeeper.raft.ledger.ledger import Ledger
 
@@ -13,6 +14,6 @@ def late_effects(ledger: Ledger) -> LateEffects | None:
     return LateEffects(
         tasks=sum(len(ids) for ids, _ in found),
         task=id_text(next(iter(found[0][0]))),
-        for_ms=ledger.now_ms - min(effect.at_ms for _, effect in found),
+        for_ms=ledger.time_at(wall_ms()) - min(effect.at_ms for _, effect in found),
         nodes=tuple(sorted({effect.node for _, effect in found})),
     )

@@ -111,7 +111,7 @@ async def list_queues(node: NodeApi, local: bool = False, counts: bool = True) -
         row.known = name in known or waiting + running > 0
         if setting := node.ledger.queues.get(name):
             row.paused, row.by = setting.paused, setting.by
-            row.since_ms_ago = max(0, node.ledger.now_ms - setting.since_ms)
+            row.since_ms_ago = max(0, node.ledger.time_at(now_ms) - setting.since_ms)
         rows.append(row)
     return QueuesAnswer(rows, not census.is_whole, max(0, now_ms - kept.at_ms))
 

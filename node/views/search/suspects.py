@@ -108,7 +108,7 @@ def suspects_page(node: NodeApi, limit: int, after: str) -> tuple[list[SuspectRo
     rows: list[SuspectRow] = []
     for run in node.ledger.suspects(read_id(after, "after") if after else None, limit + 1):
         one = run.suspect
-        since_ms_ago = max(0, node.ledger.now_ms - one.since_ms)
+        since_ms_ago = max(0, node.ledger.time_at(wall_ms()) - one.since_ms)
         for task_id in run.ids:
             row = SuspectRow(
                 id=id_text(task_id), fence=one.fence, node=one.node, incarnation=one.incarnation,

@@ -24,7 +24,6 @@ from oncekeeper.node.history.model import Attempt, Ending
 from oncekeeper.node.views.task.merged_tasks import acting_for
 from oncekeeper.raft.ledger.commands import Outcome
 from oncekeeper.raft.ledger.ledger import Ledger
-from oncekeeper.raft.ledger.standstills import STANDSTILL_MS
 from oncekeeper.raft.ledger.value_table import Permit
 
 LEDGER_LAG_MS = 2000
@@ -152,8 +151,7 @@ def _alike(ledger: Ledger, ids: Ids, *, is_postponed: bool) -> Iterable[Ids]:
 def ledger_left_ms(ledger: Ledger, due_ms: int, now_ms: int) -> int:
     """Returns how far a time of the ledger is ahead. While no container runs, the ledger's clock stands still, and
     the next container makes up for that. ``now_ms`` is of the epoch."""
-    stood_ms = now_ms - ledger.database_ms if ledger.database_ms and now_ms < EVER_MS else 0
-    return due_ms - ledger.now_ms - (stood_ms if stood_ms > STANDSTILL_MS else 0)
+    return due_ms - (ledger.time_at(now_ms) if now_ms < EVER_MS else ledger.now_ms)
 
 
 def _unclaimed(ledger: Ledger, task_id: TaskId, known: Circumstances, now_ms: int) -> TaskStatus:

@@ -130,12 +130,12 @@ def value_of(
         finish = "It waits until the cluster's upgrade is finished: oncekeeper cluster upgrade --finish"
         return shown(waits=finish)
     key = permit.key if permit is not None else value_keys(rule, batch.handler, batch.bodies)[0]
-    behind, waits = _in_the_way(ledger, rule, key, permit, text)
+    behind, waits = _in_the_way(ledger, rule, key, permit, text, wall_ms)
     return shown(tuple(id_text(each.id) for each in behind), waits, holds)
 
 
 def _in_the_way(
-    ledger: Ledger, rule: ValueRule, key: bytes, own: Permit | None, text: str
+    ledger: Ledger, rule: ValueRule, key: bytes, own: Permit | None, text: str, wall_ms: int
 ) -> tuple[list[Permit], str]:
     """A task without a permit waits for all that have one. A task with a permit waits only for running ones,
     or with debounce for the earlier ones."""
@@ -150,7 +150,8 @@ def _in_the_way(
     if behind and (rule.ordered or rule.debounce_ms):
         first = behind[0]
         now = ledger.describe(first.id)
-        sentence = f"It waits behind task {id_text(first.id)} for {text}, which {doing(ledger, now)}."
+        does = doing(now, ledger.time_at(wall_ms))
+        sentence = f"It waits behind task {id_text(first.id)} for {text}, which {does}."
         return behind, f"{sentence} {_remedy(first.id, now)}".strip()
     if rule.starts and values.starts.of(key) >= rule.starts:
         wait_ms = _next_start_in_ms(ledger, rule, key)
@@ -174,10 +175,10 @@ def _next_start_in_ms(ledger: Ledger, rule: ValueRule, key: bytes) -> int:
     return max(1, sorted(left_ms)[-rule.starts])
 
 
-def doing(ledger: Ledger, now: TaskState) -> str:
+def doing(now: TaskState, ledger_ms: int) -> str:
     """Returns what a task with a permit does, in the words that follow "it"."""
-    if now.why == "retry" and now.due_ms > ledger.now_ms:
-        return f"has failed, and is tried again in {span_text(now.due_ms - ledger.now_ms)}"
+    if now.why == "retry" and now.due_ms > ledger_ms:
+        return f"has failed, and is tried again in {span_text(now.due_ms - ledger_ms)}"
     states = {"claimed": "is running", "dead": "is a dead letter", "suspect": "is in doubt"}
     return states.get(now.state, "has not started")
 

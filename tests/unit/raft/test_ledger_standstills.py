@@ -65,6 +65,20 @@ def test_a_retry_ages_while_no_container_runs(away_ms, left_ms):
     assert it.retry_in_ms() == left_ms
 
 
+@pytest.mark.parametrize("catches_up", [False, True])
+def test_ages_are_the_same_before_and_after_the_clock_has_caught_up(catches_up):
+    it = Containers()
+    it.settle(it.session, it.fence, TASK, c.Result.DOUBT)
+    it.stand_still(HOUR_MS)
+    it.do(c.PutQueue("mail", True, "ann"))
+    it.stand_still(10_000)
+    if catches_up:
+        it.advance()
+    now_ms = it.ledger.time_at(it.wall_ms)
+    assert now_ms - it.ledger.queues["mail"].since_ms == 10_000
+    assert now_ms - it.ledger.describe(1).since_ms == HOUR_MS + 10_000 - it.ledger.settings.advance_ms_max
+
+
 def test_the_window_of_a_rate_passes_while_no_container_runs():
     it = Containers()
     it.do(c.PutLimit("queue:mail", Limit(starts=1, window_ms=HOUR_MS)))
