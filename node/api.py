@@ -30,6 +30,7 @@ from oncekeeper.node.links import Link
 from oncekeeper.node.pools.events import HandlerStats
 from oncekeeper.node.pools.pulled import PulledTasks
 from oncekeeper.node.telemetry.activity import TaskActivity
+from oncekeeper.node.telemetry.lost_commits import LostCommits
 from oncekeeper.node.telemetry.node_counts import NodeCounts
 from oncekeeper.node.telemetry.stall import Stall
 from oncekeeper.raft.ledger.commands import Answer, Command
@@ -334,6 +335,10 @@ class NodeApi(LedgerAndLog, Protocol):
     def local_status(self) -> LocalStatus: ...
 
     def flow(self) -> FlowStatus: ...
+
+    async def lost_times(self) -> list[LostCommits]:
+        """Only for containers (node/diskless/lost_times.py). Raises LogUnusable."""
+        ...
 
     async def look_at_outbox(self, timeout_s: float) -> OutboxLook | None:
         """Returns what the outbox has at some moment after this call; None if the application has none."""

@@ -8,7 +8,7 @@ import socket
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from importlib.metadata import version
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, cast, runtime_checkable
 
 import msgspec
 
@@ -34,6 +34,7 @@ from oncekeeper.node.operations.shared_submits import SharedSubmits
 from oncekeeper.node.pools.events import HandlerStats, WorkerStartError
 from oncekeeper.node.pools.pulled import PulledTasks
 from oncekeeper.node.telemetry.activity import STUCK, NodeStep, TaskActivity
+from oncekeeper.node.telemetry.lost_commits import LostCommits
 from oncekeeper.node.telemetry.stall import told
 from oncekeeper.node.views.attention.stalls import StallWatch
 from oncekeeper.raft.ledger.commands import AllocateIds, Answer, Command, Extend
@@ -55,6 +56,13 @@ _STEPS = {
     SliceState.HELD: NodeStep.HELD,
     SliceState.ELSEWHERE: NodeStep.ELSEWHERE,
 }
+
+
+@runtime_checkable
+class KeepsLostTimes(Protocol):
+    """The restore note of a container (node/diskless/database_note.py)."""
+
+    def lost_times(self, log: TaskLog) -> list[LostCommits]: ...
 
 
 class LocalNodeApi:
@@ -188,6 +196,10 @@ class LocalNodeApi:
     def wake(self, partitions: Collection[int]) -> None:
         if partitions:
             self._node.parts.wake.wake(partitions)
+
+    async def lost_times(self) -> list[LostCommits]:
+        note = self._node.parts.restore_note
+        return await self.with_log(note.lost_times) if isinstance(note, KeepsLostTimes) else []
 
     def flow(self) -> FlowStatus:
         node = self._node

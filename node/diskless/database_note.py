@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import TypeVar
 
 import psycopg
@@ -14,22 +15,35 @@ from oncekeeper.log.postgresql.address import unusable
 from oncekeeper.log.postgresql.connection import Connection
 from oncekeeper.log.postgresql.log import PostgresLog
 from oncekeeper.log.postgresql.origin import first_id, read_former_data
+from oncekeeper.node.diskless.lost_times import read_lost_times, record_lost_time
 from oncekeeper.node.diskless.node import StoredNote
+from oncekeeper.node.telemetry.lost_commits import LostCommits
+from oncekeeper.raft.ledger.ledger import Ledger
 
 T = TypeVar("T")
 
 
 class DatabaseNote(StoredNote):
     def former_data(self, log: TaskLog) -> FormerData | None:
+        """Every recovery asks this, so it also stores for people which commits may be lost."""
+        ledger = self.replica.machine
+        assert isinstance(ledger, Ledger)
+        if restored_ms := self.replica.restored_ms:
+            ask_database(
+                log, partial(record_lost_time, ledger_ms=ledger.database_ms, restored_ms=restored_ms)
+            )
         origin = self.replica.unused_origin
-        data = _ask(log, lambda connection: read_former_data(connection, origin))
+        data = ask_database(log, lambda connection: read_former_data(connection, origin))
         return data and replace(data, recovery_ms=self.replica.restored_ms)
 
     def first_id(self, log: TaskLog, allocated: int) -> int:
-        return _ask(log, lambda connection: first_id(connection, allocated))
+        return ask_database(log, lambda connection: first_id(connection, allocated))
+
+    def lost_times(self, log: TaskLog) -> list[LostCommits]:
+        return ask_database(log, read_lost_times)
 
 
-def _ask(log: TaskLog, question: Callable[[Connection], T]) -> T:
+def ask_database(log: TaskLog, question: Callable[[Connection], T]) -> T:
     assert isinstance(log, PostgresLog)
     try:
         return question(log.open())

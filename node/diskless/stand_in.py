@@ -15,6 +15,7 @@ import threading
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import AsyncExitStack, closing, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -38,6 +39,8 @@ from oncekeeper.node.cluster.restored import note_of
 from oncekeeper.node.cluster.roster import Roster
 from oncekeeper.node.diskless.backlog_reporter import ReportWriter
 from oncekeeper.node.diskless.config import in_cluster, own_config
+from oncekeeper.node.diskless.database_note import ask_database
+from oncekeeper.node.diskless.lost_times import find_lost_times
 from oncekeeper.node.effects.log_access import RemoteLog
 from oncekeeper.node.history.entry_times import EntryTimes
 from oncekeeper.node.history.model import recorded
@@ -48,6 +51,7 @@ from oncekeeper.node.http.server import HttpServer
 from oncekeeper.node.local_api import LocalNodeApi
 from oncekeeper.node.node import Node
 from oncekeeper.node.system import NobodyWakes, parts_with
+from oncekeeper.node.telemetry.lost_commits import LostCommits
 from oncekeeper.raft.ledger.commands import Effects
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.stored.guest import NOT_COUNTED, GuestReplica
@@ -141,6 +145,12 @@ class _StandInApi(LocalNodeApi):
     @property
     def handlers(self) -> Mapping[str, HandlerInfo]:
         return self.stored_handlers
+
+    async def lost_times(self) -> list[LostCommits]:
+        replica = self._node.replica
+        assert isinstance(replica, GuestReplica)
+        find = partial(find_lost_times, ledger_ms=self.ledger.database_ms, standing=replica.standing)
+        return await self.with_log(lambda log: ask_database(log, find))
 
     def _new_identity(self) -> NodeIdentity:
         return msgspec.structs.replace(super()._new_identity(), stands_in=True)

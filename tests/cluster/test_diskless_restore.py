@@ -14,6 +14,7 @@ from oncekeeper import Client
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.errors import NoContainer
 from oncekeeper.log.former_data import SKEW_MS
+from oncekeeper.message.times import wall_ms
 from tests.support.diskless_shop import TASKS, diskless_shop
 from tests.support.postgres import PostgresServer, running_server
 from tests.support.programs import ROOT, run_program
@@ -60,9 +61,12 @@ def tick() -> None:
 @pytest.mark.parametrize("noticed_by", ["a running container", "the timeline", "a person"])
 def test_after_a_restore_nothing_runs_twice_and_no_id_is_given_out_again(tmp_path, request, noticed_by):
     with running_server() as server, diskless_shop(tmp_path, server.port) as shop:
+        began_ms = wall_ms()
         shop.start("a")
         shop.wait_up()
         shop.stop("a")
+        assert shop.command("status")["lost_times"] == []
+        copied_ms = wall_ms()
         waited = shop.submit("note", "waited", key="waited")
         if noticed_by == "the timeline":
             request.addfinalizer((copy := PostgresServer(of=server)).remove)
@@ -72,6 +76,7 @@ def test_after_a_restore_nothing_runs_twice_and_no_id_is_given_out_again(tmp_pat
         shop.wait_for("waited")
         shop.submit("note", "lost")
         shop.wait_for("lost")
+        lost_ms = wall_ms()
         if noticed_by != "a running container":
             shop.stop("a")
         if noticed_by == "the timeline":
@@ -86,9 +91,19 @@ def test_after_a_restore_nothing_runs_twice_and_no_id_is_given_out_again(tmp_pat
             assert "went back" in shop.log_text("a")
         if noticed_by == "a person":
             shop.command("database", "recover")
+
+        def told_loss():
+            (lost,) = shop.command("status")["lost_times"]
+            assert began_ms < lost["from_ms"] < copied_ms
+            assert "The database went back" in str(shop.command("attention", "--check", expect=6)["needs"])
+            return lost
+
+        assert told_loss()["until_ms"] == 0
         for name in "bc":
             shop.start(name, settings=QUICK)
         shop.wait_up()
+        lost = told_loss()
+        assert lost_ms < lost["until_ms"] < wall_ms()
         assert sum("this cluster was recovered" in shop.log_text(name) for name in "bc") == 1
         # The container that ran it may have moved the restored log's position past it, before it stopped.
         is_known = noticed_by == "a running container" and waited.status() == "executed"
@@ -99,6 +114,7 @@ def test_after_a_restore_nothing_runs_twice_and_no_id_is_given_out_again(tmp_pat
         shop.wait_for("old-range", "new-1", "new-2")
         assert shop.stop("b", "c") == [0, 0]
         assert shop.effects() == ["lost", "new-1", "new-2", "old-range", "waited"]
+        assert told_loss() == lost
 
 
 @pytest.mark.nightly

@@ -28,8 +28,10 @@ from oncekeeper.diskless import backlog_tables
 from oncekeeper.diskless.schema import open_cluster
 from oncekeeper.log.postgresql.address import parse_url
 from oncekeeper.log.postgresql.connection import Connection
+from oncekeeper.log.postgresql.origin import follow_origin, leave_origin
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.cluster.free_ports import free_ports
+from oncekeeper.node.diskless.lost_times import SHOWN_MS, read_lost_times, record_lost_time
 from oncekeeper.node.telemetry.metrics import METRICS
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.stored.postgresql import load_ledger
@@ -179,7 +181,10 @@ def test_view_commands_and_console_need_no_container(shop):
 
 @pytest.mark.nightly
 def test_a_cluster_is_scaled_to_zero_is_steered_there_and_comes_back(shop, monkeypatch):
-    doubted, dead = shop.submit("doubt", "doubt", "doubts"), shop.submit("fail", "x", "letters")
+    doubted, dead = (
+        shop.submit("doubt", "doubt", "doubts", key="order-7"),
+        shop.submit("fail", "x", "letters"),
+    )
     shop.submit("note", "behind", after=[dead])
     retried = shop.submit("again", "x", "retries")
     shop.submit("note", "later", delay=1800)
@@ -209,6 +214,11 @@ def test_a_cluster_is_scaled_to_zero_is_steered_there_and_comes_back(shop, monke
     with monkeypatch.context() as later:
         later.setattr("oncekeeper.node.views.task.lookup.wall_ms", lambda: wall_ms() + 3_700_000)
         assert shop.command("task", "show", retried.id)["state"] == "waiting"
+        for module in ("views.search.suspects", "http.attention"):
+            later.setattr(f"oncekeeper.node.{module}.wall_ms", lambda: wall_ms() + 3_700_000)
+        (listed,) = shop.command("in-doubt", "list")["suspects"]
+        (need,) = (each for each in shop.command("attention")["needs"] if each["kind"] == "suspects")
+        assert min(listed["since_ms_ago"], need["since"]) > 3_600_000
     assert shop.ledger_rows() == rows, "questions write nothing"
 
     def lacks_container():
@@ -222,7 +232,7 @@ def test_a_cluster_is_scaled_to_zero_is_steered_there_and_comes_back(shop, monke
     shop.submit("mail", "parcel", "mail", key="parcel")
     assert (shop.wanted(), lacks_container(), shop.view()["mail"].paused) == (0, False, True)
     (shop.app_dir / "doubt").touch()
-    shop.command("in-doubt", "resolve", doubted.id, "--not-executed", "--reason", "the bank has none")
+    shop.command("in-doubt", "resolve", "order-7", "--not-executed", "--reason", "the bank has none")
     assert shop.backlogs() == {"doubts": 1}
     assert "the bank has none" in str(shop.command("why", doubted.id))
     shop.command("queue", "resume", "mail")
@@ -244,6 +254,23 @@ def test_a_guest_does_not_vouch_for_a_database_that_may_have_gone_back(shop):
         "a container must look at it first" in shop.command("queue", "resume", "default", expect=3)["error"]
     )
     assert shop.command("status")["paused_queues"] == ["default"]
+    assert shop.command("attention", "--check", expect=6)["needs"][0]["title"].startswith(
+        "The database went back"
+    )
+
+
+def test_each_loss_is_shown_for_a_day_with_the_times_that_were_noted_first(shop):
+    now_ms = wall_ms()
+    with closing(Connection(parse_url(open_cluster(shop.url, create=False).log.url))) as connection:
+        for from_ms, until_ms in (
+            (1, now_ms),
+            (2, now_ms - SHOWN_MS + 60_000),
+            (3, now_ms - SHOWN_MS - 60_000),
+        ):
+            leave_origin(connection, follow_origin(connection))
+            record_lost_time(connection, from_ms, until_ms)
+            record_lost_time(connection, from_ms + 10, until_ms + 10)
+        assert [each.from_ms for each in read_lost_times(connection)] == [1, 2]
 
 
 @pytest.mark.nightly

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
+from oncekeeper.node.telemetry.lost_commits import LostCommits
 from oncekeeper.node.telemetry.notes import NoteTopic, blocked_partitions, recovery_in, topic_of
 from oncekeeper.node.telemetry.stall import NO_LEDGER, OF_OUTBOX, SILENT_CONTAINER, WAY_OUT, Stall, told
 from oncekeeper.text.words import counted
@@ -79,6 +80,7 @@ class Status(msgspec.Struct, frozen=True):
     diskless: bool = False
     late_effects: LateEffects | None = None
     needing_container: int = 0
+    lost_times: tuple[LostCommits, ...] = ()
 
 
 class DoubtCause(msgspec.Struct, frozen=True):
@@ -228,6 +230,7 @@ def needs(
     if status.needing_container:
         detail = "Start one with `oncekeeper run MODULE:APP`, or find out why your autoscaler does not."
         yield Need("node", "Tasks wait, and no container runs", detail, status.needing_container)
+    yield from (Need("note", lost.title(), lost.advice()) for lost in status.lost_times)
     yield from _of_late_effects(status)
     yield from _of_doubts(status, doubts)
     yield from _of_absent(status)

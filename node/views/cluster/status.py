@@ -26,6 +26,8 @@ a note, and never says "idle".
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import msgspec
 
 from oncekeeper.dedup.ids import id_text
@@ -41,6 +43,7 @@ from oncekeeper.node.api import (
     faults_of,
     fresh,
 )
+from oncekeeper.node.telemetry.lost_commits import LostCommits
 from oncekeeper.node.telemetry.stall import Stall, by_cause
 from oncekeeper.node.views.attention.absent_holders import absent_holders
 from oncekeeper.node.views.attention.late_effects import late_effects
@@ -136,6 +139,8 @@ class StatusAnswer(msgspec.Struct, kw_only=True):
     """Whether no container has answered, so that all this comes from the database alone."""
     needing_container: int = 0
     """With `no_container`: at least so many tasks and schedules wait for one."""
+    lost_times: list[LostCommits] = []
+    """When the containers' database may have lost commits. Each is listed until a day after its recovery."""
 
 
 async def own_report(node: NodeApi) -> LocalStatus:
@@ -209,6 +214,11 @@ async def cluster_status(node: NodeApi) -> StatusAnswer:
         needing_container = backlog.needing_container(wall_ms()) + counts.suspect - counts.held
         if backlog.is_estimated:
             needing_container = max(needing_container, whole.waiting - whole.paused - whole.dependent)
+    lost_times = []
+    if node.identity.diskless and has_log:
+        with suppress(LogUnusable):  # the nodes' notes tell of that
+            lost_times = await node.lost_times()
+    ledger_ms = node.ledger.time_at(wall_ms())
     return StatusAnswer(
         tasks={
             "waiting": whole.waiting + parked, "delayed": whole.delayed, "running": whole.running,
@@ -217,7 +227,7 @@ async def cluster_status(node: NodeApi) -> StatusAnswer:
         },
         held=counts.held, idle=quiet, fresh=is_fresh, applied_index=need_index,
         nodes=[] if stands_in else [node_row(report) for report in sorted(reports, key=lambda each: each.node)],
-        no_container=stands_in, needing_container=needing_container,
+        no_container=stands_in, needing_container=needing_container, lost_times=lost_times,
         voters=[] if node.identity.diskless else sorted(node.members[1].voters), diskless=node.identity.diskless,
         partitions=partitions, unreachable=sorted(silent),
         paused_queues=sorted(name for name, one in node.ledger.queues.items() if one.paused),
@@ -229,7 +239,7 @@ async def cluster_status(node: NodeApi) -> StatusAnswer:
         remote_workers=summary_of(worker_rows(node, reports)) if has_remote_workers(node) else None,
         absent=absent_holders(node.ledger), late_effects=late_effects(node.ledger),
         held_schedules=[
-            HeldSchedule(name, id_text(each.task), each.in_a_row, node.ledger.now_ms - each.held_since_ms)
+            HeldSchedule(name, id_text(each.task), each.in_a_row, ledger_ms - each.held_since_ms)
             for name, each in node.ledger.held_schedules().items()
         ],
     )  # fmt: skip

@@ -221,6 +221,18 @@ def read_origin(connection: Connection) -> PresentOrigin:
     return PresentOrigin(*connection.execute(statement.format(schema=f'"{connection.schema}"')).fetchall()[0])
 
 
+def read_beginning(connection: Connection) -> tuple[str, int]:
+    """Returns why the present origin began, in words, and the time of the ledger's last row before it, or 0."""
+    # A copy of the files shows no sign, so containers may have written into it before one of them noticed.
+    statement = (
+        "SELECT cause, coalesce(least((SELECT at_ms FROM {0}.ledger_rows WHERE number = after_row),"
+        " (SELECT max(at_ms) FROM {0}.ledger_rows WHERE cause = 'word' AND at_ms > 0"
+        " AND at_ms < extract(epoch FROM pg_postmaster_start_time()) * 1000)), 0) FROM {0}.ledger_origins"
+    )
+    ((cause, row_ms),) = connection.execute(statement.format(f'"{connection.schema}"')).fetchall()
+    return CAUSES.get(cause, ""), row_ms
+
+
 def read_former_data(connection: Connection, name: str) -> FormerData | None:
     """Returns None unless this is the present origin, and it began with the tables as they are now."""
     schema = f'"{connection.schema}"'
