@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Callable
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any
 
 import msgspec
@@ -67,7 +67,7 @@ def calls_of(
 ) -> Calls:
     """``has_steps``: the application has workflows, so the handler's results may have to be kept often."""
     told = msgspec.convert(handler, HandlerInfo, from_attributes=True)
-    takes, plain_types = digest_of(handler.function), handler.signature.plain_types()
+    takes, plain_types = _types_of(handler)
     stops_repeats = getattr(handler.strategy, "stops_repeats", False) is True
     info = msgspec.structs.replace(
         told,
@@ -107,6 +107,12 @@ def calls_of(
         handler.errors if handler.is_checked_after_errors else None,
         handler.signature.are_equal,
     )
+
+
+@lru_cache(maxsize=4096)
+def _types_of(handler: Handler) -> tuple[str, str]:
+    """Reading type hints is slow, and a test may give one application to hundreds of clusters in memory."""
+    return digest_of(handler.function), handler.signature.plain_types()
 
 
 def _outcome_of(handler: Handler, error: BaseException) -> ErrorOutcome:
