@@ -1,39 +1,74 @@
-"""Tells from the code of a workflow's function that it says what undoes, before a run has reached that line."""
+"""Tells from a workflow's code that it says what undoes, before a run has reached that line.
+
+This finds only what the code names by global variables. A run notes all other declarations when it reaches them.
+"""
 
 from __future__ import annotations
 
 import dis
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from functools import lru_cache
-from inspect import unwrap
+from inspect import getattr_static
 from types import CodeType, FunctionType, ModuleType
+from typing import Any, NamedTuple
 
-_DECLARING = {f"oncekeeper.workflows.{name}" for name in ("shield", "saga", "commit")}
+from oncekeeper.handlers import Handler
+
+_BLOCKS_AND_COMMIT = {f"oncekeeper.workflows.{name}" for name in ("shield", "saga", "commit")}
+
+
+class _Named(NamedTuple):
+    tasks: list[Handler]
+    has_block_or_commit: bool
+
+
+def has_declaration(workflow: Handler) -> bool:
+    """Whether the workflow names a task with an undo, ``shield``, ``saga`` or ``commit``. Its children count, and
+    so do the functions of its own package that it names."""
+    named = _named_by(workflow)
+    return named.has_block_or_commit or any(task.undo is not None for task in named.tasks)
 
 
 @lru_cache(maxsize=1024)
-def has_declaration(function: Callable[..., object]) -> bool:
-    """Whether the function, or one that is defined in it, names ``shield``, ``saga`` or ``commit``."""
-    function = unwrap(function)
-    if not isinstance(function, FunctionType):
-        return False
-    return any(
-        isinstance(each, FunctionType) and f"{each.__module__}.{each.__name__}" in _DECLARING
-        for each in _named_in(function.__code__, function.__globals__)
-    )
+def _named_by(workflow: Handler) -> _Named:
+    tasks: list[Handler] = []
+    seen: set[FunctionType] = set()
+    functions: list[object] = [workflow.function]
+    while functions:
+        function = functions.pop()
+        if type(function) is not FunctionType or function in seen:
+            continue
+        seen.add(function)
+        functions.append(vars(function).get("__wrapped__"))
+        # ``isinstance`` would make a lazy object of the application load itself.
+        for value in _values_in(function.__code__, function.__globals__):
+            if type(value) is FunctionType:
+                if f"{value.__module__}.{value.__name__}" in _BLOCKS_AND_COMMIT:
+                    return _Named(tasks, True)
+                if _package_of(value) == _package_of(function):
+                    functions.append(value)
+            elif issubclass(type(getattr_static(value, "handler", None)), Handler):
+                tasks.append(value.handler)
+                if value.handler.starts_runs:
+                    functions.append(value.handler.function)
+    return _Named(tasks, False)
 
 
-def _named_in(code: CodeType, names: Mapping[str, object]) -> Iterator[object]:
+def _package_of(function: FunctionType) -> str:
+    return str(function.__module__).partition(".")[0]
+
+
+def _values_in(code: CodeType, names: Mapping[str, object]) -> Iterator[Any]:
     """Yields the global variables that the code reads, and the attributes that it reads of modules."""
     value: object = None
     for instruction in dis.get_instructions(code):
         if instruction.opname == "LOAD_GLOBAL":
             value = names.get(instruction.argval)
-        elif instruction.opname in ("LOAD_ATTR", "LOAD_METHOD") and isinstance(value, ModuleType):
+        elif instruction.opname in ("LOAD_ATTR", "LOAD_METHOD") and type(value) is ModuleType:
             value = vars(value).get(instruction.argval)
         elif instruction.opname != "EXTENDED_ARG":
             value = None
         yield value
     for inner in code.co_consts:
         if isinstance(inner, CodeType):
-            yield from _named_in(inner, names)
+            yield from _values_in(inner, names)

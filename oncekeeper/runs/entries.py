@@ -233,7 +233,7 @@ class Emitted(_Entry, frozen=True):
 # --- undos and retries ------------------------------------------------------------------------------------------
 
 
-class Declared(_Entry, frozen=True):
+class UndosDeclared(_Entry, frozen=True):
     """The run's code has an undo, a ``shield``, a ``saga`` or a ``commit``. So it is none of release 0.3.0."""
 
 
@@ -354,7 +354,7 @@ class Blocked(_Entry, frozen=True):
 class CancelAsked(_Entry, frozen=True):
     """Its ``rule`` says where the function gets RunCancelled. No cancel enters a shield.
 
-    - "always", if the run has Declared, or has undos of a child: at each step and wait.
+    - "always", after UndosDeclared, or with undos of a child: at each step and wait.
     - "once", for all other runs: once in each strand, and not at a step in an ``except`` or a ``finally``.
     - "0.3.0": like "once", as the workers of that release do it.
     """
@@ -447,7 +447,7 @@ class RunEnded(_Entry, frozen=True):
 Arrival = Finished | Arrived | Rang
 Wait = Called | Slept | Receiving
 Decision = Wait | Took | Woke | GotCancel | Recorded | Branched | ValueSet | Emitted | MadeFinal | Undoing
-AboutUndos = Declared | Undoable | Repays | MayRepayParent | Inherited | UndoCalled | Undone | Unwinding
+AboutUndos = UndosDeclared | Undoable | Repays | MayRepayParent | Inherited | UndoCalled | Undone | Unwinding
 Entry = (
     Arrival | Decision | Opened | Began | Armed | Blocked | CancelAsked | Halted | FailureTold
     | Resumed | Restarted | RunEnded | AboutUndos | Flagged | CodeFits | Reopening | Reopened | ChildFreed

@@ -183,7 +183,7 @@ class FunctionCall:
         assert self.history.began is not None
         inherited.workflow.set(self)
         arguments = arguments_of(self.replay, self.handler.signature, bytes(self.history.began.body))
-        if has_declaration(self.handler.function):
+        if has_declaration(self.handler):
             self.replay.declare()
         if self._watch is not None:
             self._watch(self)

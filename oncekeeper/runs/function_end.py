@@ -19,7 +19,7 @@ from oncekeeper.raised.reading import encodable, one_line, single
 from oncekeeper.runs import entries as e
 from oncekeeper.runs.concerns import Concern
 from oncekeeper.runs.loose_ends import failed_clean_ups, half_done, named, unsure_steps
-from oncekeeper.runs.overtaking import Overtaking, has_started
+from oncekeeper.runs.overtaking import StepOvertaking, has_started
 from oncekeeper.runs.replay import RunReplay
 from oncekeeper.runs.run_step import RunStep
 from oncekeeper.runs.steps import RunSteps
@@ -182,7 +182,7 @@ class FunctionEnd:
         if error is None:
             error = self._steps.failure_of(unseen[0])
             remark = ", and it never asked for that result"
-        overtaking = Overtaking(history, self._replay.news)
+        overtaking = StepOvertaking(history, self._replay.news)
         redo = tuple(step.called.serial for step in self._repeatable(unseen) if not overtaking.obstacle(step))
         culprit = self._steps.step_of(error)
         obstacle = ""
@@ -200,7 +200,7 @@ class FunctionEnd:
             obstacle=obstacle,
         )  # fmt: skip
 
-    def _obstacle(self, step: RunStep, overtaking: Overtaking) -> str:
+    def _obstacle(self, step: RunStep, overtaking: StepOvertaking) -> str:
         """Returns why this failed step is not repeatable."""
         assert step.finished is not None
         history = self._history

@@ -31,7 +31,7 @@ from oncekeeper.runs.draft import DAY_MS
 from oncekeeper.runs.names import HALTED, MESSAGE, TURN, letter_key, parent_in
 from oncekeeper.runs.overtaking import obstacle_in_parents
 from oncekeeper.runs.run_engine import RunEngine
-from oncekeeper.runs.run_job import LetterRan, OutcomeNeeded, RunTurn
+from oncekeeper.runs.run_job import LetterRan, OutcomeNeeded, ParentsNeeded, RunTurn
 from oncekeeper.runs.steps import check_size
 from oncekeeper.task_info import info_of
 
@@ -137,11 +137,12 @@ class WorkflowHandler(Handler):
             error = GiveUp(f"run {run}: {flag}")
             error.oncekeeper_cause = cause  # type: ignore[attr-defined]
             raise error
-        obstacle = ""
-        if (parent := parent_in(key)) is not None:
-            ask = partial(obstacle_in_parents, parent)
+        try:
+            await self._take(run, birth, LetterRan(halt))
+        except ParentsNeeded:
+            ask = partial(obstacle_in_parents, parent_in(key))
             obstacle = await _threads.call(_client_of(current_task()).with_log, ask)
-        await self._take(run, birth, LetterRan(halt, obstacle))
+            await self._take(run, birth, LetterRan(halt, obstacle))
 
     async def _take(
         self,

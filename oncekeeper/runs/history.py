@@ -346,7 +346,7 @@ class RunHistory:
 
     def _note_undo(self, entry: e.AboutUndos, at_ms: int) -> None:
         match entry:
-            case e.Declared():
+            case e.UndosDeclared():
                 self.debts.is_declared = True
             case e.Undoable():
                 self.debts.declare(self.steps[entry.serial], entry.undo)

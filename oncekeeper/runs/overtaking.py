@@ -18,7 +18,7 @@ from oncekeeper.runs.names import ParentLink
 from oncekeeper.runs.run_step import RunStep
 
 
-class Overtaking:
+class StepOvertaking:
     """``news``: how many decisions the function had made each time that it got news."""
 
     def __init__(self, history: RunHistory, news: Iterable[int]) -> None:
@@ -73,7 +73,7 @@ def obstacle_in_parents(link: ParentLink | None, log: TaskLog) -> str:
             pass
         parent = reader.history
         step = parent.steps.get(link.serial)
-        if step is not None and (obstacle := Overtaking(parent, _possible_news(parent)).obstacle(step)):
+        if step is not None and (obstacle := StepOvertaking(parent, _possible_news(parent)).obstacle(step)):
             return f"it is a part of run {parent.run}, and {obstacle}"
         link = parent.parent
     return ""

@@ -117,7 +117,7 @@ class RunReplay:
     def declare(self) -> None:
         """Notes that the code says what undoes."""
         if not self.history.debts.is_declared:
-            self.add(e.Declared())
+            self.add(e.UndosDeclared())
 
     def flag(self, concern: Concern, text: str) -> None:
         if not self.thread.is_abandoned:

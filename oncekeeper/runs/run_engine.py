@@ -145,7 +145,7 @@ class RunEngine:
             self.on_stop(job.run, halt)
         for turn in job.turns:
             if halt is not None and isinstance(turn.event, LetterRan) and turn.event.halt == halt.serial:
-                turn.error = GiveUp(letter_of_halt(history, turn.event.obstacle))
+                turn.error = turn.error or GiveUp(letter_of_halt(history))
             if turn.error is None:
                 turn.done.set_result(history.state)
             else:

@@ -43,12 +43,16 @@ class OutcomeNeeded(Exception):
     """The log has no result of a step that was executed, so the turn must ask a node."""
 
 
+class ParentsNeeded(Exception):
+    """A person has retried the letter of a child, so the turn must read what its parents have done meanwhile."""
+
+
 class LetterRan(NamedTuple):
     """The task that reports the Halted with this serial runs."""
 
     halt: int
-    obstacle: str = ""
-    """What ``obstacle_in_parents`` says."""
+    obstacle: str | None = None
+    """What ``obstacle_in_parents`` says; None if it was not asked."""
 
 
 class RunTurn(msgspec.Struct, eq=False):
@@ -240,11 +244,21 @@ class RunJob:
             case events.WakeUp(gives_up=serial) if halt and halt.serial == serial and history.is_up_to_parent:
                 draft.end(e.Conclusion("failed", e.NULL, halt.error, halt.error_class))
             case LetterRan(serial, obstacle) if halt and halt.serial == serial and halt.is_failure:
-                is_blocked = bool(obstacle) and history.must_heed_parents
                 if not history.is_reported:
                     draft.add(e.FailureTold())
-                elif turn.attempt == 1 and not is_blocked:  # only a person's retry begins at 1 again
-                    draft.resume(is_retry=True, by="the retry of its dead letter")
+                elif turn.attempt == 1:  # only a person's retry begins at 1 again
+                    self._retry_by_letter(turn, obstacle, draft)
+
+    @staticmethod
+    def _retry_by_letter(turn: RunTurn, obstacle: str | None, draft: Draft) -> None:
+        history = draft.history
+        assert history.halt is not None
+        if obstacle == "" or not history.must_heed_parents:
+            draft.resume(is_retry=True, by="the retry of its dead letter")
+        elif obstacle is None:
+            turn.error = ParentsNeeded()
+        else:
+            turn.error = GiveUp(f"the run cannot be retried: {obstacle}. It has failed: {history.halt.error}")
 
     def _step_ended(self, turn: RunTurn, serial: int, draft: Draft, results: Mapping[TaskId, bytes]) -> None:
         history = draft.history

@@ -37,14 +37,11 @@ def supply_command(history: RunHistory, step: RunStep) -> str:
     return f"oncekeeper workflow retry {history.run} --step {id_text(history.id_of(step))} --result {result}"
 
 
-def letter_of_halt(history: RunHistory, obstacle: str) -> str:
-    """``obstacle``: what ``obstacle_in_parents`` says."""
+def letter_of_halt(history: RunHistory) -> str:
     halt = history.halt
     assert halt is not None
     if not halt.is_failure:
         return f"the run has stopped: {halt.error}"
-    if obstacle and history.must_heed_parents:
-        return f"the run has failed, and cannot be retried, because {obstacle}. Its error: {halt.error}"
     what = "was cancelled, and its clean-up has failed" if history.cancellation else "has failed"
     reason = f"the run {what}: {halt.error}"
     if not halt.undo:

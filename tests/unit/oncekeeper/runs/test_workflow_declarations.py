@@ -105,19 +105,25 @@ def test_a_declaration_counts_also_after_the_cancel(cluster, shop, way, is_late,
     assert shop.done == ["unlock"] * (way == "a shielded step")
 
 
-def test_a_shield_counts_before_the_function_has_reached_it(cluster, shop):
+def _unlocks():
+    with workflows.shield():
+        pass
+
+
+@pytest.mark.parametrize("what", ["a helper", "a task", "a child"])
+def test_a_declaration_counts_before_the_function_has_reached_it(cluster, shop, monkeypatch, what):
+    named = {"a helper": _unlocks, "a task": shop.book, "a child": shop.app.workflow(_unlocks)}
+    monkeypatch.setitem(globals(), "later", named[what])
+
     @shop.app.workflow
     def flow() -> None:
-        try:
-            with suppress(RunCancelled):
-                workflows.receive("never")
-            shop.do("pay out")
-        finally:
-            with workflows.shield():
-                shop.do("unlock")
+        with suppress(RunCancelled):
+            workflows.receive("never")
+        shop.do("pay out")
+        later()  # noqa: F821 - the test has set that global variable
 
     cancelled(cluster, flow)
-    assert shop.done == ["unlock"]
+    assert shop.done == []
 
 
 @pytest.mark.parametrize("state", ["succeeded", "failed"])
