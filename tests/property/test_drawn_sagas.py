@@ -11,8 +11,10 @@ from oncekeeper.node.operations.steer_runs import RunSteering
 from oncekeeper.runs.cancels import RunCancels
 from oncekeeper.runs.debts import RunDebts
 from oncekeeper.runs.draft import Draft
+from oncekeeper.runs.function_call import FunctionCall
 from oncekeeper.runs.function_end import FunctionEnd
 from oncekeeper.runs.history import RunHistory
+from oncekeeper.runs.overtaking import StepOvertaking
 from oncekeeper.worker.attempt_runner import hosts
 from tests.property.test_drawn_workflows import plant
 from tests.support import drawn_sagas as sagas
@@ -116,6 +118,10 @@ PLANTS = {
     "a cancelled step is tried again": (RunSteering._stop, "after_attempt=True", "after_attempt=False"),
     "a cancel enters a shield": (RunCancels.check, "not self.spares(self.known, doing)", "doing != 'result'"),
     "a cancelled run undoes nothing": (FunctionEnd.ending, "if history.debts.owed else", "if False else"),
+    "a retry overlooks a timeout": (StepOvertaking._overtakers, "step.position <= self._news_at", "False"),
+    "a child's retry overlooks its parent": (RunSteering.retry, "obstacle and history.must_heed_parents", "False"),
+    "a commit takes the blocks of others": (FunctionCall._made_final, "tuple(sorted(of_others))", "()"),
+    "a late shield is no declaration": (FunctionCall.shield, "self.replay.declare()", "pass"),
 }  # fmt: skip
 
 

@@ -26,7 +26,13 @@ def draw(seed):
     """Returns whether the program declares its undos, whether it is async, and its rounds."""
     chance, declares, is_async = random.Random(seed), seed % 3 != 0, seed % 2 == 1
     drawing = _Drawing(chance, declares)
-    return declares, is_async, [drawing.block(2, is_async, True) for _ in range(chance.choice((1, 1, 2)))]
+    rounds = [drawing.block(2, is_async, True) for _ in range(chance.choice((1, 1, 2)))]
+    # These show their faults best in a run that has declared and booked nothing yet.
+    if chance.random() < 0.15:
+        rounds[0].insert(0, drawing.overtaken())
+    elif declares and chance.random() < 0.25:
+        rounds[0].insert(0, ["goes_on", chance.choice(("shield", "saga"))])
+    return declares, is_async, rounds
 
 
 class _Drawing:
@@ -36,10 +42,21 @@ class _Drawing:
     def block(self, depth, is_async, is_top=False):
         return [self.statement(depth, is_async, is_top) for _ in range(self.chance.randint(1, 2) + is_top)]
 
+    def overtaken(self):
+        chance = self.chance
+        return [
+            "overtaken",
+            chance.choice(("step", "child", *["waiting child"] * self.declares)),
+            chance.choice(("timeout", "nap", "message")),
+            chance.choice(("mark", *("call", "block") * self.declares)),
+            chance.random() < 0.5,
+        ]
+
     def statement(self, depth, is_async, is_top):
         chance = self.chance
         kinds = ["step"] * 6 + ["nap", "changed", "dunning", chance.choice(("raises", "pair", "report"))]
-        kinds += ["commit"] * (self.declares and is_top) + ["beside"] * is_top
+        kinds += ["commit"] * (self.declares and is_top) + ["beside", "overtaken"] * is_top
+        kinds += ["lines"] * 2 * (self.declares and is_top and is_async)
         if depth:
             kinds += ["catch", "swallow", "hold", "hold", "child", "child"]
             kinds += ["saga", "saga", "twice"] if self.declares else ["by_hand"] * 4
@@ -58,7 +75,9 @@ class _Drawing:
                 return [kind, chance.choice(ways), self.block(depth - 1, is_async)]
             case "twice":
                 return [kind, chance.choice(("child", "block"))]
-            case "catch" | "swallow" | "hold" | "saga" | "beside":
+            case "overtaken":
+                return self.overtaken()
+            case "catch" | "swallow" | "hold" | "saga" | "beside" | "lines":
                 return [kind, self.block(depth - 1, is_async)]
         return [kind]
 
@@ -139,6 +158,11 @@ if hasattr(unbook, "undo"):  # so the programs that are written by hand also run
 @app.task(on_doubt="rerun")
 def mark(name: str, words: list[str]) -> None:
     write(name, *words)
+
+
+@app.task(on_doubt="rerun")
+def pay_out(name: str, label: str) -> None:
+    _attempt(name, label, "works")
 
 
 @app.task(on_doubt="rerun")
@@ -238,6 +262,59 @@ class Player:
     async def commit(self, label):
         workflows.commit()
         await self.mark("final", label)
+
+    async def lines(self, label, block):
+        """One line of an order commits, while the block of the other may still be open."""
+
+        async def kept():
+            await self.saga(f"{label}p0.", [["step", "works"]])
+            await self.commit(f"{label}p0.z")
+
+        dropped = self.saga(f"{label}p1.", [["step", "works"], ["nap"], *block, ["raises"]])
+        await asyncio.gather(kept(), dropped, return_exceptions=True)
+
+    async def goes_on(self, label, way):
+        """Catches its cancel before it has declared anything, and then pays out."""
+        try:
+            await self.result(pay_out.submit(self.name, f"{label}0."))
+            await self.nap(label)
+        except RunCancelled:
+            with getattr(workflows, way)():
+                await self.result(mark.submit(self.name, ["unlock", label]))
+        await self.result(pay_out.submit(self.name, f"{label}1."))
+
+    async def overtaken(self, label, kind, news, refund, asks):
+        """The order is refunded while its parcel is on the way, and then the parcel fails."""
+        parcel, paid = f"{label}p0.", f"{label}p1."
+        if kind == "step":
+            step = BOOK[self.declares][0].options(delay=3 * NAP_S).submit(self.name, parcel, "mended")
+        else:
+            block = [["nap"], ["nap"], *[["step", "works"]] * (kind != "child"), ["step", "mended"]]
+            child = of_plain if kind == "child" else of_patient
+            step = child.submit(self.name, self.declares, [block], parcel)
+        with suppress(LookupError), workflows.saga() if refund == "block" else nullcontext():
+            if refund != "mark":
+                await self.step(paid, "works")
+            await self._hear(news, step)
+            write(self.name, "withdrawn", parcel, paid)
+            raise LookupError
+        if refund == "mark":
+            await self.result(mark.submit(self.name, ["refund", paid]))
+        elif refund == "call":
+            await self.result(unbook.submit(self.name, paid, "works", paid))
+        if asks:
+            await self.result(step)
+
+    async def _hear(self, news, step):
+        if news == "nap":
+            await self.nap(news)
+        elif news == "message" and self.is_async:
+            await workflows.receive_async("confirmed", timeout=NAP_S)
+        elif news == "message":
+            workflows.receive("confirmed", timeout=NAP_S)
+        else:
+            with suppress(TimeoutError):
+                await step.result_async(timeout=NAP_S) if self.is_async else step.result(timeout=NAP_S)
 
     async def child(self, label, is_async, block):
         await self.result(
@@ -343,6 +420,11 @@ def of_plain(name: str, declares: bool, rounds: list, label: str = "") -> None:
 @app.workflow
 async def of_async(name: str, declares: bool, rounds: list, label: str = "") -> None:
     await Player(name, declares, True).rounds(of_async, rounds, label)
+
+
+@app.workflow(**{"if_failed": "wait"} if hasattr(unbook, "undo") else {})
+def of_patient(name: str, declares: bool, rounds: list, label: str) -> None:
+    _at_once(Player(name, declares, False).rounds(of_patient, rounds, label))
 
 
 @app.workflow

@@ -45,6 +45,7 @@ class SagaTrial:
             self._retries[error] += 1
             with suppress(Refused):
                 if self._retries[error] <= (RETRIES_MAX if "not undone" in error[1] else 3):
+                    sagas.write(self.name, "retry", info["id"])
                     run.retry()
                 else:
                     self.cancel() if run == self.run else run.cancel()
@@ -62,10 +63,17 @@ class SagaTrial:
             return [f"{self.name}: it has not ended: {self.run.info()['summary']}"]
         lines, state, letters = sagas.lines_of(self.name), self.run.status(), self._letters(self)
         items = [item.value for item in self.run.stream()]
-        faults = [*self._faults, *_repeats(lines), *_late_attempts(lines, self.declares)]
+        faults = [
+            *self._faults,
+            *_repeats(lines),
+            *_late_parcels(lines),
+            *_late_attempts(lines, self.declares),
+        ]
         faults += _declared(lines, state) if self.declares else _by_hand(lines, letters)
         faults += ["the stream has an item twice"] * (len(items) > len({*items}))
         faults += ["its failure has no dead letter"] * (state == "failed" and not letters)
+        if _labels(lines, "cancel") and "cancelled" not in " ".join(self.run.info()["summary"]):
+            faults += ["its summary hides the cancel"] * (state == "succeeded")
         return [f"{self.name}: {fault}" for fault in faults]
 
 
@@ -89,6 +97,16 @@ def _repeats(lines):
         for label in {*_labels(lines, "do")} & {*_labels(lines, "failed")}:
             if label.startswith(void) and lines.index(("do", label)) > lines.index(("void", void)):
                 yield f"a retry has started a step whose purpose was undone: {label}"
+
+
+def _late_parcels(lines):
+    """A retry that has come before the refund is as good as a slow first attempt."""
+    for _, parcel, paid in {line for line in lines if line[0] == "withdrawn"}:
+        refunds = [at for at, line in enumerate(lines) if line in (("refund", paid), ("undo", paid))]
+        for label in {*_labels(lines, "do")} & {*_labels(lines, "failed")} if refunds else ():
+            is_late = label.startswith(parcel) and lines.index(("do", label)) > refunds[0]
+            if is_late and not _labels(lines[lines.index(("failed", label)) : refunds[0]], "retry"):
+                yield f"a retry has started a step after its refund: {label}"
 
 
 def _late_attempts(lines, declares):
@@ -117,7 +135,7 @@ def _declared(lines, state):
         for label in (each for each in done if line[0] == "undone" and each.startswith(line[1])):
             if ("undo", label) not in lines[:at]:
                 yield f"a block has raised before its step was undone: {label}"
-    has_failure = blocks or _labels(lines, "failed") or _labels(lines, "swallowed")
+    has_failure = blocks or any(line[0] in ("failed", "swallowed", "withdrawn") for line in lines)
     if state == "succeeded" and undone and not has_failure:
         yield f"the run has succeeded, and steps are undone: {undone}"
     place = {line: at for at, line in enumerate(lines)}
