@@ -26,6 +26,7 @@ def test_a_node_without_an_application_leaves_all_tasks_to_the_others(tmp_path: 
         assert cluster.effects_of(ids) == [1] * TASKS
 
 
+@pytest.mark.nightly
 def test_each_node_takes_only_tasks_of_the_queues_that_it_serves(tmp_path: Path) -> None:
     with RealCluster(tmp_path, nodes=3) as cluster:
         nodes_serve_their_queues(cluster)

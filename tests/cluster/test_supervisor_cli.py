@@ -264,6 +264,7 @@ def test_a_cluster_goes_down_and_is_resumed_with_all_it_knew_unless_a_port_is_ta
     assert oncekeeper(folder, "status")["tasks"]["executed"] == 50
 
 
+@pytest.mark.nightly
 def test_nodes_are_added_replaced_and_removed_and_the_last_one_stays(folder):
     def run(*arguments, expect=0):
         return oncekeeper(folder, "node", *arguments, expect=expect)

@@ -136,7 +136,7 @@ def faults_of(seed, day_s, folder, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(2, 120))]
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(1, 120))]
 )
 def test_results_and_effects_are_those_of_plain_python(seed, tmp_path, monkeypatch):
     assert faults_of(seed, DAY_S if seed % 4 == 1 else 600, tmp_path, monkeypatch) == []
