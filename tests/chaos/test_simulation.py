@@ -48,6 +48,7 @@ FIRST = {
     "catching-up-is-enough": 3,
     "claim-without-its-place": 0,
     "check-not-asked": 29,
+    "children-ignored": 28,
     "copied-journals-believed": 22,
     "debounce-keeps-the-first": 4,
     "due-time-ignored": 8,
@@ -110,7 +111,15 @@ def told(seed: int, options: RunOptions | None = None) -> str:
     return "\n".join([f"seed {seed}: {each.what}" for each in outcome.violations] + outcome.history)
 
 
-AT_EACH_RUN = sorted(BY_NAME.keys() - COSTLY - FIRST.keys())[::4]  # a sample shows that the judge still sees
+AT_EACH_RUN = {  # a sample shows that the judge still sees
+    "a-dead-container-leads",
+    "a-restore-is-not-noticed",
+    "crash-uses-a-retry",
+    "forgotten-means-free",
+    "no-window",
+    "rule-by-release",
+    "settle-without-fence",
+}
 RIGHT = set()  # runs without a planted bug that have passed; many bugs share theirs
 
 

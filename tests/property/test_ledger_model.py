@@ -92,7 +92,7 @@ PLANTED = [
     ("a lapse loses the claims", ledger_suspects, "state.move(ids, len(ids), claim, suspect)", "pass"),
     ("an older incarnation joins", ledger_sessions, "command.incarnation < seen.incarnation", "False"),
     ("a new incarnation leaves the old session", ledger_sessions, "incarnation < command.incarnation", "session < 0"),
-    ("a new timekeeper counts twice", ledger_sessions, "if takes_over:", "if False:"),
+    ("a new timekeeper counts twice", ledger_sessions, "if takes_over and", "if False and"),
     ("a step of time is not capped", ledger_sessions, "min(command.elapsed_ms, state", "max(command.elapsed_ms, state"),
     ("sessions never lapse", ledger_absences, "if holder.expires_ms <= state.now_ms]", "if False]"),
     ("a heartbeat does not renew", ledger_sessions, "state.now_ms + session.timeout_ms", "session.expires_ms"),

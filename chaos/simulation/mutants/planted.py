@@ -540,7 +540,7 @@ PLANTS = (
         edit(
             Shutdown,
             "_leave",
-            "while not self._coordinator.idle and self.exit_code == 0:",
+            "while not self._is_settled:",
             "while not self._coordinator.idle:",
         ),
         {"fault": "disk error"},
