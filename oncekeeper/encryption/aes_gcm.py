@@ -154,7 +154,7 @@ class AesGcmRing:
         now_s = self._clock_s()
         age_s = now_s - self._reloaded_s
         if age_s >= every_s[self.source.kind] and not self._reading.is_alive():
-            reading = threading.Thread(target=self._read_again, name="keys", daemon=True)
+            reading = threading.Thread(target=self._read_again, name="oncekeeper-keys", daemon=True)
             with suppress(RuntimeError):  # the program ends, or may have no more threads
                 reading.start()
                 self._reading = reading

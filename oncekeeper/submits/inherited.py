@@ -111,7 +111,9 @@ def _start(start: Callable[[threading.Thread], None], thread: threading.Thread) 
     task, block = running_task(), open_block.get()
     if task is not None and attempt_of(task).phase is Phase.ENDED:
         task = None
-    if task is not None:
+    if task is not None and not thread.name.startswith(
+        "oncekeeper-"
+    ):  # ours do nothing of the handler's work
         attempt_of(task).only_thread = 0
     has_owner = task is not None or (block is not None and block.is_open) or workflow.get() is not None
     if has_owner and not _in_pool.get():

@@ -118,7 +118,6 @@ AT_EACH_RUN = {  # a sample shows that the judge still sees
     "forgotten-means-free",
     "no-window",
     "rule-by-release",
-    "settle-without-fence",
 }
 RIGHT = set()  # runs without a planted bug that have passed; many bugs share theirs
 

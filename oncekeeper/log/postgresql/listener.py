@@ -144,7 +144,7 @@ class LogListener:
                 loop.call_soon_threadsafe(act, *values)
 
         self._on_wake, self._tell = on_wake, tell
-        threading.Thread(target=self._run, name="listen", daemon=True).start()
+        threading.Thread(target=self._run, name="oncekeeper-listen", daemon=True).start()
 
     def watch(
         self, topic: str, expression: str, on_value: Callable[[Any], None], on_told: Callable[[str], None]
