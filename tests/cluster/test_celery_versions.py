@@ -31,7 +31,7 @@ MAIN_PATHS = {
 
 
 @pytest.mark.parametrize("path", MAIN_PATHS)
-@pytest.mark.parametrize("version", sorted(each.stem for each in ROOT.glob("tools/celery/*.lock")))
+@pytest.mark.parametrize("version", sorted(each.stem for each in ROOT.glob("tools/celery/[0-9]*.lock")))
 def test_a_main_path_passes_its_tests(version: str, path: str) -> None:
     env = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
     env["PYTHONPATH"] = tool("get-celery", version)

@@ -27,6 +27,7 @@ from oncekeeper.worker import companion_frames as f
 from oncekeeper.worker.celery.delivery import Delivery, is_set
 from oncekeeper.worker.celery.link import CompanionLink
 from oncekeeper.worker.celery.pool_side import DeclaredTasks, run_in_pool, sides
+from oncekeeper.worker.celery.pool_size import slots_of, wake_pool
 from oncekeeper.worker.frames import Stop
 from oncekeeper.worker.main import prepare_all_marks
 from oncekeeper.worker.messages import Ended, Mode
@@ -64,6 +65,8 @@ class TaskFeed:
 
     def start(self) -> None:
         """Returns when the worker has a lease. Call it before the pool forks. Raises OncekeeperError."""
+        if (slots := slots_of(self._worker)) > len(ROWS):
+            _log.warning("this worker runs at most %d tasks at once, not %d: start several", len(ROWS), slots)
         self.tell_capacity()
         self._serve()
         while not self._journal:
@@ -149,9 +152,10 @@ class TaskFeed:
     def tell_capacity(self) -> None:
         """Long tasks are claimed only for free slots, because all claimed tasks are in doubt if the machine is
         lost. But tasks that wait for Celery's ``rate_limit`` must not keep the slots from others."""
-        worker, prefetch = self._worker, self._prefetch or len(ROWS)
-        slots = getattr(getattr(worker, "autoscaler", None), "max_concurrency", 0)
-        slots = slots or (worker.pool.num_processes if worker.pool.active else worker.pool.limit) or 1
+        worker = self._worker
+        slots = min(slots_of(worker), len(ROWS))
+        # Celery's count leaves out the running tasks, and does not always grow with the pool.
+        prefetch = max(slots, self._prefetch or len(ROWS))
         limited = sum(
             len(bucket.contents) for bucket in list(worker.consumer.task_buckets.values()) if bucket
         )
@@ -252,8 +256,7 @@ class TaskFeed:
 
     def _run_unseen(self, delivery: Delivery) -> None:
         """Runs a check, or a task of the adapter's own. The pool has prepared its processes for the user's code."""
-        if not self._worker.pool.num_processes:
-            self._worker.autoscaler.scale_up(1)
+        wake_pool(self._worker)
         limit_s = (delivery.handed.work.ttr_ms or CHECK_MS) / 1000
         options = {"timeout": limit_s, "soft_timeout": limit_s} if self._worker.pool.uses_semaphore else {}
         send = partial(self._to_pool, delivery, {}, options)

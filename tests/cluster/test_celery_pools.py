@@ -1,0 +1,44 @@
+"""Each pool of Celery's own worker runs as many tasks at once as it has slots."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
+from tests.support.own_workers import OwnShop, own_shop
+from tests.support.programs import tool
+
+pytestmark = [pytest.mark.nightly, pytest.mark.slow]
+
+
+def with_libraries(pool: str, version: str) -> dict[str, str]:
+    """Returns the variables for a worker with this Celery ("": that of the lock)."""
+    wanted = filter(None, (version, pool if pool == "eventlet" else ""))
+    return {"PYTHONPATH": ":".join(tool("get-celery", each) for each in wanted)}
+
+
+def fill(shop: OwnShop, name: str, slots: int) -> None:
+    """Sends one task more than there are slots, and lets them end when all slots are busy."""
+    sent = [shop.wait.delay(name) for _ in range(slots + 1)]
+    eventually(f"{slots} run at once", lambda: len(shop.effects(name)) == slots)
+    assert len(shop.in_state("running")) == slots
+    shop.set(f"go {name}")
+    eventually("all have ended", lambda: all(each.successful() for each in sent))
+    assert len(shop.effects(name)) == slots + 1
+
+
+@pytest.mark.parametrize("version", ["5.3", "5.6", ""])
+@pytest.mark.parametrize("pool", ["gevent", "eventlet"])
+def test_a_green_pool_fills_its_slots_also_after_it_has_grown(tmp_path: Path, pool: str, version: str):
+    with own_shop(tmp_path) as shop:
+        options = "-P", pool, "-c", "12", "--prefetch-multiplier", "1"
+        worker = shop.start(*options, **with_libraries(pool, version)).ready()
+        revoked = shop.echo.apply_async((1,), queue="unserved")
+        revoked.revoke()  # its own small task comes to an idle pool
+        eventually("that task has run", lambda: shop.in_state("executed"))
+        fill(shop, "first", 12)
+        shop.app.control.pool_grow(8, reply=True, limit=1, timeout=WAIT_S)
+        fill(shop, "grown", 20)
+        assert worker.end() == 0
