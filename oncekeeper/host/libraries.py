@@ -44,7 +44,7 @@ LOWEST: Final = CORE | {
     "django-tasks": "0.12",
     "jpype1": "1.5",
     "confluent-kafka": "2.16",
-    "psycopg": "3.3.7",
+    "psycopg": "3.2.1",
 }
 """With those that only some features need."""
 

@@ -23,8 +23,10 @@ A part closes its connection after an error, and opens another when it needs one
 
 from __future__ import annotations
 
+import inspect
 import os
 import secrets
+import selectors
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
@@ -83,6 +85,9 @@ _FACTS: Final = (
 )
 _NOT_PREPARED: Final = (errors.InvalidSqlStatementName, errors.DuplicatePreparedStatement)
 """A prepared statement is missing, or there already: a pooler has changed the backend."""
+_HAS_TIMEOUT: Final = "timeout" in inspect.signature(psycopg.Connection.wait).parameters
+"""From psycopg 3.3.7 on."""
+_MAY_BE_SILENT_S: Final = 0.05  # half of the time after which psycopg resumes a wait
 _READ_ONLY: Final = (
     "session is read-only. In the URL, name the server that takes writes, or all: "
     "postgresql://USER@HOST1,HOST2/DATABASE"
@@ -260,7 +265,11 @@ class ServerConnection(psycopg.Connection[TupleRow]):
         try:
             if self.answer_s > ANSWER_S:
                 gen = self._while_backend_works(gen)
-            answer = super().wait(gen, *args, **{"timeout": self.answer_s, **options})
+            if _HAS_TIMEOUT:
+                options["timeout"] = self.answer_s
+            else:
+                gen = _given_up_after(self.answer_s, gen, self.pgconn.socket)
+            answer = super().wait(gen, *args, **options)
             self.check_replicated()
         except psycopg.Error as error:
             waited_s = time.monotonic() - began_s
@@ -411,6 +420,29 @@ class ServerConnection(psycopg.Connection[TupleRow]):
         )
         cursor.nextset()
         return cursor.fetchall()
+
+
+def _given_up_after(limit_s: float, gen: PQGen[Any], socket: int) -> PQGen[Any]:
+    """Passes a wait of psycopg on, and raises StatementGivenUp if it takes too long. psycopg resumes it ten times
+    a second, also while the socket is silent."""
+    until_s = time.monotonic() + limit_s
+    try:
+        wanted = next(gen)
+        while (began_s := time.monotonic()) < until_s:
+            ready = yield wanted
+            # The C code of psycopg 3.2.10 and older ones calls a silent socket ready, too.
+            if time.monotonic() - began_s > _MAY_BE_SILENT_S and not _is_ready(socket, wanted):
+                ready = 0
+            wanted = gen.send(ready)
+    except StopIteration as end:
+        return end.value
+    raise StatementGivenUp(limit_s)
+
+
+def _is_ready(socket: int, events: int) -> bool:
+    with selectors.DefaultSelector() as selector:
+        selector.register(socket, events)
+        return bool(selector.select(0))
 
 
 def _has_tag(tag: str) -> str:
