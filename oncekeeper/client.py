@@ -10,6 +10,7 @@ import os
 import socket
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, TypeVar, Unpack, cast
 from urllib.parse import urlencode
@@ -264,10 +265,13 @@ class Client(TaskQueries):
         that can look up keys in the log needs no node. Otherwise it asks one, which knows keys for `keys_keep_ms`;
         on Kafka only from the task's start on. Raises SubmitFailed or ClusterUnreachable.
         """
-        task_id = keyed_id(queue, key)
+        return self._has_any_key([key], queue, since)
+
+    def _has_any_key(self, keys: Sequence[str], queue: str, since: datetime | None) -> bool:
+        task_ids: list[TaskId] = [keyed_id(queue, key) for key in keys]
         if self.has_marks:  # the same logs can look up keys
             try:
-                if self.with_log(partial(handlers_of, [task_id])):
+                if self.with_log(partial(handlers_of, task_ids)):
                     return True
             except LogUnusable as error:
                 raise SubmitFailed(f"the log cannot be read: {error}") from error
@@ -275,13 +279,13 @@ class Client(TaskQueries):
                 return False
         if self._routes.log is not None:
             # The ledger alone answers, and calls every id that it does not know "waiting".
-            answer = self.request("POST", "/v1/tasks/states", json={"ids": [id_text(task_id)]})
-            return "waiting" not in answer["states"]
-        try:
-            self.task(task_id)
-        except UnknownTask:
-            return False
-        return True
+            answer = self.request("POST", "/v1/tasks/states", json={"ids": [*map(id_text, task_ids)]})
+            return any(state != "waiting" for state in answer["states"])
+        for task_id in task_ids:
+            with suppress(UnknownTask):
+                self.task(task_id)
+                return True
+        return False
 
     def has_returned(self, task_id: TaskId | str) -> bool:
         """Returns whether the log has stored what the handler of this task submitted. A person may have resolved

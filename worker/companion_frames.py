@@ -38,10 +38,19 @@ class TaskEnded(_Frame, frozen=True):
     pid: int = 0
 
 
+class NodeGate(_Frame, frozen=True):
+    """Where the processes of the pool reach the companion's node, if the cluster has nothing but PostgreSQL."""
+
+    port: int  # on loopback
+    token: str
+    cluster_id: str
+
+
 class Enlisted(_Frame, frozen=True):
     """The worker has its first lease."""
 
     journal: str
+    gate: NodeGate | None = None
 
 
 class TaskHanded(_Frame, frozen=True):
@@ -54,9 +63,16 @@ class LineToLog(_Frame, frozen=True):
     text: str
 
 
+class QueuesRefused(_Frame, frozen=True):
+    """The cluster has refused a lease for more queues than the worker had."""
+
+    added: tuple[str, ...]
+    why: str
+
+
 class CannotServe(_Frame, frozen=True):
     why: str
 
 
 ToCompanion = Serve | Capacity | TaskEnded | Stop
-FromCompanion = Enlisted | TaskHanded | LineToLog | CannotServe
+FromCompanion = Enlisted | TaskHanded | LineToLog | QueuesRefused | CannotServe

@@ -10,7 +10,9 @@ from __future__ import annotations
 import os
 import resource
 import signal
-from contextlib import suppress
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import NamedTuple
 
@@ -62,6 +64,46 @@ def mark_this_process() -> Lineage:
     mark -= not _has(mark, os.getpid())
     os.environ[strays.VARIABLE] = str(mark)
     return Lineage(os.getpid(), mark)
+
+
+class TaskMarks:
+    """Gives the tasks of this process their marks. A task gets a new mark if earlier ones may have left programs,
+    so that its kill spares these. Tasks that run at the same time share one, because a process has only one."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._lineage: Lineage | None = None
+        self._running = 0
+        self._reaped: object = None  # changes when a child has ended, which may have left children of its own
+
+    @contextmanager
+    def of_task(self) -> Iterator[Lineage]:
+        with self._lock:
+            if not self._running:
+                reaped = resource.getrusage(resource.RUSAGE_CHILDREN)
+                # Not for each task: a mark takes time, and the C library never frees a variable's value.
+                if self._lineage is None or reaped != self._reaped or _may_have_children():
+                    self._lineage = mark_this_process()
+                self._reaped = reaped
+            self._running += 1
+        assert self._lineage is not None
+        try:
+            yield self._lineage
+        finally:
+            with self._lock:
+                self._running -= 1
+
+
+def _may_have_children() -> bool:
+    if (
+        not IS_LINUX or signal.getsignal(signal.SIGCHLD) is signal.SIG_IGN
+    ):  # then children end without a trace
+        return True
+    try:
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    except ChildProcessError:
+        return False
+    return True
 
 
 def drop_inherited_mark() -> None:

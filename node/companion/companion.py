@@ -2,6 +2,7 @@
 
 A lease is for fixed queues and handlers. If the worker changes them, a new agent takes a new lease, and the former
 one ends with its last task. If the cluster has nothing but PostgreSQL, each lease also has a node of its own.
+Then the processes of the pool use the database through that node, so that they need no connections of their own.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ import uvloop
 
 from oncekeeper.connection.discovery import Cluster
 from oncekeeper.host.systems import boot_ns
-from oncekeeper.node.agent.agent import Agent, AgentSettings
+from oncekeeper.node.agent.agent import Agent, AgentSettings, NotWelcome
 from oncekeeper.node.agent.dialer import connects_to
 from oncekeeper.node.agent.failed_callbacks import end_at_once
 from oncekeeper.node.cluster.quick_imports import quick_imports
@@ -39,6 +40,7 @@ from oncekeeper.worker import companion_frames as f
 from oncekeeper.worker.frames import Frames, Stop, encode
 from oncekeeper.worker.messages import Culprit, Report
 from oncekeeper.worker.remote_messages import SECRET_BYTES
+from oncekeeper.worker.tickets import ROWS
 from oncekeeper.worker.work_journal import Journal, read_boot_id
 
 if TYPE_CHECKING:
@@ -98,6 +100,10 @@ class ServedLease:
             lambda: self.agent.renew(),
         )
 
+    @property
+    def has_enlisted(self) -> bool:
+        return self._kept != 0
+
     def _keep(self) -> None:
         if (lease := self.agent.lease) not in (0, self._kept):
             KeptLease(self._companion.name, self._secret, self.agent.incarnation, lease).write(self._file)
@@ -130,11 +136,13 @@ class WorkerCompanion(asyncio.Protocol):
         self.desk = TicketDesk(journal, worker, self.send)
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
+        self._gate: asyncio.Server | None = None
         self._frames = Frames()
         self._decode = msgspec.msgpack.Decoder(f.ToCompanion).decode
         self._out: list[bytearray] = []
         self._leases: dict[ServedLease, asyncio.Task[None]] = {}
         self._present: ServedLease | None = None
+        self._accepted: tuple[str, ...] = ()  # the queues of the latest lease that the cluster has given
         self._changing: asyncio.TimerHandle | None = None
         self._stop = asyncio.Event()
         self._is_enlisted = asyncio.Event()
@@ -142,6 +150,8 @@ class WorkerCompanion(asyncio.Protocol):
         self._is_quiet = cluster.directory is not None
 
     async def run(self, sock: socket.socket) -> None:
+        if self.cluster.database:
+            self._gate = await self._loop.create_server(self._to_node, "127.0.0.1", 0, backlog=len(ROWS))
         await self._loop.create_unix_connection(lambda: self, sock=sock)
         self._loop.call_later(QUIET_S, self._end_quiet)
         nodes = None if self.cluster.directory is None else LocalNodes(self.cluster.directory)
@@ -173,15 +183,28 @@ class WorkerCompanion(asyncio.Protocol):
         task.add_done_callback(ended)
         return task
 
+    # --- the gate -----------------------------------------------------------------------------------------------
+
+    def _to_node(self) -> asyncio.Protocol:
+        """Nodes change with the leases, and the pool knows only the gate. The newest node that works answers."""
+        nodes = (lease.node.serving for lease in reversed(self._leases) if lease.node and lease.has_enlisted)
+        return next(filter(None, (node.server.new_protocol() for node in nodes if node)), None) or _Closing()
+
+    def _gate_to(self, lease: ServedLease) -> f.NodeGate | None:
+        if self._gate is None or lease.node is None or (node := lease.node.serving) is None:
+            return None
+        return f.NodeGate(self._gate.sockets[0].getsockname()[1], node.token, node.config.cluster_id)
+
     # --- leases -------------------------------------------------------------------------------------------------
 
     def enlisted(self, lease: ServedLease) -> None:
+        self._accepted = lease.serve.queues
         for former in takewhile(lambda each: each is not lease, self._leases):
             former.is_replaced.set()
         if not self._is_enlisted.is_set():
             self._is_enlisted.set()
             self._is_quiet, self._withheld = False, None
-            self.send(f.Enlisted(str(self.desk.journal.path)))
+            self.send(f.Enlisted(str(self.desk.journal.path), self._gate_to(lease)))
 
     def _serve(self, serve: f.Serve) -> None:
         if self._changing is not None:
@@ -195,8 +218,17 @@ class WorkerCompanion(asyncio.Protocol):
 
     def _begin(self, serve: f.Serve) -> None:
         lease = self._present = ServedLease(self, serve)
-        self._leases[lease] = self._spawn(lease.run())
+        self._leases[lease] = self._spawn(self._run_lease(lease))
         self._leases[lease].add_done_callback(lambda _: self._leases.pop(lease))
+
+    async def _run_lease(self, lease: ServedLease) -> None:
+        try:
+            await lease.run()
+        except NotWelcome as error:
+            added = sorted({*lease.serve.queues} - {*self._accepted})
+            if not (self._accepted and added):
+                raise
+            self.send(f.QueuesRefused(tuple(added), str(error)))
 
     def _end(self, is_lost: bool) -> None:
         """Celery's pool has ended. Only tasks on threads of a live main process may still finish."""
@@ -273,6 +305,11 @@ class WorkerCompanion(asyncio.Protocol):
         self._is_quiet = False
         if self._withheld is not None:
             _log.warning("%s; the nodes' logs are in %s/nodes", self._withheld.text, self.cluster)
+
+
+class _Closing(asyncio.Protocol):
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        transport.close()
 
 
 class _ToWorker(logging.Handler):

@@ -2,20 +2,27 @@
 
 Containers have no links to each other, so a worker cannot get tasks from the nodes of others. Its companion runs a
 node that has no application and serves just the lease's queues. The two talk in memory.
+
+As a program, it runs a node without a worker until it reads a byte or the end of its input. A purge needs that.
 """
 
 from __future__ import annotations
 
 import asyncio
 import signal
+import sys
 import tempfile
 from dataclasses import replace
 from pathlib import Path
 
+import uvloop
+
+from oncekeeper.connection.discovery import find_cluster
 from oncekeeper.errors import OncekeeperError
 from oncekeeper.node.agent.failed_callbacks import end_at_once
 from oncekeeper.node.diskless.admission import admit_application
 from oncekeeper.node.diskless.container_runner import ContainerRunner
+from oncekeeper.node.diskless.system import ServingNode
 from oncekeeper.node.links import Link, LinkBroken
 from oncekeeper.node.views.task.served_queues import CELERYS_QUEUE
 from oncekeeper.worker.companion_frames import Serve
@@ -70,6 +77,12 @@ class PrivateNode:
         task.add_done_callback(self._serving.discard)
         return _MemoryLink(there, back)
 
+    @property
+    def serving(self) -> ServingNode | None:
+        """The node, from its start until it is told to stop."""
+        node = self._container and self._container.node
+        return node if isinstance(node, ServingNode) and not self._is_stopped else None
+
     async def hand_on(self) -> None:
         """Gives the node's partitions to the others. It still settles its tasks, and answers questions."""
         if self._container and (node := self._container.node):
@@ -116,3 +129,22 @@ class _MemoryLink:
     def abort(self) -> None:
         self._out.put_nowait(None)
         self._incoming.put_nowait(None)
+
+
+async def _run_until_input(broker_url: str) -> None:
+    node = PrivateNode(find_cluster(broker_url).database, Serve((), ()), Path(tempfile.gettempdir()))
+    loop = asyncio.get_running_loop()
+
+    def stop() -> None:
+        loop.remove_reader(0)
+        node.stop()
+
+    loop.add_reader(0, stop)
+    await node.run()
+
+
+if __name__ == "__main__":
+    try:
+        uvloop.run(_run_until_input(sys.argv[1]))
+    except OncekeeperError as error:
+        sys.exit(f"error: {error}")

@@ -40,6 +40,13 @@ from oncekeeper.raft.stored.replica import StoredReplica
 _log = logging.getLogger("oncekeeper.node")
 
 
+class ServingNode(DisklessNode):
+    """For a program that runs the node in its own process, and lets others connect to it."""
+
+    server: HttpServer
+    token: str
+
+
 def container_parts(config: NodeConfig, listener: LogListener, history: SharedHistory, umask: int) -> Parts:
     roster = Roster(config.node_id, config.peers, 0, lambda index, peers: None)
     note = DatabaseNote(wall_ms)
@@ -97,10 +104,11 @@ async def run_container(
     listener = PLUGIN.news(config.log_place)
     listener.is_calm = listener.expects_pooler = True
     history = SharedHistory(config.log, config.cluster_id, ring_of(config.log_place))
-    node = DisklessNode(container_parts(config, listener, history, umask))
+    node = ServingNode(container_parts(config, listener, history, umask))
     api = LocalNodeApi(node, history)
     api.watch.rest_scans = 2
-    server = HttpServer(api, config.http, http_token(secret))
+    node.token = http_token(secret)
+    server = node.server = HttpServer(api, config.http, node.token)
     answerer = Answerer(api, server, listener, parse_url(config.log).schema)
     writer = ReportWriter(api, listener.ask, parse_url(config.log).schema)
     async with _serving_workers(api):

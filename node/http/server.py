@@ -105,6 +105,11 @@ class HttpServer:
         self._runner, self._listener = runner, listener
         return port
 
+    def new_protocol(self) -> asyncio.Protocol | None:
+        """Returns what serves a connection that somebody else has accepted; None unless the server runs."""
+        server = None if self._runner is None else self._runner.server
+        return None if server is None else server()
+
     async def answer(self, request: ApiRequest) -> tuple[int, bytes]:
         """Returns status and content of the answer to a request that came through the database. It goes through
         the same parser, limits and rights as any other. Raises OSError."""

@@ -41,7 +41,7 @@ class CeleryChannel(base.StdChannel):
     def __init__(self, transport: Any) -> None:
         self.connection = transport
         self._url = transport.client.hostname
-        self._bindings = Bindings()
+        self._bindings = Bindings(self._url)
         self._options = transport.client.transport_options
         self._cancels: dict[str, Callable[[], object]] = {}  # by the tags of consumers
         self._until_closed = ExitStack()
@@ -113,8 +113,9 @@ class CeleryChannel(base.StdChannel):
         self._bindings.bound = {each for each in self._bindings.bound if each[2] != queue}
 
     def queue_purge(self, queue: str, **_: Any) -> int:
-        self._until_closed.enter_context(nodes_running(client_of(self._url)))  # other queues may follow
-        return queues.purge(client_of(self._url), queue)
+        client = client_of(self._url)
+        self._until_closed.enter_context(nodes_running(client, self._url))  # other queues may follow
+        return queues.purge(client, queue)
 
     def basic_consume(self, queue: str, callback: Callback, consumer_tag: str, **_: Any) -> None:
         transport = self.connection

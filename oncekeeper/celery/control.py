@@ -42,6 +42,8 @@ _CARRIED: Final[Mapping[Topic, tuple[str, ...]]] = {
 }
 """All others are commands, also those that an application adds."""
 _AMONG_OWN: Final = {"hello", "heartbeat", "election"}  # they mean nothing to hosted workers
+_WITH_IDS: Final = {"revoke": "task_id", "terminate": "task_id", "query_task": "ids"}
+"""The argument of each command that has ids of tasks. Workers know ids only as texts."""
 _TICKETS_MAX: Final = 100
 
 _tickets: OrderedDict[str, tuple[str, tuple[str, ...]]] = OrderedDict()
@@ -61,6 +63,9 @@ def received(topic: Topic, parcel: Parcel, queues: Collection[str]) -> Message:
     def admit(request: Mapping[str, Any]) -> None:
         if topic not in (topic_of(request), "commands"):
             raise ContentDisallowed(f"the command {request['method']!r} may not be sent among the {topic}")
+        arguments = request.get("arguments") or {}
+        if (name := _WITH_IDS.get(request["method"])) in arguments:
+            arguments[name] = revokes.ids_in(arguments[name])
         if reply_to := request.get("reply_to"):
             # The sender must not choose where the worker publishes with its own token.
             reply_to["exchange"] = f"reply.{parcel.exchange}"

@@ -18,6 +18,7 @@ from oncekeeper import Client, ClusterUnreachable, NoCluster
 SCHEME = "oncekeeper://"
 _USUAL_FOLDER = "oncekeeper-data"
 _START_S = 60
+_READY_S = 2.0
 _PATH = re.compile(r"(?!/+\d+/?$|.*\.sock$)(\.\.?|~)?/[^?]*")  # but not Redis's database, socket or options
 _FORMS = (
     f"Celery's broker_url is {SCHEME}/FULL/PATH or {SCHEME}./PATH for a folder, {SCHEME}HOST:PORT for running "
@@ -56,13 +57,19 @@ def _why_not_to_make(directory: Path, name: str, is_worker: bool) -> str:
 
 
 @contextmanager
-def nodes_running(client: Client) -> Iterator[None]:
-    """On one machine the nodes stop with the last worker. This runs them for a while without one, if it can."""
-    if client.cluster.directory is None or _is_ready(client):
+def nodes_running(client: Client, url: str) -> Iterator[None]:
+    """On one machine, and with only PostgreSQL, the nodes stop with the last worker. This runs one for a while
+    without a worker, if it can."""
+    cluster = client.cluster
+    if not (cluster.directory or cluster.database) or _is_ready(client):
         yield
         return
-    command = [_python(), "-P", "-m", "oncekeeper.node.companion.local_nodes", str(client.cluster.directory)]
-    keeper, until_s = subprocess.Popen(command, stdin=subprocess.PIPE), time.monotonic() + _START_S
+    if cluster.database:
+        program = ["oncekeeper.node.companion.private_node", url]
+    else:
+        program = ["oncekeeper.node.companion.local_nodes", str(cluster.directory)]
+    keeper = subprocess.Popen([_python(), "-P", "-m", *program], stdin=subprocess.PIPE)
+    until_s = time.monotonic() + _START_S
     try:
         while keeper.poll() is None and time.monotonic() < until_s and not _is_ready(client):
             time.sleep(0.1)
@@ -73,7 +80,7 @@ def nodes_running(client: Client) -> Iterator[None]:
 
 def _is_ready(client: Client) -> bool:
     try:
-        return bool(client.request("GET", "/v1/health?ready=1")["ok"])
+        return bool(client.request("GET", "/v1/health?ready=1", timeout_s=_READY_S)["ok"])
     except ClusterUnreachable:
         return False
 

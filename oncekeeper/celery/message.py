@@ -24,7 +24,7 @@ from kombu.utils import json
 
 from oncekeeper import Client, Handle
 from oncekeeper.celery.errors import NotSupported
-from oncekeeper.celery.names import fit, handler_of
+from oncekeeper.celery.names import fit, handler_of, id_text_of
 from oncekeeper.celery.priorities import priority_of
 from oncekeeper.celery.values import as_sent
 
@@ -105,14 +105,14 @@ def ready(
     ``url`` and ``options``: Celery's ``broker_url`` and ``broker_transport_options``. ``priority_max``: the
     queue's ``x-max-priority``."""
     headers, properties = dict(message.headers), dict(message.properties)
-    name, task_id, tag = headers["task"], str(headers.pop("id")), properties.pop("delivery_tag")
+    name, task_id, tag = headers["task"], id_text_of(headers.pop("id")), properties.pop("delivery_tag")
     rest: dict[str, Any] = {
         "headers": {
             key: each for key, each in headers.items() if each is not None or key not in _EMPTY_HEADERS
         },
         "properties": properties,
         "delivery": message.delivery_info,
-        "since": int(time.time() if since is None else since.timestamp()),
+        "since": time.time_ns() // 1_000_000 / 1000 if since is None else since.timestamp(),
     }
     values, is_unawaited = as_sent(url, name, bool(headers.get("ignore_result")))
     if values.only_queue not in (None, fit(queue)):

@@ -32,6 +32,11 @@ def handler_of(task_name: str) -> str:
     return f"{APP}.{fit(task_name)}"
 
 
+def id_text_of(task_id: object) -> str:
+    """Celery also takes UUIDs, numbers and bytes as the ids of tasks. Workers get their texts."""
+    return task_id.decode("utf-8", "backslashreplace") if isinstance(task_id, bytes) else str(task_id)
+
+
 def application_of(main: str | None) -> str:
     """Returns the name by which a cluster in PostgreSQL knows the Celery application with this ``main``."""
     return f"{APP}:{fit(main)}" if main and main != "__main__" else APP

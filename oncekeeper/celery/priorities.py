@@ -33,14 +33,16 @@ def _is_like_redis(options: Mapping[str, Any]) -> bool:
 
 def priority_of(priority: int | None, options: Mapping[str, Any], most: int | None = None) -> int | None:
     """Returns our priority for Celery's. ``most``: the ``x-max-priority`` of the queue, if it has one."""
+    try:
+        number = int(priority or 0)
+    except (TypeError, ValueError):  # kombu's transports for Redis and others ignore such a value
+        number = 0
     if _is_like_redis(options):
         steps = options.get("priority_steps") or _REDIS_STEPS
-        number = max(0, min(_REDIS_MAX, int(priority or 0)))
+        number = max(0, min(_REDIS_MAX, number))
         return max(-_OURS_MAX, -_STEP * steps[bisect(steps, number) - 1]) or None
-    if not priority:
-        return None
     most = most or _OURS_MAX // _STEP
-    number = max(-most, min(most, int(priority)))
+    number = max(-most, min(most, number))
     return math.ceil(number * _OURS_MAX / max(most, _OURS_MAX // _STEP)) or None
 
 

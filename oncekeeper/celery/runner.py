@@ -14,7 +14,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from contextvars import ContextVar
 from copy import deepcopy
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from functools import cached_property, partial, wraps
 from typing import Any
 
@@ -34,7 +34,7 @@ from celery.exceptions import (
 )
 from celery.utils.imports import symbol_by_name
 from celery.worker.request import Request
-from celery.worker.state import task_ready
+from celery.worker.state import REVOKE_EXPIRES, task_ready
 from kombu.exceptions import KombuError
 
 from oncekeeper import (
@@ -60,6 +60,9 @@ from oncekeeper.celery.names import fit
 from oncekeeper.celery.sends import Sends, sends_here
 from oncekeeper.celery.values import value_options
 from oncekeeper.celery.worker import CeleryWorker
+
+_STORING = timedelta(minutes=1)
+"""A revoke that has its time from before a task's start may be stored only after that start."""
 
 _log = logging.getLogger("oncekeeper.celery")
 
@@ -107,7 +110,7 @@ class TaskRunner:
 
     def run(self, arguments: CeleryCall) -> object:
         """Runs the task. Returns what people see as its result, or raises the task's own error."""
-        running = current_task()
+        running, began = current_task(), datetime.now(UTC)
         if running.after.ids and not running.after.failed and arguments.celery:
             return "not run: it was sent for the failure of a task that was executed after all"
         with sending(self._app, self.task.backend, arguments, running.id_text, running.attempt > 1) as sends:
@@ -129,7 +132,7 @@ class TaskRunner:
                 and (request.eta - datetime.now(UTC)).total_seconds() > 0
                 and self._is_step(arguments)
             ):
-                self._send_again(request, sends, running.queue)
+                self._send_again(request, sends, running.queue, began)
                 return f"not run yet: it is due at {request.eta}"
             if self.retries_in_place:
                 sends.in_place = request.id
@@ -160,7 +163,7 @@ class TaskRunner:
         task = self.task
         if not task.acks_late or getattr(task, "acks_on_timeout", task.acks_on_failure_or_timeout):
             with suppress(OncekeeperError):  # then the code runs again, as after a crash
-                revokes.store(self._app.client, [revokes.OVERDUE], [f"{running.id_text}/{running.attempt}"])
+                revokes.store_overdue(self._app.client, f"{running.id_text}/{running.attempt}")
 
     # --- around the tracer ------------------------------------------------------------------------------------
 
@@ -198,13 +201,14 @@ class TaskRunner:
         return (lambda: stored["result"]) if stored["status"] == states.SUCCESS else None
 
     def _is_revoked(self, request: Request, kind: str, since: datetime | None) -> bool:
+        if self.is_hosted and since is not None and kind == revokes.REVOKE:
+            # Celery's own worker remembers a revoke for so long, and drops what is sent after it.
+            since -= timedelta(seconds=REVOKE_EXPIRES)
         return revokes.exists(self._app.client, kind, request.id, since)
 
     def _was_overdue(self, running: CurrentTask, arguments: CeleryCall) -> bool:
         before = f"{running.id_text}/{running.attempt - 1}"
-        return persistently(
-            partial(revokes.exists, self._app.client, revokes.OVERDUE, before, arguments.since)
-        )
+        return persistently(partial(revokes.was_overdue, self._app.client, before, arguments.since))
 
     def _exceed_limit(self, request: Request) -> None:
         raise TimeLimitExceeded(request.time_limits[0] or self.task.time_limit)
@@ -221,9 +225,10 @@ class TaskRunner:
         for queue, call in merged_calls(self._app.client, task_id):
             request = self.request(call, task_id)
             if not persistently(partial(self._is_revoked, request, revokes.REVOKE, call.since)):
-                self._send_again(request, sends, queue)
+                self._send_again(request, sends, queue, call.since)
 
-    def _send_again(self, request: Request, sends: Sends, queue: str) -> None:
+    def _send_again(self, request: Request, sends: Sends, queue: str, since: datetime | None = None) -> None:
+        """``since``: from when on revokes count; by default as for the running task."""
         message = request.message
         message.properties["delivery_tag"] = os.urandom(8).hex()
         message.headers.pop("compression", None)  # kombu has decompressed the body
@@ -232,7 +237,12 @@ class TaskRunner:
         most = priority_max_of(next(declared, None))
         with sends.holding():
             again = ready(
-                message, conf.broker_write_url, queue, conf.broker_transport_options, priority_max=most
+                message,
+                conf.broker_write_url,
+                queue,
+                conf.broker_transport_options,
+                since or sends.since,
+                most,
             )
             sends.add(self._app.client, again)
 
@@ -362,7 +372,7 @@ class TaskRunner:
         watched = Watched(
             soft_s or self.task.soft_time_limit,
             hard_s or self.task.time_limit,
-            partial(self._is_revoked, request, since=datetime.now(UTC)),
+            partial(self._is_revoked, request, since=datetime.now(UTC) - _STORING),
             partial(self._kill, request, current_task().id_text),
         )
         return self._worker.interrupter.watching(watched)

@@ -25,6 +25,7 @@ from celery.app.defaults import DEFAULTS
 from celery.utils.imports import symbol_by_name
 
 from oncekeeper import ApplicationError
+from oncekeeper.celery import versions
 from oncekeeper.celery.clients import SCHEME
 
 WORKS: Final = {
@@ -237,17 +238,19 @@ def is_known(setting: str) -> bool:
 
 def check_worker(celery: Celery) -> list[str]:
     """Returns the warnings for `celery worker`. Raises ApplicationError, which names all that is refused."""
+    untested = versions.check()
     _refuse(celery, REFUSED_BY_BROKER)
-    return list(_settings(celery.conf, WARNED_BY_BROKER, "has no effect"))
+    return [*untested, *_settings(celery.conf, WARNED_BY_BROKER, "has no effect")]
 
 
 def check(celery: Celery) -> list[str]:
     """The same for an application whose tasks run in Oncekeeper's own processes."""
-    conf = celery.conf
+    conf, untested = celery.conf, versions.check()
     steps = sorted(_name(step) for steps in celery.steps.values() for step in steps)
     _refuse(celery, REFUSED, *(f"the bootstep {each} is not supported: {_NO_WORKER}" for each in steps))
     unknown = [name for name in DEFAULTS if conf.get(name) != DEFAULTS[name] and not is_known(name)]
     return [
+        *untested,
         *_settings(conf, WARNED, "has no effect"),
         *_options(celery, WARNED_OPTIONS, "has no effect"),
         *(_options(celery, _ON_THREADS, "has no effect") if "thread" in _pool(conf.worker_pool) else ()),

@@ -17,7 +17,7 @@ from celery.worker import WorkController
 from celery.worker.consumer import Gossip, Mingle
 from kombu.transport import base
 
-from oncekeeper.celery import own_beat
+from oncekeeper.celery import own_beat, reach
 from oncekeeper.celery.channel import Callback, CeleryChannel
 from oncekeeper.celery.clients import SCHEME, UNREACHED
 from oncekeeper.celery.control import ControlCall
@@ -59,6 +59,8 @@ class CeleryTransport(base.Transport):
         for frame, _ in traceback.walk_stack(None):
             if frame.f_code is Service.start.__code__:
                 own_beat.attach(frame.f_locals["self"])
+        if reach.is_asked_by_program():
+            reach.check_reach(self.client.hostname)
         return self
 
     def close_connection(self, connection: CeleryTransport) -> None:

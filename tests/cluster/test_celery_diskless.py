@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import os
 import signal
 import subprocess
 import sys
@@ -9,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
+import psycopg
 import pytest
 from celery import chord
 
@@ -128,3 +131,43 @@ def test_short_tasks_that_were_prefetched_behind_a_slow_one_run_on_another_worke
     shop.set("go slow")
     eventually("it has ended", lambda: shop.effects("slow"))
     assert [len(shop.effects(each)) for each in ("slow-began", "slow", "behind")] == [1, 1, 40]
+
+
+@pytest.mark.parametrize("start_method", ["fork", "spawn"])
+def test_a_large_pool_needs_no_more_connections_than_a_small_one(shop: OwnShop, start_method: str) -> None:
+    settings = shop.home / "settings.json"
+    settings.write_text(
+        json.dumps(json.loads(settings.read_text()) | {"worker_pool_start_method": start_method})
+    )
+    slots = 8 if start_method == "fork" else 3
+    worker = shop.start("-c", str(slots), ONCEKEEPER_CLUSTER=named("worker")).ready()
+    for queue in ("celery", "added"):  # the second one has another lease, and another node
+        shop.app.control.add_consumer(queue, reply=True, limit=1, timeout=WAIT_S)
+        steps = (shop.wait.s(queue) | shop.held.si(name=f"{queue}-next")).set(queue=queue)
+        sent = [steps.clone().delay() for _ in range(slots)]
+        eventually("each process has a task", lambda: len(shop.effects(queue)) == slots)  # noqa: B023
+        shop.set(f"go {queue}")
+        eventually("all have ended", lambda: all(each.ready() for each in sent))  # noqa: B023
+        eventually("it has six connections at most", lambda: 0 < connections_of("worker") <= 6)
+        assert len(shop.effects(f"{queue}-next")) == slots
+    assert worker.end() == 0
+
+
+def named(application: str) -> str:
+    return f"{os.environ['ONCEKEEPER_CLUSTER']}?application_name={application}"
+
+
+def connections_of(application: str) -> int:
+    with psycopg.connect(os.environ["ONCEKEEPER_CLUSTER"]) as database:
+        query = "SELECT count(*) FROM pg_stat_activity WHERE application_name = %s"
+        return database.execute(query, (application,)).fetchall()[0][0]
+
+
+def test_the_first_worker_can_purge(shop: OwnShop) -> None:
+    for queue in ("celery", "mail"):
+        shop.held.apply_async(kwargs={"name": "old"}, queue=queue)
+    worker = shop.start("--purge", "-Q", "celery,mail").ready()
+    eventually("a new task has run", shop.held.delay(name="new").ready)
+    eventually("all is done", lambda: shop.client.request("GET", "/v1/status")["idle"])
+    assert (worker.end(), shop.effects("old"), shop.effects("new")) == (0, [], ["[]"])
+    assert "Erased 2 messages" in worker.log.read_text()

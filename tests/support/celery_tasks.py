@@ -195,6 +195,12 @@ def celery_of(home: Path) -> Celery:
         subprocess.run(command, cwd=home, env={}, start_new_session=True, check=True)
 
     @task()
+    def launch(name: str) -> None:
+        """Leaves a program that is no child of its process."""
+        script = f"(until [ -e 'go {name}' ]; do sleep 0.05; done; echo {name} lives >> effects) &"
+        subprocess.run(["/bin/sh", "-c", script], cwd=home, start_new_session=True, check=True)
+
+    @task()
     def quick(name: str) -> None:
         if (trap := home / "trap slow").exists():
             trap.unlink()

@@ -18,8 +18,10 @@ from celery.worker import state
 from kombu import Message
 
 from oncekeeper import OncekeeperError
+from oncekeeper.celery import revokes
 from oncekeeper.celery.message import CeleryCall, message_of
 from oncekeeper.celery.names import application_of, fit
+from oncekeeper.connection.discovery import find_cluster
 from oncekeeper.host.systems import is_readable, unlock, wait_for_lock
 from oncekeeper.node.pools.pools import CHECK_MS
 from oncekeeper.raised.reading import one_line
@@ -28,6 +30,7 @@ from oncekeeper.worker.celery.delivery import Delivery, is_set
 from oncekeeper.worker.celery.link import CompanionLink
 from oncekeeper.worker.celery.pool_side import DeclaredTasks, run_in_pool, sides
 from oncekeeper.worker.celery.pool_size import slots_of, wake_pool
+from oncekeeper.worker.celery.queue_changes import refusal_of
 from oncekeeper.worker.frames import Stop
 from oncekeeper.worker.main import prepare_all_marks
 from oncekeeper.worker.messages import Ended, Mode
@@ -50,12 +53,14 @@ class TaskFeed:
         self.declared = DeclaredTasks(worker.app, worker.hostname)
         self._link = CompanionLink(worker.app.conf.broker_write_url, worker.hostname.replace("@", "."))
         self._queues = {fit(name) for name in worker.app.amqp.queues.consume_from}
+        self._reserved: set[str] = set()  # queues that Celery has agreed to add, and has not added yet
         self._consumers: dict[str, tuple[str, Callable[[Message], None]]] = {}  # with their tags, by queue
         self._waiting: deque[f.TaskHanded] = deque()
         self._delivered: dict[int, Delivery] = {}  # by ticket
         self._prefetch: int = worker.consumer.initial_prefetch_count
         self._capacity = f.Capacity(0, 0)
         self._journal = self._trouble = ""
+        self._gate: f.NodeGate | None = None
         self._pid = os.getpid()
         self._is_waking = self._is_stopped = self._is_lost = False
         self._apply = worker.pool.apply_async
@@ -65,6 +70,8 @@ class TaskFeed:
 
     def start(self) -> None:
         """Returns when the worker has a lease. Call it before the pool forks. Raises OncekeeperError."""
+        if why := self._refusal(self._queues):
+            raise OncekeeperError(why)
         if (slots := slots_of(self._worker)) > len(ROWS):
             _log.warning("this worker runs at most %d tasks at once, not %d: start several", len(ROWS), slots)
         self.tell_capacity()
@@ -80,7 +87,7 @@ class TaskFeed:
         self._worker.pool.apply_async = self._apply_async
 
     def _install(self) -> None:
-        self.declared.install()
+        self.declared.install(self._gate)
         sides[self._journal] = self.declared, self._table
         prepare_all_marks(self.declared.app)
 
@@ -122,7 +129,19 @@ class TaskFeed:
         transport.feed = self
         self._call_soon, self._is_waking = transport.inbox.put, False
 
+    def reserve(self, queue: str) -> str:
+        """Returns why the worker cannot serve this queue, too; "" if it may add the queue."""
+        if why := self._refusal(self._queues | self._reserved | {fit(queue)}):
+            _log.error("this worker does not serve the queue %s: %s", queue, why)
+        else:
+            self._reserved.add(fit(queue))
+        return why
+
+    def _refusal(self, queues: set[str]) -> str:
+        return refusal_of(queues, find_cluster(self._worker.app.conf.broker_write_url).token)
+
     def consume(self, queue: str, tag: str, callback: Callable[[Message], None]) -> None:
+        self._reserved.discard(fit(queue))
         self._consumers[fit(queue)] = tag, callback
         if fit(queue) not in self._queues:
             self._queues.add(fit(queue))
@@ -133,6 +152,7 @@ class TaskFeed:
         for queue in [queue for queue, (its_tag, _) in self._consumers.items() if its_tag == tag]:
             del self._consumers[queue]
             self._queues.discard(queue)
+            self._reserved.discard(queue)
             self._serve()
 
     def qos(self, prefetch_count: int) -> None:
@@ -200,10 +220,22 @@ class TaskFeed:
                     self._waiting.append(frame)
                 case f.LineToLog(level, text):
                     _log.log(level, "%s", text)
-                case f.Enlisted(journal):
+                case f.Enlisted(journal, gate):
                     self._journal = journal
+                    self._gate = gate
+                case f.QueuesRefused(added, why) if not self._is_stopped:
+                    self._drop_queues(added, why)
                 case f.CannotServe(why):
                     self._give_up(why)
+
+    def _drop_queues(self, added: tuple[str, ...], why: str) -> None:
+        _log.error("this worker does not serve the queues %s: %s", ", ".join(added), why)
+        consumer = self._worker.consumer
+        for queue in list(consumer.task_consumer.queues if consumer.task_consumer else ()):
+            if fit(queue.name) in added:
+                consumer.cancel_task_queue(queue.name)
+        self._queues -= set(added)  # also if the consumer is restarting, and has cancelled nothing
+        self._serve()
 
     def _give_up(self, why: str) -> None:
         if self._journal and not (self._trouble or self._is_stopped):
@@ -228,6 +260,9 @@ class TaskFeed:
         work, number = handed.work, handed.ticket.number
         delivery = self._delivered[number] = Delivery(handed, self.declared, self._table, self._ended)
         runner = self.declared.runners.get(work.handler)
+        if work.mode is Mode.RUN and revokes.is_stamp(work.handler, work.bodies[0]):
+            delivery.end(Ended.DONE)  # in the pool it would count for ``max_tasks_per_child``
+            return
         if work.mode is Mode.CHECK or (runner is None and work.mode is Mode.RUN):
             self._run_unseen(delivery)
             return
@@ -271,7 +306,8 @@ class TaskFeed:
 
     def _to_pool(self, delivery: Delivery, fields: dict[str, Any], options: dict[str, Any]) -> Any:
         delivery.is_in_pool = True
-        given = self._journal, self._worker.hostname, msgspec.msgpack.encode(delivery.handed), fields
+        place = self._journal, self._worker.hostname, self._gate
+        given = *place, msgspec.msgpack.encode(delivery.handed), fields
         delivery.job = self._apply(run_in_pool, given, **delivery.callbacks(options))
         self._watch_hard_limits()
         return delivery.job

@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 import os
 import signal
-import threading
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
@@ -28,14 +27,14 @@ from oncekeeper.celery.application import declare_firings, declare_tasks
 from oncekeeper.celery.names import APP, OWN_WORKER
 from oncekeeper.celery.runner import TaskRunner
 from oncekeeper.celery.worker import CeleryWorker
-from oncekeeper.connection.discovery import find_cluster
+from oncekeeper.connection.discovery import Cluster, OwnCluster, find_cluster
 from oncekeeper.context import CurrentTask, TaskHost, TaskProgress
 from oncekeeper.submits import inherited
 from oncekeeper.worker.attempt_runner import hosts
-from oncekeeper.worker.companion_frames import TaskEnded, TaskHanded
+from oncekeeper.worker.companion_frames import NodeGate, TaskEnded, TaskHanded
 from oncekeeper.worker.forks import end_child
 from oncekeeper.worker.handlers import calls_of_app
-from oncekeeper.worker.lineage import Lineage, mark_this_process
+from oncekeeper.worker.lineage import TaskMarks
 from oncekeeper.worker.remote_cluster import learn_cluster
 from oncekeeper.worker.results import KeptResults
 from oncekeeper.worker.source_digest import source_digest
@@ -45,8 +44,7 @@ from oncekeeper.worker.tickets import CodeStage, TaskTicket, TicketTable
 REVOKED = "revoked"
 
 _decode = msgspec.msgpack.Decoder(TaskHanded).decode
-_marks: dict[int, Lineage] = {}  # by pid
-_marking = threading.Lock()
+_marks: dict[int, TaskMarks] = {}  # by pid
 sides: dict[str, tuple[DeclaredTasks, TicketTable]] = {}
 """For each worker of this process, by the path of its journal."""
 
@@ -152,12 +150,14 @@ class DeclaredTasks:
         self.source = OWN_WORKER + source_digest(os.getcwd(), modules)
         self._host = TaskHost(KeptResults(self._client, self.app.handlers))
         self._host.steward = _PoolSteward()
+        self._gate: NodeGate | None = None
 
     def _client(self) -> Client:
         return self.app.client
 
-    def install(self) -> None:
+    def install(self, gate: NodeGate | None) -> None:
         """Lets this process, and those that it forks, run the handlers."""
+        self._gate = gate
         cluster = find_cluster(self._url)
         if cluster.directory is None and cluster.own is None:
             learn_cluster(self._url)
@@ -167,27 +167,54 @@ class DeclaredTasks:
         for name in ("oncekeeper.celery", "oncekeeper.worker"):
             logging.getLogger(name).addFilter(_name_task)
 
+    def use_gate(self) -> None:
+        """From now on this process needs no connection to the cluster's database. Only the main process keeps its
+        own, because it also sends before the companion's start and after its end."""
+        if (gate := self._gate) is not None:
+            self._gate = None
+            cluster = Cluster(
+                directory=None,
+                urls=(f"http://127.0.0.1:{gate.port}",),
+                token=gate.token,
+                cluster_id=gate.cluster_id,
+                own=OwnCluster(gate.cluster_id, has_marks=True),
+            )
+            self.app.use(Client(cluster))
+            self._host.results = KeptResults(self._client, self.app.handlers)
+
     def uninstall(self) -> None:
         hosts.remove(self._host)
 
 
-def run_in_pool(journal: str, hostname: str, packed: bytes, fields: dict[str, Any]) -> tuple[bytes, Any]:
+def _use_gates() -> None:
+    for declared, _ in sides.values():
+        declared.use_gate()
+
+
+os.register_at_fork(after_in_child=_use_gates)
+
+
+def run_in_pool(
+    journal: str, hostname: str, gate: NodeGate | None, packed: bytes, fields: dict[str, Any]
+) -> tuple[bytes, Any]:
     """``packed``: a TaskHanded. Returns a packed TaskEnded, and the outcome for Celery, if there is one."""
     if journal not in sides:  # the pool has spawned this process, and not forked it
         sides[journal] = DeclaredTasks(current_app._get_current_object(), hostname), TicketTable(journal)
-        sides[journal][0].install()
+        sides[journal][0].install(gate)
+        _use_gates()
     (declared, table), handed = sides[journal], _decode(packed)
     job, ended = _Job(table, handed.ticket, fields), TaskEnded(handed.ticket.number)
-    calls = declared.calls.get(handed.work.handler)
-    if calls is not None and table.enter(handed.ticket, _marks.get(os.getpid()) or _first_task()):
-        before = _job.set(job)
-        try:
-            ended = run_entered(table, handed, calls)
-        finally:
-            _job.reset(before)
-            # A process that is being ended keeps the ticket, so that the companion kills its programs.
-            if ended.part is not None or not _is_signalled():
-                table.leave(handed.ticket)
+    calls, marks = declared.calls.get(handed.work.handler), _marks.get(os.getpid()) or _first_task()
+    with marks.of_task() as lineage:
+        if calls is not None and table.enter(handed.ticket, lineage):
+            before = _job.set(job)
+            try:
+                ended = run_entered(table, handed, calls)
+            finally:
+                _job.reset(before)
+                # A process that is being ended keeps the ticket, so that the companion kills its programs.
+                if ended.part is not None or not _is_signalled():
+                    table.leave(handed.ticket)
     return msgspec.msgpack.encode(ended), job.outcome
 
 
@@ -200,11 +227,10 @@ def _name_task(record: logging.LogRecord) -> bool:
     return True
 
 
-def _first_task() -> Lineage:
+def _first_task() -> TaskMarks:
     if signal.getsignal(signal.SIGUSR1) is pool.soft_timeout_sighandler:
         signal.signal(signal.SIGUSR1, _at_soft_limit)
-    with _marking:
-        return _marks.get(os.getpid()) or _marks.setdefault(os.getpid(), mark_this_process())
+    return _marks.setdefault(os.getpid(), TaskMarks())
 
 
 def _at_soft_limit(*_: object) -> None:

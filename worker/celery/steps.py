@@ -21,6 +21,7 @@ from oncekeeper.celery.runner import replacing
 from oncekeeper.celery.values import value_options
 from oncekeeper.worker.celery.delivery import delivered
 from oncekeeper.worker.celery.feed import TaskFeed
+from oncekeeper.worker.celery.queue_changes import guard_add_consumer
 
 CAPACITY_S = 1.0
 
@@ -53,6 +54,7 @@ class LeaseStep(bootsteps.StartStopStep):
         consumer.update_strategies = partial(_update_strategies, feed, consumer, consumer.update_strategies)
         consumer.bucket_for_task = partial(_bucket_for_task, consumer.bucket_for_task)
         consumer.reset_rate_limits()
+        guard_add_consumer()
 
     def stop(self, worker: Any) -> None:
         if self.feed is not None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -10,18 +12,19 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from uuid import UUID
 
 import msgspec
 import pytest
 from celery import Celery
 from celery.beat import Scheduler
 from celery.schedules import crontab
-from kombu import Exchange, Queue
+from kombu import Connection, Exchange, Queue
 from kombu.common import Broadcast
 from kombu.exceptions import EncodeError, OperationalError
 
-from oncekeeper import App, Client, CurrentTask, KeyConflict, NoCluster, UnknownSubmit
-from oncekeeper.celery import beat, beat_runs, bindings, own_beat
+from oncekeeper import App, Client, ClusterUnreachable, CurrentTask, KeyConflict, NoCluster, UnknownSubmit
+from oncekeeper.celery import beat, beat_runs, bindings, clients, own_beat, revokes
 from oncekeeper.celery.clients import client_of
 from oncekeeper.celery.consumers import Consumers
 from oncekeeper.celery.errors import NotSupported
@@ -87,7 +90,7 @@ def test_a_publish_that_is_repeated_stores_one_task(
         tries.append(batches)
         if len(tries) > lost_answers:
             return put(client, batches, *more)
-        # A repeat in a later second has another time in its body, and so is a conflict. That answer is lost, too.
+        # A later repeat has another time in its body, and so is a conflict. That answer is lost, too.
         with suppress(KeyConflict):
             put(client, batches, *more)
         raise UnknownSubmit("no answer", batches[0].ids)
@@ -126,7 +129,6 @@ def test_a_message_that_is_too_large_is_refused_when_it_is_sent(app: Celery):
 @pytest.mark.parametrize(
     ("act", "named"),
     [
-        (lambda app: app.control.revoke("a", terminate=True, signal="HUP"), "signal='HUP'"),
         (
             lambda app: app.send_task("add", exchange="everybody", routing_key="all"),
             "fanout exchange 'everybody'",
@@ -155,6 +157,61 @@ def test_a_revoke_is_stored_without_a_node(app: Celery):
     client, now = client_of(app.conf.broker_url), datetime.now(UTC)
     found = [client.has_key(f"revoke/{each}", queue="celery.oncekeeper", since=now) for each in "abc"]
     assert found == [True, True, False]
+
+
+@pytest.mark.parametrize(
+    ("given", "text"), [(17, "17"), (UUID(int=1), str(UUID(int=1))), (b"abc", "abc"), ("ü" * 300, "ü" * 300)]
+)
+def test_an_id_of_any_type_is_sent_and_revoked_as_its_text(app: Celery, given: Any, text: str):
+    app.send_task("add", task_id=given)
+    (task,) = stored(app)
+    app.control.revoke(given)
+    call = msgspec.json.decode(task.bodies[0], type=CeleryCall)
+    assert (call.id, revokes.exists(client_of(app.conf.broker_url), "revoke", text, call.since)) == (
+        text,
+        True,
+    )
+
+
+@pytest.mark.parametrize(
+    ("signal", "kinds"),
+    [
+        ("HUP", {"terminate"}),
+        ("SIGUSR2", {"terminate"}),
+        (9, {"terminate"}),
+        ("USR1", {"interrupt"}),
+        ("CONT", set()),
+        ("kill", set()),
+        ("NONE", set()),
+    ],
+)
+def test_a_revoke_takes_every_signal(app: Celery, signal: Any, kinds: set[str]):
+    app.control.revoke("a", terminate=True, signal=signal)
+    found = {json.loads(body)["kind"] for task in stored(app) for body in task.bodies}
+    assert found == {"revoke", "stamp", *kinds}
+
+
+@pytest.mark.parametrize("ask", [Connection.connect, Connection.channel, Connection.ensure_connection])
+def test_a_program_that_opens_a_connection_learns_whether_the_cluster_answers(
+    app: Celery, ask: Any, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("kombu.utils.functional.sleep", lambda _: None)
+    options = {"max_retries": 1} if ask is Connection.ensure_connection else {}
+    with app.connection() as connection:
+        ask(connection, **options)  # the folder needs no node
+    monkeypatch.setenv("ONCEKEEPER_TOKEN", "token")
+    monkeypatch.setattr(clients, "_clients", {})
+    with socket.socket() as deaf:
+        deaf.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{deaf.getsockname()[1]}"
+        for cluster in (f"http://{address}", f"postgresql://ann@{address}/shop"):
+            monkeypatch.setenv("ONCEKEEPER_CLUSTER", cluster)
+            clients._clients.clear()
+            with (
+                Connection("oncekeeper://", connect_timeout=0.01) as connection,
+                pytest.raises((OperationalError, ClusterUnreachable), match="refuse"),
+            ):
+                ask(connection, **options)
 
 
 @pytest.mark.parametrize("url", ["oncekeeper://ann:hidden@host:5672//", "oncekeeper://:hidden@host"])
@@ -254,6 +311,11 @@ def test_priorities_are_equal_or_differ_as_on_the_former_broker(app: Celery, opt
     assert [task.priority for task in sorted(stored(app), key=lambda task: task.keys)] == ours
 
 
+def test_a_priority_that_is_no_number_counts_as_none(app: Celery):
+    app.send_task("add", priority="high")
+    assert [task.priority for task in stored(app)] == [None]
+
+
 @pytest.mark.parametrize("name", ["mail", "mail out"])
 def test_a_message_that_is_sent_again_keeps_its_priority(app: Celery, name):
     app.conf.update(task_queues=[Queue(name, max_priority=50)])
@@ -266,10 +328,12 @@ def test_a_message_that_is_sent_again_keeps_its_priority(app: Celery, name):
     def task(): ...
 
     runner = TaskRunner(SimpleNamespace(client=client), SimpleNamespace(app=app), task)
-    sends = Sends(client, "1", None, False)
+    sends = Sends(client, "1", NOON, False)
     runner._send_again(SimpleNamespace(message=message), sends, first.queue)
     sends.store()
     assert [task.priority for task in stored(app)] == [18, 18]
+    # A revoke that came while the task ran must count for it.
+    assert NOON in [msgspec.json.decode(task.bodies[0], type=CeleryCall).since for task in stored(app)]
 
 
 def test_a_retry_goes_to_the_end_of_its_queue_and_another_delayed_task_does_not(app: Celery):

@@ -1,0 +1,103 @@
+"""What happens to one task, id or queue of Celery's own worker does not harm the others."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from uuid import uuid4
+
+import pytest
+
+from oncekeeper.celery import bindings
+from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
+from oncekeeper.connection.discovery import role_token
+from tests.support.own_workers import OwnShop, own_shop
+
+pytestmark = [pytest.mark.nightly, pytest.mark.slow]
+
+ONE_REPLY = {"reply": True, "limit": 1, "timeout": WAIT_S}
+
+
+@pytest.fixture(scope="module")
+def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OwnShop]:
+    with own_shop(tmp_path_factory.mktemp("celery")) as shop:
+        shop.held.apply_async(kwargs={"name": "cancelled"}, task_id="export-7").revoke()
+        shop.held.apply_async(kwargs={"name": "again"}, task_id="export-7")
+        for name in ("once", "twice"):
+            shop.held.apply_async(kwargs={"name": name}, task_id="export-8").revoke()
+        worker = shop.start("-c", "1").ready()
+        yield shop
+        assert worker.end() == 0
+
+
+def test_a_revoke_drops_only_what_was_sent_before_it(shop: OwnShop):
+    shop.command("wait", "--idle", "--timeout", "60")
+    assert [len(shop.effects(each)) for each in ("cancelled", "again", "once", "twice")] == [0, 1, 0, 0]
+
+
+def test_a_kill_spares_the_programs_of_earlier_tasks(shop: OwnShop):
+    eventually("it has succeeded", shop.launch.delay("earlier").successful)
+    killed = shop.delegate.delay("killed")
+    eventually("it runs", lambda: shop.effects("killed-began"))
+    killed.revoke(terminate=True)
+    shop.command("wait", "--idle", "--timeout", "60")
+    shop.set("go killed")
+    shop.set("go earlier")
+    eventually("the earlier program goes on", lambda: shop.effects("earlier"))
+    assert shop.effects("killed") == []
+
+
+def test_a_task_with_a_uuid_is_terminated_by_any_signal(shop: OwnShop):
+    shop.wait.apply_async(("by-uuid",), task_id=(task_id := uuid4()))
+    eventually("it runs", lambda: shop.effects("by-uuid"))
+    shop.app.control.revoke(task_id, terminate=True, signal="SIGUSR2")
+    eventually("it is revoked", lambda: shop.app.AsyncResult(str(task_id)).state == "REVOKED")
+    shop.command("wait", "--idle", "--timeout", "60")
+    assert shop.effects("by-uuid") == ["waits"]
+
+
+def test_a_sender_finds_an_exchange_that_only_the_worker_declares(shop: OwnShop, monkeypatch):
+    monkeypatch.setattr(bindings, "current_app", shop.app)
+    shop.app.control.add_consumer("eu", "news", "topic", "eu.*", **ONE_REPLY)
+    eventually("it is served", shop.echo.apply_async((1,), queue="eu").ready)
+    shop.app.amqp.queues.pop("eu")
+    routed = shop.held.apply_async(kwargs={"name": "routed"}, exchange="news", routing_key="eu.sport")
+    eventually("it has run", routed.ready)
+    shop.app.control.cancel_consumer("eu", **ONE_REPLY)
+    assert shop.effects("routed") == ["[]"]
+
+
+def test_a_queue_too_many_is_refused_and_the_worker_goes_on(shop: OwnShop):
+    for number in range(62):
+        shop.app.control.add_consumer(f"tenant{number}")
+    (reply,) = shop.app.control.add_consumer("extra", **ONE_REPLY)
+    assert "at most 63 queues" in reply["w1@test"]["error"]
+    sent = [shop.echo.apply_async((1,), queue=each) for each in ("celery", "tenant61")]
+    eventually("the others are served", lambda: all(each.ready() for each in sent))
+    shop.app.control.cancel_consumer("tenant0", **ONE_REPLY)
+    eventually(
+        "there is room", lambda: "ok" in shop.app.control.add_consumer("extra", **ONE_REPLY)[0]["w1@test"]
+    )
+    eventually("it is served", shop.echo.apply_async((1,), queue="extra").ready)
+
+
+def test_a_queue_that_the_cluster_refuses_is_dropped_and_the_worker_goes_on(shop: OwnShop, tmp_path: Path):
+    """The worker adds the queue in its own code, so that only the cluster can refuse it."""
+    (tmp_path / "adding.py").write_text(
+        "from celery import signals\n"
+        "signals.worker_ready.connect(lambda sender, **_: sender.add_task_queue('forbidden'), weak=False)\n"
+    )
+    cluster = shop.client.cluster
+    env = {
+        "PYTHONPATH": str(tmp_path),
+        "CELERY_BROKER_URL": "oncekeeper://",
+        "ONCEKEEPER_CLUSTER": ",".join(cluster.urls),
+        "ONCEKEEPER_TOKEN": role_token(cluster.token, "worker", ["mail"]),
+        "ONCEKEEPER_CA": cluster.ca,
+    }
+    worker = shop.start("-Q", "mail", "-I", "adding", **env).ready()
+    eventually("it says so", lambda: "does not serve the queues forbidden" in worker.log.read_text())
+    (reply,) = shop.app.control.add_consumer("other", destination=["w2@test"], **ONE_REPLY)
+    assert "allows mail, and not other" in reply["w2@test"]["error"]
+    eventually("its own queue is served", shop.echo.apply_async((1,), queue="mail").ready)
+    assert worker.end() == 0
