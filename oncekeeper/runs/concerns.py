@@ -14,6 +14,7 @@ class Concern(StrEnum):
     NOT_UNDONE = "a workflow run has ended, and steps that took effect are not undone"
     UNSURE = "steps of a workflow run may have taken effect, and are not undone"
     UNDONE_TWICE = "a workflow run and its child have both called the same undo"
+    LEFT_OUT = "a workflow run has left out a step, because an equal undo had run"
     CLEAN_UP = "a clean-up of a workflow run may be missing"
     SPARED = "a cancelled workflow run has tried a failed step again, because that looked like a clean-up"
     CAUGHT_CANCEL = "a workflow has caught its cancel again and again"

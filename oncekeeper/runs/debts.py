@@ -5,7 +5,8 @@ function has made the step final. A child that succeeds hands its debts to its p
 
 The function may call an undo by hand: before its run does, after it, or in a child. So a run also remembers the
 undos that are *done*, until such a call or a debt of its parent has been set off against them. A child
-*inherits* those that its parent has done, and tells its parent which of them it has spent.
+*inherits* those that its parent has done, and tells its parent which of them it has spent. After a commit of the
+whole run, a call is new work.
 """
 
 from __future__ import annotations
@@ -80,8 +81,8 @@ class RunDebts:
                 self.spend(done.name.removeprefix(OF_PARENT))
             elif not done.name.startswith(OF_PARENT):
                 self._hear(msgspec.structs.replace(done, name=f"{serial}/{done.name}"), serial)
-        if (offer := step.offer) is not None and step.took_effect and step.repays is None:
-            self.remember(e.DoneUndo(str(serial), offer.handler, offer.body, by_hand=True))
+        if step.undo is None or self.is_final(step):
+            self._offer(step)
         undos = step.finished.outcome.undos
         if step.undo and (step.took_effect or (step.may_have_run and step.undo.result == "optional")):
             undos = (step.undo,)
@@ -90,6 +91,11 @@ class RunDebts:
             self._forget(_with_result(undo, step.finished))
         if not self.is_final(step):
             self.owed.update(((step.called.serial, at), undo) for at, undo in enumerate(undos))
+
+    def _offer(self, step: RunStep) -> None:
+        """A child's step may pay a debt of its parent. Call it only if the step will not be undone itself."""
+        if (offer := step.offer) is not None and step.took_effect and step.repays is None:
+            self.remember(e.DoneUndo(str(step.called.serial), offer.handler, offer.body, by_hand=True))
 
     def _repay(self, step: RunStep) -> None:
         if step.repays is None or not step.took_effect:
@@ -149,7 +155,16 @@ class RunDebts:
         self.owed.pop((step.called.serial, 0), None)
 
     def commit(self, made: e.MadeFinal, last_serial: int) -> None:
+        keys = self.owed if made.steps is None else ((serial, 0) for serial in made.steps)
+        owing = [self._steps[key[0]] for key in keys if key[0] and key in self.owed]
+        self._make_final(made, last_serial)
+        for step in filter(self.is_final, owing):
+            self._offer(step)
+
+    def _make_final(self, made: e.MadeFinal, last_serial: int) -> None:
         if made.steps is None:
+            for done in [*self.paid()]:
+                del self.done[done.name]
             self.final_serial = last_serial
             self.left_out = frozenset(made.left_out)
             self.final_earlier += tuple(undo for key, undo in self.owed.items() if not key[0])
@@ -171,10 +186,12 @@ class RunDebts:
         """Yields the undos that a call by hand would repeat, the newest first."""
         return (each for each in reversed(self.done.values()) if not (each.by_hand or each.is_spent))
 
-    def inheritance(self) -> tuple[e.DoneUndo, ...]:
+    def inheritance(self, cleans_up: bool) -> tuple[e.DoneUndo, ...]:
         """Returns what a child that starts now must know of the undos that are done."""
         return tuple(
-            msgspec.structs.replace(each, name=OF_PARENT + each.name)
+            msgspec.structs.replace(
+                each, name=OF_PARENT + each.name, is_for_clean_up=cleans_up or each.is_for_clean_up
+            )
             for each in self.to_pass_on()
             if not (each.by_hand or each.is_spent)
         )

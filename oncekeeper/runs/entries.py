@@ -60,6 +60,8 @@ class DoneUndo(msgspec.Struct, frozen=True, omit_defaults=True):
     """A child's function has called it, and had no such debt. Otherwise a run has called it for a debt."""
     is_spent: bool = False
     """It is the parent's, and a call was set off against it, or its step was taken again."""
+    is_for_clean_up: bool = False
+    """It is the parent's, which has started this child in a clean-up."""
 
 
 class Conclusion(msgspec.Struct, frozen=True, omit_defaults=True):

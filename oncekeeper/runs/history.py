@@ -319,9 +319,11 @@ class RunHistory:
             step.cancel = self.cancel
             step.is_held = True
         if called.inherits:
-            step.inheritance = self.debts.inheritance()
+            step.inheritance = self.debts.inheritance(step.is_clean_up)
             step.is_held = True
         if called.done_by:
+            done = self.debts.done.get(called.done_by)
+            step.may_be_new_work = not (step.is_clean_up or (done is not None and done.is_for_clean_up))
             self.debts.spend(called.done_by)
             lost = e.Conclusion(
                 "lost", error="the run had called this undo already, and keeps no result of that"

@@ -28,8 +28,10 @@ from oncekeeper.handlers import Handler
 from oncekeeper.message.validation import check_key
 from oncekeeper.runs import entries as e
 from oncekeeper.runs.blocks import end_if_outlived, open_shields, sagas_here
+from oncekeeper.runs.concerns import Concern
 from oncekeeper.runs.handwritten import is_cleaning_up, is_fallback
 from oncekeeper.runs.history import VALUE_BYTES_MAX
+from oncekeeper.runs.loose_ends import named
 from oncekeeper.runs.recorded_values import result_of
 from oncekeeper.runs.replay import RunReplay
 from oncekeeper.runs.run_step import RunStep
@@ -37,6 +39,11 @@ from oncekeeper.runs.step_block import StepBlock
 from oncekeeper.runs.supplied import supply_command
 from oncekeeper.runs.undo_notes import debt_of, done_before, note_undo
 from oncekeeper.submits.options import Options
+
+_LEFT_OUT = (
+    "it had called that undo with the same arguments. If this call is new work, do it by hand, and put "
+    "workflows.commit() before it. If it is not, delete it"
+)
 
 
 def check_size(field: str, text: bytes, where: str = "") -> bytes:
@@ -140,6 +147,8 @@ class RunSteps:
             for saga in sagas_here() if kind != "submit" else ():
                 saga.steps.append(step.called.serial)
             note_undo(replay.history, step, handler, replay.add)
+            if step.may_be_new_work:
+                replay.flag(Concern.LEFT_OUT, f"it has left out {named([step])}, because {_LEFT_OUT}")
             self._started[task_id := replay.history.id_of(step)] = step, handler
             return task_id
 

@@ -1,5 +1,6 @@
 """An undo runs once, wherever the function also calls it by hand."""
 
+from collections import Counter
 from contextlib import suppress
 
 import pytest
@@ -142,3 +143,63 @@ def test_an_undo_that_a_deploy_adds_counts_for_a_failed_run(cluster, shop, way):
         cluster.describe(*cluster.dead_letters()).id, "given up"
     )
     assert (letters(cluster), shop.done) == ([], ["a", "b", "undo B", "undo A"])
+
+
+@pytest.mark.parametrize("way", ["call", "child"])
+@pytest.mark.parametrize("commits", [True, False])
+def test_a_later_call_that_equals_an_undo_runs_after_a_commit_and_is_named_without(
+    cluster, shop, ways, way, commits
+):
+    def code():
+        with suppress(StepFailed):
+            ways["in a block"]()
+        if commits:
+            workflows.commit()
+        ways[way]("a")
+
+    shop.workflow(code).submit().result()
+    assert shop.done == ["a", "undo A"] + ["undo A"] * commits
+    assert ["it has left out shop.unbook" in each for each in letters(cluster)] == [True] * (not commits)
+
+
+MOVES = [("out", "A"), ("in", "A"), ("in", "B"), ("out", "B")]
+
+
+@pytest.mark.parametrize("ending", ["", "fails", "commits"])
+@pytest.mark.parametrize("child", [slice(0, 2), slice(1, 2), slice(1, 3), slice(2, 3), slice(3, 4)], ids=str)
+def test_tasks_that_undo_each_other_leave_nothing_wherever_a_child_calls_them(cluster, shop, child, ending):
+    stock = Counter()
+
+    @shop.app.task
+    def stock_in(site: str) -> None:
+        stock[site] += 1
+
+    @shop.app.task
+    def stock_out(site: str) -> None:
+        stock[site] -= 1
+
+    stock_in.undo(stock_out)
+    stock_out.undo(stock_in)
+
+    def move(moves):
+        for way, site in moves:
+            (stock_in if way == "in" else stock_out)(site)
+
+    @shop.app.workflow
+    def hop() -> None:
+        move(MOVES[child])
+        if ending == "commits":
+            workflows.commit()
+        if ending == "fails":
+            raise LookupError
+
+    def code():
+        move(MOVES[: child.start])
+        hop()
+        raise LookupError
+
+    run = shop.workflow(code).submit()
+    letters(cluster)
+    # What a child makes final stays, unless it has taken back a step of its parent.
+    stays = {"B": 1} if ending == "commits" and child.stop == 3 else {}
+    assert (run.status(), {site: n for site, n in stock.items() if n}) == ("failed", stays)
