@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from contextlib import closing
 
 import psycopg
@@ -13,6 +14,7 @@ from oncekeeper.dedup.ids import Ids
 from oncekeeper.diskless import schema
 from oncekeeper.diskless.passes import DatabasePasses
 from oncekeeper.diskless.schema import open_cluster
+from oncekeeper.log.former_data import SKEW_MS
 from oncekeeper.log.plugins import open_place
 from oncekeeper.log.port import Fetched
 from oncekeeper.log.postgresql.address import parse_url
@@ -126,6 +128,19 @@ def test_each_copy_is_noticed_with_the_tasks_that_it_had_and_no_routine_work_is(
     assert (after.name != before.name, after.cause) == (bool(cause), cause)
     if cause:
         assert may_have_run(url) == [1]
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("work", ["template", "dump", "base_backup"])
+def test_a_first_submit_to_a_copy_is_new_also_if_it_is_slow(site, work):
+    submit_to(site.url, 1)
+    getattr(site, work)()
+    time.sleep(1.2 * SKEW_MS / 1000)
+    slow = TaskBatch(handler="pay", submitted_ms=wall_ms(), ids=Ids(((3, 1),)), bodies=(b"{}",))
+    time.sleep(1.2 * SKEW_MS / 1000)
+    with log_at(site.url) as log:
+        log.append([slow])
+    assert may_have_run(site.url) == [1]
 
 
 @pytest.mark.nightly

@@ -42,6 +42,11 @@ _ENDS = (
     " FROM {schema}.partitions ORDER BY partition)"
 )
 """How many tasks each partition has ever got. Unlike its end, that is the same in each life of the log."""
+_LAST_STORED_MS = (
+    f"(SELECT max((SELECT stored_ms FROM {{schema}}.batches WHERE place >= partition::bigint << {SHIFT}"
+    f" AND place < (partition + 1)::bigint << {SHIFT} AND stored_ms > 0 ORDER BY place DESC LIMIT 1))"
+    " FROM {schema}.partitions)"
+)
 
 # All objects may exist: `pg_restore --clean` of a dump of version 1 leaves them, and the migration runs again.
 SCHEMA: Final = f"""
@@ -126,6 +131,8 @@ BEGIN
         NULL;  -- only pg_upgrade gives the same files to another version, and it needs a clean stop
     ELSIF one.database_oid <> {_DATABASE} THEN
         found_cause := 'database';
+        -- Nothing says when it was made. But a task that the log has deleted is older than the ledger's last row.
+        written := least(written, to_timestamp(greatest(last.at_ms, {_LAST_STORED_MS}) / 1000.0));
     ELSE
         SELECT sign INTO found_cause
             FROM unnest(ARRAY['server', 'branch', 'timeline', 'backup', 'port']) WITH ORDINALITY AS s (sign, rank)
