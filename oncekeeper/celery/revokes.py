@@ -77,13 +77,14 @@ def is_stamp(handler: str, body: bytes) -> bool:
     return handler == f"{APP}.{HANDLER}" and body.endswith(b'"kind":%s}' % msgspec.json.encode(_STAMP))
 
 
-def exists(client: Client, kind: str, task_id: str, since: datetime | None) -> bool:
-    """Returns whether the id was revoked at ``since`` or later; without ``since``, at any time."""
+def exists(client: Client, kind: str, task_id: str, since: datetime | None, before_s: float = 0) -> bool:
+    """Returns whether the id was revoked at ``since`` or later; without ``since``, at any time. A revoke in the
+    ``before_s`` before that counts while the log has it, so that a new task needs no question to a node."""
     unstamped = _key(kind, task_id)
     if since is None:
         return _has_any(client, [unstamped], None)
     now_ms = time.time_ns() // 1_000_000
-    first_ms = max(round(since.timestamp() * 1000), now_ms - _KEPT_MS)
+    first_ms = max(round((since.timestamp() - before_s) * 1000), now_ms - _KEPT_MS)
     last_ms = max(first_ms, now_ms) + _AHEAD_MS
 
     def has_any(bits: int, spans: Iterable[int]) -> bool:

@@ -201,10 +201,9 @@ class TaskRunner:
         return (lambda: stored["result"]) if stored["status"] == states.SUCCESS else None
 
     def _is_revoked(self, request: Request, kind: str, since: datetime | None) -> bool:
-        if self.is_hosted and since is not None and kind == revokes.REVOKE:
-            # Celery's own worker remembers a revoke for so long, and drops what is sent after it.
-            since -= timedelta(seconds=REVOKE_EXPIRES)
-        return revokes.exists(self._app.client, kind, request.id, since)
+        # Celery's own worker remembers a revoke for so long, and drops what is sent after it.
+        before_s = REVOKE_EXPIRES if self.is_hosted and kind == revokes.REVOKE else 0
+        return revokes.exists(self._app.client, kind, request.id, since, before_s)
 
     def _was_overdue(self, running: CurrentTask, arguments: CeleryCall) -> bool:
         before = f"{running.id_text}/{running.attempt - 1}"
