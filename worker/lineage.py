@@ -82,7 +82,7 @@ class TaskMarks:
             if not self._running:
                 reaped = resource.getrusage(resource.RUSAGE_CHILDREN)
                 # Not for each task: a mark takes time, and the C library never frees a variable's value.
-                if self._lineage is None or reaped != self._reaped or _may_have_children():
+                if self._lineage is None or reaped != self._reaped or may_have_children():
                     self._lineage = mark_this_process()
                 self._reaped = reaped
             self._running += 1
@@ -94,10 +94,9 @@ class TaskMarks:
                 self._running -= 1
 
 
-def _may_have_children() -> bool:
-    if (
-        not IS_LINUX or signal.getsignal(signal.SIGCHLD) is signal.SIG_IGN
-    ):  # then children end without a trace
+def may_have_children() -> bool:
+    # If that signal is ignored, children end without a trace.
+    if not IS_LINUX or signal.getsignal(signal.SIGCHLD) is signal.SIG_IGN:
         return True
     try:
         os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from oncekeeper.context import CurrentTask, attempt_of
 from oncekeeper.worker.deadlines import SUSPENDED
+from oncekeeper.worker.lineage import may_have_children
 from oncekeeper.worker.work_journal import WorkerJournal
 
 POLL_S = 0.2
@@ -21,7 +22,7 @@ POLL_S = 0.2
 
 def suspend(journal: WorkerJournal, task: CurrentTask) -> bool:
     """As ``TaskHost.suspend``."""
-    if journal.has_lease or not _is_all_of(task) or (mark := journal.exemption(task.fence, task.id)) is None:
+    if journal.has_lease or not _runs_alone(task) or (mark := journal.exemption(task.fence, task.id)) is None:
         return False
     try:
         mark[0] = SUSPENDED
@@ -33,7 +34,7 @@ def suspend(journal: WorkerJournal, task: CurrentTask) -> bool:
     return True
 
 
-def _is_all_of(task: CurrentTask) -> bool:
+def _runs_alone(task: CurrentTask) -> bool:
     """Whether nothing of the task goes on while this thread waits. A transaction would hold its locks."""
     attempt = attempt_of(task)
     has_transaction = attempt.owned is not None and attempt.owned.transactions
@@ -42,14 +43,9 @@ def _is_all_of(task: CurrentTask) -> bool:
 
 def _may_have_programs() -> bool:
     """A program whose parent has ended is a child of the reaper."""
+    reaper = os.getppid()
     try:
-        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-    except ChildProcessError:
-        reaper = os.getppid()
-        try:
-            return Path(f"/proc/{reaper}/task/{reaper}/children").read_bytes().split() != [
-                b"%d" % os.getpid()
-            ]
-        except OSError:
-            return True
-    return True
+        of_reaper = Path(f"/proc/{reaper}/task/{reaper}/children").read_bytes().split()
+    except OSError:
+        return True
+    return of_reaper != [b"%d" % os.getpid()] or may_have_children()
