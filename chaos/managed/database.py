@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import psycopg
+from psycopg.conninfo import make_conninfo
 
 from oncekeeper.chaos.harness.postgres_server import PostgresServer, find_pgbouncer, find_postgres, pooled
 from oncekeeper.chaos.harness.relay import Relay
@@ -63,6 +64,16 @@ class ManagedDatabase:
             admin.autocommit = True
             answers = [admin.execute(each.encode()) for each in statements]
             return [row[0] for row in answers[-1]] if answers[-1].description else []
+
+    def is_reached(self) -> bool:
+        """Whether a plain client of each role gets an answer. A pooler logs in for each role by itself."""
+        for url in (self.programs_url(), make_conninfo(self.containers_url, port=self._port)):
+            try:
+                with psycopg.connect(url, autocommit=True) as client:
+                    client.execute("SELECT 1")
+            except psycopg.OperationalError:
+                return False
+        return True
 
     def backends(self) -> list[str]:
         """Returns what each of the containers' server processes does; none while the server is down."""

@@ -98,7 +98,7 @@ def password_and_restart(production: Production) -> LostTime:
         production.wait(
             "the old containers end", lambda: not old & set(production.platform.containers.processes)
         )
-    return LostTime(kept_ns, now_ns(), loses_submits=False)
+    return production.lost_since(kept_ns, loses_submits=False)
 
 
 def staging_copy(production: Production) -> None:

@@ -44,6 +44,9 @@ class LostTime:
     """Since this time, the database keeps its commits again."""
     loses_submits: bool
     """Whether acknowledged commits of the time in between are gone."""
+    reached_ns: int
+    """Since this time, clients reach it. A pooler lets them wait until it tries its next login, and until then
+    nothing tells them that the former database has stopped."""
 
 
 def can_have_run_unseen(task: WatchedTask, lost: LostTime | None) -> bool:
@@ -51,7 +54,7 @@ def can_have_run_unseen(task: WatchedTask, lost: LostTime | None) -> bool:
     container that the fault has ended."""
     if lost is None or any(each < lost.kept_ns - END_STORED_NS for each in task.effects_ns):
         return False
-    could_start = task.asked_ns < lost.back_ns and task.due_ns < lost.back_ns + CLOCKS_NS
+    could_start = task.asked_ns < lost.back_ns and task.due_ns < lost.reached_ns + CLOCKS_NS
     return could_start or bool(task.starts_ns)
 
 

@@ -111,6 +111,12 @@ class Production:
 
     # --- the verdict ----------------------------------------------------------------------------------------
 
+    def lost_since(self, kept_ns: int, *, loses_submits: bool) -> LostTime:
+        """Call it when the database keeps its commits again. It returns when clients reach the database."""
+        back_ns = now_ns()
+        self.wait("clients reach the database", self.database.is_reached)
+        return LostTime(kept_ns, back_ns, loses_submits, reached_ns=now_ns())
+
     def settle(self, lost: LostTime | None, *, is_last: bool = False) -> None:
         """Waits until each task up to now has its effect, or an excuse, and new tasks run again. Raises NotInTime.
 

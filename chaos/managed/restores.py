@@ -31,10 +31,10 @@ def switchover(production: Production, *, has_containers: bool) -> LostTime | No
     replica.promote()
     if has_containers:
         return None
-    back_ns = now_ns()
-    production.hold(5)
     # Nothing tells the new server that no container has run tasks in the old one's last moments.
-    return LostTime(kept_ns, back_ns, loses_submits=False)
+    lost = production.lost_since(kept_ns, loses_submits=False)
+    production.hold(5)
+    return lost
 
 
 def synchronous_failover(production: Production) -> LostTime:
@@ -53,7 +53,7 @@ def synchronous_failover(production: Production) -> LostTime:
         replica.start()
         replica.promote()
         database.serve_from(replica)
-    return LostTime(kept_ns, now_ns(), loses_submits=False)
+    return production.lost_since(kept_ns, loses_submits=False)
 
 
 def restore(
@@ -66,7 +66,7 @@ def restore(
         production.stop_containers()
     production.database.close_endpoint()
     put_back()
-    lost = LostTime(kept_ns, now_ns(), loses_submits=True)
+    lost = production.lost_since(kept_ns, loses_submits=True)
     production.hold(5)
     return lost
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import islice
 
 import pytest
@@ -20,8 +21,9 @@ from oncekeeper.chaos.scenarios.database_faults import with_faults
 from oncekeeper.chaos.scenarios.run import ScenarioPlan, play
 from tests.support.programs import tool
 
-RESTORE = LostTime(kept_ns=100 * S, back_ns=200 * S, loses_submits=True)
-SWITCHOVER = LostTime(kept_ns=100 * S, back_ns=200 * S, loses_submits=False)
+RESTORE = LostTime(kept_ns=100 * S, back_ns=200 * S, loses_submits=True, reached_ns=200 * S)
+SWITCHOVER = LostTime(kept_ns=100 * S, back_ns=200 * S, loses_submits=False, reached_ns=200 * S)
+BEHIND_POOLER = replace(RESTORE, reached_ns=215 * S)
 
 
 def task(handler, at, delay=0, starts=(), effects=()):
@@ -40,6 +42,9 @@ def task(handler, at, delay=0, starts=(), effects=()):
         pytest.param(task("order", 150), RESTORE, True, True, id="submitted in the lost time"),
         pytest.param(task("order", 150), SWITCHOVER, True, False, id="submitted before a switchover"),
         pytest.param(task("push", 201), RESTORE, False, False, id="submitted to the new database"),
+        pytest.param(task("order", 195, delay=15), RESTORE, False, True, id="due after the restore"),
+        pytest.param(task("order", 195, delay=15), BEHIND_POOLER, True, True, id="due before any login"),
+        pytest.param(task("push", 201), BEHIND_POOLER, False, False, id="submitted before any login"),
         pytest.param(task("receipt", 300), RESTORE, False, False, id="receipt of a later order"),
     ],
 )
