@@ -39,7 +39,6 @@ from oncekeeper.host import fork_safety
 from oncekeeper.log.finding import handlers_of
 from oncekeeper.log.plugins import LogPlugin, plugin_of
 from oncekeeper.log.port import (
-    KeyedLog,
     OnceLog,
     ReturnMark,
     TaskLog,
@@ -507,7 +506,7 @@ class Client(TaskQueries):
         """Stores tasks. Returns how many of them had been submitted before; None if the log cannot tell."""
         if (committer := self._routes.direct()) is None:
             return self._post(batches, ids_in(batches), together)
-        if together and not self.with_log(lambda log: isinstance(log, KeyedLog)):
+        if together and not self.with_log(lambda log: isinstance(log, OnceLog)):
             raise InvalidTask("together", NOT_TOGETHER)
         return known_or_raise(committer.store(batches), batches)
 

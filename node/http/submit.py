@@ -15,7 +15,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from oncekeeper.dedup.ids import id_text, parse_id
 from oncekeeper.errors import InvalidTask
-from oncekeeper.log.port import KeyedLog
+from oncekeeper.log.port import OnceLog
 from oncekeeper.message.decoding_errors import UNDECODABLE, explain
 from oncekeeper.message.envelope import ENQUEUED, THENS, Message
 from oncekeeper.message.parent_names import names_cluster, parent_text
@@ -135,7 +135,7 @@ async def post_tasks(node: NodeApi, request: web.Request, query: SubmitQuery) ->
 
     A single `unique` task without `id`, `key`, `due` and `after` gets the id of the task that stands for it.
     """
-    if query.together and not await node.with_log(lambda log: isinstance(log, KeyedLog)):
+    if query.together and not await node.with_log(lambda log: isinstance(log, OnceLog)):
         raise ApiError(400, f"together: {NOT_TOGETHER}", "together")
     raw = await _read(request)
     origin = Origin(request[WHO], request.remote, request.headers.get("User-Agent", ""), _parent(node, query))

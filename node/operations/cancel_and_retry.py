@@ -39,7 +39,7 @@ from oncekeeper.errors import InvalidTask, LogUnusable
 from oncekeeper.letters import ON_CANCELLED
 from oncekeeper.log.delay_port import LogPosition, has_order
 from oncekeeper.log.locating import stored_positions, valid_copy
-from oncekeeper.log.port import ParkedTask, ScannedLog, TaskLog, UnknownAppend, Unsent
+from oncekeeper.log.port import ParkedTask, TaskLog, UnknownAppend, Unsent
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import wall_ms
 from oncekeeper.message.wire import decode_task, encode_task
@@ -313,7 +313,7 @@ async def _revive_all(node: LedgerAndLog, task_ids: Sequence[TaskId], by: str, t
     cancelled = {task_id for task_id in task_ids if node.ledger.describe(task_id).state == "cancelled"}
 
     def park(log: TaskLog, some: Sequence[TaskId]) -> None:
-        passed = functools.cache(lambda: log.find_passed(some) if isinstance(log, ScannedLog) else {})
+        passed = functools.cache(lambda: log.find_passed(some))
         for task_id in some:
             try:
                 batch, copy = _park(log, task_id, passed, task_id in cancelled)
@@ -421,9 +421,9 @@ def _park(
                 # The leader may have appended this copy for an earlier retry, and be about to drop it.
                 log.park([replace(task, at_ms=max(task.at_ms + 1, wall_ms()))])
             return parked, None
-    copies = [each.batch for each in log.find(task_id)]
-    if not isinstance(log, ScannedLog):
-        copies = copies[-1:]  # an earlier task with this key was forgotten
+    indexed = log.look_up(task_id)
+    # An index stores a key again only if the earlier task with this key was forgotten.
+    copies = [each.batch for each in (log.find(task_id) if indexed is None else indexed[-1:])]
     batch = valid_copy(copies) if copies else None if unusable else passed().get(task_id)
     if batch is not None:
         copy = ParkedTask("dead", task_id, encode_task(_unless_step(batch)), BROUGHT_BACK, wall_ms())

@@ -11,8 +11,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, ids_of, keyed_id
 from oncekeeper.letters import ON_CANCELLED, ON_RULED
 from oncekeeper.log.locating import entries_of
-from oncekeeper.log.port import KeyedLog, TaskLog
-from oncekeeper.message.envelope import BODY_BYTES_MAX, SMALL_BODY_BYTES, TaskBatch
+from oncekeeper.log.port import TaskLog
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.dead_letters import notice_body, told_handler
 from oncekeeper.node.views.search.suspects import messages_of
 from oncekeeper.worker.messages import HandlerInfo
@@ -60,8 +60,7 @@ def _store(
     now_ms: int,
 ) -> None:
     """``tasks``: each with its message, and the key of its notice."""
-    # Kafka's topic for the notice may not take a large one.
-    bytes_max = BODY_BYTES_MAX if isinstance(log, KeyedLog) else SMALL_BODY_BYTES
+    bytes_max = log.costs.sure_body_bytes
     notices = []
     for task_id, batch, key in tasks:
         if (info := told_handler(batch.handler, told, handlers)) is None:

@@ -49,7 +49,7 @@ from oncekeeper.log.delay_port import (
     fetch_heads,
 )
 from oncekeeper.log.pages import decoded
-from oncekeeper.log.port import Fetched, KeyedLog, Located, TaskLog, UnknownAppend, Unsent
+from oncekeeper.log.port import Fetched, Located, TaskLog, UnknownAppend, Unsent
 from oncekeeper.message.envelope import ENQUEUED, TaskBatch
 from oncekeeper.message.times import DUE_MS_MAX, DUE_RULE, duration_text, wall_ms
 from oncekeeper.node.api import ApiError, NodeApi, OutcomeUnknown, PeerUnreachable, Unavailable, fresh
@@ -438,7 +438,7 @@ def _known(log: TaskLog, task_id: TaskId, may_have_copies: bool) -> _Known:
     delays = log.delays
     committed = log.committed()  # first: a position passes a delayed task only when the store has it
     if rows := delays.find(task_id):
-        copies = log.find(task_id) if may_have_copies or isinstance(log, KeyedLog) else []
+        copies = log.find(task_id) if may_have_copies else log.look_up(task_id) or []
         open_places = [place for place in copies if place.offset >= committed.get(place.partition, 0)]
         if any(row.reason is WaitsFor.TIME for row in rows):
             return _Known(in_store=True, open_places=open_places)

@@ -23,7 +23,7 @@ from oncekeeper.dedup.ids import RANGE_ID_MAX, TaskId, id_text, ids_of
 from oncekeeper.dedup.value_rules import parse_rule, rule_in_force
 from oncekeeper.errors import InvalidTask, KeyConflict
 from oncekeeper.log.children import lists_of
-from oncekeeper.log.port import KeyedLog, NarrowLog, TaskLog, TooLarge, UnknownAppend, Unsent
+from oncekeeper.log.port import NarrowLog, TaskLog, TooLarge, UnknownAppend, Unsent
 from oncekeeper.message.envelope import SMALL_BODY_BYTES, Message, TaskBatch, batches_of, header_of
 from oncekeeper.message.parent_names import names_cluster
 from oncekeeper.message.plain_types import surely_fit
@@ -320,10 +320,8 @@ async def _missing_after(node: NodeApi, messages: Sequence[Message], bulk: bool)
 
 
 def _missing(log: TaskLog, ids: list[TaskId]) -> list[TaskId]:
-    """Returns those ids that the log does not have. Kafka cannot tell."""
-    if not isinstance(log, KeyedLog):
-        return []
-    return [one for one in ids if not log.find(one) and not log.find_parked(ids_of([one]))]
+    """Returns those ids of which the log can tell at once that it does not have them."""
+    return [one for one in ids if log.look_up(one) == [] and not log.find_parked(ids_of([one]))]
 
 
 # --- ids, and the append --------------------------------------------------------------------------------------
@@ -366,7 +364,7 @@ async def _in_log(node: NodeApi, messages: Sequence[Message]) -> set[TaskId]:
         return set()
     batches = batches_of(keyed)
     with _log_errors(()):
-        return await node.with_log(lambda log: log.known(batches) if isinstance(log, KeyedLog) else set())
+        return await node.with_log(lambda log: log.known(batches)) or set()
 
 
 def _without_known(

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from oncekeeper.dedup.ids import TaskId, id_text, ids_of, united
 from oncekeeper.log.keys import are_equal
-from oncekeeper.log.port import IndexedLog, TaskLog
+from oncekeeper.log.port import TaskLog
 from oncekeeper.message.envelope import Message
 from oncekeeper.node.api import ApiError, NodeApi
 from oncekeeper.text.cutting import quoted
@@ -91,7 +91,7 @@ def _compare(
     """Returns the ids that the log has with the same task, and the first one that it has only with another."""
     same: set[TaskId] = set()
     other: set[TaskId] = set()
-    for batch in log.stored_under(united(ids_of(given))) if isinstance(log, IndexedLog) else ():
+    for batch in log.stored_under(united(ids_of(given))):
         for task_id, body in zip(batch.ids, batch.bodies, strict=True):
             if task_id in given:
                 (same if _asks_for(messages[given[task_id]], batch.handler, body) else other).add(task_id)

@@ -28,7 +28,6 @@ from oncekeeper.log.port import (
     LOADED_AT_ONCE,
     PAGE_BYTES,
     FirstResult,
-    KeyedLog,
     NarrowLog,
     OnceLog,
     RecordName,
@@ -151,15 +150,9 @@ class LogForWorkers:
         if not any(batch.keys for batch in batches):
             await node.append(batches)  # it shares its commit with other requests
             return set()
-        appended, known = await node.write_log(
-            lambda log: (
-                cast(KeyedLog, log).append_new(batches)
-                if hasattr(log, "append_new")
-                else (log.append(batches), set[TaskId]())
-            )
-        )
+        appended, known = await node.write_log(lambda log: log.append_new(batches))
         node.wake({each.partition for each in appended})
-        return known
+        return known or set()
 
     async def _append_once(self, call: calls.AppendOnce, batches: list[TaskBatch]) -> bool:
         def append(log: TaskLog) -> set[int] | None:
@@ -225,7 +218,7 @@ class LogForWorkers:
 def _check(batches: Sequence[TaskBatch], log: TaskLog) -> set[TaskId]:
     if hasattr(log, "check_large"):
         cast(NarrowLog, log).check_large(batches)
-    return cast(KeyedLog, log).known(batches) if hasattr(log, "append_new") else set()
+    return log.known(batches) or set()
 
 
 def _page(ids: Sequence[TaskId], hides_notes: bool, log: TaskLog) -> LogAnswer:

@@ -11,14 +11,14 @@ from oncekeeper.message.envelope import BATCH_TASKS_MAX
 
 def handlers_of(task_ids: Sequence[TaskId], log: TaskLog) -> dict[TaskId, str]:
     """Returns the handlers of those tasks that are still in the log. There may be many, and to ask a node for each
-    of them would take minutes. Returns none on Kafka, which finds no tasks that have ended."""
+    of them would take minutes. It finds only what the log has in an index."""
     if (through_node := getattr(log, "handlers_of", None)) is not None:
         return dict(through_node(task_ids))
     found: dict[TaskId, str] = {}
-    for task_id in task_ids if hasattr(log, "append_new") else ():
+    for task_id in task_ids:
         if task_id in found:
             continue
-        for place in log.find(task_id)[:1]:
+        for place in (log.look_up(task_id) or [])[:1]:
             found[task_id] = place.batch.handler
             if len(task_ids) == 1:
                 continue

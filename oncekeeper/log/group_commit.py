@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from copy import copy
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.errors import KeyConflict, LogUnusable
-from oncekeeper.log.port import KeyedLog, TaskLog, TooLarge, UnknownAppend, Unsent
+from oncekeeper.log.port import TaskLog, TooLarge, UnknownAppend, Unsent
 from oncekeeper.message.envelope import TaskBatch
 
 Batches = Sequence[TaskBatch]
@@ -33,27 +33,24 @@ class Committed(NamedTuple):
 def store_together(log: TaskLog, submits: Sequence[Batches]) -> Committed:
     """Stores submits durably, in as few commits as possible. Errors are returned, and not raised."""
     done = Committed([None] * len(submits), set())
-    # Not isinstance: that takes 10 microseconds with a Protocol.
-    keyed = cast(KeyedLog, log) if hasattr(log, "append_new") else None
-    for group in _groups(submits, by_queue=keyed is None):
-        _store(log, keyed, {at: submits[at] for at in group}, done)
+    for group in _groups(log, submits):
+        _store(log, {at: submits[at] for at in group}, done)
     return done
 
 
-def _groups(submits: Sequence[Batches], by_queue: bool) -> Iterator[list[int]]:
+def _groups(log: TaskLog, submits: Sequence[Batches]) -> Iterator[list[int]]:
     """Yields the numbers of the submits that can share a commit.
 
-    A submit that repeats a key of an earlier one gets a later commit, in which it finds that key in the log.
-    ``by_queue``: on Kafka each queue is a topic, which may refuse tasks while the others take them."""
+    A submit that repeats a key of an earlier one gets a later commit, in which it finds that key in the log."""
     rest = list(range(len(submits)))
-    may_differ = by_queue or any(batch.ids.keys for submit in submits for batch in submit)
+    kinds = [log.commit_group(submit) for submit in submits] if len(rest) > 1 else []
+    may_differ = len(set(kinds)) > 1 or any(batch.ids.keys for submit in submits for batch in submit)
     while may_differ and len(rest) > 1:
         group: list[int] = []
         later: list[int] = []
         seen: set[bytes] = set()
-        first = {batch.queue for batch in submits[rest[0]]}
         for at in rest:
-            fits = not by_queue or first == {batch.queue for batch in submits[at]}
+            fits = kinds[at] == kinds[rest[0]]
             if keys := [key for batch in submits[at] for key in batch.ids.keys]:
                 fits = fits and seen.isdisjoint(keys)
                 seen.update(keys)
@@ -64,17 +61,17 @@ def _groups(submits: Sequence[Batches], by_queue: bool) -> Iterator[list[int]]:
         yield rest
 
 
-def _store(log: TaskLog, keyed: KeyedLog | None, group: dict[int, Batches], done: Committed) -> None:
+def _store(log: TaskLog, group: dict[int, Batches], done: Committed) -> None:
     batches = [batch for submit in group.values() for batch in submit]
     try:
-        appended, known = (log.append(batches), None) if keyed is None else keyed.append_new(batches)
+        appended, known = log.append_new(batches)
     except Exception as error:  # noqa: BLE001 - it goes to the callers, who raise it
         if len(group) == 1 or _hits_all(error):
             for number, at in enumerate(group):
                 done.outcomes[at] = copy(error) if number else error  # each gets a traceback of its own
             return
-        for part in _apart(keyed, group, error):
-            _store(log, keyed, part, done)
+        for part in _apart(log, group, error):
+            _store(log, part, done)
         return
     done.grown.update(each.partition for each in appended)
     for at, submit in group.items():
@@ -91,16 +88,16 @@ def _hits_all(error: Exception) -> bool:
     return is_of_log and not isinstance(error, TooLarge | KeyMissing)
 
 
-def _apart(keyed: KeyedLog | None, group: dict[int, Batches], error: Exception) -> list[dict[int, Batches]]:
+def _apart(log: TaskLog, group: dict[int, Batches], error: Exception) -> list[dict[int, Batches]]:
     """Divides a group that has stored nothing because of one of its submits."""
     alone = set(group)
-    if isinstance(error, KeyConflict) and keyed is not None:
-        alone = {at for at, submit in group.items() if _is_refused(keyed, submit)} or alone
+    if isinstance(error, KeyConflict):
+        alone = {at for at, submit in group.items() if _is_refused(log, submit)} or alone
     others = {at: submit for at, submit in group.items() if at not in alone}
     return [part for part in (others, *({at: group[at]} for at in sorted(alone))) if part]
 
 
-def _is_refused(log: KeyedLog, submit: Batches) -> bool:
+def _is_refused(log: TaskLog, submit: Batches) -> bool:
     try:
         log.known(submit)
     except (KeyConflict, LogUnusable):

@@ -9,6 +9,7 @@ All functions run in the log's thread, and raise LogUnusable.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
@@ -16,7 +17,7 @@ from oncekeeper.dedup.ids import TaskId, ids_of
 from oncekeeper.errors import InvalidTask
 from oncekeeper.log.delay_port import LogPosition, WaitRow
 from oncekeeper.log.pages import decoded
-from oncekeeper.log.port import LOADED_AT_ONCE, KeyedLog, Located, ParkedTask, TaskLog
+from oncekeeper.log.port import LOADED_AT_ONCE, Located, ParkedTask, TaskLog
 from oncekeeper.message.envelope import ENQUEUED, TaskBatch
 from oncekeeper.message.wire import decode_task
 
@@ -62,7 +63,7 @@ def locate(log: TaskLog, ids: Sequence[TaskId], *, scan: bool = True) -> dict[Ta
         own = [task for task in parked if task.id == task_id]
         rows = log.delays.find(task_id)
         entries = entries_of(log, task_id, scan=scan or bool(own))
-        if not (rows or entries or isinstance(log, KeyedLog)):
+        if not (rows or entries):
             rows = log.delays.find(task_id)  # it may have moved there before the scan began
         found[task_id] = Whereabouts(entries, rows, own, committed)
     return found
@@ -74,8 +75,8 @@ def locate_one(task_id: TaskId, log: TaskLog) -> Whereabouts:
 
 def entries_of(log: TaskLog, task_id: TaskId, *, scan: bool = True) -> list[Located]:
     """Returns where the partitions have a task, also if it waits in the store."""
-    if isinstance(log, KeyedLog):
-        return log.find(task_id)
+    if (indexed := log.look_up(task_id)) is not None:
+        return indexed
     stored = decoded(log.delays.fetch(rows)) if (rows := log.delays.find(task_id)) else []
     entries = [Located(item.partition, item.base, item.batch) for item, _ in stored]
     return entries or (log.find(task_id) if scan else [])
@@ -100,11 +101,14 @@ def valid_copy(copies: Sequence[TaskBatch]) -> TaskBatch:
 def spare_copies(copies: Mapping[tuple[int, int], TaskId], log: TaskLog) -> set[tuple[int, int]]:
     """Takes tasks by their partitions and offsets, and returns those at which another copy of the task is the
     current one. It does not scan."""
-    spare, committed = set(), log.committed() if isinstance(log, KeyedLog) else {}
+    spare = set()
+    committed = functools.cache(log.committed)
     for position, task_id in copies.items():
-        entries = log.find(task_id) if isinstance(log, KeyedLog) else []
+        entries = log.look_up(task_id) or []
         if len(entries) != 1:
-            current = Whereabouts(entries, log.delays.find(task_id), (), committed).current
+            current = Whereabouts(
+                entries, log.delays.find(task_id), (), committed() if entries else {}
+            ).current
             if current is not None and (current.partition, current.offset) != position:
                 spare.add(position)
     return spare

@@ -10,6 +10,7 @@ from __future__ import annotations
 import sys
 from importlib import import_module
 from pathlib import Path
+from types import MethodType
 from typing import Any, Protocol, cast
 
 import msgspec
@@ -18,6 +19,7 @@ from oncekeeper.encryption.key_source import Source
 from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
 from oncekeeper.errors import LogUnusable
 from oncekeeper.host.libraries import require
+from oncekeeper.log.defaults import LogDefaults
 from oncekeeper.log.delay_port import WaitStore
 from oncekeeper.log.port import TaskLog
 from oncekeeper.log.postgresql.urls import is_postgres
@@ -104,6 +106,7 @@ class _CheckedPlugin:
     def open(self, address: LogAddress, *, create: bool) -> TaskLog:
         log: TaskLog = self._plugin.open(address, create=create)
         try:
+            _add_defaults(log)
             self._require(log, TaskLog)
             if not hasattr(self._plugin, "delays"):  # a store with an index exists only in a running node
                 self._require(log.delays, WaitStore)
@@ -114,12 +117,26 @@ class _CheckedPlugin:
         return log
 
     def _require(self, part: object, protocol: type) -> None:
-        names = [name for name in dir(protocol) if not name.startswith("_")]
-        # Ask the class first, because a property may ask a server.
-        if lacks := [name for name in names if not (hasattr(type(part), name) or hasattr(part, name))]:
+        if lacks := _lacking(part, protocol):
             raise LogUnusable(
                 f"log={self._scheme!r} cannot be used: its {protocol.__name__} lacks {', '.join(lacks)}"
             )
+
+
+def _lacking(part: object, protocol: type) -> list[str]:
+    names = [name for name in dir(protocol) if not name.startswith("_")]
+    # Ask the class first, because a property may ask a server.
+    return [name for name in names if not (hasattr(type(part), name) or hasattr(part, name))]
+
+
+def _add_defaults(log: object) -> None:
+    """Gives a log the methods that ``TaskLog`` has got since the log was written."""
+    for name in _lacking(log, LogDefaults):
+        default = vars(LogDefaults)[name]
+        if hasattr(log, "__dict__"):
+            vars(log)[name] = MethodType(default, log) if callable(default) else default
+        else:
+            setattr(type(log), name, default)
 
 
 def plugin_of(url: str) -> LogPlugin:

@@ -23,7 +23,7 @@ from oncekeeper.log.items import Gap as Gap
 from oncekeeper.log.items import Item as Item
 from oncekeeper.log.items import Undecodable as Undecodable
 from oncekeeper.log.items import bytes_of as bytes_of
-from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.envelope import BODY_BYTES_MAX, TaskBatch
 
 READ_ITEMS_MAX = 512
 """The most batches that one read returns. A batch of one task takes as long as a large one. If a node took
@@ -136,27 +136,19 @@ class UnknownAppend(Exception):
     """The append may or may not have been stored. Appending the same ids again is safe."""
 
 
-@runtime_checkable
-class KeyedLog(Protocol):
-    """A log that can also look up tasks by their idempotency keys. Kafka cannot."""
+class Costs(msgspec.Struct, frozen=True, kw_only=True):
+    """Costs and sizes in which logs differ. The defaults are those of a log in tables."""
 
-    def append_new(self, batches: Sequence[TaskBatch]) -> tuple[list[Appended], set[TaskId]]:
-        """Does ``append`` for the tasks that the log does not have yet, so that the first submit of a task decides
-        its options. Returns also what ``known`` answers at that moment."""
-        ...
-
-    def known(self, batches: Sequence[TaskBatch]) -> set[TaskId]:
-        """Returns the tasks whose keys are in the log already. Raises KeyConflict (oncekeeper/log/keys.py)."""
-        ...
-
-
-@runtime_checkable
-class IndexedLog(Protocol):
-    """A log that can look up many tasks by their ids at once. Kafka cannot."""
-
-    def stored_under(self, ids: Ids) -> Iterator[TaskBatch]:
-        """Yields batches with the tasks that have these ids, parked ones too. They may have other tasks as well."""
-        ...
+    read_factor: int = 1
+    """How many times as long as in a database a small read takes."""
+    reads_each_task: bool = False
+    """Whether a batch takes as long to read as its tasks would take one by one."""
+    store_has_copies: bool = False
+    """Whether the store of delayed tasks has copies of the messages, so that the partitions may lack them."""
+    reads_all_results: bool = False
+    """Whether the first call of ``kept_results`` reads the results of all tasks."""
+    sure_body_bytes: int = BODY_BYTES_MAX
+    """Each queue takes a body of this size, whatever its settings are."""
 
 
 @runtime_checkable
@@ -198,15 +190,6 @@ class NarrowLog(Protocol):
 
 
 @runtime_checkable
-class ScannedLog(Protocol):
-    """A log without an index, whose ``find`` only searches above the committed positions."""
-
-    def find_passed(self, ids: Sequence[TaskId]) -> dict[TaskId, TaskBatch]:
-        """Searches below the committed positions. It may take seconds, and then give up."""
-        ...
-
-
-@runtime_checkable
 class ForgetfulLog(Protocol):
     """A log that can delete results before RESULTS_KEPT_MS have passed."""
 
@@ -226,6 +209,9 @@ class TaskLog(Protocol):
     def partitions(self) -> int: ...
 
     @property
+    def costs(self) -> Costs: ...
+
+    @property
     def delays(self) -> WaitStore:
         """The store in which tasks wait outside their partitions. Use it in the same thread as the log."""
         ...
@@ -238,6 +224,20 @@ class TaskLog(Protocol):
         The log chooses the partitions, and may divide a batch into several rows. It returns where each row is.
         It also stores the lists of children that ``lists_of`` (children.py) returns for the batches.
         """
+        ...
+
+    def append_new(self, batches: Sequence[TaskBatch]) -> tuple[list[Appended], set[TaskId] | None]:
+        """Does ``append`` for a submit, and returns also what ``known`` answers at that moment. It leaves out the
+        tasks that it knows. Nodes skip the other second copies when they read them."""
+        ...
+
+    def known(self, batches: Sequence[TaskBatch]) -> set[TaskId] | None:
+        """Returns the tasks whose keys are in the log already; None if the log cannot tell without a search.
+        Raises KeyConflict (oncekeeper/log/keys.py)."""
+        ...
+
+    def commit_group(self, batches: Sequence[TaskBatch]) -> frozenset[str]:
+        """Submits with equal answers can share an append: if the log refuses one, it would refuse the others."""
         ...
 
     def append_to(self, batches: Sequence[tuple[int, TaskBatch]]) -> list[Appended]:
@@ -276,6 +276,23 @@ class TaskLog(Protocol):
         Kafka has no index, so it searches only above the committed positions, and stops after some time or number
         of records.
         """
+        ...
+
+    def look_up(self, task_id: TaskId) -> list[Located] | None:
+        """Does ``find`` by an index, also below the committed positions. None: only a search could tell."""
+        ...
+
+    def stored_under(self, ids: Ids) -> Iterator[TaskBatch]:
+        """Yields batches with those of these tasks that an index finds, parked ones too. They may have other tasks
+        as well."""
+        ...
+
+    def find_passed(self, ids: Sequence[TaskId]) -> dict[TaskId, TaskBatch]:
+        """Returns the messages of tasks that have ended. A search may take seconds, and then give up."""
+        ...
+
+    def find_cost(self) -> int:
+        """Returns about how many tasks ``find`` would read now; 0 if it uses an index."""
         ...
 
     def park(self, tasks: Sequence[ParkedTask]) -> None:

@@ -18,6 +18,7 @@ from oncekeeper.connection.api_client import ApiClient
 from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.errors import ClusterUnreachable, InvalidTask, KeyConflict, LogUnusable, Refused
 from oncekeeper.log import remote_calls as calls
+from oncekeeper.log.defaults import LogDefaults
 from oncekeeper.log.port import (
     Appended,
     RecordName,
@@ -45,7 +46,7 @@ _SLOW_BYTES_PER_S = 64 << 10  # for the last try: the call may still be in the b
 _encode = msgspec.json.Encoder().encode
 
 
-class _NodesLog:
+class _NodesLog(LogDefaults):
     """What each log can do. Safe for threads. ``connection`` is called for each request."""
 
     def __init__(self, connection: Callable[[], ApiClient]) -> None:
@@ -169,6 +170,9 @@ class WorkersTableLog(_NodesLog):
     def known(self, batches: Sequence[TaskBatch]) -> set[TaskId]:
         keyed = [batch for batch in batches if batch.keys]
         return set(self._read(calls.CheckTasks(_rows(keyed))).known)
+
+    def commit_group(self, batches: Sequence[TaskBatch]) -> frozenset[str]:
+        return frozenset()
 
     def append_once(self, batches: Sequence[TaskBatch], mark: ReturnMark) -> list[Appended] | None:
         assert mark.name is not None, "oncekeeper/submits/owned_records.py names each mark"

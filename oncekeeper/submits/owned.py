@@ -64,7 +64,7 @@ from oncekeeper.dedup.ids import Ids, TaskId, ids_of
 from oncekeeper.errors import AlreadyExecuted, LogUnusable, SubmitFailed, UnknownSubmit
 from oncekeeper.host import fork_safety
 from oncekeeper.log.keys import known_keys
-from oncekeeper.log.port import KeyedLog, TaskLog, UnknownAppend, Unsent
+from oncekeeper.log.port import UnknownAppend, Unsent
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.submits import inherited
 from oncekeeper.submits.owned_records import EarlyTasks, OwnedStore, digest_of, mark_of, note_of
@@ -298,7 +298,7 @@ class OwnedTasks:
         there: set[TaskId] | None = None
         if client.has_marks:
             try:
-                there = patiently(self.task, partial(client.with_log, partial(_known, batches)))
+                there = patiently(self.task, partial(client.with_log, lambda log: log.known(batches)))
             except LogUnusable as error:
                 raise SubmitFailed(f"nothing was stored: {error}") from error
         for each in submits:
@@ -670,10 +670,6 @@ def named(tasks: Counter[str]) -> str:
     """Returns a text such as "3 tasks (shop.pack, shop.mail)"."""
     names = [name for name, _ in tasks.most_common(_NAMES_MAX)] + ["…"] * (len(tasks) > _NAMES_MAX)
     return f"{tasks.total()} task{'s' * (tasks.total() != 1)} ({', '.join(names)})"
-
-
-def _known(batches: Sequence[TaskBatch], log: TaskLog) -> set[TaskId] | None:
-    return log.known(batches) if isinstance(log, KeyedLog) else None
 
 
 def _pop_after(submits: list[Submit], order: int) -> list[Submit]:

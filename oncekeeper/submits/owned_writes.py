@@ -5,11 +5,11 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Sequence
-from typing import Protocol, cast
+from typing import Protocol
 
 from oncekeeper.context import CurrentTask
 from oncekeeper.errors import ClusterUnreachable, KeyConflict, LogUnusable, SubmitFailed, UnknownSubmit
-from oncekeeper.log.port import KeyedLog, ReturnMark, TooLarge, UnknownAppend, Unsent
+from oncekeeper.log.port import ReturnMark, TooLarge, UnknownAppend, Unsent
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.submits.owned_records import OwnedStore, submitted_at
 
@@ -65,7 +65,7 @@ class OwnedWrites:
     def _without_conflicts(self, batches: Sequence[TaskBatch]) -> Sequence[TaskBatch]:
         """Leaves out tasks whose key another task got while the handler ran."""
         try:
-            self._client.with_log(lambda log: cast(KeyedLog, log).known(batches))
+            self._client.with_log(lambda log: log.known(batches))
         except KeyConflict as error:
             if len(batches) > 1:
                 return [each for batch in batches for each in self._without_conflicts([batch])]

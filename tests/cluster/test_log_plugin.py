@@ -9,6 +9,7 @@ from oncekeeper.errors import LogUnusable
 from oncekeeper.log.embedded.file import log_path
 from oncekeeper.log.plugins import LogAddress, open_place
 from oncekeeper.node.cluster.settings import ConfigError, check_log
+from tests.support.log_suite import run
 from tests.support.real_cluster import RealCluster
 
 
@@ -53,6 +54,13 @@ def test_a_node_runs_plain_delayed_and_dependent_tasks_from_a_plugins_log(tmp_pa
 def test_a_missing_part_is_named_when_the_log_is_opened(tmp_path, url, said):
     with pytest.raises(LogUnusable, match=said):
         open_place(LogAddress(url=url, directory=tmp_path), create=True)
+
+
+def test_a_log_that_was_written_for_an_earlier_release_gets_the_newer_methods(tmp_path):
+    log = open_place(LogAddress(url="shelf:append_new,look_up", directory=tmp_path), create=True)
+    appended, known = log.append_new([run(1, 2)])
+    assert (sum(each.count for each in appended), known, log.look_up(1)) == (2, None, None)
+    log.close()
 
 
 def test_a_plugin_that_does_not_encrypt_is_refused_in_a_cluster_with_keys(tmp_path):

@@ -166,7 +166,7 @@ def test_tasks_that_are_submitted_together_exist_all_or_not_at_all(
         fail()
     assert len(stored(directory)) == 4
 
-    monkeypatch.setattr("oncekeeper.client.KeyedLog", KafkaLog)  # the embedded log is none
+    monkeypatch.setattr("oncekeeper.client.OnceLog", KafkaLog)  # the embedded log is none
     with pytest.raises(InvalidTask, match="Kafka cannot store"), app.together():
         charge.submit(6)
     assert len(stored(directory)) == 4

@@ -20,9 +20,7 @@ from oncekeeper.log.group_commit import store_together
 from oncekeeper.log.port import (
     READ_ITEMS_MAX,
     Fetched,
-    IndexedLog,
     Item,
-    KeyedLog,
     OnceLog,
     ParkedTask,
     ReturnMark,
@@ -204,7 +202,7 @@ def test_submits_that_share_a_commit_each_get_their_own_outcome(log: TaskLog) ->
     outcomes, grown = store_together(
         log, [[run(1, 1)], [keyed("old", "a")], [run(5, 2), run(9, 1)], [keyed("a")]]
     )
-    assert outcomes == ([0, 1, 0, 1] if isinstance(log, KeyedLog) else [0, None, 0, None])
+    assert outcomes == ([0, None, 0, None] if log.known([keyed("old")]) is None else [0, 1, 0, 1])
     places = {task_id: log.find(task_id) for task_id in (1, 5, 6, 9, keyed_id("default", "a"))}
     assert all(places.values())
     assert grown >= {each.partition for found in places.values() for each in found}
@@ -442,8 +440,8 @@ def test_large_bodies_are_cut_into_rows_that_can_be_read(log: TaskLog, traits: T
     assert sum(len(f.batch) for batches in everything(log).values() for f in batches) == 20
 
 
-def _keyed_log(log: TaskLog) -> KeyedLog:
-    if not isinstance(log, KeyedLog):
+def _keyed_log(log: TaskLog) -> TaskLog:
+    if log.known([keyed("a")]) is None:
         pytest.skip("this log cannot look for keys: the nodes leave out second copies when they read")
     return log
 
@@ -481,7 +479,6 @@ def test_many_tasks_are_found_by_their_ids_at_once(log: TaskLog) -> None:
     log.park(
         [ParkedTask("dead", 7, encode_task(run(7, 1)), "it failed", 1), ParkedTask("dead", 8, b"?", "", 1)]
     )
-    assert isinstance(log, IndexedLog)
     asked = Ids(((3, 8), (30, 5)), keyed("b", "c").ids.keys)
     found = {task for batch in log.stored_under(asked) for task in zip(batch.ids, batch.bodies, strict=True)}
     assert {task_id: body for task_id, body in found if task_id in set(asked)} == {

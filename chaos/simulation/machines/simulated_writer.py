@@ -124,6 +124,9 @@ class SimulatedWriter:
     def known(self, batches: Sequence[TaskBatch]) -> set[TaskId]:
         return self._world.log.known(batches)
 
+    def commit_group(self, batches: Sequence[TaskBatch]) -> frozenset[str]:
+        return self._world.log.commit_group(batches)
+
     def append_new(self, batches: Sequence[TaskBatch]) -> tuple[list[Appended], set[TaskId]]:
         world = self._world
         fails = self._has_trouble(2) or self.random.random() < world.log_fails

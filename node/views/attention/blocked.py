@@ -24,7 +24,7 @@ from oncekeeper.log.delay_port import (
     when_executed,
 )
 from oncekeeper.log.locating import locate_one
-from oncekeeper.log.port import Fetched, KeyedLog, TaskLog
+from oncekeeper.log.port import Fetched, TaskLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import LedgerAndLog
 from oncekeeper.node.coordinator.base.flow_walk import before_as_walked
@@ -108,7 +108,7 @@ class BlockedTasks:
             if self._credit <= 0:
                 return self.stalls.get(first.due_ms)
             state, scanned = await node.with_log(
-                lambda log: (state_in_log(locate_one(awaited, log)).value, _scanned(log))
+                lambda log: (state_in_log(locate_one(awaited, log)).value, log.find_cost())
             )
             self._credit -= scanned
             if state == "waiting":
@@ -152,11 +152,3 @@ def _page(log: TaskLog, partitions: Sequence[int], from_ms: int) -> tuple[list[_
     return [
         _Waiting(row, item.batch, tasks[row.due_ms]) for row, item in found if isinstance(item, Fetched)
     ], next_ms
-
-
-def _scanned(log: TaskLog) -> int:
-    """Returns about how many tasks the log reads to find one."""
-    if isinstance(log, KeyedLog):
-        return 0
-    committed = log.committed()
-    return 1_000 + sum(end - committed.get(number, 0) for number, end in log.ends().items())

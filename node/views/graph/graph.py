@@ -17,7 +17,7 @@ from msgspec import Meta
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, ids_of, run_texts
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.locating import message_of
-from oncekeeper.log.port import ScannedLog, TaskLog
+from oncekeeper.log.port import TaskLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import NodeApi
 from oncekeeper.node.telemetry.stall import OF_OUTBOX
@@ -224,7 +224,7 @@ def _meet(one: IdSet, other: IdSet) -> bool:
 def _message(task_id: TaskId, has_ended: bool, is_whole: bool, log: TaskLog) -> tuple[TaskBatch | None, bool]:
     """Returns the message of a task if it finds one, and whether it is certain what comes before the task."""
     batch = message_of(task_id, log, scan=not has_ended)
-    if batch is None and isinstance(log, ScannedLog):
+    if batch is None and log.look_up(task_id) is None:
         if is_whole and has_ended:
             return None, True
         batch = log.find_passed([task_id]).get(task_id)

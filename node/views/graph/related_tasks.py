@@ -19,7 +19,7 @@ from typing import NamedTuple
 import msgspec
 
 from oncekeeper.dedup.ids import Ids, TaskId
-from oncekeeper.log.port import Fetched, KeyedLog, TaskLog, bytes_of
+from oncekeeper.log.port import Fetched, TaskLog, bytes_of
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.parent_names import parent_of
 from oncekeeper.node.api import LedgerAndLog
@@ -197,7 +197,7 @@ def _extended(cluster_id: str, partition: int, block: _Block, end: int, log: Tas
         if not isinstance(item, Fetched):
             continue
         batch = item.batch.part(0, at - item.base)
-        rows += (1 if isinstance(log, KeyedLog) else len(batch)) + bytes_of(item) // ROW_BYTES
+        rows += (len(batch) if log.costs.reads_each_task else 1) + bytes_of(item) // ROW_BYTES
         if hides_parent(batch.submitted_by):
             hidden_s.add(batch.submitted_ms // 1000)
         if batch.after or batch.submitted_by.startswith("task "):

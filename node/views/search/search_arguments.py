@@ -12,7 +12,7 @@ from functools import partial
 from oncekeeper.dedup.ids import TaskId, parse_id
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.locating import message_of
-from oncekeeper.log.port import KeyedLog, TaskLog
+from oncekeeper.log.port import TaskLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import LedgerAndLog
 from oncekeeper.node.views.search.search_scan import MessageScan, ScanCursor
@@ -21,8 +21,8 @@ from oncekeeper.text.cutting import cut
 
 SHOWN_CHARS = 200
 AT_ONCE = 25
-KAFKA_S = 0.5
-"""Kafka has no index. A list looks this long among its newest tasks, and shows older ones without arguments."""
+SEARCH_S = 0.5
+"""Without an index, a list looks this long among the newest tasks, and shows older ones without arguments."""
 _ESCAPES = re.compile(r"\\\\|(?:\\u[0-9a-fA-F]{4})+")
 
 
@@ -47,7 +47,8 @@ async def add_arguments(node: LedgerAndLog, rows: Sequence[TaskRow]) -> None:
         for at in range(0, len(rows), AT_ONCE):
             await node.with_log(partial(_add, rows[at : at + AT_ONCE]))
         left = {parse_id(row.id): row for row in rows if row.arguments is None}
-        if left and not await node.with_log(lambda log: isinstance(log, KeyedLog)):
+        is_unindexed = await node.with_log(lambda log: any(log.look_up(each) is None for each in left))
+        if is_unindexed:
             await _add_newest(node, left)
 
 
@@ -61,7 +62,7 @@ async def _add_newest(node: LedgerAndLog, left: dict[TaskId, TaskRow]) -> None:
     def pick(batch: TaskBatch) -> list[int]:
         return [at for at, task_id in enumerate(batch.ids) if task_id in wanted][::-1]
 
-    wanted, until = frozenset(left), time.monotonic() + KAFKA_S
+    wanted, until = frozenset(left), time.monotonic() + SEARCH_S
     scan = MessageScan(node, ScanCursor({}, more_from=0), (), pick)
     while left and not scan.is_over and (scan.has_hit or time.monotonic() < until):
         hit = await scan.step()

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Literal
 
 from oncekeeper.dedup.ids import TaskId, id_text, ids_of
-from oncekeeper.log.port import KeyedLog, ScannedLog, TaskLog
+from oncekeeper.log.port import TaskLog
 from oncekeeper.node.api import ApiError
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, NoCursor, Page
 from oncekeeper.node.views.search.wanted_tasks import Found, TaskRow, WantedTasks
@@ -28,10 +28,10 @@ _Decided = tuple[str, TaskId, Decision]
 async def of_cancelled(inquiry: Inquiry, wanted: WantedTasks) -> Found:
     """Newest first."""
     node = inquiry.node
-    if (wanted.queue or wanted.handler) and not await node.with_log(lambda log: isinstance(log, KeyedLog)):
+    if (wanted.queue or wanted.handler) and not await node.with_log(lambda log: log.find_cost() == 0):
         field = "queue" if wanted.queue else "handler"
         raise ApiError(
-            400, f"{field}: Kafka has no index, so cancelled tasks can only be found by time", field
+            400, f"{field}: the task log has no index, so cancelled tasks can only be found by time", field
         )
     looked, following = await _decided(inquiry, "cancelled", "", wanted, wanted.after)
     found = [each for each in looked if node.ledger.describe(each[1]).state == "cancelled"]
@@ -107,8 +107,8 @@ async def _decided(
 def _names(ids: Sequence[TaskId], must: bool, log: TaskLog) -> dict[TaskId, tuple[str, str]]:
     """Returns the queue and the handler of each task whose message is kept. A log without an index is searched
     only if we ``must`` know them."""
-    if isinstance(log, KeyedLog):
-        places = ((task_id, log.find(task_id)) for task_id in ids)
-        return {task_id: (found[0].batch.queue, found[0].batch.handler) for task_id, found in places if found}
-    passed = log.find_passed(ids) if must and isinstance(log, ScannedLog) else {}
-    return {task_id: (batch.queue, batch.handler) for task_id, batch in passed.items()}
+    if must:
+        messages = log.find_passed(ids)
+    else:
+        messages = {task_id: found[-1].batch for task_id in ids if (found := log.look_up(task_id))}
+    return {task_id: (batch.queue, batch.handler) for task_id, batch in messages.items()}

@@ -21,7 +21,7 @@ import msgspec
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.log.locating import parked_messages
 from oncekeeper.log.pages import StoreCursor
-from oncekeeper.log.port import KeyedLog, ParkedTask, TaskLog
+from oncekeeper.log.port import ParkedTask, TaskLog
 from oncekeeper.log.sifting import Needles, has_needles, sift
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import LedgerAndLog
@@ -85,7 +85,7 @@ def first_cursor(only_dead: bool, log: TaskLog) -> ScanCursor:
     if only_dead:
         return ScanCursor({"dead": str(_NEWEST)})
     places = {"dead": str(_NEWEST), "suspect": str(_NEWEST)}
-    return ScanCursor(places if isinstance(log, KeyedLog) else places | {DELAYED: ""}, more_from=0)
+    return ScanCursor(places | {DELAYED: ""} if log.costs.store_has_copies else places, more_from=0)
 
 
 class _Read(NamedTuple):
@@ -174,8 +174,7 @@ class MessageScan:
         began = time.monotonic()
         before = min(int(source.place), self.cursor.ends[int(source.name)])
         read = self._read_partition(log, source, before)
-        # A read of Kafka waits some time for the broker, however few tasks it asks for.
-        step_s = STEP_S if isinstance(log, KeyedLog) else 10 * STEP_S
+        step_s = STEP_S * log.costs.read_factor
         factor = min(4.0, step_s / max(1e-6, time.monotonic() - began))
         source.tasks_max = min(TASKS_MAX, max(TASKS_FIRST, int(source.tasks_max * factor)))
         return read

@@ -14,7 +14,7 @@ from functools import partial
 
 from oncekeeper.dedup.ids import TaskId, id_text, keyed_id, parse_id
 from oncekeeper.log.locating import message_of
-from oncekeeper.log.port import KeyedLog, TaskLog
+from oncekeeper.log.port import TaskLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import NodeApi, faults_of
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent, TaskFilter
@@ -203,15 +203,14 @@ def _first_copies(hits: Sequence[Hit], cursor: ScanCursor, log: TaskLog) -> list
 
 
 def _is_copy(log: TaskLog, hit: Hit, cursor: ScanCursor) -> bool:
-    """A retry stores a task again, and a dead letter is also parked. Kafka cannot find the other copies, so there a
+    """A retry stores a task again, and a dead letter is also parked. Without an index, a
     task may be on two pages."""
     if not hit.source or hit.source == DELAYED:
         return False
-    if not isinstance(log, KeyedLog):
-        delays = log.delays
-        return hit.parked is None and bool(delays.having_rows([hit.id]))
+    if (copies := log.look_up(hit.id)) is None:
+        return hit.parked is None and bool(log.delays.having_rows([hit.id]))
     if not cursor.ends:
         return False  # the partitions are not searched
-    places = [(each.partition, each.offset) for each in log.find(hit.id)]
+    places = [(each.partition, each.offset) for each in copies]
     scanned = [place for place in places if place[1] < cursor.ends.get(place[0], place[1] + 1)]
     return bool(scanned) and (hit.parked is not None or min(scanned) != (int(hit.source), int(hit.after)))

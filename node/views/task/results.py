@@ -10,7 +10,7 @@ import msgspec
 
 from oncekeeper.dedup.ids import TaskId, id_text, ids_of
 from oncekeeper.log.locating import entries_of, locate
-from oncekeeper.log.port import KeyedLog, TaskLog
+from oncekeeper.log.port import TaskLog
 from oncekeeper.node.api import ApiError, MissingAnswer, NodeApi, fresh
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent
 from oncekeeper.node.views.task.attempts import last_failure
@@ -103,9 +103,8 @@ async def find_result(node: NodeApi, task_id: TaskId) -> FoundResult:
 
 
 def _kept_result(log: TaskLog, task_id: TaskId) -> bytes | None:
-    """Returns the result that the log keeps for later tasks. None on Kafka, which would have to read all
-    results."""
-    if not isinstance(log, KeyedLog):
+    """Returns the result that the log keeps for later tasks. None if it would have to read all results."""
+    if log.costs.reads_all_results:
         return None
     return next((each.text for each in log.kept_results(ids_of([task_id])) if not is_note(each)), None)
 

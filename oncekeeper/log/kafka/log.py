@@ -31,6 +31,7 @@ from oncekeeper.dedup.ids import Ids, TaskId, id_text, joined
 from oncekeeper.encryption.keyring import KEY_NAMED_BYTES, NO_KEYS, KeyRing
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.children import lists_of
+from oncekeeper.log.defaults import LogDefaults
 from oncekeeper.log.generation import Generation
 from oncekeeper.log.kafka.admin import Admin, Forbidden, Place
 from oncekeeper.log.kafka.delay_follower import DelayFollower
@@ -123,7 +124,7 @@ def open_kafka(
 
 
 @define(eq=False, slots=False)
-class KafkaLog:
+class KafkaLog(LogDefaults):
     """A TaskLog on Kafka. Only one thread at a time may use it."""
 
     address: KafkaAddress

@@ -32,6 +32,7 @@ from oncekeeper.dedup.ids import Ids, TaskId, id_text, ids_of
 from oncekeeper.encryption.keyring import KEY_NAMED_BYTES, NO_KEYS, KeyMissing, KeyRing
 from oncekeeper.errors import InvalidTask
 from oncekeeper.log.children import list_name, lists_of
+from oncekeeper.log.defaults import LogDefaults
 from oncekeeper.log.delay_table import OFFSETS, SHIFT, Database, Row
 from oncekeeper.log.generation import Generation, decode_generation, encode_generation
 from oncekeeper.log.keys import known_keys
@@ -41,6 +42,7 @@ from oncekeeper.log.port import (
     READ_ITEMS_MAX,
     RESULTS_KEPT_MS,
     Appended,
+    Costs,
     Fetched,
     FirstResult,
     Gap,
@@ -81,8 +83,10 @@ Piece = tuple[int, TaskBatch, int, bytes]  # a row to append: partition, batch, 
 Bounds = Mapping[int, tuple[int, int]]  # by partition: its end and its committed position
 
 
-class TableLog:
+class TableLog(LogDefaults):
     """A TaskLog in tables. Only one thread at a time may use it."""
+
+    costs = Costs()
 
     def __init__(self, partitions: int, clock_ms: Callable[[], int], ring: KeyRing = NO_KEYS) -> None:
         self._partitions = partitions
@@ -160,6 +164,15 @@ class TableLog:
     def known(self, batches: Sequence[TaskBatch]) -> set[TaskId]:
         """Finds tasks until ``log_keep_ms`` after their end, and dead letters always."""
         return known_keys(batches, self._first_copies().of_keys(_keyed_ids(batches)).get)
+
+    def commit_group(self, batches: Sequence[TaskBatch]) -> frozenset[str]:
+        return frozenset()
+
+    def look_up(self, task_id: TaskId) -> list[Located]:
+        return self.find(task_id)
+
+    def find_cost(self) -> int:
+        return 0
 
     def stored_under(self, ids: Ids) -> Iterator[TaskBatch]:
         yield from self._first_copies().with_any_of(ids)

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from oncekeeper.dedup.ids import keyed_id
 from oncekeeper.errors import KeyConflict
+from oncekeeper.log.defaults import LogDefaults
 from oncekeeper.log.group_commit import store_together
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.port import Appended, TooLarge, UnknownAppend, Unsent
@@ -70,7 +71,7 @@ def test_a_log_that_fails_is_asked_once_and_all_get_its_error(error):
 
 
 def test_a_topic_or_a_task_that_is_refused_takes_no_others_along():
-    class Topics:
+    class Topics(LogDefaults):
         def append(self, batches):
             if any(batch.queue == "forbidden" for batch in batches):
                 raise Unsent("not authorized")

@@ -1,0 +1,53 @@
+"""Methods of ``TaskLog`` for a log that has no index of its tasks.
+
+Another package's log gets them if it lacks them (plugins.py), so a log that was written for an earlier release
+keeps working when ``TaskLog`` grows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import cast
+
+from oncekeeper.dedup.ids import Ids, TaskId
+from oncekeeper.log.port import Appended, Costs, Located, TaskLog
+from oncekeeper.message.envelope import SMALL_BODY_BYTES, TaskBatch
+
+_SEARCH_TASKS = 1_000  # beginning a search takes as long as reading so many tasks
+
+
+class LogDefaults:
+    """``TaskLog`` explains each method."""
+
+    costs = Costs(
+        read_factor=10,
+        reads_each_task=True,
+        store_has_copies=True,
+        reads_all_results=True,
+        sure_body_bytes=SMALL_BODY_BYTES,
+    )
+
+    def append_new(self, batches: Sequence[TaskBatch]) -> tuple[list[Appended], set[TaskId] | None]:
+        return cast(TaskLog, self).append(batches), None
+
+    def known(self, batches: Sequence[TaskBatch]) -> set[TaskId] | None:
+        return None
+
+    def commit_group(self, batches: Sequence[TaskBatch]) -> frozenset[str]:
+        """Each queue may be stored apart, and refuse tasks while the others take them."""
+        return frozenset(batch.queue for batch in batches)
+
+    def look_up(self, task_id: TaskId) -> list[Located] | None:
+        return None
+
+    def stored_under(self, ids: Ids) -> Iterator[TaskBatch]:
+        return iter(())
+
+    def find_passed(self, ids: Sequence[TaskId]) -> dict[TaskId, TaskBatch]:
+        log = cast(TaskLog, self)
+        return {task_id: found[-1].batch for task_id in ids if (found := log.find(task_id))}
+
+    def find_cost(self) -> int:
+        log = cast(TaskLog, self)
+        committed = log.committed()
+        return _SEARCH_TASKS + sum(end - committed.get(number, 0) for number, end in log.ends().items())
