@@ -41,6 +41,7 @@ from oncekeeper.node.coordinator.scheduling.lanes import Lanes
 from oncekeeper.node.coordinator.scheduling.limit_gate import LimitGate
 from oncekeeper.node.coordinator.scheduling.urgency import AS_NEW
 from oncekeeper.node.coordinator.waiting.delays import Delays
+from oncekeeper.node.coordinator.waiting.second_copies import SecondCopies
 
 SLOW_PART = 16
 """A slow stream gets 1 / SLOW_PART of the free room."""
@@ -62,6 +63,7 @@ class Backlog:
     _gate: LimitGate
     _partitions: Partitions
     _bodies: BodyRoom
+    _copies: SecondCopies
 
     store: Delays | None = field(default=None, init=False)
     """None if the store cannot keep tasks that have no due time."""
@@ -97,23 +99,18 @@ class Backlog:
         return self._settings.ready_max - self._lanes.ready_tasks(still)
 
     def _overflows(self, stream: StreamName) -> bool:
-        """Whether the stream is slow, and its tasks beyond its room wait elsewhere.
-
-        A log that gives each queue partitions of its own cannot be read again. There the tasks must be copied to
-        the store. Copying pays only if this handler has a limit of its own.
-        """
-        if self._partitions.queues:
-            return self.store is not None and self._gate.limits_handler(stream[1])
+        """Whether the stream is slow, so that most of its tasks wait elsewhere."""
         return self._gate.is_limited(stream[0], stream[1]) or self._lanes.is_slow(stream[1])
 
     def _share(self, stream: StreamName, partition: int) -> tuple[int, int]:
         """Returns how many tasks the stream may keep in memory, and how many it has."""
         unused, counts = self._unused(), self._lanes.counts
+        coming = self._copies.looked_up_of(stream, partition)
         if self._overflows(stream):
             share = unused // SLOW_PART // max(1, len(self._partitions))
-            return max(SLOW_TASKS_MIN, share), counts.in_partition(stream, partition)
+            return max(SLOW_TASKS_MIN, share), counts.in_partition(stream, partition) + coming
         part = SLOW_PART if stream[2] is None else PRIORITY_PART
-        return max(1, unused, self._settings.ready_max // part), counts.of(stream)
+        return max(1, unused, self._settings.ready_max // part), counts.of(stream) + coming
 
     def wanted(self, stream: StreamName, partition: int) -> int:
         """Returns how many tasks the stream wants back from the log or the store; 0 while it has more than half of
@@ -132,19 +129,11 @@ class Backlog:
     def wanted_from_log(self, stream: StreamName, partition: int, left: LeftStream) -> int:
         return self._settings.read_max if self._is_old(left.since_ms) else self.wanted(stream, partition)
 
-    def needs(self, queue: str) -> bool:
-        """Whether a queue that has partitions of its own should get more tasks from them."""
-        counts, may_store = self._lanes.counts, self._may_store
-        streams = (
-            stream for stream in counts if stream[0] == queue and not (may_store and self._overflows(stream))
-        )
-        return 2 * sum(map(counts.of, streams)) < self.free() and self._bodies.queue_wants(queue)
-
     # --- tasks in the log -------------------------------------------------------------------------------------
 
     def admit(self, partition: int, pieces: Iterable[TaskSlice]) -> Iterator[TaskSlice]:
         """Takes tasks that were just read. Yields those that have room, and leaves the others in the log."""
-        for piece in pieces if self._partitions.queues else self._admitted(partition, pieces):
+        for piece in self._admitted(partition, pieces):
             if piece.weight:
                 self._bodies.add(piece)
             yield piece

@@ -128,6 +128,7 @@ class Intake:
             self._suspects.drop(gone)
             self._other_apps.forget_unfit()
         self._lines.assign()
+        self._copies.assign()
         self._dependents.assign(self._partitions.epochs())
         self._delays.assign()
 

@@ -63,18 +63,17 @@ class Reading:
                 piece.is_chained = flow_of(batch) is None
             pieces.append(piece)
         read = pieces if stream is None else ()
-        if self._partitions.queues and (doubled := [*filter(may_have_copies, pieces)]):
-            for piece in doubled:
-                self._bodies.add(piece)
-            self._state.effects.append(self._copies.look_up(doubled))
-            looked_up = set(doubled)
-            pieces = [piece for piece in pieces if piece not in looked_up]
         entered = self._lines.entered
-        self._join_and_sort(
-            list(self._backlog.admit(event.partition, pieces))
-            if stream is None
-            else self._backlog.admit_again(stream, event.partition, pieces, event.next_offset)
-        )
+        if stream is None:
+            admitted = list(self._backlog.admit(event.partition, pieces))
+        else:
+            admitted = self._backlog.admit_again(stream, event.partition, pieces, event.next_offset)
+        if self._partitions.queues:
+            self._copies.note(event.partition, event.epoch, read)
+            if doubled := [*filter(may_have_copies, admitted)]:
+                self._state.effects.append(self._copies.look_up(doubled))
+                admitted = [piece for piece in admitted if not may_have_copies(piece)]
+        self._join_and_sort(admitted)
         self._lines.list_absent(read)
         self._partitions.had_rules(event.partition, self._lines.entered - entered)
 
@@ -196,7 +195,7 @@ class Reading:
         if is_open and not is_behind:
             self._state.effects.extend(
                 self._partitions.reads(
-                    room, self._backlog.needs, self._backlog.wanted_from_log, self._lines.tail_tasks
+                    room, self._copies.has_room, self._backlog.wanted_from_log, self._lines.tail_tasks
                 )
             )
 

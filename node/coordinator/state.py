@@ -70,8 +70,10 @@ class CoordinatorState:
         self.lanes = Lanes(settings, self.fleet)
         self.gate = LimitGate(ledger)
         self.bodies = BodyRoom(settings.bodies_bytes_max)
-        self.backlog = Backlog(settings, ledger, self.lanes, self.gate, self.partitions, self.bodies)
         self.copies = SecondCopies(ledger, self.partitions, self.numbers)
+        self.backlog = Backlog(
+            settings, ledger, self.lanes, self.gate, self.partitions, self.bodies, self.copies
+        )
         self.dependents = Dependents(ledger, self.partitions)
         due = DueQueue(DueSettings(), 0)
         self.delays = Delays(self.partitions, self.numbers, due, self.dependents, ledger)

@@ -12,15 +12,20 @@ import contextlib
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any, TypeVar, cast
 
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.delay_port import WaitReads
+from oncekeeper.log.items import PAGE_BYTES, NotInMemory
 from oncekeeper.log.plugins import LogAddress, LogPlugin
 from oncekeeper.log.port import Item, TaskLog, UnknownAppend
 from oncekeeper.node.ports import DelayIndexPart, GroupPart, LogNews, OnRead, ReadSpan
 
 T = TypeVar("T")
+
+PAGE_TASKS = 16_384
+"""How many tasks a GroupLog fetches again at once. A fetch takes long however few they are."""
 
 
 class NearLog:
@@ -106,6 +111,22 @@ class _Handle:
     def start(self, work: Callable[[TaskLog], T]) -> asyncio.Future[T]:
         return asyncio.get_running_loop().run_in_executor(self._executor, self._work, work, time.monotonic())
 
+    def ask(
+        self, work: Callable[[Any], T], answer: Callable[[T], None], failed: Callable[[LogUnusable], None]
+    ) -> None:
+        def answered(asked: asyncio.Future[T]) -> None:
+            if asked.cancelled():
+                return  # the node stops
+            error = asked.exception()
+            if error is None:
+                answer(asked.result())
+            elif isinstance(error, LogUnusable):
+                failed(error)
+            else:
+                raise error
+
+        self.start(work).add_done_callback(answered)
+
     def _work(self, work: Callable[[TaskLog], T], asked_s: float) -> T:
         if asked_s < self._failed_s:
             raise LogUnusable(f"not tried, because the log was out of reach a moment ago: {self._why}")
@@ -189,6 +210,8 @@ class GroupLog(_TwoThreads, NearLog):
         self.reader = GroupReader(group, address.partitions, self._delays)
         self._writer = _Handle("log", lambda: self._as_member(plugin.open(address, create=True)))
         self._reader = _Handle("look", lambda: self._as_member(plugin.open(address, create=False)))
+        # A thread of its own, because workers wait for these reads, and a search may take seconds.
+        self._second_reader = _Handle("again", lambda: plugin.open(address, create=False))
         self.delay_index: DelayIndexPart = FollowedIndex(self._follower, group, self.query)
         self._follower.start()
 
@@ -202,12 +225,32 @@ class GroupLog(_TwoThreads, NearLog):
     def trouble(self) -> str:
         return self.group.trouble
 
+    def read(self, wanted: ReadSpan, answer: OnRead, failed: Callable[[LogUnusable], None]) -> None:
+        def fetched(items: list[Item]) -> None:
+            if self._member.add_again(wanted.partition, wanted.offset, items):
+                self.read(wanted, answer, failed)
+            else:
+                answer([])
+
+        try:
+            super().read(wanted, answer, failed)
+        except NotInMemory:
+            self._second_reader.ask(partial(_page_at, wanted), fetched, failed)
+
     def close(self) -> None:
         self._member.close()
         self._writer.close()
         self._reader.close()
+        self._second_reader.close()
         self._delays.close()
         self._follower.close()
+
+
+def _page_at(wanted: ReadSpan, log: TaskLog) -> list[Item]:
+    try:
+        return log.read(wanted.partition, wanted.offset, PAGE_TASKS, PAGE_BYTES)
+    except ValueError as error:  # somebody has deleted the queue's partitions
+        raise LogUnusable(str(error)) from error
 
 
 class RemoteLog(_TwoThreads):
@@ -238,18 +281,7 @@ class RemoteLog(_TwoThreads):
     def ask(
         self, work: Callable[[Any], T], answer: Callable[[T], None], failed: Callable[[LogUnusable], None]
     ) -> None:
-        def answered(asked: asyncio.Future[T]) -> None:
-            if asked.cancelled():
-                return  # the node stops
-            error = asked.exception()
-            if error is None:
-                answer(asked.result())
-            elif isinstance(error, LogUnusable):
-                failed(error)
-            else:
-                raise error
-
-        self._reader.start(work).add_done_callback(answered)
+        self._reader.ask(work, answer, failed)
 
     def read(self, wanted: ReadSpan, answer: OnRead, failed: Callable[[LogUnusable], None]) -> None:
         if not self._news.read(wanted, answer, failed):

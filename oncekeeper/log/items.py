@@ -59,6 +59,10 @@ Item = Fetched | Undecodable | Gap
 right after it. Only if retention has deleted tasks that were not read yet, some are missing in between."""
 
 
+class NotInMemory(Exception):
+    """A reader that must not wait cannot answer, because only the log's server has these tasks."""
+
+
 def bytes_of(item: Item) -> int:
     """Returns about how much memory an item needs."""
     if isinstance(item, Fetched):

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import ClassVar
 
 import msgspec
 import pytest
 
 from oncekeeper.declarations.limits import QueueLimit
-from oncekeeper.dedup.ids import Ids
+from oncekeeper.dedup.ids import Ids, keyed_id
 from oncekeeper.log.memory import MemoryLog
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.backlog import OLD_MS
 from oncekeeper.node.coordinator.base import left_tasks
 from oncekeeper.node.coordinator.base import messages as m
@@ -32,8 +34,18 @@ class Reliable(FakeNode):
 
 
 class Cluster(World):
+    queues: ClassVar[dict[int, str]] = {}
+
     def new_node(self, name: str, incarnation: int) -> FakeNode:
-        return (FakeNode if self.seed else Reliable)(self, name, incarnation)
+        node = (FakeNode if self.seed else Reliable)(self, name, incarnation)
+        node.queues = self.queues
+        return node
+
+
+@pytest.fixture(params=["mixed queues", "partitions for each queue"])
+def each_kind_of_log(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    if request.param != "mixed queues":
+        monkeypatch.setattr(Cluster, "queues", dict.fromkeys(range(PARTITIONS), "default"))
 
 
 def cluster(nodes: int = 1, seed: int = 0, queue: QueueLimit | None = None, **limits: int) -> World:
@@ -94,10 +106,16 @@ def paused(world: World, name: str) -> None:
     world.propose((PutQueue("default", False, "ana"),))
 
 
+def keyed(world: World, name: str) -> None:
+    keys = tuple(f"{sum(world.log.ends().values())}/{number}" for number in range(20))
+    ids = Ids(keys=tuple(keyed_id("default", key) for key in keys))
+    world.log.append([TaskBatch(handler=name, ids=ids, keys=keys, bodies=(b"{}",) * 20)])
+
+
 WAYS = [plain, delayed, delayed_in_memory, dependent, paused]
 
 
-@pytest.mark.parametrize(("way", "handlers"), [*((way, 1) for way in WAYS), (plain, len(DAILY))])
+@pytest.mark.parametrize(("way", "handlers"), [*((way, 1) for way in (*WAYS, keyed)), (plain, len(DAILY))])
 def test_tasks_that_wait_for_a_rate_stop_no_other_handler_of_their_queue(
     way: Callable[[World, str], None], handlers: int
 ) -> None:
@@ -116,19 +134,20 @@ def test_tasks_that_wait_for_a_rate_stop_no_other_handler_of_their_queue(
     assert len(world.effects) == world.ledger.counts().executed >= 12 * 20 + 6
 
 
-def test_on_a_log_with_partitions_for_each_queue_a_limited_handler_stops_no_other() -> None:
+@pytest.mark.usefixtures("each_kind_of_log")
+@pytest.mark.parametrize("way", [plain, keyed])
+def test_a_backlog_that_waits_for_workers_stops_no_other_handler_and_is_not_copied(way) -> None:
     world = cluster()
     node = world.nodes["n1"]
-    node.queues = dict.fromkeys(range(PARTITIONS), "default")
-    node.assign()
-    for _ in range(24):
-        plain(world, DAILY[0])
-    (free,) = world.submit("app.free", 1)
-    work(world)
-    assert (world.effects[free], in_memory(world) <= READY_MAX) == (1, True)
-    lift(world)
+    for _ in range(10):
+        way(world, "app.free")
+    (other,) = world.submit("app.threads", 1)
+    world.read()
+    node.answer_all()
+    assert [other] in [list(each.ids) for each, _ in node.works]
+    assert (world.log.delays.counts(), in_memory(world) <= 2 * READY_MAX) == ({}, True)
     settle_all(world)
-    assert sorted(world.effects.values()) == [1] * (24 * 20 + 1)
+    assert sorted(world.effects.values()) == [1] * (10 * 20 + 1)
 
 
 def test_a_task_that_waits_does_not_stop_its_partition_however_many_run_behind_it() -> None:
@@ -190,12 +209,13 @@ def test_after_a_day_the_position_passes_waiting_tasks_so_that_cancelled_ones_ar
     assert sorted(world.effects.values()) == [1] * 160
 
 
+@pytest.mark.usefixtures("each_kind_of_log")
 @pytest.mark.parametrize("seed", range(1, 1 + tries(3)))
 def test_tasks_that_were_left_run_once_whatever_dies_meanwhile(seed: int) -> None:
     world = cluster(2, seed, concurrency=2)
     for way in WAYS:
         way(world, "app.limited")
-        plain(world, "app.free")
+        keyed(world, "app.free")
     world.read()
     run_schedule(world, 300, kills=0.02)
     world.now_ms += OLD_MS + 1_000
@@ -205,6 +225,7 @@ def test_tasks_that_were_left_run_once_whatever_dies_meanwhile(seed: int) -> Non
     assert len(world.effects) + world.ledger.counts().dead == 201
 
 
+@pytest.mark.usefixtures("each_kind_of_log")
 @pytest.mark.parametrize("name", ["app.free", "app.limited"])
 def test_tasks_with_a_priority_overtake_a_backlog_that_is_larger_than_the_memory(name: str) -> None:
     world = cluster(concurrency=2)
@@ -261,6 +282,7 @@ def submitted_later(world: World, name: str) -> Ids:
     return world.submit(name, 1)
 
 
+@pytest.mark.usefixtures("each_kind_of_log")
 @pytest.mark.parametrize(
     "names",
     [["app.limited"] * 60, ["app.limited", "app.free", "app.threads"] * 20],

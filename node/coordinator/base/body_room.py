@@ -82,7 +82,3 @@ class BodyRoom:
         """Whether the partition gets one batch beyond the stream's room, because it has none in memory. Otherwise
         the partitions that are read first could take all of the room."""
         return (stream, partition) not in self._places and 4 * self.free > self._bytes_max
-
-    def queue_wants(self, queue: str) -> bool:
-        """The same as ``wants`` for a queue that has partitions of its own."""
-        return 2 * sum(size for stream, size in self._streams.items() if stream[0] == queue) <= self.free

@@ -67,8 +67,11 @@ class Offsets:
         return False
 
     def has(self, offset: int) -> bool:
-        at = bisect_left(self._ends, offset + 1)
-        return offset < self.position or (at < len(self._starts) and self._starts[at] <= offset)
+        return self.has_all(offset, offset + 1)
+
+    def has_all(self, start: int, end: int) -> bool:
+        at = bisect_left(self._ends, end)
+        return end <= self.position or (at < len(self._starts) and self._starts[at] <= start)
 
     def reopen(self, start: int, count: int) -> None:
         """Takes ``settle`` back for ``count`` offsets from ``start`` on, which must all be settled."""
@@ -165,9 +168,6 @@ class Partitions:
         """Whether the partition is not read now, because all its tasks are of a paused queue."""
         return bool(self.queues) and self.queues.get(number) in self.paused
 
-    def position(self, number: int) -> int:
-        return self._owned[number].offsets.position
-
     def is_ours(self, piece: TaskSlice) -> bool:
         return self.is_current(piece.partition, piece.epoch)
 
@@ -187,6 +187,12 @@ class Partitions:
         """Whether the task was read, and the position may not pass it yet."""
         partition = self._owned[number]
         return offset < partition.next_offset and not partition.offsets.has(offset)
+
+    def are_passed(self, number: int, stream: StreamName, start: int, end: int) -> bool:
+        """Whether the position may pass all tasks from ``start`` to ``end``, which are of this stream."""
+        partition = self._owned[number]
+        left = partition.left.streams.get(stream)
+        return (left is None or end <= left.first) and partition.offsets.has_all(start, end)
 
     def passed(self, number: int, gap: Gap) -> None:
         """Counts a gap in the log as settled: no task was written at these offsets, or they were deleted."""
@@ -293,13 +299,13 @@ class Partitions:
     def reads(
         self,
         room: int,
-        needs: Callable[[str], bool],
+        may_read_on: Callable[[int], bool],
         wanted: Callable[[StreamName, int, LeftStream], int],
         in_tails: Callable[[int], int] = lambda partition: 0,
     ) -> list[m.Read]:
         """Returns what to read next, for at most about ``room`` tasks.
 
-        ``needs``: whether a queue that has partitions of its own needs tasks. ``wanted``: how many tasks a stream
+        ``may_read_on``: whether further tasks of a partition may be read. ``wanted``: how many tasks a stream
         wants back, of those that it has left in a partition. ``in_tails``: how many tasks of a partition have a
         bound of their own (node/coordinator/waiting/value_tails.py).
         """
@@ -314,7 +320,7 @@ class Partitions:
             if partition.reading or self.is_paused(number) or in_memory >= 2 * self._settings.window_max:
                 continue
             may_go_on = not partition.exhausted and in_memory < self._settings.window_max
-            may_go_on = may_go_on and (not self.queues or needs(self.queues.get(number, "")))
+            may_go_on = may_go_on and may_read_on(number)
             offset, count, again = partition.next_offset, room if may_go_on else 0, None
             # Second reads take turns with reading on, so that a busy stream does not hide the tasks behind it.
             if (

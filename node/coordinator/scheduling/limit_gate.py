@@ -116,10 +116,7 @@ class LimitGate:
     def is_limited(self, queue: str, handler: str) -> bool:
         if not self._ledger.limits.by_scope and not self._undeclared:
             return False
-        return self._counts(f"queue:{queue}") or self.limits_handler(handler)
-
-    def limits_handler(self, handler: str) -> bool:
-        return self._counts(f"handler:{handler}")
+        return self._counts(f"queue:{queue}") or self._counts(f"handler:{handler}")
 
     def _counts(self, scope: str) -> bool:
         """Whether the scope has a limit, or will have one when the ledger has answered the declarations."""

@@ -2,15 +2,17 @@
 
 Only ``Buffers`` is used by both, under one lock. The thread opens, fills and closes the buffers of partitions. The
 event loop reads from them, asks for commits, and says which losses are accepted. A ``PartitionBuffer`` is the
-buffer of one partition.
+buffer of one partition. Tasks that were read go to a ``ReadCache``, because the node may read them again.
 """
 
 from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
+from oncekeeper.log.items import NotInMemory
+from oncekeeper.log.kafka.read_cache import ReadCache
 from oncekeeper.log.port import READ_ITEMS_MAX, Fetched, Gap, Item, bytes_of
 
 # The limits for one partition's tasks that were fetched and not read yet. Above this the partition is paused, until
@@ -32,24 +34,45 @@ class Buffers:
         self._stuck: dict[int, tuple[int, int]] = {}
         self._skips: set[int] = set()
         self._commits: dict[int, int] = {}
+        self._cache = ReadCache()
 
     # --- the loop's side --------------------------------------------------------------------------------------
 
     def read(self, partition: int, offset: int, tasks_max: int, bytes_max: int) -> list[Item]:
-        """Returns fetched tasks from ``offset`` on, and forgets those below. Raises MustRejoin if ``offset``
-        is not in the buffer."""
+        """Returns fetched tasks from ``offset`` on. Raises MustRejoin if the buffer has never had ``offset``, and
+        NotInMemory if it has it no longer."""
         with self._lock:
             buffer = self._partitions.get(partition)
             if buffer is None or partition in self._stuck:
                 return []
-            if not buffer.low <= offset <= buffer.high:
+            if not buffer.start <= offset <= buffer.high:
                 # If we went on from another offset, the tasks in between would be lost.
-                raise MustRejoin(f"partition {partition}: {offset} is not within {buffer.low}..{buffer.high}")
-            return buffer.read(offset, tasks_max, bytes_max)
+                raise MustRejoin(
+                    f"partition {partition}: {offset} is not within {buffer.start}..{buffer.high}"
+                )
+            if offset >= buffer.low:
+                for item in buffer.take_below(offset):
+                    self._cache.add_first(item)
+                return buffer.read(offset, tasks_max, bytes_max)
+            if found := _first_of(self._cache.find(partition, offset), offset, tasks_max, bytes_max):
+                return found
+            raise NotInMemory
+
+    def add_again(self, partition: int, offset: int, found: Sequence[Item]) -> None:
+        """Takes what the brokers have from ``offset`` on, after NotInMemory. Raises MustRejoin if they lack these
+        tasks. The next owner of the partition then finds that its position is gone."""
+        with self._lock:
+            if partition not in self._partitions:
+                return
+            if not found or found[0].base > offset:
+                raise MustRejoin(f"partition {partition}: Kafka has lost the waiting task at offset {offset}")
+            self._cache.add_page(found)
 
     def commit(self, positions: Mapping[int, int]) -> None:
         with self._lock:
             self._commits.update(positions)
+            for number, position in positions.items():
+                self._cache.forget_below(number, position)
 
     def skip(self, partition: int) -> bool:
         """Lets a stuck partition continue. Returns whether it was stuck."""
@@ -72,6 +95,7 @@ class Buffers:
         with self._lock:
             for number, position in positions.items():
                 self._partitions[number] = PartitionBuffer(position)
+                self._cache.forget(number)
                 # Drop a commit from an earlier ownership: another node may have committed a higher position since.
                 self._commits.pop(number, None)
             self._commits.update((number, positions[number]) for number in new)
@@ -81,11 +105,13 @@ class Buffers:
         with self._lock:
             self._stuck.pop(number, None)
             self._partitions[number] = PartitionBuffer(position)
+            self._cache.forget(number)
 
     def close(self, numbers: Iterable[int]) -> None:
         with self._lock:
             for number in numbers:
                 self._partitions.pop(number, None)
+                self._cache.forget(number)
                 self._stuck.pop(number, None)
                 self._skips.discard(number)
 
@@ -146,6 +172,8 @@ class PartitionBuffer:
     """The fetched tasks of one partition: all offsets from ``low`` to ``high``, in order."""
 
     def __init__(self, position: int) -> None:
+        self.start = position
+        """Where the node has begun to read the partition."""
         self.low = self.high = position
         self.tasks = 0
         self.bytes = 0
@@ -173,22 +201,18 @@ class PartitionBuffer:
         self.tasks += item.end - item.base
         self.bytes += bytes_of(item)
 
-    def read(self, offset: int, tasks_max: int, bytes_max: int) -> list[Item]:
-        """Returns tasks from ``offset`` on, and forgets those below."""
+    def take_below(self, offset: int) -> Iterator[Item]:
+        """Takes out the items that end at ``offset`` or before."""
         while self._items and self._items[0].end <= offset:
             item = self._items.popleft()
             self.tasks -= item.end - item.base
             self.bytes -= bytes_of(item)
-        self.low = offset
-        found: list[Item] = []
-        tasks = size = 0
-        for item in self._items:
-            tasks += item.end - max(item.base, offset)
-            size += bytes_of(item)
-            if found and (tasks > tasks_max or size > bytes_max or len(found) == READ_ITEMS_MAX):
-                break
-            found.append(_from(item, offset))
-        return found
+            self.low = item.end
+            yield item
+
+    def read(self, offset: int, tasks_max: int, bytes_max: int) -> list[Item]:
+        """Returns tasks from ``offset`` on, after ``take_below`` for that offset."""
+        return _first_of(self._items, offset, tasks_max, bytes_max)
 
     def is_full(self, partitions: int) -> bool:
         """Whether the buffer has reached its limit. With more partitions each gets less, so that their sum stays
@@ -199,6 +223,20 @@ class PartitionBuffer:
     def has_room(self, partitions: int) -> bool:
         tasks, size = _share(partitions)
         return self.tasks < tasks // 4 and self.bytes < size // 4
+
+
+def _first_of(items: Iterable[Item], offset: int, tasks_max: int, bytes_max: int) -> list[Item]:
+    """Returns as many of the items as one read may have. The first of them has ``offset``."""
+    found: list[Item] = []
+    tasks = size = 0
+    for item in items:
+        part = _from(item, found[-1].end if found else offset)
+        tasks += part.end - part.base
+        size += bytes_of(part)
+        if found and (tasks > tasks_max or size > bytes_max or len(found) == READ_ITEMS_MAX):
+            break
+        found.append(part)
+    return found
 
 
 def _share(partitions: int) -> tuple[int, int]:

@@ -142,14 +142,27 @@ class Group:
         return {number: self._names.queue(self._names.place(number)[0]) for number in self.positions}
 
     def read(self, partition: int, offset: int, tasks_max: int, bytes_max: int) -> list[Item]:
-        """Returns fetched tasks from ``offset`` on. Those below may be forgotten. Raises KeyMissing."""
+        """Returns fetched tasks from ``offset`` on. Raises KeyMissing, and NotInMemory for a second read."""
         try:
             return self._unlocked(self._buffers.read(partition, offset, tasks_max, bytes_max))
         except MustRejoin as error:
-            self._say(f"the consumer group: {error}; joining again")
-            self.want(False)
-            self._on_change()  # the node then gives up its partitions, and joins again
+            self._rejoin(error)
             return []
+
+    def add_again(self, partition: int, offset: int, found: list[Item]) -> bool:
+        """Takes what the brokers have from ``offset`` on, after NotInMemory. Returns whether ``read`` has an answer
+        now."""
+        try:
+            self._buffers.add_again(partition, offset, found)
+        except MustRejoin as error:
+            self._rejoin(error)
+            return False
+        return True
+
+    def _rejoin(self, why: MustRejoin) -> None:
+        self._say(f"the consumer group: {why}; joining again")
+        self.want(False)
+        self._on_change()  # the node then gives up its partitions, and joins again
 
     def _unlocked(self, found: list[Item]) -> list[Item]:
         """Decodes the records whose key was missing when they were fetched. Returns the items before the first one

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgspec
 import pytest
 
 from oncekeeper import App
@@ -14,12 +15,14 @@ from oncekeeper.log.port import ParkedTask
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.wire import encode_task
 from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.waiting import second_copies
 from oncekeeper.node.leader.task_requeuer import append_again
 from oncekeeper.node.operations.reschedule import Rescheduled
-from oncekeeper.raft.ledger.commands import Cancel, RaiseVersion, Revive
+from oncekeeper.raft.ledger.commands import Cancel, PutLimit, RaiseVersion, Revive
+from oncekeeper.raft.ledger.limits import Limit
 from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.worker.messages import Mode
-from tests.support.coordinated import PARTITIONS, FakeNode, RescheduleCaller, World, handler
+from tests.support.coordinated import PARTITIONS, FakeNode, RescheduleCaller, World, handler, settle_all
 
 DAY_MS = 86_400_000
 
@@ -39,11 +42,11 @@ def started(kind: type[World] = ByQueue) -> World:
     return world
 
 
-def submit(world: World, *keys: str, **options: Any) -> TaskId:
+def submit(world: World, *keys: str, handler: str = "mail", **options: Any) -> TaskId:
     ids = Ids(keys=tuple(keyed_id("default", key) for key in keys))
     bodies = (b"{}",) * len(keys)
     batch = TaskBatch(
-        handler="mail", ids=ids, bodies=bodies, keys=keys, submitted_ms=world.wall_ms, **options
+        handler=handler, ids=ids, bodies=bodies, keys=keys, submitted_ms=world.wall_ms, **options
     )
     world.log.append([batch])
     return ids.keys[0]
@@ -82,6 +85,52 @@ def test_a_second_copy_does_not_pass_the_task_before_the_first() -> None:
     parent = submit(world, "parent")
     work(world)
     assert world.effects == {parent: 1, task: 1}
+
+
+def with_backlog(tasks: int) -> World:
+    """Returns a world whose node has left most tasks in the log. They wait for a rate."""
+    daily = msgspec.structs.replace(handler("mail"), starts=1, window_ms=DAY_MS)
+    world = ByQueue(1, {"mail": daily, "free": handler("free")}, ready_max=64)
+    while world.ledger.version < NEWEST:
+        world.raise_version()
+    world.start("n1")
+    submit(world, *map(str, range(tasks)))
+    work(world)
+    return world
+
+
+def noted(world: World) -> int:
+    return sum(len(each.first_offsets) for each in world.nodes["n1"].coordinator._state.copies._read.values())
+
+
+def test_a_second_copy_does_not_overtake_a_first_one_that_was_left_in_the_log() -> None:
+    world = with_backlog(100)
+    other = submit(world, "other", "99", handler="free")
+    work(world)
+    assert (world.effects[other], world.effects[keyed_id("default", "99")]) == (1, 0)
+    world.propose((PutLimit("handler:mail", Limit(by="ana")),))
+    settle_all(world)
+    assert (set(world.effects.values()), len(+world.effects)) == ({1}, 101)
+
+
+def test_the_ids_of_ended_tasks_are_forgotten_although_a_backlog_holds_the_position() -> None:
+    world = with_backlog(40)
+    for number in range(10):
+        submit(world, *(f"{number}/{each}" for each in range(10)), handler="free")
+        work(world)
+    assert noted(world) < 40 + 30
+
+
+def test_the_ids_of_a_backlog_take_bounded_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(second_copies, "LEFT_IDS_MAX", 20)
+    world = with_backlog(60)
+    for number in range(4):
+        submit(world, *(f"{number}/{each}" for each in range(20)))
+        work(world)
+    assert noted(world) == 60
+    world.propose((PutLimit("handler:mail", Limit(by="ana")),))
+    settle_all(world)
+    assert sorted(world.effects.values()) == [1] * 140
 
 
 def test_the_same_submit_again_does_not_undo_a_reschedule() -> None:
