@@ -653,8 +653,7 @@ class App:
         ``once``: even with ``submit_now`` they run only once, however often the handler is tried. A task that the
         handler submits again with the same arguments is the same task.
 
-        Raises InvalidTask on Kafka, which cannot store all or none, unless the tasks belong to a running task.
-        Otherwise it raises the same errors as ``submit``.
+        Raises the same errors as ``submit``.
         """
         if (call := inherited.workflow.get()) is not None:  # a rehearsal has no client
             return call.steps.together()  # type: ignore[no-any-return]

@@ -27,9 +27,11 @@ from oncekeeper.context import CurrentTask, running_task
 from oncekeeper.dedup.ids import NO_IDS, Ids, TaskId, id_text, ids_of, keyed_id
 from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.errors import (
+    ClusterUnreachable,
     InvalidTask,
     LogUnusable,
     NoCluster,
+    Refused,
     SubmitFailed,
     UnknownSubmit,
     UnknownTask,
@@ -39,7 +41,6 @@ from oncekeeper.host import fork_safety
 from oncekeeper.log.finding import handlers_of
 from oncekeeper.log.plugins import LogPlugin, plugin_of
 from oncekeeper.log.port import (
-    OnceLog,
     ReturnMark,
     TaskLog,
 )
@@ -69,7 +70,7 @@ from oncekeeper.submits.owned import Numbers, Submit, SubmitRoute, SubmitState, 
 from oncekeeper.submits.owned_records import mark_of
 from oncekeeper.submits.owned_writes import OwnedWrites
 from oncekeeper.submits.parent import as_child, submitter
-from oncekeeper.submits.together import NOT_TOGETHER, Together, block_of, route_outside
+from oncekeeper.submits.together import Together, block_of, route_outside
 from oncekeeper.submits.unique import FirstIds, takes_first_id
 from oncekeeper.submits.value_order import ValueOrder
 from oncekeeper.text.cutting import cut
@@ -118,6 +119,7 @@ class Client(TaskQueries):
     its tests away from the real cluster."""
 
     _dev: DevFollower[Client] | None = None
+    _told_cluster_id: str | None = None
     _runs_while_asked = False
     """Whether the cluster is in memory, where tasks run only while a request waits for them."""
 
@@ -268,7 +270,7 @@ class Client(TaskQueries):
 
     def _has_any_key(self, keys: Sequence[str], queue: str, since: datetime | None) -> bool:
         task_ids: list[TaskId] = [keyed_id(queue, key) for key in keys]
-        if self.has_marks:  # the same logs can look up keys
+        if self._has_index:
             try:
                 if self.with_log(partial(handlers_of, task_ids)):
                     return True
@@ -288,8 +290,8 @@ class Client(TaskQueries):
 
     def has_returned(self, task_id: TaskId | str) -> bool:
         """Returns whether the log has stored what the handler of this task submitted. A person may have resolved
-        the task as executed, and then its handler may or may not have got that far. Always False on Kafka, and for
-        a client that has only addresses, except in a remote worker."""
+        the task as executed, and then its handler may or may not have got that far. Always False for a client that
+        has only addresses, except in a remote worker."""
         marks = ids_of([mark_of(self.handle(task_id).task_id, "").id])
         return self.has_marks and bool(self.with_log(lambda log: log.kept_results(marks)))
 
@@ -425,6 +427,7 @@ class Client(TaskQueries):
         block = block_of(self)
         route = route_outside(self, submit_now) if block is None else block.route
         owned, has_keys = route.owned, bool(keys)
+        keeper = cast(Client, route.keeper or self)
         numbers: Numbers = []
         # Larger groups get no keys, because ``after`` could not name so many.
         keys_max = AFTER_MAX if block is None else block.keys_max
@@ -433,14 +436,14 @@ class Client(TaskQueries):
         if ids is None and keys:
             ids = Ids(keys=tuple(keyed_id(queue, key) for key in keys))
         elif ids is None and owned is not None and route.is_held:
-            ids = owned.ids_of(self, queue, handler, bodies, self._ids.take)
+            ids = owned.ids_of(keeper, queue, handler, bodies, self._ids.take)
         elif ids is None:
             ids = self._ids.take(len(bodies))
         batches = self._batches(header, ids, tuple(bodies), tuple(keys))
-        submit = Submit(self, [as_child(batch, self.cluster_id) for batch in batches], numbers)
+        submit = Submit(keeper, [as_child(batch, keeper.cluster_id) for batch in batches], numbers)
         try:
             if has_large:
-                self._routes.check_large(batches)
+                keeper._routes.check_large(batches)
             if block is not None and block.add([submit]):
                 known = None
             else:
@@ -477,17 +480,17 @@ class Client(TaskQueries):
         return self._owned_writes.put(batches, mark, waiting)
 
     def put_together(self, batches: Sequence[TaskBatch], submit_now: bool) -> None:
-        """Stores tasks of several handlers, all or none. Raises InvalidTask if that is not possible, and otherwise
-        as ``store``."""
-        self.put_submits([Submit(self, batches, [])], route_outside(self, submit_now), together=True)
+        """Stores tasks of several handlers, all or none. Raises as ``store``."""
+        route = route_outside(self, submit_now)
+        self.put_submits([Submit(route.keeper or self, batches, [])], route, together=True)
 
     def put_submits(
         self, submits: Sequence[Submit], route: SubmitRoute, together: bool = False, has_keys: bool = True
     ) -> int | None:
         """Stores submits, or leaves them to the running task, as ``route`` says. Returns ``Stored.known``.
 
-        ``together``: all or none; raises InvalidTask if that is not possible. ``has_keys``: whether the program may
-        have given keys."""
+        ``together``: all or none, also if a node stores them. ``has_keys``: whether the program may have given
+        keys."""
         fork_safety.check()
         batches = batches_of(submits)
         if route.is_dropped:
@@ -506,8 +509,6 @@ class Client(TaskQueries):
         """Stores tasks. Returns how many of them had been submitted before; None if the log cannot tell."""
         if (committer := self._routes.direct()) is None:
             return self._post(batches, ids_in(batches), together)
-        if together and not self.with_log(lambda log: isinstance(log, OnceLog)):
-            raise InvalidTask("together", NOT_TOGETHER)
         return known_or_raise(committer.store(batches), batches)
 
     def _never_waits(self, options: Options) -> bool:
@@ -541,8 +542,23 @@ class Client(TaskQueries):
     def has_marks(self) -> bool:
         """Whether the log can store tasks together with a record that their parent has returned, which prevents
         storing them twice. Opens the log."""
-        # Not isinstance(log, OnceLog), which would take 10 microseconds for each submit.
-        return self._routes.direct() is not None and self.with_log(lambda log: hasattr(log, "append_once"))
+        return self._routes.direct() is not None and self.with_log(lambda log: log.takes_marks())
+
+    @property
+    def _has_index(self) -> bool:
+        """Whether this client can look up a task in the log without a search. Opens the log."""
+        return self.has_marks and self.with_log(lambda log: log.costs.has_index)
+
+    def _ask_for_cluster_id(self) -> str:
+        if self._told_cluster_id is None:
+            try:  # every token that may submit may ask for ids
+                answer = self.request("POST", "/v1/ids", json={"count": 1})
+            except (ClusterUnreachable, Refused) as error:
+                if isinstance(error, Refused) and error.status < 500 and error.status != 429:
+                    raise
+                raise SubmitFailed(f"nothing was stored: {error}") from error
+            self._told_cluster_id = str(answer.get("cluster", ""))
+        return self._told_cluster_id
 
     def with_log(self, act: Callable[[TaskLog], T]) -> T:
         """Calls ``act`` with the task log. Only for a client that knows the cluster's directory, or in a remote
@@ -560,7 +576,7 @@ class Client(TaskQueries):
             self._routes.log.wake(partitions)
 
     def _append_once(self, batches: Sequence[TaskBatch], mark: ReturnMark) -> bool:
-        appended = self.with_log(lambda log: cast(OnceLog, log).append_once(batches, mark))
+        appended = self.with_log(lambda log: log.append_once(batches, mark))
         if appended and self._routes.log is not None and self._routes.log.is_file:
             self.wake({each.partition for each in appended})
         return appended is not None

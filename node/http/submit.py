@@ -15,7 +15,6 @@ from msgspec import UNSET, Meta, UnsetType
 
 from oncekeeper.dedup.ids import id_text, parse_id
 from oncekeeper.errors import InvalidTask
-from oncekeeper.log.port import OnceLog
 from oncekeeper.message.decoding_errors import UNDECODABLE, explain
 from oncekeeper.message.envelope import ENQUEUED, THENS, Message
 from oncekeeper.message.parent_names import names_cluster, parent_text
@@ -44,7 +43,6 @@ from oncekeeper.node.operations.submit import (
 )
 from oncekeeper.node.views.task.texts import read_id
 from oncekeeper.submits.parent import with_cluster
-from oncekeeper.submits.together import NOT_TOGETHER
 from oncekeeper.text.cutting import cut
 from oncekeeper.text.strict_json import contradiction_in
 from oncekeeper.text.text_files import why_no_json
@@ -100,7 +98,8 @@ class SubmitAnswer(msgspec.Struct):
 
 class SubmitQuery(Query):
     together: Annotated[
-        bool, Meta(description="refuse the tasks if the log cannot store all or none (Kafka cannot)")
+        bool,
+        Meta(description="a node of 0.3.0 or earlier refuses the tasks if its log cannot store all or none"),
     ] = False
     is_new: Annotated[
         bool, Meta(description="take tasks of handlers that no remote worker or container has yet; they wait")
@@ -135,8 +134,6 @@ async def post_tasks(node: NodeApi, request: web.Request, query: SubmitQuery) ->
 
     A single `unique` task without `id`, `key`, `due` and `after` gets the id of the task that stands for it.
     """
-    if query.together and not await node.with_log(lambda log: isinstance(log, OnceLog)):
-        raise ApiError(400, f"together: {NOT_TOGETHER}", "together")
     raw = await _read(request)
     origin = Origin(request[WHO], request.remote, request.headers.get("User-Agent", ""), _parent(node, query))
     return await submit_body(node, request.app, raw, request.content_type, origin, query.is_new)

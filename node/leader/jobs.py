@@ -25,6 +25,7 @@ from oncekeeper.node.leader.silent_nodes import SilentNodes
 from oncekeeper.node.leader.task_requeuer import TaskRequeuer
 from oncekeeper.node.leader.time_keeper import TimeKeeper
 from oncekeeper.node.leader.version_raiser import VersionRaiser
+from oncekeeper.node.leader.write_finisher import WriteFinisher
 from oncekeeper.node.ports import GuardPart, Parts
 from oncekeeper.raft.ledger.commands import (
     Answer,
@@ -79,6 +80,8 @@ class LeaderJobs:
         )
         self.delay_cleaner = DelayCleaner(ledger, disk, is_leader, barrier)
         self._log_cleaner = LogCleaner(ledger, log, config.log_keep_ms, clock, is_leader, has_log, notes)
+        # A log that assigns its partitions has them on several servers, so a write may be left half way.
+        self._writes = None if log.group is None else WriteFinisher(log, self.leads, has_log, notes)
         self._keys = KeyKeeper(ledger, config.node_id, config.keys_keep_ms, parts.roster, requests.propose)
         self._renewer = MemoryRenewer(ledger, log, requests.propose, self.leads, clock.wall_ms)
         self._runs = RunCleaner(ledger, log, parts.wake.wake, self.leads, clock.wall_ms)
@@ -116,6 +119,7 @@ class LeaderJobs:
             self.delay_cleaner,
             self._renewer,
             self._log_cleaner,
+            self._writes,
             self._runs,
             self.versions,
             self.members,

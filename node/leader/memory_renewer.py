@@ -32,7 +32,6 @@ from oncekeeper.log.locating import parked_messages
 from oncekeeper.log.pages import ParkedCursor, PartitionCursor, StoreCursor, pages
 from oncekeeper.log.port import (
     LOADED_AT_ONCE,
-    OnceLog,
     TaskLog,
     TaskResult,
     UnknownAppend,
@@ -174,7 +173,7 @@ class MemoryRenewer:
         records = ids_of((*map(list_id, ids), *link_ids(leads)))
         if old := log.kept_lists(records, self._old_before_ms()):
             log.keep_lists(old)
-        if isinstance(log, OnceLog):  # a mark may be all that tells of children without a list
+        if log.takes_marks():  # a mark may be all that tells of children without a list
             self._renew_results(ids_of(mark_ids(ids)), log)
 
     def _old_before_ms(self) -> int:
@@ -207,7 +206,7 @@ class MemoryRenewer:
             log.keep_results(old)
 
     def _renew_records(self, tasks: Sequence[tuple[TaskId, int]], log: TaskLog) -> None:
-        if isinstance(log, OnceLog):  # other logs have no such records
+        if log.takes_marks():
             for ids in _parts(record_ids(log, tasks)):
                 self._renew_results(ids, log)
 

@@ -10,13 +10,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import cast
 
 from oncekeeper.dedup.ids import TaskId, id_text, ids_of
 from oncekeeper.dedup.pasts import PASTS_SINCE
 from oncekeeper.errors import LogUnusable
 from oncekeeper.letters import ON_RULED
-from oncekeeper.log.port import OnceLog, TaskLog, UnknownAppend, Unsent
+from oncekeeper.log.port import TaskLog, UnknownAppend, Unsent
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, LedgerAndLog
@@ -142,9 +141,7 @@ async def _store_noted(
 
     def store(log: TaskLog) -> None:
         for task_id, batches in open_ones.items():
-            cast(OnceLog, log).append_once(
-                submitted_at(batches, now_ms), mark_of(task_id, batches[0].handler)
-            )
+            log.append_once(submitted_at(batches, now_ms), mark_of(task_id, batches[0].handler))
 
     await node.with_log(store)
 
@@ -152,7 +149,7 @@ async def _store_noted(
 def _noted(
     log: TaskLog, ids: Sequence[TaskId], fences: Mapping[TaskId, int]
 ) -> dict[TaskId, list[TaskBatch]]:
-    if not isinstance(log, OnceLog):
+    if not log.takes_marks():
         return {}
     found = {task_id: noted(log, task_id, fences[task_id]) for task_id in ids}
     return {task_id: batches for task_id, batches in found.items() if batches}

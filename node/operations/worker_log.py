@@ -29,7 +29,6 @@ from oncekeeper.log.port import (
     PAGE_BYTES,
     FirstResult,
     NarrowLog,
-    OnceLog,
     RecordName,
     ReturnMark,
     TaskLog,
@@ -128,8 +127,7 @@ class LogForWorkers:
                 check_all_queues(queues)
                 return await node.with_log(partial(_run_records, call.ids))
             case calls.DescribeLog():
-                has_marks = await node.with_log(lambda log: isinstance(log, OnceLog))
-                return LogAnswer(node.identity.cluster_id, has_marks)
+                return await node.with_log(partial(_describe, node.identity.cluster_id))
             case _:
                 assert_never(call)
 
@@ -158,9 +156,9 @@ class LogForWorkers:
         def append(log: TaskLog) -> set[int] | None:
             notes = note_ids(call.name.task, call.name.fence, call.notes)
             mark = ReturnMark(call.name.id, call.handler, call.text, notes)
-            if not hasattr(log, "append_once"):
+            if not log.takes_marks():
                 raise ApiError(409, "call: this cluster's log has no marks", "call")
-            appended = cast(OnceLog, log).append_once(batches, mark)
+            appended = log.append_once(batches, mark)
             return None if appended is None else {each.partition for each in appended}
 
         grown = await self._node.write_log(append)
@@ -213,6 +211,12 @@ class LogForWorkers:
 
 
 # --- in the log's thread ----------------------------------------------------------------------------------------
+
+
+def _describe(cluster_id: str, log: TaskLog) -> LogAnswer:
+    """Workers of earlier releases take ``has_marks`` to mean all that a log of tables can do."""
+    takes_marks = log.takes_marks()
+    return LogAnswer(cluster_id, has_marks=takes_marks and log.costs.has_index, takes_marks=takes_marks)
 
 
 def _check(batches: Sequence[TaskBatch], log: TaskLog) -> set[TaskId]:

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 from functools import partial
 
 from oncekeeper.dedup.ids import Ids, TaskId, id_text
-from oncekeeper.log.port import OnceLog, TaskLog
+from oncekeeper.log.port import TaskLog
 from oncekeeper.node.effects.retrying_log import RetryingLog
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.submits.owned_records import noted
@@ -25,7 +25,7 @@ async def noted_children(ledger: Ledger, log: RetryingLog) -> AsyncIterator[tupl
 
 
 def _noted_ids(parent: TaskId, fence: int, log: TaskLog) -> list[Ids]:
-    return [batch.ids for batch in noted(log, parent, fence)] if isinstance(log, OnceLog) else []
+    return [batch.ids for batch in noted(log, parent, fence)] if log.takes_marks() else []
 
 
 def _reason(parent: str) -> str:

@@ -26,7 +26,7 @@ def check_reach(url: str) -> None:
     """Raises ClusterUnreachable unless the place answers to which ``delay`` would send: the log, or a node."""
     try:
         client = client_of(url)
-        if client.has_marks:
+        if client._has_index:
             client.has_key("reach", since=datetime.now(UTC))
         elif client.cluster.directory is not None:
             client.with_log(lambda _: None)

@@ -106,7 +106,7 @@ class Sends:
             tries += 1
             self._client.has_key(self._task_id, since=datetime.now(UTC))
 
-        if self._client.has_marks:  # Kafka is no result backend
+        if self._client._has_index:  # other logs are no result backend
             persistently(ask)
         return tries > 1
 
@@ -133,7 +133,7 @@ class Sends:
             persistently(partial(self._store_block, first))
 
     def _store_block(self, first: int) -> None:
-        # Kafka has no blocks. There the keys let the next attempt store only what is missing.
+        # Without marks there may be no blocks. Then the keys let the next attempt store only what is missing.
         with suppress(KeyConflict), self._client.together() if self._client.has_marks else nullcontext():
             for at, message in enumerate(self._held[first : first + _BLOCK_MAX], first):
                 message.to(self._client, key=f"{self._task_id}/{at}")

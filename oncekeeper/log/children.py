@@ -3,8 +3,7 @@
 
 A task that a handler submits is a *child* of the running task. A log that gets children also stores a *list* of
 them, among the results. So a child is listed on whichever way it comes: at the handler's return, early, at once,
-from a note, or from the outbox. A table log stores list and children in one transaction. Kafka stores the list
-first: a crash in between leaves a list with a task that does not exist, but never a child without a list.
+from a note, or from the outbox. A log stores list and children all or none, and no child before its list.
 
 A parent may have any number of lists, all under one id, and none replaces another. So workers need not read before
 they write, and attempts need not know of each other. A child whose key existed already is listed, too.
@@ -182,7 +181,7 @@ def mark_ids(parents: Iterable[TaskId]) -> dict[TaskId, TaskId]:
 
 
 def _with_old_marks(parents: Iterable[TaskId], log: TaskLog) -> list[TaskId]:
-    if not hasattr(log, "append_once"):
+    if not log.takes_marks():
         return []
     by_id = mark_ids(parents)
     marks = log.kept_results(ids_of(by_id))

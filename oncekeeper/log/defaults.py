@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from typing import cast
 
 from oncekeeper.dedup.ids import Ids, TaskId
-from oncekeeper.log.port import Appended, Costs, Located, TaskLog
+from oncekeeper.log.port import Appended, Costs, Located, ReturnMark, TaskLog, Unsent
 from oncekeeper.message.envelope import SMALL_BODY_BYTES, TaskBatch
 
 _SEARCH_TASKS = 1_000  # beginning a search takes as long as reading so many tasks
@@ -24,11 +24,26 @@ class LogDefaults:
         reads_each_task=True,
         store_has_copies=True,
         reads_all_results=True,
+        has_index=False,
+        writes_pages_apart=True,
         sure_body_bytes=SMALL_BODY_BYTES,
     )
 
     def append_new(self, batches: Sequence[TaskBatch]) -> tuple[list[Appended], set[TaskId] | None]:
         return cast(TaskLog, self).append(batches), None
+
+    def append_singles(self, batches: Sequence[TaskBatch]) -> tuple[list[Appended], set[TaskId] | None]:
+        return self.append_new(batches)
+
+    def append_once(self, batches: Sequence[TaskBatch], mark: ReturnMark) -> list[Appended] | None:
+        raise Unsent("this log takes no marks")
+
+    def takes_marks(self) -> bool:
+        """A log takes marks if it has an ``append_once`` of its own."""
+        return getattr(self.append_once, "__func__", None) is not LogDefaults.append_once
+
+    def finish_writes(self) -> None:
+        """Does nothing, because a log with transactions is never left half way."""
 
     def known(self, batches: Sequence[TaskBatch]) -> set[TaskId] | None:
         return None

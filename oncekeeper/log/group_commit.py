@@ -63,8 +63,9 @@ def _groups(log: TaskLog, submits: Sequence[Batches]) -> Iterator[list[int]]:
 
 def _store(log: TaskLog, group: dict[int, Batches], done: Committed) -> None:
     batches = [batch for submit in group.values() for batch in submit]
+    are_single = len(batches) == len(group) > 1 and all(len(batch.bodies) == 1 for batch in batches)
     try:
-        appended, known = log.append_new(batches)
+        appended, known = log.append_singles(batches) if are_single else log.append_new(batches)
     except Exception as error:  # noqa: BLE001 - it goes to the callers, who raise it
         if len(group) == 1 or _hits_all(error):
             for number, at in enumerate(group):

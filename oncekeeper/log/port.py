@@ -64,7 +64,7 @@ class TaskResult(msgspec.Struct, frozen=True):
 
 
 class FirstResult(TaskResult, frozen=True):
-    """A result that replaces no earlier one of the same id, in a OnceLog."""
+    """A result that replaces no earlier one of the same id."""
 
 
 CheckedId = (
@@ -147,20 +147,12 @@ class Costs(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the store of delayed tasks has copies of the messages, so that the partitions may lack them."""
     reads_all_results: bool = False
     """Whether the first call of ``kept_results`` reads the results of all tasks."""
+    has_index: bool = True
+    """Whether the log finds a task by its id without a search."""
+    writes_pages_apart: bool = False
+    """Whether a page of a run and its tasks are two writes, so that a repeated turn must submit them again."""
     sure_body_bytes: int = BODY_BYTES_MAX
     """Each queue takes a body of this size, whatever its settings are."""
-
-
-@runtime_checkable
-class OnceLog(Protocol):
-    """A log that can store tasks together with a ReturnMark, all or none. Kafka cannot."""
-
-    def append_once(self, batches: Sequence[TaskBatch], mark: ReturnMark) -> list[Appended] | None:
-        """Does ``append_new``, but raises no KeyConflict. Stores ``mark`` like a result, and deletes the results in
-        ``mark.replaces``.
-
-        Stores nothing, and returns None, if there is a mark with this id already that has another text."""
-        ...
 
 
 @runtime_checkable
@@ -219,7 +211,7 @@ class TaskLog(Protocol):
     def append(self, batches: Sequence[TaskBatch]) -> list[Appended]:
         """Stores batches durably, all or none, before it returns. Raises Unsent or UnknownAppend.
 
-        Kafka cannot store in several partitions all or none. It raises UnknownAppend if only a part was stored.
+        If the writer dies or gets UnknownAppend, some of the tasks may come only with ``finish_writes``.
 
         The log chooses the partitions, and may divide a batch into several rows. It returns where each row is.
         It also stores the lists of children that ``lists_of`` (children.py) returns for the batches.
@@ -229,6 +221,26 @@ class TaskLog(Protocol):
     def append_new(self, batches: Sequence[TaskBatch]) -> tuple[list[Appended], set[TaskId] | None]:
         """Does ``append`` for a submit, and returns also what ``known`` answers at that moment. It leaves out the
         tasks that it knows. Nodes skip the other second copies when they read them."""
+        ...
+
+    def append_singles(self, batches: Sequence[TaskBatch]) -> tuple[list[Appended], set[TaskId] | None]:
+        """Does ``append_new`` for tasks that were submitted one by one, and so need not be stored all or none."""
+        ...
+
+    def append_once(self, batches: Sequence[TaskBatch], mark: ReturnMark) -> list[Appended] | None:
+        """Does ``append_new``, but raises no KeyConflict. Stores ``mark`` like a result, and deletes the results in
+        ``mark.replaces``. When a reader finds the mark, the tasks and their lists are there, too.
+
+        Stores nothing, and returns None, if there is a mark with this id already that has another text."""
+        ...
+
+    def takes_marks(self) -> bool:
+        """Whether handlers may rely on marks and notes. They may not while nodes of a release may run that does not
+        look for them in this log, or if the log has no place for results."""
+        ...
+
+    def finish_writes(self) -> None:
+        """Stores the rest of the appends whose writers have died half way."""
         ...
 
     def known(self, batches: Sequence[TaskBatch]) -> set[TaskId] | None:

@@ -33,7 +33,7 @@ class _Call(msgspec.Struct, tag_field="call", forbid_unknown_fields=True):
 
 
 class DescribeLog(_Call, tag="describe"):
-    """Asks for `cluster_id` and `has_marks`."""
+    """Asks for `cluster_id`, `has_marks` (whether the log is one of tables) and `takes_marks`."""
 
 
 class AppendTasks(_Call, tag="append"):
@@ -157,6 +157,7 @@ LogCall = (
 class LogAnswer(msgspec.Struct, omit_defaults=True):
     cluster_id: str = ""
     has_marks: bool = False
+    takes_marks: bool = False
     known: tuple[CheckedId, ...] = ()
     is_stored: bool = False
     results: tuple[tuple[CheckedId, str, bytes], ...] = ()

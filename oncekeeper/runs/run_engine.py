@@ -88,8 +88,9 @@ class RunEngine:
         jobs: list[RunJob] = []
         try:
             client = self._client()
+            is_atomic = not client.with_log(lambda log: log.costs.writes_pages_apart)
             setting = RunSetting(
-                client.wall_ms, partial(client._ids.take, 1), client.has_marks, self.watch, self.new_birth
+                client.wall_ms, partial(client._ids.take, 1), is_atomic, self.watch, self.new_birth
             )
             jobs = [RunJob(some, self._kept(some[0].run, client.wall_ms()), setting) for some in turns]
             steps = [turn.step for some in turns for turn in some if turn.step and turn.outcome is None]

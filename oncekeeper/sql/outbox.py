@@ -91,11 +91,12 @@ class DatabaseOutbox:
         """Returns those of a handler's submits that the outbox can take, and their rows.
 
         Leaves out tasks for other clusters, and large groups without keys if the log has notes of them."""
+        cluster_id = ours.cluster_id or ours._told_cluster_id or ""
         submitted = [
             each
             for each in submits
             # The client of another application may lead to our cluster, too.
-            if each.client is ours or each.client.cluster_id == ours.cluster_id != ""
+            if each.client is ours or each.client.cluster_id == cluster_id != ""
             if all(batch.keys for batch in each.batches) or each.note is None
         ]
         batches = submitted_at(batches_of(submitted), ours.wall_ms())

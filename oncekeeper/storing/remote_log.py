@@ -21,6 +21,7 @@ from oncekeeper.log import remote_calls as calls
 from oncekeeper.log.defaults import LogDefaults
 from oncekeeper.log.port import (
     Appended,
+    Costs,
     RecordName,
     ReturnMark,
     SubmitNote,
@@ -59,6 +60,11 @@ class _NodesLog(LogDefaults):
         """Returns no places, because the node has woken the owners of the partitions."""
         self._write(calls.AppendTasks(_rows(batches)), [])
         return []
+
+    def append_once(self, batches: Sequence[TaskBatch], mark: ReturnMark) -> list[Appended] | None:
+        assert mark.name is not None, "oncekeeper/submits/owned_records.py names each mark"
+        call = calls.AppendOnce(_rows(batches), mark.name, mark.handler, mark.text, len(mark.replaces))
+        return [] if self._write(call, []).is_stored else None
 
     def keep_results(self, results: Sequence[TaskResult]) -> None:
         call = calls.KeepResults([], [])
@@ -152,14 +158,23 @@ class _NodesLog(LogDefaults):
 
 
 class WorkersLog(_NodesLog):
-    """A log that cannot store tasks and a ReturnMark in one transaction, such as Kafka."""
+    """A log without an index of its tasks."""
+
+    _takes_marks = False
+
+    def takes_marks(self) -> bool:
+        """Asks until the answer is yes, because an upgrade may end while this process runs."""
+        self._takes_marks = self._takes_marks or self.describe().takes_marks
+        return self._takes_marks
 
     def check_large(self, batches: Sequence[TaskBatch]) -> None:
         self._read(calls.CheckTasks(_rows(batches)))
 
 
 class WorkersTableLog(_NodesLog):
-    """A log that stores tasks and a ReturnMark in one transaction, and can look up keys."""
+    """A log of tables, which can look up keys."""
+
+    costs = Costs()
 
     def append_new(self, batches: Sequence[TaskBatch]) -> tuple[list[Appended], set[TaskId] | None]:
         """Returns None for the known tasks if they may be those that this very call has stored at another node."""
@@ -173,11 +188,6 @@ class WorkersTableLog(_NodesLog):
 
     def commit_group(self, batches: Sequence[TaskBatch]) -> frozenset[str]:
         return frozenset()
-
-    def append_once(self, batches: Sequence[TaskBatch], mark: ReturnMark) -> list[Appended] | None:
-        assert mark.name is not None, "oncekeeper/submits/owned_records.py names each mark"
-        call = calls.AppendOnce(_rows(batches), mark.name, mark.handler, mark.text, len(mark.replaces))
-        return [] if self._write(call, []).is_stored else None
 
     def handlers_of(self, task_ids: Sequence[TaskId]) -> dict[TaskId, str]:
         found: dict[TaskId, str] = {}

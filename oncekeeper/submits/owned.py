@@ -20,17 +20,19 @@ work that submitted them takes effect, and dropped if it does not:
 (oncekeeper/sql/transactions.py). oncekeeper/submits/owned_records.py says how marks, notes and early records keep
 another attempt from storing the same tasks again.
 
-Kafka has no such records, and neither has a client with only the addresses of another cluster. There the tasks
-get keys made of the running task's id and of their arguments. Another attempt submits the same keys again, and the
-cluster runs each key once. A submit that would need a note is stored at once there, unless an outbox takes it.
+A client that has only addresses asks once which cluster they belong to. If it is ours, the worker's own client
+stores its submits. Notes cannot help with tasks for another cluster, because the node that resolves a doubt cannot
+reach it. Nor can they while a log takes no marks, as during an upgrade. A submit that would need a note is then
+stored at once, unless an outbox takes it. Without marks, tasks get keys made of the running task's id and of their
+arguments. Another attempt submits the same keys again, and the cluster runs each key once.
 
-Elsewhere the ids are not derived from the parent's id: another attempt could submit different tasks under the same
+Otherwise the ids are not derived from the parent's id: another attempt could submit different tasks under the same
 ids, and these would be lost.
 
 An attempt takes three steps:
 
 1. The handler submits. Unless ``on_doubt`` is "rerun", the new tasks are also *noted* in the log.
-2. The handler returns, and its result is stored if it has ``keep_result``. Then one transaction of the log stores
+2. The handler returns, and its result is stored if it has ``keep_result``. Then one write to the log stores
    the new tasks and a *mark* for the running task, and deletes the notes.
 3. The work journal says "finished", and the node settles the task.
 
@@ -234,12 +236,21 @@ class OwnedTasks:
     # --- submitting -------------------------------------------------------------------------------------------
 
     def route(self, client: OwnedStore) -> SubmitRoute:
-        has_marks = patiently(self.task, lambda: client.has_marks)
-        # A client that has only addresses does not know its cluster. It may be ours.
-        is_elsewhere = client.cluster_id not in ("", self._home)
-        is_noted = (has_marks and client.cluster_id == self._home) or (self.needs_keys and not is_elsewhere)
+        keeper = self.keeper_of(client)
+        has_marks = patiently(self.task, lambda: keeper.has_marks)
+        is_elsewhere = keeper.cluster_id not in ("", self._home)
+        is_noted = (has_marks and keeper.cluster_id == self._home) or (self.needs_keys and not is_elsewhere)
         is_held = is_noted or self._attempt.holding is not Holding.NOTED
-        return SubmitRoute(self, is_held, needs_keys=self.needs_keys or not (has_marks and is_held))
+        needs_keys = self.needs_keys or not (has_marks and is_held)
+        return SubmitRoute(self, is_held, needs_keys, keeper=keeper if is_held else None)
+
+    def keeper_of(self, client: OwnedStore) -> OwnedStore:
+        """Returns the client that stores the held submits of ``client``."""
+        host = self._attempt.host
+        if host is None or client.cluster_id or not self._home:
+            return client
+        is_ours = patiently(self.task, client._ask_for_cluster_id) == self._home
+        return cast(OwnedStore, host.results.client) if is_ours else client
 
     def keys_of(self, client: OwnedStore, handler: str, bodies: Sequence[bytes]) -> tuple[list[str], Numbers]:
         """Returns keys that are the same in each attempt, if the arguments are the same."""
@@ -623,6 +634,8 @@ class SubmitRoute(NamedTuple):
     """Whether they need keys from ``owned``."""
     is_dropped: bool = False
     """Whether they are a late part of a handler or block that has raised."""
+    keeper: OwnedStore | None = None
+    """The client that stores them later, if they are held."""
 
 
 def owned_by(task: CurrentTask) -> OwnedTasks:

@@ -3,12 +3,12 @@
 
 All three kinds of records are stored as results are, under ids that no task can have:
 
-- A *mark* says that the handler has returned. One transaction stores it and the tasks (``OnceLog`` in
-  oncekeeper/log/port.py). Another attempt does not call the handler again, and the log refuses its tasks.
+- A *mark* says that the handler has returned. The log stores it and the tasks all or none
+  (``TaskLog.append_once``). Another attempt does not call the handler again, and the log refuses its tasks.
 - A *note* has tasks that are not stored yet. If the worker dies, and a check or a person says that the task took
   effect, the handler does not run again. Then the noted tasks are stored.
-- An *early record* lists tasks that were stored before the handler had returned. One transaction stores it and
-  these tasks. If another attempt submits equal tasks, they get the same ids, and are not stored again.
+- An *early record* lists tasks that were stored before the handler had returned. The log stores it and these
+  tasks all or none. If another attempt submits equal tasks, they get the same ids, and are not stored again.
 """
 
 from __future__ import annotations
@@ -49,6 +49,10 @@ class OwnedStore(Protocol):
     @property
     def has_marks(self) -> bool:
         """Whether the client can store tasks together with a mark."""
+        ...
+
+    def _ask_for_cluster_id(self) -> str:
+        """Returns the id that a node tells, for a client that has only addresses. Raises SubmitFailed."""
         ...
 
     def with_log(self, act: Callable[[TaskLog], T]) -> T: ...

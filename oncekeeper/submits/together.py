@@ -4,8 +4,8 @@
         paid = charge.submit(order_id=1)
         send_receipt.options(after=paid).submit(order_id=1)
 
-Inside of the block the tasks have their ids, but do not exist yet. At its end one append stores them, in one
-transaction of the log. If the block raises, nothing is stored. ``async with`` does not block the event loop.
+Inside of the block the tasks have their ids, but do not exist yet. At its end one append stores them, all or
+none. If the block raises, nothing is stored. ``async with`` does not block the event loop.
 Threads that the block starts, and calls that it hands to a pool, are a part of it
 (oncekeeper/submits/inherited.py).
 
@@ -43,8 +43,6 @@ from oncekeeper.submits.owned import (
     route_here,
 )
 from oncekeeper.submits.owned_records import OwnedStore
-
-NOT_TOGETHER = "is not possible on this log: Kafka cannot store tasks in several partitions all or none"
 
 
 class Storing(OwnedStore, Protocol):

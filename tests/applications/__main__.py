@@ -37,6 +37,7 @@ def main() -> int:
     parser.add_argument(
         "--log", choices=("postgresql", "embedded", "kafka", "diskless"), default="postgresql"
     )
+    parser.add_argument("--by-addresses", action="store_true", help="the App knows only the nodes' addresses")
     parser.add_argument("--plant", default="", help="put this bug of plants.py into the workers")
     parser.add_argument("--tree", type=Path, help="another checkout with a .venv, whose Oncekeeper is tested")
     parser.add_argument(
@@ -59,7 +60,10 @@ def worlds_of(given: argparse.Namespace) -> list[World]:
     possible = [name for name, world in WORLDS.items() if not (world.is_remote and given.log == "diskless")]
     if not set(given.world or ()) <= set(possible):
         sys.exit("remote workers cannot connect to containers without disks")
-    return [replace(WORLDS[name], log=given.log, plant=given.plant) for name in given.world or possible]
+    if given.by_addresses and given.log == "diskless":
+        sys.exit("containers without disks have no fixed addresses")
+    chosen = {"log": given.log, "plant": given.plant, "is_by_addresses": given.by_addresses}
+    return [replace(WORLDS[name], **chosen) for name in given.world or possible]
 
 
 @contextmanager

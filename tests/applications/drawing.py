@@ -85,8 +85,7 @@ class _Drawing:
             place = self.one_of({"before": first, "with": 0 if last == "after" else 5, "after": late})
         in_transaction = is_sql and place == "with"
         can_put = owner is None or (in_transaction and owner.worker != "async")
-        has_blocks = owner is not None or self.world.log != "kafka"
-        ways = {"plain": 5, "together": 2 * has_blocks, "outbox": 2 * (can_put and self.world.has_outbox)}
+        ways = {"plain": 5, "together": 2, "outbox": 2 * (can_put and self.world.has_outbox)}
         step = Step(self.one_of(ways | {"savepoint": 3 * in_transaction, "now": owner is not None}), [])
         step.place = place
         step.is_undone = step.way not in ("plain", "now") and self.chance(0.35)
@@ -119,9 +118,7 @@ class _Drawing:
         is_free = not (job.after or job.delay_s == DAY_S or job.expires_s)  # it surely starts
         if owner is None and job.count == 1 and not step.is_undone and not self.app.is_early:
             self.choose_act(job, is_free)
-        # On Kafka, only the outbox drops what a failed attempt has submitted.
-        may_submit = self.world.log != "kafka" or (job.on_doubt == "sql" and self.world.has_outbox)
-        if may_submit and job.count == 1 and job.worker != "pulled" and depth < 2 and not step.is_undone:
+        if job.count == 1 and job.worker != "pulled" and depth < 2 and not step.is_undone:
             earlier: list[Job] = []
             while self.names and self.chance(0.65 if job.on_doubt == "sql" or job.mishap else 0.35):
                 job.steps.append(self.step(job, earlier, depth + 1))

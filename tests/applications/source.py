@@ -22,7 +22,7 @@ from sqlalchemy.orm import sessionmaker
 
 from oncekeeper import App, GiveUp, InDoubt, Retry, checks
 from tests.applications.witness import FAILS_AT_COMMIT, WORKER_VARIABLE, Undo, Witness, deployed, in_pool, in_thread
-from tests.applications.witness import Busy, Declined, Unsure
+from tests.applications.witness import Busy, Declined, Unsure, addresses_of
 from tests.support.clients import by_botocore, by_httpx, by_openai, by_requests, by_stripe, by_urllib
 
 outside = Witness(Path(__file__).parent, *{partner_urls!r})
@@ -30,7 +30,7 @@ engine = create_engine({url!r}, pool_size=5, max_overflow=0, pool_timeout=120)
 async_engine = create_async_engine({url!r}, pool_size=3, max_overflow=0, pool_timeout=120)
 sessions, async_sessions = sessionmaker(engine), async_sessionmaker(async_engine)
 marks, async_marks = checks.sql(engine), checks.sql(async_engine)
-cluster = None if WORKER_VARIABLE in os.environ else {cluster}
+cluster = {cluster}
 app = App("drawn", cluster=cluster, outbox={outbox}, strict={strict}, ttr="5m", retry_delay="50ms")
 """
 
@@ -78,7 +78,7 @@ def module_text(
         url=url,
         partner_urls=partner_urls,
         strict=world.is_strict,
-        cluster=repr(url) if world.log == "diskless" else 'outside.folder / "data"',
+        cluster=_cluster(world, url),
         outbox="engine" if world.has_outbox else None,
     )
     if world.plant:
@@ -295,3 +295,11 @@ def _submit(job: Job, way: str, by: str, has_options: bool = True, is_async: boo
         return f"{task}.submit_many{ending}([({arguments}) for n in range({job.count})])"
     call = f"{task}.submit_in(tx, " if way == "outbox" else f"{task}.submit{ending}("
     return f"[{call}{arguments})]" if is_single else f"[{call}{arguments}) for n in range({job.count})]"
+
+
+def _cluster(world: World, url: str) -> str:
+    place = repr(url) if world.log == "diskless" else 'outside.folder / "data"'
+    if world.is_by_addresses:
+        place = f"addresses_of({place})"
+    knows_place = world.is_by_addresses and not world.is_remote  # a remote worker has addresses anyway
+    return place if knows_place else f"None if WORKER_VARIABLE in os.environ else {place}"

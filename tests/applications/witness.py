@@ -21,6 +21,7 @@ from typing import Any, NoReturn, TypeVar
 from sqlalchemy import TextClause, text
 
 from oncekeeper import Found, GiveUp, Handle, InDoubt, current_task
+from oncekeeper.connection.discovery import TOKEN_VARIABLE, find_cluster
 from tests.applications.plan import SILENT
 from tests.support.late_bank import answer_to
 
@@ -282,3 +283,10 @@ class Run:
     async def wait_to_be_stopped_async(self) -> None:
         self._write("waits")
         await asyncio.Event().wait()
+
+
+def addresses_of(directory: Path) -> str:
+    """Returns the addresses of a cluster's nodes, and gives this process its token."""
+    cluster = find_cluster(directory)
+    os.environ[TOKEN_VARIABLE] = cluster.token
+    return ",".join(cluster.urls)

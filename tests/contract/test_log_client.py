@@ -26,7 +26,6 @@ from oncekeeper.connection.discovery import Cluster
 from oncekeeper.dedup.ids import Ids, TaskId, keyed_id
 from oncekeeper.encryption.keyring import keys_in
 from oncekeeper.log.embedded.log import open_log
-from oncekeeper.log.kafka.log import KafkaLog
 from oncekeeper.log.port import Fetched
 from oncekeeper.text.hints import IS_NEW
 from tests.support.key_files import key_ring
@@ -139,9 +138,7 @@ def test_a_task_cannot_wait_for_a_task_of_another_cluster(tmp_path: Path, start:
             charge.options(after=after)
 
 
-def test_tasks_that_are_submitted_together_exist_all_or_not_at_all(
-    tmp_path: Path, start: Start, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_tasks_that_are_submitted_together_exist_all_or_not_at_all(tmp_path: Path, start: Start) -> None:
     directory = data_directory(tmp_path / "d", [start(working).address])
     app = shop(directory)
     charge = submitter(app)
@@ -164,11 +161,6 @@ def test_tasks_that_are_submitted_together_exist_all_or_not_at_all(
 
     with pytest.raises(ZeroDivisionError):
         fail()
-    assert len(stored(directory)) == 4
-
-    monkeypatch.setattr("oncekeeper.client.OnceLog", KafkaLog)  # the embedded log is none
-    with pytest.raises(InvalidTask, match="Kafka cannot store"), app.together():
-        charge.submit(6)
     assert len(stored(directory)) == 4
 
 

@@ -17,7 +17,7 @@ from tests.support.postgres import running_postgres
 @pytest.mark.nightly
 @pytest.mark.timeout(ROUND_S_MAX + 120)
 def test_counts_and_lists_agree_with_the_effects(kafka: Kafka, prefix: str, tmp_path: Path) -> None:
-    seeds = 24, 25  # they do not use together(), which Kafka refuses; the second pauses a queue
+    seeds = 24, 25
     with running_postgres() as port:
         log_url = f"kafka://{kafka.bootstrap()}/{prefix}"
         outcome = play(seeds, WORLDS["calm"], tmp_path / "cluster", port, SIMPLEST, log_url)

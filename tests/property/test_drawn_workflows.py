@@ -12,10 +12,10 @@ from msgspec.structs import replace
 
 from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.chaos.testing.crashes import NodeDied, WorkerDied
-from oncekeeper.chaos.testing.memory_client import InMemoryClient
 from oncekeeper.chaos.testing.world import WorldAsNode, at_once
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.port import UnknownAppend, Unsent
+from oncekeeper.log.port import Costs, UnknownAppend, Unsent
+from oncekeeper.log.tables.log import TableLog
 from oncekeeper.node.views.runs.loading import find_history
 from oncekeeper.runs import events
 from oncekeeper.runs.draft import Draft
@@ -46,7 +46,7 @@ class Trouble:
         cluster._crashes.on_place = self.kill
         cluster.client._append_pages = self.append
         self.engine.take = lambda turn: (self.turns.append(turn), take(turn))
-        monkeypatch.setattr(InMemoryClient, "has_marks", self.is_atomic)
+        monkeypatch.setattr(TableLog, "costs", Costs(writes_pages_apart=not self.is_atomic))
 
     def happens(self, share):
         return self.is_on and self.chance.random() < share

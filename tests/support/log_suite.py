@@ -20,8 +20,8 @@ from oncekeeper.log.group_commit import store_together
 from oncekeeper.log.port import (
     READ_ITEMS_MAX,
     Fetched,
+    FirstResult,
     Item,
-    OnceLog,
     ParkedTask,
     ReturnMark,
     TaskLog,
@@ -419,8 +419,7 @@ def test_children_are_listed_with_their_append_and_no_list_replaces_another(log:
 
 
 def test_tasks_are_stored_once_with_a_mark(log: TaskLog) -> None:
-    if not isinstance(log, OnceLog):
-        pytest.skip("this log cannot store both in one transaction")
+    assert log.takes_marks()
     note, mark_id = TaskResult(b"n" * 16, "f", b"{}"), b"m" * 16
     log.keep_results([note])
     mark = ReturnMark(mark_id, "f", b"1", Ids(keys=(note.id,)))
@@ -429,6 +428,14 @@ def test_tasks_are_stored_once_with_a_mark(log: TaskLog) -> None:
     assert log.append_once([run(4, 3)], ReturnMark(mark_id, "f", b"2")) is None
     assert [each.id for each in log.kept_results(Ids(keys=(note.id, mark_id)))] == [mark_id]
     assert sum(log.ends().values()) == 6
+
+
+def test_a_first_result_replaces_nothing_and_can_be_replaced(log: TaskLog) -> None:
+    ids = Ids(keys=(b"a" * 16, b"b" * 16))
+    log.keep_results([FirstResult(each, "f", b"1") for each in ids])
+    log.keep_results([TaskResult(b"a" * 16, "f", b"[]")])
+    log.keep_results([FirstResult(each, "f", b"2") for each in ids])
+    assert {each.id: each.text for each in log.kept_results(ids)} == {b"a" * 16: b"[]", b"b" * 16: b"1"}
 
 
 def test_large_bodies_are_cut_into_rows_that_can_be_read(log: TaskLog, traits: Traits) -> None:
@@ -461,7 +468,6 @@ def test_only_the_first_submit_of_a_key_is_stored(log: TaskLog) -> None:
     assert keys.append_new([_due(keyed("a", "b", "a"), 7), keyed("b")])[1] == set()
     assert keys.append_new([keyed("a")]) == ([], {keyed_id("default", "a")})
     keys.append_new([keyed("c", "b", "d")])
-    assert isinstance(log, OnceLog)
     log.append_once([_due(keyed("a", "e"), 9), keyed("e")], ReturnMark(1, "shop.charge", b"1"))
     assert log.append_once([keyed("a")], ReturnMark(2, "shop.charge", b"2")) == []
     assert _stored(log) == [("a", 7), ("b", 7), ("c", 0), ("d", 0), ("e", 9)]

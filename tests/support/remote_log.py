@@ -13,7 +13,7 @@ from oncekeeper import Client
 from oncekeeper.connection.api_client import ApiClient
 from oncekeeper.connection.discovery import Cluster, OwnCluster, role_token
 from oncekeeper.log.group_commit import store_together
-from oncekeeper.log.port import Fetched, OnceLog
+from oncekeeper.log.port import Fetched
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.cluster.config import Address
 from oncekeeper.node.http.server import HttpServer
@@ -45,7 +45,7 @@ class LogNode(FakeNode):
             urls=tuple(f"http://{address}" for address in addresses or [self.address]),
             token=role_token(TOKEN, "worker", queues),
             cluster_id=self.identity.cluster_id,
-            own=OwnCluster(self.identity.cluster_id, isinstance(self.log, OnceLog)),
+            own=OwnCluster(self.identity.cluster_id, self.log.costs.has_index),
         )
         return self._stack.enter_context(Client(cluster))
 

@@ -6,8 +6,8 @@ It has an admin client, a producer, and a consumer without a group. Each is made
 
 Kafka cannot do everything that the embedded log can:
 
-- It cannot store tasks in several partitions all or none. If only a part was stored, the call raises UnknownAppend,
-  and the caller can safely append the same ids again. The tasks of a value keep their order even then (sender.py).
+- A write to several partitions takes several steps (whole_writes.py). After UnknownAppend, the caller can safely
+  append the same ids again. The tasks of a value keep their order even then (sender.py).
 - A person can set the group's positions back. Old tasks are then read again, and skipped, because the ledger knows
   that they were executed.
 - ``commit`` only works while the group has no members. Nodes commit as members of the group.
@@ -23,6 +23,7 @@ import re
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import chain, compress
 
 from attrs import define, field
@@ -38,7 +39,9 @@ from oncekeeper.log.kafka.delay_follower import DelayFollower
 from oncekeeper.log.kafka.delays import KafkaDelays
 from oncekeeper.log.kafka.generation import GenerationRecords
 from oncekeeper.log.kafka.names import KafkaAddress, Names, parse_url
+from oncekeeper.log.kafka.owned_results import RESULT, OwnedResults, is_wrapped
 from oncekeeper.log.kafka.parked import ParkedTopics
+from oncekeeper.log.kafka.pending_topic import PendingTopic
 from oncekeeper.log.kafka.reader import Passed, Reader
 from oncekeeper.log.kafka.records import items, messages
 from oncekeeper.log.kafka.runs import RunTopic
@@ -54,6 +57,7 @@ from oncekeeper.log.kafka.sizes import (
 )
 from oncekeeper.log.kafka.topic_rules import Demands, Topic
 from oncekeeper.log.kafka.topics import Topics, claim
+from oncekeeper.log.kafka.whole_writes import WholeWrites
 from oncekeeper.log.locating import valid_copy
 from oncekeeper.log.other_writers import OtherWriters
 from oncekeeper.log.partitioning import Turns, partition_of_key
@@ -64,20 +68,24 @@ from oncekeeper.log.port import (
     Item,
     Located,
     ParkedTask,
+    ReturnMark,
     TaskResult,
     TooLarge,
     UnknownAppend,
     Unsent,
 )
 from oncekeeper.log.run_port import RUN_KIND, HistoryRecord, PageWrite, SummaryCursor
-from oncekeeper.log.sealed_parking import lists_before, results_of
+from oncekeeper.log.sealed_parking import lists_before
 from oncekeeper.message.envelope import SMALL_BODY_BYTES, TaskBatch
 from oncekeeper.message.times import wall_ms
 
 FIND_RECORDS_MAX = 2_000_000
 FIND_S = 10.0
-_RESULT = "result"
+MARKS_SINCE = 8
+"""From this version of the ledger on, all nodes look for marks and notes on Kafka."""
 _NO_LISTS_S = 10.0  # how often a process asks for the topic of results that it may not create
+
+Piece = tuple[Topic, int, TaskBatch]  # tasks for one partition
 
 _log = logging.getLogger("oncekeeper.kafka")
 
@@ -142,6 +150,7 @@ class KafkaLog(LogDefaults):
     _no_lists_until: float = field(default=0.0, init=False)
     _turns: dict[str, Turns] = field(factory=dict, init=False)
     """By the name of the topic."""
+    _takes_marks: bool = field(default=False, init=False)
     _all_read_large: bool = field(default=False, init=False)
     _others: OtherWriters = field(factory=OtherWriters, init=False)
     has_met_others: bool = field(default=False, init=False)
@@ -151,6 +160,11 @@ class KafkaLog(LogDefaults):
         self._sender = Sender(self.address, self._settings, self._send_timeout_ms)
         self._generation = GenerationRecords(self._admin, self._sender)
         self._parked = ParkedTopics(self._topics.parked, self._admin, self._reader, self._sender, self.ring)
+        self._owned = OwnedResults(self._kept, lambda: self._limit(self._topics.of_results()))
+        pending = PendingTopic(
+            self._topics.of_pending, self._limit, self._admin, self._reader, self._sender, self.ring
+        )
+        self._whole = WholeWrites(pending, self._owned, self._append_apart)
 
     @property
     def partitions(self) -> int:
@@ -193,13 +207,56 @@ class KafkaLog(LogDefaults):
     def append(self, batches: Sequence[TaskBatch]) -> list[Appended]:
         """Stores batches, and returns when the brokers have confirmed them. Runs of ids are spread over a queue's
         partitions."""
-        pieces: list[tuple[Topic, int, TaskBatch]] = []
+        pieces, lists = self._pieces(batches), lists_of(batches)
+        if not lists and sum(len(batch.bodies) for batch in batches) <= 1:
+            return self._append_submit(pieces)
+        self._check_sizes(pieces)
+        if not lists and self._is_one_batch(pieces):
+            return self._append_submit(pieces, in_order=True)
+        return self._whole.append(batches, partial(self._append, pieces, lists))
+
+    def append_singles(self, batches: Sequence[TaskBatch]) -> tuple[list[Appended], set[TaskId] | None]:
+        if lists_of(batches):
+            return self.append_new(batches)
+        return self._append_submit(self._pieces(batches)), None
+
+    def append_once(self, batches: Sequence[TaskBatch], mark: ReturnMark) -> list[Appended] | None:
+        pieces = self._pieces(batches)
+        self._check_sizes(pieces)
+        return self._whole.append_once(batches, mark, partial(self._append, pieces, lists_of(batches)))
+
+    def takes_marks(self) -> bool:
+        if not self._takes_marks and self._has_results():
+            record = self.generation()
+            self._takes_marks = record is None or not 0 < record.ledger_version < MARKS_SINCE
+        return self._takes_marks
+
+    def finish_writes(self) -> None:
+        self._whole.finish_overdue()
+
+    def _append_apart(self, batches: Sequence[TaskBatch]) -> list[Appended]:
+        """Does ``append``, but not all or none."""
+        return self._append(self._pieces(batches), lists_of(batches))
+
+    def _pieces(self, batches: Sequence[TaskBatch]) -> list[Piece]:
+        pieces: list[Piece] = []
         with nothing_sent():
             for queue in dict.fromkeys(batch.queue for batch in batches):
                 topic = self._topics.of_queue(queue)
                 pieces += self._cut([batch for batch in batches if batch.queue == queue], topic)
+        return pieces
+
+    @nothing_sent()
+    def _is_one_batch(self, pieces: Sequence[Piece]) -> bool:
+        """Whether the tasks fit into one batch of Kafka, which a broker stores all or none."""
+        if len({(topic.name, partition) for topic, partition, _ in pieces}) > 1:
+            return False
+        (row,) = self._row_of_each_partition(pieces)
+        return self._sender.is_one_batch(row.messages, self._limit_of(pieces))
+
+    def _append_submit(self, pieces: Sequence[Piece], in_order: bool = False) -> list[Appended]:
         began_s = time.monotonic()
-        appended = self._append(pieces, lists_of(batches))
+        appended = self._append(pieces, in_order=in_order)
         if appended:
             partitions = pieces[0][0].partitions
             self.has_met_others = self._others.overlap(appended, partitions, began_s, time.monotonic())
@@ -217,20 +274,17 @@ class KafkaLog(LogDefaults):
         return self._append(pieces)
 
     def _append(
-        self, pieces: Sequence[tuple[Topic, int, TaskBatch]], lists: Sequence[TaskResult] = ()
+        self, pieces: Sequence[Piece], lists: Sequence[TaskResult] = (), in_order: bool = False
     ) -> list[Appended]:
         if not pieces:
             return []
-        topics = {topic.name: topic for topic, _, _ in pieces}
-        limit = min(map(self._limit, (self._topics.default, *topics.values())))
+        self._check_sizes(pieces)
+        limit = self._limit_of(pieces)
         rows: list[PartitionRecords] = []
         try:
-            for topic, _, piece in pieces:
-                if max(map(len, piece.bodies)) + options_bytes(piece) + RECORD_BYTES > limit:
-                    self._check_size(piece, [topic])
             if lists:
                 self.keep_lists(lists)
-            if any(piece.per for _, _, piece in pieces):
+            if in_order or any(piece.per for _, _, piece in pieces):
                 rows = self._row_of_each_partition(pieces)
                 self._sender.send_in_order(rows, limit)
             else:
@@ -238,12 +292,23 @@ class KafkaLog(LogDefaults):
         except LogUnusable as error:
             raise Unsent(str(error)) from error
         except (Unsent, UnknownAppend):
-            for name in topics:
-                self._topics.forget(name)  # the topic may have been deleted or changed
+            for topic, _, _ in pieces:
+                self._topics.forget(topic.name)  # the topic may have been deleted or changed
             raise
         return [appended for row in rows for appended in self._appended(row)]
 
-    def _cut(self, batches: Sequence[TaskBatch], topic: Topic) -> Iterator[tuple[Topic, int, TaskBatch]]:
+    def _limit_of(self, pieces: Sequence[Piece]) -> int:
+        topics = {topic.name: topic for topic, _, _ in pieces}
+        return min(map(self._limit, (self._topics.default, *topics.values())))
+
+    def _check_sizes(self, pieces: Sequence[Piece]) -> None:
+        limit = self._limit_of(pieces)
+        for topic, _, piece in pieces:
+            if max(map(len, piece.bodies)) + options_bytes(piece) + RECORD_BYTES > limit:
+                with nothing_sent():
+                    self._check_size(piece, [topic])
+
+    def _cut(self, batches: Sequence[TaskBatch], topic: Topic) -> Iterator[Piece]:
         turns = self._turns.get(topic.name)
         if turns is None or turns.partitions != topic.partitions:
             # Otherwise many clients that each submit one task would all use the same partition.
@@ -252,18 +317,14 @@ class KafkaLog(LogDefaults):
         for partition, piece in turns.rows(batches, wall_ms()):
             yield topic, partition, piece
 
-    def _rows(
-        self, pieces: Sequence[tuple[Topic, int, TaskBatch]], rows: list[PartitionRecords]
-    ) -> Iterator[PartitionRecords]:
+    def _rows(self, pieces: Sequence[Piece], rows: list[PartitionRecords]) -> Iterator[PartitionRecords]:
         """Yields the rows one after the other, so that each is encoded while earlier ones are being sent."""
         for topic, partition, piece in pieces:
             row = PartitionRecords(topic.name, partition, self._records(piece))
             rows.append(row)
             yield row
 
-    def _row_of_each_partition(
-        self, pieces: Sequence[tuple[Topic, int, TaskBatch]]
-    ) -> list[PartitionRecords]:
+    def _row_of_each_partition(self, pieces: Sequence[Piece]) -> list[PartitionRecords]:
         """The tasks are encoded when it is their turn."""
         together: dict[Place, list[TaskBatch]] = {}
         for topic, partition, piece in pieces:
@@ -527,6 +588,7 @@ class KafkaLog(LogDefaults):
 
     def heads(self) -> Iterator[bytes]:
         topics = [*self._topics.parked.values(), self._topics.delay, self._topics.of_results()]
+        topics += [each for each in self._topics.of_pending() if each not in topics]
         topics += [self._topics.of_runs()] if self._topics.has_runs else []
         places = [*self._places(), *((topic.name, at) for topic in topics for at in range(topic.partitions))]
         ends, lows = self._admin.ends(places), self._admin.lows(places)
@@ -571,38 +633,46 @@ class KafkaLog(LogDefaults):
     # --- results ------------------------------------------------------------------------------------------------
 
     def keep_results(self, results: Sequence[TaskResult]) -> None:
-        now_ms = wall_ms()
         with nothing_sent():
-            topic = self._kept()
             for each in results:
-                what = f"the result of task {id_text(each.id)}"
-                self._check_fit(what, len(each.text), [self._topics.of_results()], AGAIN_BYTES)
-        topic.add([ParkedTask(_RESULT, each.id, each.text, each.handler, now_ms) for each in results])
+                if not is_wrapped(each):
+                    what = f"the result of task {id_text(each.id)}"
+                    self._check_fit(what, len(each.text), [self._topics.of_results()], AGAIN_BYTES)
+            self._owned.keep(results)
 
     def kept_results(self, ids: Ids) -> list[TaskResult]:
-        return results_of(self._kept().find(ids))
+        return self._whole.results(ids)
 
     def old_results(self, ids: Ids, before_ms: int) -> list[TaskResult]:
-        return results_of(each for each in self._kept().find(ids) if each.at_ms < before_ms)
+        return [each.to_renew() for each in self._owned.find(ids) if each.at_ms < before_ms]
 
     def keep_lists(self, lists: Sequence[TaskResult]) -> None:
         """Stores lists of children, before the children. Raises Unsent or LogUnusable.
 
         Handlers must be able to submit, and tasks to be merged, without the topic of results. Nodes cannot read
         lists then, so tasks after flows wait."""
+        try:
+            if self._has_results():
+                self.keep_results(lists)
+        except UnknownAppend as error:
+            raise Unsent(str(error)) from error  # the tasks were not sent
+
+    def _has_results(self) -> bool:
+        """Whether there is a topic of results. Creates it if we may. Raises LogUnusable."""
         if time.monotonic() < self._no_lists_until:
-            return
+            return False
         try:
             self._kept()
         except Forbidden as error:
             if not self._no_lists_until:
-                _log.warning("no task can wait for a flow until a person has created this topic: %s", error)
+                _log.warning(
+                    "until a person has created this topic, handlers cannot hold back what they submit, and no "
+                    "task can wait for a flow: %s",
+                    error,
+                )
             self._no_lists_until = time.monotonic() + _NO_LISTS_S
-            return
-        try:
-            self.keep_results(lists)
-        except UnknownAppend as error:
-            raise Unsent(str(error)) from error  # the tasks were not sent
+            return False
+        return True
 
     def kept_lists(self, ids: Ids, before_ms: int = 0) -> list[TaskResult]:
         # A list that was stored again has several records, of which the newest comes last.
@@ -612,7 +682,7 @@ class KafkaLog(LogDefaults):
     def _kept(self) -> ParkedTopics:
         """Returns the store of results, which keeps them like parked tasks. It is made at the first use."""
         if self._results is None:
-            topics = {_RESULT: self._topics.of_results()}
+            topics = {RESULT: self._topics.of_results()}
             # A task after this one relies on the result, so all replicas must have it.
             sender = Sender(self.address, self._settings.with_all_acks(), self._send_timeout_ms)
             self._results = ParkedTopics(topics, self._admin, self._reader, sender, self.ring), sender

@@ -1,8 +1,8 @@
 """Names on Kafka: the log's URL, the names of topics, and our numbers for partitions.
 
 - A log is ``kafka://HOST:PORT[,HOST:PORT…][/PREFIX]``; its topics are ``PREFIX.q.QUEUE``, ``PREFIX.dead``,
-  ``PREFIX.suspect``, ``PREFIX.delay``, ``PREFIX.result``, ``PREFIX.run`` and ``PREFIX.cluster``, its consumer group
-  is ``PREFIX``.
+  ``PREFIX.suspect``, ``PREFIX.delay``, ``PREFIX.result``, ``PREFIX.run``, ``PREFIX.pending`` and
+  ``PREFIX.cluster``, its consumer group is ``PREFIX``.
 - A queue's name may have a colon, but a topic's may not. The topic of such a queue is ``PREFIX.qe.QUEUE``, with
   ``-3a`` for each colon and ``-2d`` for each hyphen. So no two queues have the same topic.
 - Kafka allows only one of the topics ``a.b`` and ``a_b``. The queue that comes second gets such an escaped name,
@@ -98,6 +98,7 @@ class Names:
         self.dead = f"{prefix}.dead"
         self.suspect = f"{prefix}.suspect"
         self.result = f"{prefix}.result"
+        self.pending = f"{prefix}.pending"
         self.run = f"{prefix}.run"
         self.cluster = f"{prefix}.cluster"
         self.delay = f"{prefix}.delay"

@@ -165,6 +165,13 @@ class Sender:
                 if not self._wait_for_all(producer, call):
                     return
 
+    def is_one_batch(self, messages: Iterable[dict[str, Any]], message_bytes_max: int) -> bool:
+        """Whether ``send_in_order`` would store these records of one partition all or none. Raises Unsent."""
+        self._ready(message_bytes_max)
+        batches = _in_batches(messages, self._batch_records, self._batch_bytes)
+        next(batches)
+        return next(batches, None) is None
+
     def send_each(self, records: Iterable[Mapping[str, Any]], message_bytes_max: int) -> None:
         """Like ``send``, but for records with headers. Each is given as the arguments of ``Producer.produce``."""
         with self._call(message_bytes_max) as (producer, call):

@@ -62,6 +62,12 @@ def result_topic_config() -> dict[str, str]:
     return compacted_topic_config() | kept
 
 
+PENDING_WISHES = dict.fromkeys(("segment.ms", "delete.retention.ms"), "600000") | {
+    "segment.bytes": str(100 << 20)
+}
+"""With these, Kafka soon compacts the topic of pending writes, which a new leader reads from its start."""
+
+
 def wished_config(
     needed: Mapping[str, str], replication: int, queue_bytes: int = QUEUE_BYTES
 ) -> dict[str, str]:

@@ -11,16 +11,18 @@ none: a node that wrote it late could replace a higher number, because Kafka has
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Iterable, Mapping
 
 from confluent_kafka import Message
 
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.kafka.admin import Admin, Collides
+from oncekeeper.log.kafka.admin import Admin, Collides, Forbidden, SettingsRefused
 from oncekeeper.log.kafka.names import PARTITIONS_MAX, QUEUE_DEFAULT, Names
 from oncekeeper.log.kafka.reader import Reader
 from oncekeeper.log.kafka.sender import Sender
 from oncekeeper.log.kafka.topic_rules import (
+    PENDING_WISHES,
     Demands,
     Topic,
     check_compacted_topic,
@@ -40,6 +42,7 @@ REPLICATION_DEFAULT = 3  # fewer if there are fewer brokers
 FORMAT = 1
 _FORMAT_KEY = b"format"
 _KEY = b"cluster_id"
+_ASK_AGAIN_S = 10.0  # how often a process asks for a topic that it may not create
 _NOT_KNOWN = "topic {}: was created, and is not known yet: try again"
 
 
@@ -52,6 +55,7 @@ class Topics:
         self._demands = demands
         self._known: dict[str, Topic] = {}
         self._of_queue: dict[str, Topic] = {}
+        self._no_pending_until = 0.0
         self.counts: dict[str, int] = {}
         """The number of partitions of each queue's topic when we last looked. It can only grow."""
 
@@ -156,18 +160,33 @@ class Topics:
             self._known[name] = topic
         return self._known[name]
 
+    def of_pending(self) -> list[Topic]:
+        """Returns the topics that may have pending writes, first the one for new ones. Creates that if we may."""
+        name = self._names.pending
+        if name not in self._known and time.monotonic() >= self._no_pending_until:
+            try:
+                topic = self._made(name, 1, compacted_topic_config(), PENDING_WISHES)
+            except (Forbidden, SettingsRefused):
+                self._no_pending_until = time.monotonic() + _ASK_AGAIN_S
+            else:
+                check_compacted_topic(topic, Demands())
+                self._known[name] = topic
+        return [self._known[each] for each in (name, self._names.suspect) if each in self._known]
+
     @property
     def has_runs(self) -> bool:
         return self._names.run in self._known or self._names.run in self._admin.topics()
 
-    def _made(self, name: str, partitions: int, config: Mapping[str, str]) -> Topic:
+    def _made(
+        self, name: str, partitions: int, config: Mapping[str, str], wishes: Mapping[str, str] = {}
+    ) -> Topic:
         found = self._admin.describe([name])
         if name not in found:
             replication = self.default.replication
             # A queue must not take larger tasks than the topics of delayed and parked tasks. These were made
             # together with the default queue's topic, so use its limit.
             wished = wished_config(config, replication, self.default.message_bytes_max)
-            self._admin.create(name, partitions, replication, config, wished)
+            self._admin.create(name, partitions, replication, config, {**wished, **wishes})
             found = self._admin.describe_new([name])
         if name not in found:
             raise LogUnusable(_NOT_KNOWN.format(name))
@@ -191,7 +210,7 @@ class Topics:
         names = self._names
         queues = sorted(self.of_queues())
         others = [names.dead, names.suspect, names.delay, names.cluster]
-        others += sorted({names.result, names.run} & self._admin.topics().keys())
+        others += sorted({names.result, names.run, names.pending} & self._admin.topics().keys())
         found = self._admin.describe([*queues, *others])
         causes: dict[str, list[str]] = {}
         for name, topic in found.items():
