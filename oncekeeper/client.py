@@ -431,8 +431,11 @@ class Client(TaskQueries):
         numbers: Numbers = []
         # Larger groups get no keys, because ``after`` could not name so many.
         keys_max = AFTER_MAX if block is None else block.keys_max
-        if owned is not None and route.needs_keys and not keys and len(bodies) <= keys_max:
-            keys, numbers = owned.keys_of(self, handler, bodies)
+        if owned is not None and not keys and len(bodies) <= keys_max:
+            if route.needs_keys:
+                keys, numbers = owned.keys_of(self, handler, bodies)
+            else:
+                keys, numbers = owned.former_keys(self, keeper, queue, handler, bodies)
         if ids is None and keys:
             ids = Ids(keys=tuple(keyed_id(queue, key) for key in keys))
         elif ids is None and owned is not None and route.is_held:

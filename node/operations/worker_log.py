@@ -108,6 +108,9 @@ class LogForWorkers:
                 return LogAnswer(known=tuple(await node.with_log(partial(_check, batches))))
             case calls.ReadResults():
                 return await node.with_log(partial(_page, call.ids, bool(queues)))
+            case calls.ReadLists():
+                lists = await node.with_log(lambda log: log.kept_lists(ids_of(call.ids)))
+                return LogAnswer(results=tuple((each.id, each.handler, each.text) for each in lists))
             case calls.ReadNotes():
                 await check_own(node, queues, {name.task for name in call.names})
                 return await node.with_log(partial(_page, [name.id for name in call.names], False))

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 import msgspec
@@ -173,6 +174,15 @@ def _own_children(parents: Iterable[TaskId], log: TaskLog) -> Children:
         except (msgspec.DecodeError, ValueError):
             unlisted.append(by_id[each.id])
     return Children(listed, unlisted)
+
+
+def keyed_children(parent: TaskId, log: TaskLog) -> set[bytes]:
+    """Returns the keyed and random ids in the lists of one task, as far as they can be read. Raises LogUnusable."""
+    found: set[bytes] = set()
+    for each in log.kept_lists(ids_of([list_id(parent)])):
+        with suppress(msgspec.DecodeError, ValueError):
+            found.update(parse_runs(_decode(each.text).ids).keys)
+    return found
 
 
 def mark_ids(parents: Iterable[TaskId]) -> dict[TaskId, TaskId]:

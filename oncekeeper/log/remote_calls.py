@@ -84,6 +84,12 @@ class ReadResults(_Call, tag="results"):
     ids: Annotated[list[CheckedId], Meta(max_length=ASKED_MAX)]
 
 
+class ReadLists(_Call, tag="lists"):
+    """Asks for lists of children, which have only ids. The answer has them as `results`."""
+
+    ids: Annotated[list[CheckedId], Meta(max_length=ASKED_MAX)]
+
+
 class ReadNotes(_Call, tag="notes"):
     """The answer has `results` for the first `read` names."""
 
@@ -145,6 +151,7 @@ LogCall = (
     | CheckTasks
     | KeepResults
     | ReadResults
+    | ReadLists
     | ReadNotes
     | FindHandlers
     | FindRunning

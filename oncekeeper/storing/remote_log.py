@@ -78,6 +78,12 @@ class _NodesLog(LogDefaults):
     def kept_results(self, ids: Ids) -> list[TaskResult]:
         return self._read_pages(calls.ReadResults, list(ids))
 
+    def kept_lists(self, ids: Ids) -> list[TaskResult]:
+        try:
+            return [TaskResult(*each) for each in self._read(calls.ReadLists(list(ids))).results]
+        except InvalidTask:  # a node of 0.3.0 or earlier lacks this call
+            return []
+
     def kept_notes(self, names: list[RecordName]) -> list[TaskResult]:
         """Does ``kept_results`` for notes. They have bodies of tasks, so the node must know whose they are."""
         return self._read_pages(calls.ReadNotes, names)

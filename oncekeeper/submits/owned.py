@@ -62,9 +62,10 @@ from itertools import count
 from typing import Any, NamedTuple, cast
 
 from oncekeeper.context import CurrentTask, Holding, Phase, attempt_of, running_task
-from oncekeeper.dedup.ids import Ids, TaskId, ids_of
+from oncekeeper.dedup.ids import Ids, TaskId, ids_of, keyed_id
 from oncekeeper.errors import AlreadyExecuted, LogUnusable, SubmitFailed, UnknownSubmit
 from oncekeeper.host import fork_safety
+from oncekeeper.log.children import keyed_children
 from oncekeeper.log.keys import known_keys
 from oncekeeper.log.port import UnknownAppend, Unsent
 from oncekeeper.message.envelope import TaskBatch
@@ -180,6 +181,9 @@ class OwnedTasks:
         self._by_id: dict[TaskId, Submit] | None = None  # made when the handler first asks about a task
         self._by_key: dict[bytes, tuple[Submit, TaskBatch]] = {}  # the tasks that got a key from the program
         self._existing: set[TaskId] = set()  # the tasks in _by_key that were submitted before
+        self._keyed_before: set[bytes] | None = (
+            None  # the keyed children of earlier attempts; None: not read yet
+        )
         self._notes = 0
         self._noting: OwnedStore | None = None  # a client of our own cluster
         self._stale_notes: list[int] = []  # of submits that were stored or dropped
@@ -268,6 +272,28 @@ class OwnedTasks:
                 numbered.append((numbers, number))
                 keys.append(f"{ours}/{digest}/{number}")
         return keys, numbered
+
+    def former_keys(
+        self, client: OwnedStore, keeper: OwnedStore, queue: str, handler: str, bodies: Sequence[bytes]
+    ) -> tuple[list[str], Numbers]:
+        """Does ``keys_of`` only if an attempt before an upgrade has stored some of these tasks with such keys.
+        With new ids they would run a second time."""
+        if self._keyed_before is None:
+            had_marks = keeper is client and keeper.with_log(lambda log: log.costs.has_index)
+            self._keyed_before = set() if had_marks else self._keyed_children(keeper)
+        if not self._keyed_before:
+            return [], []
+        keys, numbers = self.keys_of(client, handler, bodies)
+        if any(keyed_id(queue, key) in self._keyed_before for key in keys):
+            return keys, numbers
+        self.give_back([Submit(keeper, (), numbers)])
+        return [], []
+
+    def _keyed_children(self, keeper: OwnedStore) -> set[bytes]:
+        try:
+            return patiently(self.task, partial(keeper.with_log, partial(keyed_children, self.task.id)))
+        except LogUnusable as error:
+            raise SubmitFailed(f"nothing was stored: {error}") from error
 
     def ids_of(
         self,

@@ -6,17 +6,20 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from oncekeeper import App, Client, CurrentTask, GiveUp, Refused
 from oncekeeper.connection.discovery import role_token
 from oncekeeper.context import TaskHost, _current
-from oncekeeper.log.children import children_of
+from oncekeeper.log.children import child_of, children_of
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.raft.ledger.commands import AllocateIds
+from oncekeeper.submits.owned_records import digest_of
 from oncekeeper.worker import attempt_runner
 from oncekeeper.worker.attempt_runner import AttemptRunner
 from oncekeeper.worker.results import KeptResults
 from tests.support.http_node import TOKEN
+from tests.support.log_suite import keyed
 from tests.support.remote_log import LogNode, log_node
 
 
@@ -92,6 +95,18 @@ def test_the_check_decides_about_the_submits_of_a_dead_worker(
         runner.for_plain()(attempt(1), ())
     assert runner.check(attempt(1), ()) is took_effect
     assert node.bodies() == [b'{"n":1}', b'{"n":2}'] * took_effect
+
+
+def test_what_an_attempt_before_the_upgrade_has_stored_keeps_its_key(node: LogNode, client: Client) -> None:
+    key = f"{node.identity.cluster_id}/1/{digest_of('shop.charge', b'{}')}/1"
+    node.log.append([child_of(1, replace(keyed(key), handler="shop.charge", bodies=(b"{}",)))])
+
+    def order() -> None:
+        for body in (b'{"n":1}', b"{}", b"{}"):
+            client.store("shop.charge", [body])
+
+    runner_of(order).for_plain()(attempt(2), ())
+    assert node.bodies() == [b'{"n":1}', b"{}", b"{}"]
 
 
 def test_a_wrong_token_is_refused_although_the_worker_has_its_own(
