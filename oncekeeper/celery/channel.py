@@ -54,7 +54,7 @@ class CeleryChannel(base.StdChannel):
         # kombu passes the same ``properties`` when it repeats a publish. So the task gets the same key, and runs
         # once.
         properties.setdefault("delivery_tag", os.urandom(8).hex())
-        properties["priority"] = priority
+        properties["priority"] = priority or 0  # as on Redis, where a task may calculate with it
         message = Message(body, content_type=content_type, content_encoding=encoding, properties=properties)
         message.headers = headers  # not above, where kombu would decompress the body
         return message

@@ -311,6 +311,13 @@ def test_priorities_are_equal_or_differ_as_on_the_former_broker(app: Celery, opt
     assert [task.priority for task in sorted(stored(app), key=lambda task: task.keys)] == ours
 
 
+def test_a_task_without_a_priority_reads_it_as_zero(app: Celery):
+    app.send_task("add")
+    (task,) = stored(app)
+    message = message_of("add", msgspec.json.decode(task.bodies[0], type=CeleryCall), None)
+    assert (message.properties["priority"], task.priority) == (0, None)
+
+
 def test_a_priority_that_is_no_number_counts_as_none(app: Celery):
     app.send_task("add", priority="high")
     assert [task.priority for task in stored(app)] == [None]
