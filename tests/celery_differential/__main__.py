@@ -1,78 +1,40 @@
-"""Runs the scene that has the name of the current folder, and writes what it has seen to seen.json."""
+"""Draws cases for Celery's worker, and compares Redis with Oncekeeper. Exits with 1 if any case differs."""
 
+import argparse
 import json
-import os
-import traceback
+import sys
+import tempfile
+from collections import Counter
 from pathlib import Path
-from signal import SIGQUIT, SIGTERM
 
-from tests.celery_differential.application import SCENE
-from tests.celery_differential.commands import (
-    CONTROL,
-    answers,
-    changes_its_child,
-    keeps_order,
-    passes_tasks_that_poll,
-    runs_beat,
-    shuts_down,
-    sorts,
-)
-from tests.celery_differential.endings import CORE, IN_A_PROCESS, IN_ANY_POOL, ends
-from tests.celery_differential.observer import Observer
-
-ONE_BY_ONE = "-c 1 --prefetch-multiplier 1"
-MIXED = [(queue, priority) for priority in (3, 2, 0) for queue in (".a", "", ".b")]
-SCENES = {
-    "core": ("-c 1", CORE | {"answers": answers}),
-    "prefork": ("-c 1 -P prefork", IN_ANY_POOL),
-    "threads": ("-c 1 -P threads", IN_ANY_POOL | {"answers": answers}),
-    "solo": ("-P solo", IN_ANY_POOL | {"answers": answers}),
-    "kills": ("-c 1", IN_A_PROCESS),
-    "control": ("-c 2 -Q control,control.mail -l INFO -f log --pidfile worker.pid", CONTROL),
-    "limits": (
-        "-c 1 --max-tasks-per-child 3 --max-memory-per-child 250000 --time-limit 5",
-        {
-            "most tasks": changes_its_child("pid", "pid", "pid", "pid"),
-            "most memory": changes_its_child("grow", "pid"),
-            "time limit": ends("hang in C"),
-        },
-    ),
-    "order": (
-        "-c 1",
-        {how: keeps_order(how) for how in ("to an idle worker", "to a busy worker", "by a task")},
-    ),
-    "polls": ("-c 1", {"passes tasks that poll": passes_tasks_that_poll}),
-    "steps": (
-        f"{ONE_BY_ONE} -Q steps,steps.a",
-        {
-            "in one queue": sorts(*(("", each) for each in (9, 5, 4, 2, 1, None, 0, 20))),
-            "among queues": sorts(("", 5), ("", 5), (".a", 2), (".a", 2), ("", 0), ("", 0)),
-        },
-    ),
-    "ranks": (f"{ONE_BY_ONE} -Q ranks.b,ranks,ranks.a", {"by the order of -Q": sorts(*MIXED)}),
-    "sorted": (f"{ONE_BY_ONE} -Q sorted.b,sorted,sorted.a", {"by name": sorts(*MIXED)}),
-    "beat": ("-c 1 -B", {"runs beat": runs_beat}),
-    "warm": ("-c 1", {"SIGTERM": shuts_down(SIGTERM)}),
-    "told": ("-c 1", {"control shutdown": shuts_down("control", "late")}),
-    "cold": ("-c 1", {"SIGQUIT": shuts_down(SIGQUIT)}),
-    "cold-late": ("-c 1", {"SIGQUIT late": shuts_down(SIGQUIT, "late")}),
-}
+from tests.celery_differential.drawn.drawing import draw
+from tests.celery_differential.drawn.series import run_series, verdicts_in
 
 
-def main() -> None:
-    options, cases = SCENES[SCENE]
-    on = Observer(options)
-    try:
-        on.start()
-        for on.case, case in (cases | {"worker": Observer.stop}).items():
-            try:
-                case(on)
-            except Exception:  # noqa: BLE001 - the test reports it, and the other cases go on
-                on.see(error=traceback.format_exc(-3))
-    finally:
-        on.kill()
-    Path("seen.json").write_text(json.dumps(on.collect(), indent=1))
-    os._exit(0)  # a thread still listens to events
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.celery_differential", description=__doc__)
+    parser.add_argument("--seed", type=int, default=0, help="the first seed")
+    parser.add_argument("--seeds", type=int, default=1, help="how many seeds")
+    parser.add_argument("--only", type=int, nargs="+", help="these seeds instead")
+    parser.add_argument("--jobs", type=int, default=2, choices=(1, 2, 3), help="how many cases run at once")
+    parser.add_argument("--folder", type=Path, help="for the verdicts; seeds that have one there are skipped")
+    parser.add_argument("--show", action="store_true", help="print the cases, and run nothing")
+    options = parser.parse_args()
+    seeds = options.only or range(options.seed, options.seed + options.seeds)
+    if options.show:
+        print(json.dumps([draw(seed) for seed in seeds], indent=1))
+        return 0
+    folder = (options.folder or Path(tempfile.mkdtemp(prefix="celery-differential-"))).resolve()
+    run_series(sorted(set(seeds) - verdicts_in(folder).keys()), folder, options.jobs)
+    agreed = [
+        each for each in verdicts_in(folder).values() if each["seed"] in seeds and not each["differences"]
+    ]
+    for name in ("version", "pool", "place", "backend"):
+        print(name, dict(sorted(Counter(each[name] for each in agreed).items())))
+    print(
+        f"{len(agreed)} of {len(set(seeds))} cases agree. The verdicts and the files of the others are in {folder}"
+    )
+    return int(len(agreed) < len(set(seeds)))
 
 
-main()
+sys.exit(main())

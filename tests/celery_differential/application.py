@@ -25,7 +25,7 @@ def note(task_id, what, *details):
     else:
         place = "main" if threading.current_thread() is threading.main_thread() else "thread"
     with open("notes", "a") as file:
-        file.write(json.dumps([task_id, place, " ".join(map(str, (what, *details)))]) + "\n")
+        file.write(json.dumps([task_id, place, " ".join(map(str, (what, *details)))], default=str) + "\n")
 
 
 class Hooked(Task):

@@ -152,16 +152,16 @@ class Observer:
         self.seen["worker"].get("child", []).sort()  # there are several
         for event in list(self.events):
             kind = event["type"]
-            fields = (f"{name}={_steady(event[name])}" for name in _OF_EVENTS.split() if name in event)
+            fields = (f"{name}={steady(event[name])}" for name in _OF_EVENTS.split() if name in event)
             aspect = kind if kind in ("task-sent", "task-received") else "events"
             add(event.get("uuid", ""), aspect, " ".join((kind, *fields)))
         for task_id in self._sent:
             meta = app.backend.get_task_meta(task_id)
-            add(task_id, "state", f"{meta['status']} {_steady(repr(meta['result']))}")
+            add(task_id, "state", f"{meta['status']} {steady(repr(meta['result']))}")
         for seen in self.seen.values():
             seen.get("task-sent", []).sort()  # by several processes
         return self.seen
 
 
-def _steady(value: object) -> str:
+def steady(value: object) -> str:
     return re.sub(r"(Job:|'pid':) \d+", r"\1 N", str(value))

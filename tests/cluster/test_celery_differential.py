@@ -66,7 +66,7 @@ def observe(folder: Path, variables: dict[str, str]) -> dict[str, dict[str, Any]
     folder.mkdir(parents=True)
     path = os.pathsep.join(filter(None, (os.environ.get("PYTHONPATH"), str(ROOT))))
     env = os.environ | variables | {"PYTHONPATH": path}
-    run_program([sys.executable, "-m", "tests.celery_differential"], cwd=folder, env=env)
+    run_program([sys.executable, "-m", "tests.celery_differential.scenes"], cwd=folder, env=env)
     return json.loads((folder / "seen.json").read_text())
 
 

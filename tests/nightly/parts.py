@@ -39,6 +39,7 @@ def all_parts(files: list[str], first_seed: int) -> dict[str, str]:
         "oldest-kafka": f"ONCE_TEST_KAFKA=oldest {PYTEST} -m '' {on_kafka}",
         "other-postgres": "make postgres-tests",
         "celery-tests": "make celery-tests",
+        "celery-drawn": f"python -m tests.celery_differential --seed {first_seed} --seeds 25",
         "faults": 'make chaos CHAOS_REPORT="$NIGHTLY/chaos-$(date +%Y%m%d-%H%M%S)"',
         "new-examples": f"ONCE_TEST_NEW_EXAMPLES=1 {PYTEST} tests/unit tests/property",
         "fuzz": "make fuzz",
