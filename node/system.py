@@ -345,7 +345,7 @@ async def run_node(config: NodeConfig) -> int:
     raise_descriptor_limit()
     set_up_logging(config.node_id)
     os.environ["ONCEKEEPER_CLUSTER"] = str(config.cluster_dir)  # for handlers that submit
-    os.environ.update(variables_of_node(config.cluster_id, OwnNode()))
+    os.environ.update(variables_of_node(config.cluster_id, OwnNode(), config.data_dir))
     _log.info("node %s, pid %d, of cluster %s", config.node_id, os.getpid(), config.cluster_id)
     secret, tls = read_secret(config.cluster_dir), load_tls(config)
     node = Node(real_parts(config, secret, tls, umask))

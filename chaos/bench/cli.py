@@ -107,7 +107,7 @@ def bench(
     from oncekeeper.chaos.bench.live.cases import CASES
     from oncekeeper.chaos.bench.measure import BenchPlan
     from oncekeeper.chaos.bench.measure import quick as less
-    from oncekeeper.chaos.bench.run import ALONE, BUSY, CONTAINER, GROUPS, LIVE, REPLACED, run_bench
+    from oncekeeper.chaos.bench.run import ALONE, BUSY, CONTAINER, GROUPS, HISTORY, LIVE, REPLACED, run_bench
     from oncekeeper.chaos.local_kafka.trial import check_log
     from oncekeeper.node.cluster.directory import check_nodes
 
@@ -136,6 +136,8 @@ def bench(
         raise CliError(f"only={min(alone)} needs a cluster of its own: name no other group", BAD_USAGE)
     if CONTAINER in only and not log.startswith("postgres"):
         raise CliError(f"only={CONTAINER} needs --log postgresql://USER@HOST/DATABASE", BAD_USAGE)
+    if HISTORY in only and not log.startswith("kafka"):
+        raise CliError(f"only={HISTORY} needs --log kafka", BAD_USAGE)
     if BUSY in only and (log != "embedded" or encrypt):
         raise CliError(f"only={BUSY} takes neither --log nor --encrypt: choose with --system", BAD_USAGE)
     if dir is not None and dir.exists() and not dir.is_dir():

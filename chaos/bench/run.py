@@ -56,8 +56,9 @@ AGED = "aged"  # it has a cluster of its own
 STARVED = "starved"  # it takes minutes, and needs an empty log, so it runs only alone
 CONTAINER = "container"  # it needs PostgreSQL, and a schema without nodes, so it runs only alone
 BUSY = "busy"  # it takes minutes, and starts clusters and servers of its own, so it runs only alone
-ALONE = frozenset({STARVED, CONTAINER, BUSY})
-GROUPS = (LIVE, *ON_NODES, WORKERS, SEARCH, VALUES, STARVED, CONTAINER, BUSY, AGED, MEMORY)
+HISTORY = "history"  # it takes minutes, and needs a new log on Kafka, so it runs only alone
+ALONE = frozenset({STARVED, CONTAINER, BUSY, HISTORY})
+GROUPS = (LIVE, *ON_NODES, WORKERS, SEARCH, VALUES, STARVED, CONTAINER, BUSY, HISTORY, AGED, MEMORY)
 REPLACED = {
     "submit": "tasks",
     "duplicates": "tasks",
@@ -112,6 +113,10 @@ def _rows(plan: BenchPlan, groups: frozenset[str], report: Callable[[str], None]
         yield from _named(CONTAINER, container(plan))
     elif BUSY in groups:
         yield from _named(BUSY, busy(plan, report))
+    elif HISTORY in groups:
+        from oncekeeper.chaos.bench.history import history  # it needs Kafka's driver
+
+        yield from _named(HISTORY, history(plan, report))
     elif groups - {AGED, MEMORY}:
         yield from _rows_of_nodes(plan, groups, report)
     if AGED in groups:

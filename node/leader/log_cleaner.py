@@ -11,13 +11,12 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from functools import partial
 from typing import Final
 
 from attrs import define
 
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.port import RESULTS_KEPT_MS, ForgetfulLog, HostedLog, TaskLog, UnknownAppend, Unsent
+from oncekeeper.log.port import RESULTS_KEPT_MS, UnknownAppend, Unsent
 from oncekeeper.node.leader.key_keeper import results_kept_ms
 from oncekeeper.node.ports import Clock, LogPart
 from oncekeeper.raft.ledger.ledger import Ledger
@@ -59,11 +58,11 @@ class LogCleaner:
         now_ms, failure = self._clock.wall_ms(), ""
         try:
             if self._risks or self._turns % RISKS_TURNS == 0:
-                self._risks = await self._log.query(_risks)
+                self._risks = "; ".join(await self._log.query(lambda log: log.risks()))
             self._turns += 1
             await self._log.run(lambda log: log.retain(self._keep_ms, now_ms))
             if (kept_ms := results_kept_ms(self._ledger)) < RESULTS_KEPT_MS:
-                await self._log.run(partial(_drop_results, now_ms - kept_ms))
+                await self._log.run(lambda log: log.drop_results(now_ms - kept_ms))
         except (Unsent, UnknownAppend, LogUnusable) as error:
             self._failures += 1
             if self._failures > 1:  # A single one may be a restart of the server.
@@ -78,12 +77,3 @@ class LogCleaner:
         elif text != self._notes.get(NOTE):
             self._notes[NOTE] = text
             _log.warning("%s", text)
-
-
-def _drop_results(before_ms: int, log: TaskLog) -> None:
-    if isinstance(log, ForgetfulLog):
-        log.drop_results(before_ms)
-
-
-def _risks(log: TaskLog) -> str:
-    return "; ".join(log.risks()) if isinstance(log, HostedLog) else ""

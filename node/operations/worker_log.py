@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import islice
-from typing import assert_never, cast
+from typing import assert_never
 
 import msgspec
 from msgspec.structs import astuple
@@ -28,7 +28,6 @@ from oncekeeper.log.port import (
     LOADED_AT_ONCE,
     PAGE_BYTES,
     FirstResult,
-    NarrowLog,
     RecordName,
     ReturnMark,
     TaskLog,
@@ -223,8 +222,7 @@ def _describe(cluster_id: str, log: TaskLog) -> LogAnswer:
 
 
 def _check(batches: Sequence[TaskBatch], log: TaskLog) -> set[TaskId]:
-    if hasattr(log, "check_large"):
-        cast(NarrowLog, log).check_large(batches)
+    log.check_large(batches)
     return log.known(batches) or set()
 
 

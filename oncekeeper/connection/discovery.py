@@ -41,6 +41,8 @@ _HOME_VARIABLE = "_ONCEKEEPER_HOME"
 """A container tells its workers the cluster's id and URL. They must know the id also while the database is away."""
 _NODE_VARIABLE = "_ONCEKEEPER_NODE"
 """A node tells its workers the cluster's id, and a container also its address and token (``OwnNode``)."""
+_INDEX_VARIABLE = "_ONCEKEEPER_INDEXES"
+"""A node with a disk tells its workers where its indexes of the log are."""
 
 
 class NodeAddress(msgspec.Struct, frozen=True):
@@ -186,12 +188,16 @@ def _with_own_node(cluster: Cluster, environ: Mapping[str, str] | None) -> Clust
     cluster_id, *node = variable(_NODE_VARIABLE, environ).split(" ", 2)
     if not cluster_id or cluster_id != cluster.cluster_id:
         return cluster
-    return msgspec.structs.replace(cluster, own_node=OwnNode(*node))
+    log = cluster.log
+    if log is not None and (index_dir := variable(_INDEX_VARIABLE, environ)):
+        log = msgspec.structs.replace(log, index_dir=Path(index_dir))
+    return msgspec.structs.replace(cluster, own_node=OwnNode(*node), log=log)
 
 
-def variables_of_node(cluster_id: str, node: OwnNode) -> dict[str, str]:
+def variables_of_node(cluster_id: str, node: OwnNode, index_dir: Path | None = None) -> dict[str, str]:
     """Returns what a node adds to its environment, so that its workers find ``Cluster.own_node``."""
-    return {_NODE_VARIABLE: f"{cluster_id} {node.address} {node.token}"}
+    indexes = "" if index_dir is None else str(index_dir.absolute())
+    return {_NODE_VARIABLE: f"{cluster_id} {node.address} {node.token}", _INDEX_VARIABLE: indexes}
 
 
 def _by_database(url: str, environ: Mapping[str, str] | None) -> Cluster:

@@ -23,7 +23,6 @@ class LogDefaults:
         read_factor=10,
         reads_each_task=True,
         store_has_copies=True,
-        reads_all_results=True,
         has_index=False,
         writes_pages_apart=True,
         sure_body_bytes=SMALL_BODY_BYTES,
@@ -51,6 +50,18 @@ class LogDefaults:
     def commit_group(self, batches: Sequence[TaskBatch]) -> frozenset[str]:
         """Each queue may be stored apart, and refuse tasks while the others take them."""
         return frozenset(batch.queue for batch in batches)
+
+    def check_large(self, batches: Sequence[TaskBatch]) -> None:
+        """The log takes each body up to BODY_BYTES_MAX."""
+
+    def risks(self) -> list[str]:
+        return []
+
+    def queue_of(self, partition: int) -> str | None:
+        return None
+
+    def drop_results(self, before_ms: int) -> None:
+        """The log keeps them for the usual time."""
 
     def look_up(self, task_id: TaskId) -> list[Located] | None:
         return None

@@ -145,8 +145,6 @@ class Costs(msgspec.Struct, frozen=True, kw_only=True):
     """Whether a batch takes as long to read as its tasks would take one by one."""
     store_has_copies: bool = False
     """Whether the store of delayed tasks has copies of the messages, so that the partitions may lack them."""
-    reads_all_results: bool = False
-    """Whether the first call of ``kept_results`` reads the results of all tasks."""
     has_index: bool = True
     """Whether the log finds a task by its id without a search."""
     writes_pages_apart: bool = False
@@ -156,37 +154,12 @@ class Costs(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @runtime_checkable
-class LogByQueue(Protocol):
-    """A log in which each partition has tasks of only one queue."""
-
-    def queue_of(self, partition: int) -> str: ...
-
-
-@runtime_checkable
-class HostedLog(Protocol):
-    """A log whose settings other people can change while it is in use."""
-
-    def risks(self) -> list[str]:
-        """Says, for people, which settings or missing rights put tasks at risk. Raises LogUnusable."""
-        ...
-
-
-@runtime_checkable
 class NarrowLog(Protocol):
     """A log whose limit for bodies may be lower than BODY_BYTES_MAX."""
 
     def check_large(self, batches: Sequence[TaskBatch]) -> None:
         """Call this before accepting new tasks, if a body has more than SMALL_BODY_BYTES. Raises TooLarge if
         the log could not store, delay and park them, and Unsent or LogUnusable if it cannot now."""
-        ...
-
-
-@runtime_checkable
-class ForgetfulLog(Protocol):
-    """A log that can delete results before RESULTS_KEPT_MS have passed."""
-
-    def drop_results(self, before_ms: int) -> None:
-        """Deletes the results that were stored before this time."""
         ...
 
 
@@ -252,6 +225,11 @@ class TaskLog(Protocol):
         """Submits with equal answers can share an append: if the log refuses one, it would refuse the others."""
         ...
 
+    def check_large(self, batches: Sequence[TaskBatch]) -> None:
+        """Call this before accepting new tasks, if a body has more than SMALL_BODY_BYTES. Raises TooLarge if
+        the log could not store, delay and park them, and Unsent or LogUnusable if it cannot now."""
+        ...
+
     def append_to(self, batches: Sequence[tuple[int, TaskBatch]]) -> list[Appended]:
         """Does ``append``, and stores each batch in the given partition."""
         ...
@@ -264,6 +242,10 @@ class TaskLog(Protocol):
         there is any. If the first ``base`` is above ``offset``, retention has deleted the tasks in between. A log
         that nodes read on their event loop (all logs except remote ones) also ends after READ_ITEMS_MAX batches.
         """
+        ...
+
+    def queue_of(self, partition: int) -> str | None:
+        """Returns the queue of a partition that ``ends`` has named; None if partitions have tasks of all queues."""
         ...
 
     def ends(self) -> dict[int, int]:
@@ -343,6 +325,11 @@ class TaskLog(Protocol):
         """Returns the results of these tasks that were stored before this time."""
         ...
 
+    def drop_results(self, before_ms: int) -> None:
+        """Deletes the results and lists that were stored before this time, although RESULTS_KEPT_MS have not
+        passed."""
+        ...
+
     def keep_lists(self, lists: Sequence[TaskResult]) -> None:
         """Stores lists of children (children.py) durably, for RESULTS_KEPT_MS from now. None replaces another."""
         ...
@@ -367,6 +354,11 @@ class TaskLog(Protocol):
 
     def heads(self) -> Iterator[bytes]:
         """Yields the first bytes of each text in the log. They name the key that encrypts the text, if any."""
+        ...
+
+    def risks(self) -> list[str]:
+        """Says, for people, which settings or missing rights put tasks at risk. Others may change those at any
+        time."""
         ...
 
     def retain(self, keep_ms: int, now_ms: int) -> int:

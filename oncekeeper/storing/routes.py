@@ -20,7 +20,7 @@ from oncekeeper.host import fork_safety
 from oncekeeper.host.systems import IS_LINUX
 from oncekeeper.log.group_commit import Outcome
 from oncekeeper.log.plugins import LogPlugin
-from oncekeeper.log.port import NarrowLog, TaskLog, TooLarge, UnknownAppend, Unsent
+from oncekeeper.log.port import TaskLog, TooLarge, UnknownAppend, Unsent
 from oncekeeper.message.envelope import TaskBatch, ids_in
 from oncekeeper.storing.committer import Committer
 from oncekeeper.storing.log_handle import LogHandle
@@ -66,7 +66,7 @@ class ClientRoutes:
         if self.log is None or self.log.is_file:
             return
         try:
-            self.log.use(lambda log: log.check_large(batches) if isinstance(log, NarrowLog) else None)
+            self.log.use(lambda log: log.check_large(batches))
         except TooLarge as error:
             raise InvalidTask("body", str(error)) from error
         except (Unsent, LogUnusable) as error:

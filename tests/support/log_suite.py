@@ -564,8 +564,8 @@ def test_histories_outlast_results_and_are_listed_until_they_are_dropped(log: Ta
     runs, summaries = runs_of(log), [summary_of(str(at), b"%d" % at, 1, NOW_MS + at // 2) for at in range(5)]
     runs.append_pages([PageWrite(page_of(at, b"page"), each) for at, each in enumerate(summaries)])
     log.keep_results([TaskResult(1, "shop.a", b"1")])
-    if hasattr(log, "drop_results"):
-        log.drop_results(1 << 60)
+    log.drop_results(1 << 60)
+    assert log.kept_results(Ids(((1, 1),))) == []
     assert log.parked("dead", 0, 9) == []
     for newest_first, order in ((True, lambda each: (-each.at_ms, each.id)), (False, lambda each: each.id)):
         listed, cursor = [], SummaryCursor()

@@ -8,7 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from oncekeeper.log.pages import Entry, PageCursor, PartitionCursor, StoreCursor
-from oncekeeper.log.port import PAGE_BYTES, Fetched, LogByQueue, TaskLog
+from oncekeeper.log.port import PAGE_BYTES, Fetched, TaskLog
 
 PAGE_TASKS = 1_024  # the event loop finds the value of each
 PAGE_ROWS = 16
@@ -48,9 +48,9 @@ class StraySearch(msgspec.Struct, frozen=True):
     def _planned(self, log: TaskLog) -> StraySearch:
         # A position passes a task only when it has a row. So the positions are read first, and the store last.
         committed = log.committed()
-        ends = log.ends()
-        if isinstance(log, LogByQueue):
-            ends = {at: end for at, end in ends.items() if log.queue_of(at) in self.queues.values()}
+        ends = {
+            at: end for at, end in log.ends().items() if log.queue_of(at) in (None, *self.queues.values())
+        }
         cursors: list[PageCursor[list[Entry]]] = []
         for partition, end in ends.items():
             if (offset := self.ends.get(partition, committed.get(partition, 0))) < end:

@@ -16,7 +16,7 @@ import msgspec
 
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.delay_port import WHEN_ADMITTED_MS, WHEN_EXECUTED_MS, when_resumed
-from oncekeeper.log.port import LogByQueue, TaskLog
+from oncekeeper.log.port import TaskLog
 from oncekeeper.node.api import NodeApi, PartitionStatus, cache_of
 from oncekeeper.node.views.counts.census import Budget, Census, take_census
 from oncekeeper.node.views.task.state import Reason, ShownState
@@ -66,7 +66,7 @@ def positions_of(log: TaskLog) -> Positions:
     log's thread."""
     stored, untimed = log.delays.counts(), log.delays.paused_counts()
     ends = log.ends()
-    queues = {number: log.queue_of(number) for number in ends} if isinstance(log, LogByQueue) else {}
+    queues = {number: queue for number in ends if (queue := log.queue_of(number)) is not None}
     return Positions(ends, log.committed(), stored, untimed, queues)
 
 

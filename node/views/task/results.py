@@ -103,9 +103,7 @@ async def find_result(node: NodeApi, task_id: TaskId) -> FoundResult:
 
 
 def _kept_result(log: TaskLog, task_id: TaskId) -> bytes | None:
-    """Returns the result that the log keeps for later tasks. None if it would have to read all results."""
-    if log.costs.reads_all_results:
-        return None
+    """Returns the result that the log keeps for later tasks."""
     return next((each.text for each in log.kept_results(ids_of([task_id])) if not is_note(each)), None)
 
 

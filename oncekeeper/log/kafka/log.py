@@ -25,6 +25,8 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain, compress
+from pathlib import Path
+from typing import TypeVar
 
 from attrs import define, field
 
@@ -38,11 +40,13 @@ from oncekeeper.log.kafka.admin import Admin, Forbidden, Place
 from oncekeeper.log.kafka.delay_follower import DelayFollower
 from oncekeeper.log.kafka.delays import KafkaDelays
 from oncekeeper.log.kafka.generation import GenerationRecords
+from oncekeeper.log.kafka.kept_topic import KeptTopic
 from oncekeeper.log.kafka.names import KafkaAddress, Names, parse_url
 from oncekeeper.log.kafka.owned_results import RESULT, OwnedResults, is_wrapped
 from oncekeeper.log.kafka.parked import ParkedTopics
 from oncekeeper.log.kafka.pending_topic import PendingTopic
 from oncekeeper.log.kafka.reader import Passed, Reader
+from oncekeeper.log.kafka.record_index import index_file
 from oncekeeper.log.kafka.records import items, messages
 from oncekeeper.log.kafka.runs import RunTopic
 from oncekeeper.log.kafka.sender import SEND_TIMEOUT_MS, PartitionRecords, Sender, nothing_sent
@@ -55,6 +59,7 @@ from oncekeeper.log.kafka.sizes import (
     largest,
     options_bytes,
 )
+from oncekeeper.log.kafka.spreading import SPREAD_SINCE, Spreading
 from oncekeeper.log.kafka.topic_rules import Demands, Topic
 from oncekeeper.log.kafka.topics import Topics, claim
 from oncekeeper.log.kafka.whole_writes import WholeWrites
@@ -87,6 +92,8 @@ _NO_LISTS_S = 10.0  # how often a process asks for the topic of results that it 
 
 Piece = tuple[Topic, int, TaskBatch]  # tasks for one partition
 
+Kept = TypeVar("Kept", bound=KeptTopic)
+
 _log = logging.getLogger("oncekeeper.kafka")
 
 
@@ -100,12 +107,13 @@ def open_kafka(
     settings: KafkaSettings | Mapping[str, str] | None = None,
     send_timeout_ms: int = SEND_TIMEOUT_MS,
     ring: KeyRing = NO_KEYS,
+    index_dir: Path | None = None,
 ) -> KafkaLog:
     """Opens the log at ``url`` (``kafka://HOST:PORT[,…][/PREFIX]``). Raises LogUnusable with the reason.
 
     With ``create``, missing topics are created, with ``partitions`` (default 12) and ``replication`` (default 3, or
     the number of brokers if that is less). Existing topics must have at least as many. A send fails after
-    ``send_timeout_ms``.
+    ``send_timeout_ms``. ``index_dir`` has the indexes of a node on this machine (kept_topic.py).
     """
     address = parse_url(url)
     names = Names(address.prefix)
@@ -118,7 +126,7 @@ def open_kafka(
     admin.connect()
     topics = Topics(admin, names, Demands(partitions, replication))
     topics.open(create)
-    log = KafkaLog(address, given, admin, topics, names, send_timeout_ms, ring)
+    log = KafkaLog(address, given, admin, topics, names, send_timeout_ms, ring, index_dir)
     if cluster_id is not None:
         try:
             claim(admin, log._reader(), log._sender, topics.cluster, cluster_id, create)
@@ -142,11 +150,12 @@ class KafkaLog(LogDefaults):
     names: Names
     _send_timeout_ms: int
     ring: KeyRing
+    _index_dir: Path | None
 
     _delays: KafkaDelays | None = field(default=None, init=False)
     _a_reader: Reader | None = field(default=None, init=False)
-    _results: tuple[ParkedTopics, Sender] | None = field(default=None, init=False)
-    _runs: tuple[RunTopic, Sender] | None = field(default=None, init=False)
+    _results: KeptTopic | None = field(default=None, init=False)
+    _runs: RunTopic | None = field(default=None, init=False)
     _no_lists_until: float = field(default=0.0, init=False)
     _turns: dict[str, Turns] = field(factory=dict, init=False)
     """By the name of the topic."""
@@ -159,6 +168,7 @@ class KafkaLog(LogDefaults):
     def __attrs_post_init__(self) -> None:
         self._sender = Sender(self.address, self._settings, self._send_timeout_ms)
         self._generation = GenerationRecords(self._admin, self._sender)
+        self._topics.may_spread = self._may_spread
         self._parked = ParkedTopics(self._topics.parked, self._admin, self._reader, self._sender, self.ring)
         self._owned = OwnedResults(self._kept, lambda: self._limit(self._topics.of_results()))
         pending = PendingTopic(
@@ -183,7 +193,7 @@ class KafkaLog(LogDefaults):
             self._a_reader.close()
             self._a_reader = None
         self._parked.close()
-        for part in (*(self._results or ()), *(self._runs or ())):
+        for part in filter(None, (self._results, self._runs)):
             part.close()
         self._results = self._runs = None
         if self._delays is not None:
@@ -355,7 +365,7 @@ class KafkaLog(LogDefaults):
         return min(topic.message_bytes_max, int(ours) if ours else 1_000_000_000)
 
     def check_large(self, batches: Sequence[TaskBatch]) -> None:
-        """See ``NarrowLog.check_large``."""
+        """See ``TaskLog.check_large``."""
         for batch in batches:
             queue = self._topics.of_queue(batch.queue)
             self._check_size(batch, [queue], AGAIN_BYTES)
@@ -679,14 +689,32 @@ class KafkaLog(LogDefaults):
         found = {(each.id, each.message): each for each in self._kept().find(ids, also_older=True)}.values()
         return lists_before(found, before_ms)
 
-    def _kept(self) -> ParkedTopics:
-        """Returns the store of results, which keeps them like parked tasks. It is made at the first use."""
+    def drop_results(self, before_ms: int) -> None:
+        with nothing_sent():
+            kept = self._kept() if self.names.result in self._admin.topics() else None
+        if kept is not None:
+            kept.drop_before(before_ms)
+
+    def _kept(self) -> KeptTopic:
+        """Returns the store of results. It is made at the first use."""
         if self._results is None:
-            topics = {RESULT: self._topics.of_results()}
-            # A task after this one relies on the result, so all replicas must have it.
-            sender = Sender(self.address, self._settings.with_all_acks(), self._send_timeout_ms)
-            self._results = ParkedTopics(topics, self._admin, self._reader, sender, self.ring), sender
-        return self._results[0]
+            self._results = self._open_kept(KeptTopic, RESULT, self._topics.of_results())
+        return self._results
+
+    def _open_kept(self, store: type[Kept], kind: str, topic: Topic) -> Kept:
+        # Other tasks rely on these records, so all replicas must have them.
+        sender = Sender(self.address, self._settings.with_all_acks(), self._send_timeout_ms)
+        try:
+            partitions = Spreading(self._topics, self._admin, self._reader).partitions(topic, sender)
+        except LogUnusable:
+            sender.close()
+            raise
+        file = None if self._index_dir is None else index_file(self._index_dir, topic.name)
+        return store(kind, topic, partitions, self._admin, self._reader, sender, self.ring, file)
+
+    def _may_spread(self) -> bool:
+        record = self.generation()
+        return record is None or not 0 < record.ledger_version < SPREAD_SINCE
 
     # --- the histories of workflows -----------------------------------------------------------------------------
 
@@ -710,11 +738,11 @@ class KafkaLog(LogDefaults):
         return self._run_topic().summaries(after, limit, newest_first) if self._topics.has_runs else []
 
     def drop_run_records(self, ids: Sequence[bytes]) -> None:
-        self._run_topic().erase(ids)
+        with nothing_sent():
+            topic = self._run_topic()
+        topic.erase(ids)
 
     def _run_topic(self) -> RunTopic:
         if self._runs is None:
-            topics = {RUN_KIND: self._topics.of_runs()}
-            sender = Sender(self.address, self._settings.with_all_acks(), self._send_timeout_ms)
-            self._runs = RunTopic(topics, self._admin, self._reader, sender, self.ring), sender
-        return self._runs[0]
+            self._runs = self._open_kept(RunTopic, RUN_KIND, self._topics.of_runs())
+        return self._runs

@@ -91,12 +91,8 @@ class ParkedTopics:
         # still there, but the newer ones count.
         self._send(self._records(tasks) + self._tombstones(replaced))
 
-    def add(self, tasks: Sequence[ParkedTask]) -> None:
-        """Does ``put`` without tombstones for older records, and so without reading the topics."""
-        self._send(self._records(seal_parked(self._ring, tasks)))
-
     def _records(self, tasks: Sequence[ParkedTask]) -> list[dict[str, Any]]:
-        return [_record(self._topics[task.kind].name, task) for task in tasks]
+        return [record_of(self._topics[task.kind].name, task, 0) for task in tasks]
 
     def drop(self, tasks: Sequence[ParkedTask]) -> None:
         if not tasks:
@@ -156,8 +152,8 @@ class ParkedTopics:
 
         return self._with_index(ask)
 
-    def find(self, ids: Ids, also_older: bool = False) -> list[ParkedTask]:
-        rest = f"{'' if also_older else _YOUNGEST} ORDER BY id, kind, offset"
+    def find(self, ids: Ids) -> list[ParkedTask]:
+        rest = f"{_YOUNGEST} ORDER BY id, kind, offset"
         columns = "SELECT kind, id, message, reason, at_ms FROM alive a WHERE id"
 
         def ask(database: sqlite3.Connection) -> list[ParkedTask]:
@@ -240,16 +236,22 @@ def key_of(task: ParkedTask) -> bytes:
     return f"{task.kind}/{id_text(task.id)}/{digest.hexdigest()}".encode()
 
 
-def _record(topic: str, task: ParkedTask) -> dict[str, Any]:
+def record_of(topic: str, task: ParkedTask, partition: int) -> dict[str, Any]:
     headers = [
         ("reason", task.reason.encode(errors="replace")),
         ("at_ms", str(task.at_ms).encode()),
         ("id", id_text(task.id).encode()),
     ]
-    return {"topic": topic, "partition": 0, "key": key_of(task), "value": task.message, "headers": headers}
+    return {
+        "topic": topic,
+        "partition": partition,
+        "key": key_of(task),
+        "value": task.message,
+        "headers": headers,
+    }
 
 
-def _parked_of(kind: str, record: Message) -> ParkedTask | None:
+def parked_of(kind: str, record: Message) -> ParkedTask | None:
     """Returns None for a record that was not written by Oncekeeper."""
     headers: Any = record.headers() or []
     found = {name: value for name, value in headers if isinstance(value, bytes)}
@@ -267,7 +269,7 @@ def _take_in(database: sqlite3.Connection, kind: str, low: int, records: Sequenc
         if key is None:
             continue
         database.execute("DELETE FROM alive WHERE kind = ? AND key = ?", (kind, key))
-        task = _parked_of(kind, record) if record.value() is not None else None
+        task = parked_of(kind, record) if record.value() is not None else None
         if task is not None:
             row = (kind, record.offset(), task.id, key, task.message, task.reason, task.at_ms)
             database.execute("INSERT INTO alive VALUES (?, ?, ?, ?, ?, ?, ?)", row)

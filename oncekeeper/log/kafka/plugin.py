@@ -11,6 +11,7 @@ from oncekeeper.log.kafka.admin import Admin, Forbidden
 from oncekeeper.log.kafka.consumer import NEW, NO_NEW_GROUPS
 from oncekeeper.log.kafka.delay_follower import DelayFollower
 from oncekeeper.log.kafka.group import Group
+from oncekeeper.log.kafka.index_keeper import IndexKeeper
 from oncekeeper.log.kafka.log import KafkaLog, open_kafka
 from oncekeeper.log.kafka.names import Names, parse_url
 from oncekeeper.log.kafka.settings import KafkaSettings, load
@@ -24,6 +25,22 @@ GONE_S = 50.0
 """How long the broker may count a killed node as a member of the group."""
 # These variables are settings of the node (node/cluster/settings.py), not of the client library.
 _NODES_OWN = {"ONCEKEEPER_KAFKA_REPLICATION", "ONCEKEEPER_KAFKA_PROTOCOL"}
+
+
+class _NodeFollower(DelayFollower):
+    """Also keeps the indexes of results and histories, beside that of the delayed tasks."""
+
+    _keeper: IndexKeeper | None = None
+
+    def start(self) -> None:
+        super().start()
+        self._keeper = IndexKeeper(self._address, self._settings, self.file.parent)
+        self._keeper.start()
+
+    def close(self, timeout_s: float = 10.0) -> None:
+        if self._keeper is not None:
+            self._keeper.close()
+        super().close(timeout_s)
 
 
 class KafkaPlugin:
@@ -53,19 +70,20 @@ class KafkaPlugin:
             replication=address.replication or None,
             settings=_settings(address),
             ring=ring_of(address),
+            index_dir=address.index_dir,
         )
         if is_first:
             _check_group(log)
         return log
 
     def delays(self, address: LogAddress) -> DelayFollower:
-        """Returns the follower that keeps the index of delayed tasks. It is not started yet."""
+        """Returns the follower that keeps the node's indexes. It is not started yet."""
         assert address.index_dir is not None, "each node has a directory for indexes"
         address.index_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         brokers = parse_url(address.url)
         file = address.index_dir / "delays.db"
         names = Names(brokers.prefix)
-        return DelayFollower(brokers, _settings(address), names, address.cluster_id, file, ring_of(address))
+        return _NodeFollower(brokers, _settings(address), names, address.cluster_id, file, ring_of(address))
 
     def group(self, address: LogAddress) -> Group:
         brokers = parse_url(address.url)

@@ -163,19 +163,23 @@ class Reader:
                     self._end = record.offset()
                     self._rest()
 
-    def scan(self, places: Mapping[Place, int]) -> Iterator[list[Message]]:
+    def scan(
+        self, places: Mapping[Place, int], ends: Mapping[Place, int] | None = None
+    ) -> Iterator[list[Message]]:
         """Yields all records of these partitions, from the given offsets to the ends. Records of different
-        partitions are mixed."""
+        partitions are mixed. With ``ends`` it reads at least up to these offsets, and does not wait for more."""
         self._place = None
         self._assign(places)
         left = set(places)
         while left:
             found = []
             for record in self._fetch(time.monotonic() + READ_S):
-                if record.error() is None:
+                if is_record := record.error() is None:
                     found.append(record)
-                else:
-                    left.discard((record.topic() or "", record.partition() or 0))
+                if ends is not None or not is_record:
+                    place = record.topic() or "", record.partition() or 0
+                    if ends is None or (record.offset() or 0) + is_record >= ends[place]:
+                        left.discard(place)
             yield found
         self._rest()
 

@@ -1,25 +1,28 @@
 """The histories of workflow runs on Kafka (oncekeeper/log/run_port.py), in the compacted topic ``PREFIX.run``.
 
-They are stored like parked tasks, so each record has a key of its own, and compaction removes only what has a
-tombstone. Kafka has no compare-and-set, but the topic has one partition. So a writer sends its page, and then reads
-the topic: of all records with one id, the first is the page. Of all summaries of a run, the one that has seen the
-most pages counts.
+They are stored like results (kept_topic.py), so each record has a key of its own, and compaction removes only
+what has a tombstone.
+
+Kafka has no compare-and-set, but all records of an id are in one partition. So a writer sends its page, and then
+reads that partition: of all records with one id, the first is the page. Of all summaries of a run, the one that has
+seen the most pages counts.
 """
 
 from __future__ import annotations
 
 import os
-import sqlite3
 from collections.abc import Sequence
+from typing import cast
 
 from msgspec.structs import replace
 
+from oncekeeper.dedup.ids import Ids
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.kafka.parked import ParkedTopics
+from oncekeeper.log.kafka.kept_topic import KeptTopic
+from oncekeeper.log.kafka.record_index import IndexedRecord
 from oncekeeper.log.kafka.sender import nothing_sent
-from oncekeeper.log.port import ParkedTask, UnknownAppend
+from oncekeeper.log.port import UnknownAppend
 from oncekeeper.log.run_port import (
-    RUN_KIND,
     HistoryRecord,
     PageWrite,
     SummaryCursor,
@@ -28,11 +31,11 @@ from oncekeeper.log.run_port import (
 )
 from oncekeeper.log.sealed_parking import open_parked
 
-_Copies = list[tuple[bytes, HistoryRecord]]
-"""The records with one id, each with its key in the topic. The one that counts is the first."""
+_Copies = list[tuple[IndexedRecord, HistoryRecord]]
+"""The records with one id, each as it is stored and as it is read. The one that counts is the first."""
 
 
-class RunTopic(ParkedTopics):
+class RunTopic(KeptTopic):
     def put_pages(self, writes: Sequence[PageWrite]) -> list[bool]:
         """Stores the pages and the summaries. Returns for each write whether its page is the one that counts."""
         pages = [each.page for each in writes if each.page is not None]
@@ -45,7 +48,7 @@ class RunTopic(ParkedTopics):
             if new := [each for each in summaries if each is not None]:
                 self.add([each.as_parked for each in new])
                 self._erase(
-                    [copy for copies in self._copies([each.id for each in new]) for copy in copies[1:]]
+                    [old for copies in self._copies([each.id for each in new]) for old, _ in copies[1:]]
                 )
         except LogUnusable as error:
             raise UnknownAppend(str(error)) from error
@@ -55,29 +58,35 @@ class RunTopic(ParkedTopics):
         return [copies[0][1] for copies in self._copies(ids) if copies] if ids else []
 
     def summaries(self, after: SummaryCursor, limit: int, newest_first: bool) -> list[HistoryRecord]:
+        listed: list[HistoryRecord] = []
+        # The index may name runs that were deleted a moment ago, so one page of it may not be enough.
+        while len(listed) < limit and (page := self._cursors(after, limit - len(listed), newest_first)):
+            ages = {each.id: each.at_ms for each in page}
+            records = self.records(list(ages))
+            listed += (each for each in records if not newest_first or each.at_ms == ages[each.id])
+            after = page[-1]
+        return listed
+
+    def _cursors(self, after: SummaryCursor, limit: int, newest_first: bool) -> list[SummaryCursor]:
         clause, values = summaries_clause(after, newest_first)
-        query = f"SELECT DISTINCT id, at_ms FROM alive WHERE {clause} LIMIT ?"
-        rows = self._with_index(lambda database: database.execute(query, (*values, limit)).fetchall())
-        return self.records([each for each, _ in rows])
+        found = self._select(
+            range(self._partitions), [(f"{clause} LIMIT ?", (*values, limit))], with_messages=False
+        )
+        cursors = (SummaryCursor(cast(bytes, each.id), each.at_ms) for some in found for each in some)
+        return sorted(cursors, key=lambda each: (-each.at_ms * newest_first, each.id))[:limit]
 
     def erase(self, ids: Sequence[bytes]) -> None:
+        """Deletes these pages and summaries, in this order."""
         # The record that counts goes last, so that no other one takes its place for a moment.
         with nothing_sent():
-            copies = [copy for each in self._copies(ids) for copy in reversed(each)]
-        self._erase(copies)
-
-    def _erase(self, copies: _Copies) -> None:
-        if copies:
-            self._send(self._tombstones((RUN_KIND, key) for key, _ in copies))
+            records = [record for copies in self._copies(ids) for record, _ in reversed(copies)]
+        self._erase_in_order(records)
 
     def _copies(self, ids: Sequence[bytes]) -> list[_Copies]:
-        query = "SELECT key, kind, id, message, reason, at_ms FROM alive WHERE id = ? ORDER BY offset"
+        by_id = self._records_of(Ids(keys=tuple(ids)))
 
-        def of_one(database: sqlite3.Connection, record_id: bytes) -> _Copies:
-            rows = database.execute(query, (record_id,)).fetchall()
-            records = records_of(open_parked(self._ring, ParkedTask(*row[1:])) for row in rows)
-            return sorted(
-                zip((row[0] for row in rows), records, strict=True), key=lambda copy: -copy[1].pages
-            )
+        def of_one(stored: Sequence[IndexedRecord]) -> _Copies:
+            records = records_of(open_parked(self._ring, self._task(each)) for each in stored)
+            return sorted(zip(stored, records, strict=True), key=lambda copy: -copy[1].pages)
 
-        return self._with_index(lambda database: [of_one(database, each) for each in ids])
+        return [of_one(by_id.get(each, ())) for each in ids]

@@ -147,6 +147,11 @@ def check_compacted_topic(topic: Topic, demands: Demands) -> None:
     _check_replicas_and_rights(topic, demands)
 
 
+def check_run_topic(topic: Topic) -> None:
+    _check_compacts(topic, "the histories of open runs would be lost")
+    _check_replicas_and_rights(topic, Demands())
+
+
 def check_delay_topic(topic: Topic, tasks: Topic, demands: Demands) -> None:
     """Like ``check_task_topic``, for the topic of delayed tasks. ``tasks`` is the topic of the default queue."""
     _check_compacts(topic, "what waits for longer than it is kept would be lost")

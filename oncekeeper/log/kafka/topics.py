@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from confluent_kafka import Message
 
@@ -27,6 +27,7 @@ from oncekeeper.log.kafka.topic_rules import (
     Topic,
     check_compacted_topic,
     check_delay_topic,
+    check_run_topic,
     check_task_topic,
     compacted_topic_config,
     result_topic_config,
@@ -56,6 +57,8 @@ class Topics:
         self._known: dict[str, Topic] = {}
         self._of_queue: dict[str, Topic] = {}
         self._no_pending_until = 0.0
+        self.may_spread: Callable[[], bool] = lambda: False
+        """Whether all nodes know that results and histories may have several partitions (spreading.py)."""
         self.counts: dict[str, int] = {}
         """The number of partitions of each queue's topic when we last looked. It can only grow."""
 
@@ -148,15 +151,15 @@ class Topics:
         """Returns the topic of kept results. Creates it if there is none."""
         name = self._names.result
         if name not in self._known:
-            self._known[name] = self._made(name, 1, result_topic_config())
+            self._known[name] = self._made(name, self._spread_over(), result_topic_config())
         return self._known[name]
 
     def of_runs(self) -> Topic:
         """Returns the topic of the histories of workflows. Creates it if there is none."""
         name = self._names.run
         if name not in self._known:
-            topic = self._made(name, 1, compacted_topic_config())
-            check_compacted_topic(topic, Demands())
+            topic = self._made(name, self._spread_over(), compacted_topic_config())
+            check_run_topic(topic)
             self._known[name] = topic
         return self._known[name]
 
@@ -172,6 +175,9 @@ class Topics:
                 check_compacted_topic(topic, Demands())
                 self._known[name] = topic
         return [self._known[each] for each in (name, self._names.suspect) if each in self._known]
+
+    def _spread_over(self) -> int:
+        return self.default.partitions if self.may_spread() else 1
 
     @property
     def has_runs(self) -> bool:
@@ -220,6 +226,8 @@ class Topics:
                     check_task_topic(topic, Demands())
                 elif name == names.delay:
                     check_delay_topic(topic, found.get(names.default, self.default), Demands())
+                elif name == names.run:
+                    check_run_topic(topic)
                 elif name != names.result:
                     check_compacted_topic(topic, Demands())
             except LogUnusable as error:
@@ -242,19 +250,21 @@ class Topics:
         return found
 
 
-def owner(admin: Admin, reader: Reader, topic: str) -> tuple[str, bool]:
-    """Returns the id of the cluster to which the log belongs, and whether all records say the same. Raises
-    LogUnusable if the topics have a newer format."""
-    found: list[str] = []
-    formats = [""]
+def cluster_records(admin: Admin, reader: Reader, topic: str) -> Iterator[Message]:
     place = (topic, 0)
     offset, end = admin.lows([place])[place], admin.ends([place])[place]
     while offset < end:
         records, offset = reader.read(topic, 0, offset, 1000, 1 << 20)
-        found += _values(records, _KEY)
-        formats += _values(records, _FORMAT_KEY)
+        yield from records
         if not records:
             break
+
+
+def owner(admin: Admin, reader: Reader, topic: str) -> tuple[str, bool]:
+    """Returns the id of the cluster to which the log belongs, and whether all records say the same. Raises
+    LogUnusable if the topics have a newer format."""
+    records = list(cluster_records(admin, reader, topic))
+    found, formats = _values(records, _KEY), ["", *_values(records, _FORMAT_KEY)]
     last = formats[-1] or "1"  # a tombstone has taken the number away
     if why := too_new(int(last), FORMAT) if last.isdecimal() else "its record 'format' is no whole number":
         raise LogUnusable(f"topic {topic}: {why}")
