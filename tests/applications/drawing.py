@@ -59,7 +59,7 @@ class _Drawing:
 
     def application(self) -> Application:
         app = self.app
-        app.is_early = self.chance(0.1)
+        app.is_early = self.chance(0.1) and not self.world.is_by_addresses  # such a program needs a node
         if self.is_crowded or self.chance(0.15):
             app.queue_concurrency = self.one_of({1: 1, 2: 3, 0: 0 if self.is_crowded else 1})
             app.queue_rate = (10, 1) if not app.queue_concurrency or self.chance(0.2) else None

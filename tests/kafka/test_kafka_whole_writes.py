@@ -14,11 +14,11 @@ from oncekeeper.chaos.local_kafka.broker import Kafka
 from oncekeeper.dedup.ids import Ids, ids_of
 from oncekeeper.log.children import child_of, children_of
 from oncekeeper.log.generation import Generation
-from oncekeeper.log.kafka import pending_topic
+from oncekeeper.log.kafka import pending_topic, whole_writes
 from oncekeeper.log.kafka.admin import Admin, Forbidden
 from oncekeeper.log.kafka.log import KafkaLog, open_kafka
 from oncekeeper.log.kafka.sender import Sender
-from oncekeeper.log.port import RecordName, SubmitNote
+from oncekeeper.log.port import RecordName, SubmitNote, UnknownAppend, Unsent
 from oncekeeper.submits.owned_records import mark_of
 from tests.support.kafka_broker import stored
 from tests.support.key_files import key_ring
@@ -34,6 +34,7 @@ class Died(BaseException):
 @pytest.fixture
 def opened(kafka: Kafka, prefix: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Open]:
     monkeypatch.setattr(pending_topic, "WRITER_S", -100.0)
+    monkeypatch.setattr(whole_writes, "_TURN_S", 100.0)
     url = f"kafka://{kafka.bootstrap()}/{prefix}"
     with ExitStack() as stack:
         yield lambda **more: stack.enter_context(closing(open_kafka(url, create=True, partitions=2, **more)))
@@ -125,6 +126,25 @@ def test_a_mark_exists_exactly_with_its_tasks(opened: Open, first_to_look: str) 
         if not died:
             break
     assert has_marks == [False, False] + [True] * (len(has_marks) - 2)
+
+
+def test_a_write_that_a_topic_refuses_is_pending_once_and_finished_later(
+    opened: Open, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    writer, leader, send = opened(), opened(), Sender.send
+
+    def refuse(*_):
+        raise Unsent("refused")
+
+    monkeypatch.setattr(Sender, "send", refuse)
+    for first in (1, 1, 1, 1001):
+        with pytest.raises(UnknownAppend, match="refused; a node will store the tasks"):
+            writer.append([run(first, 130)])
+    with pytest.raises(UnknownAppend, match="2 writes are not finished: refused"):
+        leader.finish_writes()
+    monkeypatch.setattr(Sender, "send", send)
+    leader.finish_writes()
+    assert sum(leader.ends().values()) == 260
 
 
 def note(task: int, number: int, text: bytes) -> SubmitNote:

@@ -37,7 +37,7 @@ WRITER_S = 5.0
 _RECORDS = 2000
 _BYTES = 8 << 20
 _KEY = re.compile(r"(pending1/[0-9a-f]{32}/(k[0-9a-f]{32}|[0-9]*)/([0-9a-f]*)/([0-9]{1,9}))/([0-9]{1,9})")
-"""The format's number, a random name, the mark's id and digest, the number of parts, and this part's number."""
+"""The format, a digest of the tasks, the mark's id and digest, the number of parts, and this part's number."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[tuple[str, bytes]]).decode
@@ -53,7 +53,9 @@ class PendingWrite:
     mark_digest: str = ""
     stored_ms: int = 0
     seen_s: float = field(factory=time.monotonic)
-    """When this process last saw a new part. The clocks of other machines may be wrong."""
+    """When this process last saw a new part, or failed to finish it. The clocks of other machines may be wrong."""
+    failure: str = ""
+    """Why this process could not finish it."""
     offsets: dict[int, int] = field(factory=dict)
     """Of the parts that this process has seen, by their numbers."""
 
@@ -86,6 +88,8 @@ class PendingTopic:
 
     _next: dict[str, int] = field(factory=dict, init=False)
     """For each topic, the offset after the last record that was read."""
+    _salt: bytes = field(factory=lambda: os.urandom(16), init=False)
+    """Keeps the names from telling anything about encrypted tasks."""
     _seen: dict[str, PendingWrite] = field(factory=dict, init=False)
 
     def begin(self, batches: Sequence[TaskBatch], mark: TaskResult | None) -> PendingWrite:
@@ -95,7 +99,9 @@ class PendingTopic:
         size = min(PART_BYTES, self._limit(topic) // 2)  # encryption makes a part longer
         starts = range(0, len(text), size)
         condition = "/" if mark is None else f"{id_text(mark.id)}/{_digest(mark)}"
-        name = f"pending1/{os.urandom(16).hex()}/{condition}/{len(starts)}"
+        # A write that is repeated replaces itself. Otherwise they would pile up while a queue's topic refuses them.
+        digest = hashlib.blake2b(text, digest_size=16, key=self._salt).hexdigest()
+        name = f"pending1/{digest}/{condition}/{len(starts)}"
         write = PendingWrite(topic, name, len(starts))
         values = (self._ring.seal([(b"%b " % name.encode(), text[at : at + size])])[0] for at in starts)
         self._send(write, values)
@@ -122,6 +128,10 @@ class PendingTopic:
         ends = self._admin.ends((topic.name, 0) for topic in topics)
         for topic in topics:
             self._catch_up(topic, ends[topic.name, 0])
+        return self.seen
+
+    @property
+    def seen(self) -> list[PendingWrite]:
         return list(self._seen.values())
 
     def _catch_up(self, topic: Topic, end: int) -> None:
@@ -156,7 +166,12 @@ class PendingTopic:
         write.seen_s = time.monotonic()
 
     def tasks_of(self, write: PendingWrite) -> list[TaskBatch]:
-        """Returns the tasks of a whole write; none if it has ended meanwhile. Raises LogUnusable."""
+        """Returns the tasks of a whole write; none if it was ended or repeated meanwhile. Raises LogUnusable."""
+        if not (batches := self._read(write)):
+            self._seen.pop(write.name, None)
+        return batches
+
+    def _read(self, write: PendingWrite) -> list[TaskBatch]:
         head, texts = b"%b " % write.name.encode(), []
         try:
             for number, offset in sorted(write.offsets.items()):

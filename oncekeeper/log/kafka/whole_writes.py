@@ -13,6 +13,7 @@ A reader of the mark cannot wait for the leader: it relies on the lists, and lat
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
@@ -27,6 +28,7 @@ from oncekeeper.log.port import RESULTS_KEPT_MS, Appended, ReturnMark, TaskResul
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import wall_ms
 
+_TURN_S = 1.0  # then the node gets its thread for the log back
 _FAILURES = (Unsent, UnknownAppend, LogUnusable)
 
 
@@ -90,14 +92,17 @@ class WholeWrites:
                 self._finish(write)
 
     def finish_overdue(self) -> None:
-        """Finishes the writes that their writers have left. Raises the last error, after it has tried all."""
+        """Finishes the writes that their writers have left. Raises UnknownAppend while one of them fails."""
         overdue = [write for write in self._pending.unfinished() if write.is_overdue]
+        overdue.sort(key=lambda write: write.seen_s)  # one that fails again and again holds up no other
         mark_ids = {write.mark_id for write in overdue if write.mark_id is not None}
         marks = (
             {each.result.id: each.result for each in self._results.find(ids_of(mark_ids))} if mark_ids else {}
         )
-        failure = None
+        until = time.monotonic() + _TURN_S
         for write in overdue:
+            if time.monotonic() > until:
+                break
             mark = None if write.mark_id is None else marks.get(write.mark_id)
             has_lost = mark is not None and not write.has(mark)
             is_decided = write.is_whole and (write.mark_id is None or mark is not None)
@@ -108,10 +113,12 @@ class WholeWrites:
                 elif has_lost or write.stored_ms < wall_ms() - RESULTS_KEPT_MS:
                     self._pending.end(write)
             except _FAILURES as error:
-                failure = error
-        if failure is not None:
-            raise failure
+                write.seen_s = time.monotonic()
+                write.failure = str(error)
+        if failures := [write.failure for write in self._pending.seen if write.failure]:
+            raise UnknownAppend(f"{len(failures)} writes are not finished: {failures[0]}")
 
     def _finish(self, write: PendingWrite) -> None:
-        self._store(self._pending.tasks_of(write))
-        self._pending.end(write)
+        if batches := self._pending.tasks_of(write):
+            self._store(batches)
+            self._pending.end(write)
