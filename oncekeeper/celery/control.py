@@ -131,7 +131,8 @@ class ControlCall:
         if self._command in _REVOKES:
             if consumers.own:
                 self._hosted.clear()
-            return not consumers.own
+            # The list lacks a worker that is changing its queues, and only that worker can terminate its tasks.
+            return bool(consumers.hosted) and not consumers.own
         hosted = {name: each for name, each in consumers.hosted.items() if self._is_for(hostname_of(name))}
         if not hosted:
             return False
@@ -180,6 +181,8 @@ class ControlCall:
         return message
 
     def _complete(self, serves: Callable[[str], bool], replies: dict[str, Any]) -> None:
+        if self._command in _REVOKES:
+            self._hosted.clear()  # that reply only stands in for those of workers
         for hostname, own in replies.items():
             hosted = self._take_hosted(hostname) if hostname in self._hosted else []
             if isinstance(own, list):
