@@ -77,7 +77,8 @@ def _judge(case: dict, brokers: Brokers, folder: Path) -> dict:
 def _start(case: dict, brokers: Brokers, side: dict, home: Path) -> Fork:
     settings = {
         "accept_content": ["json", "pickle"],
-        "broker_transport_options": {"priority_steps": case["priority_steps"]},
+        # With kombu's usual ten connections, a large green pool fails to acknowledge on Redis.
+        "broker_transport_options": {"priority_steps": case["priority_steps"], "max_connections": 100},
         "result_chord_retry_interval": 0.3,
         "task_send_sent_event": False,
     }

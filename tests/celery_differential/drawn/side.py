@@ -35,7 +35,7 @@ def main() -> None:
     try:
         play(on)
     except Exception:  # noqa: BLE001 - the verdict shows it
-        on.see("error", traceback.format_exc(3))
+        on.see("error", traceback.format_exc())
     finally:
         for each in on.workers.values():
             each.kill()
