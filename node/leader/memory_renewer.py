@@ -11,6 +11,9 @@ queue, or for a person. When it goes on, it needs
 - from the log, if it has run before: the records of what its handler has submitted
   (oncekeeper/submits/owned_records.py). Without them these tasks would be lost, or submitted twice.
 
+A task that has ended may still stand in the log or the store, because its partition is not read during a pause. The
+ledger must remember its own end, too, or it would start when it is read.
+
 So the leader goes through all tasks that wait, four times a day, and renews what is getting old. It only repeats
 what is known. If its replica is behind, or a pass is given up, a later pass does the rest in time.
 """
@@ -37,7 +40,7 @@ from oncekeeper.log.port import (
     UnknownAppend,
     Unsent,
 )
-from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.envelope import TaskBatch, ids_in
 from oncekeeper.message.flows import parents_in
 from oncekeeper.node.api import OutcomeUnknown, Unavailable
 from oncekeeper.node.coordinator.base.flow_walk import FlowTasks
@@ -116,11 +119,12 @@ class MemoryRenewer:
 
     async def _in_log(self) -> AsyncIterator[tuple[list[TaskBatch], bool]]:
         before_ms = self._wall_ms() - IN_LOG_MS
+        ahead_ms = self._wall_ms() + IN_LOG_MS  # a later time is from a wrong clock, and tells no age
         committed, ends = await self._log.query(lambda log: (log.committed(), log.ends()))
         for partition, end in sorted(ends.items()):
             cursor = PartitionCursor(partition, committed.get(partition, 0), 16 * PAGE_ROWS, PAGE_BYTES, end)
             async for entries in pages(self._log.query, cursor):
-                if old := [item.batch for item, _ in entries if item.stored_ms < before_ms]:
+                if old := [item.batch for item, _ in entries if not before_ms <= item.stored_ms <= ahead_ms]:
                     yield old, False
                 if len(old) < len(entries):
                     break
@@ -132,6 +136,8 @@ class MemoryRenewer:
     # --- what they need ---------------------------------------------------------------------------------------
 
     async def _renew(self, batches: Sequence[TaskBatch], has_run: bool) -> None:
+        for ids in () if has_run else _parts(united(ids_in(batches))):
+            await self._renew_ends(ids)
         if len(self._seen) > SEEN_MAX:
             self._seen.clear()
         before = [

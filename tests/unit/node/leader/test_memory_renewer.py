@@ -16,7 +16,18 @@ from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.flows import with_flows
 from oncekeeper.message.wire import encode_task
 from oncekeeper.node.leader.memory_renewer import MemoryRenewer
-from oncekeeper.raft.ledger.commands import Cancel, Claim, Command, Join, Outcome, PutQueue, Renew
+from oncekeeper.raft.ledger.commands import (
+    Cancel,
+    Claim,
+    Command,
+    Join,
+    Outcome,
+    PutQueue,
+    Renew,
+    Result,
+    Settle,
+    Settlement,
+)
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.state import LedgerSettings
 from oncekeeper.raft.ledger.versions import NEW_COMMANDS, NEWEST
@@ -112,6 +123,27 @@ def test_the_task_before_a_parked_or_unread_one_is_remembered(place: str) -> Non
         months.log.park([ParkedTask(place, PICKED, encode_task(batch), "it failed", 1)])
     months.pass_days(125)
     assert months.outcomes(paid) == [Outcome.EXECUTED]
+
+
+@pytest.mark.parametrize("is_clock_ahead", [False, True])
+def test_tasks_that_have_ended_do_not_start_after_a_long_pause_of_their_partition(
+    is_clock_ahead: bool,
+) -> None:
+    months = Months()
+    world = months.world
+    months.node.queues = dict.fromkeys(range(PARTITIONS), "default")  # so they are not read during the pause
+    months.node.assign()
+    world.propose((PutQueue("default", True, "ann"),))
+    months.pass_days(1)
+    months.day += 1_000 * is_clock_ahead  # of the producer
+    cancelled, dead, waiting = (world.submit("pay", 1) for _ in range(3))
+    months.day -= 1_000 * is_clock_ahead
+    world.propose((Cancel(cancelled, "ann"), Claim(months.node.session, dead)))
+    world.propose((Settle(months.node.session, (Settlement(world.index, dead, Result.DEAD),)),))
+    months.pass_days(125)
+    world.propose((PutQueue("default", False, "ann"),))
+    months.pass_days(3)
+    assert set(world.starts) == set(waiting)
 
 
 def test_a_renewal_makes_no_unknown_task_known_and_survives_a_snapshot() -> None:
