@@ -172,6 +172,10 @@ class LogPart(Protocol):
         """Like ``run``, for work that only reads and may take long."""
         ...
 
+    async def search_keys(self, work: Callable[[TaskLog], T]) -> T:
+        """Like ``query``, but it does not wait for people's searches, because tasks wait for it."""
+        ...
+
     def close(self) -> None: ...
 
 

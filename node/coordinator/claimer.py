@@ -8,12 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from msgspec.structs import replace
+
 from oncekeeper.dedup.claims import merged
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.pasts import by_past
 from oncekeeper.node.coordinator.base.settlements import Closing
 from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice, gather_ids, is_keyed, share_out
-from oncekeeper.node.coordinator.dead_letters import under_own_ids
+from oncekeeper.node.coordinator.dead_letters import NEVER_GIVEN_OUT
 from oncekeeper.node.coordinator.dispatcher import Dispatcher
 from oncekeeper.node.coordinator.graces import grace_ms_of
 from oncekeeper.node.coordinator.in_flight import Claiming, Ticket
@@ -41,7 +43,7 @@ from oncekeeper.raft.ledger.value_table import EXPIRED, SUBMITS_SINCE
 
 CLAIMS_MAX = 1_000  # in one proposal; there is one for each remote worker
 EXPIRED_MAX = 256  # about so many in one proposal; a whole backlog at once would stall every node
-_Claims = dict[tuple[int, Scopes, bool, int, int | None, int], Claiming]
+_Claims = dict[tuple[int, Scopes, bool, int, int | None, int, bool, bool], Claiming]
 
 
 class Claimer:
@@ -168,6 +170,7 @@ class Claimer:
                         claiming.needs_place,
                         claiming.grace_ms,
                         claiming.after,
+                        self._state.later_submits.fingerprints(claiming.pieces),
                     )
                 )
                 ticket.claims.append(claiming)
@@ -200,7 +203,8 @@ class Claimer:
         return True
 
     def _admit(self, admitting: Admitting) -> Admit:
-        return admitting.command(self._state.wall_ms, self._expires_ms(admitting.pieces[0]))
+        admit = admitting.command(self._state.wall_ms, self._expires_ms(admitting.pieces[0]))
+        return replace(admit, fingerprints=self._state.later_submits.fingerprints(admitting.pieces))
 
     def _gather_claims(self) -> tuple[list[Claiming], list[list[TaskSlice]]]:
         """Takes from the lanes what may be claimed now, and what has expired.
@@ -273,6 +277,7 @@ class Claimer:
         rule = self._lanes.rule_of(piece)
         window_ms = None if rule is None else rule.window_ms
         grace_ms = grace_ms_of(self._state, piece, scopes, rule)
+        later_submits = self._state.later_submits
         free, others = self._claimed_ids.take(piece)
         for part in others:
             self._intake.wait(part, self._settings.held_look_ms, Outcome.HELD)
@@ -280,7 +285,9 @@ class Claimer:
             part.enter(SliceState.CLAIMING)
             self._lanes.claimed(part)
             self._gate.claimed(lane, scopes, part.count)
-            alike = lane, scopes, is_keyed(part), lease, window_ms, grace_ms
+            is_compared = later_submits.is_compared(part)
+            has_fingerprints = is_compared and later_submits.needs_fingerprints(part)
+            alike = lane, scopes, is_keyed(part), lease, window_ms, grace_ms, is_compared, has_fingerprints
             claiming = claims.get(alike)
             if claiming is None:
                 turn = self._gate.shared_turn(part.turn) if scopes and part.turn else (0, 0)
@@ -346,7 +353,7 @@ class Claimer:
             elif span.outcome is Outcome.LIMITED:
                 self._intake.line_up(piece)
             elif span.outcome is Outcome.UNALLOCATED:
-                self._dispatcher.park("dead", *under_own_ids(piece))
+                self._intake.refuse(piece, NEVER_GIVEN_OUT)
             else:
                 self._intake.route(piece, span)
         self._intake.admitted(admitted, admitting.rule)
@@ -382,8 +389,7 @@ class Claimer:
                 self._intake.line_up(piece)
                 continue
             if span.outcome is Outcome.UNALLOCATED:
-                for stray, reason in map(under_own_ids, piece.unjoined()):
-                    self._dispatcher.park("dead", stray, reason)
+                self._intake.refuse(piece, NEVER_GIVEN_OUT)
             elif span.outcome is Outcome.LAPSED:
                 self._refused(claiming, piece)
             else:

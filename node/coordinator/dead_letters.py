@@ -1,6 +1,6 @@
 """Parks dead letters and suspects that wait for a person in the log's store (pure).
 
-Log entries that cannot be decoded are parked here, too.
+Log entries that cannot be decoded are parked here, too, and so are tasks that were refused because of their ids.
 """
 
 from __future__ import annotations
@@ -20,6 +20,10 @@ from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.settlements import Closing
 from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
 from oncekeeper.worker.messages import HandlerInfo
+
+KEY_TAKEN = "this submit was refused, because task {id} has its key and asks for something else"
+ID_TAKEN = "this task was refused, because id {id} belongs to another task. A producer may have invented it"
+NEVER_GIVEN_OUT = "this task was refused, because id {id} was never given out. Use a key instead"
 
 
 def id_of_entry(partition: int, offset: int, raw: bytes) -> bytes:
@@ -65,23 +69,23 @@ def _message(piece: TaskSlice, at: int) -> bytes:
     return encode_task(enqueued(batch) if batch.due_ms else batch)
 
 
-def under_own_ids(piece: TaskSlice) -> tuple[TaskSlice, str]:
-    """Gives new ids to tasks whose ids were never given out. Returns them, and the reason for their dead letters.
+def refused(task: TaskSlice, why: str) -> TaskSlice:
+    """Returns an entry that becomes a dead letter in place of one task, which must not run under its id.
 
-    The ledger will give out their old ids one day, to other tasks. So each dead letter gets an id of its own
-    (``id_of_entry``), under which a person can look at it and retry it.
-    """
-    bodies = enumerate(piece.bodies, piece.offset)
-    keys = tuple(id_of_entry(piece.partition, offset, body) for offset, body in bodies)
-    batch = msgspec.structs.replace(piece.own_batch, ids=Ids((), keys))
-    first = id_text(next(iter(piece.ids)))
-    reason = (
-        f"id {first} was never given out" if piece.count == 1 else f"ids from {first} on were never given out"
-    )
-    reason += ": the task came with an id outside of every range that was allocated"
-    return TaskSlice(
-        piece.partition, piece.epoch, piece.offset, batch, 0, piece.count, piece.row, piece.state
-    ), reason
+    The entry's id is made of the task's id, handler and arguments, so all copies of the task share one letter. A
+    person can retry a task with a number under this new id. One with a key stays refused, or a retry of all dead
+    letters would run its key twice: its message is wrapped, and so cannot be decoded."""
+    batch = task.own_batch
+    (task_id,) = batch.ids
+    content = blake2b(batch.bodies[0], digest_size=8).hexdigest()
+    ids = Ids((), (keyed_id("+refused", f"{id_text(task_id)}/{batch.handler}/{content}"),))
+    if any(batch.keys):
+        raw = b'{"refused":%b}' % encode_task(batch)
+    else:
+        raw = encode_task(msgspec.structs.replace(batch, ids=ids, keys=()))
+    reason = f"{batch.handler}: {why.format(id=id_text(task_id))}"
+    entry = UndecodableBatch(queue="", handler="", ids=ids, bodies=(b"{}",), raw=raw, reason=reason)
+    return TaskSlice(task.partition, task.epoch, task.offset, entry, 0, 1, task.row, ready_ms=task.ready_ms)
 
 
 def notices(

@@ -8,7 +8,7 @@ refused, comes ``back`` and is sorted again. A guest is forgotten instead, becau
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.log.delay_port import WaitsFor, has_order
@@ -22,10 +22,12 @@ from oncekeeper.node.coordinator.base.slices import (
     is_keyed,
     share_out,
 )
+from oncekeeper.node.coordinator.dead_letters import ID_TAKEN, KEY_TAKEN, refused
 from oncekeeper.node.coordinator.joined_tasks import join_admitted
 from oncekeeper.node.coordinator.state import CoordinatorState
 from oncekeeper.node.coordinator.waiting.delays import due_by_message, is_far_retry, is_kept
 from oncekeeper.node.coordinator.waiting.forwarder import LOOK_MS
+from oncekeeper.node.coordinator.waiting.later_submits import Fate
 from oncekeeper.node.coordinator.waiting.value_line import may_be_stale
 from oncekeeper.raft.ledger.commands import Outcome, Span
 from oncekeeper.raft.ledger.value_table import RATE_LOOK_MS_MAX, Permit
@@ -68,6 +70,7 @@ class Intake:
         self._lines = state.lines
         self._delays = state.delays
         self._copies = state.copies
+        self._later_submits = state.later_submits
         self._gate = state.gate
         self._backlog = state.backlog
         self._stores_paused = False
@@ -121,6 +124,7 @@ class Intake:
 
     def assign(self, event: m.Assigned) -> None:
         self._partitions.queues = event.queues
+        self._later_submits.are_stored = event.has_all_submits
         self._forwarding.assign(event.served)
         gone = self._partitions.assign(event.positions)
         if gone:
@@ -182,8 +186,35 @@ class Intake:
                 self.route(part, span)
 
     def route(self, piece: TaskSlice, span: Span) -> None:
-        if piece.epoch == GUEST:
-            return
+        if piece.epoch != GUEST:
+            for part in self._of_first_submits(piece, span):
+                self._route_first(part, span)
+
+    def _of_first_submits(self, piece: TaskSlice, span: Span) -> Sequence[TaskSlice]:
+        if not self._later_submits.are_stored:
+            return (piece,)
+        return self._going_on(self._later_submits.fates(piece, span.outcome, self._state.wall_ms))
+
+    def _going_on(self, fates: Iterable[tuple[TaskSlice, Fate]]) -> list[TaskSlice]:
+        """Skips or refuses the later submits, and returns the other parts."""
+        rest = []
+        for part, fate in fates:
+            if fate is Fate.GOES_ON:
+                rest.append(part)
+                continue
+            self._lines.ended(part)
+            if fate is Fate.SKIPPED:
+                self.settled(part)
+            else:
+                self.refuse(part, KEY_TAKEN if any(part.keys) else ID_TAKEN)
+        return rest
+
+    def refuse(self, piece: TaskSlice, why: str) -> None:
+        """Makes a dead letter of each task, under another id."""
+        for at in range(piece.count if piece.epoch != GUEST else 0):
+            self.sort(refused(piece.part(at, 1), why))
+
+    def _route_first(self, piece: TaskSlice, span: Span) -> None:
         if self._is_for_store(piece, span):
             is_early = span.outcome is Outcome.EARLY and not self._is_near_retry(piece, span)
             early_ms = self._state.wall_ms + span.detail if is_early else 0
@@ -422,7 +453,8 @@ class Intake:
         if is_paused and self._stores_paused:
             self._delays.until_resumed(piece, self.may_have_run(piece))
         elif not is_for_others:
-            here, stored = self._backlog.divide(piece)
+            # The store could not keep the bytes of an entry that has no handler.
+            here, stored = self._backlog.divide(piece) if handler else (piece, None)
             if here is not None:
                 self._lanes.push(here, self._state.now_ms, self._gate.since_ms(here, self._state.wall_ms))
             if stored is not None:
@@ -503,11 +535,12 @@ class Intake:
         """Sorts pieces after a Confirm: our replica now has all that the ledger decided before we read them."""
         pieces = self._confirming.pop(ticket)
         pieces = [piece for piece in pieces if not self._delays.confirmed(piece)]
-        for piece in [rest for each in pieces for rest in self._copies.confirmed(each)]:
+        for piece in [rest for each in pieces for rest in self._going_on(self._copies.confirmed(each))]:
             piece.enter(SliceState.SORTING)
             for part, span in share_out((piece,), self._ledger.classify(piece.ids)):
                 if span.outcome is Outcome.SUSPECT:
-                    self._confirmed_suspects(part)
+                    for first in self._of_first_submits(part, span):
+                        self._confirmed_suspects(first)
                 else:
                     part.is_sure = True
                     self.route(part, span)

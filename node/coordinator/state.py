@@ -29,6 +29,7 @@ from oncekeeper.node.coordinator.waiting.delays import Delays
 from oncekeeper.node.coordinator.waiting.dependents import Dependents
 from oncekeeper.node.coordinator.waiting.due_queue import DueQueue, DueSettings
 from oncekeeper.node.coordinator.waiting.forwarder import Forwarder
+from oncekeeper.node.coordinator.waiting.later_submits import LaterSubmits
 from oncekeeper.node.coordinator.waiting.second_copies import SecondCopies
 from oncekeeper.node.coordinator.waiting.strays import Strays
 from oncekeeper.node.coordinator.waiting.value_cache import ValueCache
@@ -74,6 +75,7 @@ class CoordinatorState:
         self.backlog = Backlog(
             settings, ledger, self.lanes, self.gate, self.partitions, self.bodies, self.copies
         )
+        self.later_submits = LaterSubmits(ledger)
         self.dependents = Dependents(ledger, self.partitions)
         due = DueQueue(DueSettings(), 0)
         self.delays = Delays(self.partitions, self.numbers, due, self.dependents, ledger)

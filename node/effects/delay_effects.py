@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine, Sequence
+import time
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
-from typing import Any, cast
+from typing import Any, TypeVar, cast
 
 from attrs import define, field
 from msgspec.structs import replace
@@ -19,19 +20,27 @@ from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.delay_port import FetchedRows, WaitRow, WaitStore, fetched_up_to
 from oncekeeper.log.delay_table import DueRanges
+from oncekeeper.log.fingerprints import fingerprint_of
 from oncekeeper.log.port import Appended
 from oncekeeper.log.tables.delays import TableDelays
 from oncekeeper.node.chaos_hooks import CrashPoint
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.store_requests import ALL
 from oncekeeper.node.coordinator.coordinator import Coordinator
-from oncekeeper.node.coordinator.waiting.delays import RELOAD_MS, answer_of_store
+from oncekeeper.node.coordinator.waiting.delays import (
+    FETCHED_BY_ID_MAX,
+    RELOAD_MS,
+    answer_of_store,
+    fingerprints_in,
+)
 from oncekeeper.node.coordinator.waiting.resumed import is_scan
 from oncekeeper.node.coordinator.waiting.value_store import load_lines
 from oncekeeper.node.effects.bulk_turns import BulkTurns
 from oncekeeper.node.effects.log_access import RemoteLog
 from oncekeeper.node.effects.retrying_log import DISK_RETRY_MS, RetryingLog
 from oncekeeper.node.ports import Clock, LogPart, LogReads
+
+T = TypeVar("T")
 
 _log = logging.getLogger("oncekeeper.node")
 
@@ -92,6 +101,10 @@ def load_open_lines(store: WaitStore, load: m.LoadLines, tell: Callable[[KeyMiss
     return replace(loaded, locked=tuple(rows.locked.values()))
 
 
+def _fingerprints(ids: list[TaskId], log: LogReads) -> dict[TaskId, bytes | None]:
+    return fingerprints_in(cast(WaitStore, log.delays), ids)
+
+
 def _ranges(log: LogReads) -> DueRanges | None:
     return log.delays.ranges() if isinstance(log.delays, TableDelays) else None
 
@@ -115,6 +128,7 @@ class DelayEffects:
     _asked_epoch = 0
     _current_epoch = 0  # the index has what the former owners of partitions up to this epoch have stored
     _catching_up: asyncio.Lock = field(factory=asyncio.Lock, init=False)
+    _looking_everywhere: asyncio.Lock = field(factory=asyncio.Lock, init=False)
     _writing: set[int] = field(factory=set, init=False)
 
     def watch(self) -> None:
@@ -170,6 +184,9 @@ class DelayEffects:
             self._log.ask(_ranges, go_on, lambda error: go_on(None))
 
     def read(self, effect: m.StoreRead) -> None:
+        if isinstance(effect, m.LookUp) and effect.is_wide:
+            self._spawn(self._look_everywhere(effect, time.monotonic()))
+            return
         self._log.ask(
             lambda log: self._answer(log, effect),
             lambda event: self._seen(effect, event),
@@ -206,12 +223,57 @@ class DelayEffects:
         self._crash.reached("after_fetch", isinstance(effect, m.FetchDue))
         if isinstance(event, m.LinesLoaded) and self._log.group is not None and event.needs_log_end:
             self._spawn(self._feed_with_log_end(event))
-        elif isinstance(effect, m.LookUp) and effect.by_id:
-            if not self._looked_up:
-                asyncio.get_running_loop().call_soon(self._feed_looked_up)
-            self._looked_up.append(event)
-        else:
+        elif not (isinstance(effect, m.LookUp) and effect.by_id and isinstance(event, m.LookedUp)):
             self._feed(event)
+        elif len(event.stored) > FETCHED_BY_ID_MAX:
+            self._spawn(self._add_fingerprints(event))
+        else:
+            self._gather(event)
+
+    async def _look_everywhere(self, effect: m.LookUp, read_s: float) -> None:
+        """Asks the store last, because a task that its partition's position has passed meanwhile is there. The
+        answers keep their order, on which the coordinator relies when a task gives way to another."""
+        async with self._looking_everywhere:
+            earlier = await self._patiently(
+                lambda: self._log.search_keys(lambda log: log.earlier_submits(effect.read, read_s))
+            )
+            event = await self._patiently(partial(self._ask, partial(self._answer, effect=effect)))
+            assert isinstance(event, m.LookedUp)
+            elsewhere = {task_id: fingerprint_of(task) for task_id, task in earlier.items()}
+            await self._add_fingerprints(replace(event, elsewhere=elsewhere))
+
+    async def _add_fingerprints(self, event: m.LookedUp) -> None:
+        """Thousands of keys may have been submitted again, so they are fetched in turns."""
+        stored = dict(event.stored)
+        missing = [task_id for task_id, fingerprint in stored.items() if fingerprint is None]
+        for at in range(0, len(missing), FETCHED_BY_ID_MAX):
+            await self._turns.wait()
+            fetch = partial(_fingerprints, missing[at : at + FETCHED_BY_ID_MAX])
+            stored |= await self._patiently(partial(self._ask, fetch))
+        self._gather(replace(event, stored=stored))
+
+    def _ask(self, work: Callable[[LogReads], T]) -> asyncio.Future[T]:
+        answer: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        self._log.ask(work, answer.set_result, answer.set_exception)
+        return answer
+
+    async def _patiently(self, ask: Callable[[], Awaitable[T]]) -> T:
+        while True:
+            try:
+                found = await ask()
+            except LogUnusable as error:
+                if "first submits" not in self._notes:
+                    _log.warning("the task log cannot be searched for keys: %s; trying again", error)
+                self._notes["first submits"] = f"the task log cannot be searched for keys: {error}"
+                await asyncio.sleep(DISK_RETRY_MS / 1000)
+            else:
+                self._notes.pop("first submits", None)
+                return found
+
+    def _gather(self, event: m.LookedUp) -> None:
+        if not self._looked_up:
+            asyncio.get_running_loop().call_soon(self._feed_looked_up)
+        self._looked_up.append(event)
 
     def _feed_looked_up(self) -> None:
         """On Kafka each read of tasks with keys needs a look-up. Those of one turn must still share a claim."""

@@ -70,7 +70,7 @@ class LogThread(NearLog):
     async def run(self, work: Callable[[TaskLog], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._executor, work, self._writer)
 
-    query = run
+    query = search_keys = run
 
     def close(self) -> None:
         self._executor.shutdown(wait=True)
@@ -156,6 +156,8 @@ class _TwoThreads:
     async def query(self, work: Callable[[TaskLog], T]) -> T:
         return await self._reader.start(work)
 
+    search_keys = query
+
 
 class FollowedIndex:
     """DelayIndexPart over a follower of the log's delayed tasks."""
@@ -212,8 +214,12 @@ class GroupLog(_TwoThreads, NearLog):
         self._reader = _Handle("look", lambda: self._as_member(plugin.open(address, create=False)))
         # A thread of its own, because workers wait for these reads, and a search may take seconds.
         self._second_reader = _Handle("again", lambda: plugin.open(address, create=False))
+        self._keys = _Handle("keys", lambda: self._as_member(plugin.open(address, create=False)))
         self.delay_index: DelayIndexPart = FollowedIndex(self._follower, group, self.query)
         self._follower.start()
+
+    async def search_keys(self, work: Callable[[TaskLog], T]) -> T:
+        return await self._keys.start(work)
 
     def _as_member(self, log: Any) -> Any:
         log.keep_delayed(self._follower)
@@ -242,6 +248,7 @@ class GroupLog(_TwoThreads, NearLog):
         self._writer.close()
         self._reader.close()
         self._second_reader.close()
+        self._keys.close()
         self._delays.close()
         self._follower.close()
 

@@ -38,9 +38,10 @@ from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.errors import InvalidTask, LogUnusable
 from oncekeeper.letters import ON_CANCELLED
 from oncekeeper.log.delay_port import LogPosition, has_order
+from oncekeeper.log.fingerprints import fingerprint_of
 from oncekeeper.log.locating import stored_positions, valid_copy
 from oncekeeper.log.port import ParkedTask, TaskLog, UnknownAppend, Unsent
-from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.envelope import ENQUEUED, TaskBatch
 from oncekeeper.message.times import wall_ms
 from oncekeeper.message.wire import decode_task, encode_task
 from oncekeeper.node.api import (
@@ -309,19 +310,23 @@ async def revive(node: LedgerAndLog, task_id: TaskId, by: str, timeout_ms: int =
 async def _revive_all(node: LedgerAndLog, task_ids: Sequence[TaskId], by: str, timeout_ms: int) -> Refusals:
     refused: Refusals = {}
     copies: dict[TaskId, ParkedTask] = {}
+    unindexed: dict[TaskId, TaskBatch] = {}
     ordered: list[TaskId] = []
+    bound = {task_id: node.ledger.firsts.bound.get(task_id) for task_id in task_ids}
     cancelled = {task_id for task_id in task_ids if node.ledger.describe(task_id).state == "cancelled"}
 
     def park(log: TaskLog, some: Sequence[TaskId]) -> None:
         passed = functools.cache(lambda: log.find_passed(some))
         for task_id in some:
             try:
-                batch, copy = _park(log, task_id, passed, task_id in cancelled)
+                batch, copy = _park(log, task_id, passed, task_id in cancelled, bound[task_id])
             except ApiError as error:
                 refused[task_id] = error
             else:
                 if copy is not None:
                     copies[task_id] = copy
+                if log.look_up(task_id) is None:
+                    unindexed[task_id] = batch
                 if has_order(batch):
                     ordered.append(task_id)
 
@@ -330,12 +335,14 @@ async def _revive_all(node: LedgerAndLog, task_ids: Sequence[TaskId], by: str, t
     ids = ids_of([task_id for task_id in task_ids if task_id not in refused])
     if not len(ids):
         return refused
-    answer = await propose_one(node, Revive(ids, by, *seen), "the retry", timeout_ms)
+    answer = await propose_one(node, _bound(Revive(ids, by, *seen), unindexed), "the retry", timeout_ms)
     outcomes = dict(outcomes_of(ids, answer))
     unknown = [task_id for task_id, outcome in outcomes.items() if outcome is Outcome.NEW]
     forgotten = ids_of([task_id for task_id in unknown if await _forgotten(node, task_id)])
     if len(forgotten):
-        commands: tuple[Cancel | Revive, ...] = (Revive(forgotten, by, *seen, forgotten=True),)
+        commands: tuple[Cancel | Revive, ...] = (
+            _bound(Revive(forgotten, by, *seen, forgotten=True), unindexed),
+        )
         if node.ledger.version < STEERING_SINCE:
             commands = Cancel(forgotten, by), Revive(forgotten, by)
         *_, answer = await propose_all(node, commands, "the retry", timeout_ms)
@@ -352,6 +359,16 @@ async def _revive_all(node: LedgerAndLog, task_ids: Sequence[TaskId], by: str, t
         await node.with_log(lambda log: log.drop_parked(useless))
     await _until_in_line(node, [each for each in ordered if each not in refused], timeout_ms)
     return refused
+
+
+def _bound(command: Revive, parked: Mapping[TaskId, TaskBatch]) -> Revive:
+    """Adds what keeps a later submit of each id from running in place of its parked message. ``parked`` is empty if
+    the log stores no later submits."""
+    if not parked:
+        return command
+    tasks = [parked[task_id] for task_id in command.ids]
+    due_times_ms = tuple(0 if task.then == ENQUEUED else task.due_ms for task in tasks)
+    return replace(command, fingerprints=tuple(map(fingerprint_of, tasks)), due_times_ms=due_times_ms)
 
 
 async def _until_in_line(node: LedgerAndLog, retried: list[TaskId], timeout_ms: int) -> None:
@@ -401,11 +418,16 @@ def _unless_step(batch: TaskBatch) -> TaskBatch:
 
 
 def _park(
-    log: TaskLog, task_id: TaskId, passed: Callable[[], Mapping[TaskId, TaskBatch]], is_cancelled: bool
+    log: TaskLog,
+    task_id: TaskId,
+    passed: Callable[[], Mapping[TaskId, TaskBatch]],
+    is_cancelled: bool,
+    bound: bytes | None = None,
 ) -> tuple[TaskBatch, ParkedTask | None]:
     """Parks the task's message in the log's store, unless it is there already. Runs in the log's thread.
 
     Returns the task, and the copy if it has parked one. ``passed`` searches where ``log.find`` does not, slowly.
+    ``bound``: the fingerprint of the first submit, if the ledger has it.
 
     Raises ApiError 409 if the message is gone or cannot be decoded.
     """
@@ -421,10 +443,7 @@ def _park(
                 # The leader may have appended this copy for an earlier retry, and be about to drop it.
                 log.park([replace(task, at_ms=max(task.at_ms + 1, wall_ms()))])
             return parked, None
-    indexed = log.look_up(task_id)
-    # An index stores a key again only if the earlier task with this key was forgotten.
-    copies = [each.batch for each in (log.find(task_id) if indexed is None else indexed[-1:])]
-    batch = valid_copy(copies) if copies else None if unusable else passed().get(task_id)
+    batch = _first_submit(log, task_id, dict if unusable else passed, bound)
     if batch is not None:
         copy = ParkedTask("dead", task_id, encode_task(_unless_step(batch)), BROUGHT_BACK, wall_ms())
         log.park([copy])
@@ -432,3 +451,19 @@ def _park(
     outcome = "undecodable" if unusable else "gone"
     why = f"its message cannot be decoded ({unusable})" if unusable else "its message is no longer kept"
     raise ApiError(409, f"{why}: submit a new task", "id", outcome=outcome)
+
+
+def _first_submit(
+    log: TaskLog, task_id: TaskId, passed: Callable[[], Mapping[TaskId, TaskBatch]], bound: bytes | None
+) -> TaskBatch | None:
+    if (indexed := log.look_up(task_id)) is not None:
+        return indexed[-1].batch if indexed else None  # an earlier task with this key was forgotten
+
+    def fits(batch: TaskBatch) -> bool:
+        return bound is None or fingerprint_of(batch) == bound
+
+    copies = [each.batch for each in log.find(task_id) if fits(each.batch)]
+    may_be_later = bound is None and any(batch.keys for batch in copies)
+    if (may_be_later or not copies) and (earlier := passed().get(task_id)) is not None and fits(earlier):
+        copies.insert(0, earlier)
+    return valid_copy(copies) if copies else None

@@ -19,10 +19,12 @@ from typing import NamedTuple
 
 import msgspec
 
+from oncekeeper.dedup.first_submits import Likeness, compared
 from oncekeeper.dedup.ids import RANGE_ID_MAX, TaskId, id_text, ids_of
 from oncekeeper.dedup.value_rules import parse_rule, rule_in_force
 from oncekeeper.errors import InvalidTask, KeyConflict
 from oncekeeper.log.children import lists_of
+from oncekeeper.log.fingerprints import fingerprints_of
 from oncekeeper.log.port import NarrowLog, TaskLog, TooLarge, UnknownAppend, Unsent
 from oncekeeper.message.envelope import SMALL_BODY_BYTES, Message, TaskBatch, batches_of, header_of
 from oncekeeper.message.parent_names import names_cluster
@@ -387,7 +389,16 @@ def _without_known(
             known += len(in_log.intersection(part))
         if outcome not in _DECIDED:
             new.update(part)
+        elif node.ledger.firsts:
+            new.update(task_id for task_id in part if _differs_from_first(node, first[task_id]))
     return [message for task_id, message in first.items() if task_id in new], known
+
+
+def _differs_from_first(node: NodeApi, message: Message) -> bool:
+    """Whether the ledger knows other arguments for this id. Such a task is stored, so that it is reported."""
+    assert message.id is not None
+    first = node.ledger.firsts.bound.get(message.id) or node.ledger.firsts.of_executed(message.id)
+    return compared(first, fingerprints_of(message, (message.body,))[0]) is Likeness.OTHER_ARGUMENTS
 
 
 async def _append(node: NodeApi, messages: Sequence[Message], ids: Sequence[TaskId]) -> int:

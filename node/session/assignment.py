@@ -73,7 +73,8 @@ class Assignment:
         if self._log.group is not None:
             # The log assigns the partitions. Without a session this node leaves the log's group, too.
             self._log.group.want(takes_part)
-            self._feed(m.Assigned(dict(self._log.group.positions), self._log.group.queues))
+            positions = dict(self._log.group.positions)
+            self._feed(m.Assigned(positions, self._log.group.queues, has_all_submits=True))
             return
         nodes = self._ledger.served_queues()
         self._seen = self._ledger.version, nodes

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from typing import cast
 
 from oncekeeper.dedup.ids import Ids, TaskId
-from oncekeeper.log.port import Appended, Costs, Located, ReturnMark, TaskLog, Unsent
+from oncekeeper.log.port import Appended, Costs, Fetched, Located, ReturnMark, TaskLog, Unsent
 from oncekeeper.message.envelope import SMALL_BODY_BYTES, TaskBatch
 
 _SEARCH_TASKS = 1_000  # beginning a search takes as long as reading so many tasks
@@ -72,6 +72,9 @@ class LogDefaults:
     def find_passed(self, ids: Sequence[TaskId]) -> dict[TaskId, TaskBatch]:
         log = cast(TaskLog, self)
         return {task_id: found[-1].batch for task_id in ids if (found := log.find(task_id))}
+
+    def earlier_submits(self, read: Sequence[Fetched], read_s: float) -> dict[TaskId, TaskBatch]:
+        return {}
 
     def find_cost(self) -> int:
         log = cast(TaskLog, self)

@@ -95,7 +95,9 @@ def message_of(task_id: TaskId, log: TaskLog, *, scan: bool = True) -> TaskBatch
 def valid_copy(copies: Sequence[TaskBatch]) -> TaskBatch:
     """Chooses among the records of a task in a log that stores every submit of a key. Later submits may have other
     arguments or options, and do not count. But a copy that was enqueued when it became due replaces the first."""
-    return next((batch for batch in reversed(copies) if batch.then == ENQUEUED), copies[0])
+    have_times = all(batch.submitted_ms for batch in copies)  # the records may be from several partitions
+    first = min(copies, key=lambda batch: batch.submitted_ms) if have_times else copies[0]
+    return next((batch for batch in reversed(copies) if batch.then == ENQUEUED), first)
 
 
 def spare_copies(copies: Mapping[tuple[int, int], TaskId], log: TaskLog) -> set[tuple[int, int]]:

@@ -285,6 +285,11 @@ class TaskLog(Protocol):
         """Returns the messages of tasks that have ended. A search may take seconds, and then give up."""
         ...
 
+    def earlier_submits(self, read: Sequence[Fetched], read_s: float) -> dict[TaskId, TaskBatch]:
+        """Takes tasks of one partition, and returns the first submits of those keys that stand earlier in another
+        partition, above its committed position. ``read_s``: when they were read, by ``time.monotonic``."""
+        ...
+
     def find_cost(self) -> int:
         """Returns about how many tasks ``find`` would read now; 0 if it uses an index."""
         ...

@@ -26,6 +26,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from oncekeeper.dedup.claims import Dead, OpenClaim, Waiting, cut
+from oncekeeper.dedup.first_submits import FIRSTS_SINCE
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.pasts import PASTS_SINCE, Past
 from oncekeeper.dedup.suspects import Suspect
@@ -45,6 +46,7 @@ from oncekeeper.raft.ledger.commands import (
     Suspected,
     Testified,
 )
+from oncekeeper.raft.ledger.fingerprints import bind, check_fingerprints
 from oncekeeper.raft.ledger.late_words import hear_late
 from oncekeeper.raft.ledger.leases import LEASES_SINCE
 from oncekeeper.raft.ledger.limit_queue import TICKET_MS, LimitTicket, Waiter
@@ -68,6 +70,7 @@ def claim(state: LedgerState, command: Claim) -> Answered:
     ids = command.ids
     total = state.check_ids("ids", ids)
     check_number("attempt", command.attempt, 0, 2**31)
+    check_fingerprints(state, command.fingerprints, total)
     if state.version >= GRACES_SINCE:
         check_number("grace_ms", command.grace_ms, 0, state.settings.retry_delay_ms_max)
     if command.after is not None and state.version >= AFTER_SINCE:
@@ -94,6 +97,8 @@ def claim(state: LedgerState, command: Claim) -> Answered:
             put(spans, total, Outcome.LIMITED, 0, 1)
             return Answered(tuple(spans))
         check_number("start_within_ms", command.start_within_ms, 0, START_WITHIN_MS_MAX)
+    if command.revision == ANY_REVISION and state.version >= FIRSTS_SINCE:
+        state.firsts.unknown_until = state.index  # a recovery claims tasks without their fingerprints
     if command.scopes and state.version >= 2:
         _claim_limited(state, command, spans)
     else:
@@ -177,7 +182,15 @@ def _grant_within(
 
 
 def _claim_parts(state: LedgerState, command: Claim, budget: _Budget, spans: list[Span]) -> None:
-    for part, count, value in state.parts(command.ids):
+    for ids, count, may_go_on in bind(state, command.ids, command.fingerprints):
+        if may_go_on:
+            _claim_ids(state, command, ids, budget, spans)
+        else:
+            put(spans, count, Outcome.STALE)
+
+
+def _claim_ids(state: LedgerState, command: Claim, ids: Ids, budget: _Budget, spans: list[Span]) -> None:
+    for part, count, value in state.parts(ids):
         if value is None:
             for fresh, number, outcome in state.unknown(part):
                 if outcome is not Outcome.NEW:

@@ -210,6 +210,9 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     needs_place: bool = False  # whether the tasks have a rule for their values (``Admit``). Version 6
     grace_ms: int = 0  # how long the tasks may run after their holder's lease has ended. Version 7
     after: Ids | None = None  # the claim is rejected unless all of these are executed. Version 7
+    fingerprints: tuple[bytes, ...] | None = None
+    """One for each id (dedup/first_submits.py). An id that is bound to another one gets STALE. Empty: so does each
+    id that is bound. None: the log has only one submit of each id. Version 8."""
 
 
 class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
@@ -229,6 +232,7 @@ class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
     queue: str = ""  # only with unique="waiting". Version 7
     submits: tuple[SubmitTimes, ...] = ()  # one for each task, if the rule merges. Version 8
     expires_ms: int = 0  # the handler's ``expires``, if the rule merges. Version 8
+    fingerprints: tuple[bytes, ...] | None = None  # as in Claim. Version 8
 
 
 class Expire(msgspec.Struct, frozen=True, array_like=True, tag="EX"):
@@ -358,6 +362,10 @@ class Revive(msgspec.Struct, frozen=True, array_like=True, tag="V"):
     reopens: bool = False
     """Also for closed letters, but only for a task whose end is not later than the fence ``seen_index`` and the
     time ``seen_ms``. So the command can be sent any number of times for one failure. Version 8."""
+    fingerprints: tuple[bytes, ...] = ()
+    """Of the parked messages, one for each id. The tasks that are revived are bound to them. Version 8."""
+    due_times_ms: tuple[int, ...] = ()
+    """With ``fingerprints``: no copy of each task may start before this time (epoch); 0: at once. Version 8."""
 
 
 class Close(msgspec.Struct, frozen=True, array_like=True, tag="CL"):

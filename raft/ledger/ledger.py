@@ -265,6 +265,7 @@ class Ledger(ScheduleReads):
         items += state.tokens.spans + len(state.leases)
         items += state.overruled.entries + state.late_effects.runs
         items += len(state.values.permits) + state.values.starts.total
+        items += len(state.firsts)
         items += len(state.values.last_runs) + len(state.values.lost_leads)
         if state.version >= FAILED_APART_SINCE:  # older programs must get the same checksum
             items += state.executed.range_containers * CONTAINER_ITEMS

@@ -35,6 +35,7 @@ from oncekeeper.raft.ledger.commands import (
     Span,
     StartIds,
 )
+from oncekeeper.raft.ledger.fingerprints import bind_revived, parked_submits
 from oncekeeper.raft.ledger.leaps import TIME_MS_MAX
 from oncekeeper.raft.ledger.limits import Limit
 from oncekeeper.raft.ledger.standstills import time_at
@@ -118,7 +119,7 @@ def cancel(state: LedgerState, command: Cancel) -> Answered:
 
 def revive(state: LedgerState, command: Revive) -> Answered:
     """Allows the dead and cancelled tasks among ``ids`` to run again, from attempt 1."""
-    state.check_ids("ids", command.ids)
+    parked = parked_submits(state, command, state.check_ids("ids", command.ids))
     check_text("by", command.by)
     takes_forgotten = command.forgotten and state.version >= STEERING_SINCE
     if takes_forgotten:
@@ -131,6 +132,7 @@ def revive(state: LedgerState, command: Revive) -> Answered:
         state.remember(ids, lambda past: Past(runs_apart=past.runs_apart))
         if state.version >= STEERING_SINCE:
             state.steering.revived_ms = now
+        bind_revived(state, ids, parked)
         state.events.append(Freed(ids))
         put(spans, count, Outcome.SETTLED)
 

@@ -8,6 +8,7 @@ from types import MappingProxyType
 import msgspec
 
 from oncekeeper.dedup.claims import Closed, Dead, MergedTask, OpenClaim, Waiting, cut
+from oncekeeper.dedup.first_submits import FirstSubmits
 from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.dedup.overruled import LateEffect
 from oncekeeper.dedup.pasts import NO_PAST, Past
@@ -110,6 +111,11 @@ class LedgerReads:
     def time_at(self, wall_ms: int) -> int:
         """Returns ``now_ms`` for the ages that people see. It goes on while no container runs."""
         return time_at(self._state, wall_ms)
+
+    @property
+    def firsts(self) -> FirstSubmits:
+        """Only for reading."""
+        return self._state.firsts
 
     @property
     def database_ms(self) -> int:

@@ -37,6 +37,7 @@ def retire(state: LedgerState, before_ms: int) -> None:
         _retire_lost_leads(state)
         _retire_waiting(state, step)
         retire_late(state)
+        state.firsts.retire(state.now_ms)
     if state.version >= FAILED_APART_SINCE:
         _retire_failed(state, step, FORGOTTEN_AT_ONCE)
     elif is_new_step:

@@ -32,6 +32,7 @@ from oncekeeper.dedup.byte_reader import ByteReader
 from oncekeeper.dedup.claims import Held, OpenClaim
 from oncekeeper.dedup.executed import ExecutedSet
 from oncekeeper.dedup.failed import FailedMap
+from oncekeeper.dedup.first_submits import FirstSubmits, FirstSubmitsRow
 from oncekeeper.dedup.ids import KEY_BYTES, RANGE_ID_MAX, Ids, TaskId
 from oncekeeper.dedup.overruled import LateEffect, Overruled, OverruledClaims
 from oncekeeper.dedup.pasts import Past
@@ -116,6 +117,7 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     declared_index: int = 0
     database_ms: int = 0
     worked_ms: int = 0
+    firsts: FirstSubmitsRow = FirstSubmitsRow()
 
 
 _FIELDS = {
@@ -126,7 +128,7 @@ _FIELDS = {
     5: (22, 24),
     6: (29, 24),
     7: (33, 24),
-    8: (45, 24),
+    8: (46, 24),
 }
 """How many fields of _Body, and how many of LedgerSettings, are written, by version of the ledger."""
 
@@ -150,6 +152,7 @@ class FrozenState:
         self._version, self._fields = state.version, fields
         self._unended, self._pasts = state.states.unended.copy(), state.pasts.copy()
         self._failed, self._executed = state.states.failed.view(), state.executed.view()
+        self._firsts = state.firsts.row()
         self._row: tuple[list[bytes], list[bytes]] | None = None
 
     def pieces(self) -> Iterator[bytes]:
@@ -188,6 +191,7 @@ class FrozenState:
             ),
             "values": _array(values if self._version >= GRACES_SINCE else map(_without_grace, values)),
             "pasts": _array(self._pasts.items()),
+            "firsts": [_encoder.encode(self._firsts)],
         }
 
     def _encode_row(self) -> tuple[list[bytes], list[bytes]]:
@@ -319,6 +323,7 @@ def state_from(data: ByteReader, bloom_seed: int, speaks: int) -> LedgerState:
     state.code_of = dict(body.code_of)
     state.ranks = dict(body.ranks)
     state.steering = Steering(body.steering)
+    state.firsts = FirstSubmits(body.firsts)
     state.access = dict(body.access)
     state.firings = {(firing.name, firing.at_ms): firing for firing in body.firings}
     state.tokens.load(body.proposers)

@@ -31,6 +31,7 @@ from oncekeeper.dedup.claims import (
     single_parts,
 )
 from oncekeeper.dedup.executed import ExecutedSet
+from oncekeeper.dedup.first_submits import FirstSubmits
 from oncekeeper.dedup.ids import KEY_BYTES, RANGE_ID_MAX, Ids, id_text
 from oncekeeper.dedup.overruled import LateEffect, OverruledClaims
 from oncekeeper.dedup.pasts import NO_PAST, PASTS_SINCE, Past
@@ -321,6 +322,7 @@ class LedgerState:
         self.ranks: dict[bytes, int] = {}  # of the versions that nodes and remote workers have run
         self.states = TaskStates()
         self.steering = Steering()
+        self.firsts = FirstSubmits()
         self.executed = ExecutedSet(bloom_seed, settings.keyed_retention_ms)
         self.key_keeping = KeyKeeping()
         self.open: dict[int, Held] = {}
@@ -446,6 +448,7 @@ class LedgerState:
             self.pasts.remove(ids)
         self._tidy(old)
         self.steering.forget(ids)
+        self.firsts.executed(ids, self.now_ms)
         added = self.executed.add(ids, self.now_ms)
         if removed != count or added != count:
             raise LedgerCorrupt(
@@ -459,6 +462,7 @@ class LedgerState:
         self._leave(count, old)
         self.states.change(ids, old, None)
         self.steering.forget(ids)
+        self.firsts.forget(ids)
         if self.pasts:
             self.pasts.remove(ids)
 

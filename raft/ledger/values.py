@@ -53,6 +53,7 @@ from oncekeeper.raft.ledger.commands import (
     Span,
     TasksMerged,
 )
+from oncekeeper.raft.ledger.fingerprints import bind, check_fingerprints
 from oncekeeper.raft.ledger.queues import cancel
 from oncekeeper.raft.ledger.state import LedgerState, check_name, check_number, check_text, put, reject
 from oncekeeper.raft.ledger.suspects import standing
@@ -73,7 +74,7 @@ def admit(state: LedgerState, command: Admit) -> Answered:
     command = replace(command, rule=_checked(command.rule))
     spans: list[Span] = []
     at = 0
-    for part, count, outcome, fence, detail in _standings(state, command.ids):
+    for part, count, outcome, fence, detail in _bound_standings(state, command):
         if outcome is Outcome.NEW and not command.rule.merges:
             for number, has_permit in _give_permits(state, command, part, at):
                 put(spans, number, Outcome.SETTLED if has_permit else Outcome.LIMITED)
@@ -156,6 +157,7 @@ def note_strays(state: LedgerState, command: NoteStrays) -> Done:
 def _check(state: LedgerState, command: Admit) -> None:
     total = state.check_ids("ids", command.ids)
     check_name("handler", command.handler)
+    check_fingerprints(state, command.fingerprints, total)
     if command.queue and state.version >= IN_TURNS_SINCE:
         check_text("queue", command.queue)
     check_number("partition", command.partition, 0, 2**63 - 1)
@@ -176,6 +178,11 @@ def _checked(rule: ValueRule) -> ValueRule:
     if rule.problem:
         reject(f"rule: {rule.problem}")
     return rule
+
+
+def _bound_standings(state: LedgerState, command: Admit) -> Iterator[tuple[Ids, int, Outcome, int, int]]:
+    for ids, count, may_go_on in bind(state, command.ids, command.fingerprints):
+        yield from _standings(state, ids) if may_go_on else [(ids, count, Outcome.STALE, 0, 0)]
 
 
 def _standings(state: LedgerState, ids: Ids) -> Iterator[tuple[Ids, int, Outcome, int, int]]:

@@ -37,6 +37,7 @@ from typing import Any, Final
 
 import msgspec
 
+from oncekeeper.dedup.first_submits import FIRSTS_SINCE
 from oncekeeper.dedup.overruled import OVERRULED_SINCE
 from oncekeeper.dedup.pasts import PASTS_SINCE
 from oncekeeper.raft.ledger.commands import (
@@ -93,6 +94,7 @@ last, a recovery can name the leads that it has lost, and nodes tell each other 
 order (``SUBMITS_SINCE``).
 A late retry or a late copy undoes no cancel and no reschedule (raft/ledger/steering.py). The application's versions
 have ranks (raft/ledger/code_versions.py), and schedules follow a clock that has leapt (raft/ledger/leaps.py).
+An id is bound to the arguments and options of its first submit (dedup/first_submits.py).
 The clock of containers catches up after a standstill (raft/ledger/standstills.py).
 A cancel can let the present attempt end, and a workflow's retry can reopen the closed letter of its step."""
 
@@ -170,6 +172,8 @@ def raise_version(state: LedgerState, command: RaiseVersion) -> Done:
     if command.version > state.speaks:
         raise NewerLedger(command.version, state.speaks)
     state.version = command.version
+    if command.version == FIRSTS_SINCE:
+        state.firsts.unknown_until = state.index
     changed = NEW_SETTINGS.get(command.version)
     if changed:
         state.set_settings(msgspec.structs.replace(state.settings, **changed))

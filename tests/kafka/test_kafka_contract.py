@@ -9,6 +9,7 @@ import pytest
 
 from oncekeeper.chaos.local_kafka.broker import Kafka
 from oncekeeper.dedup.ids import ids_of, keyed_id
+from oncekeeper.log.fingerprints import fingerprint_of
 from oncekeeper.log.kafka.log import open_kafka
 from oncekeeper.log.port import TaskLog
 from oncekeeper.message.envelope import TaskBatch
@@ -49,3 +50,15 @@ def test_a_retry_takes_the_first_submit_of_a_key(log, is_passed: bool) -> None:
         log.commit(log.ends())
     batch, _ = _park(log, task_id, lambda: log.find_passed([task_id]), is_cancelled=False)
     assert batch.bodies == (b'{"cents":1}',)
+
+
+@pytest.mark.parametrize("is_bound", [False, True])
+def test_a_retry_does_not_take_a_later_submit_that_is_still_unread(log, is_bound: bool) -> None:
+    ids = ids_of([task_id := keyed_id("default", "a")])
+    first = TaskBatch(handler="pay", ids=ids, keys=("a",), bodies=(b'{"cents":1}',))
+    log.append([first])
+    log.commit(log.ends())
+    log.append([TaskBatch(handler="pay", ids=ids, keys=("a",), bodies=(b'{"cents":2}',))])
+    bound = fingerprint_of(first) if is_bound else None
+    batch, _ = _park(log, task_id, lambda: log.find_passed([task_id]), True, bound)
+    assert batch.bodies == first.bodies

@@ -244,7 +244,8 @@ class FakeNode(CoordinatorDriver[World]):
         owners = {number: names[number % len(names)] for number in range(PARTITIONS)} if names else {}
         positions = {number: committed.get(number, 0) for number, name in owners.items() if name == self.name}
         served = {number: self.world.served.get(name, frozenset()) for number, name in owners.items()}
-        self.feed(m.Assigned(positions, self.queues, served if self.name in self.world.served else {}))
+        served = served if self.name in self.world.served else {}
+        self.feed(m.Assigned(positions, self.queues, served, has_all_submits=bool(self.queues)))
 
     def work_one(self, die_before_report: bool = False) -> None:
         """A worker runs one task of the oldest Work: mark, effect, mark, report."""

@@ -76,6 +76,7 @@ PURE = (
     "raft/stored/rows.py",
     "node/coordinator/**/*.py",
     "node/history/model.py",
+    "oncekeeper/log/fingerprints.py",
     "node/telemetry/activity.py",
     "node/views/task/state.py",
     "node/views/task/summary.py",

@@ -17,6 +17,7 @@ from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.log.children import child_of, children_of, links_of, list_id
 from oncekeeper.log.generation import Generation, Progress
 from oncekeeper.log.group_commit import store_together
+from oncekeeper.log.locating import parked_messages
 from oncekeeper.log.port import (
     READ_ITEMS_MAX,
     Fetched,
@@ -447,12 +448,6 @@ def test_large_bodies_are_cut_into_rows_that_can_be_read(log: TaskLog, traits: T
     assert sum(len(f.batch) for batches in everything(log).values() for f in batches) == 20
 
 
-def _keyed_log(log: TaskLog) -> TaskLog:
-    if log.known([keyed("a")]) is None:
-        pytest.skip("this log cannot look for keys: the nodes leave out second copies when they read")
-    return log
-
-
 def _stored(log: TaskLog) -> list[tuple[object, int]]:
     """Returns the key, or else the id, and the due time of each task in the log."""
     batches = [item.batch for items in everything(log).values() for item in items]
@@ -463,30 +458,42 @@ def _due(batch: TaskBatch, due_ms: int) -> TaskBatch:
     return msgspec.structs.replace(batch, due_ms=due_ms)
 
 
-def test_only_the_first_submit_of_a_key_is_stored(log: TaskLog) -> None:
-    keys = _keyed_log(log)
-    assert keys.append_new([_due(keyed("a", "b", "a"), 7), keyed("b")])[1] == set()
-    assert keys.append_new([keyed("a")]) == ([], {keyed_id("default", "a")})
-    keys.append_new([keyed("c", "b", "d")])
+def test_the_first_submit_of_a_key_is_read_first_and_a_log_that_knows_the_key_stores_no_other(
+    log: TaskLog,
+) -> None:
+    _, at_first = log.append_new([_due(keyed("a", "b", "a"), 7), keyed("b")])
+    _, known = log.append_new([keyed("a")])
+    assert (at_first, known) in [(set(), {keyed_id("default", "a")}), (None, None)]
+    log.append_new([keyed("c", "b", "d")])
     log.append_once([_due(keyed("a", "e"), 9), keyed("e")], ReturnMark(1, "shop.charge", b"1"))
-    assert log.append_once([keyed("a")], ReturnMark(2, "shop.charge", b"2")) == []
-    assert _stored(log) == [("a", 7), ("b", 7), ("c", 0), ("d", 0), ("e", 9)]
+    assert log.append_once([keyed("a")], ReturnMark(2, "shop.charge", b"2")) is not None
+    firsts = [(key, log.find(keyed_id("default", key))[0].batch.due_ms) for key in "abcde"]
+    assert firsts == [("a", 7), ("b", 7), ("c", 0), ("d", 0), ("e", 9)]
+    assert known is None or _stored(log) == firsts
 
 
-def test_delayed_tasks_that_are_sent_again_under_their_ids_are_stored_once(log: TaskLog) -> None:
-    keys, random_id = _keyed_log(log), msgspec.structs.replace(keyed("x"), keys=())
-    keys.append_new([_due(run(2, 2), 7), _due(random_id, 7), _due(run(5, 1, b'{"other": 1}'), 7)])
-    keys.append_new([_due(run(1, 5), 8), _due(random_id, 8)])
-    assert _stored(log) == [(1, 8), (2, 7), (3, 7), (4, 8), (5, 7), (5, 8), (keyed_id("default", "x"), 7)]
+def test_delayed_tasks_that_are_sent_again_are_all_there_and_an_index_has_each_once(log: TaskLog) -> None:
+    random_id = msgspec.structs.replace(keyed("x"), keys=())
+    log.append_new([_due(run(2, 2), 7), _due(random_id, 7), _due(run(5, 1, b'{"other": 1}'), 7)])
+    log.append_new([_due(run(1, 5), 8), _due(random_id, 8)])
+    firsts = [(1, 8), (2, 7), (3, 7), (4, 8), (5, 7), (5, 8), (keyed_id("default", "x"), 7)]
+    copies = [] if log.costs.has_index else [(2, 8), (3, 8), (keyed_id("default", "x"), 8)]
+    assert _stored(log) == sorted(firsts + copies, key=str)
 
 
-def test_many_tasks_are_found_by_their_ids_at_once(log: TaskLog) -> None:
-    _keyed_log(log).append_new([run(1, 3), run(10, 2), run(50, 1), keyed("a", "b")])
+def test_many_tasks_are_found_by_their_ids_in_the_index_or_else_by_a_search(log: TaskLog) -> None:
+    log.append_new([run(1, 3), run(10, 2), run(50, 1), keyed("a", "b")])
     log.park(
         [ParkedTask("dead", 7, encode_task(run(7, 1)), "it failed", 1), ParkedTask("dead", 8, b"?", "", 1)]
     )
     asked = Ids(((3, 8), (30, 5)), keyed("b", "c").ids.keys)
-    found = {task for batch in log.stored_under(asked) for task in zip(batch.ids, batch.bodies, strict=True)}
+    batches = list(log.stored_under(asked))
+    for task_id in (each for each in asked if log.look_up(each) is None):
+        batches += [
+            *(each.batch for each in log.find(task_id)),
+            *parked_messages(log.find_parked(ids_of([task_id]))),
+        ]
+    found = {task for batch in batches for task in zip(batch.ids, batch.bodies, strict=True)}
     assert {task_id: body for task_id, body in found if task_id in set(asked)} == {
         **{number: b'{"n": %d}' % number for number in (3, 7, 10)},
         keyed_id("default", "b"): b"{}",

@@ -42,6 +42,8 @@ class NodeLog(NearLog):
     async def query(self, work: Callable[[Any], T]) -> T:
         return await self.run(work)
 
+    search_keys = query
+
     async def run(self, work: Callable[[Any], T]) -> T:
         result: T = await self._process.loop.run_in_executor(None, work, self._writer)
         return result

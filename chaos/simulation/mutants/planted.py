@@ -246,7 +246,7 @@ PLANTS = (
     Plant(
         "due-time-ignored",
         "a delayed task is run at once",
-        edit(Intake, "route", "if wait_ms > 0:", "if False:"),
+        edit(Intake, "_route_first", "if wait_ms > 0:", "if False:"),
     ),
     Plant(
         "never-loaded",
@@ -513,7 +513,7 @@ PLANTS = (
     Plant(
         "due-time-looked-at-once",
         "how long a delayed task waits is computed only once, also if the clock is wrong then",
-        edit(Intake, "route", "min(wait_ms, DUE_LOOK_MS)", "wait_ms"),
+        edit(Intake, "_route_first", "min(wait_ms, DUE_LOOK_MS)", "wait_ms"),
         {"fault": "wall clock"},
     ),
     Plant(

@@ -60,6 +60,8 @@ class Assigned(msgspec.Struct, frozen=True):
     """The queue of each partition, if the log gives every queue partitions of its own."""
     served: Mapping[int, frozenset[str]] = msgspec.field(default_factory=dict)
     """The queues that the owner of each partition serves (an empty set: all), if this node serves only some."""
+    has_all_submits: bool = False
+    """Whether the log stores every submit of an id, so that nodes must tell the first from later ones."""
 
 
 class WorkersReady(msgspec.Struct, frozen=True):
@@ -250,8 +252,10 @@ class LookedUp(msgspec.Struct, frozen=True):
 
     ticket: int
     rows: tuple[WaitRow, ...]
-    stored: frozenset[TaskId] = frozenset()
-    """With ``by_id``: those of the tasks that have a row, at whatever place."""
+    stored: Mapping[TaskId, bytes | None] = {}
+    """With ``by_id``: those of the tasks that have a row, at whatever place, each with the row's fingerprint."""
+    elsewhere: Mapping[TaskId, bytes] = {}
+    """With ``is_wide``: the same for tasks that another partition had first."""
 
 
 class DelaysChanged(msgspec.Struct, frozen=True):
@@ -386,6 +390,8 @@ class LookUp(msgspec.Struct, frozen=True):
     read: tuple[Fetched, ...]
     by_id: bool = False
     """Ask instead whether these tasks of one partition have an earlier copy there (second_copies.py)."""
+    is_wide: bool = False
+    """With ``by_id``: look in the other partitions, too."""
 
 
 class WalkFlows(msgspec.Struct, frozen=True):

@@ -21,11 +21,12 @@ The same holds for tasks that wait long for a limit or a worker (``until_needed`
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from attrs import define, field
 
+from oncekeeper.dedup.ids import TaskId
 from oncekeeper.log.delay_port import (
     ENQUEUE,
     RUN,
@@ -36,11 +37,13 @@ from oncekeeper.log.delay_port import (
     WaitsFor,
     WaitStore,
     fetch_page,
+    gathered,
     has_order,
     waits_for,
     when_executed,
     when_resumed,
 )
+from oncekeeper.log.fingerprints import fingerprints_of
 from oncekeeper.log.port import Fetched, Undecodable
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.base import messages as m
@@ -82,6 +85,7 @@ RELOAD_MS = 15_000
 RELOAD_ROWS = 4_000
 """Reloading pauses when this many rows were dropped: a node may have hundreds of partitions."""
 LOOK_UP_MAX = 256  # pieces of one LookUp: a few milliseconds of the loop
+FETCHED_BY_ID_MAX = 128  # the same
 MOVE_STEP_MS = 100  # due times of retries are rounded up to this, so that many share one write
 _LATEST_MS = WHEN_RESUMED_MS - MOVE_STEP_MS
 """Other producers may name any year. In the store, later times mean that a task waits for something else."""
@@ -578,9 +582,22 @@ def answer_of_store(
         case m.LookUp(ticket, read, by_id=True):
             whole = LogPosition(read[0].partition, read[0].base, read[-1].end - read[0].base)
             stored = store.having_rows([task_id for tasks in read for task_id in tasks.batch.ids])
-            return m.LookedUp(ticket, tuple(store.standing(whole)), frozenset(stored))
+            return m.LookedUp(ticket, tuple(store.standing(whole)), fingerprints_in(store, stored))
         case m.LookUp(ticket, read):
             return m.LookedUp(ticket, tuple(row for tasks in read for row in _standing(store, tasks)))
+
+
+def fingerprints_in(store: WaitStore, ids: Collection[TaskId]) -> dict[TaskId, bytes | None]:
+    """Returns the fingerprints of tasks that have rows; None if a row cannot be decoded. For more than
+    FETCHED_BY_ID_MAX tasks all are None, and the caller asks for them in parts."""
+    found: dict[TaskId, bytes | None] = dict.fromkeys(ids)
+    if not ids or len(ids) > FETCHED_BY_ID_MAX:
+        return found
+    places = gathered(LogPosition(row.partition, row.offset) for each in ids for row in store.find(each))
+    for _, item in store.fetch([row for place in places for row in store.standing(place)]):
+        if isinstance(item, Fetched):
+            found.update(zip(item.batch.ids, fingerprints_of(item.batch, item.batch.bodies), strict=True))
+    return found
 
 
 def _standing(store: WaitStore, read: Fetched) -> Iterator[WaitRow]:

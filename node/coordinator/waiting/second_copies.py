@@ -5,32 +5,39 @@ options: a copy without a delay would start a task that is due tomorrow. So the 
 earlier copy of each task that has a key or a due time:
 
 1. among the tasks that it has read, and that the position may not pass yet;
-2. then in the store of delayed tasks. A task that the position has passed is there, or has ended.
+2. then in the store of delayed tasks. A task that the position has passed is there, or has ended;
+3. for a key that may stand in any partition, also in the others (``TaskLog.earlier_submits``).
 
 A long backlog stays in the log, and other streams overtake it (node/coordinator/backlog.py). So the owner notes the
 ids at the first read, which goes in the order of the log. It looks for earlier copies when a task gets room.
 
 A copy may also be a task that somebody has retried. Then the earlier copy may be gone at any moment. So a copy is
-skipped only if an up-to-date ledger says that nothing has happened to the task yet.
+skipped only if an up-to-date ledger says that nothing has happened to the task yet. From then on
+the ledger tells the copies apart (node/coordinator/waiting/later_submits.py).
 """
 
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import groupby
 
 from attrs import define, field
 
-from oncekeeper.dedup.ids import Ids, TaskId
+from oncekeeper.dedup.first_submits import Likeness, compared
+from oncekeeper.dedup.ids import Ids, TaskId, ids_of
+from oncekeeper.dedup.runmap import in_spans
+from oncekeeper.log.fingerprints import fingerprints_of, has_own_number
 from oncekeeper.log.port import Fetched
-from oncekeeper.message.envelope import ENQUEUED
+from oncekeeper.message.envelope import ENQUEUED, TaskBatch
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.partitions import Partitions
-from oncekeeper.node.coordinator.base.slices import StreamName, TaskSlice, stream_name
+from oncekeeper.node.coordinator.base.pasts import divided
+from oncekeeper.node.coordinator.base.slices import StreamName, TaskSlice, is_keyed, stream_name
+from oncekeeper.node.coordinator.waiting.later_submits import Fate, fate_of
 
 LEFT_IDS_MAX = 1_000_000
-"""How many ids a node notes of tasks that are left in the log. Each takes some 150 bytes."""
+"""How many ids a node notes of tasks that are left in the log. Each takes some 250 bytes."""
 
 
 @define(slots=False)
@@ -40,6 +47,8 @@ class _Read:
     epoch: int
     first_offsets: dict[TaskId, int] = field(factory=dict)
     """Where the first copy of each task stands."""
+    fingerprints: dict[TaskId, bytes] = field(factory=dict)
+    """Those of the first copies, unless Oncekeeper has numbered them."""
     pieces: dict[StreamName, deque[tuple[int, Ids]]] = field(factory=dict)
     """The offset and the ids of each piece, in the order of the log."""
     left: int = 0
@@ -49,18 +58,39 @@ class _Read:
         for at, task_id in enumerate(ids, offset):
             if self.first_offsets.get(task_id) == at:
                 del self.first_offsets[task_id]
+                self.fingerprints.pop(task_id, None)
+
+    def add(self, piece: TaskSlice) -> None:
+        """A copy that was enqueued when it became due stands for a first submit that has left the store."""
+        is_enqueued = piece.batch.then == ENQUEUED
+        is_compared = is_keyed(piece) or not has_own_number(piece.batch)
+        fingerprints = fingerprints_of(piece.batch, piece.bodies) if is_compared else []
+        for at, task_id in enumerate(piece.ids):
+            if is_enqueued or task_id not in self.first_offsets:
+                self.first_offsets[task_id] = piece.offset + at
+                if is_compared:
+                    self.fingerprints[task_id] = fingerprints[at]
+        self.pieces.setdefault(stream_name(piece.batch), deque()).append((piece.offset, piece.ids))
+        self.left += 0 if is_enqueued else piece.count
 
 
 @define(slots=False)
 class _Look:
     pieces: list[TaskSlice]
     firsts: set[TaskId]
+    fingerprints: dict[TaskId, bytes | None]
+    """Of the first copies, for the tasks that have a later one here."""
 
 
 def may_have_copies(piece: TaskSlice) -> bool:
     """Whether a second copy could wait differently. Copies without a key are equal, so they differ only after one
     was rescheduled."""
     return bool(piece.batch.keys or piece.batch.due_ms) and piece.batch.then != ENQUEUED
+
+
+def _may_be_anywhere(batch: TaskBatch) -> bool:
+    """Whether something other than the key may have chosen the partition."""
+    return bool(batch.keys) and (bool(batch.per) or not has_own_number(batch))
 
 
 @define(eq=False, slots=False)
@@ -75,7 +105,8 @@ class SecondCopies:
     _looks: dict[int, _Look] = field(factory=dict, init=False)
     _looking: Counter[tuple[StreamName, int]] = field(factory=Counter, init=False)
     """The tasks of ``_looks``, by stream and partition."""
-    _suspected: set[TaskSlice] = field(factory=set, init=False)
+    _suspected: dict[TaskSlice, Mapping[TaskId, bytes | None]] = field(factory=dict, init=False)
+    """Possible second copies, with the fingerprints of the first ones."""
 
     def __contains__(self, ticket: int) -> bool:
         return ticket in self._looks
@@ -104,14 +135,10 @@ class SecondCopies:
         read = self._read.get(number)
         if read is not None:
             self._forget_passed(number, read)
-        for piece in filter(may_have_copies, pieces):
-            if read is None:
-                read = self._read[number] = _Read(epoch)
-            ids = piece.ids
-            for at, task_id in enumerate(ids, piece.offset):
-                read.first_offsets.setdefault(task_id, at)
-            read.pieces.setdefault(stream_name(piece.batch), deque()).append((piece.offset, ids))
-            read.left += piece.count
+        for piece in pieces:
+            if piece.batch.keys or may_have_copies(piece):
+                read = self._read.get(number) or self._read.setdefault(number, _Read(epoch))
+                read.add(piece)
 
     def _forget_passed(self, number: int, read: _Read) -> None:
         """Each stream goes on by itself, because a slow one may hold the position for a day."""
@@ -130,22 +157,22 @@ class SecondCopies:
         """Returns the look-up that asks the store for earlier copies of noted pieces of one partition."""
         number = pieces[0].partition
         read = self._read.setdefault(number, _Read(pieces[0].epoch))
-        first_offset = read.first_offsets.get
-        firsts = {
-            task_id
-            for piece in pieces
-            for at, task_id in enumerate(piece.ids, piece.offset)
-            if first_offset(task_id, at) >= at
-        }
+        look = _Look(pieces, set(), {})
+        for piece in pieces:
+            for at, task_id in enumerate(piece.ids, piece.offset):
+                if read.first_offsets.get(task_id, at) == at:
+                    look.firsts.add(task_id)
+                else:
+                    look.fingerprints[task_id] = read.fingerprints.get(task_id)
         ticket = next(self._numbers)
-        self._looks[ticket] = _Look(pieces, firsts)
+        self._looks[ticket] = look
         for piece in pieces:
             self._looking[stream_name(piece.batch), number] += piece.count
             self.tasks += piece.count
             read.left -= piece.count
-        return m.LookUp(
-            ticket, tuple(Fetched(number, each.offset, each.own_batch) for each in pieces), by_id=True
-        )
+        asked = tuple(Fetched(number, each.offset, each.own_batch) for each in pieces)
+        is_wide = any(_may_be_anywhere(each.batch) for each in pieces)
+        return m.LookUp(ticket, asked, by_id=True, is_wide=is_wide)
 
     def looked_up(self, event: m.LookedUp) -> tuple[list[TaskSlice], list[TaskSlice]]:
         """Returns the first copies, and the possible second copies. Pass those to ``confirmed`` after a Confirm."""
@@ -159,7 +186,9 @@ class SecondCopies:
                 del self._looking[key]
         if not self._partitions.is_ours(look.pieces[0]):
             return [], []
-        new = look.firsts - event.stored
+        new = look.firsts.difference(event.stored, event.elsewhere)
+        if event.elsewhere:
+            self._give_way(look, look.firsts.intersection(event.elsewhere))
         if event.rows:
             # If the topic was created anew, other tasks may wait at these places. Then the store appends ours
             # again, and those copies must count.
@@ -175,20 +204,38 @@ class SecondCopies:
             return True
 
         firsts, others = _divided(look.pieces, is_first)
-        self._suspected.update(others)
+        fingerprints = {**look.fingerprints, **event.elsewhere, **event.stored}
+        self._suspected |= dict.fromkeys(others, fingerprints)
         return firsts, others
 
-    def confirmed(self, piece: TaskSlice) -> list[TaskSlice]:
-        """Lets the position pass the second copies in the piece. Returns the rest of it."""
-        if piece not in self._suspected:
-            return [piece]
-        self._suspected.remove(piece)
-        copies, rest = _divided([piece], self._is_untouched)
-        for copy in copies:
-            self._partitions.settled(copy)
-        return rest
+    def _give_way(self, look: _Look, ids: set[TaskId]) -> None:
+        """Another partition had these tasks first. So further copies in ours must not give way to these ones."""
+        number = look.pieces[0].partition
+        read = self._read[number]
+        for task_id in ids:
+            if (offset := read.first_offsets.get(task_id)) is not None:
+                read.forget(offset, ids_of([task_id]))
+        for other in self._looks.values():
+            if other.pieces[0].partition == number:
+                other.firsts |= ids.intersection(other.fingerprints)
+
+    def confirmed(self, piece: TaskSlice) -> Iterable[tuple[TaskSlice, Fate]]:
+        """Divides a piece into second copies and the rest."""
+        if (firsts := self._suspected.pop(piece, None)) is None:
+            return ((piece, Fate.GOES_ON),)
+        fates = []
+        for task_id, fingerprint in zip(piece.ids, fingerprints_of(piece.batch, piece.bodies), strict=True):
+            likeness = compared(firsts.get(task_id), fingerprint)
+            if likeness is Likeness.UNKNOWN and not (is_keyed(piece) or has_own_number(piece.batch)):
+                likeness = (
+                    Likeness.OTHER_ARGUMENTS
+                )  # Oncekeeper has numbered the first copy, but not this one
+            fates.append(fate_of(piece, task_id, likeness) if self._is_untouched(task_id) else Fate.GOES_ON)
+        return divided(piece, in_spans(fates))
 
     def _is_untouched(self, task_id: TaskId) -> bool:
+        if task_id in self._ledger.firsts.bound:
+            return False
         standing = self._ledger.describe(task_id)
         # "held": a reschedule holds the task.
         return standing.state == "new" or (standing.state, standing.why) == ("waiting", "held")

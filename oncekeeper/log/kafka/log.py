@@ -62,6 +62,7 @@ from oncekeeper.log.kafka.sizes import (
 from oncekeeper.log.kafka.spreading import SPREAD_SINCE, Spreading
 from oncekeeper.log.kafka.topic_rules import Demands, Topic
 from oncekeeper.log.kafka.topics import Topics, claim
+from oncekeeper.log.kafka.unpassed_keys import UnpassedKeys
 from oncekeeper.log.kafka.whole_writes import WholeWrites
 from oncekeeper.log.locating import valid_copy
 from oncekeeper.log.other_writers import OtherWriters
@@ -160,6 +161,8 @@ class KafkaLog(LogDefaults):
     _turns: dict[str, Turns] = field(factory=dict, init=False)
     """By the name of the topic."""
     _takes_marks: bool = field(default=False, init=False)
+    _keys: dict[str, UnpassedKeys] = field(factory=dict, init=False)
+    """By the name of the topic."""
     _all_read_large: bool = field(default=False, init=False)
     _others: OtherWriters = field(factory=OtherWriters, init=False)
     has_met_others: bool = field(default=False, init=False)
@@ -193,6 +196,8 @@ class KafkaLog(LogDefaults):
             self._a_reader.close()
             self._a_reader = None
         self._parked.close()
+        for keys in self._keys.values():
+            keys.close()
         for part in filter(None, (self._results, self._runs)):
             part.close()
         self._results = self._runs = None
@@ -544,9 +549,33 @@ class KafkaLog(LogDefaults):
             for each in some:
                 (task_id,) = each.batch.ids
                 found[task_id] = valid_copy([found.get(task_id, each.batch), each.batch])
-            if len(found) == len(wanted) or time.monotonic() > until:
+            # The first submit of a key may stand in any partition.
+            is_complete = len(found) == len(wanted) and not any(
+                batch.per and batch.keys for batch in found.values()
+            )
+            if is_complete or time.monotonic() > until:
                 break
         return found
+
+    def earlier_submits(self, read: Sequence[Fetched], read_s: float) -> dict[TaskId, TaskBatch]:
+        try:
+            topic, partition = self._place(read[0].partition)
+        except ValueError:  # the topic does not exist any more
+            return {}
+        if topic not in self._keys:
+            self._keys[topic] = UnpassedKeys(
+                topic, self.names, self._admin, self._reader, self._passed, self.ring
+            )
+        return self._keys[topic].earlier(
+            partition, [key for item in read for key in item.batch.ids.keys], read_s
+        )
+
+    def _passed(self, topic: str) -> dict[Place, int]:
+        """Returns the committed positions of a topic, once our index has the tasks that were stored below them."""
+        places = [place for place in self._places() if place[0] == topic]
+        standing, lows = self._standing(places), self._admin.lows(places)
+        self.delays.catch_up()
+        return {place: max(standing.get(place, 0), lows[place]) for place in places}
 
     def _search(self, ids: set[TaskId], starts: Mapping[Place, int]) -> Iterator[tuple[list[Located], int]]:
         """Reads to the ends. After each round, yields the tasks found in it, and the number of records so far."""

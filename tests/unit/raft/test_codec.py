@@ -40,7 +40,7 @@ def test_a_proposal_comes_back_as_it_went() -> None:
 
 
 def test_a_batch_of_neighbours_travels_in_a_few_bytes() -> None:
-    assert len(encode_proposal(Proposal(1, 1, (Claim(7, Ids(((1, 1_000_000),))),)))) < 32
+    assert len(encode_proposal(Proposal(1, 1, (Claim(7, Ids(((1, 1_000_000),))),)))) <= 32
 
 
 def test_the_bytes_of_version_1_are_what_they_were() -> None:

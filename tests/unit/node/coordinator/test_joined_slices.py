@@ -273,9 +273,9 @@ def test_tasks_whose_ids_were_never_given_out_are_parked_with_their_own_headers(
     rows = [single(number) for number in (702, 701, 703)]
     world = world_with(rows)
     run_all(world.start("n1"), {})
-    assert [(task.bodies, task.submitted_by) for task in parked(world, "dead")] == [
+    assert sorted((task.bodies, task.submitted_by) for task in parked(world, "dead")) == sorted(
         (row.bodies, row.submitted_by) for row in rows
-    ]
+    )
     assert world.unsettled() == 0
 
 

@@ -1,0 +1,142 @@
+"""Fingerprints of first submits, for task logs that store every submit of an id. Ledger version 8.
+
+Such a log may have several records with one id, in any partitions, and they may differ. The first ``Claim``,
+``Admit`` or ``Revive`` that names a fingerprint binds the id to it. From then on, a record with another fingerprint
+gets no claim and no permit. So all attempts of a task have the same arguments and options.
+
+A fingerprint has a checksum of handler and arguments, and then one of the options (oncekeeper/log/fingerprints.py).
+It is kept until its task is executed or forgotten. The first checksum is kept a while longer, so that a later
+submit with other arguments is still reported.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import Final
+
+import mmh3
+import msgspec
+
+from oncekeeper.dedup.ids import Ids, TaskId, ids_of
+from oncekeeper.dedup.runmap import RunMap
+
+FIRSTS_SINCE: Final = 8
+ARGUMENTS_BYTES: Final = 4
+FINGERPRINT_BYTES: Final = 8
+RECENT_MS: Final = 86_400_000
+RECENT_MAX: Final = 2_000_000
+"""The arguments of an executed task are remembered for RECENT_MS, or until so many others were executed."""
+_NAME_BYTES: Final = 8
+_BUCKETS: Final = 16_384
+
+
+class Likeness(Enum):
+    """How a record compares with the first submit of its id."""
+
+    UNKNOWN = auto()
+    SAME = auto()
+    OTHER_OPTIONS = auto()
+    OTHER_ARGUMENTS = auto()
+
+
+def compared(first: bytes | None, fingerprint: bytes) -> Likeness:
+    """``first`` may lack the checksum of the options."""
+    if first is None:
+        return Likeness.UNKNOWN
+    if fingerprint.startswith(first):
+        return Likeness.SAME
+    has_same_arguments = first[:ARGUMENTS_BYTES] == fingerprint[:ARGUMENTS_BYTES]
+    return Likeness.OTHER_OPTIONS if has_same_arguments else Likeness.OTHER_ARGUMENTS
+
+
+class RecentArguments(msgspec.Struct, array_like=True):
+    """The checksums of the arguments of the tasks that were executed in one period, in 12 bytes each."""
+
+    start_ms: int = 0
+    count: int = 0
+    buckets: dict[int, bytes] = {}
+    """Each has entries end to end: a hash of the id, and the checksum."""
+
+    def add(self, task_id: TaskId, arguments: bytes) -> None:
+        number, name = _place(task_id)
+        self.buckets[number] = self.buckets.get(number, b"") + name + arguments
+        self.count += 1
+
+    def get(self, task_id: TaskId) -> bytes | None:
+        number, name = _place(task_id)
+        bucket = self.buckets.get(number, b"")
+        at = bucket.rfind(name)
+        return None if at < 0 else bucket[at + _NAME_BYTES : at + _NAME_BYTES + ARGUMENTS_BYTES]
+
+    def copy(self) -> RecentArguments:
+        return RecentArguments(self.start_ms, self.count, dict(self.buckets))
+
+
+def _place(task_id: TaskId) -> tuple[int, bytes]:
+    digest = mmh3.mmh3_x64_128_digest(task_id if isinstance(task_id, bytes) else b"%d" % task_id)
+    return (digest[-1] << 8 | digest[-2]) % _BUCKETS, digest[:_NAME_BYTES]
+
+
+class FirstSubmitsRow(msgspec.Struct, frozen=True, array_like=True):
+    """A snapshot keeps the order of the dictionaries. It depends only on the commands."""
+
+    unknown_until: int = 0
+    bound: dict[TaskId, bytes] = {}
+    numbers: tuple[Ids, ...] = ()
+    recent: tuple[RecentArguments, ...] = ()
+
+
+class FirstSubmits:
+    def __init__(self, row: FirstSubmitsRow | None = None) -> None:
+        row = row or FirstSubmitsRow()
+        self.unknown_until = row.unknown_until
+        """A claim with a fence up to this one may lack a fingerprint that a node would send today."""
+        self.bound = dict(row.bound)
+        """The fingerprints of the tasks that are neither executed nor forgotten."""
+        self.numbers: RunMap[bool] = RunMap()
+        """All numbers that were ever bound. Only those of other producers are, so most clusters have none."""
+        self._recent = list(row.recent)  # the newest first
+        for ids in row.numbers:
+            self.numbers.set(ids, True)
+
+    def __len__(self) -> int:
+        return len(self.bound) + self.numbers.runs + sum(each.count for each in self._recent)
+
+    def row(self) -> FirstSubmitsRow:
+        """Returns a copy that later changes do not touch."""
+        numbers = tuple(ids for ids, _ in self.numbers.items())
+        recent = tuple(each.copy() for each in self._recent)
+        return FirstSubmitsRow(self.unknown_until, dict(self.bound), numbers, recent)
+
+    def bind(self, task_id: TaskId, fingerprint: bytes) -> None:
+        self.bound[task_id] = fingerprint
+        if isinstance(task_id, int):
+            self.numbers.set(ids_of([task_id]), True)
+
+    def has_any(self, ids: Ids) -> bool:
+        """Whether one of the keyed ids is bound, or one of the numbers ever was."""
+        if ids.keys and not self.bound.keys().isdisjoint(ids.keys):
+            return True
+        return bool(ids.runs and self.numbers) and any(was for _, was in self.numbers.spans(ids))
+
+    def of_executed(self, task_id: TaskId) -> bytes | None:
+        """Returns the checksum of the arguments, if it is still known."""
+        return next(filter(None, (each.get(task_id) for each in self._recent)), None)
+
+    def executed(self, ids: Ids, now_ms: int) -> None:
+        if not self.has_any(ids):
+            return
+        newest = self._recent[0] if self._recent else None
+        if newest is None or newest.count >= RECENT_MAX or now_ms >= newest.start_ms + RECENT_MS:
+            newest = RecentArguments(now_ms)
+            self._recent = [newest, *self._recent[:1]]
+        for task_id in ids:
+            if (fingerprint := self.bound.pop(task_id, None)) is not None:
+                newest.add(task_id, fingerprint[:ARGUMENTS_BYTES])
+
+    def forget(self, ids: Ids) -> None:
+        for task_id in ids if self.has_any(ids) else ():
+            self.bound.pop(task_id, None)
+
+    def retire(self, now_ms: int) -> None:
+        self._recent = [each for each in self._recent if now_ms < each.start_ms + 2 * RECENT_MS]

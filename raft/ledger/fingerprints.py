@@ -1,0 +1,72 @@
+"""Binds ids to the fingerprints that a command names (dedup/first_submits.py). Version 8."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from oncekeeper.dedup.claims import Waiting, cut
+from oncekeeper.dedup.first_submits import FINGERPRINT_BYTES, FIRSTS_SINCE
+from oncekeeper.dedup.ids import Ids, TaskId, ids_of
+from oncekeeper.dedup.runmap import in_spans
+from oncekeeper.raft.ledger.commands import Outcome, Revive
+from oncekeeper.raft.ledger.state import LedgerState, reject
+
+
+def check_fingerprints(state: LedgerState, fingerprints: tuple[bytes, ...] | None, count: int) -> None:
+    if state.version < FIRSTS_SINCE or not fingerprints:
+        return
+    if len(fingerprints) != count or set(map(len, fingerprints)) != {FINGERPRINT_BYTES}:
+        reject(f"fingerprints must be empty, or have {FINGERPRINT_BYTES} bytes for each id")
+
+
+def bind(
+    state: LedgerState, ids: Ids, fingerprints: tuple[bytes, ...] | None
+) -> Iterable[tuple[Ids, int, bool]]:
+    """Binds the ids that could be claimed. Returns all in parts: (ids, count, whether they may go on).
+
+    ``fingerprints``: as in the command ``Claim``."""
+    firsts = state.firsts
+    count = len(ids)
+    if fingerprints is None or state.version < FIRSTS_SINCE:
+        return ((ids, count, True),)
+    if not fingerprints:
+        if not firsts.has_any(ids):
+            return ((ids, count, True),)
+        return cut(ids, in_spans(task_id not in firsts.bound for task_id in ids))
+    free = _claimable(state, ids)
+    fits = []
+    for task_id, fingerprint in zip(ids, fingerprints, strict=True):
+        if task_id in free and task_id not in firsts.bound:
+            firsts.bind(task_id, fingerprint)
+        fits.append(firsts.bound.get(task_id, fingerprint) == fingerprint)
+    return ((ids, count, True),) if all(fits) else cut(ids, in_spans(fits))
+
+
+def parked_submits(state: LedgerState, command: Revive, count: int) -> dict[TaskId, tuple[bytes, int]]:
+    """Returns the fingerprint and the due time of each task, if the command has them."""
+    if state.version < FIRSTS_SINCE or not command.fingerprints:
+        return {}
+    check_fingerprints(state, command.fingerprints, count)
+    if len(command.due_times_ms) != count or not all(0 <= ms < 2**62 for ms in command.due_times_ms):
+        reject("due_times_ms must have a time for each fingerprint")
+    return dict(zip(command.ids, zip(command.fingerprints, command.due_times_ms, strict=True), strict=True))
+
+
+def bind_revived(state: LedgerState, ids: Ids, parked: Mapping[TaskId, tuple[bytes, int]]) -> None:
+    """The parked message is the one that will be appended, so it replaces any earlier fingerprint."""
+    for task_id in ids if parked else ():
+        fingerprint, due_ms = parked[task_id]
+        state.firsts.bind(task_id, fingerprint)
+        if due_ms > state.wall_ms:
+            state.steering.reschedule(ids_of([task_id]), due_ms, is_stored=True)
+
+
+def _claimable(state: LedgerState, ids: Ids) -> set[TaskId]:
+    found: set[TaskId] = set()
+    for part, _, value in state.parts(ids):
+        if value is None:
+            for some, _, outcome in state.unknown(part):
+                found.update(some if outcome is Outcome.NEW else ())
+        elif isinstance(value, Waiting):
+            found.update(part)
+    return found

@@ -1,0 +1,239 @@
+"""On a log that stores every submit, the first one decides all attempts, and one that differs is reported."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+from msgspec.structs import replace
+
+from oncekeeper.dedup.first_submits import RECENT_MS
+from oncekeeper.dedup.ids import Ids, ids_of, keyed_id
+from oncekeeper.dedup.value_rules import ValueRule
+from oncekeeper.errors import InvalidTask
+from oncekeeper.log.fingerprints import fingerprint_of
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.flows import with_flows
+from oncekeeper.message.wire import decode_task, encode_task
+from oncekeeper.raft.ledger.commands import AllocateIds, Cancel, Fact, Revive
+from oncekeeper.raft.ledger.ledger import Ledger
+from oncekeeper.raft.ledger.versions import NEWEST
+from oncekeeper.worker.messages import Ended
+from tests.support.coordinated import PARTITIONS, FakeNode, World, handler, run_schedule, settle_all
+
+DAY_MS = 86_400_000
+ORDERED = ValueRule("account", ordered="account").text
+KEY = keyed_id("default", "k")
+FIRST, LATER = b'{"account":1,"n":1}', b'{"account":2,"n":1}'
+
+
+class Node(FakeNode):
+    def _run(self, work, task_id):
+        body = work.bodies[list(work.ids).index(task_id)]
+        self.world.runs.append((task_id, body))
+        if self.world.failures:
+            self.world.failures -= 1
+            self.marks[work.fence, task_id] = Fact.FAILED
+            return Ended.RAISED
+        self.world.effects[task_id] += 1
+        self.marks[work.fence, task_id] = Fact.FINISHED
+        return Ended.DONE
+
+
+class AllSubmits(World):
+    """As on Kafka: the log takes every record, in any partition."""
+
+    def __init__(self, failures=0, per="", seed=1):
+        super().__init__(seed, {"mail": replace(handler("mail", retries=9), per=per, retry_delay_ms=400)})
+        self.failures = failures
+        self.runs = []
+        while self.ledger.version < NEWEST:
+            self.raise_version()
+        self.start("n1")
+
+    def new_node(self, name, incarnation):
+        node = Node(self, name, incarnation)
+        node.queues = dict.fromkeys(range(PARTITIONS), "default")
+        return node
+
+    def keyed(self, body, partition=0, key="k", **options):
+        ids = ids_of([keyed_id("default", key)])
+        return self.put(partition, ids=ids, keys=(key,), bodies=(body,), **self.signed, **options)
+
+    def numbered(self, number, body, **options):
+        return self.put(number % PARTITIONS, ids=ids_of([number]), bodies=(body,), **options)
+
+    def put(self, partition, **fields):
+        batch = TaskBatch("mail", per=self.handlers["mail"].per, **fields)
+        self.log.append_to([(partition, batch)])
+        return batch
+
+    @property
+    def signed(self):
+        return {"submitted_ms": self.wall_ms, "submitted_by": "shop"}
+
+    def work(self, moments=2):
+        for _ in range(moments):
+            self.work_for_a_moment()
+
+    def letters(self):
+        """Lets all tasks end, and returns the dead letters."""
+        self.work()
+        settle_all(self, 20_000)
+        self.ledger.check_invariants()
+        letters = [task for _, task in self.log.parked("dead", 0, 100)]
+        assert self.ledger.counts().dead == len(letters), "attention shows those that the ledger counts"
+        return letters
+
+
+@pytest.mark.parametrize("partition", [0, 1])
+@pytest.mark.parametrize("restarts", [False, True])
+def test_each_retry_has_the_arguments_of_the_first_submit(partition, restarts):
+    world = AllSubmits(failures=3)
+    world.keyed(FIRST)
+    world.work()
+    world.keyed(LATER, partition)
+    world.keyed(LATER, partition)
+    if restarts:
+        world.nodes["n1"].kill()
+        world.start("n1")
+    (letter,) = world.letters()
+    assert world.runs == [(KEY, FIRST)] * 4
+    assert LATER in letter.message
+    assert f"task k{KEY.hex()} has its key" in letter.reason
+    with pytest.raises(InvalidTask):
+        decode_task(letter.message)  # so nobody can retry it
+
+
+def test_a_retry_is_not_cancelled_by_the_after_of_a_later_submit():
+    world = AllSubmits(failures=1)
+    other = ids_of([keyed_id("default", "other")])
+    world.propose((Cancel(other, "ann"),))
+    world.keyed(FIRST)
+    world.work()
+    world.keyed(FIRST, after=other, if_fails="cancel")
+    assert (world.letters(), world.effects) == ([], {KEY: 1})
+
+
+@pytest.mark.parametrize("state", ["unread", "waits in memory", "waits in the store", "executed"])
+@pytest.mark.parametrize(("body", "letters"), [(LATER, 1), (b'{"n": 1, "account": 1}', 0)])
+def test_a_later_submit_is_reported_if_its_arguments_differ(state, body, letters):
+    world = AllSubmits()
+    delay_ms = {"waits in memory": 1_500, "waits in the store": 5_000}.get(state)
+    world.keyed(FIRST, due_ms=world.wall_ms + delay_ms if delay_ms else 0)
+    if state != "unread":
+        world.work()
+    world.keyed(body)
+    assert (len(world.letters()), world.runs) == (letters, [(KEY, FIRST)])
+
+
+def test_a_later_submit_with_another_value_neither_runs_nor_holds_up_that_value():
+    world = AllSubmits(failures=2, per=ORDERED)
+    world.keyed(FIRST)
+    world.work()
+    world.keyed(LATER, 1)
+    (behind,) = world.keyed(LATER, 1, key="behind").ids
+    assert len(world.letters()) == 1
+    assert set(world.runs) == {(KEY, FIRST), (behind, LATER)}
+    assert (world.effects, world.ledger.values.permits) == ({KEY: 1, behind: 1}, {})
+
+
+@pytest.mark.parametrize(("body", "letters"), [(LATER, 1), (FIRST, 0)])
+def test_a_later_submit_does_not_start_in_place_of_a_task_that_a_person_has_retried(body, letters):
+    world = AllSubmits()
+    first = world.keyed(FIRST, due_ms=world.wall_ms + 5_000)
+    world.propose((Cancel(first.ids, "ann"),))
+    world.work()
+    world.keyed(body)
+    world.propose((Revive(first.ids, fingerprints=(fingerprint_of(first),), due_times_ms=(first.due_ms,)),))
+    world.log.append_to([(0, first)])
+    assert (len(world.letters()), world.runs) == (letters, [(KEY, FIRST)])
+    assert world.started[0][1] >= first.due_ms
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_all_attempts_of_a_key_are_alike_whatever_nodes_die(seed):
+    world, draw = AllSubmits(failures=9, per=["", ORDERED][seed % 2], seed=seed), random.Random(seed)
+    world.start("n2")
+    submitted = set()
+    for _ in range(24):
+        account = draw.randrange(PARTITIONS)
+        batch = world.keyed(b'{"account":%d}' % account, account, key=draw.choice("abcdef"))
+        submitted.add((*batch.ids, *batch.bodies))
+        world.read()
+        run_schedule(world, 12, kills=0.02)
+    letters = world.letters()
+    assert world.effects == {task_id: 1 for task_id, _ in submitted}
+    assert len(set(world.runs)) == len(world.effects)
+    assert len(letters) >= len(submitted) - len(world.effects)
+
+
+# --- numbers that another producer has invented -----------------------------------------------------------------
+
+
+@pytest.mark.parametrize("state", ["executed", "retrying", "cancelled", "delayed", "not submitted yet"])
+@pytest.mark.parametrize("is_signed", [True, False])
+def test_of_two_tasks_with_one_number_each_runs_or_is_a_dead_letter(state, is_signed):
+    world = AllSubmits(failures=2 * (state == "retrying"))
+    world.propose((AllocateIds(9),))
+    delay = {"due_ms": world.wall_ms + 5_000} if state == "delayed" else {}
+    tasks = [(FIRST, (world.signed if is_signed else {}) | delay), (LATER, delay)]
+    if state == "not submitted yet":
+        tasks.reverse()
+    if state == "cancelled":
+        world.propose((Cancel(ids_of([7]), "ann"),))
+        world.work()
+        tasks.pop(0)
+    for body, options in tasks:
+        world.log._clock_ms = lambda: world.wall_ms + 1
+        world.numbered(7, body, **options)
+        world.work()
+    (letter,) = world.letters()
+    assert "id 7 belongs to another task" in letter.reason
+    assert set(world.runs) == {(7, body) for body, _ in tasks[:-1]}
+    again = decode_task(letter.message)
+    assert (again.ids, again.bodies) == (ids_of([letter.id]), (tasks[-1][0],))
+
+    world.propose((Revive(again.ids),))
+    world.log.append([again])
+    world.work(4)
+    assert world.runs[-1] == (letter.id, tasks[-1][0])
+
+
+def test_a_producer_may_send_a_task_again_under_a_number_that_it_was_given():
+    world = AllSubmits(failures=1)
+    world.propose((AllocateIds(9),))
+    for _ in range(4):
+        world.numbered(7, FIRST)
+        world.work(3)
+    assert (world.letters(), world.effects) == ([], {7: 1})
+
+
+# --- the ledger -------------------------------------------------------------------------------------------------
+
+
+def test_a_snapshot_has_the_fingerprints_and_they_do_not_stay():
+    world = AllSubmits()
+    world.propose((AllocateIds(9),))
+    world.numbered(7, FIRST)
+    world.keyed(FIRST, key="done")
+    world.work()
+    world.failures = 1
+    world.keyed(FIRST)
+    world.work()
+    copy = Ledger(1)
+    copy.restore(world.ledger.snapshot())
+    assert copy.firsts.row() == world.ledger.firsts.row()
+    assert (list(copy.firsts.bound), len(copy.firsts)) == ([KEY], 4)
+    world.letters()
+    world.ledger.firsts.retire(world.ledger.now_ms + 2 * RECENT_MS)
+    assert len(world.ledger.firsts) == 1  # the number
+
+
+def test_a_fingerprint_is_the_same_in_every_release_and_after_a_task_was_parked():
+    after = with_flows(Ids(((3, 2),), (KEY,)), ids_of([4]))
+    task = TaskBatch(
+        "mail", ids=ids_of([9]), bodies=(b'{"b": 1.50, "a": "\\u00e9"}',), after=after, priority=3
+    )
+    assert fingerprint_of(decode_task(encode_task(task))) == fingerprint_of(task)
+    assert fingerprint_of(task).hex() == "dfb5718d4ffe56a7"
