@@ -224,7 +224,7 @@ class LocalNodeApi:
             applied_index=replica.applied_index,
             last_index=replica.last_index,
             lease_left_ms=keeper.lease.left_ms(self._node.clock.lease_ms()),
-            takes_work=node.takes_work,
+            takes_work=node.takes_work and not node.holds_claims,
             pid=os.getpid(),
             partitions=msgspec.convert(views, tuple[PartitionStatus, ...], from_attributes=True),
             running=node.coordinator.running_tasks,

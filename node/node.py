@@ -43,6 +43,8 @@ STORING_TICKS = 30
 
 class Node(Wiring):
     _storing_ticks = 0
+    holds_claims = False
+    """Whether it claims only tasks that may simply run again, because its database refuses new logins."""
     admit_application: Callable[[str, Iterable[HandlerInfo]], Awaitable[None]] | None = None
     """Gets the name and the handlers of the application before the node joins. May raise OncekeeperError."""
 

@@ -103,8 +103,6 @@ class DisklessNode(Node):
     replica: StoredReplica
     _guard_kind = SameDatabase
     _recovers_at_ms = inf
-    holds_claims = False
-    """Whether it claims only tasks that may simply run again."""
 
     def __init__(self, parts: Parts) -> None:
         super().__init__(parts)

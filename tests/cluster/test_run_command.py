@@ -17,7 +17,7 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from oncekeeper import SubmitFailed, UnknownSubmit
+from oncekeeper import Client, SubmitFailed, UnknownSubmit
 from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
 from oncekeeper.log.postgresql.rush import Rush
 from oncekeeper.node.cluster.free_ports import free_ports
@@ -166,6 +166,8 @@ def test_a_refused_container_claims_nothing_and_exits_when_it_has_saved_all(
         shop.wait_up(line="claims no new tasks")
         assert (refused in troubles(port), probe(port, "/v1/health?ready=1")) == (True, 503)
         assert alarms(port) >= {"takes_work 0", "raft_has_quorum 0", 'troubles{part="login"} 1'}
+        with Client(server.url) as person:
+            assert [node["takes_work"] for node in person.request("GET", "/v1/status")["nodes"]] == [False]
         allow_logins("LOGIN")
         eventually("a short refusal is over", lambda: probe(port, "/v1/health?ready=1") == 200)
         eventually("the metrics say so", lambda: not alarms(port))
