@@ -42,3 +42,24 @@ def test_a_green_pool_fills_its_slots_also_after_it_has_grown(tmp_path: Path, po
         shop.app.control.pool_grow(8, reply=True, limit=1, timeout=WAIT_S)
         fill(shop, "grown", 20)
         assert worker.end() == 0
+
+
+@pytest.mark.parametrize("pool", ["gevent", "eventlet"])
+def test_a_task_that_a_green_pool_terminates_is_not_in_doubt(tmp_path: Path, pool: str):
+    """The task's greenlet ends while Celery is still storing the revoke, as with any backend on the network."""
+    (tmp_path / "yielding.py").write_text(
+        "import time\n"
+        "from celery.backends.base import Backend\n"
+        "mark = Backend.mark_as_revoked\n"
+        "Backend.mark_as_revoked = lambda *args, **named: (time.sleep(0.2), mark(*args, **named))[1]\n"
+    )
+    with own_shop(tmp_path) as shop:
+        path = f"{tmp_path}:{with_libraries(pool, '')['PYTHONPATH']}"
+        worker = shop.start("-P", pool, "-I", "yielding", PYTHONPATH=path).ready()
+        result = shop.wait.delay("terminated")
+        eventually("it runs", lambda: shop.effects("terminated"))
+        (task,) = shop.in_state("running").values()
+        result.revoke(terminate=True)
+        eventually("it has ended", lambda: result.ready() and not shop.in_state("running"))
+        assert (result.state, shop.client.handle(task).status()) == ("REVOKED", "executed")
+        assert (worker.end(), shop.effects("terminated")) == (0, ["waits"])

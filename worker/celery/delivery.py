@@ -73,6 +73,7 @@ class Delivery:
         self.job: Any = None  # the pool's handle of the task
         self._has_failed = False
         self._spared_until_s = 0.0
+        self._put_off: list[Callable[[], None]] | None = None  # not None while Celery terminates the task
         self._declared = declared
         self._table = table
         self._on_end = on_end
@@ -125,6 +126,18 @@ class Delivery:
         finally:
             context.leave(before)
 
+    @contextmanager
+    def terminating(self) -> Iterator[None]:
+        """Celery first kills the task, and then records the revoke. A green pool reports the kill in between, where
+        it would look like a crash. So that report waits for the end of this context."""
+        put_off = self._put_off = []
+        try:
+            yield
+        finally:
+            self._put_off = None
+            for report in put_off:
+                report()
+
     # --- what the pool reports ----------------------------------------------------------------------------------
 
     def callbacks(self, given: dict[str, Any]) -> dict[str, Any]:
@@ -166,6 +179,9 @@ class Delivery:
 
     def _failed(self, given: dict[str, Any], info: Any) -> None:
         """The task's process has not said how the task ended."""
+        if self._put_off is not None:
+            self._put_off.append(partial(self._failed, given, info))
+            return
         self._has_failed = True
         error, ticket = error_in(info), self.handed.ticket
         stage, why = self._table.stage(ticket), one_line(error)
@@ -265,6 +281,10 @@ class _DeliveredRequest(Request):
         state.task_ready(self)
         self._delivery.end()
         return True  # it has gone back to the cluster
+
+    def terminate(self, *args: Any, **kwargs: Any) -> None:
+        with self._delivery.terminating():
+            super().terminate(*args, **kwargs)
 
     def _announce_revoked(self, reason: str, *args: Any, **kwargs: Any) -> None:
         try:
