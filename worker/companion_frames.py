@@ -6,6 +6,7 @@ from __future__ import annotations
 import msgspec
 
 from oncekeeper.worker.frames import Stop
+from oncekeeper.worker.living_process import LivingProcess
 from oncekeeper.worker.messages import HandlerInfo, Part, Work
 from oncekeeper.worker.tickets import TaskTicket
 
@@ -44,6 +45,7 @@ class NodeGate(_Frame, frozen=True):
     port: int  # on loopback
     token: str
     cluster_id: str
+    companion: LivingProcess  # the gate closes with this process
 
 
 class Enlisted(_Frame, frozen=True):

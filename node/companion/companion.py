@@ -38,6 +38,7 @@ from oncekeeper.node.companion.ticket_desk import POLL_S, TicketDesk
 from oncekeeper.node.pools.evidence import write_manifest
 from oncekeeper.worker import companion_frames as f
 from oncekeeper.worker.frames import Frames, Stop, encode
+from oncekeeper.worker.living_process import LivingProcess
 from oncekeeper.worker.messages import Culprit, Report
 from oncekeeper.worker.remote_messages import SECRET_BYTES
 from oncekeeper.worker.tickets import ROWS
@@ -193,7 +194,8 @@ class WorkerCompanion(asyncio.Protocol):
     def _gate_to(self, lease: ServedLease) -> f.NodeGate | None:
         if self._gate is None or lease.node is None or (node := lease.node.serving) is None:
             return None
-        return f.NodeGate(self._gate.sockets[0].getsockname()[1], node.token, node.config.cluster_id)
+        port = self._gate.sockets[0].getsockname()[1]
+        return f.NodeGate(port, node.token, node.config.cluster_id, LivingProcess.this())
 
     # --- leases -------------------------------------------------------------------------------------------------
 
@@ -325,7 +327,11 @@ class _ToWorker(logging.Handler):
             with suppress(OSError):
                 print(self.format(record), file=sys.stderr)
         elif not self._loop.is_closed():  # the threads of a private node log, too
-            line = f.LineToLog(record.levelno, self.format(record))
+            # A node's log has the handler of a task in a field, and Celery's log has only the text.
+            text, about = self.format(record), getattr(record, "about", {})
+            if about.get("task") and about.get("handler"):
+                text = f"{about['handler']}: {text}"
+            line = f.LineToLog(record.levelno, text)
             self._loop.call_soon_threadsafe(self._companion.log, line)
 
 

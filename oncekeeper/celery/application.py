@@ -42,7 +42,7 @@ def app_of(celery: Celery) -> App:
         App(APP, threads=worker.concurrency) if worker.has_threads else App(APP, processes=worker.concurrency)
     )
     app._application = application_of(celery.main)
-    clients.served[url] = app
+    clients.served[url] = lambda: app.client
     runners = declare_tasks(app, worker)
     if beat.has_rows(celery):
         from oncekeeper.celery import beat_rows  # not at the top: it needs Django

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from typing import TypeVar
 
-from oncekeeper import App, Client, ClusterUnreachable, SubmitFailed, UnknownSubmit, current_task
+from oncekeeper import Client, ClusterUnreachable, SubmitFailed, UnknownSubmit, current_task
 from oncekeeper.celery.first_use import SCHEME as SCHEME
 from oncekeeper.celery.first_use import connect
 
@@ -18,9 +18,9 @@ _AGAIN_S = 0.5
 _EXTEND_S = 60
 
 _log = logging.getLogger("oncekeeper.celery")
-served: dict[str, App] = {}
-"""In a worker: the application that it runs, by its broker URL. Its tasks always send to the worker's own cluster,
-because only there can what they send be stored together with their end."""
+served: dict[str, Callable[[], Client]] = {}
+"""In a worker: returns the client of the application that it runs, by its broker URL. Its tasks always send to the
+worker's own cluster, because only there can what they send be stored together with their end."""
 _clients: dict[str, Client] = {}
 
 
@@ -41,5 +41,5 @@ def persistently(act: Callable[[], T]) -> T:
 def client_of(url: str) -> Client:
     """Returns the one client of this process for the URL. Raises NoCluster."""
     if url in served:
-        return served[url].client
+        return served[url]()
     return _clients.get(url) or _clients.setdefault(url, connect(url))

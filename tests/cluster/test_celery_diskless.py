@@ -171,3 +171,31 @@ def test_the_first_worker_can_purge(shop: OwnShop) -> None:
     eventually("all is done", lambda: shop.client.request("GET", "/v1/status")["idle"])
     assert (worker.end(), shop.effects("old"), shop.effects("new")) == (0, [], ["[]"])
     assert "Erased 2 messages" in worker.log.read_text()
+
+
+@pytest.mark.parametrize(("pool", "number"), [("prefork", signal.SIGKILL), ("threads", signal.SIGTERM)])
+def test_a_fork_can_send_after_its_worker_has_ended(shop: OwnShop, pool: str, number: int) -> None:
+    worker = shop.start("--pool", pool).ready()
+    result = shop.daemonize.delay("fork")
+    try:
+        eventually("its first task has run", lambda: result.ready() and shop.effects("fork-early"))
+        worker.process.send_signal(number)
+        eventually("the worker has ended", lambda: worker.process.poll() is not None)
+        eventually("its companion has ended", lambda: not Path(f"/proc/{worker.companion}").exists())
+    finally:
+        shop.set("go fork")
+    eventually("it has sent another", lambda: shop.effects("fork"))
+    successor = start(shop, "celery")
+    eventually("that has run", lambda: shop.effects("fork-late"))
+    assert successor.end() == 0
+    assert [shop.effects(each) for each in ("fork-early", "fork-late")] == [["done"], ["done"]]
+
+
+def test_the_log_names_the_task_that_is_in_doubt(shop: OwnShop) -> None:
+    worker = shop.start().ready()
+    shop.set("trap after lost")
+    shop.for_a_person.delay(name="lost")
+    eventually("it says so", lambda: "waits for a person" in worker.log.read_text())
+    (task,) = shop.in_state("suspect").values()
+    assert f"celery.for_a_person: task {task} is in doubt" in worker.log.read_text()
+    assert (worker.end(), len(shop.effects("lost"))) == (0, 1)

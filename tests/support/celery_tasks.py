@@ -201,6 +201,26 @@ def celery_of(home: Path) -> Celery:
         subprocess.run(["/bin/sh", "-c", script], cwd=home, start_new_session=True, check=True)
 
     @task()
+    def daemonize(name: str) -> None:
+        """Leaves a fork, which sends one task at once, and one after the test has let it go on."""
+        if (child := os.fork()) == 0:
+            try:
+                os.setsid()
+                if os.fork() == 0:
+                    quick.delay(f"{name}-early")
+                    wait_for(name)
+                    quick.delay(f"{name}-late")
+                    write(home, f"{name} sent")
+            finally:
+                os._exit(0)
+        os.waitpid(child, 0)
+
+    @task()
+    def unserializable(name: str) -> object:
+        write(home, f"{name} done")
+        return object()
+
+    @task()
     def quick(name: str) -> None:
         if (trap := home / "trap slow").exists():
             trap.unlink()

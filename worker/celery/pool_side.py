@@ -150,9 +150,14 @@ class DeclaredTasks:
         self.source = OWN_WORKER + source_digest(os.getcwd(), modules)
         self._host = TaskHost(KeptResults(self._client, self.app.handlers))
         self._host.steward = _PoolSteward()
-        self._gate: NodeGate | None = None
+        self._gate: NodeGate | None = None  # until this process uses it
+        self._used_gate: NodeGate | None = None
 
     def _client(self) -> Client:
+        """A fork may outlive the worker and its gate. Then it connects to the database, as other senders do."""
+        if self._used_gate is not None and self._used_gate.companion.has_ended():
+            self._used_gate = None
+            self.app.use(None)
         return self.app.client
 
     def install(self, gate: NodeGate | None) -> None:
@@ -161,7 +166,7 @@ class DeclaredTasks:
         cluster = find_cluster(self._url)
         if cluster.directory is None and cluster.own is None:
             learn_cluster(self._url)
-        clients.served[self._url] = self.app
+        clients.served[self._url] = self._client
         hosts.append(self._host)
         inherited.pass_on()
         for name in ("oncekeeper.celery", "oncekeeper.worker"):
@@ -172,6 +177,7 @@ class DeclaredTasks:
         own, because it also sends before the companion's start and after its end."""
         if (gate := self._gate) is not None:
             self._gate = None
+            self._used_gate = gate
             cluster = Cluster(
                 directory=None,
                 urls=(f"http://127.0.0.1:{gate.port}",),
