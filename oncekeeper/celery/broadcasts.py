@@ -204,7 +204,9 @@ class _Sender:
         self._changed = threading.Condition()
         self._unsent: deque[tuple[float, Broadcast]] = deque()
         self._bytes = 0
-        self._is_idle, self._is_failing = True, False
+        self._is_idle = True
+        self._is_failing = False
+        self._expects_node = True  # False once the worker's own node may have stopped
         threading.Thread(target=self._send_all, name="oncekeeper-sender", daemon=True).start()
         atexit.register(self._flush)
         # A pool's process ends without atexit.
@@ -218,6 +220,10 @@ class _Sender:
                 self._pop()
             self._is_idle = False
             self._changed.notify_all()
+
+    def before_node_stops(self) -> None:
+        self._flush()
+        self._expects_node = False
 
     def _flush(self) -> None:
         if self._pid == os.getpid():
@@ -254,7 +260,7 @@ class _Sender:
                 publish(self._client, messages)
                 self._is_failing = False
         except OncekeeperError as error:
-            if not self._is_failing:
+            if self._expects_node and not self._is_failing:
                 _log.warning("events and replies cannot be sent for now: %s", reason_of(error))
             with self._changed:
                 self._is_failing = True
@@ -271,3 +277,9 @@ def _sender_of(client: Client, pid: int) -> _Sender:
 
 def publish_soon(client: Client, message: Broadcast) -> None:
     _sender_of(client, os.getpid()).add(message)
+
+
+def before_node_stops(client: Client) -> None:
+    """Call it in a worker that stops, and may take the last node with it. Sends the events that still wait. Celery
+    sends a last heartbeat even later, and it is no fault if no node is left to take that."""
+    _sender_of(client, os.getpid()).before_node_stops()

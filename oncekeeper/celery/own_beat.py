@@ -29,7 +29,7 @@ def attach(sender: Any, **_: Any) -> None:
     if url.startswith(SCHEME) and scheduler is not None and not hasattr(scheduler, "oncekeeper"):
         keyed = scheduler.oncekeeper = _KeyedScheduler(scheduler, url)
         scheduler.reserve, scheduler.apply_async = keyed.reserve, keyed.apply_async
-        releases = _patiently(lambda: consumers_of(client_of(url)).releases)
+        releases = _patiently(lambda: consumers_of(client_of(url)).releases, "a worker or a node to start")
         if any(each.startswith(_WITHOUT_KEYS) for each in releases):
             _log.critical(  # beat does not print a SystemExit
                 "beat cannot start: nodes or workers of an earlier release send the periodic tasks, so each would "
@@ -69,7 +69,7 @@ class _KeyedScheduler:
             return type(self._scheduler).apply_async(self._scheduler, entry, *args, **kwargs)
 
 
-def _patiently(act: Callable[[], T]) -> T:
+def _patiently(act: Callable[[], T], awaited: str = "the cluster") -> T:
     """After an error, beat would go on and leave the run out."""
     told_s = None
     while True:
@@ -77,6 +77,6 @@ def _patiently(act: Callable[[], T]) -> T:
             return act()
         except (*UNREACHED, NoCluster) as error:
             if told_s is None or time.monotonic() - told_s > _TELL_S:
-                _log.warning("beat waits: %s", error)
+                _log.warning("beat waits for %s: %s", awaited, error)
                 told_s = time.monotonic()
         time.sleep(_AGAIN_S)

@@ -79,6 +79,8 @@ class _Attempt:
     is_requeued: bool = False
     has_returned: bool = False
     """Whether the task's code has returned. From then on the task has taken effect, whatever Celery reports."""
+    reported: object = None
+    """The error that Celery has logged as the task's failure."""
 
 
 _attempt: ContextVar[_Attempt] = ContextVar("oncekeeper_celery_attempt")
@@ -256,7 +258,10 @@ class TaskRunner:
             if not attempt.has_returned or not (self.is_hosted or isinstance(error, Exception)):
                 raise
             task_ready(attempt.request)
-            _log.exception("it has returned, but Celery failed after that")
+            if error is attempt.reported:  # a second error would double the alerts
+                _log.warning("it has returned before this error, so it counts as executed")
+            else:
+                _log.exception("it has returned, but Celery failed after that")
             return f"it has returned, but Celery failed after that: {type(error).__name__}"
 
     def _through_tracer(self, attempt: _Attempt) -> object:
@@ -291,6 +296,7 @@ class TaskRunner:
             return f"{ending.state.lower()}: {type(getattr(cause, 'exc', None) or cause).__name__}"
         if attempt.is_requeued:
             return "rejected, and sent again"
+        attempt.reported = ending.retval
         raise ending.retval
 
     def _rejected(self, attempt: _Attempt, _logger: object, _errors: object, requeue: bool) -> None:

@@ -146,7 +146,8 @@ def _prepared(
             return meta
         if not create:
             raise LogMissing(
-                f"{address}: there is no cluster here yet. Start a container: oncekeeper run MODULE:APP"
+                f"{address}: there is no cluster here yet. "
+                "Start Celery's worker, or a container: oncekeeper run MODULE:APP"
             )
         for _ in range(_TRIES - 1):
             with suppress(psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected):

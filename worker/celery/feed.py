@@ -18,7 +18,7 @@ from celery.worker import state
 from kombu import Message
 
 from oncekeeper import OncekeeperError
-from oncekeeper.celery import revokes
+from oncekeeper.celery import broadcasts, revokes
 from oncekeeper.celery.message import CeleryCall, message_of
 from oncekeeper.celery.names import application_of, fit
 from oncekeeper.connection.discovery import find_cluster
@@ -104,6 +104,8 @@ class TaskFeed:
         if self._is_stopped or os.getpid() != self._pid:
             return
         self._is_stopped = True
+        if self._journal in sides:
+            broadcasts.before_node_stops(self.declared.app.client)
         self._link.send(Stop())
         if self._journal in sides and any(holder.pid == self._pid for holder, _ in self._table.holders()):
             atexit.register(self._close)  # Python waits for the pool's threads first
