@@ -434,6 +434,20 @@ def test_a_chord_ends_once_if_its_last_member_dies_with_the_claim(shop: Shop, tr
 
 
 @pytest.mark.nightly
+def test_a_time_limit_and_a_revoke_spare_the_programs_of_earlier_tasks(shop: Shop):
+    shop.launch.delay("earlier").get(WAIT_S)
+    try:
+        task_of(shop, shop.wait.apply_async(["overdue"], time_limit=0.1), "dead")
+        terminated = shop.wait.delay("unwanted")
+        eventually("it runs", lambda: shop.effects("unwanted"))
+        terminated.revoke(terminate=True)
+        task_of(shop, terminated, "executed")
+    finally:
+        shop.set("go earlier")
+    eventually("the earlier program goes on", lambda: shop.effects("earlier"))
+
+
+@pytest.mark.nightly
 def test_a_task_that_ignores_terminate_is_killed(shop: Shop):
     result = shop.wait.delay("stubborn", stubborn=True)
     eventually("it runs", lambda: shop.effects("stubborn"))
