@@ -21,7 +21,7 @@ from oncekeeper.node.remote.admission import Unwelcome, enlisting, name_of, read
 from oncekeeper.node.remote.lease_keeper import LeaseKeeper
 from oncekeeper.node.remote.relay_messages import FarClock
 from oncekeeper.raft.ledger.commands import Command, Effects, Joined, Keep, Leave, Rejected
-from oncekeeper.raft.ledger.leases import LEASES_SINCE
+from oncekeeper.raft.ledger.leases import FEW_QUEUES_MAX, LEASES_SINCE, MANY_QUEUES_SINCE
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.worker import remote_messages as r
 from oncekeeper.worker.messages import HandlerInfo
@@ -134,6 +134,8 @@ class Gateway:
         """Returns the worker's lease; 0 if the one that it had is gone. Raises Unwelcome or Unavailable."""
         self._check_ready(hello)
         command = enlisting(hello, release, allowed, self._handlers(), self._lease_ms)
+        if len(command.queues) > FEW_QUEUES_MAX:
+            self._check_version(MANY_QUEUES_SINCE, f"workers with more than {FEW_QUEUES_MAX} queues")
         if hello.former is not None:
             await self.keeper.ask(Keep(()))  # this node's ledger may not have the end of the former lease yet
             await self.keeper.testify(command.name, hello.former)
@@ -150,17 +152,20 @@ class Gateway:
         node = self._config.node_id
         if self._is_closed or not self._is_ready():
             raise Unavailable(f"node {node} is starting or stopping")
-        if self._ledger.version < LEASES_SINCE:
-            is_held_back = any(heard.speaks < LEASES_SINCE for heard in self._ledger.heard.values())
-            raise Unwelcome(
-                "remote workers need all nodes to run this release, and its rules: upgrade the nodes, and run "
-                "`oncekeeper cluster upgrade --finish`",
-                is_final=is_held_back,
-            )
+        self._check_version(LEASES_SINCE, "remote workers")
         if not (hello.lease or self._config.takes_tasks or self._ledger.served_queues()):
             raise Unwelcome(
                 "no node takes tasks from the log: give the nodes an application, or the setting coordinate_only",
                 is_final=False,
+            )
+
+    def _check_version(self, version: int, needed_by: str) -> None:
+        if self._ledger.version < version:
+            is_held_back = any(heard.speaks < version for heard in self._ledger.heard.values())
+            raise Unwelcome(
+                f"{needed_by} need all nodes to run this release, and its rules: upgrade the nodes, and run "
+                "`oncekeeper cluster upgrade --finish`",
+                is_final=is_held_back,
             )
 
     def _attach(self, worker: _Worker) -> int:

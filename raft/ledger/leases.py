@@ -30,7 +30,10 @@ LEASES_SINCE = 6
 LEASES_MAX = 2_000
 """A proposal has a settlement for each worker, and must stay within ``commands_max``."""
 DIGEST_BYTES = 16
-QUEUES_MAX = 64
+QUEUES_MAX = 1024
+MANY_QUEUES_SINCE = 8
+FEW_QUEUES_MAX = 64
+"""How many queues a worker may name before that version."""
 
 
 def enlist(state: LedgerState, command: Enlist) -> Joined | Gone:
@@ -100,8 +103,9 @@ def _check(state: LedgerState, command: Enlist) -> None:
     check_text("host", command.host, 256)
     check_text("release", command.release, 64)
     check_text("source", command.source, 64)
+    most = QUEUES_MAX if state.version >= MANY_QUEUES_SINCE else FEW_QUEUES_MAX
     for field, queues in (("queues", command.queues), ("scope", command.scope)):
-        check_number(f"the length of {field}", len(queues), 0, QUEUES_MAX)
+        check_number(f"the length of {field}", len(queues), 0, most)
         for queue in queues:
             check_name(field, queue)
 

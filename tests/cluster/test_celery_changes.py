@@ -11,6 +11,7 @@ import pytest
 from oncekeeper.celery import bindings
 from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
 from oncekeeper.connection.discovery import role_token
+from oncekeeper.raft.ledger.leases import MANY_QUEUES_SINCE
 from tests.support.own_workers import OwnShop, own_shop
 
 pytestmark = [pytest.mark.nightly, pytest.mark.slow]
@@ -47,6 +48,14 @@ def test_a_kill_spares_the_programs_of_earlier_tasks(shop: OwnShop):
     assert shop.effects("killed") == []
 
 
+def test_a_result_that_cannot_be_serialized_is_logged_as_one_error(shop: OwnShop):
+    result = shop.unserializable.delay("unserializable")
+    eventually("it is executed", lambda: result.id in shop.in_state("executed"))
+    lines = [line for line in shop.workers[0].log.read_text().splitlines() if result.id in line]
+    assert len([line for line in lines if "ERROR" in line]) == 1
+    assert (result.state, shop.effects("unserializable")) == ("FAILURE", ["done"])
+
+
 def test_a_task_with_a_uuid_is_terminated_by_any_signal(shop: OwnShop):
     shop.wait.apply_async(("by-uuid",), task_id=(task_id := uuid4()))
     eventually("it runs", lambda: shop.effects("by-uuid"))
@@ -67,18 +76,20 @@ def test_a_sender_finds_an_exchange_that_only_the_worker_declares(shop: OwnShop,
     assert shop.effects("routed") == ["[]"]
 
 
-def test_a_queue_too_many_is_refused_and_the_worker_goes_on(shop: OwnShop):
-    for number in range(62):
-        shop.app.control.add_consumer(f"tenant{number}")
-    (reply,) = shop.app.control.add_consumer("extra", **ONE_REPLY)
-    assert "at most 63 queues" in reply["w1@test"]["error"]
-    sent = [shop.echo.apply_async((1,), queue=each) for each in ("celery", "tenant61")]
+def test_a_worker_serves_many_queues_and_goes_on_if_one_is_too_many(shop: OwnShop):
+    worker = shop.start("-Q", ",".join(f"tenant{number}" for number in range(1022))).ready()
+    to_it = {"destination": [worker.name], **ONE_REPLY}
+    assert "ok" in shop.app.control.add_consumer("last", **to_it)[0][worker.name]
+    (reply,) = shop.app.control.add_consumer("extra", **to_it)
+    assert "at most 1,023 queues" in reply[worker.name]["error"]
+    sent = [shop.echo.apply_async((1,), queue=each) for each in ("tenant0", "tenant1021", "last")]
     eventually("the others are served", lambda: all(each.ready() for each in sent))
-    shop.app.control.cancel_consumer("tenant0", **ONE_REPLY)
+    shop.app.control.cancel_consumer("tenant0", **to_it)
     eventually(
-        "there is room", lambda: "ok" in shop.app.control.add_consumer("extra", **ONE_REPLY)[0]["w1@test"]
+        "there is room", lambda: "ok" in shop.app.control.add_consumer("extra", **to_it)[0][worker.name]
     )
     eventually("it is served", shop.echo.apply_async((1,), queue="extra").ready)
+    assert worker.end() == 0
 
 
 def test_a_queue_that_the_cluster_refuses_is_dropped_and_the_worker_goes_on(shop: OwnShop, tmp_path: Path):
@@ -97,7 +108,17 @@ def test_a_queue_that_the_cluster_refuses_is_dropped_and_the_worker_goes_on(shop
     }
     worker = shop.start("-Q", "mail", "-I", "adding", **env).ready()
     eventually("it says so", lambda: "does not serve the queues forbidden" in worker.log.read_text())
-    (reply,) = shop.app.control.add_consumer("other", destination=["w2@test"], **ONE_REPLY)
-    assert "allows mail, and not other" in reply["w2@test"]["error"]
+    (reply,) = shop.app.control.add_consumer("other", destination=[worker.name], **ONE_REPLY)
+    assert "allows mail, and not other" in reply[worker.name]["error"]
     eventually("its own queue is served", shop.echo.apply_async((1,), queue="mail").ready)
     assert worker.end() == 0
+
+
+def test_a_worker_goes_on_if_the_ledger_is_too_old_for_its_many_queues(tmp_path: Path):
+    with own_shop(tmp_path, {"ledger_version_max": MANY_QUEUES_SINCE - 1}) as shop:
+        worker = shop.start("-Q", ",".join(f"tenant{number}" for number in range(63))).ready()
+        shop.app.control.add_consumer("extra")
+        eventually("it says so", lambda: "does not serve the queues extra" in worker.log.read_text())
+        assert "oncekeeper cluster upgrade --finish" in worker.log.read_text()
+        eventually("the others are served", shop.echo.apply_async((1,), queue="tenant62").ready)
+        assert worker.end() == 0

@@ -25,11 +25,12 @@ from tests.support.programs import ROOT, children
 
 class OwnWorker:
     def __init__(self, home: Path, name: str, options: tuple[str, ...], env: Mapping[str, str]) -> None:
+        self.name = f"{name}@test"
         self.log = home / f"{name}.log"
         command = [sys.executable, "-m", "celery", "-A", "tests.support.celery_tasks", "worker", "-l", "info"]
         with self.log.open("w") as out:
             self.process = subprocess.Popen(
-                [*command, "-n", f"{name}@test", "-c", "2", "--without-mingle", *options],
+                [*command, "-n", self.name, "-c", "2", "--without-mingle", *options],
                 cwd=ROOT,
                 env={**os.environ, HOME: str(home), **env},
                 stdout=out,

@@ -20,7 +20,7 @@ def refusal_of(queues: Set[str], token: str) -> str:
     if allowed and (beyond := queues - allowed):
         return f"the worker's token allows {', '.join(sorted(allowed))}, and not {min(beyond)}"
     if len(queues - {OWN_QUEUE}) >= QUEUES_MAX:
-        return f"a worker serves at most {QUEUES_MAX - 1} queues: start another one for the rest"
+        return f"a worker serves at most {QUEUES_MAX - 1:,} queues: start another one for the rest"
     return ""
 
 

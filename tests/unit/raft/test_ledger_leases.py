@@ -134,3 +134,13 @@ def test_a_released_version_knows_no_leases_and_ignores_the_field_of_a_claim():
     assert isinstance(driver.do(enlisting()), Rejected)
     driver.do(Claim(session, run_of(1), lease=7))
     assert driver.ledger.describe(1).session == session
+
+
+@pytest.mark.parametrize(("version", "most"), [(7, 64), (8, 1024)])
+def test_the_version_says_how_many_queues_a_worker_may_name(version, most):
+    driver = Driver()
+    driver.raise_version(version)
+    queues = tuple(f"q{number}" for number in range(most + 1))
+    assert isinstance(driver.do(enlisting(queues=queues)), Rejected)
+    lease = driver.do(enlisting(queues=queues[:most])).session
+    assert driver.ledger.leases[lease].queues == queues[:most]
