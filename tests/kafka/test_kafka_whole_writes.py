@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import json
 import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
@@ -10,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.local_kafka.broker import Kafka
 from oncekeeper.dedup.ids import Ids, ids_of
 from oncekeeper.log.children import child_of, children_of
@@ -19,10 +21,12 @@ from oncekeeper.log.kafka.admin import Admin, Forbidden
 from oncekeeper.log.kafka.log import KafkaLog, open_kafka
 from oncekeeper.log.kafka.sender import Sender
 from oncekeeper.log.port import RecordName, SubmitNote, UnknownAppend, Unsent
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.submits.owned_records import mark_of
-from tests.support.kafka_broker import stored
+from tests.support.kafka_broker import ANSWER_S, stored
 from tests.support.key_files import key_ring
 from tests.support.log_suite import everything, ids_in, run
+from tests.support.real_kafka import working_on
 
 Open = Callable[..., KafkaLog]
 
@@ -145,6 +149,21 @@ def test_a_write_that_a_topic_refuses_is_pending_once_and_finished_later(
     monkeypatch.setattr(Sender, "send", send)
     leader.finish_writes()
     assert sum(leader.ends().values()) == 260
+
+
+@pytest.mark.nightly
+def test_real_nodes_run_each_task_of_a_dead_writer_once(kafka: Kafka, tmp_path: Path) -> None:
+    with working_on(kafka, tmp_path) as cluster, closing(cluster.open_log()) as writer:
+        given, ids = cluster.bodies(200), cluster.client._ids.take(200)
+        cluster.keys.update(zip(ids, (each["name"] for each in given), strict=True))
+        bodies = tuple(json.dumps(each).encode() for each in given)
+        with dying_after(2) as died:  # the pending write, and the first partition's tasks
+            writer.append([TaskBatch(queue="default", handler="real.once", ids=ids, bodies=bodies)])
+        assert died
+        eventually("the leader has stored the rest", lambda: cluster.executed() >= 200, ANSWER_S)
+        cluster.acknowledged(ids, "once")
+        cluster.check()
+        assert cluster.effects_of(ids) == [1] * 200
 
 
 def note(task: int, number: int, text: bytes) -> SubmitNote:

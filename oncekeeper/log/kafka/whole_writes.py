@@ -1,4 +1,4 @@
-"""Makes a write to several partitions all or none. docs/internals/architecture.md says why not with transactions.
+"""Makes a write to several partitions all or none. docs/internals/crashes.md says why not with transactions.
 
     step  the writer stores                       if it dies after this step
     1     the whole write (pending_topic.py)      the leader does 3 to 5; but nothing if the write needs a mark

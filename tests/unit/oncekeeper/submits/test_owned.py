@@ -287,7 +287,7 @@ def fan_out() -> None:
 def test_a_log_without_marks_runs_what_two_attempts_submit_once(
     oncekeeper_cluster: InMemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """So it is on Kafka, and if a node stores the tasks."""
+    """So it is during an upgrade, and for the addresses of another cluster."""
     monkeypatch.setattr(InMemoryClient, "has_marks", False)
     oncekeeper_cluster.crash(fan_out, "end")
     fan_out.submit()
