@@ -25,7 +25,7 @@ from oncekeeper.dedup.value_rules import parse_rule, rule_in_force
 from oncekeeper.errors import InvalidTask, KeyConflict
 from oncekeeper.log.children import lists_of
 from oncekeeper.log.fingerprints import fingerprints_of
-from oncekeeper.log.port import NarrowLog, TaskLog, TooLarge, UnknownAppend, Unsent
+from oncekeeper.log.port import TaskLog, TooLarge, UnknownAppend, Unsent
 from oncekeeper.message.envelope import SMALL_BODY_BYTES, Message, TaskBatch, batches_of, header_of
 from oncekeeper.message.parent_names import names_cluster
 from oncekeeper.message.plain_types import surely_fit
@@ -418,7 +418,8 @@ async def _append(node: NodeApi, messages: Sequence[Message], ids: Sequence[Task
 
 async def _check_sizes(node: NodeApi, messages: Sequence[Message]) -> None:
     if large := [message for message in messages if len(message.body) > SMALL_BODY_BYTES]:
-        await node.with_log(partial(_check_large, batches_of(large)))
+        batches = batches_of(large)
+        await node.with_log(lambda log: log.check_large(batches))
 
 
 @contextmanager
@@ -457,8 +458,3 @@ async def _list_known(node: NodeApi, messages: Sequence[Message], new: set[TaskI
             await node.write_log(lambda log: log.keep_lists(lists))
         except (Unsent, UnknownAppend) as error:
             raise ApiError(503, f"nothing was stored: {error}", unknown=False) from error
-
-
-def _check_large(batches: Sequence[TaskBatch], log: TaskLog) -> None:
-    if isinstance(log, NarrowLog):
-        log.check_large(batches)

@@ -154,16 +154,6 @@ class Costs(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @runtime_checkable
-class NarrowLog(Protocol):
-    """A log whose limit for bodies may be lower than BODY_BYTES_MAX."""
-
-    def check_large(self, batches: Sequence[TaskBatch]) -> None:
-        """Call this before accepting new tasks, if a body has more than SMALL_BODY_BYTES. Raises TooLarge if
-        the log could not store, delay and park them, and Unsent or LogUnusable if it cannot now."""
-        ...
-
-
-@runtime_checkable
 class TaskLog(Protocol):
     """A log of tasks. Not safe for threads: each thread opens a log of its own.
 
