@@ -57,7 +57,7 @@ def test_a_class_that_fills_half_of_a_file_has_the_words_of_its_name():
         is_main = 2 * lines > path.read_text("utf-8").count("\n")
         return is_main and any(word.rstrip("s") not in name.lower() for word in path.stem.split("_"))
 
-    # Django dictates the names of commands. A folder's port.py is named for its role, and has its protocol.
+    # Django dictates the names of commands. oncekeeper/log/port.py is named for the role of its protocol.
     ours = [path for path in sources(ROOT) if path.parent.name != "commands" and path.name != "port.py"]
     found = [(path, *each) for path in ours for each in classes_of(path)]
     assert [f"{path.name}: {name}" for path, name, lines in found if is_misnamed(path, name, lines)] == []
