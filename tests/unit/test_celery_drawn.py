@@ -7,9 +7,11 @@ from itertools import product
 import pytest
 
 from tests.celery_differential.drawn.drawing import PLACES, POOLS, VERSIONS, draw
-from tests.celery_differential.drawn.judge import INTENDED, differences
+from tests.celery_differential.drawn.judge import INTENDED, differences, spare_connections
 from tests.celery_differential.drawn.series import verdicts_in
 from tests.support.programs import ROOT
+
+CASE = {"place": "postgresql", "pool": "gevent", "slots": [12, 2]}
 
 
 @pytest.mark.parametrize("first", [0, 1234])
@@ -29,7 +31,7 @@ def test_each_older_version_has_a_lock():
 def test_the_manual_has_the_row_of_each_intended_difference():
     page = (ROOT / "docs/start/from-celery.md").read_text()
     table = page.partition("## What differs")[2].partition("\n## ")[0]
-    assert {each.row for each in INTENDED} <= set(re.findall(r"(?m)^\| (.*?) \|", table))
+    assert {"connections", *(each.row for each in INTENDED)} <= set(re.findall(r"(?m)^\| (.*?) \|", table))
 
 
 @pytest.mark.parametrize(
@@ -46,11 +48,16 @@ def test_the_manual_has_the_row_of_each_intended_difference():
     ],
 )
 def test_only_intended_differences_pass(aspect, redis, ours, count):
-    assert len(differences({aspect: redis}, {aspect: ours})) == count
+    assert len(differences(CASE, {aspect: redis}, {aspect: ours})) == count
+
+
+def test_only_a_pool_without_processes_on_nodes_may_keep_a_connection_for_each_slot():
+    changes = ({}, {"place": "nodes", "pool": "prefork"}, {"place": "nodes"})
+    assert [spare_connections(CASE | each) for each in changes] == [12, 12, 26]
 
 
 def test_what_only_one_side_has_seen_is_a_difference():
-    assert len(differences({"a": 1}, {"b": 1})) == 2
+    assert len(differences(CASE, {"a": 1}, {"b": 1})) == 2
 
 
 def test_a_series_knows_the_verdicts_of_an_earlier_run(tmp_path):
