@@ -22,7 +22,10 @@ from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
 from oncekeeper.worker.messages import HandlerInfo
 
 KEY_TAKEN = "this submit was refused, because task {id} has its key and asks for something else"
-ID_TAKEN = "this task was refused, because id {id} belongs to another task. A producer may have invented it"
+ID_TAKEN = (
+    "this task was refused, because id {id} belongs to another task, as far as the nodes can tell. "
+    "Retry it only if it is no repeat of that one"
+)
 NEVER_GIVEN_OUT = "this task was refused, because id {id} was never given out. Use a key instead"
 
 

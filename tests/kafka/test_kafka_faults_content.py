@@ -33,10 +33,10 @@ def cluster(kafka: Kafka, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
 def test_messages_of_other_clients_run_once_with_an_id_with_a_key_or_without(cluster: KafkaCluster) -> None:
     without = [task_id for partition in range(PARTITIONS) for task_id in cluster.produce(partition, 20)]
     with_key = keyed_id("default", "order-1")
-    with_id = cluster.client.send("real.once", [b'{"name": "same-id"}'])
+    with_id = [int(cluster.api().post("/v1/ids", {"count": 1})["start"])]
     again = [
         {"handler": "real.once", "body": {"name": "same"}, "key": "order-1"},
-        {"handler": "real.once", "body": {"name": "same-id"}, "id": id_text(next(iter(with_id)))},
+        {"handler": "real.once", "body": {"name": "same-id"}, "id": id_text(with_id[0])},
     ]
     for partition in range(PARTITIONS):
         produce(cluster.direct, cluster.topic, [json.dumps(each).encode() for each in again], partition)
