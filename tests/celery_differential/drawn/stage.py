@@ -76,7 +76,13 @@ class Stage:
 
     def signal(self, worker: int, name: str) -> None:
         if name == "SIGKILL":
+            group = self.workers[worker].pid
+            processes = family(group)
             self.workers[worker].kill()
+            # The pool has inherited the worker's sockets. Redis loses the message that it sends to one.
+            eventually(
+                "its pool is dead", lambda: not any(_lives_in(group, each) for each in processes), WAIT_S
+            )
         else:
             os.kill(self.workers[worker].pid, signal.Signals[name])
 
@@ -259,3 +265,9 @@ def _connections_of(pid: int) -> int:
                 (one.laddr, one.raddr) for one in psutil.Process(each).net_connections("tcp4") if one.raddr
             }
     return sum((far, near) not in sockets for near, far in sockets)
+
+
+def _lives_in(group: int, pid: int) -> bool:
+    with suppress(psutil.NoSuchProcess, ProcessLookupError):
+        return os.getpgid(pid) == group and psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
+    return False
