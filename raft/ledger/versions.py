@@ -96,6 +96,7 @@ A late retry or a late copy undoes no cancel and no reschedule (raft/ledger/stee
 have ranks (raft/ledger/code_versions.py), and schedules follow a clock that has leapt (raft/ledger/leaps.py).
 An id is bound to the arguments and options of its first submit (dedup/first_submits.py).
 The clock of containers catches up after a standstill (raft/ledger/standstills.py).
+A remote worker may name more queues (``MANY_QUEUES_SINCE``).
 A cancel can let the present attempt end, and a workflow's retry can reopen the closed letter of its step."""
 
 NEW_COMMANDS: Final[Mapping[type, int]] = {
