@@ -347,8 +347,11 @@ async def test_reading_where_nothing_was_fetched_begins_a_new_membership(kafka: 
     produce(kafka.bootstrap(), topic, task_values(range(1, 11)), 0)
     async with member(kafka.bootstrap(), prefix) as one:
         await one.until(lambda: len(one.seen) == 10, "all is read")
-        one.read()  # from the end, so that what lies below is forgotten
-        one.at[0] = 3  # no jump is believed
+        one.read()  # from the end, so that what lies below leaves the buffer
+        one.at[0] = 3  # a node goes back to the tasks that it has left in the log
+        one.read()
+        assert one.seen[10:] == one.seen[3:10]
+        one.at[0] = 11  # a jump forward would lose a task
         one.read()
         assert one.group.positions == {}
         one.group.want(True)
