@@ -239,7 +239,7 @@ class TaskQueries:
                 )
                 handler = ""
             if state != "executed" and time.monotonic() >= deadline:
-                how = f"{in_state(state)} after {timeout_s} seconds{doubt and f' ({doubt})'}"
+                how = f"{in_state(state)} after {timeout_s:g} seconds{doubt and f' ({doubt})'}"
                 raise ResultTimeout(f"task {text} is {how}; to see why: oncekeeper why {text}")
             if time.monotonic() - asked < wait_s / 2 or state == "executed" or not hold_s:
                 # Pause, because the node answered at once, or because the node that has the result is restarting.

@@ -74,5 +74,8 @@ def test_later_submits_and_invented_ids_never_run_and_attention_shows_them(kafka
         rows = cluster.cli("task", "list", "--state", "dead")["tasks"]
         assert sum(id_text(keyed_id("default", "k1")) in row["error"] for row in rows) == 2
         (letter,) = (row for row in rows if "belongs to another task" in row["error"])
+        of_key = next(row for row in rows if "has its key" in row["error"])
+        assert "cannot be retried" in json.dumps(cluster.cli("why", of_key["id"]))
+        assert "task retry" in json.dumps(cluster.cli("why", letter["id"]))
         cluster.cli("task", "retry", letter["id"])
         eventually("the refused task has run", lambda: runs() == sorted([*firsts, (0, 77)]))

@@ -349,7 +349,9 @@ def _of_dead(status: Status, causes: Sequence[KnownCause]) -> Iterator[Need]:
     for need in entries:
         if blocked:
             more = f"{which} block at least {counted(blocked, 'task')}: oncekeeper task list --state blocked"
-            need, blocked = msgspec.structs.replace(need, detail=f"{need.detail.rstrip('.')}. {more}"), 0
+            detail = f"{need.detail.rstrip('.')}. {more}" if need.detail else more
+            need = msgspec.structs.replace(need, detail=detail)
+            blocked = 0
         yield need
 
 

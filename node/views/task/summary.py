@@ -200,6 +200,8 @@ def _dead(facts: Facts) -> Iterator[str]:
     elif facts.key.startswith(LETTER_KEY):
         run = run_in(facts.key, "")
         yield f"It stands for run {run}. To see how that can go on, or be given up: oncekeeper workflow show {run}"
+    elif facts.parked == "dead" and not facts.handler:
+        yield f"It cannot be retried. When you have seen to it: oncekeeper task close {name}"
     elif facts.value is not None and facts.value.holds:
         yield f"{remedy}: `oncekeeper task retry {name}`. To go on without it: `oncekeeper task close {name}`."
     else:
