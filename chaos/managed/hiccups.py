@@ -81,7 +81,8 @@ def password_and_deploy(production: Production) -> None:
     for old in list(platform.serving):
         new = platform.start()
         production.wait("the new container is ready", partial(platform.is_ready, new))
-        platform.drain(old)
+        if old in platform.serving:  # otherwise it has died meanwhile, which the verdict reports
+            platform.drain(old)
     production.wait_drained()
 
 
