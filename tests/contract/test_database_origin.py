@@ -156,12 +156,29 @@ def test_restarts_of_a_copy_change_neither_its_origin_nor_its_old_tasks(site, wo
     assert (origin_at(site.url).name, may_have_run(site.url)) == (name, [1])
 
 
-def test_a_program_that_stays_connected_while_rows_are_loaded_submits_new_tasks(site):
-    with log_at(site.url) as log:
-        submit(log, 1)
-        site.data_only_dump()
+@pytest.mark.parametrize(
+    ("work", "life"),
+    [
+        ("data_only_dump", "ours"),
+        ("template_under_the_same_name", "ours"),
+        slow("template_under_the_same_name", "of 0.3.0"),
+        slow("data_only_dump", "of 0.3.0"),
+        slow("dump_with_clean", "ours"),
+        slow("base_backup", "ours"),
+        slow("promotion", "ours"),
+    ],
+)
+def test_a_program_that_a_pooler_keeps_connected_submits_new_tasks_to_a_copy(site, tmp_path, work, life):
+    submit_to(site.url, 1)
+    if life != "ours":
+        three_words = "substring(value FROM '^[^ ]+ [^ ]+ [^ ]+')"
+        site.sql(f"UPDATE oncekeeper.meta SET value = {three_words} WHERE name = 'life'")
+    port = site.enter_context(pooled(site.server.port, tmp_path, site.user))
+    with log_at(site.url.replace(f":{site.server.port}/", f":{port}/")) as log:
         submit(log, 2)
-    assert may_have_run(site.url) == [1]
+        getattr(site, work)()
+        submit(log, 3)
+    assert may_have_run(site.url) == [1, 2]
 
 
 def test_ids_leap_once_over_those_of_a_future_that_was_lost_unnoticed(site):

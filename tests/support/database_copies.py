@@ -113,6 +113,13 @@ class Site(ExitStack):
         self.meanwhile()
         self.database += "_copy"
 
+    def template_under_the_same_name(self) -> None:
+        name = self.database
+        self.admin(f"SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE datname = '{name}'")
+        self.template()
+        self.admin(f"DROP DATABASE {name} WITH (FORCE)", f"ALTER DATABASE {self.database} RENAME TO {name}")
+        self.database = name
+
     def base_backup(self) -> None:
         backup = PostgresServer(of=self.server, follows=False)
         self.meanwhile()

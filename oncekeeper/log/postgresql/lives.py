@@ -4,7 +4,7 @@ PostgreSQL may then lack its last commits: a replica that was behind was promote
 offsets could be given out a second time. A node that has read up to offset 1,000 would never see new tasks at 990,
 and what it still wants to commit or delete would hit tasks that it does not know.
 
-Therefore each start of the server, and each loading of the tables, begins a new *life* of the log. That is only a
+Therefore each start of the server, and each copy of the tables, begins a new *life* of the log. That is only a
 precaution: oncekeeper/log/postgresql/origin.py decides whether the database went back. Before anybody writes, all
 tasks that are not committed yet are moved up, together with the ends and the committed positions. So everything
 that nodes remember of former lives lies below the committed positions, where it does no harm:
@@ -40,10 +40,17 @@ LIFE_OFFSETS = 10_000_000
 
 _SERVER = "m.tableoid::text || ' ' || extract(epoch FROM pg_postmaster_start_time())::text || ' '"
 """This text changes when the server is started, and when the table ``meta`` (m) is restored."""
-LIFE = f"{_SERVER} || extract(epoch FROM clock_timestamp())::text || ' ' || (txid_current() & 4294967295)"
-STANDS = f"starts_with(m.value, {_SERVER}) AND split_part(m.value, ' ', 4) IN ('', m.xmin::text)"
-"""Whether the life in this row of ``meta`` began on the server as it runs now, and the row was not loaded since.
-Lives that release 0.3.0 began do not name their transaction."""
+_DATABASE = "rtrim(pg_relation_filepath(m.tableoid), '0123456789')"
+"""The folder of the table. Its name has the database's oid, and is much quicker to get."""
+LIFE = (
+    f"{_SERVER} || extract(epoch FROM clock_timestamp())::text"
+    f" || ' ' || (txid_current() & 4294967295) || {_DATABASE}"
+)
+STANDS = f"starts_with(m.value, {_SERVER}) AND split_part(m.value, ' ', 4) = m.xmin::text || {_DATABASE}"
+"""Whether the life in this row of ``meta`` began in this database, on the server as it runs now, and the row was not
+loaded since. Every write tests it, because a pooler keeps a connection while another database takes the place of
+this one. So it must be false wherever the origin can have changed. A life that release 0.3.0 began says too
+little, and never stands."""
 VERSION = "tables"
 """``meta`` has this row from version 2 of the containers' tables on, which have an origin."""
 
