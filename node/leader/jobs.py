@@ -79,7 +79,7 @@ class LeaderJobs:
             ledger, disk, is_leader=self.leads, barrier=barrier, wake=parts.wake.wake
         )
         self.delay_cleaner = DelayCleaner(ledger, disk, is_leader, barrier)
-        self._log_cleaner = LogCleaner(ledger, log, config.log_keep_ms, clock, is_leader, has_log, notes)
+        self._log_cleaner = LogCleaner(log, is_leader, has_log, notes, ledger, config.log_keep_ms, clock)
         # A log that assigns its partitions has them on several servers, so a write may be left half way.
         self._writes = None if log.group is None else WriteFinisher(log, self.leads, has_log, notes)
         self._keys = KeyKeeper(ledger, config.node_id, config.keys_keep_ms, parts.roster, requests.propose)

@@ -21,8 +21,8 @@ class Stage:
         self.found: list[str] = []
         self.retained: list[tuple[int, int]] = []
         self.notes: dict[str, str] = {}
-        parts: list[Any] = [Ledger(1), self, 5, SimpleNamespace(wall_ms=lambda: 70)]
-        self.cleaner = LogCleaner(*parts, lambda: self.is_leader, lambda: self.has_log, self.notes)
+        parts: list[Any] = [Ledger(1), 5, SimpleNamespace(wall_ms=lambda: 70)]
+        self.cleaner = LogCleaner(self, lambda: self.is_leader, lambda: self.has_log, self.notes, *parts)
 
     async def run(self, work: Callable[[Any], object]) -> object:
         return work(self)
@@ -82,5 +82,5 @@ async def test_a_task_whose_key_is_forgotten_may_submit_anew(keep_days: int, day
     log.append_once([], ReturnMark(bytes(16), "pay", b'"first"'))
     ledger = Ledger(1, LedgerSettings(keyed_retention_ms=keep_days * DAY_MS))
     part: Any = SimpleNamespace(run=run, query=run, wall_ms=lambda: day * DAY_MS)
-    await LogCleaner(ledger, part, DAY_MS, part, lambda: True, lambda: True, {}).turn()
+    await LogCleaner(part, lambda: True, lambda: True, {}, ledger, DAY_MS, part).turn()
     assert (log.append_once([], ReturnMark(bytes(16), "pay", b'"second"')) is not None) is is_new

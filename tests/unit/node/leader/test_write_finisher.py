@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from oncekeeper.log.port import UnknownAppend
-from oncekeeper.node.leader.write_finisher import FAILURES_MAX, WriteFinisher
+from oncekeeper.node.leader.write_finisher import WriteFinisher
 
 
 class Stage:
@@ -28,7 +28,7 @@ class Stage:
 
 async def test_only_a_lasting_failure_is_told_and_only_by_the_leader() -> None:
     stage = Stage()
-    assert await stage.after(FAILURES_MAX - 1) == []
+    assert await stage.after(WriteFinisher.FAILURES_MAX - 1) == []
     assert await stage.after(1) == ["tasks whose submit was interrupted may wait to be stored: refused"]
     stage.is_leader = False
-    assert (await stage.after(1), stage.calls) == ([], FAILURES_MAX)
+    assert (await stage.after(1), stage.calls) == ([], WriteFinisher.FAILURES_MAX)
