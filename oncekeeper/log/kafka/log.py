@@ -1,8 +1,8 @@
 """The task log on Kafka: one record is one task, one queue is one topic.
 
 Nodes read new tasks as members of the consumer group (group.py). ``KafkaLog`` does everything else: it appends
-tasks, reads single places for lists and evidence, asks for ends and positions, parks tasks, and deletes old ones.
-It has an admin client, a producer, and a consumer without a group. Each is made when it is first needed.
+tasks (task_sender.py), searches them (task_search.py), asks for ends and positions (queue_partitions.py), and parks
+tasks. It has an admin client, a producer, and a consumer without a group. Each is made when it is first needed.
 
 Kafka cannot do everything that the embedded log can:
 
@@ -18,25 +18,22 @@ Kafka cannot do everything that the embedded log can:
 from __future__ import annotations
 
 import logging
-import random
-import re
 import time
-from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
-from itertools import chain, compress
+from itertools import compress
 from pathlib import Path
 from typing import TypeVar
 
 from attrs import define, field
 
-from oncekeeper.dedup.ids import Ids, TaskId, id_text, joined
+from oncekeeper.dedup.ids import Ids, TaskId, id_text
 from oncekeeper.encryption.keyring import KEY_NAMED_BYTES, NO_KEYS, KeyRing
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.children import lists_of
 from oncekeeper.log.defaults import LogDefaults
 from oncekeeper.log.generation import Generation
-from oncekeeper.log.kafka.admin import Admin, Forbidden, Place
+from oncekeeper.log.kafka.admin import Admin, Forbidden
 from oncekeeper.log.kafka.delay_follower import DelayFollower
 from oncekeeper.log.kafka.delays import KafkaDelays
 from oncekeeper.log.kafka.generation import GenerationRecords
@@ -45,28 +42,25 @@ from oncekeeper.log.kafka.names import KafkaAddress, Names, parse_url
 from oncekeeper.log.kafka.owned_results import RESULT, OwnedResults, is_wrapped
 from oncekeeper.log.kafka.parked import ParkedTopics
 from oncekeeper.log.kafka.pending_topic import PendingTopic
+from oncekeeper.log.kafka.queue_partitions import QueuePartitions
 from oncekeeper.log.kafka.reader import Passed, Reader
 from oncekeeper.log.kafka.record_index import index_file
-from oncekeeper.log.kafka.records import items, messages
+from oncekeeper.log.kafka.records import items
 from oncekeeper.log.kafka.runs import RunTopic
-from oncekeeper.log.kafka.sender import SEND_TIMEOUT_MS, PartitionRecords, Sender, nothing_sent
+from oncekeeper.log.kafka.sender import SEND_TIMEOUT_MS, Sender, nothing_sent
 from oncekeeper.log.kafka.settings import KafkaSettings
 from oncekeeper.log.kafka.sizes import (
     AGAIN_BYTES,
     LARGE_SINCE,
     PARKED_BYTES,
-    RECORD_BYTES,
-    largest,
-    options_bytes,
 )
 from oncekeeper.log.kafka.spreading import SPREAD_SINCE, Spreading
+from oncekeeper.log.kafka.task_search import TaskSearch
+from oncekeeper.log.kafka.task_sender import Piece, TaskSender
 from oncekeeper.log.kafka.topic_rules import Demands, Topic
 from oncekeeper.log.kafka.topics import Topics, claim
-from oncekeeper.log.kafka.unpassed_keys import UnpassedKeys
 from oncekeeper.log.kafka.whole_writes import WholeWrites
-from oncekeeper.log.locating import valid_copy
 from oncekeeper.log.other_writers import OtherWriters
-from oncekeeper.log.partitioning import Turns, partition_of_key
 from oncekeeper.log.port import (
     Appended,
     Fetched,
@@ -76,22 +70,16 @@ from oncekeeper.log.port import (
     ParkedTask,
     ReturnMark,
     TaskResult,
-    TooLarge,
     UnknownAppend,
     Unsent,
 )
 from oncekeeper.log.run_port import RUN_KIND, HistoryRecord, PageWrite, SummaryCursor
 from oncekeeper.log.sealed_parking import lists_before
 from oncekeeper.message.envelope import SMALL_BODY_BYTES, TaskBatch
-from oncekeeper.message.times import wall_ms
 
-FIND_RECORDS_MAX = 2_000_000
-FIND_S = 10.0
 MARKS_SINCE = 8
 """From this version of the ledger on, all nodes look for marks and notes on Kafka."""
 _NO_LISTS_S = 10.0  # how often a process asks for the topic of results that it may not create
-
-Piece = tuple[Topic, int, TaskBatch]  # tasks for one partition
 
 Kept = TypeVar("Kept", bound=KeptTopic)
 
@@ -158,11 +146,7 @@ class KafkaLog(LogDefaults):
     _results: KeptTopic | None = field(default=None, init=False)
     _runs: RunTopic | None = field(default=None, init=False)
     _no_lists_until: float = field(default=0.0, init=False)
-    _turns: dict[str, Turns] = field(factory=dict, init=False)
-    """By the name of the topic."""
     _takes_marks: bool = field(default=False, init=False)
-    _keys: dict[str, UnpassedKeys] = field(factory=dict, init=False)
-    """By the name of the topic."""
     _all_read_large: bool = field(default=False, init=False)
     _others: OtherWriters = field(factory=OtherWriters, init=False)
     has_met_others: bool = field(default=False, init=False)
@@ -170,12 +154,25 @@ class KafkaLog(LogDefaults):
 
     def __attrs_post_init__(self) -> None:
         self._sender = Sender(self.address, self._settings, self._send_timeout_ms)
+        self._tasks = TaskSender(
+            self.address, self.names, self._settings, self._topics, self._sender, self.keep_lists, self.ring
+        )
+        self._partitions = QueuePartitions(self.names, self._topics, self._admin, self._reader)
+        self._search = TaskSearch(
+            self.address,
+            self.names,
+            self._partitions,
+            self._admin,
+            self._reader,
+            lambda: self.delays,
+            self.ring,
+        )
         self._generation = GenerationRecords(self._admin, self._sender)
         self._topics.may_spread = self._may_spread
         self._parked = ParkedTopics(self._topics.parked, self._admin, self._reader, self._sender, self.ring)
-        self._owned = OwnedResults(self._kept, lambda: self._limit(self._topics.of_results()))
+        self._owned = OwnedResults(self._kept, lambda: self._tasks.limit(self._topics.of_results()))
         pending = PendingTopic(
-            self._topics.of_pending, self._limit, self._admin, self._reader, self._sender, self.ring
+            self._topics.of_pending, self._tasks.limit, self._admin, self._reader, self._sender, self.ring
         )
         self._whole = WholeWrites(pending, self._owned, self._append_apart)
 
@@ -196,8 +193,7 @@ class KafkaLog(LogDefaults):
             self._a_reader.close()
             self._a_reader = None
         self._parked.close()
-        for keys in self._keys.values():
-            keys.close()
+        self._search.close()
         for part in filter(None, (self._results, self._runs)):
             part.close()
         self._results = self._runs = None
@@ -222,23 +218,23 @@ class KafkaLog(LogDefaults):
     def append(self, batches: Sequence[TaskBatch]) -> list[Appended]:
         """Stores batches, and returns when the brokers have confirmed them. Runs of ids are spread over a queue's
         partitions."""
-        pieces, lists = self._pieces(batches), lists_of(batches)
+        pieces, lists = self._tasks.pieces(batches), lists_of(batches)
         if not lists and sum(len(batch.bodies) for batch in batches) <= 1:
             return self._append_submit(pieces)
-        self._check_sizes(pieces)
-        if not lists and self._is_one_batch(pieces):
+        self._tasks.check_sizes(pieces)
+        if not lists and self._tasks.is_one_batch(pieces):
             return self._append_submit(pieces, in_order=True)
-        return self._whole.append(batches, partial(self._append, pieces, lists))
+        return self._whole.append(batches, partial(self._tasks.send, pieces, lists))
 
     def append_singles(self, batches: Sequence[TaskBatch]) -> tuple[list[Appended], set[TaskId] | None]:
         if lists_of(batches):
             return self.append_new(batches)
-        return self._append_submit(self._pieces(batches)), None
+        return self._append_submit(self._tasks.pieces(batches)), None
 
     def append_once(self, batches: Sequence[TaskBatch], mark: ReturnMark) -> list[Appended] | None:
-        pieces = self._pieces(batches)
-        self._check_sizes(pieces)
-        return self._whole.append_once(batches, mark, partial(self._append, pieces, lists_of(batches)))
+        pieces = self._tasks.pieces(batches)
+        self._tasks.check_sizes(pieces)
+        return self._whole.append_once(batches, mark, partial(self._tasks.send, pieces, lists_of(batches)))
 
     def takes_marks(self) -> bool:
         if not self._takes_marks and self._has_results():
@@ -251,27 +247,11 @@ class KafkaLog(LogDefaults):
 
     def _append_apart(self, batches: Sequence[TaskBatch]) -> list[Appended]:
         """Does ``append``, but not all or none."""
-        return self._append(self._pieces(batches), lists_of(batches))
-
-    def _pieces(self, batches: Sequence[TaskBatch]) -> list[Piece]:
-        pieces: list[Piece] = []
-        with nothing_sent():
-            for queue in dict.fromkeys(batch.queue for batch in batches):
-                topic = self._topics.of_queue(queue)
-                pieces += self._cut([batch for batch in batches if batch.queue == queue], topic)
-        return pieces
-
-    @nothing_sent()
-    def _is_one_batch(self, pieces: Sequence[Piece]) -> bool:
-        """Whether the tasks fit into one batch of Kafka, which a broker stores all or none."""
-        if len({(topic.name, partition) for topic, partition, _ in pieces}) > 1:
-            return False
-        (row,) = self._row_of_each_partition(pieces)
-        return self._sender.is_one_batch(row.messages, self._limit_of(pieces))
+        return self._tasks.send(self._tasks.pieces(batches), lists_of(batches))
 
     def _append_submit(self, pieces: Sequence[Piece], in_order: bool = False) -> list[Appended]:
         began_s = time.monotonic()
-        appended = self._append(pieces, in_order=in_order)
+        appended = self._tasks.send(pieces, in_order=in_order)
         if appended:
             partitions = pieces[0][0].partitions
             self.has_met_others = self._others.overlap(appended, partitions, began_s, time.monotonic())
@@ -282,99 +262,18 @@ class KafkaLog(LogDefaults):
         pieces = []
         try:
             for number, batch in batches:
-                name, partition = self._place(number)
+                name, partition = self._partitions.place(number)
                 pieces.append((self._topics.of_queue(self.names.queue(name)), partition, batch))
         except (LogUnusable, ValueError) as error:  # ValueError: the topic does not exist any more
             raise Unsent(str(error)) from error
-        return self._append(pieces)
-
-    def _append(
-        self, pieces: Sequence[Piece], lists: Sequence[TaskResult] = (), in_order: bool = False
-    ) -> list[Appended]:
-        if not pieces:
-            return []
-        self._check_sizes(pieces)
-        limit = self._limit_of(pieces)
-        rows: list[PartitionRecords] = []
-        try:
-            if lists:
-                self.keep_lists(lists)
-            if in_order or any(piece.per for _, _, piece in pieces):
-                rows = self._row_of_each_partition(pieces)
-                self._sender.send_in_order(rows, limit)
-            else:
-                self._sender.send(self._rows(pieces, rows), limit)
-        except LogUnusable as error:
-            raise Unsent(str(error)) from error
-        except (Unsent, UnknownAppend):
-            for topic, _, _ in pieces:
-                self._topics.forget(topic.name)  # the topic may have been deleted or changed
-            raise
-        return [appended for row in rows for appended in self._appended(row)]
-
-    def _limit_of(self, pieces: Sequence[Piece]) -> int:
-        topics = {topic.name: topic for topic, _, _ in pieces}
-        return min(map(self._limit, (self._topics.default, *topics.values())))
-
-    def _check_sizes(self, pieces: Sequence[Piece]) -> None:
-        limit = self._limit_of(pieces)
-        for topic, _, piece in pieces:
-            if max(map(len, piece.bodies)) + options_bytes(piece) + RECORD_BYTES > limit:
-                with nothing_sent():
-                    self._check_size(piece, [topic])
-
-    def _cut(self, batches: Sequence[TaskBatch], topic: Topic) -> Iterator[Piece]:
-        turns = self._turns.get(topic.name)
-        if turns is None or turns.partitions != topic.partitions:
-            # Otherwise many clients that each submit one task would all use the same partition.
-            first = random.randrange(topic.partitions)
-            turns = self._turns[topic.name] = Turns(topic.partitions, first, moves_keys=False)
-        for partition, piece in turns.rows(batches, wall_ms()):
-            yield topic, partition, piece
-
-    def _rows(self, pieces: Sequence[Piece], rows: list[PartitionRecords]) -> Iterator[PartitionRecords]:
-        """Yields the rows one after the other, so that each is encoded while earlier ones are being sent."""
-        for topic, partition, piece in pieces:
-            row = PartitionRecords(topic.name, partition, self._records(piece))
-            rows.append(row)
-            yield row
-
-    def _row_of_each_partition(self, pieces: Sequence[Piece]) -> list[PartitionRecords]:
-        """The tasks are encoded when it is their turn."""
-        together: dict[Place, list[TaskBatch]] = {}
-        for topic, partition, piece in pieces:
-            together.setdefault((topic.name, partition), []).append(piece)
-        return [
-            PartitionRecords(*place, chain.from_iterable(map(self._records, some)))
-            for place, some in together.items()
-        ]
-
-    def _records(self, piece: TaskBatch) -> list[dict[str, bytes | None]]:
-        if piece.keys:
-            return [{"key": key, "value": value} for key, value in messages(piece, self.ring)]
-        return [{"value": value} for _, value in messages(piece, self.ring)]
-
-    def _appended(self, row: PartitionRecords) -> Iterator[Appended]:
-        """Yields where the tasks of a row were stored. There may be several places, because records of other
-        programs can be in between."""
-        number = self.names.number(row.topic, row.partition)
-        offsets = sorted(row.offsets)
-        if offsets[-1] - offsets[0] == len(offsets) - 1:
-            yield Appended(number, offsets[0], len(offsets))
-        else:
-            yield from (Appended(number, *run) for run in joined((offset, 1) for offset in offsets))
-
-    def _limit(self, topic: Topic) -> int:
-        """Returns the most bytes of a message that both the topic and our own settings allow."""
-        ours = self._settings.get("message.max.bytes")
-        return min(topic.message_bytes_max, int(ours) if ours else 1_000_000_000)
+        return self._tasks.send(pieces)
 
     def check_large(self, batches: Sequence[TaskBatch]) -> None:
         """See ``TaskLog.check_large``."""
         for batch in batches:
             queue = self._topics.of_queue(batch.queue)
-            self._check_size(batch, [queue], AGAIN_BYTES)
-            self._check_size(batch, [*self._topics.parked.values(), self._topics.delay], PARKED_BYTES)
+            self._tasks.check_size(batch, [queue], AGAIN_BYTES)
+            self._tasks.check_size(batch, [*self._topics.parked.values(), self._topics.delay], PARKED_BYTES)
         if not self._all_read_large:
             record = self.generation()
             if record is None or record.ledger_version < LARGE_SINCE:
@@ -384,72 +283,19 @@ class KafkaLog(LogDefaults):
                 )
             self._all_read_large = True
 
-    def _check_size(self, piece: TaskBatch, topics: Sequence[Topic], spare: int = 0) -> None:
-        """Raises TooLarge if a task does not fit. Called before anything is sent, because tasks that are stored
-        already could not be taken back."""
-        room = min(map(self._limit, topics)) - RECORD_BYTES - spare
-        if max(map(len, piece.bodies)) + options_bytes(piece) > room:
-            task_id, size = largest(piece, self.ring)
-            self._check_fit(f"task {id_text(task_id)}", size, topics, spare)
-
-    def _check_fit(self, what: str, size: int, topics: Sequence[Topic], spare: int) -> None:
-        spare += RECORD_BYTES
-        if all(size + spare <= self._limit(topic) for topic in topics):
-            return
-        for topic in self._topics.describe_again([topic.name for topic in topics]):
-            if size + spare > (limit := self._limit(topic)):
-                setting = (
-                    "its max.message.bytes" if limit == topic.message_bytes_max else "our message.max.bytes"
-                )
-                raise TooLarge(
-                    f"{self.address}: {what} has {size} bytes, topic {topic.name} takes {limit - spare} "
-                    f"({setting} is {limit}): nothing was sent"
-                )
-
     def commit(self, positions: Mapping[int, int]) -> None:
-        """Moves positions forwards, if the group has no members. Raises ValueError for a position above its
-        partition's end."""
-        if not positions:
-            return
-        with nothing_sent():
-            places = {number: self._place(number) for number in positions}
-            ends = self._admin.ends(places.values())
-            standing = self._standing(places.values())
-        for number, place in places.items():
-            if positions[number] > ends[place]:
-                raise ValueError(
-                    f"partition {number}: position={positions[number]} is above its end={ends[place]}"
-                )
-        moved = {
-            place: positions[number]
-            for number, place in places.items()
-            if positions[number] > standing.get(place, 0)
-        }
-        if not moved:
-            return
-        try:
-            self._admin.commit(self.names.group, moved)
-        except LogUnusable as error:
-            raise UnknownAppend(str(error)) from error
+        self._partitions.commit(positions)
+
+    def retain(self, keep_ms: int, now_ms: int) -> int:
+        return self._partitions.retain(keep_ms, now_ms)
 
     def risks(self) -> list[str]:
         return self._topics.risks()
 
-    @nothing_sent()
-    def retain(self, keep_ms: int, now_ms: int) -> int:
-        """Deletes the records below the committed positions, up to the first one that is newer than keep_ms."""
-        committed = self._standing(self._places())
-        lows = self._admin.lows(committed)
-        some = {place: at for place, at in committed.items() if at > lows[place]}
-        younger = self._admin.since(some, max(0, now_ms - keep_ms + 1))
-        bounds = {place: at if younger[place] < 0 else min(at, younger[place]) for place, at in some.items()}
-        after = self._admin.delete_below({place: at for place, at in bounds.items() if at > lows[place]})
-        return sum(low - lows[place] for place, low in after.items())
-
     # --- reading ------------------------------------------------------------------------------------------------
 
     def read(self, partition: int, offset: int, tasks_max: int, bytes_max: int) -> list[Item]:
-        topic, kafka_partition = self._place(partition)
+        topic, kafka_partition = self._partitions.place(partition)
         reader = self._reader()
         at = offset
         for _ in range(3):
@@ -474,162 +320,28 @@ class KafkaLog(LogDefaults):
         )
 
     def ends(self) -> dict[int, int]:
-        here = self._places()
-        ends = self._admin.ends(here)
-        return {number: ends[place] for place, number in here.items()}
+        return self._partitions.ends()
 
     def committed(self) -> dict[int, int]:
-        """Returns the committed positions. Where there is none: the lowest offset that Kafka still has, or 0."""
-        here = self._places()
-        standing = self._standing(here)
-        lows = self._admin.lows(place for place in here if place not in standing)
-        return {
-            number: standing[place] if place in standing else lows[place] for place, number in here.items()
-        }
-
-    def _standing(self, places: Iterable[Place]) -> dict[Place, int]:
-        """Returns the positions that the group has committed."""
-        reader, wanted = self._reader(), list(places)
-        return self._admin.ask(
-            f"positions of group {self.names.group}", lambda within_s: reader.committed(wanted, within_s)
-        )
+        return self._partitions.committed()
 
     def find(self, task_id: TaskId) -> list[Located]:
-        """Returns every place above the committed positions with a task of this id.
-
-        Kafka has no index, so this reads all waiting tasks. It looks for a keyed task first in the partition that
-        belongs to the key, and then in all others, because another client may have chosen a different one. Raises
-        LogUnusable if it has found nothing after FIND_RECORDS_MAX records or FIND_S seconds.
-        """
-        here = self._places()
-        standing = self._standing(here)
-        lows, ends = self._admin.lows(here), self._admin.ends(here)
-        starts = {place: max(standing.get(place, 0), lows[place]) for place in here}
-        open_places = {place: at for place, at in starts.items() if at < ends[place]}
-        until = time.monotonic() + FIND_S
-        if isinstance(task_id, bytes):
-            counts = Counter(topic for topic, _ in here)
-            likely = {
-                place: at
-                for place, at in open_places.items()
-                if place[1] == partition_of_key(task_id, counts[place[0]])
-            }
-            if found := self._find(task_id, likely, until):
-                return found
-        return self._find(task_id, open_places, until)
-
-    def _find(self, task_id: TaskId, places: Mapping[Place, int], until: float) -> list[Located]:
-        if not places:
-            return []
-        found: list[Located] = []
-        for some, looked in self._search({task_id}, places):
-            found += some
-            if looked > FIND_RECORDS_MAX or time.monotonic() > until:
-                if found:
-                    break
-                raise LogUnusable(
-                    f"{self.address}: task {id_text(task_id)} is not among the first {looked} tasks that wait, "
-                    "and more were not looked at"
-                )
-        return sorted(found, key=lambda located: (located.partition, located.offset))
+        return self._search.find(task_id)
 
     def find_passed(self, ids: Sequence[TaskId]) -> dict[TaskId, TaskBatch]:
-        """Searches the newest FIND_RECORDS_MAX records below the committed positions, for FIND_S seconds."""
-        standing = self._standing(self._places())
-        lows = self._admin.lows(standing)
-        passed = {place: at for place, at in standing.items() if at > lows[place]}
-        found: dict[TaskId, TaskBatch] = {}
-        if not passed:
-            return found
-        starts = {
-            place: max(lows[place], at - FIND_RECORDS_MAX // len(passed)) for place, at in passed.items()
-        }
-        wanted, until = set(ids), time.monotonic() + FIND_S
-        for some, _ in self._search(wanted, starts):
-            for each in some:
-                (task_id,) = each.batch.ids
-                found[task_id] = valid_copy([found.get(task_id, each.batch), each.batch])
-            # The first submit of a key may stand in any partition.
-            is_complete = len(found) == len(wanted) and not any(
-                batch.per and batch.keys for batch in found.values()
-            )
-            if is_complete or time.monotonic() > until:
-                break
-        return found
+        return self._search.find_passed(ids)
 
     def earlier_submits(self, read: Sequence[Fetched], read_s: float) -> dict[TaskId, TaskBatch]:
-        try:
-            topic, partition = self._place(read[0].partition)
-        except ValueError:  # the topic does not exist any more
-            return {}
-        if topic not in self._keys:
-            self._keys[topic] = UnpassedKeys(
-                topic, self.names, self._admin, self._reader, self._passed, self.ring
-            )
-        return self._keys[topic].earlier(
-            partition, [key for item in read for key in item.batch.ids.keys], read_s
-        )
-
-    def _passed(self, topic: str) -> dict[Place, int]:
-        """Returns the committed positions of a topic, once our index has the tasks that were stored below them."""
-        places = [place for place in self._places() if place[0] == topic]
-        standing, lows = self._standing(places), self._admin.lows(places)
-        self.delays.catch_up()
-        return {place: max(standing.get(place, 0), lows[place]) for place in places}
-
-    def _search(self, ids: set[TaskId], starts: Mapping[Place, int]) -> Iterator[tuple[list[Located], int]]:
-        """Reads to the ends. After each round, yields the tasks found in it, and the number of records so far."""
-        names_one = re.compile("|".join(f'"{id_text(each)}"' for each in ids).encode()).search
-        has_keys = any(isinstance(each, bytes) for each in ids)
-        looked = 0
-        for records in self._reader().scan(starts):
-            found = []
-            for record in records:
-                value = record.value()
-                # Skip most records without decoding them. A number as id is always in the message; the id of a key
-                # may be missing.
-                if value is None or (not names_one(value) and (not has_keys or b'"id":"k' in value)):
-                    continue
-                topic, partition = record.topic() or "", record.partition() or 0
-                number = self.names.number(topic, partition)
-                for item in items(number, topic, partition, [record], self.names.queue(topic), self.ring):
-                    if isinstance(item, Fetched) and next(iter(item.batch.ids)) in ids:
-                        found.append(Located(number, item.base, item.batch))
-            looked += len(records)
-            yield found, looked
-
-    def _place(self, number: int) -> Place:
-        """Returns topic and partition. Raises ValueError if there is no partition with this number."""
-        if (place := self._known_place(number)) is None:
-            self._topics.of_queues()
-            place = self._known_place(number)
-        if place is None:
-            raise ValueError(
-                f"partition={number} must be below {self.partitions}, or be one of another queue"
-            )
-        return place
-
-    def _known_place(self, number: int) -> Place | None:
-        try:
-            topic, partition = self.names.place(number)
-        except KeyError:
-            return None
-        return (topic, partition) if partition < self._topics.counts.get(topic, 0) else None
-
-    def _places(self) -> dict[Place, int]:
-        """Returns the partitions of all queues, with their numbers, sorted by number."""
-        found = {
-            (topic, partition): self.names.number(topic, partition)
-            for topic, count in self._topics.of_queues().items()
-            for partition in range(count)
-        }
-        return dict(sorted(found.items(), key=lambda each: each[1]))
+        return self._search.earlier_submits(read, read_s)
 
     def heads(self) -> Iterator[bytes]:
         topics = [*self._topics.parked.values(), self._topics.delay, self._topics.of_results()]
         topics += [each for each in self._topics.of_pending() if each not in topics]
         topics += [self._topics.of_runs()] if self._topics.has_runs else []
-        places = [*self._places(), *((topic.name, at) for topic in topics for at in range(topic.partitions))]
+        places = [
+            *self._partitions.places(),
+            *((topic.name, at) for topic in topics for at in range(topic.partitions)),
+        ]
         ends, lows = self._admin.ends(places), self._admin.lows(places)
         for records in self._reader().scan(
             {place: lows[place] for place in places if lows[place] < ends[place]}
@@ -676,7 +388,7 @@ class KafkaLog(LogDefaults):
             for each in results:
                 if not is_wrapped(each):
                     what = f"the result of task {id_text(each.id)}"
-                    self._check_fit(what, len(each.text), [self._topics.of_results()], AGAIN_BYTES)
+                    self._tasks.check_fit(what, len(each.text), [self._topics.of_results()], AGAIN_BYTES)
             self._owned.keep(results)
 
     def kept_results(self, ids: Ids) -> list[TaskResult]:
@@ -751,7 +463,9 @@ class KafkaLog(LogDefaults):
         with nothing_sent():
             topic = self._run_topic()
             for page in filter(None, (each.page for each in writes)):
-                self._check_fit("a page of a run", len(page.text), [self._topics.of_runs()], AGAIN_BYTES)
+                self._tasks.check_fit(
+                    "a page of a run", len(page.text), [self._topics.of_runs()], AGAIN_BYTES
+                )
         are_stored = topic.put_pages(writes)
         batches = [batch for each in compress(writes, are_stored) for batch in each.batches]
         try:
