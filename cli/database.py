@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Mapping
-from contextlib import closing
+from collections.abc import Iterator, Mapping
+from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 from typer import Option
@@ -16,6 +16,9 @@ from oncekeeper.cli.options import AppDirOption, AppOption, CoordinateOnlyOption
 from oncekeeper.cli.output import DONE, BadUsage, CliError, tell
 from oncekeeper.cli.run import database_url
 from oncekeeper.connection.cluster_names import CLUSTER_VARIABLE, DIRECTORY_DEFAULT
+
+if TYPE_CHECKING:
+    from oncekeeper.log.postgresql.connection import Connection
 
 database_app = typer.Typer(no_args_is_help=True)
 database_app.command("apps")(apps)
@@ -136,6 +139,24 @@ def accept(json: JsonOption = False) -> int:
     return DONE
 
 
+@database_app.command("acknowledge")
+def acknowledge(json: JsonOption = False) -> int:
+    """Say that you have dealt with the commits that a restore has lost, so that `attention` no longer reports them.
+
+    It changes no task.
+    """
+    from oncekeeper.node.diskless.lost_times import forget_lost_times
+    from oncekeeper.raft.stored.postgresql import read_standing
+
+    with _connected() as (_, connection):
+        forgotten = forget_lost_times(connection, read_standing(connection))
+    if forgotten is None:
+        raise CliError("it is too early: a container must recover the cluster first")
+    lines = [f"Acknowledged: {lost.title()}" for lost in forgotten]
+    tell({"acknowledged": len(forgotten)}, json, "\n".join(lines) or "no lost commits are reported")
+    return DONE
+
+
 @database_app.command("make-staging")
 def make_staging(
     force: Annotated[
@@ -164,23 +185,32 @@ def make_staging(
 
 def _say(act: str) -> bool:
     """Appends a person's word to the ledger's list. Returns whether the cluster waits for a recovery."""
+    from oncekeeper.log.postgresql.origin import leave_origin
+    from oncekeeper.raft.stored.postgresql import append_act, read_standing
+    from oncekeeper.raft.stored.rows import Act
+
+    with _connected() as (version, connection):
+        if Act[act] is Act.RECOVER and version > 1:
+            leave_origin(connection, read_standing(connection).origin)  # later tasks cannot have run
+        append_act(connection, Act[act])
+        return read_standing(connection).restored_ms > 0
+
+
+@contextmanager
+def _connected() -> Iterator[tuple[int, Connection]]:
+    """Yields the version of the cluster's tables, and a connection to them."""
     url = database_url()
     import psycopg
 
     from oncekeeper.diskless.schema import open_cluster
     from oncekeeper.log.postgresql.address import parse_url
     from oncekeeper.log.postgresql.connection import Connection
-    from oncekeeper.log.postgresql.origin import leave_origin
-    from oncekeeper.raft.stored.postgresql import append_act, read_standing
-    from oncekeeper.raft.stored.rows import Act, ListUnusable
+    from oncekeeper.raft.stored.rows import ListUnusable
 
     identity = open_cluster(url, create=False)
     address = parse_url(identity.log.url)
     try:
         with closing(Connection(address)) as connection:
-            if Act[act] is Act.RECOVER and identity.version > 1:
-                leave_origin(connection, read_standing(connection).origin)  # later tasks cannot have run
-            append_act(connection, Act[act])
-            return read_standing(connection).restored_ms > 0
+            yield identity.version, connection
     except (psycopg.Error, ListUnusable) as error:
         raise CliError(f"{address}: {error}") from error

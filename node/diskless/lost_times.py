@@ -1,7 +1,8 @@
 """Tells people that the database went back, and which of its commits may be lost.
 
 The ledger cannot know what it has lost, and the container that notices it exits. So each recovery leaves a row in
-``meta``, which ``attention`` shows for a day. Before that, a stand-in asks the origin itself.
+``meta``, which ``attention`` shows for a day, or until a person acknowledges it. Before that row exists, a stand-in
+asks the origin itself.
 """
 
 from __future__ import annotations
@@ -39,13 +40,27 @@ def read_lost_times(connection: Connection) -> list[LostCommits]:
     return [*_recorded(connection).values()]
 
 
+def forget_lost_times(connection: Connection, standing: ListState) -> list[LostCommits] | None:
+    """Returns what is no longer shown, or None if a recovery has yet to end: that would record its time again."""
+    if _needs_recovery(connection, standing):
+        return None
+    with connection.transaction():
+        found = _recorded(connection)
+        connection.execute("DELETE FROM meta WHERE name = ANY(?::text[])", ([*found],))
+    return [*found.values()]
+
+
 def find_lost_times(connection: Connection, ledger_ms: int, standing: ListState) -> list[LostCommits]:
     """Like ``read_lost_times``, but also has the one for which no container has begun a recovery."""
     found = _recorded(connection)
-    if standing.restored_ms or follow_origin(connection) != standing.origin:
+    if _needs_recovery(connection, standing):
         origin, lost = _present(connection, ledger_ms or standing.at_ms, 0)
         found.setdefault(_PREFIX + origin, lost)
     return [*found.values()]
+
+
+def _needs_recovery(connection: Connection, standing: ListState) -> bool:
+    return bool(standing.restored_ms) or follow_origin(connection) != standing.origin
 
 
 def _recorded(connection: Connection) -> dict[str, LostCommits]:

@@ -21,7 +21,9 @@ class LostCommits(msgspec.Struct, frozen=True):
 
     def advice(self) -> str:
         sign = f"The sign: {self.sign}. " if self.sign else ""
-        then = "This is shown for a day" if self.until_ms else "The next container recovers the cluster"
+        then = "The next container recovers the cluster"
+        if self.until_ms:
+            then = "This is shown for a day, or until you run `oncekeeper database acknowledge`"
         return (
             f"{sign}Tasks that were submitted then may be gone, whether they had run or not. Compare your "
             f"application's records of that time with their effects, and submit the missing ones again. {then}."

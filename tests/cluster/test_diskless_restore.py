@@ -98,6 +98,7 @@ def test_after_a_restore_nothing_runs_twice_and_no_id_is_given_out_again(tmp_pat
             assert "The database went back" in str(shop.command("attention", "--check", expect=6)["needs"])
             return lost
 
+        shop.command("database", "acknowledge", expect=1)
         assert told_loss()["until_ms"] == 0
         for name in "bc":
             shop.start(name, settings=QUICK)
@@ -115,6 +116,8 @@ def test_after_a_restore_nothing_runs_twice_and_no_id_is_given_out_again(tmp_pat
         assert shop.stop("b", "c") == [0, 0]
         assert shop.effects() == ["lost", "new-1", "new-2", "old-range", "waited"]
         assert told_loss() == lost
+        assert shop.command("database", "acknowledge") == {"acknowledged": 1}
+        assert shop.command("status")["lost_times"] == []
 
 
 @pytest.mark.nightly

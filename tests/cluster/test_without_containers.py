@@ -31,10 +31,11 @@ from oncekeeper.log.postgresql.connection import Connection
 from oncekeeper.log.postgresql.origin import follow_origin, leave_origin
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.cluster.free_ports import free_ports
-from oncekeeper.node.diskless.lost_times import SHOWN_MS, read_lost_times, record_lost_time
+from oncekeeper.node.diskless.lost_times import SHOWN_MS, forget_lost_times, read_lost_times, record_lost_time
 from oncekeeper.node.telemetry.metrics import METRICS
 from oncekeeper.raft.ledger.ledger import Ledger
-from oncekeeper.raft.stored.postgresql import load_ledger
+from oncekeeper.raft.stored.postgresql import append_act, load_ledger, read_standing
+from oncekeeper.raft.stored.rows import Act
 from tests.support.postgres import running_server
 from tests.support.prometheus import ROOT
 
@@ -271,6 +272,10 @@ def test_each_loss_is_shown_for_a_day_with_the_times_that_were_noted_first(shop)
             record_lost_time(connection, from_ms, until_ms)
             record_lost_time(connection, from_ms + 10, until_ms + 10)
         assert [each.from_ms for each in read_lost_times(connection)] == [1, 2]
+        assert forget_lost_times(connection, read_standing(connection)) is None
+        append_act(connection, Act.ACCEPT)
+        assert len(forget_lost_times(connection, read_standing(connection))) == 2
+        assert read_lost_times(connection) == []
 
 
 @pytest.mark.nightly

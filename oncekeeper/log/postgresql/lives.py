@@ -47,9 +47,9 @@ LIFE = (
     f" || ' ' || (txid_current() & 4294967295) || {_DATABASE}"
 )
 STANDS = f"starts_with(m.value, {_SERVER}) AND split_part(m.value, ' ', 4) = m.xmin::text || {_DATABASE}"
-"""Whether the life in this row of ``meta`` began in this database, on the server as it runs now, and the row was not
-loaded since. Every write tests it, because a pooler keeps a connection while another database takes the place of
-this one. So it must be false wherever the origin can have changed. A life that release 0.3.0 began says too
+"""Whether the life in this row of ``meta`` began in this database, on the server as it runs now, and the row was
+not loaded since. Every write tests it, because a pooler keeps a connection while another database takes the place
+of this one. So it must be false wherever the origin can have changed. A life that release 0.3.0 began says too
 little, and never stands."""
 VERSION = "tables"
 """``meta`` has this row from version 2 of the containers' tables on, which have an origin."""
