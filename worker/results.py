@@ -168,7 +168,7 @@ class KeptResults:
             task_id: parse_id(lead)
             for task_id in lacking
             if names.get(task_id) in (*merging, None)
-            and (lead := self.client.task(task_id).get("merged_into"))
+            and (lead := self.client._task_unsearched(task_id).get("merged_into"))
         }
         kept = {each.id: each for each in self.client.with_log(partial(_kept, ids_of(set(leads.values()))))}
         return {task_id: kept[lead] for task_id, lead in leads.items() if lead in kept}

@@ -135,6 +135,9 @@ class InMemoryClient(Client):
         info = self._world.infos.get(handler)
         return "" if info is None else info.per
 
+    def _task_unsearched(self, task_id: TaskId) -> dict[str, Any]:
+        return self.task(task_id)
+
     def task(self, task_id: TaskId) -> dict[str, Any]:
         facts = facts_of(self._world, task_id)
         run = facts.lead or facts

@@ -157,12 +157,22 @@ class TaskAnswer(msgspec.Struct, kw_only=True):
     body_left_out: LeftOut | UnsetType = UNSET
 
 
+class TaskQuery(LocalQuery):
+    search: Annotated[
+        bool,
+        Meta(
+            description="0: a log without an index is not searched, so the message may be missing, and a task "
+            "that has not started may be unknown"
+        ),
+    ] = True
+
+
 class WhyQuery(Query):
     value_bytes: Annotated[int, Meta(ge=0, description="a longer body or result is null; 0: no limit")] = 0
 
 
 async def get_task(
-    node: NodeApi, id: TaskId, query: LocalQuery, request: web.Request
+    node: NodeApi, id: TaskId, query: TaskQuery, request: web.Request
 ) -> TaskAnswer | TaskHistory:
     """One task
 
@@ -171,12 +181,13 @@ async def get_task(
     tasks of other queues.
     """
     role = request[ROLE]
-    if role not in ("submit", WORKER):
-        return await local_history(node, id) if query.local else view(await gather(node, id))
+    sees_all = role not in ("submit", WORKER)
     if query.local:
-        raise ApiError(403, f"the role of this token is {role}; local needs view or admin", "local")
-    facts = await gather(node, id)
-    if role == WORKER and is_of_queues(facts, request[QUEUES]):
+        if not sees_all:
+            raise ApiError(403, f"the role of this token is {role}; local needs view or admin", "local")
+        return await local_history(node, id)
+    facts = await gather(node, id, scan=query.search)
+    if sees_all or (role == WORKER and is_of_queues(facts, request[QUEUES])):
         return view(facts)
     whole = view(facts)
     error = whole.error and error_for(node, role, request[QUEUES], facts, whole.error)

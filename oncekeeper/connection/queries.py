@@ -16,6 +16,7 @@ from oncekeeper.errors import (
     InDoubt,
     InvalidTask,
     NoContainer,
+    Refused,
     ResultLost,
     ResultTimeout,
     TaskCancelled,
@@ -75,6 +76,15 @@ class TaskQueries:
     def task(self, task_id: TaskId) -> dict[str, Any]:
         """Returns what the cluster knows of a task, at least its ``state``. Raises UnknownTask if there is none."""
         return self.request("GET", f"/v1/tasks/{_existing(task_id)}")
+
+    def _task_unsearched(self, task_id: TaskId) -> dict[str, Any]:
+        """Does ``task``, but never reads through the log. So a task that has not started may be unknown."""
+        try:
+            return self.request("GET", f"/v1/tasks/{_existing(task_id)}", params={"search": 0})
+        except Refused as error:
+            if error.status != 400:
+                raise
+        return self.task(task_id)  # nodes up to release 0.3.0 refuse the parameter
 
     def tasks(self, state: str = "", **filters: str) -> Iterator[dict[str, Any]]:
         """Yields the tasks in this state, such as "dead". Each has an ``id``, ``handler``, ``state`` and ``error``.

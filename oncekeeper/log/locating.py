@@ -58,19 +58,29 @@ def locate(log: TaskLog, ids: Sequence[TaskId], *, scan: bool = True) -> dict[Ta
     that the task is no dead letter."""
     # In this order, no task is missed that moves meanwhile: a position passes a task only after the store has it,
     # and the store drops an enqueued task only after its partition has it again.
-    committed, parked, found = log.committed(), list(parked_among(log, ids)), {}
+    committed = log.committed()
+    parked = list(parked_among(log, ids))
+    found = {}
     for task_id in ids:
         own = [task for task in parked if task.id == task_id]
-        rows = log.delays.find(task_id)
-        entries = entries_of(log, task_id, scan=scan or bool(own))
-        if not (rows or entries):
-            rows = log.delays.find(task_id)  # it may have moved there before the scan began
-        found[task_id] = Whereabouts(entries, rows, own, committed)
+        found[task_id] = _whereabouts(log, task_id, own, committed, scan or bool(own))
     return found
 
 
-def locate_one(task_id: TaskId, log: TaskLog) -> Whereabouts:
-    return locate(log, [task_id])[task_id]
+def locate_one(task_id: TaskId, log: TaskLog, *, scan: bool = True) -> Whereabouts:
+    """Without ``scan``, it does not scan even for a parked task."""
+    committed = log.committed()
+    return _whereabouts(log, task_id, list(parked_among(log, [task_id])), committed, scan)
+
+
+def _whereabouts(
+    log: TaskLog, task_id: TaskId, parked: Sequence[ParkedTask], committed: Mapping[int, int], scan: bool
+) -> Whereabouts:
+    rows = log.delays.find(task_id)
+    entries = entries_of(log, task_id, scan=scan)
+    if not (rows or entries):
+        rows = log.delays.find(task_id)  # it may have moved there before the scan began
+    return Whereabouts(entries, rows, parked, committed)
 
 
 def entries_of(log: TaskLog, task_id: TaskId, *, scan: bool = True) -> list[Located]:

@@ -182,7 +182,7 @@ def _client_of(task: CurrentTask) -> Client:
 
 def _outcome_of(client: Client, step: TaskId, run: str, handlers: Mapping[str, Handler]) -> e.Conclusion:
     """Asks how a step has ended. Closes its dead letter, because from now on its run answers for the failure."""
-    told = client.task(step)
+    told = client._task_unsearched(step)
     if told["state"] == "executed":
         try:
             return e.Conclusion("succeeded", msgspec.Raw(e.encode(client.result(step, timeout_s=10))))
@@ -228,11 +228,11 @@ def _why_lost(told: dict[str, Any]) -> str:
 def _close_letter(client: Client, letter: TaskId) -> None:
     """A letter that has not run yet will find its halt over, and end by itself."""
     try:
-        state = client.task(letter)["state"]
+        state = client._task_unsearched(letter)["state"]
         if state == "dead":
             client.close_letter(letter, "its run has gone on, or has ended")
     except UnknownTask:
-        return  # the failure of a child run has none
+        return  # it has not run yet, and the failure of a child run has none
     except Refused as error:
         raise Retry(str(error)) from error  # somebody has just retried it
     if state in ("running", "suspect"):

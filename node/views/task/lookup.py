@@ -46,22 +46,27 @@ from oncekeeper.raft.ledger.absences import deadline_ms
 from oncekeeper.worker.messages import HandlerInfo
 
 
-async def gather(node: NodeApi, task_id: TaskId) -> Facts:
-    """Collects what all nodes know of a task. Raises ApiError 404 if no node knows the id."""
-    facts = await _own_facts(node, task_id)
+async def gather(node: NodeApi, task_id: TaskId, *, scan: bool = True) -> Facts:
+    """Collects what all nodes know of a task. Raises ApiError 404 if no node knows the id.
+
+    ``scan``: whether a log without an index is searched for the task's message."""
+    facts = await _own_facts(node, task_id, scan)
     if (lead := lead_of(facts)) is None:
         return facts
     try:
-        return with_lead(facts, await _own_facts(node, lead))
+        return with_lead(facts, await _own_facts(node, lead, scan))
     except ApiError:  # nothing is left of the lead, so only the task's own story can be told
         return facts
 
 
-async def _own_facts(node: NodeApi, task_id: TaskId) -> Facts:
+async def _own_facts(node: NodeApi, task_id: TaskId, scan: bool) -> Facts:
     async def ours() -> tuple[Whereabouts, bool, TaskHistory]:
         # In this order, the ledger knows the end of a task that the log's position has passed, and the history has
         # the decisions that the ledger has applied.
-        found = await node.with_log(partial(locate_one, task_id))
+        found = await node.with_log(partial(locate_one, task_id, scan=scan))
+        if not scan and found.parked and node.ledger.describe(task_id).state == "new":
+            # The ledger has forgotten it, so only a search tells whether it was submitted again.
+            found = await node.with_log(partial(locate_one, task_id))
         return found, await fresh(node), await local_history(node, task_id)
 
     (found, is_fresh, own), (others, silent), (old, away) = await asyncio.gather(
