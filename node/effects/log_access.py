@@ -215,7 +215,7 @@ class GroupLog(_TwoThreads, NearLog):
         # A thread of its own, because workers wait for these reads, and a search may take seconds.
         self._second_reader = _Handle("again", lambda: plugin.open(address, create=False))
         self._keys = _Handle("keys", lambda: self._as_member(plugin.open(address, create=False)))
-        self.delay_index: DelayIndexPart = FollowedIndex(self._follower, group, self.query)
+        self.delay_index: DelayIndexPart = FollowedIndex(self._follower, group, self.search_keys)
         self._follower.start()
 
     async def search_keys(self, work: Callable[[TaskLog], T]) -> T:

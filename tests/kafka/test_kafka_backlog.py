@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections import Counter
 from contextlib import closing
 from pathlib import Path
@@ -52,6 +53,24 @@ async def test_a_second_read_gets_its_tasks_from_the_broker_and_a_loss_stops_the
         log.group.want(True)
         await node.until(lambda: log.group.stuck, "the alarm")
         assert log.group.stuck == {0: (0, 30)}
+
+
+async def test_a_long_search_does_not_hold_up_delayed_tasks(
+    kafka, prefix, tmp_path: Path, monkeypatch
+) -> None:
+    url = f"kafka://{kafka.bootstrap()}/{prefix}"
+    address = LogAddress(url=url, directory=tmp_path, cluster_id="a" * 32, partitions=1, index_dir=tmp_path)
+    PLUGIN.open(address, create=True).close()
+    is_over = threading.Event()
+    with closing(GroupLog(PLUGIN, address)) as log:
+        search = asyncio.create_task(log.query(lambda _: is_over.wait(2 * ANSWER_S)))
+        await asyncio.sleep(0)
+        stops = []
+        monkeypatch.setattr(log.delay_index, "expect", lambda: stops.append("until the index is current"))
+        await log.delay_index.see(ANSWER_S)
+        is_over.set()
+        await search
+    assert stops == []
 
 
 APP = """
