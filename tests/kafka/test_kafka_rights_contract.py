@@ -22,7 +22,7 @@ def clock() -> RealClock:
 
 @pytest.fixture
 def traits() -> Traits:
-    return Traits(whole_rows=False, finds_committed=False)
+    return Traits(whole_rows=False)
 
 
 @pytest.fixture

@@ -7,12 +7,12 @@ four partitions). It may have a ``clock``, by which the log stamps what it store
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import msgspec
 import pytest
 
-from oncekeeper.dedup.ids import Ids, ids_of, keyed_id
+from oncekeeper.dedup.ids import Ids, TaskId, ids_of, keyed_id
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.log.children import child_of, children_of, links_of, list_id
 from oncekeeper.log.generation import Generation, Progress
@@ -68,8 +68,6 @@ class Traits(msgspec.Struct, frozen=True):
 
     whole_rows: bool = True
     """Rows are read as they were appended. Kafka stores tasks one by one, and cuts where the bounds are."""
-    finds_committed: bool = True
-    """A task is found also below the committed position. Kafka has no index: what is done is not searched."""
 
 
 @pytest.fixture
@@ -313,9 +311,7 @@ def test_a_position_above_the_end_is_refused_and_moves_nothing(log: TaskLog) -> 
     assert set(log.committed().values()) == {0}
 
 
-def test_retention_deletes_only_what_is_committed_and_old(
-    log: TaskLog, clock: Clock | RealClock, traits: Traits
-) -> None:
+def test_retention_deletes_only_what_is_committed_and_old(log: TaskLog, clock: Clock | RealClock) -> None:
     before_ms = clock()
     log.append([run(1, 4 * 64), keyed("a")])
     after_ms = clock()
@@ -326,7 +322,7 @@ def test_retention_deletes_only_what_is_committed_and_old(
     assert log.retain(keep_ms=1000, now_ms=before_ms + 999) == 0
     assert log.retain(keep_ms=1000, now_ms=after_ms + 1000) == 257
     assert log.find(5) == log.find(keyed_id("default", "a")) == []
-    assert len(log.find(1005)) == (1 if traits.finds_committed else 0)
+    assert log.find_passed([5, keyed_id("default", "a"), 1005]).keys() == {1005}
     assert log.ends() == ends
     left = [task_id for partition in ends for task_id in ids_in(log.read(partition, 0, 1000, 10**6))]
     assert sorted(map(int, left)) == list(range(1001, 1001 + 4 * 64))
@@ -472,32 +468,32 @@ def test_the_first_submit_of_a_key_is_read_first_and_a_log_that_knows_the_key_st
     assert known is None or _stored(log) == firsts
 
 
-def test_delayed_tasks_that_are_sent_again_are_all_there_and_an_index_has_each_once(log: TaskLog) -> None:
+def test_delayed_tasks_that_are_sent_again_are_all_there_and_a_log_that_knows_them_has_each_once(
+    log: TaskLog,
+) -> None:
     random_id = msgspec.structs.replace(keyed("x"), keys=())
     log.append_new([_due(run(2, 2), 7), _due(random_id, 7), _due(run(5, 1, b'{"other": 1}'), 7)])
-    log.append_new([_due(run(1, 5), 8), _due(random_id, 8)])
+    _, known = log.append_new([_due(run(1, 5), 8), _due(random_id, 8)])
     firsts = [(1, 8), (2, 7), (3, 7), (4, 8), (5, 7), (5, 8), (keyed_id("default", "x"), 7)]
-    copies = [] if log.costs.has_index else [(2, 8), (3, 8), (keyed_id("default", "x"), 8)]
+    copies = [] if known is not None else [(2, 8), (3, 8), (keyed_id("default", "x"), 8)]
     assert _stored(log) == sorted(firsts + copies, key=str)
 
 
-def test_many_tasks_are_found_by_their_ids_in_the_index_or_else_by_a_search(log: TaskLog) -> None:
+def test_many_tasks_are_found_by_their_ids(log: TaskLog) -> None:
     log.append_new([run(1, 3), run(10, 2), run(50, 1), keyed("a", "b")])
     log.park(
         [ParkedTask("dead", 7, encode_task(run(7, 1)), "it failed", 1), ParkedTask("dead", 8, b"?", "", 1)]
     )
     asked = Ids(((3, 8), (30, 5)), keyed("b", "c").ids.keys)
-    batches = list(log.stored_under(asked))
-    for task_id in (each for each in asked if log.look_up(each) is None):
-        batches += [
-            *(each.batch for each in log.find(task_id)),
-            *parked_messages(log.find_parked(ids_of([task_id]))),
-        ]
-    found = {task for batch in batches for task in zip(batch.ids, batch.bodies, strict=True)}
-    assert {task_id: body for task_id, body in found if task_id in set(asked)} == {
-        **{number: b'{"n": %d}' % number for number in (3, 7, 10)},
-        keyed_id("default", "b"): b"{}",
-    }
+    expected = {number: b'{"n": %d}' % number for number in (3, 7, 10)} | {keyed_id("default", "b"): b"{}"}
+
+    def bodies(batches: Iterable[TaskBatch]) -> dict[TaskId, bytes]:
+        tasks = (task for batch in batches for task in zip(batch.ids, batch.bodies, strict=True))
+        return {task_id: body for task_id, body in tasks if task_id in set(asked)}
+
+    messages = log.find_passed(list(asked)).values()
+    assert bodies([*messages, *parked_messages(log.find_parked(asked))]) == expected
+    assert log.known([keyed("b")]) is None or bodies(log.stored_under(asked)) == expected
 
 
 @pytest.mark.parametrize(

@@ -9,13 +9,13 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 
-from oncekeeper.dedup.ids import TaskId, parse_id
+from oncekeeper.dedup.ids import parse_id
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.locating import message_of
 from oncekeeper.log.port import TaskLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import LedgerAndLog
-from oncekeeper.node.views.search.search_scan import MessageScan, ScanCursor
+from oncekeeper.node.views.search.search_scan import newest_messages
 from oncekeeper.node.views.search.wanted_tasks import TaskRow
 from oncekeeper.text.cutting import cut
 
@@ -49,22 +49,13 @@ async def add_arguments(node: LedgerAndLog, rows: Sequence[TaskRow]) -> None:
         left = {parse_id(row.id): row for row in rows if row.arguments is None}
         is_unindexed = await node.with_log(lambda log: any(log.look_up(each) is None for each in left))
         if is_unindexed:
-            await _add_newest(node, left)
+            until = time.monotonic() + SEARCH_S
+            found = await newest_messages(node, left, lambda _: time.monotonic() < until)
+            for task_id, task in found.items():
+                show_arguments(left[task_id], task)
 
 
 def _add(rows: Sequence[TaskRow], log: TaskLog) -> None:
     for row in rows:
         if task := message_of(parse_id(row.id), log, scan=False):
             show_arguments(row, task)
-
-
-async def _add_newest(node: LedgerAndLog, left: dict[TaskId, TaskRow]) -> None:
-    def pick(batch: TaskBatch) -> list[int]:
-        return [at for at, task_id in enumerate(batch.ids) if task_id in wanted][::-1]
-
-    wanted, until = frozenset(left), time.monotonic() + SEARCH_S
-    scan = MessageScan(node, ScanCursor({}, more_from=0), (), pick)
-    while left and not scan.is_over and (scan.has_hit or time.monotonic() < until):
-        hit = await scan.step()
-        if hit is not None and hit.batch is not None and (row := left.pop(hit.id, None)):
-            show_arguments(row, hit.batch)

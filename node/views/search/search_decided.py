@@ -13,14 +13,18 @@ from typing import Literal
 
 from oncekeeper.dedup.ids import TaskId, id_text, ids_of
 from oncekeeper.log.port import TaskLog
-from oncekeeper.node.api import ApiError
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.node.api import NodeApi
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, NoCursor, Page
+from oncekeeper.node.views.search.search_scan import newest_messages
 from oncekeeper.node.views.search.wanted_tasks import Found, TaskRow, WantedTasks
 from oncekeeper.node.views.task.decisions import LOOKED_AT_MAX, NEWEST, Decision, WantedDecisions
 from oncekeeper.node.views.task.inquiry import Inquiry
 from oncekeeper.node.views.task.texts import when
 
 NAMED_AT_ONCE = 50
+NEWEST_TASKS = 50_000
+"""Without an index, each list looks for the names of its tasks among so many."""
 _Decided = tuple[str, TaskId, Decision]
 """The cursor that follows a task, the task, and the decision about it."""
 
@@ -28,17 +32,13 @@ _Decided = tuple[str, TaskId, Decision]
 async def of_cancelled(inquiry: Inquiry, wanted: WantedTasks) -> Found:
     """Newest first."""
     node = inquiry.node
-    if (wanted.queue or wanted.handler) and not await node.with_log(lambda log: log.find_cost() == 0):
-        field = "queue" if wanted.queue else "handler"
-        raise ApiError(
-            400, f"{field}: the task log has no index, so cancelled tasks can only be found by time", field
-        )
     looked, following = await _decided(inquiry, "cancelled", "", wanted, wanted.after)
     found = [each for each in looked if node.ledger.describe(each[1]).state == "cancelled"]
     rows: list[TaskRow] = []
+    finder = _NameFinder(node, [task_id for _, task_id, _ in found], wanted)
     for at in range(0, len(found), NAMED_AT_ONCE):
         some = found[at : at + NAMED_AT_ONCE]
-        names = await node.with_log(partial(_names, [task_id for _, task_id, _ in some], False))
+        names = await finder.names([task_id for _, task_id, _ in some])
         some = [each for each in some if wanted.fits(*names.get(each[1], ("", "")))]
         for cursor, task_id, decision in await _last_cancels(inquiry, some):
             queue, handler = names.get(task_id, ("", ""))
@@ -70,9 +70,9 @@ async def executed_by_evidence(inquiry: Inquiry, wanted: WantedTasks, after: str
     attempts = await inquiry.attempts([task_id for _, task_id, _ in found])
     names = {task_id: (some[-1].queue, some[-1].handler) for task_id, some in attempts.items() if some}
     nameless = [task_id for task_id in attempts if task_id not in names]
+    finder = _NameFinder(inquiry.node, nameless, wanted)
     for at in range(0, len(nameless), NAMED_AT_ONCE):
-        must = bool(wanted.queue or wanted.handler)
-        names |= await inquiry.node.with_log(partial(_names, nameless[at : at + NAMED_AT_ONCE], must))
+        names |= await finder.names(nameless[at : at + NAMED_AT_ONCE])
     page: dict[str, Attempt] = {}
     for cursor, task_id, decision in found:
         queue, handler = names.get(task_id, ("", ""))
@@ -104,11 +104,34 @@ async def _decided(
     return found, ".".join(map(str, page.next)) if page.next else None
 
 
-def _names(ids: Sequence[TaskId], must: bool, log: TaskLog) -> dict[TaskId, tuple[str, str]]:
-    """Returns the queue and the handler of each task whose message is kept. A log without an index is searched
-    only if we ``must`` know them."""
-    if must:
-        messages = log.find_passed(ids)
-    else:
-        messages = {task_id: found[-1].batch for task_id in ids if (found := log.look_up(task_id))}
-    return {task_id: (batch.queue, batch.handler) for task_id, batch in messages.items()}
+class _NameFinder:
+    """Finds the queues and handlers of the tasks of one page. A log without an index is searched once for all."""
+
+    def __init__(self, node: NodeApi, ids: Sequence[TaskId], wanted: WantedTasks) -> None:
+        self._node = node
+        self._ids = ids
+        self._is_filtered = bool(wanted.queue or wanted.handler)
+        self._searched: dict[TaskId, TaskBatch] | None = None
+
+    async def names(self, some: Sequence[TaskId]) -> dict[TaskId, tuple[str, str]]:
+        """Returns the names of those tasks whose messages are kept."""
+        messages = await self._node.with_log(partial(_indexed_messages, some))
+        if messages is None:
+            if self._searched is None:
+                self._searched = await self._search()
+            messages = self._searched
+        return {each: (messages[each].queue, messages[each].handler) for each in some if each in messages}
+
+    async def _search(self) -> dict[TaskId, TaskBatch]:
+        found = await newest_messages(self._node, self._ids, lambda read: read < NEWEST_TASKS)
+        # The longer search holds up other questions, so it is only for a list that would otherwise lack tasks.
+        if self._is_filtered and (older := [each for each in self._ids if each not in found]):
+            found |= await self._node.with_log(lambda log: log.find_passed(older))
+        return found
+
+
+def _indexed_messages(ids: Sequence[TaskId], log: TaskLog) -> dict[TaskId, TaskBatch] | None:
+    """Returns None if the log has no index."""
+    if not log.costs.has_index:
+        return None
+    return {task_id: found[-1].batch for task_id in ids if (found := log.look_up(task_id))}

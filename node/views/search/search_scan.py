@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import hashlib
 import heapq
 import time
 from collections import deque
@@ -18,7 +19,7 @@ from typing import Annotated, NamedTuple
 
 import msgspec
 
-from oncekeeper.dedup.ids import TaskId
+from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.log.locating import parked_messages
 from oncekeeper.log.pages import StoreCursor
 from oncekeeper.log.port import ParkedTask, TaskLog
@@ -35,6 +36,8 @@ ROWS_MAX = 500  # of one read of parked or delayed tasks
 PARTITIONS_MAX = 64
 """How many partitions are read side by side. Their offsets must fit into a cursor. The others follow later."""
 DELAYED = "delayed"
+CURSOR_CHARS_MAX = 4000
+_DIGEST_BYTES = 6
 _NEWEST = 1 << 62
 _Offset = Annotated[int, msgspec.Meta(ge=0, le=_NEWEST)]
 
@@ -60,6 +63,19 @@ class ScanCursor(msgspec.Struct, array_like=True):
     """The first partition that is not in ``places`` yet."""
     listed: list[str] = []
     """Ids that the first page has listed without a scan."""
+    recent: bytes = b""
+    """Digests of the tasks that were listed last, the newest first. Only so can a log without an index tell that a
+    message is another copy of a task."""
+
+    def remember(self, ids: Iterable[TaskId]) -> None:
+        """Adds to ``recent``, and keeps as much of it as a cursor can hold."""
+        digests = b"".join(map(_digest, reversed(list(ids)))) + self.recent
+        self.recent = b""
+        room = (CURSOR_CHARS_MAX - len(str(self))) * 9 // 16 - 3  # it goes through base64 twice
+        self.recent = digests[: max(0, room - room % _DIGEST_BYTES)]
+
+    def remembers(self, task_id: TaskId) -> bool:
+        return _digest(task_id) in self.recent
 
     def __str__(self) -> str:
         return "scan." + base64.urlsafe_b64encode(msgspec.json.encode(self)).decode().rstrip("=")
@@ -79,6 +95,10 @@ class ScanCursor(msgspec.Struct, array_like=True):
             ):
                 raise NoCursor(after)
         return cursor
+
+
+def _digest(task_id: TaskId) -> bytes:
+    return hashlib.blake2b(id_text(task_id).encode(), digest_size=_DIGEST_BYTES).digest()
 
 
 def first_cursor(only_dead: bool, log: TaskLog) -> ScanCursor:
@@ -212,6 +232,27 @@ class MessageScan:
             cursor = DelayedCursor(row or cursor.after, 0)
         last = following.after if following else None
         return _Read(hits, str(DelayedCursor(last, 0)).removeprefix(CURSOR) if last else None)
+
+
+async def newest_messages(
+    node: LedgerAndLog, ids: Iterable[TaskId], goes_on: Callable[[int], bool]
+) -> dict[TaskId, TaskBatch]:
+    """Looks for these tasks in the partitions, newest first. ``goes_on`` gets the number of tasks that were read,
+    and says whether to read more."""
+    wanted = frozenset(ids)
+    read = 0
+
+    def pick(batch: TaskBatch) -> list[int]:
+        nonlocal read
+        read += len(batch)
+        return [at for at, task_id in enumerate(batch.ids) if task_id in wanted][::-1]
+
+    found: dict[TaskId, TaskBatch] = {}
+    scan = MessageScan(node, ScanCursor({}, more_from=0), (), pick)
+    while len(found) < len(wanted) and not scan.is_over and (scan.has_hit or goes_on(read)):
+        if (hit := await scan.step()) is not None and hit.batch is not None:
+            found.setdefault(hit.id, hit.batch)
+    return found
 
 
 def _hit(task: TaskBatch, source: str, after: str, at_ms: int) -> Hit:

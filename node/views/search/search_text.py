@@ -70,13 +70,15 @@ class TextSearch:
         is_late, first_places = False, dict(cursor.places)
         while len(self._rows) < wanted.limit and not scan.is_over and not is_late:
             hit = await scan.step()
-            if hit is not None and id_text(hit.id) not in cursor.listed and self._may_fit(hit.id):
+            if hit is not None and not _was_listed(hit.id, cursor) and self._may_fit(hit.id):
                 hits.append(hit)
             is_late = time.monotonic() - began > (PAGE_S if self._rows or hits else EMPTY_PAGE_S)
             is_late &= cursor.places != first_places  # each page gets further, however slow the log is
             if is_late or scan.is_over or len(hits) == min(HITS_AT_ONCE, wanted.limit - len(self._rows)):
                 await self._add(hits, cursor)
                 hits = []
+        if not await node.with_log(lambda log: log.costs.has_index):
+            cursor.remember(map(parse_id, self._rows))
         following = None if scan.is_over else str(cursor)
         silent, is_stale = self._inquiry.silent, self._inquiry.is_stale
         searched = self._searched(scan)
@@ -191,6 +193,10 @@ class TextSearch:
         return any(matches(each) for each in attempts if each.ending is not Ending.DONE)
 
 
+def _was_listed(task_id: TaskId, cursor: ScanCursor) -> bool:
+    return id_text(task_id) in cursor.listed or cursor.remembers(task_id)
+
+
 def _first_copies(hits: Sequence[Hit], cursor: ScanCursor, log: TaskLog) -> list[tuple[Hit, bool]]:
     """Leaves out the hits that are listed at another place. Says of the others whether the committed position has
     passed them. Runs in the log's thread."""
@@ -203,8 +209,8 @@ def _first_copies(hits: Sequence[Hit], cursor: ScanCursor, log: TaskLog) -> list
 
 
 def _is_copy(log: TaskLog, hit: Hit, cursor: ScanCursor) -> bool:
-    """A retry stores a task again, and a dead letter is also parked. Without an index, a
-    task may be on two pages."""
+    """A retry stores a task again, and a dead letter is also parked. Without an index, most copies are
+    known only by the cursor's memory."""
     if not hit.source or hit.source == DELAYED:
         return False
     if (copies := log.look_up(hit.id)) is None:

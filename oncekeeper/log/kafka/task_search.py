@@ -88,16 +88,21 @@ class TaskSearch:
         return sorted(found, key=lambda located: (located.partition, located.offset))
 
     def find_passed(self, ids: Sequence[TaskId]) -> dict[TaskId, TaskBatch]:
-        """Searches the newest FIND_RECORDS_MAX records below the committed positions, for FIND_S seconds."""
-        standing = self._partitions.standing(self._partitions.places())
-        lows = self._admin.lows(standing)
-        passed = {place: at for place, at in standing.items() if at > lows[place]}
-        found: dict[TaskId, TaskBatch] = {}
-        if not passed:
-            return found
+        """Searches the newest FIND_RECORDS_MAX records below the committed positions, and those above them, for
+        FIND_S seconds."""
+        here = self._partitions.places()
+        standing = self._partitions.standing(here)
+        lows = self._admin.lows(here)
+        ends = self._admin.ends(here)
+        share = FIND_RECORDS_MAX // max(1, sum(at > lows[place] for place, at in standing.items()))
         starts = {
-            place: max(lows[place], at - FIND_RECORDS_MAX // len(passed)) for place, at in passed.items()
+            place: max(lows[place], standing.get(place, 0) - share)
+            for place in here
+            if lows[place] < ends[place]
         }
+        found: dict[TaskId, TaskBatch] = {}
+        if not starts:
+            return found
         wanted, until = set(ids), time.monotonic() + FIND_S
         for some, _ in self._search(wanted, starts):
             for each in some:
