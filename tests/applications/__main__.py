@@ -10,8 +10,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 
@@ -37,7 +36,9 @@ def main() -> int:
     parser.add_argument(
         "--log", choices=("postgresql", "embedded", "kafka", "diskless"), default="postgresql"
     )
-    parser.add_argument("--by-addresses", action="store_true", help="the App knows only the nodes' addresses")
+    parser.add_argument(
+        "--by-addresses", action="store_true", help="the App knows only the nodes' HTTPS addresses"
+    )
     parser.add_argument("--plant", default="", help="put this bug of plants.py into the workers")
     parser.add_argument("--tree", type=Path, help="another checkout with a .venv, whose Oncekeeper is tested")
     parser.add_argument(
@@ -66,20 +67,6 @@ def worlds_of(given: argparse.Namespace) -> list[World]:
     return [replace(WORLDS[name], **chosen) for name in given.world or possible]
 
 
-@contextmanager
-def new_log(kind: str) -> Iterator[str]:
-    """Yields the URL of an empty task log; "" for one in the applications' database."""
-    if kind != "kafka":
-        yield kind if kind == "embedded" else ""
-        return
-    from tests.support.kafka_broker import NEVER_KILLED, started
-
-    with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
-        kafka = started(Path(folder), settings=NEVER_KILLED)
-        stack.callback(kafka.kill)
-        yield f"kafka://{kafka.bootstrap()}/drawn"
-
-
 def run_in(tree: Path) -> int:
     """Runs this command with the Python of another checkout, in a folder that has our tests and not our product."""
     with tempfile.TemporaryDirectory() as folder:
@@ -103,15 +90,26 @@ def run(given: argparse.Namespace) -> int:
 
     home = Path(tempfile.mkdtemp(prefix="oncekeeper-applications-"))
     began, first, done, failed = time.monotonic(), given.seed, 0, 0
-    with running_postgres() as port:
+    with running_postgres() as port, ExitStack() as stack:
+        brokers = None
+        if given.log == "kafka":
+            from tests.support.broker_kills import three_brokers
+            from tests.support.kafka_broker import delete_topics
+
+            brokers = stack.enter_context(
+                three_brokers(Path(stack.enter_context(tempfile.TemporaryDirectory())))
+            )
         for world in itertools.cycle(worlds_of(given)):
             count = given.at_once if given.minutes else min(given.at_once, given.apps - done)
             if count <= 0 or (given.minutes and time.monotonic() - began > 60 * given.minutes):
                 break
             seeds = seeds_having(given.having, world, first, count)
             folder = home / f"{world.name}-{seeds[0]}"
-            with new_log(world.log) as log_url:
-                outcome = play(seeds, world, folder, port, 0 if given.tree else given.searches, log_url)
+            log_url = "embedded" if given.log == "embedded" else ""
+            if brokers is not None:
+                delete_topics(brokers.kafka.bootstrap(), "drawn")
+                log_url = f"kafka://{brokers.kafka.bootstrap()}/drawn{seeds[0]}"
+            outcome = play(seeds, world, folder, port, 0 if given.tree else given.searches, log_url, brokers)
             wrong = [*outcome.failures, *outcome.wrongly_shown]
             first, done, failed = seeds[-1] + 1, done + count, failed + len(wrong)
             for failure in wrong:
@@ -119,7 +117,7 @@ def run(given: argparse.Namespace) -> int:
             print(
                 f"--world {world.name} --seed {seeds[0]} --apps {count}: {len(wrong)} wrong; "
                 f"{outcome.effects} effects, {outcome.errors} errors, {outcome.rulings} rulings of a person, "
-                f"{outcome.node_faults} faults of nodes, "
+                f"{outcome.node_faults} faults of nodes, {outcome.broker_kills} brokers killed, "
                 f"{outcome.crashes} workers crashed; {outcome.audited.total()} tasks audited; "
                 f"{time.monotonic() - began:.0f} s so far",
                 flush=True,

@@ -16,7 +16,7 @@ from oncekeeper.chaos.harness.node_processes import NodeProcesses
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.harness.worker_processes import WorkerProcesses
 from oncekeeper.connection.api_client import ApiClient, NoReply
-from oncekeeper.connection.discovery import http_token
+from oncekeeper.connection.discovery import http_token, tls_context
 from oncekeeper.console.node_client import NodeClient
 from oncekeeper.errors import Refused
 from oncekeeper.log.plugins import LogAddress, plugin_of
@@ -27,6 +27,7 @@ from tests.applications.witness import NODE_VARIABLE, OLD_VARIABLE, WORKER_VARIA
 from tests.support.places import SHORT_GRACES
 
 PARTITIONS = 6
+KAFKA_PARTITIONS = 2  # of each queue, and a cluster has dozens of those
 NODES_USER = "nodes"
 KILL_AFTER_S = {"kill": 0.0, "freeze": 2.0, "stop": 60.0}
 WORKERS = 2
@@ -92,7 +93,8 @@ def whole(ask: Callable[[], dict[str, Any]]) -> dict[str, Any]:
 
 class Cluster(NodeProcesses):
     def __init__(self, folder: Path, module: str, log_url: str, world: World) -> None:
-        log = {"log": log_url, "partitions": PARTITIONS} | (
+        partitions = KAFKA_PARTITIONS if world.log == "kafka" else PARTITIONS
+        log = {"log": log_url, "partitions": partitions} | (
             {"coordinate_only": True} if world.is_remote else {}
         )
         settings = SETTINGS | (REMOTE_SETTINGS if world.is_remote else {})
@@ -103,20 +105,20 @@ class Cluster(NodeProcesses):
             app_dir=folder,
             settings={name: value for name, value in settings.items() if name in KNOWN},  # in another tree
             log_settings=log,
-            http_tls=False,
+            http_tls=world.is_by_addresses,
         )
-        place = LogAddress(url=log_url, directory=made.dir, cluster_id=made.cluster_id, partitions=PARTITIONS)
+        place = LogAddress(url=log_url, directory=made.dir, cluster_id=made.cluster_id, partitions=partitions)
         plugin_of(log_url).open(place, create=True).close()
         super().__init__(made)
         self.name, self.token = str(made.dir), http_token(read_secret(made.dir))
-        self._api = ApiClient([], self.token)
+        self._tls = tls_context(str(made.certs_dir / "ca.pem")) if made.http_tls else None
+        self._api = ApiClient([], self.token, self._tls)
         self._prepare(folder, world)
 
     def _prepare(self, folder: Path, world: World) -> None:
         self._folder = folder
         if world.forgets:
             (folder / "sitecustomize.py").write_text(FORGETFUL)
-        self.is_indexed = world.log != "kafka"
         self.environment |= {"PYTHONPATH": str(folder), "PGUSER": NODES_USER}
         self.holders = {node: node for node in self.names}
         """What the witness calls each node."""
@@ -134,7 +136,7 @@ class Cluster(NodeProcesses):
         return str(self.cluster.peers[node].http)
 
     def console_client(self) -> NodeClient:
-        return NodeClient(list(map(self.address_of, self.names)), self.token, None)
+        return NodeClient(list(map(self.address_of, self.names)), self.token, self._tls)
 
     def strike(self, node: str, fault: str) -> None:
         """Lets ``tend`` end a node: it is killed at once, or after it was frozen; or it stops by itself."""
@@ -231,7 +233,7 @@ class Cluster(NodeProcesses):
     def unstarted(self, handler: str) -> dict[str, str]:
         """Returns the state of each task of this handler that waits, is delayed, or is cancelled."""
         found: dict[str, str] = {}
-        for state in ("waiting", "delayed", "cancelled")[: 3 if self.is_indexed else 2]:
+        for state in ("waiting", "delayed", "cancelled"):
             after = ""
             while after is not None:
                 page = self.request("GET", f"/v1/tasks?state={state}&handler={handler}&after={after}")

@@ -42,8 +42,6 @@ def _seconds(text: str | None) -> float:
 class Records:
     """What the lists are made from."""
 
-    is_indexed: bool
-    """Whether the log can find the message of a cancelled task."""
     late_s: float
     """How far the history of a node is out of order, at most."""
     is_lost: Callable[[Audited], bool]
@@ -52,7 +50,7 @@ class Records:
 
 class Lists:
     def __init__(self, ask: Window, tasks: Sequence[Audited], random: Random, records: Records) -> None:
-        self._ask, self._random, self._records, self._is_indexed = ask, random, records, records.is_indexed
+        self._ask, self._random, self._records = ask, random, records
         self._tasks = {task.id: task for task in tasks}
         self._whole: dict[tuple[str, ...], list[Row]] = {}
         causes = (ask("/v1/errors", {}) or {})["errors"]
@@ -62,9 +60,6 @@ class Lists:
         """Yields what is wrong with one search."""
         query, word = self._query(state, filters)
         is_refusable = "due_before" in query and (state not in ("delayed", "retrying") or bool(word))
-        is_refusable |= (
-            state == "cancelled" and not self._is_indexed and bool({"queue", "handler"} & set(query))
-        )
         try:
             complaints = list(self._judge(state, query, word))
         except Refused as error:
@@ -186,9 +181,7 @@ class Lists:
         return seen_at if seen_at >= ended else math.inf
 
     def _wrong_row(self, row: Row, task: Audited, state: str, word: str) -> str:
-        names = (row["queue"], row["handler"])
-        may_lack_names = not self._is_indexed and names == (None, None) and state in ("cancelled", "executed")
-        if row["state"] != task.state or (names != (task.queue, task.handler) and not may_lack_names):
+        if (row["state"], row["queue"], row["handler"]) != (task.state, task.queue, task.handler):
             return "describes a task wrongly"
         if not (row["ended"] or row["submitted"]):
             return "has a task without a time"

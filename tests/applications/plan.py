@@ -44,7 +44,7 @@ class World:
     has_values: bool = False  # each application has rules for values, and a deploy changes some of them
     is_strict: bool = False  # the default of its App; each handler may differ
     log: str = "postgresql"  # or embedded, kafka; diskless: the nodes are containers
-    is_by_addresses: bool = False  # the App names only the nodes' addresses, also in workers
+    is_by_addresses: bool = False  # the App names only the nodes' HTTPS addresses, also in workers
     plant: str = ""  # a bug of plants.py
 
 

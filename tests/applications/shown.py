@@ -52,7 +52,7 @@ def _complaints(
         [cluster.request("GET", "/v1/snapshot", node=node) for node in cluster.names], tasks
     )
     is_lost = cache(lambda task: task.is_forgettable and cluster.lacks_end(task.id))
-    records = Records(cluster.is_indexed, cluster.recorded_late_s(), is_lost)
+    records = Records(cluster.recorded_late_s(), is_lost)
     every = all_searches()
     chosen = every[:SIMPLEST] + random.sample(every[SIMPLEST:], max(0, min(searches, len(every)) - SIMPLEST))
     for name, ask, some in (
@@ -88,7 +88,7 @@ def _of_searches(cluster: Cluster, tasks: Sequence[Audited], random: Random) -> 
         alike = (
             each for each in tasks if each.handler == task.handler and state in (each.state, each.shown_as)
         )
-        if (ids if cluster.is_indexed else sorted(set(ids))) != sorted(each.id for each in alike):
+        if ids != sorted(each.id for each in alike):
             yield f"the search for the handler and state of {task} finds {len(ids)} tasks: {ids[:10]}"
         for row in (row for row in rows if row["id"] == task.id):
             numbers = re.findall(r'"(\w+)": ?(\d+)[,}]', row["arguments"])

@@ -10,6 +10,7 @@ import importlib.util
 import json
 import os
 import pwd
+import random
 import threading
 import time
 import traceback
@@ -19,7 +20,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from types import ModuleType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import psycopg
 
@@ -37,12 +38,16 @@ from tests.applications.source import PULLED_TTR_S, module_text, text_of
 from tests.applications.unseen import shown_by_attention, unseen
 from tests.applications.witness import TABLES, Witness
 
+if TYPE_CHECKING:
+    from tests.support.broker_kills import BrokerKills
+
 MODULE = "drawn"
 PROGRAMS_PER_S = 15
 QUIET_S = 3.0  # if all is right for so long, no task is still on its way that should not exist
 PATIENCE_S = max(PULLED_TTR_S, 2 * FORGETS_S) + 10  # if nothing happens for so long, nothing will
 NOTICE_S = 20.0  # how long the nodes may take to notice that a task is stuck
 ROUND_S_MAX = 600
+BROKER_KILLS = 3
 CUT = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = current_database() AND usename = %s"
 
 
@@ -61,7 +66,7 @@ class Failure:
                 f"\n{text_of(app)}",
                 *self.seen,
                 f"again: python -m tests.applications --world {app.world.name} --log {app.world.log} "
-                f"--seed {app.seed} --apps 1\n",
+                f"{'--by-addresses ' * app.world.is_by_addresses}--seed {app.seed} --apps 1\n",
             ]
         )
 
@@ -75,6 +80,7 @@ class Outcome:
     rulings: int
     """How many tasks a person has resolved."""
     node_faults: int
+    broker_kills: int
     crashes: int
     wrongly_shown: list[str]
     audited: Counter[str]
@@ -82,13 +88,20 @@ class Outcome:
 
 
 def play(
-    seeds: Sequence[int], world: World, folder: Path, port: int, searches: int = 0, log_url: str = ""
+    seeds: Sequence[int],
+    world: World,
+    folder: Path,
+    port: int,
+    searches: int = 0,
+    log_url: str = "",
+    brokers: BrokerKills | None = None,
 ) -> Outcome:
     """``folder``: a new one, for all files. ``port``: of a PostgreSQL server, in which this makes a database.
 
     ``searches``: how many filtered lists each audit checks; 0: there are no audits. A ledger that forgets has none,
     because its counts are meant to shrink, nor has the world with a deploy.
-    ``log_url``: of the task log, if it is not in that database."""
+    ``log_url``: of the task log, if it is not in that database. ``brokers``: of that log. A world with kills
+    kills them, too."""
     database = f"{world.name}_{seeds[0]}".replace("-", "_")
     url = f"postgresql://127.0.0.1:{port}/"  # it names no user, because the nodes have one of their own
     with ExitStack() as stack:
@@ -100,7 +113,9 @@ def play(
         stack.callback(server.execute, f"DROP DATABASE {database} WITH (FORCE)")
         apps = [draw(seed, world) for seed in seeds]
         searches *= not (world.forgets or world.has_values)
-        return _Stage(apps, folder, url + database, log_url, searches, stack).play()
+        return _Stage(apps, folder, url + database, log_url, searches, stack).play(
+            brokers if world.kills else None
+        )
 
 
 def _kind_of_cluster(world: World) -> type[Cluster]:
@@ -147,6 +162,8 @@ class _Stage:
         self.losses_before_extras = 0
         self.wrongly_shown: list[str] = []
         self.audited = Counter[str]()
+        self.broker_kills = 0
+        self.has_all_brokers = True
 
         folder.mkdir(parents=True)
         (folder / "tests").symlink_to(Path(__file__).parents[1])
@@ -185,7 +202,7 @@ class _Stage:
         for thread in self.threads:
             thread.join(30)
 
-    def play(self) -> Outcome:
+    def play(self, brokers: BrokerKills | None) -> Outcome:
         for app in self.apps:
             if app.is_early:
                 self._run_program(app)
@@ -200,6 +217,9 @@ class _Stage:
             for at in range(0, len(jobs), 100):
                 self._beside(pull, self.cluster, node, self.module, jobs[at : at + 100], self.over)
         self._beside(self._start_programs)
+        if brokers is not None:
+            self.has_all_brokers = False
+            self._beside(self._kill_brokers, brokers)
         while True:
             self._pause(until)
             with suppress(NoAnswer):
@@ -218,10 +238,18 @@ class _Stage:
             errors=sum(run.how == "raised" for task in tasks for run in task.runs),
             rulings=sum(any(each["act"] == "rule" for each in task.acts) for task in tasks),
             node_faults=len(self.facts.kills),
+            broker_kills=self.broker_kills,
             crashes=len(self.facts.crashes),
             wrongly_shown=self.wrongly_shown,
             audited=self.audited,
         )
+
+    def _kill_brokers(self, brokers: BrokerKills) -> None:
+        """The model is not told of these kills, so they excuse nothing."""
+        while self.broker_kills < BROKER_KILLS and not self.over.wait(random.uniform(1, 5)):
+            brokers.strike()
+            self.broker_kills += 1
+        self.has_all_brokers = True
 
     def _deploy(self) -> None:
         """Restarts the next node with the new code, once half of the programs have begun."""
@@ -320,9 +348,9 @@ class _Stage:
             self.facts.seen_at |= dict.fromkeys(changed, self.news_at)
 
     def _is_whole(self) -> bool:
-        """The time in which a node is away is no quiet time, because its tasks go on when it is back. Nor is
-        the time in which the partner may still book a request."""
-        if not (is_whole := self.cluster.is_whole() and not self.partner.is_busy()):
+        """The time in which a node or broker is away is no quiet time, because its tasks go on when it is back.
+        Nor is the time in which the partner may still book a request."""
+        if not (is_whole := self.has_all_brokers and self.cluster.is_whole() and not self.partner.is_busy()):
             self.news_at = time.time()
         return is_whole
 

@@ -21,7 +21,7 @@ from typing import Any, NoReturn, TypeVar
 from sqlalchemy import TextClause, text
 
 from oncekeeper import Found, GiveUp, Handle, InDoubt, current_task
-from oncekeeper.connection.discovery import TOKEN_VARIABLE, find_cluster
+from oncekeeper.connection.discovery import CA_VARIABLE, TOKEN_VARIABLE, find_cluster
 from tests.applications.plan import SILENT
 from tests.support.late_bank import answer_to
 
@@ -286,7 +286,8 @@ class Run:
 
 
 def addresses_of(directory: Path) -> str:
-    """Returns the addresses of a cluster's nodes, and gives this process its token."""
+    """Returns the addresses of a cluster's nodes, and gives this process its token and its authority."""
     cluster = find_cluster(directory)
     os.environ[TOKEN_VARIABLE] = cluster.token
+    os.environ[CA_VARIABLE] = cluster.ca
     return ",".join(cluster.urls)

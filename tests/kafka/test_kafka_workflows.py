@@ -1,23 +1,43 @@
-"""Drawn workflows on real nodes with Kafka, under faults."""
+"""Drawn workflows on real nodes with Kafka, while nodes and brokers are killed."""
 
 import pytest
 
+from tests.support.broker_kills import three_brokers
 from tests.support.drawn_on_nodes import faults_on_nodes, saga_faults_on_nodes
+from tests.support.kafka_broker import delete_topics, unique_prefix
+
+pytestmark = [
+    pytest.mark.nightly,
+    pytest.mark.timeout(900),
+    pytest.mark.parametrize("kind", ["nodes", "https"]),
+]
 
 
-@pytest.mark.nightly
-@pytest.mark.timeout(900)
-def test_results_and_effects_are_those_of_plain_python(kafka, prefix, tmp_path, monkeypatch):
-    url = f"kafka://{kafka.bootstrap()}/{prefix}"
-    faults, effects = faults_on_nodes(tmp_path, monkeypatch, url, "nodes", runs=160, strikes=8)
+@pytest.fixture(scope="module")
+def brokers(tmp_path_factory):
+    with three_brokers(tmp_path_factory.mktemp("brokers")) as made:
+        yield made
+
+
+@pytest.fixture
+def url(brokers):
+    """Of a new log, whose brokers are killed in turn."""
+    prefix = unique_prefix()
+    before = brokers.count
+    with brokers.meanwhile():
+        yield f"kafka://{brokers.kafka.bootstrap()}/{prefix}"
+    print(f"{brokers.count - before} brokers were killed")
+    assert brokers.count > before
+    delete_topics(brokers.kafka.bootstrap(), prefix)
+
+
+def test_results_and_effects_are_those_of_plain_python(url, kind, tmp_path, monkeypatch):
+    faults, effects = faults_on_nodes(tmp_path, monkeypatch, url, kind, runs=160, strikes=8)
     print(f"{effects[1]} effects happened once")
     assert (faults, effects.keys()) == ([], {1})
 
 
-@pytest.mark.nightly
-@pytest.mark.timeout(900)
-def test_cancels_and_retries_leave_no_effect_doubled_or_not_undone(kafka, prefix, tmp_path, monkeypatch):
-    url = f"kafka://{kafka.bootstrap()}/{prefix}"
-    faults, states = saga_faults_on_nodes(tmp_path, monkeypatch, url, "nodes", range(3_300, 3_316), strikes=2)
+def test_cancels_and_retries_leave_no_effect_doubled_or_not_undone(url, kind, tmp_path, monkeypatch):
+    faults, states = saga_faults_on_nodes(tmp_path, monkeypatch, url, kind, range(3_300, 3_316), strikes=2)
     print(states)
     assert (faults, "cancelled" in states) == ([], True)

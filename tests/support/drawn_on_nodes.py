@@ -9,6 +9,7 @@ from contextlib import closing, contextmanager, suppress
 
 from oncekeeper import Client, OncekeeperError
 from oncekeeper.chaos.harness.waiting import NotInTime, eventually
+from oncekeeper.connection.discovery import CA_VARIABLE, TOKEN_VARIABLE, find_cluster
 from tests.applications.cluster import Cluster, RemoteCluster
 from tests.applications.containers import ContainerCluster
 from tests.applications.plan import World
@@ -25,10 +26,9 @@ def _running(module, folder, monkeypatch, log_url, kind):
     (effects := folder / "effects").mkdir()
     monkeypatch.setenv(module.FOLDER, str(effects))
     shutil.copy(module.__file__, folder / "drawn.py")
-    made = {"nodes": Cluster, "remote": RemoteCluster, "diskless": ContainerCluster}[kind]
-    with closing(
-        made(folder, "drawn", log_url, World(kind, kills=True, is_remote=kind == "remote"))
-    ) as cluster:
+    made = {"nodes": Cluster, "diskless": ContainerCluster}.get(kind, RemoteCluster)
+    world = World(kind, kills=True, is_remote=made is RemoteCluster, is_by_addresses=kind == "https")
+    with closing(made(folder, "drawn", log_url, world)) as cluster:
         cluster.environment[module.FOLDER] = str(effects)
 
         def is_whole():
@@ -36,7 +36,13 @@ def _running(module, folder, monkeypatch, log_url, kind):
             return cluster.is_whole()
 
         eventually("the cluster is up", is_whole, seconds=120)
-        with closing(Client(cluster.name)) as client:
+        place = cluster.name
+        if world.is_by_addresses:
+            found = find_cluster(cluster.name)
+            monkeypatch.setenv(TOKEN_VARIABLE, found.token)
+            monkeypatch.setenv(CA_VARIABLE, found.ca)
+            place = ",".join(found.urls)
+        with closing(Client(place)) as client:
             before = module.app.use(client)
             try:
                 yield cluster, is_whole
@@ -45,7 +51,8 @@ def _running(module, folder, monkeypatch, log_url, kind):
 
 
 def faults_on_nodes(folder, monkeypatch, log_url, kind, runs, strikes):
-    """``kind``: "nodes", "remote" or "diskless". Returns the faults, and the numbers of effects."""
+    """``kind``: "nodes", "remote", "diskless", or "https": the program and the remote workers have only HTTPS
+    addresses. Returns the faults, and the numbers of effects."""
     chance, trials = random.Random(runs), []
     with _running(drawn, folder, monkeypatch, log_url, kind) as (cluster, is_whole):
 
