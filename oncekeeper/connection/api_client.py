@@ -45,7 +45,7 @@ SOCKET_AGAIN_AFTER = 10_000
 _SUBMIT = "POST", "/v1/tasks", "application/x-ndjson"
 _OF_SUBMITS = _SUBMIT, ("GET", "/v1/handlers", "application/json")
 """Only these requests leave a silent node early. It carries them out later, when another change may be outdated."""
-_NEW_ROUTES = "/v1/broker/"  # during an upgrade, only some nodes have them
+_NEW_ROUTES = ("/v1/broker/", "/v1/streams/")  # during an upgrade, only some nodes have them
 _FIRST_BYTES = 16 * 1024
 _SENT_BYTES = 64 * 1024
 _decode = msgspec.json.Decoder(dict[str, Any]).decode
