@@ -18,8 +18,9 @@ from oncekeeper.chaos.local_kafka.broker import Kafka
 from tests.support.kafka_broker import admin, started
 from tests.support.kafka_java import start_soon
 
-# Kafka's own defaults. With the short ones of local brokers, a busy machine would take more than one broker away.
-SESSIONS = {"broker.session.timeout.ms": "9000", "group.consumer.session.timeout.ms": "45000"}
+# With the short sessions of local brokers, a busy machine would take more than one broker away. But a dead leader
+# must be replaced well within the ten seconds that a submit waits.
+SESSIONS = {"broker.session.timeout.ms": "5000", "group.consumer.session.timeout.ms": "45000"}
 HEAL_S = 180
 
 
