@@ -64,6 +64,30 @@ class NoReply(Exception):
         self.was_sent = was_sent
 
 
+class _SlowHandshake(TimeoutError):
+    """The node's machine has accepted the connection, but the node has not answered."""
+
+
+class _TlsConnection(http.client.HTTPConnection):
+    """Its handshake has a timeout of its own. The kernel accepts a connection at once, but a busy node takes as
+    long for a handshake as for an answer."""
+
+    default_port = http.client.HTTPS_PORT
+
+    def __init__(self, node: str, timeout_s: float, handshake_s: float, tls: ssl.SSLContext) -> None:
+        super().__init__(node, timeout=timeout_s)
+        self._handshake_s = max(handshake_s, timeout_s)
+        self._tls = tls
+
+    def connect(self) -> None:
+        super().connect()
+        self.sock.settimeout(self._handshake_s)
+        try:
+            self.sock = self._tls.wrap_socket(self.sock, server_hostname=self.host)
+        except TimeoutError:
+            raise _SlowHandshake(f"no answer to the TLS handshake within {self._handshake_s:g} s") from None
+
+
 class Reply(NamedTuple):
     status: int
     content: bytes
@@ -161,6 +185,9 @@ class ApiClient:
         spare_tries = BALANCED_TRIES - 1 if self.is_balanced else 0
         fails_at_once = False
         watched_turns = count if count > 1 and (method, path.partition("?")[0], kind) in _OF_SUBMITS else 0
+        hurried = set(
+            self.addresses if count > 1 else ()
+        )  # nodes that are left if their TLS handshake is slow
         while turns or (fails_at_once and spare_tries):
             if not turns:
                 time.sleep(BALANCED_PAUSE_S)
@@ -170,8 +197,12 @@ class ApiClient:
             number, wait_s = turns.pop(0)
             node = self.addresses[number]
             is_watched, watched_turns = watched_turns > 0, watched_turns - 1
+            handshake_s = wait_s if node in hurried else timeout_s
+            hurried.discard(node)
             try:
-                reply = self._ask_node(node, method, path, body, kind, timeout_s, wait_s, is_watched)
+                reply = self._ask_node(
+                    node, method, path, body, kind, timeout_s, wait_s, handshake_s, is_watched
+                )
                 if reply.status == 413 and large_path and body and not is_of_node(reply.refusal()):
                     reply = self._ask_large(node, large_path, body, timeout_s, wait_s) or reply
             except NoReply as error:
@@ -182,7 +213,9 @@ class ApiClient:
                 maybe |= error.was_sent
                 if error.was_sent:
                     on_lost(node)
-                if isinstance(error.cause, NodeSilent):  # it gets its whole time if no other node answers
+                is_hurried = isinstance(error.cause, _SlowHandshake) and handshake_s < timeout_s
+                # Such a node gets its whole time if no other node answers.
+                if is_hurried or isinstance(error.cause, NodeSilent):
                     turns.append((number, connect_s))
                     continue
                 refusals += isinstance(error.cause, ConnectionRefusedError)
@@ -237,7 +270,7 @@ class ApiClient:
         connect_s: float,
     ) -> Reply:
         """Sends one request to one node, once. Raises NoReply."""
-        return self._ask_node(node, method, path, body, kind, timeout_s, connect_s, False)
+        return self._ask_node(node, method, path, body, kind, timeout_s, connect_s, timeout_s, False)
 
     def _is_alive(self, node: str) -> bool:
         try:
@@ -255,13 +288,14 @@ class ApiClient:
         kind: str,
         timeout_s: float,
         connect_s: float,
+        handshake_s: float,
         is_watched: bool,
     ) -> Reply:
         is_submit = body and (method, path, kind) == _SUBMIT and len(body) <= submit_socket.MESSAGE_BYTES_MAX
         idle, request = self._idle_sockets.setdefault(node, []), b""
         if not (is_submit and (connection := _open_one(idle) or self._new_socket(node, connect_s))):
             idle, request = self._idle.setdefault(node, []), self._request(node, method, path, body, kind)
-            connection = _open_one(idle) or self._connect(node, connect_s)
+            connection = _open_one(idle) or self._connect(node, connect_s, handshake_s)
         sock = connection.sock
         if is_watched and timeout_s > SILENT_S:
             sock, timeout_s = WatchedSocket(sock, timeout_s, lambda: self._is_alive(node)), SILENT_S
@@ -300,7 +334,7 @@ class ApiClient:
         """Returns None if the proxy or the node has no such WebSocket. Raises NoReply."""
         from oncekeeper.connection.large_requests import exchange  # not at the top: few programs need it
 
-        with closing(self._connect(node, connect_s)) as connection:
+        with closing(self._connect(node, connect_s, timeout_s)) as connection:
             connection.sock.settimeout(timeout_s)
             try:
                 answer = exchange(connection.sock, f"ws://{node}{path}", self._token, body)
@@ -324,11 +358,11 @@ class ApiClient:
             head += "Content-Length: 0\r\n"
         return b"%b\r\n%b" % (head.encode(), body or b"")
 
-    def _connect(self, node: str, timeout_s: float) -> http.client.HTTPConnection:
+    def _connect(self, node: str, timeout_s: float, handshake_s: float) -> http.client.HTTPConnection:
         if self._tls is None:
             connection = http.client.HTTPConnection(node, timeout=timeout_s)
         else:
-            connection = http.client.HTTPSConnection(node, timeout=timeout_s, context=self._tls)
+            connection = _TlsConnection(node, timeout_s, handshake_s, self._tls)
         try:
             connection.connect()
         except (OSError, http.client.HTTPException) as error:

@@ -6,7 +6,8 @@ import asyncio
 import http.client
 import ssl
 from collections.abc import AsyncIterator, Iterator, Mapping
-from contextlib import asynccontextmanager
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +16,8 @@ import pytest
 from oncekeeper.cli.api import Api
 from oncekeeper.cli.output import CliError
 from oncekeeper.client import Client
-from oncekeeper.connection.discovery import Cluster
+from oncekeeper.connection.api_client import ApiClient
+from oncekeeper.connection.discovery import Cluster, tls_context
 from oncekeeper.errors import ClusterUnreachable, NoCluster
 from oncekeeper.node.api import PeerUnreachable
 from oncekeeper.node.cluster.addresses import Address, PeerAddress
@@ -204,3 +206,19 @@ async def test_plain_clients_are_told_that_the_node_speaks_https(node: FakeNode,
 
     async with serving(node, tls_of(files, "n1")) as port:
         await asyncio.to_thread(use, port)
+
+
+@pytest.mark.parametrize("count", [1, 2])
+async def test_a_busy_node_has_as_long_for_its_handshake_as_for_its_answer(
+    node: FakeNode, files: CertFiles, count: int
+):
+    def ask(port: int) -> Any:
+        addresses = [f"127.0.0.1:{port}", f"localhost:{port}"][:count]
+        with closing(ApiClient(addresses, TOKEN, tls_context(str(files.authority)))) as api:
+            return api.ask("GET", "/v1/health", timeout_s=60, connect_s=0.1)["ok"]
+
+    async with serving(node, tls_of(files, "n1")) as port:
+        with ThreadPoolExecutor(1) as pool:
+            asked = pool.submit(ask, port)
+            wait([asked], timeout=0.5)  # this keeps the node's event loop busy
+            assert await asyncio.wrap_future(asked) is True

@@ -69,7 +69,7 @@ def test_a_submit_stays_with_a_slow_node_and_returns_to_a_silent_one(monkeypatch
     monkeypatch.setattr(api_client, "SILENT_S", 0.05)
     monkeypatch.setattr(ApiClient, "_is_alive", probe)
     monkeypatch.setattr(
-        ApiClient, "_connect", lambda self, node, _, real=ApiClient._connect: real(self, node, 60)
+        ApiClient, "_connect", lambda self, node, *_, real=ApiClient._connect: real(self, node, 60, 60)
     )
     with serving({"POST /v1/tasks": store}) as slow, serving({"POST /v1/tasks": (503, NO_QUORUM)}) as other:
         assert submit_to(slow.port, other.port) == {"ok": 1}
