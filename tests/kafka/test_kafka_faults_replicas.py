@@ -3,11 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing, suppress
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.local_kafka.broker import Kafka
+from oncekeeper.errors import LogUnusable
+from oncekeeper.log.kafka.admin import Admin
+from oncekeeper.log.kafka.log import open_kafka
+from oncekeeper.log.kafka.names import parse_url
+from oncekeeper.log.kafka.settings import KafkaSettings
 from tests.support.kafka_broker import ANSWER_S, admin, started
+from tests.support.log_suite import run
 from tests.support.real_kafka import GROUP_SESSION, working
 from tests.support.served_cluster import Load
 
@@ -42,3 +50,22 @@ def test_the_broker_of_three_that_leads_the_group_is_killed_under_load_and_costs
 def coordinator(brokers: Kafka, group: str) -> int:
     client = admin(brokers.bootstrap())
     return int(client.describe_consumer_groups([group])[group].result(ANSWER_S).coordinator.id)
+
+
+@pytest.mark.nightly
+def test_questions_get_true_answers_while_one_broker_of_three_stays_dead(brokers: Kafka) -> None:
+    url = f"kafka://{brokers.bootstrap()}/asked"
+    places = [("asked.q.default", partition) for partition in range(3)]
+    with closing(open_kafka(url, create=True, partitions=3)) as log:
+        log.append_to([(partition, run(1 + partition, 1)) for partition in range(3)])
+    asking = Admin(parse_url(url), KafkaSettings())
+    asking.connect()
+    assert asking.ends(places) == dict.fromkeys(places, 1)
+
+    def answer() -> object:
+        with suppress(LogUnusable):
+            return asking.ends(places), list(asking.describe(["asked.delay"]))
+        return None
+
+    brokers.brokers[1].kill()
+    assert eventually("an answer", answer, ANSWER_S) == (dict.fromkeys(places, 1), ["asked.delay"])

@@ -16,6 +16,7 @@ from concurrent.futures import TimeoutError as FutureTimeout
 from typing import TypeVar
 
 from confluent_kafka import (
+    OFFSET_INVALID,
     ConsumerGroupTopicPartitions,
     KafkaError,
     KafkaException,
@@ -123,6 +124,8 @@ class Admin:
         self._settings = settings
         self.words = LastError(settings)
         self._unchecked: set[str] = set()
+        self._may_be_outdated = False
+        """Whether a broker that the client knows may have died, or handed over its partitions."""
         # made directly, so that logging.getLogger() does not know it
         logger = logging.Logger("oncekeeper.kafka.admin", logging.DEBUG)
         self.versions = BrokerVersions()
@@ -168,16 +171,18 @@ class Admin:
         """
         until = time.monotonic() + ASK_S
         while True:
+            if self._may_be_outdated:
+                # Otherwise the client keeps asking the same broker for minutes, also if that is dead.
+                with contextlib.suppress(KafkaException):
+                    self._client.list_topics(timeout=1.0)
+                self._may_be_outdated = False
             try:
                 return call(max(0.5, until - time.monotonic()))
             except (KafkaException, FutureTimeout) as error:
                 code = code_of(error)
+                self._may_be_outdated = code in _MOVED or code in _SILENT
                 if code in _PASSING and time.monotonic() < until:
                     time.sleep(AGAIN_S)
-                    if code in _MOVED:
-                        # Refresh the metadata. Otherwise the client keeps asking the old leader, which refuses.
-                        with contextlib.suppress(KafkaException):
-                            self._client.list_topics(timeout=1.0)
                     continue
                 self._client.poll(0)
                 said = self._settings.clean(in_words(error))
@@ -269,10 +274,16 @@ class Admin:
 
         def call(within_s: float) -> dict[Place, int]:
             asked = self._client.list_offsets(wanted, request_timeout=within_s)
-            return {
+            found = {
                 (place.topic, place.partition): future.result(within_s + 1).offset
                 for place, future in asked.items()
             }
+            # The client gives this, and no error, for a partition whose leader has died.
+            if OFFSET_INVALID in found.values():
+                raise KafkaException(
+                    KafkaError(KafkaError.NOT_LEADER_FOR_PARTITION, "a leader does not answer")
+                )
+            return found
 
         return self.ask(f"offsets of {', '.join(sorted({place.topic for place in wanted}))}", call)
 
