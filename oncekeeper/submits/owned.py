@@ -23,8 +23,9 @@ another attempt from storing the same tasks again.
 A client that has only addresses asks once which cluster they belong to. If it is ours, the worker's own client
 stores its submits. Notes cannot help with tasks for another cluster, because the node that resolves a doubt cannot
 reach it. Nor can they while a log takes no marks, as during an upgrade. A submit that would need a note is then
-stored at once, unless an outbox takes it. Without marks, tasks get keys made of the running task's id and of their
-arguments. Another attempt submits the same keys again, and the cluster runs each key once.
+stored at once, unless an outbox takes it. With ``strict``, one for our own cluster is refused instead. Without
+marks, tasks get keys made of the running task's id and of their arguments. Another attempt submits the same keys
+again, and the cluster runs each key once.
 
 Otherwise the ids are not derived from the parent's id: another attempt could submit different tasks under the same
 ids, and these would be lost.
@@ -81,6 +82,10 @@ BYTES_MAX = 256 << 20
 _LATE_S = 60.0
 _THREADS_END_S = 1.0  # how long the threads of a handler or block that has raised may take to end
 _NAMES_MAX = 3
+_NOT_HELD = (
+    "nothing was stored, because the task log cannot hold back what a handler submits, and strict=True forbids to "
+    "store it at once. Finish the cluster's upgrade, or do what `oncekeeper attention` says"
+)
 
 _log = logging.getLogger("oncekeeper.client")
 _order = count()
@@ -245,6 +250,8 @@ class OwnedTasks:
         is_elsewhere = keeper.cluster_id not in ("", self._home)
         is_noted = (has_marks and keeper.cluster_id == self._home) or (self.needs_keys and not is_elsewhere)
         is_held = is_noted or self._attempt.holding is not Holding.NOTED
+        if not is_held and self.task.strict and keeper.cluster_id == self._home:
+            raise SubmitFailed(_NOT_HELD)
         needs_keys = self.needs_keys or not (has_marks and is_held)
         return SubmitRoute(self, is_held, needs_keys, keeper=keeper if is_held else None)
 

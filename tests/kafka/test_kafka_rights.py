@@ -107,7 +107,10 @@ def test_a_cluster_that_may_not_delete_says_so_and_works(account: Account, tmp_p
 def test_handlers_submit_without_the_right_to_create_the_topic_of_results(
     account: Account, log: KafkaLog
 ) -> None:
+    assert log.risks() == []
     account.withdraw(("TOPIC", ".", "CREATE"))
+    (risk,) = log.risks()
+    assert risk.startswith(f"topic {account.prefix}.result: it is missing")
     assert [each.count for each in log.append([child_of(7, TASK)])] == [1]
     with pytest.raises(LogUnusable, match="no permission"):
         children_of([7], log)

@@ -365,6 +365,16 @@ class Admin:
                 )
             time.sleep(AGAIN_S)
 
+    def may_create(self, name: str, replication: int) -> bool:
+        """Whether we have the right to create this topic. It creates nothing."""
+        try:
+            self._create(name, 1, replication, {}, only_ask=True)
+        except Forbidden:
+            return False
+        except SettingsRefused:
+            pass  # the brokers look at the settings only if we have the right
+        return True
+
     def _create(
         self, name: str, partitions: int, replication: int, config: dict[str, str], only_ask: bool = False
     ) -> None:

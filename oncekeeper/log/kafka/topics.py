@@ -44,6 +44,10 @@ FORMAT = 1
 _FORMAT_KEY = b"format"
 _KEY = b"cluster_id"
 _ASK_AGAIN_S = 10.0  # how often a process asks for a topic that it may not create
+_NO_RESULTS = (
+    "it is missing, so what a handler submits is stored even if the handler then fails: create it, or grant the "
+    "right CREATE"
+)
 _NOT_KNOWN = "topic {}: was created, and is not known yet: try again"
 
 
@@ -219,6 +223,8 @@ class Topics:
         others += sorted({names.result, names.run, names.pending} & self._admin.topics().keys())
         found = self._admin.describe([*queues, *others])
         causes: dict[str, list[str]] = {}
+        if names.result not in found and not self._admin.may_create(names.result, self.default.replication):
+            causes[_NO_RESULTS] = [names.result]
         for name, topic in found.items():
             risks = list(risks_of(topic, is_queue=name in queues))
             try:

@@ -26,6 +26,7 @@ from oncekeeper import (
     Found,
     KeyConflict,
     LogUnusable,
+    SubmitFailed,
     current_task,
 )
 from oncekeeper.chaos.testing import InMemoryCluster, memory_node
@@ -293,6 +294,22 @@ def test_a_log_without_marks_runs_what_two_attempts_submit_once(
     fan_out.submit()
     oncekeeper_cluster.run_until_idle()
     assert runs == {"fans": 2, "same": 2, "other": 1, "keyed": 1}
+
+
+def test_with_strict_a_submit_that_cannot_be_held_back_is_refused(
+    oncekeeper_cluster: InMemoryCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(InMemoryClient, "has_marks", False)
+
+    @app.task(name="fails_closed", strict=True)
+    def fails_closed() -> None:
+        with pytest.raises(SubmitFailed, match="cannot hold back"):
+            pack.submit("receipt")
+        pack.options(submit_now=True).submit("asked for")
+
+    fails_closed.submit().result()
+    oncekeeper_cluster.run_until_idle()
+    assert runs == {"asked for": 1}
 
 
 def test_a_thread_that_outlives_a_failed_handler_loses_nothing(oncekeeper_cluster: InMemoryCluster) -> None:
