@@ -101,6 +101,7 @@ class NodeIdentity(msgspec.Struct, frozen=True):
     coordinate_only: bool = False
     diskless: bool = False  # a container whose ledger is in PostgreSQL; it has no addresses
     stands_in: bool = False  # no node: a command or a console that answers while no container runs
+    log_assigns: bool = False  # the log assigns its partitions, and each queue has its own
 
 
 class PartitionStatus(msgspec.Struct, frozen=True):

@@ -124,6 +124,7 @@ class LocalNodeApi:
             data_dir=str(config.data_dir),
             log=config.log,
             partitions=node.log.partitions,
+            log_assigns=node.log.group is not None,
             raft="" if diskless else str(config.raft),
             http="" if diskless else str(config.http),
             session_timeout_ms=config.session_timeout_ms,

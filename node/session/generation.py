@@ -52,8 +52,10 @@ HORIZON_MS: Final = 1_000
 """How far ahead a node sets the horizon. It sets the next one when half of that is left."""
 HORIZONS_SINCE: Final = 6
 """From this version of the ledger on, all nodes are of a release that keeps the horizon."""
-WRITE_MS, KAFKA_WRITE_MS = 1_000, 300_000
-"""How often a busy cluster writes its progress. On Kafka each program reads these records when it opens the log."""
+WRITE_MS: Final = 1_000
+"""How often a busy cluster writes its progress."""
+RARE_WRITE_MS: Final = 300_000
+"""The same for a log that assigns its partitions. It keeps these records, and each program reads them all."""
 WAIT_S: Final = 0.02
 CLAIM_WAIT_S: Final = 0.5
 LEAP_MIN: Final = 1 << 32
@@ -332,7 +334,7 @@ class GenerationGuard:
             return True
         if self._life != record.life or (self._life and self._wants_horizon):
             return True
-        every_ms = WRITE_MS if self._log.group is None else KAFKA_WRITE_MS
+        every_ms = WRITE_MS if self._log.group is None else RARE_WRITE_MS
         is_busy = self._has_claimed or ours.allocated > record.progress.allocated
         return is_busy and ours > record.progress and not 0 <= ours.now_ms - record.progress.now_ms < every_ms
 

@@ -45,6 +45,21 @@ def classes_of(path: Path) -> list[tuple[str, int]]:
     return [(name, lines) for name, lines in outline_of(path, ROOT).classes if not name.startswith("_")]
 
 
+def test_outside_of_its_log_kafka_is_known_only_by_the_names_that_users_type():
+    """These are the scheme of its URL, its settings, and the command that starts a broker."""
+
+    def names(path: Path) -> set[str]:
+        nodes = list(ast.walk(ast.parse(path.read_text("utf-8"))))
+        words = [each.value for each in nodes if isinstance(each, ast.Constant)]
+        words += [getattr(each, field, "") for each in nodes for field in ("id", "attr", "name", "arg")]
+        return {word.lower() for word in words if isinstance(word, str) and word.isidentifier()}
+
+    settings = {"kafka_acks", "kafka_properties", "kafka_protocol", "kafka_replication"}
+    ours = [path for path in sources(ROOT) if not {"kafka", "chaos", "cli"} & {*path.relative_to(ROOT).parts}]
+    found = {path.name for path in ours if any("kafka" in name for name in names(path) - settings)}
+    assert found == {"plugins.py"}
+
+
 def test_a_class_name_exists_once():
     files = [path for path in sources(ROOT) if path != ROOT / RECORDED_EVENTS]
     names = Counter(name for path in files for name, _ in classes_of(path))
