@@ -8,7 +8,9 @@ cli/unfinished.py remembers.
 
 from __future__ import annotations
 
+import os
 import re
+import socket
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from decimal import Decimal
@@ -22,13 +24,17 @@ from oncekeeper.cli.output import INTERRUPTED, UNKNOWN, CliError
 from oncekeeper.cli.status import progress
 from oncekeeper.cli.unfinished import Unfinished
 from oncekeeper.dedup.ids import joined
+from oncekeeper.message.envelope import time_text
+from oncekeeper.message.times import wall_ms
 from oncekeeper.text.cutting import quoted
 from oncekeeper.text.hints import NO_TASK
 from oncekeeper.text.words import counted
 
 BATCH_TASKS = 2_000
 BATCH_BYTES = 1 << 20
-REQUEST_BYTES = 900_000  # with their ids, the tasks must stay below nginx's default limit of 1 MiB
+REQUEST_BYTES = (
+    750_000  # with their ids and signatures, the tasks must stay below nginx's default limit of 1 MiB
+)
 IDS_AT_ONCE = 1 << 20
 
 Placed = tuple[str, dict[str, Any]]
@@ -85,7 +91,9 @@ class Sending:
         with progress("checking", self.is_shown) as show:
             for batch in chain.from_iterable(map(_requests, all_batches)):
                 try:
-                    answer = self._post("/v1/tasks/check", _numbered(batch, numbers) if numbers else batch)
+                    answer = self._post(
+                        "/v1/tasks/check", self._numbered(batch, numbers) if numbers else batch
+                    )
                     _check_against_earlier(batch, answer, seen)
                 except CliError as error:
                     if error.details.get("status") in (403, 404, 405):
@@ -112,7 +120,7 @@ class Sending:
         try:
             with progress("submitting", self.is_shown) as show:
                 for begun, batch in _recorded(all_batches, record):
-                    sending = _numbered(batch, numbers)
+                    sending = self._numbered(batch, numbers)
                     try:
                         answer = self._post("/v1/tasks", sending)
                     except CliError as error:
@@ -130,6 +138,16 @@ class Sending:
                 raise
             raise self._stopped(cause, last, sending, self._how_to_go_on(runs, record)) from cause
         record.forget(0)
+
+    def _numbered(self, batch: Batch, numbers: Iterator[int]) -> Batch:
+        """Many tasks are signed, as those of Python's clients are. Otherwise the ledger would keep a fingerprint
+        of each, and a command that goes on days later would be refused (node/operations/taken_ids.py)."""
+        is_signed = self.total > BATCH_TASKS
+        signature = {"submitted": time_text(wall_ms()), "submitted_by": _signer()} if is_signed else {}
+        return [
+            (place, signature | task | {"id": str(next(numbers))} if wants_id(task) else task)
+            for place, task in batch
+        ]
 
     def _post(self, path: str, batch: Batch) -> Any:
         lines = [msgspec.json.encode(task) for _, task in batch]
@@ -191,8 +209,9 @@ def _recorded(all_batches: Iterable[tuple[bytes, Batch]], record: Unfinished) ->
             yield number + (at > 0), request
 
 
-def _numbered(batch: Batch, numbers: Iterator[int]) -> Batch:
-    return [(place, task | {"id": str(next(numbers))} if wants_id(task) else task) for place, task in batch]
+def _signer() -> str:
+    """Returns ``submitted_by``, in the form of Python's clients."""
+    return f"{socket.gethostname()}:{os.getpid()} oncekeeper"
 
 
 def _check_against_earlier(batch: Batch, answer: dict[str, Any], seen: dict[str, tuple[str, int]]) -> None:

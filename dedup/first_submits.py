@@ -1,8 +1,9 @@
-"""Fingerprints of first submits, for task logs that store every submit of an id. Ledger version 8.
+"""Fingerprints of first submits, for ids that several records may have. Ledger version 8.
 
-Such a log may have several records with one id, in any partitions, and they may differ. The first ``Claim``,
-``Admit`` or ``Revive`` that names a fingerprint binds the id to it. From then on, a record with another fingerprint
-gets no claim and no permit. So all attempts of a task have the same arguments and options.
+Some logs store every submit of a key, and in each log a producer may name a number that is not its own. Then
+several records have one id, in any partitions, and they may differ. The first ``Claim``, ``Admit`` or ``Revive``
+that names a fingerprint binds the id to it. From then on, a record with another fingerprint gets no claim and no
+permit. So all attempts of a task have the same arguments and options.
 
 A fingerprint has a checksum of handler and arguments, and then one of the options (oncekeeper/log/fingerprints.py).
 It is kept until its task is executed or forgotten. The first checksum is kept a while longer, so that a later
@@ -84,6 +85,7 @@ class FirstSubmitsRow(msgspec.Struct, frozen=True, array_like=True):
     bound: dict[TaskId, bytes] = {}
     numbers: tuple[Ids, ...] = ()
     recent: tuple[RecentArguments, ...] = ()
+    unknown_until_ms: int = 0
 
 
 class FirstSubmits:
@@ -91,6 +93,8 @@ class FirstSubmits:
         row = row or FirstSubmitsRow()
         self.unknown_until = row.unknown_until
         """A claim with a fence up to this one may lack a fingerprint that a node would send today."""
+        self.unknown_until_ms = row.unknown_until_ms
+        """The epoch time of that fence."""
         self.bound = dict(row.bound)
         """The fingerprints of the tasks that are neither executed nor forgotten."""
         self.numbers: RunMap[bool] = RunMap()
@@ -106,7 +110,12 @@ class FirstSubmits:
         """Returns a copy that later changes do not touch."""
         numbers = tuple(ids for ids, _ in self.numbers.items())
         recent = tuple(each.copy() for each in self._recent)
-        return FirstSubmitsRow(self.unknown_until, dict(self.bound), numbers, recent)
+        return FirstSubmitsRow(self.unknown_until, dict(self.bound), numbers, recent, self.unknown_until_ms)
+
+    def note_unknown(self, fence: int, wall_ms: int) -> None:
+        """Notes that tasks may have been claimed without their fingerprints until now."""
+        self.unknown_until = fence
+        self.unknown_until_ms = wall_ms
 
     def bind(self, task_id: TaskId, fingerprint: bytes) -> None:
         self.bound[task_id] = fingerprint

@@ -13,6 +13,7 @@ from typing import Generic, Protocol, TypeVar, assert_never
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.log.children import children_of
 from oncekeeper.log.tables.log import TableLog
+from oncekeeper.log.unbound_numbers import unbound_arguments
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.coordinator.coordinator import Coordinator
@@ -114,6 +115,8 @@ class CoordinatorDriver(Generic[W]):
                 self.walk(effect)
             case m.StraySearch():
                 self._events.append(search_step(effect, log))
+            case m.FindArguments(numbers, unknown_until_ms):
+                self._events.append(m.ArgumentsFound(unbound_arguments(numbers, unknown_until_ms, log)))
             case m.Remember(attempts):
                 self.world.attempts.extend(attempts)
             case m.Defer() | m.MoveDelayed() | m.EnqueueDue():

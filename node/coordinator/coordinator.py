@@ -157,6 +157,8 @@ class Coordinator:
             case m.DelaysChanged(partitions):
                 state.strays.rescheduled()
                 self._reading.delays_changed(partitions)
+            case m.ArgumentsFound():
+                intake.compared(event)
             case m.Forwarded(ticket):
                 intake.forwarded(ticket)
             case m.TasksCancelled(ids):

@@ -15,16 +15,17 @@ from oncekeeper.letters import ON_DEAD, ON_HELD
 from oncekeeper.log.delay_port import enqueued
 from oncekeeper.log.port import Fetched, ParkedTask, Undecodable
 from oncekeeper.message.envelope import BODY_BYTES_MAX, TaskBatch
-from oncekeeper.message.wire import encode_task
+from oncekeeper.message.wire import encode_refused, encode_task
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.settlements import Closing
 from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
 from oncekeeper.worker.messages import HandlerInfo
 
 KEY_TAKEN = "this submit was refused, because task {id} has its key and asks for something else"
-ID_TAKEN = (
-    "this task was refused, because id {id} belongs to another task, as far as the nodes can tell. "
-    "Retry it only if it is no repeat of that one"
+ID_TAKEN = "this task was refused, because id {id} belongs to another task"
+ID_USED = (
+    "this task was refused, because id {id} was used before, by a task whose arguments are not known any more. "
+    "It may be a repeat of that one. If it is none, submit it with a key instead"
 )
 NEVER_GIVEN_OUT = "this task was refused, because id {id} was never given out. Use a key instead"
 
@@ -76,14 +77,14 @@ def refused(task: TaskSlice, why: str) -> TaskSlice:
     """Returns an entry that becomes a dead letter in place of one task, which must not run under its id.
 
     The entry's id is made of the task's id, handler and arguments, so all copies of the task share one letter. A
-    person can retry a task with a number under this new id. One with a key stays refused, or a retry of all dead
-    letters would run its key twice: its message is wrapped, and so cannot be decoded."""
+    person can retry a task with a number under this new id. One with a key stays refused, and so does a possible
+    repeat, because a retry of all dead letters would run them twice."""
     batch = task.own_batch
     (task_id,) = batch.ids
     content = blake2b(batch.bodies[0], digest_size=8).hexdigest()
     ids = Ids((), (keyed_id("+refused", f"{id_text(task_id)}/{batch.handler}/{content}"),))
-    if any(batch.keys):
-        raw = b'{"refused":%b}' % encode_task(batch)
+    if any(batch.keys) or why == ID_USED:
+        raw = encode_refused(batch)
     else:
         raw = encode_task(msgspec.structs.replace(batch, ids=ids, keys=()))
     reason = f"{batch.handler}: {why.format(id=id_text(task_id))}"

@@ -22,7 +22,7 @@ from oncekeeper.node.coordinator.base.slices import (
     is_keyed,
     share_out,
 )
-from oncekeeper.node.coordinator.dead_letters import ID_TAKEN, KEY_TAKEN, refused
+from oncekeeper.node.coordinator.dead_letters import ID_TAKEN, ID_USED, KEY_TAKEN, refused
 from oncekeeper.node.coordinator.joined_tasks import join_admitted
 from oncekeeper.node.coordinator.state import CoordinatorState
 from oncekeeper.node.coordinator.waiting.delays import due_by_message, is_far_retry, is_kept
@@ -191,7 +191,7 @@ class Intake:
                 self._route_first(part, span)
 
     def _of_first_submits(self, piece: TaskSlice, span: Span) -> Sequence[TaskSlice]:
-        if not self._later_submits.are_stored:
+        if not self._later_submits.may_have_any(piece):
             return (piece,)
         return self._going_on(self._later_submits.fates(piece, span.outcome, self._state.wall_ms))
 
@@ -203,11 +203,23 @@ class Intake:
                 rest.append(part)
                 continue
             self._lines.ended(part)
-            if fate is Fate.SKIPPED:
-                self.settled(part)
-            else:
-                self.refuse(part, KEY_TAKEN if any(part.keys) else ID_TAKEN)
+            self._put_away(part, fate)
         return rest
+
+    def _put_away(self, piece: TaskSlice, fate: Fate) -> None:
+        if fate is Fate.SKIPPED:
+            self.settled(piece)
+        elif fate is Fate.TO_COMPARE:
+            self._later_submits.compare(piece)
+        elif fate is Fate.INCOMPARABLE:
+            self.refuse(piece, ID_USED)
+        else:
+            self.refuse(piece, KEY_TAKEN if any(piece.keys) else ID_TAKEN)
+
+    def compared(self, event: m.ArgumentsFound) -> None:
+        for piece, fate in self._later_submits.compared(event):
+            if self._partitions.is_ours(piece):
+                self._put_away(piece, fate)
 
     def refuse(self, piece: TaskSlice, why: str) -> None:
         """Makes a dead letter of each task, under another id."""
@@ -517,14 +529,17 @@ class Intake:
         self._unsure.append(piece)
 
     def confirm(self) -> None:
-        """Asks for a Confirm for all pieces that need one. Only one is under way at a time."""
+        """Asks for a Confirm, or for a search, for all pieces that need one. Only one of each is under way."""
+        if self._later_submits.tasks:
+            self._state.effects += self._later_submits.searches()
         if self._unsure and not self._confirming:
             number = next(self._state.numbers)
             self._confirming[number], self._unsure = self._unsure, []
             self._state.effects.append(m.Confirm(number))
 
     def pieces(self) -> Iterator[TaskSlice]:
-        return itertools.chain(self._unsure, *self._confirming.values(), self._state.orphans)
+        confirming = itertools.chain(self._unsure, *self._confirming.values())
+        return itertools.chain(confirming, self._state.orphans, self._later_submits.pieces())
 
     def unconfirmed(self) -> list[TaskSlice]:
         """Returns the pieces that wait for a Confirm, unless the store counts them."""

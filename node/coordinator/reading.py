@@ -173,6 +173,7 @@ class Reading:
             return
         is_open = bool(self._state.session and not self._state.draining and self._lanes.handlers)
         room = self._backlog.free() - self._forwarding.tasks - self._copies.tasks
+        room -= self._state.later_submits.tasks
         is_behind = False
         if self._lines.is_used:
             self._loads.release_absent()

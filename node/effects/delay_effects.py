@@ -23,6 +23,7 @@ from oncekeeper.log.delay_table import DueRanges
 from oncekeeper.log.fingerprints import fingerprint_of
 from oncekeeper.log.port import Appended
 from oncekeeper.log.tables.delays import TableDelays
+from oncekeeper.log.unbound_numbers import unbound_arguments
 from oncekeeper.node.chaos_hooks import CrashPoint
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.store_requests import ALL
@@ -36,6 +37,7 @@ from oncekeeper.node.coordinator.waiting.delays import (
 from oncekeeper.node.coordinator.waiting.resumed import is_scan
 from oncekeeper.node.coordinator.waiting.value_store import load_lines
 from oncekeeper.node.effects.bulk_turns import BulkTurns
+from oncekeeper.node.effects.key_probes import KeyProbes
 from oncekeeper.node.effects.log_access import RemoteLog
 from oncekeeper.node.effects.retrying_log import DISK_RETRY_MS, RetryingLog
 from oncekeeper.node.ports import Clock, LogPart, LogReads
@@ -105,6 +107,11 @@ def _fingerprints(ids: list[TaskId], log: LogReads) -> dict[TaskId, bytes | None
     return fingerprints_in(cast(WaitStore, log.delays), ids)
 
 
+def _queue_of_keys(effect: m.LookUp) -> str | None:
+    """Returns the queue of the tasks with keys whose earlier copies are asked for; None if there are none."""
+    return next((each.batch.queue for each in effect.read if each.batch.keys), None) if effect.by_id else None
+
+
 def _ranges(log: LogReads) -> DueRanges | None:
     return log.delays.ranges() if isinstance(log.delays, TableDelays) else None
 
@@ -130,6 +137,9 @@ class DelayEffects:
     _catching_up: asyncio.Lock = field(factory=asyncio.Lock, init=False)
     _looking_everywhere: asyncio.Lock = field(factory=asyncio.Lock, init=False)
     _writing: set[int] = field(factory=set, init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self._probes = KeyProbes(self._log, self._clock)
 
     def watch(self) -> None:
         """From now on, tells the coordinator when other nodes have changed delayed tasks of our partitions."""
@@ -184,9 +194,24 @@ class DelayEffects:
             self._log.ask(_ranges, go_on, lambda error: go_on(None))
 
     def read(self, effect: m.StoreRead) -> None:
-        if isinstance(effect, m.LookUp) and effect.is_wide:
+        if not isinstance(effect, m.LookUp) or (queue := _queue_of_keys(effect)) is None:
+            self._read_store(effect)
+        elif not effect.is_wide and self._probes.is_due(queue):
+            self._spawn(self._look_up_after_probe(effect, queue))
+        else:
+            self._look_up(effect, queue)
+
+    async def _look_up_after_probe(self, effect: m.LookUp, queue: str) -> None:
+        await self._probes.probe(queue)
+        self._look_up(effect, queue)
+
+    def _look_up(self, effect: m.LookUp, queue: str) -> None:
+        if effect.is_wide or queue in self._probes.scattered:
             self._spawn(self._look_everywhere(effect, time.monotonic()))
-            return
+        else:
+            self._read_store(effect)
+
+    def _read_store(self, effect: m.StoreRead) -> None:
         self._log.ask(
             lambda log: self._answer(log, effect),
             lambda event: self._seen(effect, event),
@@ -251,6 +276,10 @@ class DelayEffects:
             fetch = partial(_fingerprints, missing[at : at + FETCHED_BY_ID_MAX])
             stored |= await self._patiently(partial(self._ask, fetch))
         self._gather(replace(event, stored=stored))
+
+    async def find_arguments(self, effect: m.FindArguments) -> None:
+        find = partial(unbound_arguments, effect.numbers, effect.unknown_until_ms)
+        self._feed(m.ArgumentsFound(await self._patiently(partial(self._log.query, find))))
 
     def _ask(self, work: Callable[[LogReads], T]) -> asyncio.Future[T]:
         answer: asyncio.Future[T] = asyncio.get_running_loop().create_future()

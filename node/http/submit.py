@@ -15,6 +15,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from oncekeeper.dedup.ids import id_text, parse_id
 from oncekeeper.errors import InvalidTask
+from oncekeeper.log.fingerprints import has_own_number, with_given_id
 from oncekeeper.message.decoding_errors import UNDECODABLE, explain
 from oncekeeper.message.envelope import ENQUEUED, THENS, Message
 from oncekeeper.message.parent_names import names_cluster, parent_text
@@ -130,7 +131,7 @@ async def post_tasks(node: NodeApi, request: web.Request, query: SubmitQuery) ->
     durably before the answer, or none. `duplicates` counts tasks that were submitted before, and do not run again.
     `past` counts tasks whose `due` is past, and which run now. After 503 nothing was stored. After 504 (`unknown:
     true`), send the same tasks again with the `ids` of the answer. 409: a `key` or `id` belongs to a task with
-    another handler or body.
+    another handler or body, or the `id` to one whose body is not known any more.
 
     A single `unique` task without `id`, `key`, `due` and `after` gets the id of the task that stands for it.
     """
@@ -287,11 +288,14 @@ def read_messages(
             raise wrong_field(at, bulk, "then", f"must be one of {', '.join(THENS)}, not {ENQUEUED!r}")
         if message.attempt != 1:
             raise wrong_field(at, bulk, "attempt", f"must be 1 for a new task, not {message.attempt}")
+        has_given_id = isinstance(message.id, int) and not has_own_number(message)
         if origin.who or origin.parent or not message.submitted_by:
             # A flow needs the parent (node/operations/submit.py).
             parent = origin.parent or parent_text(message.submitted_by)
             by = f"{parent} on {origin.name()}" if names_cluster(parent) else origin.name()
             message = msgspec.structs.replace(message, submitted_by=by)
+        if has_given_id:  # otherwise the task would count as one that this node has numbered
+            message = msgspec.structs.replace(message, submitted_by=with_given_id(message.submitted_by))
         messages.append(message)
     return messages, bulk
 

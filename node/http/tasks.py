@@ -16,6 +16,7 @@ from msgspec import UNSET, Meta, UnsetType
 from oncekeeper.connection.discovery import WORKER
 from oncekeeper.context import TaskProgress
 from oncekeeper.dedup.ids import TaskId, id_text
+from oncekeeper.log.fingerprints import GIVEN_ID
 from oncekeeper.node.api import ApiError, Faults, NodeApi, fresh
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent
 from oncekeeper.node.http.requests import QUEUES, ROLE, ActBody, EpochMs, LocalQuery, Query
@@ -269,6 +270,21 @@ def view(facts: Facts) -> TaskAnswer:
 
 
 def _own_view(facts: Facts) -> TaskAnswer:
+    view = _view_of_facts(facts)
+    if (refused := facts.refused) is None:
+        return view
+    return msgspec.structs.replace(
+        view,
+        queue=refused.queue,
+        handler=refused.handler,
+        key=refused.keys[0] if refused.keys else None,
+        body=msgspec.Raw(refused.bodies[0]),
+        submitted=when(refused.submitted_ms),
+        submitted_by=refused.submitted_by.removesuffix(GIVEN_ID) or None,
+    )
+
+
+def _view_of_facts(facts: Facts) -> TaskAnswer:
     batch, standing = facts.batch, facts.standing
     # The history remembers the handler for longer than the log has the message.
     handler = facts.handler or next((attempt.handler for attempt in facts.attempts), None)

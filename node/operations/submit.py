@@ -24,7 +24,7 @@ from oncekeeper.dedup.ids import RANGE_ID_MAX, TaskId, id_text, ids_of
 from oncekeeper.dedup.value_rules import parse_rule, rule_in_force
 from oncekeeper.errors import InvalidTask, KeyConflict
 from oncekeeper.log.children import lists_of
-from oncekeeper.log.fingerprints import fingerprints_of
+from oncekeeper.log.fingerprints import fingerprints_of, has_given_id, has_own_number
 from oncekeeper.log.port import TaskLog, TooLarge, UnknownAppend, Unsent
 from oncekeeper.message.envelope import SMALL_BODY_BYTES, Message, TaskBatch, batches_of, header_of
 from oncekeeper.message.parent_names import names_cluster
@@ -201,7 +201,7 @@ def _is_plain_and_new(node: NodeApi, message: Message) -> bool:
         return False
     if message.id is None:
         return True
-    needs_no_search = bool(message.key or (isinstance(message.id, int) and message.submitted_ms))
+    needs_no_search = bool(message.key or (isinstance(message.id, int) and has_own_number(message)))
     return needs_no_search and node.ledger.describe(message.id).state == "new"
 
 
@@ -389,14 +389,18 @@ def _without_known(
             known += len(in_log.intersection(part))
         if outcome not in _DECIDED:
             new.update(part)
-        elif node.ledger.firsts:
-            new.update(task_id for task_id in part if _differs_from_first(node, first[task_id]))
+        else:
+            new.update(task_id for task_id in part if _may_differ(node, first[task_id], in_log))
     return [message for task_id, message in first.items() if task_id in new], known
 
 
-def _differs_from_first(node: NodeApi, message: Message) -> bool:
-    """Whether the ledger knows other arguments for this id. Such a task is stored, so that it is reported."""
+def _may_differ(node: NodeApi, message: Message, in_log: set[TaskId]) -> bool:
+    """Whether the task that the ledger has decided may be another one. Then ours is stored and reported."""
     assert message.id is not None
+    if has_given_id(message):
+        return message.id not in in_log  # the other task has started since ``stored_before``
+    if not node.ledger.firsts:
+        return False
     first = node.ledger.firsts.bound.get(message.id) or node.ledger.firsts.of_executed(message.id)
     return compared(first, fingerprints_of(message, (message.body,))[0]) is Likeness.OTHER_ARGUMENTS
 

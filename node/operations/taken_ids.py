@@ -3,6 +3,9 @@
 The ledger runs each id once. So a task under the id of another one would count as a duplicate, and never run. The
 log checks keys when it stores them (oncekeeper/log/keys.py). Ids that a submitter has written itself are checked
 here, before that. The errors never quote a stored body, because a submitter may not read it.
+
+A number may also belong to a task that is not submitted yet, or that only a search of all waiting tasks would find.
+Then both tasks are stored, and the second one becomes a dead letter (node/coordinator/waiting/later_submits.py).
 """
 
 from __future__ import annotations
@@ -12,13 +15,21 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from oncekeeper.dedup.first_submits import ARGUMENTS_BYTES, FIRSTS_SINCE
 from oncekeeper.dedup.ids import TaskId, id_text, ids_of, united
+from oncekeeper.log.fingerprints import arguments_of, has_given_id
 from oncekeeper.log.keys import are_equal
 from oncekeeper.log.port import TaskLog
-from oncekeeper.message.envelope import Message
+from oncekeeper.log.unbound_numbers import unbound_arguments
+from oncekeeper.message.envelope import TIME_MS_MAX, Message
 from oncekeeper.node.api import ApiError, NodeApi
+from oncekeeper.node.views.task.state import by_outcome
+from oncekeeper.raft.ledger.commands import Outcome
 from oncekeeper.text.cutting import quoted
 from oncekeeper.text.hints import OWN_NAMES
+
+_TAKEN = "a task with another handler or other arguments has this id"
+_USED = "this id was used before, by a task whose arguments are not known any more. This one may be a repeat of it"
 
 
 class KeyTaken(ApiError):
@@ -72,17 +83,45 @@ def check_repeats(messages: Sequence[Message]) -> None:
 
 
 async def stored_before(node: NodeApi, messages: Sequence[Message], bulk: bool) -> set[TaskId]:
-    """Returns the ids under which the log has these very tasks already, as far as it can tell. Raises ApiError if
-    it has another task under one of the ids."""
+    """Returns the ids under which these very tasks were stored already, as far as the node can tell. Raises
+    ApiError if another task has one of the ids, or may have had it."""
     given = {message.id: at for at, message in enumerate(messages) if message.id and not message.key}
     if not given:
         return set()
     stored, taken = await node.with_log(partial(_compare, messages, given))
+
+    def refusal(task_id: TaskId, cause: str) -> ApiError:
+        where = f"tasks[{given[task_id]}].id" if bulk else "id"
+        return ApiError(
+            409, f"{where} {id_text(task_id)}: nothing was stored, because {cause}. {OWN_NAMES}", "id"
+        )
+
     if taken is not None:
-        where = f"tasks[{given[taken]}].id" if bulk else "id"
-        rule = "nothing was stored, because a task with another handler or other arguments has this id"
-        raise ApiError(409, f"{where} {id_text(taken)}: {rule}. {OWN_NAMES}", "id")
+        raise refusal(taken, _TAKEN)
+    rest = [task_id for task_id, at in given.items() if task_id not in stored and has_given_id(messages[at])]
+    for task_id, firsts in (await _arguments_of_used(node, rest)).items():
+        message = messages[given[task_id]]
+        if arguments_of(message, message.body) not in firsts:
+            raise refusal(task_id, _TAKEN if firsts else _USED)
+        stored.add(task_id)
     return stored
+
+
+async def _arguments_of_used(node: NodeApi, numbers: Sequence[TaskId]) -> dict[TaskId, set[bytes]]:
+    """Returns the numbers under which a task has started or ended, each with the checksums of the arguments that
+    this task may have had. The set is empty if they are not known any more."""
+    ledger, firsts = node.ledger, node.ledger.firsts
+    used: dict[TaskId, set[bytes]] = {}
+    for part, outcome in by_outcome(ledger, ids_of(numbers)):
+        for number in part if outcome is not Outcome.NEW else ():
+            first = firsts.bound.get(number) or firsts.of_executed(number)
+            used[number] = {first[:ARGUMENTS_BYTES]} if first else set()
+    # Under a number that was ever bound, no task has run without a fingerprint.
+    unbound = ids_of(number for number in used if not used[number] and not firsts.has_any(ids_of([number])))
+    if unbound.runs:
+        until_ms = firsts.unknown_until_ms if ledger.version >= FIRSTS_SINCE else TIME_MS_MAX
+        used |= await node.with_log(partial(unbound_arguments, united(unbound), until_ms))
+    return used
 
 
 def _compare(

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from typing import cast
 
 from oncekeeper.dedup.ids import Ids, TaskId
+from oncekeeper.log.fingerprints import has_own_number
 from oncekeeper.log.port import Appended, Costs, Fetched, Located, ReturnMark, TaskLog, Unsent
 from oncekeeper.message.envelope import SMALL_BODY_BYTES, TaskBatch
 
@@ -69,12 +70,24 @@ class LogDefaults:
     def stored_under(self, ids: Ids) -> Iterator[TaskBatch]:
         return iter(())
 
+    def unbound_tasks(self, numbers: Ids, unknown_until_ms: int) -> Iterator[TaskBatch]:
+        """Other producers reach such a log only through a node."""
+        log = cast(TaskLog, self)
+        if log.costs.has_index:
+            found = log.stored_under(numbers)
+        else:
+            found = (each.batch for number in numbers for each in log.find(number))
+        return (batch for batch in found if has_own_number(batch))
+
     def find_passed(self, ids: Sequence[TaskId]) -> dict[TaskId, TaskBatch]:
         log = cast(TaskLog, self)
         return {task_id: found[-1].batch for task_id in ids if (found := log.find(task_id))}
 
     def earlier_submits(self, read: Sequence[Fetched], read_s: float) -> dict[TaskId, TaskBatch]:
         return {}
+
+    def has_scattered_keys(self, queue: str) -> bool:
+        return False
 
     def find_cost(self) -> int:
         log = cast(TaskLog, self)

@@ -13,11 +13,13 @@ import msgspec
 
 from oncekeeper.dedup.first_submits import ARGUMENTS_BYTES
 from oncekeeper.message.decoding_errors import UNDECODABLE
-from oncekeeper.message.envelope import Header, TaskBatch
+from oncekeeper.message.envelope import SUBMITTED_BY_CHARS_MAX, Header, TaskBatch
 from oncekeeper.message.flows import after_texts
 
 SORTED_BYTES_MAX = 64 << 10
 """Larger bodies are compared as they are written, because a node decodes them on its event loop."""
+GIVEN_ID = "\tid=given"
+"""Stands at the end of ``submitted_by``, where every release keeps it. It is a stored format."""
 
 _decode = msgspec.json.Decoder(float_hook=Decimal).decode
 _encode = msgspec.json.Encoder(order="sorted", decimal_format="number").encode
@@ -27,7 +29,21 @@ _crc = google_crc32c.extend
 def has_own_number(header: Header) -> bool:
     """Whether a number in ``id`` was certainly given out for this task. Oncekeeper's clients and nodes sign what
     they store, and other producers may have invented the number."""
-    return bool(header.submitted_ms and header.submitted_by)
+    return bool(header.submitted_ms and header.submitted_by) and not has_given_id(header)
+
+
+def has_given_id(header: Header) -> bool:
+    """Whether a node has stored the task under a number that another program's request has named."""
+    return header.submitted_by.endswith(GIVEN_ID)
+
+
+def with_given_id(submitted_by: str) -> str:
+    return submitted_by[: SUBMITTED_BY_CHARS_MAX - len(GIVEN_ID)] + GIVEN_ID
+
+
+def may_be_anywhere(batch: TaskBatch) -> bool:
+    """Whether tasks have keys, and something else may have chosen their partition."""
+    return bool(batch.keys) and (bool(batch.per) or not has_own_number(batch))
 
 
 def fingerprints_of(header: Header, bodies: tuple[bytes, ...]) -> list[bytes]:
@@ -40,6 +56,11 @@ def fingerprints_of(header: Header, bodies: tuple[bytes, ...]) -> list[bytes]:
 
 def fingerprint_of(task: TaskBatch) -> bytes:
     return fingerprints_of(task, task.bodies[:1])[0]
+
+
+def arguments_of(header: Header, body: bytes) -> bytes:
+    """Returns the checksum of handler and arguments, with which the task's fingerprint begins."""
+    return fingerprints_of(header, (body,))[0][:ARGUMENTS_BYTES]
 
 
 def _sorted(body: bytes) -> bytes:

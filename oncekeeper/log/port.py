@@ -32,6 +32,9 @@ thousands of them at once, it would not answer the other nodes for too long."""
 LOADED_AT_ONCE = 16
 """How many parked tasks or results a node fetches by their ids at a time. Each of them may be large."""
 
+MARKS_SINCE = 8
+"""From this version of the ledger on, all nodes and workers look for marks and notes in every log."""
+
 RESULTS_KEPT_MS = 35 * 24 * 3600 * 1000
 """How long a log keeps the results of tasks, at least. The ledger remembers keyed tasks equally long."""
 
@@ -271,6 +274,12 @@ class TaskLog(Protocol):
         as well."""
         ...
 
+    def unbound_tasks(self, numbers: Ids, unknown_until_ms: int) -> Iterator[TaskBatch]:
+        """Yields the batches in the partitions that have one of these numbers, and may have run without
+        fingerprints (dedup/first_submits.py): those that Oncekeeper has numbered, and those that other producers
+        have written to the log up to this time. A search may take seconds, and then give up."""
+        ...
+
     def find_passed(self, ids: Sequence[TaskId]) -> dict[TaskId, TaskBatch]:
         """Returns the messages of tasks that have ended. A search may take seconds, and then give up."""
         ...
@@ -278,6 +287,11 @@ class TaskLog(Protocol):
     def earlier_submits(self, read: Sequence[Fetched], read_s: float) -> dict[TaskId, TaskBatch]:
         """Takes tasks of one partition, and returns the first submits of those keys that stand earlier in another
         partition, above its committed position. ``read_s``: when they were read, by ``time.monotonic``."""
+        ...
+
+    def has_scattered_keys(self, queue: str) -> bool:
+        """Whether the log finds tasks of this queue above the committed positions for which ``may_be_anywhere``
+        (fingerprints.py) holds. It may give up, and go on from there at the next call."""
         ...
 
     def find_cost(self) -> int:

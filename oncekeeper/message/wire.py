@@ -60,6 +60,7 @@ MESSAGE_VERSION = 5
 """The newest version that this release reads."""
 _AFTER_VERSION = 2
 _FLOW_VERSION = 4
+_REFUSED = b'{"refused":'
 _PER_FOLLOWS = "\tper="
 _PRIORITY_FOLLOWS = "\tpriority="
 _STATE_FOLLOWS = "\ttracestate="
@@ -252,6 +253,19 @@ def encode_task(batch: TaskBatch) -> bytes:
 def decode_task(raw: bytes) -> TaskBatch:
     """The inverse of encode_task. Raises InvalidTask if ``raw`` is not a message, or has no id."""
     return batch_of([validate_message(raw)])
+
+
+def encode_refused(batch: TaskBatch) -> bytes:
+    """Returns the message of a task that must never run. It is wrapped, so that ``decode_task`` refuses it."""
+    return _REFUSED + encode_task(batch) + b"}"
+
+
+def decode_refused(raw: bytes) -> TaskBatch | None:
+    """The inverse of encode_refused. Returns None for any other text."""
+    try:
+        return decode_task(raw[len(_REFUSED) : -1]) if raw.startswith(_REFUSED) else None
+    except InvalidTask:
+        return None
 
 
 def encode_header(batch: TaskBatch) -> bytes:

@@ -98,7 +98,7 @@ def claim(state: LedgerState, command: Claim) -> Answered:
             return Answered(tuple(spans))
         check_number("start_within_ms", command.start_within_ms, 0, START_WITHIN_MS_MAX)
     if command.revision == ANY_REVISION and state.version >= FIRSTS_SINCE:
-        state.firsts.unknown_until = state.index  # a recovery claims tasks without their fingerprints
+        state.firsts.note_unknown(state.index, state.wall_ms)  # a recovery names no fingerprints
     if command.scopes and state.version >= 2:
         _claim_limited(state, command, spans)
     else:

@@ -174,7 +174,7 @@ def raise_version(state: LedgerState, command: RaiseVersion) -> Done:
         raise NewerLedger(command.version, state.speaks)
     state.version = command.version
     if command.version == FIRSTS_SINCE:
-        state.firsts.unknown_until = state.index
+        state.firsts.note_unknown(state.index, state.wall_ms)
     changed = NEW_SETTINGS.get(command.version)
     if changed:
         state.set_settings(msgspec.structs.replace(state.settings, **changed))

@@ -10,13 +10,15 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from oncekeeper.dedup.first_submits import FIRSTS_SINCE
 from oncekeeper.dedup.ids import id_text, ids_of, keyed_id, parse_id
 from oncekeeper.log.children import children_of
+from oncekeeper.log.fingerprints import fingerprint_of, has_own_number
 from oncekeeper.log.port import ParkedTask, UnknownAppend, Unsent
 from oncekeeper.message.wire import WireMessage
 from oncekeeper.node.http.requests import BODY_BYTES_MAX, PLAIN_BYTES_MAX
 from oncekeeper.node.http.submit import TASKS_MAX
-from oncekeeper.raft.ledger.commands import Cancel, Result
+from oncekeeper.raft.ledger.commands import Cancel, Claim, RaiseVersion, Result, Settle, Settlement
 from tests.support.http_node import Caller, FakeNode, handler, one
 
 TASK = {"handler": "shop.charge", "body": {"order_id": 1}}
@@ -96,6 +98,44 @@ async def test_an_id_takes_the_same_task_again_and_no_other(
             assert "secret" not in answer.body["error"]
     answer = await call.post("/v1/tasks", first | {"body": {"n": 1, "card": "secret"}})
     assert answer.body == {"ids": [task_id], "duplicates": 1}
+
+
+@pytest.mark.parametrize("has_fingerprint", [True, False])
+async def test_an_id_whose_task_has_left_the_log_is_a_duplicate_only_if_the_ledger_proves_it(
+    node: FakeNode, call: Caller, has_fingerprint: bool
+) -> None:
+    await call.post("/v1/ids", {"count": 1})
+    first = TASK | {"id": "1"}
+    await call.post("/v1/tasks", first)
+    session = node.join()
+    while node.ledger.version < FIRSTS_SINCE:
+        node.apply(RaiseVersion(node.ledger.version + 1, tuple(node.ledger.sessions)))
+    fingerprints = (fingerprint_of(node.log.find(1)[0].batch),) if has_fingerprint else ()
+    (answer,) = node.apply(Claim(session, one(1), fingerprints=fingerprints))
+    node.apply(Settle(session, (Settlement(answer.spans[0].fence, one(1), Result.DONE),)))
+    node.log.commit(node.log.ends())
+    assert node.log.retain(0, 2**60) == 1
+    again, other = [await call.post("/v1/tasks", each) for each in (first, first | {"body": {}})]
+    assert (other.status, other.body["field"], node.log.find(1)) == (409, "id", [])
+    if has_fingerprint:
+        assert again.body == {"ids": ["1"], "duplicates": 1}
+    else:
+        assert (again.status, "may be a repeat" in again.body["error"]) == (409, True)
+
+
+@pytest.mark.parametrize(("fields", "is_given"), [
+    ({}, False),
+    ({"id": "1"}, True),
+    ({"id": "1", "submitted": "2030-01-01T00:00:00Z"}, True),
+    ({"id": "1", "submitted_by": "x" * 1000, "priority": 3}, True),
+    ({"id": "1", "submitted": "2030-01-01T00:00:00Z", "submitted_by": "web1:17 shop"}, False),
+])  # fmt: skip
+async def test_the_log_tells_whether_another_program_has_named_a_number(
+    node: FakeNode, call: Caller, fields: dict[str, Any], is_given: bool
+) -> None:
+    await call.post("/v1/ids", {"count": 1})
+    (text,) = (await call.post("/v1/tasks", TASK | fields)).body["ids"]
+    assert has_own_number(node.log.find(int(text))[0].batch) is not is_given
 
 
 async def test_two_different_tasks_of_a_request_cannot_share_an_id(node: FakeNode, call: Caller) -> None:

@@ -15,6 +15,7 @@ from confluent_kafka.admin import OffsetSpec  # type: ignore[attr-defined]
 
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.local_kafka.broker import Kafka
+from oncekeeper.cli.output import CliError
 from oncekeeper.dedup.ids import TaskId, id_text, keyed_id
 from oncekeeper.log.kafka.records import id_from_place
 from oncekeeper.node.coordinator.dead_letters import id_of_entry
@@ -34,9 +35,12 @@ def test_messages_of_other_clients_run_once_with_an_id_with_a_key_or_without(clu
     without = [task_id for partition in range(PARTITIONS) for task_id in cluster.produce(partition, 20)]
     with_key = keyed_id("default", "order-1")
     with_id = [int(cluster.api().post("/v1/ids", {"count": 1})["start"])]
+    with_id += cluster.client.send("real.once", [b'{"name": "same-id"}'])
+    cluster.acknowledged(with_id[1:], "once")
+    cluster.check()
     again = [
         {"handler": "real.once", "body": {"name": "same"}, "key": "order-1"},
-        {"handler": "real.once", "body": {"name": "same-id"}, "id": id_text(with_id[0])},
+        *({"handler": "real.once", "body": {"name": "same-id"}, "id": id_text(each)} for each in with_id),
     ]
     for partition in range(PARTITIONS):
         produce(cluster.direct, cluster.topic, [json.dumps(each).encode() for each in again], partition)
@@ -44,6 +48,10 @@ def test_messages_of_other_clients_run_once_with_an_id_with_a_key_or_without(clu
     cluster.acknowledged(ids, "once")
     cluster.check()
     assert cluster.effects_of(ids) == [1] * len(ids)
+    repeat = cluster.api().post("/v1/tasks", again[-1])
+    assert (repeat["duplicates"], cluster.status()["tasks"]["dead"]) == (1, 0)
+    with pytest.raises(CliError, match="other arguments has this id"):
+        cluster.api().post("/v1/tasks", again[-1] | {"body": {"name": "invented"}})
     cluster.kill(*cluster.nodes)
     cluster.up()
     cluster.check()

@@ -6,12 +6,17 @@ import json
 import time
 
 import pytest
+from msgspec.structs import replace
 
 from oncekeeper.chaos.harness.waiting import eventually
-from oncekeeper.dedup.ids import id_text, keyed_id
-from tests.support.kafka_broker import produce
+from oncekeeper.dedup.ids import Ids, id_text, keyed_id
+from oncekeeper.dedup.value_rules import ValueRule
+from oncekeeper.log.kafka import number_search
+from oncekeeper.log.partitioning import partition_of_key
+from tests.support.kafka_broker import produce, stored
 from tests.support.kafka_delayed import opened
-from tests.support.real_kafka import working
+from tests.support.log_suite import keyed
+from tests.support.real_kafka import PARTITIONS, working
 from tests.support.recorder import lines
 
 ACCOUNTS = "tests.support.accounts_app:app"
@@ -19,8 +24,8 @@ ACCOUNTS = "tests.support.accounts_app:app"
 
 def send(kafka, topic, partition, *messages):
     """Returns when the clock has passed the timestamps of the records."""
-    stored = produce(kafka.bootstrap(), topic, [json.dumps(each).encode() for each in messages], partition)
-    eventually("a later timestamp", lambda: time.time() * 1000 > stored[-1].timestamp()[1] + 1)
+    records = produce(kafka.bootstrap(), topic, [json.dumps(each).encode() for each in messages], partition)
+    eventually("a later timestamp", lambda: time.time() * 1000 > records[-1].timestamp()[1] + 1)
 
 
 def test_only_the_partition_with_the_later_submit_gives_way(kafka, prefix, tmp_path):
@@ -39,6 +44,59 @@ def test_only_the_partition_with_the_later_submit_gives_way(kafka, prefix, tmp_p
         assert [earlier(0), earlier(2)] == [{"a": 1}, {}]
         send(kafka, topic, 2, task("b", 5), task("a", 6))
         assert [earlier(0), earlier(2)] == [{"a": 1}, {"b": 3}]
+
+
+def test_a_number_is_compared_only_with_records_that_may_have_run_without_a_fingerprint(
+    kafka, prefix, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(number_search, "FIRST_WINDOW", 1)
+    topic = f"{prefix}.q.default"
+
+    def task(number, n, **fields):
+        return {"handler": "pay", "id": str(number), "body": {"n": n}, **fields}
+
+    signed = {"submitted": "2026-01-01T00:00:00Z", "submitted_by": "web1:17 shop"}
+    with opened(f"kafka://{kafka.bootstrap()}/{prefix}", tmp_path / "delays.db", 3) as log:
+        send(kafka, topic, 0, task(1, 1, **signed), task(2, 2))
+        upgraded_ms = int(time.time() * 1000) - 1
+        send(kafka, topic, 0, *(task(number % 4 + 1, 0) for number in range(30)))
+        send(kafka, topic, 1, task(3, 3, **signed), task(9, 9, **signed))
+        found = log.unbound_tasks(Ids(((1, 4),)), upgraded_ms)
+        assert {(*each.ids, json.loads(each.bodies[0])["n"]) for each in found} == {(1, 1), (2, 2), (3, 3)}
+
+
+def test_only_keys_that_may_stand_in_any_partition_count_as_scattered(kafka, prefix, tmp_path):
+    topic = f"{prefix}.q.default"
+    ours = replace(keyed("a", "b"), submitted_ms=5, submitted_by="shop")
+    with opened(f"kafka://{kafka.bootstrap()}/{prefix}", tmp_path / "delays.db", 3) as log:
+        log.append([ours])
+        send(kafka, topic, 0, {"handler": "pay", "body": {"key": 0}})
+        assert not log.has_scattered_keys("default")
+        send(kafka, topic, 0, {"handler": "pay", "key": "a", "body": {}})
+        assert (log.has_scattered_keys("default"), log.has_scattered_keys("mail")) == (True, False)
+        log.commit(log.ends())
+        assert not log.has_scattered_keys("default")
+        with_rule = replace(ours, per=ValueRule("account", ordered="account").text)
+        log.append([replace(with_rule, bodies=(b'{"account":1}',) * 2)])
+        assert log.has_scattered_keys("default")
+
+
+@pytest.mark.nightly
+def test_a_key_from_python_does_not_pass_an_unread_submit_of_another_producer(kafka, tmp_path):
+    with working(tmp_path, kafka.bootstrap(), nodes=1) as cluster:
+        cluster.kill(*cluster.nodes)
+        keys = [f"k{number}" for number in range(12)]
+        for key in keys:
+            elsewhere = (partition_of_key(keyed_id("default", key), PARTITIONS) + 1) % PARTITIONS
+            first = {"handler": "real.once", "key": key, "body": {"name": "first"}}
+            send(kafka, cluster.topic, elsewhere, first)
+            cluster.client.submit("real.once", {"name": "later"}, key=key, queue="default")
+        cluster.up()
+        eventually("all are reported", lambda: cluster.status()["tasks"]["dead"] == len(keys))
+        letters = [
+            json.loads(each.value())["refused"] for each in stored(cluster.direct, f"{cluster.prefix}.dead")
+        ]
+        assert {each["key"]: each["body"]["name"] for each in letters} == dict.fromkeys(keys, "later")
 
 
 @pytest.mark.nightly
@@ -75,6 +133,8 @@ def test_later_submits_and_invented_ids_never_run_and_attention_shows_them(kafka
         assert sum(id_text(keyed_id("default", "k1")) in row["error"] for row in rows) == 2
         (letter,) = (row for row in rows if "belongs to another task" in row["error"])
         of_key = next(row for row in rows if "has its key" in row["error"])
+        shown = cluster.cli("task", "show", of_key["id"])
+        assert (shown["key"][0], shown["handler"], "number" in shown["body"]) == ("k", "accounts.book", True)
         assert "cannot be retried" in json.dumps(cluster.cli("why", of_key["id"]))
         assert "task retry" in json.dumps(cluster.cli("why", letter["id"]))
         cluster.cli("task", "retry", letter["id"])

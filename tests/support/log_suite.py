@@ -15,6 +15,7 @@ import pytest
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of, keyed_id
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.log.children import child_of, children_of, links_of, list_id
+from oncekeeper.log.fingerprints import with_given_id
 from oncekeeper.log.generation import Generation, Progress
 from oncekeeper.log.group_commit import store_together
 from oncekeeper.log.locating import parked_messages
@@ -581,3 +582,14 @@ def test_histories_outlast_results_and_are_listed_until_they_are_dropped(log: Ta
         True,
         False,
     ]
+
+
+def test_a_number_is_compared_only_with_the_task_that_oncekeeper_gave_it_to(log: TaskLog) -> None:
+    def signed(batch: TaskBatch, by: str = "shop") -> TaskBatch:
+        return msgspec.structs.replace(batch, submitted_ms=5, submitted_by=by)
+
+    log.append([signed(run(1, 3))])
+    log.append([signed(run(2, 4, b'{"other": 1}'), with_given_id("curl"))])
+    found = log.unbound_tasks(Ids(((2, 3),)), 0)
+    tasks = {task for batch in found for task in zip(batch.ids, batch.bodies, strict=True)}
+    assert tasks - {(1, b'{"n": 1}')} == {(2, b'{"n": 2}'), (3, b'{"n": 3}')}

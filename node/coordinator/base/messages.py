@@ -258,6 +258,12 @@ class LookedUp(msgspec.Struct, frozen=True):
     """With ``is_wide``: the same for tasks that another partition had first."""
 
 
+class ArgumentsFound(msgspec.Struct, frozen=True):
+    """The answer to FindArguments: what ``unbound_arguments`` (oncekeeper/log/unbound_numbers.py) returns."""
+
+    checksums: Mapping[TaskId, set[bytes]]
+
+
 class DelaysChanged(msgspec.Struct, frozen=True):
     """Delayed tasks of these partitions were rescheduled, so what is known of them may be wrong."""
 
@@ -290,7 +296,7 @@ Event = (
     | WasParked | Confirmed | Deferred | DelayedMoved | DueLoaded | DueFetched | DueEnqueued | LookedUp
     | DelaysChanged | TasksCancelled | TasksEnded | TaskStopped | OthersAsked | Forwarded | Tick | Drain
     | EconomyChanged | WorkerReached | OthersUse | Unfollowed | PermitsFreed | LinesLoaded | FlowsWalked
-    | WorkersReady | StraysSearched | Offered | Borrowed
+    | WorkersReady | StraysSearched | Offered | Borrowed | ArgumentsFound
 )  # fmt: skip
 
 
@@ -394,6 +400,13 @@ class LookUp(msgspec.Struct, frozen=True):
     """With ``by_id``: look in the other partitions, too."""
 
 
+class FindArguments(msgspec.Struct, frozen=True):
+    """Search the log for the tasks to which these numbers belong (node/coordinator/waiting/later_submits.py)."""
+
+    numbers: Ids
+    unknown_until_ms: int
+
+
 class WalkFlows(msgspec.Struct, frozen=True):
     """Let ``FlowWalks`` go on with these flows."""
 
@@ -440,7 +453,7 @@ StoreRead = LoadDue | FetchDue | LookUp | LoadLines
 Effect = (
     Read | Propose | Dispatch | Park | Confirm | Remember | CheckUnsure | Release | WalkFlows
     | Defer | MoveDelayed | LoadDue | FetchDue | EnqueueDue | LookUp | AskOthers | Forward | TellLoad
-    | LoadLines | StartWorker | StraySearch | TellOffers | Borrow
+    | LoadLines | StartWorker | StraySearch | TellOffers | Borrow | FindArguments
 )  # fmt: skip
 
 

@@ -1,13 +1,15 @@
-"""Keeps a later submit of an id from running in place of the first, if the log stores every submit (pure).
+"""Keeps a later submit of an id from running in place of the first (pure).
 
-Until a task is first claimed, the log tells which of its records is the first (second_copies.py). From then
-on the ledger does, because each claim names a fingerprint (dedup/first_submits.py). A later submit that differs
-only in its options is skipped, as a log with an index would leave it out. One with another handler or other
-arguments becomes a dead letter, where such a log would raise KeyConflict.
+Some logs store every submit of a key. Until a task is first claimed, the log tells which of its records is the
+first (second_copies.py). From then on the ledger does, because each claim names a fingerprint
+(dedup/first_submits.py). A later submit that differs only in its options is skipped, as a log with an index would
+leave it out. One with another handler or other arguments becomes a dead letter, where such a log would raise
+KeyConflict.
 
-Another producer may also have invented the number in ``id``. Then two unrelated tasks have one id, and the one that
-comes second becomes a dead letter. Tasks that Oncekeeper has numbered itself get no fingerprint, so that a large
-batch costs nothing more.
+In each log, another producer may have invented the number in ``id``. Then two unrelated tasks have one id, and the
+one that comes second becomes a dead letter. Tasks that Oncekeeper has numbered itself get no fingerprint, so that a
+large batch costs nothing more. If another producer names such a number, the node searches the log for the first
+task, and compares the two.
 """
 
 from __future__ import annotations
@@ -15,15 +17,16 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from enum import Enum, auto
 
-from attrs import define
+from attrs import define, field
 
 from oncekeeper.dedup.first_submits import FIRSTS_SINCE, RECENT_MS, Likeness, compared
-from oncekeeper.dedup.ids import TaskId
+from oncekeeper.dedup.ids import TaskId, ids_of, united
 from oncekeeper.dedup.runmap import in_spans
-from oncekeeper.log.fingerprints import fingerprints_of, has_own_number
-from oncekeeper.node.coordinator.base.messages import LedgerReads
+from oncekeeper.log.fingerprints import arguments_of, fingerprints_of, has_given_id, has_own_number
+from oncekeeper.message.envelope import Header
+from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.pasts import divided
-from oncekeeper.node.coordinator.base.slices import JoinedSlice, TaskSlice, is_keyed
+from oncekeeper.node.coordinator.base.slices import JoinedSlice, SliceState, TaskSlice, is_keyed
 from oncekeeper.raft.ledger.commands import Outcome
 
 
@@ -31,6 +34,10 @@ class Fate(Enum):
     GOES_ON = auto()
     SKIPPED = auto()
     REFUSED = auto()
+    TO_COMPARE = auto()
+    """Only the log can tell whether it repeats the first task with its number."""
+    INCOMPARABLE = auto()
+    """Nobody can tell that any more."""
 
 
 def fate_of(piece: TaskSlice, task_id: TaskId, likeness: Likeness) -> Fate:
@@ -44,17 +51,34 @@ def fate_of(piece: TaskSlice, task_id: TaskId, likeness: Likeness) -> Fate:
 
 @define(eq=False, slots=False)
 class LaterSubmits:
-    _ledger: LedgerReads
+    _ledger: m.LedgerReads
 
     are_stored = False
-    """Whether the log stores every submit of an id."""
+    """Whether the log stores every submit of an id. Other producers may then write to it themselves."""
+    tasks = 0
+    """How many tasks wait for a search."""
+    _to_search: list[TaskSlice] = field(factory=list, init=False)
+    _searched: list[TaskSlice] = field(factory=list, init=False)
 
     def is_compared(self, piece: TaskSlice) -> bool:
         """Entries that cannot be decoded have no handler, and each has an id of its own."""
-        return self.are_stored and self._ledger.version >= FIRSTS_SINCE and bool(piece.batch.handler)
+        may_differ = self.are_stored or not is_keyed(piece)
+        return may_differ and self._ledger.version >= FIRSTS_SINCE and bool(piece.batch.handler)
+
+    def may_have_any(self, piece: TaskSlice) -> bool:
+        """Whether some of the tasks may be later submits."""
+        return self.is_compared(piece) and self.needs_fingerprints(piece)
 
     def needs_fingerprints(self, piece: TaskSlice) -> bool:
-        return is_keyed(piece) or not _has_own_numbers(piece) or self._ledger.firsts.has_any(piece.ids)
+        if is_keyed(piece) or self._ledger.firsts.has_any(piece.ids):
+            return True
+        if isinstance(piece, JoinedSlice):
+            return any(self._is_foreign(member.batch) for member in piece.members)
+        return self._is_foreign(piece.batch)
+
+    def _is_foreign(self, header: Header) -> bool:
+        """Whether another producer has named the number."""
+        return not has_own_number(header) if self.are_stored else has_given_id(header)
 
     def fingerprints(self, pieces: Sequence[TaskSlice]) -> tuple[bytes, ...] | None:
         """Returns the field ``fingerprints`` of a Claim or an Admit."""
@@ -65,11 +89,9 @@ class LaterSubmits:
         return tuple([each for piece in pieces for each in fingerprints_of(piece.batch, piece.bodies)])
 
     def fates(self, piece: TaskSlice, outcome: Outcome, wall_ms: int) -> Iterable[tuple[TaskSlice, Fate]]:
-        """Divides a piece for which the ledger has answered ``outcome``."""
-        if not self.is_compared(piece):
-            return ((piece, Fate.GOES_ON),)
+        """Divides a piece for which ``may_have_any`` holds, and for which the ledger has answered ``outcome``."""
         is_new = outcome in (Outcome.NEW, Outcome.UNALLOCATED)
-        if not (self._ledger.firsts.has_any(piece.ids) if is_new else self.needs_fingerprints(piece)):
+        if is_new and not self._ledger.firsts.has_any(piece.ids):
             return ((piece, Fate.GOES_ON),)
         return divided(piece, in_spans(self._each_fate(piece, outcome, wall_ms)))
 
@@ -85,28 +107,61 @@ class LaterSubmits:
                 yield Fate.GOES_ON
             elif likeness is not Likeness.UNKNOWN:
                 yield fate_of(piece.part(at, 1), task_id, likeness)
-            elif isinstance(task_id, int) and self._is_of_another(piece.part(at, 1), task_id, wall_ms):
-                yield Fate.REFUSED
+            elif isinstance(task_id, int):
+                yield self._without_fingerprint(piece.part(at, 1), task_id, wall_ms)
             else:
                 yield Fate.GOES_ON
 
-    def _is_of_another(self, task: TaskSlice, number: int, wall_ms: int) -> bool:
-        """Whether a number without a fingerprint may belong to another task than this one."""
+    def _without_fingerprint(self, task: TaskSlice, number: int, wall_ms: int) -> Fate:
+        """Returns the fate of a task for whose number the ledger has no fingerprint."""
         standing, firsts = self._ledger.describe(number), self._ledger.firsts
         age_ms = wall_ms - task.ready_ms
+        is_foreign = self._is_foreign(task.batch)
         if firsts.numbers.get(number):
             # A record as old as the forgotten fingerprint is read again, because the group was rewound.
-            return standing.state == "executed" and age_ms < RECENT_MS
-        if has_own_number(task.batch):
-            return False
+            if standing.state != "executed" or age_ms >= RECENT_MS:
+                return Fate.GOES_ON
+            return Fate.INCOMPARABLE if is_foreign else Fate.REFUSED
+        if not is_foreign:
+            return Fate.GOES_ON
         if standing.state == "cancelled" and not standing.fence:
             has_waited = task.is_delayed or bool(task.batch.after)
-            return not has_waited and age_ms < self._ledger.now_ms - standing.since_ms
-        # A claim or a merge of this task would have left its fingerprint.
-        return standing.state in ("executed", "merged") or standing.fence > firsts.unknown_until
+            is_later = not has_waited and age_ms < self._ledger.now_ms - standing.since_ms
+        elif standing.state in ("executed", "merged"):
+            # A claim or a merge of this task would have left its fingerprint, unless the task is too old for that.
+            is_later = not 0 < task.ready_ms <= firsts.unknown_until_ms
+        else:
+            is_later = standing.fence > firsts.unknown_until
+        return Fate.TO_COMPARE if is_later else Fate.GOES_ON
+
+    # --- searching the log for the first task with a number -----------------------------------------------------
+
+    def compare(self, piece: TaskSlice) -> None:
+        piece.enter(SliceState.SORTING)
+        piece.enter(SliceState.STORING)
+        self._to_search.append(piece)
+        self.tasks += piece.count
+
+    def pieces(self) -> list[TaskSlice]:
+        return self._searched + self._to_search
+
+    def searches(self) -> list[m.FindArguments]:
+        """A search may read much of the log, so all tasks that have come since the last one share the next."""
+        if self._searched or not self._to_search:
+            return []
+        self._searched, self._to_search = self._to_search, []
+        numbers = united(ids_of(task_id for piece in self._searched for task_id in piece.ids))
+        return [m.FindArguments(numbers, self._ledger.firsts.unknown_until_ms)]
+
+    def compared(self, event: m.ArgumentsFound) -> list[tuple[TaskSlice, Fate]]:
+        searched, self._searched = self._searched, []
+        self.tasks -= sum(piece.count for piece in searched)
+        return [each for piece in searched for each in divided(piece, in_spans(_by_log(piece, event)))]
 
 
-def _has_own_numbers(piece: TaskSlice) -> bool:
-    if isinstance(piece, JoinedSlice):
-        return all(has_own_number(member.batch) for member in piece.members)
-    return has_own_number(piece.batch)
+def _by_log(piece: TaskSlice, event: m.ArgumentsFound) -> Iterator[Fate]:
+    for task_id, body in zip(piece.ids, piece.bodies, strict=True):
+        if (firsts := event.checksums.get(task_id)) is None:
+            yield Fate.INCOMPARABLE
+        else:
+            yield Fate.SKIPPED if arguments_of(piece.batch, body) in firsts else Fate.REFUSED

@@ -6,7 +6,7 @@ earlier copy of each task that has a key or a due time:
 
 1. among the tasks that it has read, and that the position may not pass yet;
 2. then in the store of delayed tasks. A task that the position has passed is there, or has ended;
-3. for a key that may stand in any partition, also in the others (``TaskLog.earlier_submits``).
+3. if keys may stand in any partition, also in the others (node/effects/key_probes.py).
 
 A long backlog stays in the log, and other streams overtake it (node/coordinator/backlog.py). So the owner notes the
 ids at the first read, which goes in the order of the log. It looks for earlier copies when a task gets room.
@@ -27,9 +27,9 @@ from attrs import define, field
 from oncekeeper.dedup.first_submits import Likeness, compared
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of
 from oncekeeper.dedup.runmap import in_spans
-from oncekeeper.log.fingerprints import fingerprints_of, has_own_number
+from oncekeeper.log.fingerprints import fingerprints_of, has_own_number, may_be_anywhere
 from oncekeeper.log.port import Fetched
-from oncekeeper.message.envelope import ENQUEUED, TaskBatch
+from oncekeeper.message.envelope import ENQUEUED
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.partitions import Partitions
 from oncekeeper.node.coordinator.base.pasts import divided
@@ -86,11 +86,6 @@ def may_have_copies(piece: TaskSlice) -> bool:
     """Whether a second copy could wait differently. Copies without a key are equal, so they differ only after one
     was rescheduled."""
     return bool(piece.batch.keys or piece.batch.due_ms) and piece.batch.then != ENQUEUED
-
-
-def _may_be_anywhere(batch: TaskBatch) -> bool:
-    """Whether something other than the key may have chosen the partition."""
-    return bool(batch.keys) and (bool(batch.per) or not has_own_number(batch))
 
 
 @define(eq=False, slots=False)
@@ -171,7 +166,7 @@ class SecondCopies:
             self.tasks += piece.count
             read.left -= piece.count
         asked = tuple(Fetched(number, each.offset, each.own_batch) for each in pieces)
-        is_wide = any(_may_be_anywhere(each.batch) for each in pieces)
+        is_wide = any(may_be_anywhere(each.batch) for each in pieces)
         return m.LookUp(ticket, asked, by_id=True, is_wide=is_wide)
 
     def looked_up(self, event: m.LookedUp) -> tuple[list[TaskSlice], list[TaskSlice]]:
@@ -226,11 +221,12 @@ class SecondCopies:
         fates = []
         for task_id, fingerprint in zip(piece.ids, fingerprints_of(piece.batch, piece.bodies), strict=True):
             likeness = compared(firsts.get(task_id), fingerprint)
-            if likeness is Likeness.UNKNOWN and not (is_keyed(piece) or has_own_number(piece.batch)):
-                likeness = (
-                    Likeness.OTHER_ARGUMENTS
-                )  # Oncekeeper has numbered the first copy, but not this one
-            fates.append(fate_of(piece, task_id, likeness) if self._is_untouched(task_id) else Fate.GOES_ON)
+            if not self._is_untouched(task_id):
+                fates.append(Fate.GOES_ON)
+            elif likeness is Likeness.UNKNOWN and not (is_keyed(piece) or has_own_number(piece.batch)):
+                fates.append(Fate.TO_COMPARE)  # Oncekeeper has numbered the first copy, but not this one
+            else:
+                fates.append(fate_of(piece, task_id, likeness))
         return divided(piece, in_spans(fates))
 
     def _is_untouched(self, task_id: TaskId) -> bool:

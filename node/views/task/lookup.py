@@ -12,10 +12,12 @@ from functools import partial
 from msgspec.structs import replace
 
 from oncekeeper.dedup.ids import TaskId, id_text, ids_of
+from oncekeeper.log.fingerprints import GIVEN_ID
 from oncekeeper.log.locating import Whereabouts, locate_one, parked_messages
 from oncekeeper.log.port import TaskLog
 from oncekeeper.message.flows import after_texts
 from oncekeeper.message.times import wall_ms
+from oncekeeper.message.wire import decode_refused
 from oncekeeper.node.api import ApiError, LedgerAndLog, NodeApi, faults_of, fresh
 from oncekeeper.node.history.model import EventKind
 from oncekeeper.node.telemetry.notes import recovery_in
@@ -129,6 +131,8 @@ async def basic_facts(
     if status.state is ShownState.UNKNOWN and batch is None and not history.events:
         return None
     copies = [*parked_messages(found.parked), *(entry.batch for entry in found.entries)]
+    refused = decode_refused(found.parked[0].message) if found.parked and batch is None else None
+    copies += [] if refused is None else [refused]
     due_in_ms = max(ledger_left_ms(ledger, standing.due_ms, now_ms), status.due_ms - now_ms)
     facts = Facts(
         id=task_id,
@@ -147,6 +151,7 @@ async def basic_facts(
         attempts=history.attempts,
         events=history.events,
         stale=is_stale,
+        refused=refused,
     )
     if batch is None:
         return facts
@@ -158,7 +163,7 @@ async def basic_facts(
         queue=batch.queue,
         key=batch.keys[0] if batch.keys else "",
         submitted_ms=batch.submitted_ms,
-        submitted_by=batch.submitted_by,
+        submitted_by=batch.submitted_by.removesuffix(GIVEN_ID),
         due_ms=status.due_ms or batch.due_ms,
         after=tuple(after_texts(batch.after)),
         before=before if status.state in PENDING else None,

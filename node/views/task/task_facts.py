@@ -67,6 +67,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     standing: TaskState  # in the ledger
     late_effect: LateEffect | None = None
     batch: TaskBatch | None = None  # the message, as a single task
+    refused: TaskBatch | None = None  # the submit for which this dead letter stands, if that must never run
     due_in_ms: int = 0  # if the state is "delayed"
     handler: str = ""
     queue: str = ""

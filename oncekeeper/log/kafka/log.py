@@ -39,6 +39,7 @@ from oncekeeper.log.kafka.delays import KafkaDelays
 from oncekeeper.log.kafka.generation import GenerationRecords
 from oncekeeper.log.kafka.kept_topic import KeptTopic
 from oncekeeper.log.kafka.names import KafkaAddress, Names, parse_url
+from oncekeeper.log.kafka.number_search import NumberSearch
 from oncekeeper.log.kafka.owned_results import RESULT, OwnedResults, is_wrapped
 from oncekeeper.log.kafka.parked import ParkedTopics
 from oncekeeper.log.kafka.pending_topic import PendingTopic
@@ -47,6 +48,7 @@ from oncekeeper.log.kafka.reader import Passed, Reader
 from oncekeeper.log.kafka.record_index import index_file
 from oncekeeper.log.kafka.records import items
 from oncekeeper.log.kafka.runs import RunTopic
+from oncekeeper.log.kafka.scattered_keys import ScatteredKeys
 from oncekeeper.log.kafka.sender import SEND_TIMEOUT_MS, Sender, nothing_sent
 from oncekeeper.log.kafka.settings import KafkaSettings
 from oncekeeper.log.kafka.sizes import (
@@ -62,6 +64,7 @@ from oncekeeper.log.kafka.topics import Topics, claim
 from oncekeeper.log.kafka.whole_writes import WholeWrites
 from oncekeeper.log.other_writers import OtherWriters
 from oncekeeper.log.port import (
+    MARKS_SINCE,
     Appended,
     Fetched,
     Gap,
@@ -77,8 +80,6 @@ from oncekeeper.log.run_port import RUN_KIND, HistoryRecord, PageWrite, SummaryC
 from oncekeeper.log.sealed_parking import lists_before
 from oncekeeper.message.envelope import SMALL_BODY_BYTES, TaskBatch
 
-MARKS_SINCE = 8
-"""From this version of the ledger on, all nodes look for marks and notes on Kafka."""
 _NO_LISTS_S = 10.0  # how often a process asks for the topic of results that it may not create
 
 Kept = TypeVar("Kept", bound=KeptTopic)
@@ -158,6 +159,8 @@ class KafkaLog(LogDefaults):
             self.address, self.names, self._settings, self._topics, self._sender, self.keep_lists, self.ring
         )
         self._partitions = QueuePartitions(self.names, self._topics, self._admin, self._reader)
+        self._numbers = NumberSearch(self.names, self._partitions, self._admin, self._reader, self.ring)
+        self._scattered = ScatteredKeys(self.names, self._partitions, self._admin, self._reader, self.ring)
         self._search = TaskSearch(
             self.address,
             self.names,
@@ -328,8 +331,14 @@ class KafkaLog(LogDefaults):
     def find(self, task_id: TaskId) -> list[Located]:
         return self._search.find(task_id)
 
+    def unbound_tasks(self, numbers: Ids, unknown_until_ms: int) -> Iterator[TaskBatch]:
+        return iter(self._numbers.unbound_tasks(numbers, unknown_until_ms))
+
     def find_passed(self, ids: Sequence[TaskId]) -> dict[TaskId, TaskBatch]:
         return self._search.find_passed(ids)
+
+    def has_scattered_keys(self, queue: str) -> bool:
+        return self._scattered.are_in(queue)
 
     def earlier_submits(self, read: Sequence[Fetched], read_s: float) -> dict[TaskId, TaskBatch]:
         return self._search.earlier_submits(read, read_s)

@@ -7,11 +7,11 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from oncekeeper.dedup.first_submits import RECENT_MS
+from oncekeeper.dedup.first_submits import FIRSTS_SINCE, RECENT_MS
 from oncekeeper.dedup.ids import Ids, ids_of, keyed_id
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.errors import InvalidTask
-from oncekeeper.log.fingerprints import fingerprint_of
+from oncekeeper.log.fingerprints import fingerprint_of, with_given_id
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.flows import with_flows
 from oncekeeper.message.wire import decode_task, encode_task
@@ -43,12 +43,13 @@ class Node(FakeNode):
 class AllSubmits(World):
     """As on Kafka: the log takes every record, in any partition."""
 
-    def __init__(self, failures=0, per="", seed=1):
+    def __init__(self, failures=0, per="", seed=1, version=NEWEST):
         super().__init__(seed, {"mail": replace(handler("mail", retries=9), per=per, retry_delay_ms=400)})
         self.failures = failures
         self.runs = []
-        while self.ledger.version < NEWEST:
+        while self.ledger.version < version:
             self.raise_version()
+        self.log._clock_ms = lambda: self.wall_ms + 1
         self.start("n1")
 
     def new_node(self, name, incarnation):
@@ -72,6 +73,11 @@ class AllSubmits(World):
     def signed(self):
         return {"submitted_ms": self.wall_ms, "submitted_by": "shop"}
 
+    @property
+    def unsigned(self):
+        """The fields of a task whose submitter has written its id."""
+        return {}
+
     def work(self, moments=2):
         for _ in range(moments):
             self.work_for_a_moment()
@@ -84,6 +90,20 @@ class AllSubmits(World):
         letters = [task for _, task in self.log.parked("dead", 0, 100)]
         assert self.ledger.counts().dead == len(letters), "attention shows those that the ledger counts"
         return letters
+
+
+class FirstSubmitsOnly(AllSubmits):
+    """As in tables, where other producers submit over HTTP."""
+
+    def new_node(self, name, incarnation):
+        return Node(self, name, incarnation)
+
+    @property
+    def unsigned(self):
+        return {"submitted_ms": self.wall_ms, "submitted_by": with_given_id("HTTP from 127.0.0.1")}
+
+
+on_each_log = pytest.mark.parametrize("log", [AllSubmits, FirstSubmitsOnly])
 
 
 @pytest.mark.parametrize("partition", [0, 1])
@@ -173,19 +193,23 @@ def test_all_attempts_of_a_key_are_alike_whatever_nodes_die(seed):
 
 @pytest.mark.parametrize("state", ["executed", "retrying", "cancelled", "delayed", "not submitted yet"])
 @pytest.mark.parametrize("is_signed", [True, False])
-def test_of_two_tasks_with_one_number_each_runs_or_is_a_dead_letter(state, is_signed):
-    world = AllSubmits(failures=2 * (state == "retrying"))
+@on_each_log
+def test_of_two_tasks_with_one_number_each_runs_or_is_a_dead_letter(log, state, is_signed):
+    world = log(failures=2 * (state == "retrying"))
     world.propose((AllocateIds(9),))
     delay = {"due_ms": world.wall_ms + 5_000} if state == "delayed" else {}
-    tasks = [(FIRST, (world.signed if is_signed else {}) | delay), (LATER, delay)]
+    tasks = [
+        (FIRST, (world.signed if is_signed else world.unsigned) | delay),
+        (LATER, world.unsigned | delay),
+    ]
     if state == "not submitted yet":
         tasks.reverse()
     if state == "cancelled":
+        world.numbered(7, FIRST, **world.signed)
         world.propose((Cancel(ids_of([7]), "ann"),))
         world.work()
         tasks.pop(0)
     for body, options in tasks:
-        world.log._clock_ms = lambda: world.wall_ms + 1
         world.numbered(7, body, **options)
         world.work()
     (letter,) = world.letters()
@@ -200,11 +224,58 @@ def test_of_two_tasks_with_one_number_each_runs_or_is_a_dead_letter(state, is_si
     assert world.runs[-1] == (letter.id, tasks[-1][0])
 
 
-def test_a_producer_may_send_a_task_again_under_a_number_that_it_was_given():
-    world = AllSubmits(failures=1)
+@on_each_log
+@pytest.mark.parametrize("state", ["unread", "retrying", "executed", "dead", "delayed", "waits in memory"])
+def test_a_plain_repeat_of_a_task_that_oncekeeper_has_numbered_is_a_duplicate(log, state):
+    world = log(failures={"retrying": 2, "dead": 10}.get(state, 0))
+    world.propose((AllocateIds(9),))
+    delay_ms = {"waits in memory": 1_500, "delayed": 5_000}.get(state)
+    delay = {"due_ms": world.wall_ms + delay_ms} if delay_ms else {}
+    world.numbered(7, FIRST, **world.signed, **delay)
+    world.work({"unread": 0, "dead": 70}.get(state, 2))
+    for partition in range(PARTITIONS):
+        world.put(partition, ids=ids_of([7]), bodies=(b'{"n": 1, "account": 1}',), **world.unsigned, **delay)
+    is_dead = state == "dead"
+    assert [letter.id for letter in world.letters()] == [7] * is_dead
+    assert world.effects[7] == (not is_dead)
+
+
+@on_each_log
+def test_a_task_that_cannot_be_compared_is_shown_and_no_retry_runs_it(log):
+    world = log()
+    world.propose((AllocateIds(9),))
+    world.numbered(7, FIRST, **world.signed)
+    world.letters()
+    assert world.log.retain(0, world.wall_ms + 1) == 1
+    world.numbered(7, FIRST, **world.unsigned)
+    (letter,) = world.letters()
+    assert "may be a repeat" in letter.reason
+    with pytest.raises(InvalidTask):
+        decode_task(letter.message)
+
+
+def test_a_number_that_ran_before_the_upgrade_may_be_read_again():
+    world = AllSubmits(version=FIRSTS_SINCE - 1)
+    world.propose((AllocateIds(9),))
+    world.numbered(7, FIRST)
+    world.read()
+    node = world.nodes["n1"]
+    node.answer_all()
+    node.work_one()
+    node.answer_all()
+    node.kill()  # before it has committed its position
+    world.pass_time(100)
+    world.raise_version()
+    world.start("n1")
+    assert (world.letters(), world.runs) == ([], [(7, FIRST)])
+
+
+@on_each_log
+def test_a_producer_may_send_a_task_again_under_a_number_that_it_was_given(log):
+    world = log(failures=1)
     world.propose((AllocateIds(9),))
     for _ in range(4):
-        world.numbered(7, FIRST)
+        world.numbered(7, FIRST, **world.unsigned)
         world.work(3)
     assert (world.letters(), world.effects) == ([], {7: 1})
 

@@ -1,6 +1,8 @@
 import asyncio
 from types import SimpleNamespace
 
+from oncekeeper.chaos.harness.waiting import eventually_async
+from oncekeeper.errors import LogUnusable
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.port import Fetched
 from oncekeeper.node.coordinator.base import messages as m
@@ -8,12 +10,55 @@ from oncekeeper.node.effects.delay_effects import DelayEffects
 from tests.support.log_suite import keyed
 
 
+class Keys:
+    """Looks up keys in a log in which another partition has had each key first."""
+
+    def __init__(self):
+        self.now_ms, self.probes, self.is_scattered = 0, 0, False
+        self.fed, memory = [], MemoryLog(3, lambda: 0)
+        log = SimpleNamespace(
+            group=object(), ask=lambda work, answer, _: answer(work(memory)), search_keys=self._search
+        )
+        clock = SimpleNamespace(monotonic_ms=lambda: self.now_ms)
+        crash = SimpleNamespace(reached=lambda *_: None)
+        self.effects = DelayEffects(
+            log, None, None, clock, crash, {}, self._feed, asyncio.ensure_future, None
+        )
+
+    def _feed(self, *events):
+        self.fed.append(events)
+
+    async def _search(self, work):
+        return work(self)
+
+    def has_scattered_keys(self, queue):
+        self.probes += 1
+        self.now_ms += 5
+        if self.is_scattered is None:
+            raise LogUnusable("a partition has no leader")
+        return self.is_scattered
+
+    def earlier_submits(self, read, read_s):
+        return {task_id: item.batch for item in read for task_id in item.batch.ids}
+
+    async def look_up(self, partitions=1):
+        self.fed.clear()
+        for number in range(partitions):
+            self.effects.read(m.LookUp(number, (Fetched(number, 0, keyed(f"k{number}")),), by_id=True))
+        await eventually_async("the answer comes", lambda: self.fed)
+        return self.fed
+
+
+async def test_a_key_is_looked_up_in_other_partitions_once_a_probe_has_found_scattered_keys():
+    keys, seen = Keys(), []
+    for is_scattered, pause_ms in ((None, 0), (False, 10), (False, 500), (True, 500), (False, 500)):
+        keys.is_scattered = is_scattered
+        keys.now_ms += pause_ms
+        ((event,),) = await keys.look_up()
+        seen.append((keys.probes, len(event.elsewhere)))
+    assert seen == [(1, 0), (1, 0), (2, 0), (3, 1), (3, 1)]
+
+
 async def test_the_look_ups_for_the_keys_of_one_round_are_fed_together_so_that_they_share_a_claim():
-    memory, fed = MemoryLog(3, lambda: 0), []
-    log = SimpleNamespace(group=object(), ask=lambda work, answer, _: answer(work(memory)))
-    crash = SimpleNamespace(reached=lambda *_: None)
-    effects = DelayEffects(log, None, None, None, crash, {}, lambda *events: fed.append(events), None, None)
-    for partition in range(3):
-        effects.read(m.LookUp(partition, (Fetched(partition, 0, keyed(f"k{partition}")),), by_id=True))
-    await asyncio.sleep(0)
+    fed = await Keys().look_up(3)
     assert [[event.ticket for event in events] for events in fed] == [[0, 1, 2]]
