@@ -86,7 +86,7 @@ class LeaderJobs:
         self._renewer = MemoryRenewer(ledger, log, requests.propose, self.leads, clock.wall_ms)
         self._runs = RunCleaner(ledger, log, parts.wake.wake, self.leads, clock.wall_ms)
         self.merges = MergeLister(ledger, log, requests.propose, self.leads, look_at_outbox, spawn)
-        self.versions = VersionRaiser(ledger, parts.roster, proposer, is_leader)
+        self.versions = VersionRaiser(ledger, parts.roster, proposer, is_leader, notes, log.group is not None)
         self.silent = SilentNodes(ledger, proposer, clock, is_leader)
         self.members = MemberKeeper(ledger, replica, config.node_id) if isinstance(replica, Replica) else None
         self.schedules = ScheduleFirer(

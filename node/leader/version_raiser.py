@@ -6,7 +6,8 @@ cluster has to wait for the newest rules.
 A node says with each heartbeat of its session which version its program speaks (raft/ledger/versions.py). The
 leader waits until all nodes of the cluster have a session and speak the next version. The ledger itself checks
 only the live sessions, but a node that is down may come back with an older program. A session outlives its node
-by its timeout. So the leader also waits until no session has changed for that long.
+by its timeout. So the leader also waits until no session has changed for that long. It may also wait for remote
+workers (node/views/cluster/old_workers.py).
 """
 
 from __future__ import annotations
@@ -17,8 +18,10 @@ from collections.abc import Callable, Collection
 
 from attrs import define, field
 
+from oncekeeper.log.port import MARKS_SINCE
 from oncekeeper.node.api import OutcomeUnknown, Unavailable
 from oncekeeper.node.effects.proposer import Proposer
+from oncekeeper.node.views.cluster.old_workers import hosts_of_old_workers
 from oncekeeper.raft.ledger.commands import Done, RaiseVersion
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.messages import VERSION
@@ -29,16 +32,21 @@ LOOK_MS = 500
 ASK_MS = 2_000
 LATE_MS = 500
 """How long after the death of its node a heartbeat may still be applied."""
+_NOTE = "old workers"
+_HOSTS_MAX = 5  # how many of them the note names
 
 
 @define(eq=False, slots=False)
 class VersionRaiser:
-    """``nodes``: the names of all nodes of the cluster. They may change."""
+    """``nodes``: the names of all nodes of the cluster. They may change. ``log_assigns``: whether the log
+    assigns its partitions."""
 
     _ledger: Ledger
     _nodes: Collection[str]
     _proposer: Proposer
     _is_leader: Callable[[], bool]
+    _notes: dict[str, str] = field(factory=dict)
+    _log_assigns: bool = False
 
     _waits_for: list[str] = field(factory=list, init=False)
     _able: dict[str, int] = field(factory=dict, init=False)
@@ -61,8 +69,12 @@ class VersionRaiser:
     async def run(self) -> None:
         while True:
             await asyncio.sleep(LOOK_MS / 1000)
-            if self._ledger.version < self._ledger.speaks and self._is_leader():
-                await self._raise_if_all_can()
+            await self.turn()
+
+    async def turn(self) -> None:
+        self._notes.pop(_NOTE, None)
+        if self._ledger.version < self._ledger.speaks and self._is_leader():
+            await self._raise_if_all_can()
 
     async def _raise_if_all_can(self) -> None:
         ledger = self._ledger
@@ -83,6 +95,12 @@ class VersionRaiser:
             self._able, self._able_since_ms = able, ledger.now_ms
         outlived_ms = max((ledger.sessions[number].timeout_ms for number in able.values()), default=0)
         if missing or ledger.now_ms - self._able_since_ms < outlived_ms + LATE_MS:
+            return
+        if wanted == MARKS_SINCE and self._log_assigns and (hosts := hosts_of_old_workers(ledger)):
+            self._notes[_NOTE] = (
+                f"the upgrade is not finished until the remote workers on {', '.join(hosts[:_HOSTS_MAX])} have "
+                "the new release: upgrade or stop them"
+            )
             return
         await self._raise(wanted, tuple(sorted(able.values())))
 

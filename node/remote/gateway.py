@@ -12,6 +12,7 @@ import msgspec
 from attrs import define
 
 from oncekeeper.dedup.ids import TaskId
+from oncekeeper.log.port import MARKS_SINCE
 from oncekeeper.node.api import Unavailable
 from oncekeeper.node.cluster.config import NodeConfig
 from oncekeeper.node.coordinator.base.messages import NodeLoad
@@ -20,6 +21,7 @@ from oncekeeper.node.remote import relay_messages as relay
 from oncekeeper.node.remote.admission import Unwelcome, enlisting, name_of, read_hello
 from oncekeeper.node.remote.lease_keeper import LeaseKeeper
 from oncekeeper.node.remote.relay_messages import FarClock
+from oncekeeper.node.views.cluster.old_workers import TOO_OLD, overlooks_marks
 from oncekeeper.raft.ledger.commands import Command, Effects, Joined, Keep, Leave, Rejected
 from oncekeeper.raft.ledger.leases import FEW_QUEUES_MAX, LEASES_SINCE, MANY_QUEUES_SINCE
 from oncekeeper.raft.ledger.ledger import Ledger
@@ -42,13 +44,15 @@ class _Worker(msgspec.Struct, eq=False):
     rooms: dict[str, int]
     clock: FarClock
     is_allowed: Callable[[], bool]
+    release: str
     can_withhold: bool = False
 
 
 @define(eq=False, slots=False)
 class Gateway:
     """``handlers`` returns those that the cluster has. ``is_ready``: whether this node's ledger can be trusted.
-    ``on_load`` gets what another node uses of the workers; None when its connection has ended."""
+    ``on_load`` gets what another node uses of the workers; None when its connection has ended.
+    ``log_assigns``: whether the log assigns its partitions."""
 
     _config: NodeConfig
     _ledger: Ledger
@@ -58,6 +62,7 @@ class Gateway:
     _handlers: Callable[[], Mapping[str, HandlerInfo]]
     _is_ready: Callable[[], bool]
     _on_load: Callable[[str, NodeLoad | None], None]
+    _log_assigns: bool
 
     def __attrs_post_init__(self) -> None:
         self._lease_ms = self._config.worker_lease_ms
@@ -112,7 +117,9 @@ class Gateway:
         if not (lease := await self._admit(hello, greeting.release, allowed)):
             channel.send(r.Lapsed())
             return
-        worker = _Worker(lease, name_of(hello), channel, hello.connection, hello.rooms, clock, is_allowed)
+        worker = _Worker(
+            lease, name_of(hello), channel, hello.connection, hello.rooms, clock, is_allowed, greeting.release
+        )
         worker.can_withhold = hello.can_withhold
         silent_s = SILENT_PINGS * self._attach(worker) / r.PINGS / 1000
         try:
@@ -133,6 +140,7 @@ class Gateway:
     async def _admit(self, hello: r.Enlistment, release: str, allowed: frozenset[str]) -> int:
         """Returns the worker's lease; 0 if the one that it had is gone. Raises Unwelcome or Unavailable."""
         self._check_ready(hello)
+        self._check_release(release)
         command = enlisting(hello, release, allowed, self._handlers(), self._lease_ms)
         if len(command.queues) > FEW_QUEUES_MAX:
             self._check_version(MANY_QUEUES_SINCE, f"workers with more than {FEW_QUEUES_MAX} queues")
@@ -158,6 +166,10 @@ class Gateway:
                 "no node takes tasks from the log: give the nodes an application, or the setting coordinate_only",
                 is_final=False,
             )
+
+    def _check_release(self, release: str) -> None:
+        if self._log_assigns and self._ledger.version >= MARKS_SINCE and overlooks_marks(release):
+            raise Unwelcome(TOO_OLD)
 
     def _check_version(self, version: int, needed_by: str) -> None:
         if self._ledger.version < version:
@@ -211,6 +223,7 @@ class Gateway:
             case r.LeasePing(clock_ms, is_urgent):
                 if not worker.is_allowed():
                     raise Unwelcome("the worker's key was taken away, or has expired")
+                self._check_release(worker.release)  # it may have come just as the version was raised
                 worker.clock.heard(clock_ms, self._clock_ms())
                 self.keeper.renew(worker.lease, clock_ms, is_urgent)
             case r.Uncollected(outcomes):

@@ -5,11 +5,16 @@ from __future__ import annotations
 import asyncio
 from typing import Any, cast
 
+import pytest
+
+from oncekeeper.log.port import MARKS_SINCE
 from oncekeeper.node.leader.version_raiser import VersionRaiser
-from oncekeeper.raft.ledger.commands import Command, Effects, Join
+from oncekeeper.node.remote.admission import enlisting
+from oncekeeper.raft.ledger.commands import Advance, Command, Effects, Heartbeat, Join, Leave, RaiseVersion
 from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.raft.messages import VERSION
 from tests.support.ledger_driver import Driver
+from tests.unit.node.remote.test_admission import hello, info
 
 
 class Proposer:
@@ -70,3 +75,24 @@ def test_a_ledger_that_a_node_has_joined_before_waits_for_all_nodes() -> None:
 def test_a_program_that_knows_only_the_first_version_does_not_ask() -> None:
     driver = Driver(speaks=1)
     assert started(driver) == []
+
+
+@pytest.mark.parametrize(
+    ("release", "log_assigns", "waits"),
+    [("0.3.0", True, True), ("0.3.0", False, False), ("0.4.0", True, False), ("0.10.0", True, False)],
+)
+def test_an_upgrade_waits_for_remote_workers_that_would_not_find_held_submits(release, log_assigns, waits):
+    driver, notes = Driver(), {}
+    while driver.ledger.version < MARKS_SINCE - 1:
+        driver.do(RaiseVersion(driver.ledger.version + 1, ()))
+    node = driver.do(Join("n1", 1, 4000, speaks=NEWEST))
+    worker = driver.do(enlisting(hello(info("charge", "pay"), host="gpu1"), release, frozenset(), {}, 15_000))
+    raiser = VersionRaiser(driver.ledger, ("n1",), Proposer(driver), lambda: True, notes, log_assigns)
+    for _ in range(12):
+        driver.do(Heartbeat(node.session, speaks=NEWEST))
+        driver.do(Advance("t", 500))
+        asyncio.run(raiser.turn())
+    assert (driver.ledger.version < MARKS_SINCE, "workers on gpu1" in str(notes)) == (waits, waits)
+    driver.do(Leave(worker.session))
+    asyncio.run(raiser.turn())
+    assert (driver.ledger.version >= MARKS_SINCE, notes) == (True, {})
