@@ -98,7 +98,7 @@ class FirstSubmits:
         self.bound = dict(row.bound)
         """The fingerprints of the tasks that are neither executed nor forgotten."""
         self.numbers: RunMap[bool] = RunMap()
-        """All numbers that were ever bound. Only those of other producers are, so most clusters have none."""
+        """All numbers that were ever bound. Those of Python's clients usually are not."""
         self._recent = list(row.recent)  # the newest first
         for ids in row.numbers:
             self.numbers.set(ids, True)
