@@ -100,6 +100,8 @@ class TaskHost:
         """Set by a cluster in memory. All of them give out the same ids, and tests may share a database."""
         self.runs: Any = None
         """The RunEngine (oncekeeper/runs/run_engine.py), from the first turn of a workflow on."""
+        self.item_sender: Any = None
+        """The ItemSender (oncekeeper/runs/item_sender.py), from the first item of a step on."""
         self.stoppers: dict[int, Callable[[], None]] = {}
         """By thread id: the function that stops a task which runs outside of Python. Other threads get a
         TimeIsUp."""
@@ -153,6 +155,8 @@ class RunningAttempt(msgspec.Struct, eq=False):
     has_raised: bool = False
     owned: Any = None
     """The OwnedTasks (oncekeeper/submits/owned.py)."""
+    items: Any = None
+    """In a step of a workflow: its StepItems (oncekeeper/runs/item_sender.py)."""
     found: Any = False
     """True or a Found, as soon as a check has answered so. Storing what follows from that may still fail."""
 

@@ -13,6 +13,7 @@ from contextlib import AbstractContextManager
 from datetime import UTC, datetime
 from typing import Any, TypeVar, overload
 
+from oncekeeper.context import attempt_of, running_task
 from oncekeeper.errors import InvalidTask, OncekeeperError, RunCancelled, StepFailed
 from oncekeeper.handle import Handle
 from oncekeeper.message.envelope import EPOCH, MS, TIME_MS_MAX
@@ -238,5 +239,13 @@ def publish(name: str, value: object, /) -> None:
 
 
 def emit(value: object, /) -> None:
-    """Appends an item to the stream that programs follow with ``run.stream()``."""
-    _call("emit").emit(text_of(value, "item"))
+    """Appends an item to the stream that programs follow with ``run.stream()``.
+
+    A step may call it, too, and readers get the item while the step still runs. There it does not wait, so an async
+    step calls it without ``await``. Outside of any run, it does nothing."""
+    text = text_of(value, "item")
+    call: FunctionCall | None = inherited.workflow.get()
+    if call is not None:
+        call.emit(text)
+    elif (task := running_task()) is not None and (items := attempt_of(task).items) is not None:
+        items.emit(text)

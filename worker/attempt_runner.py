@@ -47,6 +47,7 @@ from oncekeeper.message.rows import encode_batch
 from oncekeeper.raised.reading import one_line
 from oncekeeper.retries import Retry
 from oncekeeper.runs.restores import may_have_run
+from oncekeeper.runs.item_sender import StepItems
 from oncekeeper.submits.owned import OwnedTasks, named
 from oncekeeper.submits.owned_writes import OUTAGE_S
 from oncekeeper.worker.failures import add_remark, ended_by, is_by_interruption
@@ -154,7 +155,7 @@ class AttemptRunner:
             elif task.run_key and self._doubts_restored_steps:
                 _doubt_if_restored(task)
             try:
-                value = run(task, arguments)
+                value = _run_step(run, task, arguments) if task.run_key else run(task, arguments)
             except BaseException as error:
                 # Call no function here if nothing was submitted. At a call, Python would raise a TimeIsUp that came
                 # too late for the handler, in place of the handler's own error.
@@ -188,7 +189,9 @@ class AttemptRunner:
             await _in_keeper(task, _doubt_if_restored, task)
         attempt.phase = Phase.RUNNING
         try:
-            value = await self._run(task, arguments)
+            value = await (
+                _run_async_step(self._run, task, arguments) if task.run_key else self._run(task, arguments)
+            )
         except BaseException as error:
             attempt.has_raised = True
             attempt.phase = Phase.ENDED
@@ -390,6 +393,31 @@ class AttemptRunner:
         if owned.took_effect and not answer:
             raise InDoubt("it raised after its commit, and the check cannot tell whether the effect is whole")
         return bool(answer)
+
+
+def _run_step(run: Run, task: CurrentTask, arguments: Any) -> Any:
+    """Runs a step of a workflow, and waits until what it has emitted is stored, unless it is interrupted."""
+    items = attempt_of(task).items = StepItems(task, hosts[-1])
+    try:
+        return run(task, arguments)
+    except Interruption:
+        items.is_awaited = False
+        raise
+    finally:
+        if items.close():
+            items.wait(task)
+
+
+async def _run_async_step(run: Run, task: CurrentTask, arguments: Any) -> Any:
+    items = attempt_of(task).items = StepItems(task, hosts[-1])
+    try:
+        return await run(task, arguments)
+    except (Interruption, asyncio.CancelledError, GeneratorExit):
+        items.is_awaited = False
+        raise
+    finally:
+        if items.close():
+            await _in_keeper(task, items.wait, task)
 
 
 def _after_error(task: CurrentTask, error: BaseException) -> AbstractContextManager[None]:

@@ -30,6 +30,7 @@ from oncekeeper.chaos.testing.facts import Known, facts_of, id_of
 from oncekeeper.chaos.testing.loops import HandlerLoop, beside_the_loop
 from oncekeeper.chaos.testing.memory_client import InMemoryClient
 from oncekeeper.chaos.testing.memory_node import SESSION_TIMEOUT_MS, MemoryNode
+from oncekeeper.chaos.testing.memory_runs import item_sender
 from oncekeeper.chaos.testing.schedules import MemoryScheduleFirer, rule
 from oncekeeper.chaos.testing.world import EPOCH_MS, STEP_MS_MAX, MemoryWorld
 from oncekeeper.client import Client
@@ -155,6 +156,7 @@ class InMemoryCluster:
         self._setup.enter_context(mock.patch.object(App, "client", property(client_of)))
         host = self._setup.enter_context(as_a_worker(self._results))
         host.cluster_of_marks = self._cluster_of_marks
+        host.item_sender = item_sender(self._world)
         engine = self._setup.enter_context(closing(engine_of(host)))
         engine.short_max = 0  # so functions are replayed, as they are after a long sleep or a deploy
         engine.new_birth = map(str, count(1)).__next__

@@ -9,13 +9,22 @@ import msgspec
 
 from oncekeeper.chaos.testing.world import MemoryWorld, WorldAsNode, at_once, refusing
 from oncekeeper.node.operations.steer_runs import RunSteering
-from oncekeeper.node.views.runs import following, timeline
+from oncekeeper.node.operations.store_items import store_items
+from oncekeeper.node.views.runs import following, streams, timeline
 from oncekeeper.node.views.runs.loading import find_summary, history_of
 from oncekeeper.runs.draft import RECHECK_MS_MAX
 from oncekeeper.runs.names import SUBMITTER
+from oncekeeper.runs.item_sender import ItemSender
 
 RunUntil = Callable[[Callable[[], bool], int], None]
 """Runs the cluster until the function returns True, for so many virtual milliseconds at most."""
+
+
+def item_sender(world: MemoryWorld) -> ItemSender:
+    """No reader can look while a handler runs, so the sender needs no thread."""
+    return ItemSender(
+        lambda sent: refusing(store_items(WorldAsNode(world), sent, world.wall_ms)), has_thread=False
+    )
 
 
 def ask_about_run(
@@ -33,7 +42,7 @@ def ask_about_run(
             return summary is not None
         if what != "stream":
             return False
-        page = at_once(following.run_stream(node, run, after, 0))
+        page = at_once(streams.run_stream(node, run, after))
         after = after if page.items else page.next
         return bool(page.items)
 
@@ -48,7 +57,7 @@ def ask_about_run(
             case "result":
                 return await following.run_result(node, run, 0)
             case "stream":
-                return await following.run_stream(node, run, after, 0)
+                return await streams.run_stream(node, run, after)
             case "values":
                 return following.values_of(await history_of(node, run))
             case "cancel":

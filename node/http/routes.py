@@ -101,6 +101,7 @@ ROUTES: tuple[Route, ...] = (
     Route("POST", "/v1/runs/{id}/cancel", "cancel_run", runs.post_cancel, "operate", TASK),
     Route("POST", "/v1/runs/{id}/steps", "steer_steps", runs.post_steps, "operate worker", TASK),
     Route("POST", "/v1/runs/{id}/retry", "retry_run", runs.post_retry, "operate", (413, *TASK)),
+    Route("POST", "/v1/streams/items", "items", runs.post_items, "worker", (413, 503, 504), has_results=True),
     Route("POST", "/v1/workflows/{name}/messages", "send", runs.post_message, "submit worker", (413, *TASK)),
     Route("GET", "/v1/attempts", "attempts", search.get_attempts, ""),
     Route("GET", "/v1/events", "events", search.get_events, ""),

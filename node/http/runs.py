@@ -11,6 +11,7 @@ from msgspec import Meta
 from oncekeeper.connection.discovery import WORKER
 from oncekeeper.dedup.ids import TaskId, id_text, keyed_id
 from oncekeeper.errors import InvalidTask
+from oncekeeper.log.port import TooLarge
 from oncekeeper.message.decoding_errors import UNDECODABLE, explain
 from oncekeeper.message.times import wall_ms
 from oncekeeper.message.validation import check_key, check_nesting
@@ -19,14 +20,19 @@ from oncekeeper.node.http.requests import JSON, QUEUES, ROLE, WHO, ActBody, Afte
 from oncekeeper.node.http.submit import Origin, submit_body
 from oncekeeper.node.http.tasks import WAIT_MS_MAX
 from oncekeeper.node.operations.steer_runs import RetryEffect, RunSteering
-from oncekeeper.node.operations.worker_rights import check_all_queues
-from oncekeeper.node.views.runs import following, listing, timeline
+from oncekeeper.node.operations.store_items import store_items, task_of
+from oncekeeper.node.operations.worker_rights import check_all_queues, check_own
+from oncekeeper.node.views.runs import following, listing, streams, timeline
 from oncekeeper.node.views.runs.loading import find_summary, history_of, summary_of
+from oncekeeper.node.views.runs.record_watch import RecordWatch
 from oncekeeper.node.views.task.readers import WITHHELD
 from oncekeeper.node.views.task.texts import read_id
+from oncekeeper.runs.chunks import SENT_STEPS_MAX, SentItems, StreamPosition
 from oncekeeper.runs.entries import NULL, RunState
 from oncekeeper.runs.history import VALUE_BYTES_MAX
-from oncekeeper.runs.names import MESSAGE, SUBMITTER, message_key
+from oncekeeper.runs.names import MESSAGE, SUBMITTER, message_key, run_of_step
+
+RECORD_WATCH: web.AppKey[RecordWatch] = web.AppKey("record_watch")
 
 
 class RunsQuery(Query):
@@ -85,19 +91,48 @@ async def get_result(
 
 class StreamQuery(WaitQuery):
     after: Annotated[
-        str, Meta(max_length=40, description="a `cursor` or `next`; without it, from the start")
+        str, Meta(max_length=80, description="a `cursor` or `next`; without it, from the start")
     ] = ""
 
 
 async def get_stream(
     node: NodeApi, id: TaskId, query: StreamQuery, request: web.Request
-) -> following.StreamAnswer:
-    """The items that a run has emitted
+) -> streams.StreamAnswer:
+    """The items that a run and its steps have emitted
 
     Ask again with `next` as `after`, and you get each item once and in order. 404: the run has not begun yet.
     """
     await _check_may_read(node, id, request)
-    return await following.run_stream(node, id_text(id), query.after, query.wait_ms)
+    return await streams.run_stream(node, id_text(id), query.after, query.wait_ms, request.app[RECORD_WATCH])
+
+
+class ItemsBody(msgspec.Struct, forbid_unknown_fields=True):
+    steps: Annotated[list[SentItems], Meta(max_length=SENT_STEPS_MAX)] = []
+
+
+class ItemsAnswer(msgspec.Struct):
+    positions: Annotated[
+        list[StreamPosition | None],
+        Meta(description="for each step; null: its attempt may store nothing more"),
+    ]
+
+
+async def post_items(node: NodeApi, body: ItemsBody, request: web.Request) -> ItemsAnswer:
+    """Store the items that running steps emit
+
+    Only workers call it, and asking again is safe. A token for some queues may store only the items of their steps.
+    """
+    for each in body.steps:
+        if not run_of_step(each.key):
+            raise ApiError(400, "key: must be that of a step", "key")
+        for value in each.values:
+            _check_value("values", value)
+    if request[ROLE] == WORKER:
+        await check_own(node, request[QUEUES], [task_of(each) for each in body.steps])
+    try:
+        return ItemsAnswer(await store_items(node, body.steps, wall_ms()))
+    except TooLarge as error:
+        raise ApiError(413, f"values: {error}", "values") from error
 
 
 async def _check_may_read(node: NodeApi, run: TaskId, request: web.Request) -> None:

@@ -45,6 +45,7 @@ from oncekeeper.node.http.requests import (
     reply,
 )
 from oncekeeper.node.http.routes import ROUTES
+from oncekeeper.node.http.runs import RECORD_WATCH
 from oncekeeper.node.http.submit import FIRSTS, post_tasks
 from oncekeeper.node.http.submit_sockets import SubmitSockets
 from oncekeeper.node.http.worker_log import WORKER_LOG
@@ -54,6 +55,7 @@ from oncekeeper.node.operations.broadcast_relay import BroadcastRelay
 from oncekeeper.node.operations.first_tasks import FirstTasks
 from oncekeeper.node.operations.submit import IdBlocks
 from oncekeeper.node.operations.worker_log import LogForWorkers
+from oncekeeper.node.views.runs.record_watch import RecordWatch
 from oncekeeper.raft.transport.listener import Listener, StrangerLimits
 from oncekeeper.text.cutting import quoted
 
@@ -145,6 +147,7 @@ class HttpServer:
         app[BLOCKS] = IdBlocks()
         app[FIRSTS] = FirstTasks(self._node)
         app[WORKER_LOG] = LogForWorkers(self._node)
+        app[RECORD_WATCH] = RecordWatch(self._node)
         app[RELAY] = BroadcastRelay(self._node)
         app.on_shutdown.append(lambda app: app[RELAY].close())
         for route in ROUTES:

@@ -4,7 +4,8 @@ Nothing else deletes a history, so a run may be open for years. Four times a day
 
 - deletes a run that has been over for as long as results are kept. The summary goes last, and while it is there,
   no new run with the same key begins;
-- deletes the pages before a run's last restart once they are as old. Only its stream needs them;
+- deletes the pages before a run's last restart once they are as old, and the items of the steps in them. Only its
+  stream needs them;
 - ends a failed run that nobody can retry any more: its parent is over, or the node that has closed its dead letter
   could not end it.
   The run undoes its steps first, unless it is an undo that has failed.
@@ -16,6 +17,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Collection
 from functools import partial
+from itertools import takewhile
 from typing import TypeVar
 
 from attrs import define
@@ -23,13 +25,14 @@ from attrs import define
 from oncekeeper.dedup.ids import keyed_id
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.port import TaskLog, UnknownAppend, Unsent
-from oncekeeper.log.run_port import HistoryRecord, SummaryCursor, runs_of
+from oncekeeper.log.run_port import HistoryRecord, PageWrite, SummaryCursor, runs_of
 from oncekeeper.node.leader.key_keeper import results_kept_ms
 from oncekeeper.node.operations.give_up_runs import give_up_failure
 from oncekeeper.node.ports import LogPart
 from oncekeeper.node.views.runs.loading import find_history
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.runs import entries as e
+from oncekeeper.runs.chunks import chunk_id, chunk_in, floor_id, floor_of, floor_record
 from oncekeeper.runs.history import page_id, summary_id
 from oncekeeper.runs.history_reader import lowest_page
 from oncekeeper.runs.names import letter_key
@@ -43,6 +46,7 @@ FIRST_MS = 600_000
 PASS_MS = 6 * 3_600_000
 STEP_MS = 100
 STEP_ROWS = 256
+CHUNK_ROWS = 32
 _FAILURES = (LogUnusable, Unsent, UnknownAppend)
 
 
@@ -93,8 +97,9 @@ class RunCleaner:
                 letter = letter_key(summary.opened.run, summary.opened.birth, summary.halt)
                 await give_up_failure(self, letter, self._wall_ms(), {})
             elif summary.first_page or (summary.is_over and summary.at_ms < before_ms):
-                while await self.with_log(partial(_drop_some, summary, before_ms)):
-                    pass
+                for drop in (_drop_chunks, _drop_some):
+                    while await self.with_log(partial(drop, summary, before_ms)):
+                        pass
 
     async def _is_given_up(self, summary: e.RunSummary, before_ms: int) -> bool:
         opened = summary.opened
@@ -118,6 +123,28 @@ def _summaries(after: SummaryCursor, log: TaskLog) -> list[HistoryRecord]:
     return (
         runs_of(log).summaries(after, STEP_ROWS, newest_first=False) if hasattr(log, "append_pages") else []
     )
+
+
+def _drop_chunks(summary: e.RunSummary, before_ms: int, log: TaskLog) -> bool:
+    """Deletes the oldest items of steps that may go. Returns whether more may follow."""
+    runs, opened = runs_of(log), summary.opened
+    is_whole = summary.is_over and summary.at_ms < before_ms
+    floor = floor_of(opened, runs.run_records)
+    # The floor is raised first, so a crash may have left the chunks below it.
+    below = [chunk_id(opened, number) for number in range(max(0, floor - CHUNK_ROWS), floor)]
+    if left := {each.id for each in runs.run_records(below)}:
+        runs.drop_run_records([each for each in below if each in left])
+    ids = [chunk_id(opened, number) for number in range(floor, floor + CHUNK_ROWS)]
+    old = {
+        each.id
+        for each in runs.run_records(ids)
+        if is_whole or (each.at_ms < before_ms and chunk_in(each).pages <= summary.first_page)
+    }
+    if count := len([*takewhile(old.__contains__, ids)]):
+        runs.append_pages([PageWrite(None, floor_record(opened, floor + count))])
+    elif is_whole and floor:
+        runs.drop_run_records([floor_id(opened)])
+    return count > 0
 
 
 def _drop_some(summary: e.RunSummary, before_ms: int, log: TaskLog) -> bool:

@@ -23,7 +23,8 @@ THREADS_MAX: Final = 32
 class OwnThreads:
     """A pool that starts its threads when they are needed."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, threads_max: int = THREADS_MAX) -> None:
+        self._threads_max = threads_max
         self._name = name
         self._pools: dict[int, ThreadPoolExecutor] = {}  # by pid: a forked child has no threads of its parent
 
@@ -39,7 +40,7 @@ class OwnThreads:
         if (pool := self._pools.get(os.getpid())) is None:
             from concurrent.futures import ThreadPoolExecutor
 
-            pool = ThreadPoolExecutor(THREADS_MAX, self._name)
+            pool = ThreadPoolExecutor(self._threads_max, self._name)
             self._pools = {os.getpid(): pool}
         return pool
 

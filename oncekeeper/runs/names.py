@@ -56,6 +56,10 @@ def run_of_step(key: str) -> str:
     return key.removeprefix(STEP_KEY).partition("/")[0] if key.startswith(STEP_KEY) else ""
 
 
+def birth_of_step(key: str) -> str:
+    return key.partition("/")[2].partition("/")[0]
+
+
 def run_in(key: str, submitted_by: str) -> str:
     """Returns the run for which a task works; "" if there is none."""
     if key.startswith((STEP_KEY, SUBMIT_KEY, LETTER_KEY, MESSAGE_KEY)):

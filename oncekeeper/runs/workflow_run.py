@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import suppress
@@ -26,7 +27,7 @@ from oncekeeper.errors import (
     UnknownTask,
 )
 from oncekeeper.handle import Handle, seconds_of
-from oncekeeper.host.own_threads import in_thread
+from oncekeeper.host.own_threads import OwnThreads, in_thread
 from oncekeeper.message.times import Duration
 from oncekeeper.message.validation import check_key
 from oncekeeper.runs.entries import RunState
@@ -44,6 +45,10 @@ _WAIT_S = 20.0  # how long a node may wait before it answers
 _VIRTUAL_WAIT_S = 400 * 86_400.0  # in the cluster in memory, which answers only once
 _UNREACHABLE_S = 10.0  # as for a task's result
 _PAUSE_S = 0.1
+_FOLLOW_MS = 1_000  # a coroutine that is cancelled leaves its thread behind for so long
+_FOLLOWERS_MAX = 256
+_followers = OwnThreads("oncekeeper-streams", _FOLLOWERS_MAX)
+_free_followers = threading.Semaphore(_FOLLOWERS_MAX)
 _NO_RESULT: Any = object()
 _OF_TASK: dict[str, RunState] = {"dead": "failed", "cancelled": "cancelled"}
 
@@ -60,11 +65,20 @@ class MessageKind(Generic[T]):
         self.kind = kind
 
 
-class StreamItem(NamedTuple, Generic[T]):
-    """An item of a run's stream. To go on behind it, pass its ``cursor`` as ``after``."""
-
+class _Item(NamedTuple, Generic[T]):
     cursor: str
     value: T
+
+
+class StreamItem(_Item[T]):
+    """An item of a run's stream: a tuple of ``cursor`` and ``value``. To go on behind it, pass its ``cursor`` as
+    ``after``.
+
+    If a step has emitted it, ``step`` is the id of that step, and ``is_first`` marks the first item of an attempt.
+    Then drop all earlier items of that step, because it runs again."""
+
+    step: str = ""
+    is_first: bool = False
 
 
 def check_name(name: object) -> str:
@@ -267,8 +281,8 @@ class WorkflowRun(Generic[R]):
     @overload
     def stream(self, kind: type[T], *, after: str = "") -> Iterator[StreamItem[T]]: ...
     def stream(self, kind: Any = Any, *, after: str = "") -> Iterator[StreamItem[Any]]:
-        """Yields each item that the run emits, once and in order, from the first or behind the cursor ``after``.
-        It waits for more until the run has ended or failed."""
+        """Yields each item that the run and its steps emit, once and in order, from the first or behind the cursor
+        ``after``. It waits for more until the run has ended or failed."""
         convert, answer = converter(kind), {"next": after, "is_over": False}
         while not (answer["is_over"] or answer.get("is_idle")):
             answer = self._patiently("stream", math.inf, after=str(answer["next"]))
@@ -281,15 +295,26 @@ class WorkflowRun(Generic[R]):
     async def stream_async(self, kind: Any = Any, *, after: str = "") -> AsyncIterator[StreamItem[Any]]:
         convert, pauses = converter(kind), _Pauses(self._messages.app.client)
         while True:
-            answer = await in_thread(
-                partial(self._patiently, "stream", math.inf, pauses.may_wait, after=after)
-            )
+            answer, has_waited = await self._next_items(after, pauses.may_wait)
             for item in _items_in(answer, convert):
                 yield item
             if answer["is_over"] or answer.get("is_idle"):
                 return
             after = answer["next"]
-            await pauses.sleep(has_news=bool(answer["items"]))
+            if not has_waited:
+                await pauses.sleep(has_news=bool(answer["items"]))
+
+    async def _next_items(self, after: str, may_wait: bool) -> tuple[dict[str, Any], bool]:
+        """Lets a node wait for items if a thread is free for that. Returns the answer, and whether it has."""
+        if not may_wait and _free_followers.acquire(blocking=False):
+            try:
+                ask = partial(self._request, "GET", "stream", wait_ms=_FOLLOW_MS, after=after)
+                return await _followers.call(ask), True
+            except (UnknownTask, ClusterUnreachable):
+                pass  # the patient question below knows what these mean
+            finally:
+                _free_followers.release()
+        return await in_thread(partial(self._patiently, "stream", math.inf, may_wait, after=after)), False
 
     def info(self) -> dict[str, Any]:
         """Returns what ``oncekeeper workflow show --json`` prints: its state, what it waits for, and its
@@ -355,4 +380,8 @@ def _deadline(timeout: Duration | None) -> float:
 
 
 def _items_in(answer: dict[str, Any], convert: Callable[[Any], Any]) -> Iterator[StreamItem[Any]]:
-    return (StreamItem(each["cursor"], convert(each["value"])) for each in answer["items"])
+    for each in answer["items"]:
+        item = StreamItem(each["cursor"], convert(each["value"]))
+        item.step = each.get("step", "")
+        item.is_first = each.get("is_first", False)
+        yield item

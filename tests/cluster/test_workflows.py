@@ -17,13 +17,14 @@ from tests.support.places import PLACES, cluster_up, imported_app
 from tests.support.screens import sign_in, visit
 
 APP = """
+import asyncio
 import os
 import time
 from pathlib import Path
 
 import sqlalchemy
 
-from oncekeeper import App, Found, GiveUp, workflows
+from oncekeeper import App, Found, GiveUp, current_task, workflows
 
 HERE = Path(__file__).parent
 engine = sqlalchemy.create_engine(f"sqlite:///{HERE}/shop.db")
@@ -86,6 +87,37 @@ def unbook(what: str, result: str) -> None:
 def trip() -> None:
     for what in ("flight", "hotel", "payment"):
         book(what)
+
+
+def _talk(name):
+    workflows.emit("listen")
+    while not (HERE / f"heard-{name}").exists():
+        time.sleep(0.01)
+    if current_task().attempt == 1:
+        os.kill(os.getpid(), 9)
+    for number in range(3000):
+        workflows.emit(number)
+
+
+@app.task(on_doubt="rerun", retry_delay=0.01)
+def talk(name: str) -> None:
+    _talk(name)
+
+
+@app.task(on_doubt="rerun", retry_delay=0.01)
+async def talk_async(name: str) -> None:
+    await asyncio.to_thread(_talk, name)
+
+
+@app.task(on_doubt="rerun", retry_delay=0.01, kind="cpu")
+def talk_cpu(name: str) -> None:
+    _talk(name)
+
+
+@app.workflow
+def chat(name: str) -> None:
+    globals()[name].submit(name).result()
+    workflows.emit("bye")
 """
 
 
@@ -124,6 +156,23 @@ def test_a_step_that_dies_after_its_effect_has_it_once_and_a_webhook_ends_the_ru
         folder, "submit", "flows.sign_up", "--key", "dies", "--body", '{"order":"dies","dies":true}', "--wait"
     )
     assert waited["results"][0]["result"] == [42, {"by": "support"}]
+
+
+@pytest.mark.parametrize(
+    "name", ["talk", *(pytest.param(each, marks=pytest.mark.nightly) for each in ("talk_async", "talk_cpu"))]
+)
+def test_a_step_is_heard_while_it_runs_and_begins_again_after_its_worker_has_died(place, name):
+    folder, flows = place
+
+    async def follow():
+        heard = []
+        async for item in flows.chat.submit(name).stream_async():
+            (folder / f"heard-{name}").touch()
+            heard.append((item.value, item.is_first))
+        return heard
+
+    numbers = [(number, False) for number in range(3000)]
+    assert asyncio.run(follow()) == [("listen", True), ("listen", True), *numbers, ("bye", False)]
 
 
 def test_a_run_and_its_message_exist_only_if_their_transactions_commit(place):

@@ -151,6 +151,10 @@ async def test_what_is_answered_fits_what_is_documented(node: FakeNode, call: Ca
         "run": ("/v1/runs/2", None),
         **{f"run_{name}": (f"/v1/runs/2/{name}", None) for name in ("result", "stream", "values", "pages")},
         **{f"{name}_run": (f"/v1/runs/2/{name}", {}) for name in ("cancel", "retry")},
+        "items": (
+            "/v1/streams/items",
+            {"steps": [{"key": "workflow-step:2/b/1/1", "queue": "q", "fence": 1}]},
+        ),
         "steer_steps": ("/v1/runs/2/steps", {}),
         "send": ("/v1/workflows/shop.flow/messages", {"run": "2", "name": "go"}),
     }

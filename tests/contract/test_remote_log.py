@@ -34,7 +34,9 @@ from oncekeeper.node.http.requests import HEALTH
 from oncekeeper.node.http.routes import ROUTES
 from oncekeeper.node.operations import worker_log
 from oncekeeper.raft.ledger.commands import AllocateIds, Claim, Enlist, RaiseVersion, Result
-from oncekeeper.runs.history import page_id
+from oncekeeper.runs.draft import Draft
+from oncekeeper.runs.entries import Opened
+from oncekeeper.runs.history import RunHistory, page_id
 from oncekeeper.sql.mark_table import cluster_of_marks
 from oncekeeper.storing import remote_log
 from oncekeeper.submits.owned_records import erase_notes, mark_of, note_of, noted
@@ -340,6 +342,7 @@ async def test_these_are_all_routes_that_a_workers_token_opens(call: Caller) -> 
         "GET /v1/tasks/{id}/result",
         "POST /v1/ids",
         "POST /v1/log",
+        "POST /v1/streams/items",
         "POST /v1/tasks",
         "POST /v1/tasks/check",
         "POST /v1/tasks/first",
@@ -398,6 +401,37 @@ def test_only_a_token_for_all_queues_reaches_histories_and_closes_only_steps(ser
     for client in (limited, whole):
         with pytest.raises(Refused, match="workflows"):
             client.close_letter(5)
+
+
+def test_a_token_for_some_queues_stores_only_the_items_of_their_steps(on_each_log: LogNode) -> None:
+    node, key = on_each_log, "workflow-step:2/b/1/1"
+    draft = Draft(RunHistory("2"), 1, lambda: one(1))
+    draft.add(Opened("2", "b", "shop.flow", "orders", 1))
+    node.log.append_pages([draft.write()])
+    for version in range(2, 7):
+        node.apply(RaiseVersion(version, ()))
+    (lease,) = node.apply(Enlist("host", 1, 15_000, 0, ("mail",), b"c" * 16, b"[]"))
+    node.apply(Claim(node.join(), Ids((), (keyed_id("mail", key),)), lease=lease.session))
+    step = {"key": key, "queue": "mail", "fence": node.ledger.describe(keyed_id("mail", key)).fence}
+
+    def store(queue: str, **more: object) -> object:
+        answer = node.client(queues=[queue]).request(
+            "POST", "/v1/streams/items", json={"steps": [step | more]}
+        )
+        return answer["positions"][0]
+
+    position = store("mail")
+    for values in (["a"], ["a", "b"], ["a"]):
+        store("mail", position=position, values=values)
+    assert store("mail", position=position, values=["stale"], fence=1) is None
+    with pytest.raises(Refused, match="only for the queues pay"):
+        store("pay", position=position, first=2, values=["c"])
+    with pytest.raises(Refused, match="must be that of a step"):
+        store("mail", key="order-7")
+    assert [each["value"] for each in node.client().request("GET", "/v1/runs/2/stream")["items"]] == [
+        "a",
+        "b",
+    ]
 
 
 def lease_tasks(node: LogNode, queues_of: dict[int, tuple[str, ...]]) -> None:

@@ -16,6 +16,7 @@ from oncekeeper.chaos.testing.world import WorldAsNode, at_once
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.port import Costs, UnknownAppend, Unsent
 from oncekeeper.log.tables.log import TableLog
+from oncekeeper.node.operations.store_items import _ChunkWriter
 from oncekeeper.node.views.runs.loading import find_history
 from oncekeeper.runs import events
 from oncekeeper.runs.draft import Draft
@@ -46,6 +47,9 @@ class Trouble:
         cluster._crashes.on_place = self.kill
         cluster.client._append_pages = self.append
         self.engine.take = lambda turn: (self.turns.append(turn), take(turn))
+        self.store_items = hosts[-1].item_sender._send
+        hosts[-1].item_sender._send = self.send_items
+        self.sent_items = []
         monkeypatch.setattr(TableLog, "costs", Costs(writes_pages_apart=not self.is_atomic))
 
     def happens(self, share):
@@ -72,6 +76,16 @@ class Trouble:
             self.write(writes)
             raise UnknownAppend("the answer is lost")
         return self.write(writes)
+
+    def send_items(self, sent):
+        """An earlier request comes again, or the answer is lost."""
+        self.sent_items.append(sent)
+        if self.happens(0.3):
+            self.store_items(self.chance.choice(self.sent_items))
+        positions = self.store_items(sent)
+        if self.happens(0.3):
+            raise UnknownAppend("the answer is lost")
+        return positions
 
     def let_rival_write(self):
         """Its turn is an earlier one that comes again, or that of a step which has just ended."""
@@ -152,6 +166,7 @@ PLANTS = {
     "a restart drops waiting messages": (RunHistory._restart, "in entry.inbox", "in ()"),
     "chance is drawn again": (FunctionCall.recorded, "decode(decision.value)", "decode(e.encode(make()))"),
     "an alarm rings too early": (RunHistory._arrive, "clock_ms, entry.at_ms)", "clock_ms, 2 * entry.at_ms)"),
+    "items that come again are stored again": (_ChunkWriter.read, "part.first + len(part.values)", "0"),
     "a step that is submitted again is new": (Draft.repair, "= self.history\n", f"= self.history\n    {NEW_TRY}\n"),
 }  # fmt: skip
 

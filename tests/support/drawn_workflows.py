@@ -161,7 +161,7 @@ class Expected:
         return value
 
     async def emit(self, value):
-        self.items.append(value)
+        self.items += [value, [value, 0], [value, 1]]
 
     async def _holds(self, *_):
         return True
@@ -227,6 +227,7 @@ class InWorkflow:
 
     async def emit(self, value):
         workflows.emit(value)
+        await self.result(talk.submit(value))
 
     async def play(self, workflow, rounds, value):
         if CODE["version"] == "misfit" and inherited.workflow.get().history.decisions:
@@ -298,6 +299,15 @@ def echo(value: int) -> int:
     return value
 
 
+@app.task(on_doubt="rerun", retries=100, retry_delay=0.01)
+def talk(value: int) -> None:
+    workflows.emit([value, 0])
+    if value % 3 == 0 and current_task().attempt == 1:
+        workflows.emit("a reader must drop this")
+        raise Retry("it begins again")
+    workflows.emit([value, 1])
+
+
 @app.workflow
 def of_plain(name: str, rounds: list, day_s: float, value: int = 0) -> int:
     return _at_once(InWorkflow(name, day_s).play(of_plain, rounds, value))
@@ -335,13 +345,21 @@ class Trial:
             self.run.retry()
         self.is_over = state in ("succeeded", "cancelled")
 
+    def _follow(self):
+        """Reads the stream as the manual says."""
+        kept = []
+        for item in self.run.stream():
+            kept = [each for each in kept if not (item.is_first and each.step == item.step)]
+            kept.append(item)
+        return [each.value for each in kept]
+
     def faults(self):
         if not self.is_over:
             return [f"{self.name} has not ended: {self.run.info()['summary']}"]
         found = {
             "result": (self.run.result(), self.expected.result),
             "effects": (effects_of(self.name), self.expected.effects),
-            "stream": ([item.value for item in self.run.stream()], self.expected.items),
+            "stream": (self._follow(), self.expected.items),
         }
         return [
             f"{self.name}: {what}: {got}, not {right}" for what, (got, right) in found.items() if got != right

@@ -6,10 +6,10 @@ from types import ModuleType, SimpleNamespace
 
 import pytest
 
-from oncekeeper import App, GiveUp
+from oncekeeper import App, GiveUp, Retry
 from tests.support.docs import examples
 
-SIGN_UP, START, SAGA, BLOCKS, ALBUM, EXPORT, BRANCH, TESTS = examples("guides/workflows.md", "python")
+SIGN_UP, START, SAGA, BLOCKS, ALBUM, EXPORT, TOKENS, BRANCH, TESTS = examples("guides/workflows.md", "python")
 STEPS = {
     "send_welcome(order_id: int) -> None": "None",
     "refund(payment: str) -> None": "None",
@@ -118,6 +118,19 @@ def test_the_long_job(page, oncekeeper_cluster):
     assert [json.loads(each.split("data: ")[1])["page"] for each in events] == [0, 1, 2, 3, 4]
     assert [*page.events(run.id, events[2].split()[1])] == events[3:]
     assert (run.result(), run.value("pages"), run.info()["restarts"]) == (5, 5, 2)
+
+
+def test_the_step_that_streams(page, oncekeeper_cluster):
+    def complete(question):
+        yield "It is "
+        if not page.done:
+            page.note("interrupted")
+            raise Retry("the model has hung up")
+        yield "42"
+
+    page.model = SimpleNamespace(complete=complete)
+    page.define(TOKENS, "@app.workflow\ndef chat():\n    answer('?')")
+    assert [*page.texts(page.chat.submit()).values()] == ["It is 42"]
 
 
 def test_the_test_with_a_virtual_clock(page, oncekeeper_cluster):

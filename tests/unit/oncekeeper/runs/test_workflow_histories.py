@@ -6,7 +6,9 @@ from oncekeeper import (
     workflows,
 )
 from oncekeeper.chaos.testing.world import WorldAsNode, at_once
+from oncekeeper.errors import Refused
 from oncekeeper.log.run_port import SummaryCursor
+from oncekeeper.node.leader import run_cleaner
 from oncekeeper.node.leader.run_cleaner import RunCleaner
 from oncekeeper.node.views.runs.listing import WantedRuns, list_runs
 from oncekeeper.workflows import receive
@@ -69,6 +71,34 @@ def test_the_leader_deletes_only_what_no_run_needs(oncekeeper_cluster, shop):
     for kind in ("loops", "waits"):
         runs[kind].send("end")
         assert runs[kind].result() is None
+
+
+def test_the_items_of_steps_are_deleted_with_their_pages(oncekeeper_cluster, shop, monkeypatch):
+    monkeypatch.setattr(run_cleaner, "CHUNK_ROWS", 2)
+
+    @shop.app.task(on_doubt="rerun")
+    def say(number: int) -> None:
+        workflows.emit(number)
+
+    @shop.app.workflow
+    def talks(rounds: int = 0) -> None:
+        say(rounds)
+        if rounds < 5:
+            talks.restart(rounds + 1)
+        receive("go on")
+        say(6)
+
+    run = talks.submit()
+    first = next(run.stream())
+    oncekeeper_cluster.run()
+    oncekeeper_cluster._world.now_ms += 36 * 86_400_000
+    _sweep(oncekeeper_cluster)
+    run.send("go on")
+    assert [item.value for item in run.stream()] == [5, 6]
+    with pytest.raises(Refused, match="too old"):
+        next(run.stream(after=first.cursor))
+    oncekeeper_cluster._world.now_ms += 36 * 86_400_000
+    assert _sweep(oncekeeper_cluster) == ([], 0)
 
 
 def test_runs_are_found_by_key_and_argument(oncekeeper_cluster, shop):

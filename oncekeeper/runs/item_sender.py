@@ -1,0 +1,219 @@
+"""Takes the items that running steps emit, and sends them to a node (node/operations/store_items.py).
+
+``emit`` only appends to a list. One thread of the worker process sends what all steps have emitted since its last
+request, so an item costs no commit of its own. A step ends only when its items are stored. So they come before
+whatever the workflow does next.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextvars import Context
+from typing import Final
+
+import msgspec
+
+from oncekeeper.client import Client
+from oncekeeper.context import CurrentTask, TaskHost
+from oncekeeper.errors import InvalidHandler, Refused
+from oncekeeper.runs.chunks import PATH, SENT_STEPS_MAX, SentItems, StreamPosition
+
+Send = Callable[[Sequence[SentItems]], Sequence[StreamPosition | None]]
+
+GAP_S: Final = 0.025
+"""The shortest time from the start of one request with items to the next, unless a step waits."""
+REQUEST_BYTES: Final = 256 << 10
+"""A larger item is sent alone."""
+UNSENT_BYTES_MAX: Final = 8 << 20
+"""With more of them, ``emit`` waits."""
+PATIENCE_S: Final = 60.0
+"""If a step waits, and none of its items can be stored for so long, its stream ends there, and the step goes on."""
+_POSITION_S: Final = 5.0  # the node would have to read all chunks since an older position
+_AGAIN_S: Final = 0.2
+
+_log = logging.getLogger("oncekeeper.worker")
+
+
+class StepItems:
+    """The items of one attempt. Once there are some, the sender's lock guards all fields."""
+
+    def __init__(self, task: CurrentTask, host: TaskHost) -> None:
+        self.key = task.run_key
+        self.queue = task.queue
+        self.fence = task.fence
+        self.name = f"step {task.handler} ({task.id_text})"
+        self.unsent: deque[bytes] = deque()
+        self.unsent_bytes = 0
+        self.stored = 0
+        self.position: StreamPosition | None = None
+        self.position_until_s = math.inf
+        """When ``position`` is too old. It must stay while a node may have stored some of ``unsent``."""
+        self.gives_up_s = math.inf
+        """Is finite while the step waits for its items, or has ended."""
+        self.is_closed = False
+        """It takes no further items."""
+        self.is_awaited = True
+        """False if the step was interrupted. Then its last items are sent while it ends."""
+        self._host = host
+        self._pid = os.getpid()
+
+    def emit(self, text: bytes) -> None:
+        if os.getpid() != self._pid:
+            raise InvalidHandler(
+                "emit() works only in the process of the step, and not in one that it has forked"
+            )
+        sender_of(self._host).add(self, text)
+
+    def close(self) -> bool:
+        """Call it when the handler has ended. Returns whether there is a reason to call ``wait``."""
+        self.is_closed = True
+        has_unsent = bool(self.unsent) and os.getpid() == self._pid
+        return has_unsent and sender_of(self._host).hurry(self) and self.is_awaited
+
+    def wait(self, task: CurrentTask) -> None:
+        """Waits until all items are stored, or given up."""
+        task.extend(2 * PATIENCE_S)
+        sender_of(self._host).wait(self, 0)
+
+
+class ItemSender:
+    """Safe for threads. Without ``has_thread``, as in the cluster in memory, it sends only when a step waits or
+    ends."""
+
+    def __init__(self, send: Send, has_thread: bool = True) -> None:
+        self._send = send
+        self._has_thread = has_thread
+        self._is_started = False
+        self._changed = threading.Condition()
+        self._waiting: dict[StepItems, None] = {}  # those with unsent items, in the order of their turns
+
+    def add(self, items: StepItems, text: bytes) -> None:
+        with self._changed:
+            if items.is_closed:
+                return
+            if not self._waiting:
+                self._changed.notify_all()
+            self._waiting[items] = None
+            items.unsent_bytes += len(text)
+            items.unsent.append(text)
+            if self._has_thread and not self._is_started:
+                thread = threading.Thread(target=self._run, name="oncekeeper-items", daemon=True)
+                Context().run(thread.start)  # it must inherit nothing of this task
+                self._is_started = True
+        if items.unsent_bytes > UNSENT_BYTES_MAX and self.hurry(items):
+            self.wait(items, UNSENT_BYTES_MAX // 2)
+
+    def hurry(self, items: StepItems) -> bool:
+        """Has the items sent without a pause. Returns whether some are left."""
+        with self._changed:
+            items.gives_up_s = time.monotonic() + PATIENCE_S
+            self._changed.notify_all()
+        while items.unsent and not self._has_thread:
+            self._send_some()
+        return bool(items.unsent)
+
+    def wait(self, items: StepItems, bytes_max: int) -> None:
+        with self._changed:
+            while items.unsent and items.unsent_bytes > bytes_max:
+                self._changed.wait(1)  # a wait without an end could not be interrupted at a time limit
+
+    def _run(self) -> None:
+        while True:
+            with self._changed:
+                self._changed.wait_for(lambda: self._waiting)
+            began_s = time.monotonic()
+            self._send_some()
+            with self._changed:
+                self._changed.wait_for(self._is_urgent, began_s + GAP_S - time.monotonic())
+
+    def _is_urgent(self) -> bool:
+        return any(each.gives_up_s < math.inf or not each.stored for each in self._waiting)
+
+    def _send_some(self) -> None:
+        with self._changed:
+            sent = self._next_request()
+        try:
+            positions = self._send([*sent.values()]) if sent else ()
+        except Exception as error:  # noqa: BLE001 - the items are sent again, or their steps' logs say why not
+            self._failed(sent, error)
+            return
+        with self._changed:
+            for (items, part), position in zip(sent.items(), positions, strict=True):
+                self._answered(items, len(part.values), position)
+            self._changed.notify_all()
+
+    def _next_request(self) -> dict[StepItems, SentItems]:
+        sent: dict[StepItems, SentItems] = {}
+        size = 0
+        for items in self._waiting:
+            if len(sent) == SENT_STEPS_MAX or size >= REQUEST_BYTES:
+                break
+            if time.monotonic() > items.position_until_s:
+                items.position = None
+            items.position_until_s = math.inf
+            values: list[msgspec.Raw] = []
+            for text in items.unsent if items.position else ():
+                if size + len(text) > REQUEST_BYTES and (sent or values):
+                    break
+                values.append(msgspec.Raw(text))
+                size += len(text) + 1
+            if values or items.position is None:
+                sent[items] = SentItems(
+                    items.key, items.queue, items.fence, items.position, items.stored, values
+                )
+        return sent
+
+    def _answered(self, items: StepItems, count: int, position: StreamPosition | None) -> None:
+        if position is None:
+            self._drop(items, "this attempt does not hold its task any more")
+            return
+        items.position = position
+        items.position_until_s = time.monotonic() + _POSITION_S if count else math.inf
+        items.stored += count
+        for _ in range(count):
+            items.unsent_bytes -= len(items.unsent.popleft())
+        del self._waiting[items]
+        if items.unsent:
+            self._waiting[items] = None
+        is_hurried = items.is_closed or items.unsent_bytes > UNSENT_BYTES_MAX // 2
+        items.gives_up_s = time.monotonic() + PATIENCE_S if is_hurried else math.inf
+
+    def _failed(self, sent: dict[StepItems, SentItems], error: Exception) -> None:
+        is_final = isinstance(error, Refused) and error.status not in (408, 429)
+        with self._changed:
+            for items in [*self._waiting]:
+                if (is_final and items in sent) or time.monotonic() > items.gives_up_s:
+                    self._drop(items, str(error))
+            self._changed.notify_all()
+        if self._has_thread:
+            time.sleep(_AGAIN_S)
+
+    def _drop(self, items: StepItems, why: str) -> None:
+        """Later items are dropped, too. So readers never get a stream with a hole."""
+        _log.warning("the stream of %s ends after %d items: %s", items.name, items.stored, why)
+        items.is_closed = True
+        items.unsent.clear()
+        items.unsent_bytes = 0
+        del self._waiting[items]
+
+
+_making = threading.Lock()
+
+
+def sender_of(host: TaskHost) -> ItemSender:
+    if host.item_sender is None:
+        with _making:
+            host.item_sender = host.item_sender or ItemSender(lambda sent: _post(host.results.client, sent))
+    sender: ItemSender = host.item_sender
+    return sender
+
+
+def _post(client: Client, sent: Sequence[SentItems]) -> list[StreamPosition | None]:
+    answer = client.request("POST", PATH, json={"steps": sent}, timeout_s=5)
+    return msgspec.convert(answer["positions"], list[StreamPosition | None])

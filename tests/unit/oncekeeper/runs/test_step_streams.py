@@ -1,0 +1,232 @@
+"""What steps emit, in the cluster in memory; and the thread that sends it in a real worker."""
+
+import asyncio
+import copy
+import threading
+from types import SimpleNamespace
+
+import pytest
+from msgspec import Raw
+from msgspec.structs import replace
+
+from oncekeeper import (
+    App,
+    ClusterUnreachable,
+    Found,
+    GiveUp,
+    InvalidTask,
+    Refused,
+    Retry,
+    current_task,
+    workflows,
+)
+from oncekeeper.chaos.testing.world import WorldAsNode, at_once
+from oncekeeper.context import CurrentTask
+from oncekeeper.log.run_port import HistoryRecord
+from oncekeeper.node.operations import store_items
+from oncekeeper.node.views.runs import streams
+from oncekeeper.runs import item_sender
+from oncekeeper.runs.chunks import SentItems, StreamPosition, first_missing
+from oncekeeper.runs.item_sender import ItemSender, StepItems
+from oncekeeper.workflows import emit
+
+
+@pytest.fixture
+def app(oncekeeper_cluster):
+    return App("shop", absent_after=0)
+
+
+def told(run, after=""):
+    return [(item.value, item.is_first) for item in run.stream(after=after)]
+
+
+@pytest.mark.parametrize("window", [1, 64])
+def test_items_of_steps_stand_between_those_of_the_function_and_each_cursor_goes_on(app, monkeypatch, window):
+    monkeypatch.setattr(streams, "_CHUNKS_MAX", window)
+    monkeypatch.setattr(streams, "WINDOW_MAX", window)
+    monkeypatch.setattr(item_sender, "REQUEST_BYTES", 8)
+
+    @app.task(on_doubt="rerun")
+    def say(text: str) -> str:
+        for letter in text:
+            emit(letter)
+        return current_task().id_text
+
+    @app.task(on_doubt="rerun")
+    async def say_async(text: str) -> str:
+        emit(text[0])
+        await asyncio.to_thread(emit, text[1])
+        return current_task().id_text
+
+    @app.workflow
+    def talk(ids: list[str]) -> list[str]:
+        emit("<")
+        if not ids:
+            talk.restart([say("abc"), say_async.submit("de").result()])
+        ids = [*ids, say("f")]
+        emit(">")
+        return ids
+
+    run = talk.submit([])
+    live = [*run.stream(str)]
+    one, two, three = run.result()
+    assert "".join(value for _, value in live) == "<abcde<f>"
+    assert [each.step for each in live] == ["", one, one, one, two, two, "", three, ""]
+    assert copy.deepcopy(live[1]).step == one
+    for at, after in enumerate(["", *(each.cursor for each in live)]):
+        assert [each.value for each in run.stream(after=after)] == [each.value for each in live[at:]]
+
+
+def test_each_attempt_marks_its_first_item_after_an_error_a_crash_and_a_retry(app, oncekeeper_cluster):
+    ends = [None, GiveUp("no"), Retry("again")]
+
+    @app.task(on_doubt="rerun")
+    def say() -> None:
+        emit("a")
+        emit("b")
+        if error := ends.pop():
+            raise error
+
+    @app.workflow
+    def talk() -> None:
+        say()
+
+    oncekeeper_cluster.crash(say, at='emit("b")')
+    run, whole = talk.submit(), [("a", True), ("b", False)]
+    assert told(run) == [("a", True), *whole, *whole]
+    run.retry()
+    assert told(run) == [("a", True), *whole, *whole, *whole]
+    assert len({each.step for each in run.stream()}) == 1
+
+
+@pytest.mark.parametrize("ledger_lags", [False, True])
+def test_late_items_of_an_earlier_attempt_are_refused(app, oncekeeper_cluster, monkeypatch, ledger_lags):
+    node, late = WorldAsNode(oncekeeper_cluster._world), []
+
+    def store(sent):
+        return at_once(store_items.store_items(node, [sent], 1))[0]
+
+    @app.task(on_doubt="rerun")
+    def say() -> None:
+        task = current_task()
+        emit(task.attempt)
+        if task.attempt == 1:
+            asking = SentItems(task.run_key, task.queue, task.fence)
+            late.extend([asking, replace(asking, position=store(asking), first=1, values=[Raw(b"0")])])
+            raise Retry("again")
+
+    @app.workflow
+    def talk() -> None:
+        say()
+        workflows.receive("never")
+
+    run = talk.submit()
+    oncekeeper_cluster.run_until_idle()
+    assert store(late[0]) is None
+    if ledger_lags:
+        monkeypatch.setattr(store_items, "_holds_task", lambda *_: True)
+    assert (store(late[1]), told(run)) == (None, [(1, True), (2, True)])
+
+
+def test_many_items_take_few_records_and_none_of_the_history(app, oncekeeper_cluster):
+    @app.task(on_doubt="rerun")
+    def say(count: int) -> None:
+        for number in range(count):
+            emit(number)
+
+    @app.workflow
+    def talk(count: int) -> None:
+        say(count)
+
+    def records():
+        return oncekeeper_cluster._world.log._rows("SELECT count(*) FROM aside WHERE kind = 'run'")[0][0]
+
+    talk.submit(0).result()
+    of_silent_run = records()
+    run = talk.submit(12_000)
+    assert [each.value for each in run.stream()] == [*range(12_000)]
+    assert (records(), len(run.info()["timeline"])) == (2 * of_silent_run + 1, 3)
+
+
+def test_emit_does_nothing_in_a_plain_task_a_plain_call_and_a_check(app, oncekeeper_cluster):
+    @app.task(on_doubt="check", keep_result=True)
+    def say() -> int:
+        emit("said")
+        return 1
+
+    @say.check
+    def has_said():
+        emit("checked")
+        return Found(1)
+
+    @app.workflow
+    def talk() -> int:
+        return say()
+
+    assert (say(), say.submit().result()) == (1, 1)
+    oncekeeper_cluster.crash(say, at="return 1")
+    assert told(talk.submit()) == [("said", True)]
+    with pytest.raises(InvalidTask, match="item"):
+        emit(object())
+
+
+@pytest.mark.parametrize("low", [0, 7])
+def test_the_end_of_a_row_is_found_with_few_queries(low):
+    for length in (*range(low, 70), 1_000, 123_457):
+        queries = []
+
+        def find(ids, length=length, queries=queries):
+            queries.append(ids)
+            return [HistoryRecord(each, b"", 0) for each in ids if low <= int(each) < length]
+
+        assert (first_missing(lambda number: b"%d" % number, low, find), len(queries) < 9) == (length, True)
+
+
+# --- the sender's thread ----------------------------------------------------------------------------------------
+
+
+def steps_of(send, count):
+    host = SimpleNamespace(item_sender=ItemSender(send))
+    tasks = [CurrentTask(number, "say", 1, run_key=str(number)) for number in range(count)]
+    return [(task, StepItems(task, host)) for task in tasks]
+
+
+def test_steps_share_requests_and_wait_if_too_much_is_unsent(monkeypatch):
+    monkeypatch.setattr(item_sender, "UNSENT_BYTES_MAX", 2_000)
+    monkeypatch.setattr(item_sender, "_AGAIN_S", 0)
+    stored, requests = {str(number): [] for number in range(4)}, []
+
+    def send(sent):
+        requests.append(sum(len(each) for part in sent for each in part.values))
+        for part in sent:
+            stored[part.key][part.first :] = [int(bytes(each)) for each in part.values]
+        if len(requests) % 3 == 0:
+            raise ClusterUnreachable("the answer is lost")
+        return [StreamPosition(0, 0)] * len(sent)
+
+    def run(task, items):
+        for number in range(3_000):
+            items.emit(b"%d" % number)
+        if items.close():
+            items.wait(task)
+
+    threads = [threading.Thread(target=run, args=each) for each in steps_of(send, 4)]
+    for act in (threading.Thread.start, threading.Thread.join):
+        for thread in threads:
+            act(thread)
+    assert [*stored.values()] == [[*range(3_000)]] * 4
+    assert max(requests) <= 4 * 2_004
+
+
+@pytest.mark.parametrize("error", [ClusterUnreachable("no node answers"), Refused("no such route", 404)])
+def test_a_step_goes_on_without_its_items_if_no_node_takes_them(monkeypatch, caplog, error):
+    monkeypatch.setattr(item_sender, "PATIENCE_S", 0)
+
+    def send(_):
+        raise error
+
+    ((task, items),) = steps_of(send, 1)
+    items.emit(b"1")
+    items.close()
+    items.wait(task)
+    assert f"the stream of step say (0) ends after 0 items: {error}" in caplog.text
