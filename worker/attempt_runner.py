@@ -46,8 +46,8 @@ from oncekeeper.log.port import TaskResult
 from oncekeeper.message.rows import encode_batch
 from oncekeeper.raised.reading import one_line
 from oncekeeper.retries import Retry
-from oncekeeper.runs.restores import may_have_run
 from oncekeeper.runs.item_sender import StepItems
+from oncekeeper.runs.restores import may_have_run
 from oncekeeper.submits.owned import OwnedTasks, named
 from oncekeeper.submits.owned_writes import OUTAGE_S
 from oncekeeper.worker.failures import add_remark, ended_by, is_by_interruption

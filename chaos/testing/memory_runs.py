@@ -13,8 +13,8 @@ from oncekeeper.node.operations.store_items import store_items
 from oncekeeper.node.views.runs import following, streams, timeline
 from oncekeeper.node.views.runs.loading import find_summary, history_of
 from oncekeeper.runs.draft import RECHECK_MS_MAX
-from oncekeeper.runs.names import SUBMITTER
 from oncekeeper.runs.item_sender import ItemSender
+from oncekeeper.runs.names import SUBMITTER
 
 RunUntil = Callable[[Callable[[], bool], int], None]
 """Runs the cluster until the function returns True, for so many virtual milliseconds at most."""
