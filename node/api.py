@@ -370,6 +370,10 @@ class NodeApi(LedgerAndLog, Protocol):
         keys the log had already; None if it cannot tell. Raises the log's KeyConflict, Unsent or UnknownAppend."""
         ...
 
+    async def read_log(self, work: Callable[[TaskLog], T]) -> T:
+        """Like ``with_log``, for a short read that a submit or a worker waits for. No search holds it up."""
+        ...
+
     async def write_log(self, work: Callable[[TaskLog], T]) -> T:
         """Like ``with_log``, in the thread that writes. Raises Unavailable while this node has no lease."""
         ...

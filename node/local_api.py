@@ -184,6 +184,11 @@ class LocalNodeApi:
             raise LogUnusable("it does not answer")
         return await self._node.log.query(work)
 
+    async def read_log(self, work: Callable[[TaskLog], T]) -> T:
+        if self._node.fitness.is_log_silent:  # the caller can ask another node
+            raise LogUnusable("it does not answer")
+        return await self._node.log.fetch(work)
+
     async def write_log(self, work: Callable[[TaskLog], T]) -> T:
         node = self._node
         # This process may have been suspended while the request waited in its socket. By now the worker may be

@@ -172,6 +172,10 @@ class LogPart(Protocol):
         """Like ``run``, for work that only reads and may take long."""
         ...
 
+    async def fetch(self, work: Callable[[TaskLog], T]) -> T:
+        """Like ``query``, for work that is short. It does not wait for work that may read through the log."""
+        ...
+
     async def search_keys(self, work: Callable[[TaskLog], T]) -> T:
         """Like ``query``, but it does not wait for people's searches, because tasks wait for it."""
         ...

@@ -70,7 +70,7 @@ class LogThread(NearLog):
     async def run(self, work: Callable[[TaskLog], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._executor, work, self._writer)
 
-    query = search_keys = run
+    query = fetch = search_keys = run
 
     def close(self) -> None:
         self._executor.shutdown(wait=True)
@@ -156,7 +156,7 @@ class _TwoThreads:
     async def query(self, work: Callable[[TaskLog], T]) -> T:
         return await self._reader.start(work)
 
-    search_keys = query
+    fetch = search_keys = query
 
 
 class FollowedIndex:
@@ -215,8 +215,12 @@ class GroupLog(_TwoThreads, NearLog):
         # A thread of its own, because workers wait for these reads, and a search may take seconds.
         self._second_reader = _Handle("again", lambda: plugin.open(address, create=False))
         self._keys = _Handle("keys", lambda: self._as_member(plugin.open(address, create=False)))
-        self.delay_index: DelayIndexPart = FollowedIndex(self._follower, group, self.search_keys)
+        self._fetcher = _Handle("fetch", lambda: self._as_member(plugin.open(address, create=False)))
+        self.delay_index: DelayIndexPart = FollowedIndex(self._follower, group, self.fetch)
         self._follower.start()
+
+    async def fetch(self, work: Callable[[TaskLog], T]) -> T:
+        return await self._fetcher.start(work)
 
     async def search_keys(self, work: Callable[[TaskLog], T]) -> T:
         return await self._keys.start(work)
@@ -249,6 +253,7 @@ class GroupLog(_TwoThreads, NearLog):
         self._reader.close()
         self._second_reader.close()
         self._keys.close()
+        self._fetcher.close()
         self._delays.close()
         self._follower.close()
 

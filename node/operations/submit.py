@@ -317,7 +317,7 @@ async def _missing_after(node: NodeApi, messages: Sequence[Message], bulk: bool)
             raise wrong_field(at, bulk, "after", f"{id_text(wrong)} was never given out")
         new = [one for one in islice(after, AFTER_LOOKED_UP) if node.ledger.describe(one).state == "new"]
         if asked := [one for one in new if one not in here]:
-            missing += [(at, one) for one in await node.with_log(partial(_missing, ids=asked))]
+            missing += [(at, one) for one in await node.read_log(partial(_missing, ids=asked))]
     return missing
 
 
@@ -366,7 +366,7 @@ async def _in_log(node: NodeApi, messages: Sequence[Message]) -> set[TaskId]:
         return set()
     batches = batches_of(keyed)
     with _log_errors(()):
-        return await node.with_log(lambda log: log.known(batches)) or set()
+        return await node.read_log(lambda log: log.known(batches)) or set()
 
 
 def _without_known(
@@ -423,7 +423,7 @@ async def _append(node: NodeApi, messages: Sequence[Message], ids: Sequence[Task
 async def _check_sizes(node: NodeApi, messages: Sequence[Message]) -> None:
     if large := [message for message in messages if len(message.body) > SMALL_BODY_BYTES]:
         batches = batches_of(large)
-        await node.with_log(lambda log: log.check_large(batches))
+        await node.read_log(lambda log: log.check_large(batches))
 
 
 @contextmanager

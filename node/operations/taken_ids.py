@@ -88,7 +88,7 @@ async def stored_before(node: NodeApi, messages: Sequence[Message], bulk: bool) 
     given = {message.id: at for at, message in enumerate(messages) if message.id and not message.key}
     if not given:
         return set()
-    stored, taken = await node.with_log(partial(_compare, messages, given))
+    stored, taken = await node.read_log(partial(_compare, messages, given))
 
     def refusal(task_id: TaskId, cause: str) -> ApiError:
         where = f"tasks[{given[task_id]}].id" if bulk else "id"

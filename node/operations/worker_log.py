@@ -104,17 +104,17 @@ class LogForWorkers:
             case calls.AppendTasks():
                 return LogAnswer(known=tuple(await self._append(batches)))
             case calls.CheckTasks():
-                return LogAnswer(known=tuple(await node.with_log(partial(_check, batches))))
+                return LogAnswer(known=tuple(await node.read_log(partial(_check, batches))))
             case calls.ReadResults():
-                return await node.with_log(partial(_page, call.ids, bool(queues)))
+                return await node.read_log(partial(_page, call.ids, bool(queues)))
             case calls.ReadLists():
-                lists = await node.with_log(lambda log: log.kept_lists(ids_of(call.ids)))
+                lists = await node.read_log(lambda log: log.kept_lists(ids_of(call.ids)))
                 return LogAnswer(results=tuple((each.id, each.handler, each.text) for each in lists))
             case calls.ReadNotes():
                 await check_own(node, queues, {name.task for name in call.names})
-                return await node.with_log(partial(_page, [name.id for name in call.names], False))
+                return await node.read_log(partial(_page, [name.id for name in call.names], False))
             case calls.FindHandlers():
-                found = await node.with_log(partial(handlers_of, call.ids))
+                found = await node.read_log(partial(handlers_of, call.ids))
                 return LogAnswer(handlers=tuple(found.items()))
             case calls.FindRunning():
                 return LogAnswer(is_running=await is_running(node, call.celery_id))
@@ -127,9 +127,9 @@ class LogForWorkers:
                 return LogAnswer(are_stored=tuple(await self._append_pages(call, batches)))
             case calls.ReadRunRecords():
                 check_all_queues(queues)
-                return await node.with_log(partial(_run_records, call.ids))
+                return await node.read_log(partial(_run_records, call.ids))
             case calls.DescribeLog():
-                return await node.with_log(partial(_describe, node.identity.cluster_id))
+                return await node.read_log(partial(_describe, node.identity.cluster_id))
             case _:
                 assert_never(call)
 
@@ -146,7 +146,7 @@ class LogForWorkers:
         """Returns the tasks whose keys the log had already, as far as it can tell."""
         node = self._node
         if any(len(body) > SMALL_BODY_BYTES for batch in batches for body in batch.bodies):
-            await node.with_log(partial(_check, batches))
+            await node.read_log(partial(_check, batches))
         if not any(batch.keys for batch in batches):
             await node.append(batches)  # it shares its commit with other requests
             return set()

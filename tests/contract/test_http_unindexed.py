@@ -91,6 +91,17 @@ async def test_the_end_of_a_task_is_told_without_a_search(node, log, call, resul
     assert ((told["state"], told["handler"]), unknown.status, log.searched) == (expected, 404, [])
 
 
+async def test_a_submit_does_not_wait_behind_searches(node, log, call, monkeypatch):
+    monkeypatch.setattr(node, "with_log", None)
+    (first,) = await submitted(call, task(1, key="a"))
+    answer = await call.post(
+        "/v1/tasks", {"tasks": [task(2, key="b", after=[first]), task(3, id="k" + "1" * 32)]}
+    )
+    told = await call.get(f"/v1/tasks/{id_text(keyed_id('default', 'none'))}?search=0")
+
+    assert (len(answer.body["ids"]), told.status) == (2, 404)
+
+
 def test_a_node_of_an_earlier_release_is_asked_with_a_search():
     class OfOldNode(TaskQueries):
         def request(self, method, path, params=None):

@@ -209,6 +209,9 @@ class FakeNode:
     async def with_log(self, work: Callable[[TaskLog], T]) -> T:
         return work(self.log)
 
+    async def read_log(self, work: Callable[[TaskLog], T]) -> T:
+        return work(self.log)
+
     async def write_log(self, work: Callable[[TaskLog], T]) -> T:
         if self.append_raises is not None:
             raise self.append_raises

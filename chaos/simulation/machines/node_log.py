@@ -42,7 +42,7 @@ class NodeLog(NearLog):
     async def query(self, work: Callable[[Any], T]) -> T:
         return await self.run(work)
 
-    search_keys = query
+    fetch = search_keys = query
 
     async def run(self, work: Callable[[Any], T]) -> T:
         result: T = await self._process.loop.run_in_executor(None, work, self._writer)

@@ -65,7 +65,8 @@ async def _own_facts(node: NodeApi, task_id: TaskId, scan: bool) -> Facts:
     async def ours() -> tuple[Whereabouts, bool, TaskHistory]:
         # In this order, the ledger knows the end of a task that the log's position has passed, and the history has
         # the decisions that the ledger has applied.
-        found = await node.with_log(partial(locate_one, task_id, scan=scan))
+        ask = node.with_log if scan else node.read_log
+        found = await ask(partial(locate_one, task_id, scan=scan))
         if not scan and found.parked and node.ledger.describe(task_id).state == "new":
             # The ledger has forgotten it, so only a search tells whether it was submitted again.
             found = await node.with_log(partial(locate_one, task_id))
