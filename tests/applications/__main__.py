@@ -118,6 +118,7 @@ def run(given: argparse.Namespace) -> int:
                 f"--world {world.name} --seed {seeds[0]} --apps {count}: {len(wrong)} wrong; "
                 f"{outcome.effects} effects, {outcome.errors} errors, {outcome.rulings} rulings of a person, "
                 f"{outcome.node_faults} faults of nodes, {outcome.broker_kills} brokers killed, "
+                f"{outcome.repeated_submits} submits repeated, "
                 f"{outcome.crashes} workers crashed; {outcome.audited.total()} tasks audited; "
                 f"{time.monotonic() - began:.0f} s so far",
                 flush=True,

@@ -8,9 +8,10 @@ import math
 import re
 import signal
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from contextlib import closing
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from oncekeeper.chaos.harness.node_processes import NodeProcesses
 from oncekeeper.chaos.harness.waiting import eventually
@@ -109,6 +110,7 @@ class Cluster(NodeProcesses):
         )
         place = LogAddress(url=log_url, directory=made.dir, cluster_id=made.cluster_id, partitions=partitions)
         plugin_of(log_url).open(place, create=True).close()
+        self._log_place = place
         super().__init__(made)
         self.name, self.token = str(made.dir), http_token(read_secret(made.dir))
         self._tls = tls_context(str(made.certs_dir / "ca.pem")) if made.http_tls else None
@@ -131,6 +133,12 @@ class Cluster(NodeProcesses):
     def close(self) -> None:
         super().close()
         self._api.close()
+
+    def create_topics(self, queues: Iterable[str]) -> None:
+        """Otherwise dozens of new queues would keep the brokers busy, and the nodes would rebalance for each."""
+        with closing(cast(Any, plugin_of(self._log_place.url).open(self._log_place, create=True))) as log:
+            for queue in queues:
+                log._topics.of_queue(queue)
 
     def address_of(self, node: str) -> str:
         return str(self.cluster.peers[node].http)

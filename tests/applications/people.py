@@ -10,8 +10,8 @@ from contextlib import contextmanager, suppress
 from types import ModuleType
 from typing import Any
 
-from oncekeeper import GiveUp, Handle, InDoubt
-from oncekeeper.errors import ClusterUnreachable, Refused, UnknownTask
+from oncekeeper import Client, GiveUp, Handle, InDoubt
+from oncekeeper.errors import ClusterUnreachable, Refused, SubmitFailed, UnknownSubmit, UnknownTask
 from tests.applications.cluster import Cluster, NoAnswer
 from tests.applications.facts import BY_HAND, ENDED, Facts
 from tests.applications.model import Wait
@@ -107,6 +107,22 @@ class User:
                 answer = refused
             self._witness.write("act", self._jobs[handle.id], 0, act=act, answer=answer, asked=asked, **more)
             return
+
+
+def repeat_failed_submits(client: Client, over: threading.Event, repeated: list[str]) -> None:
+    """Lets the programs send the same ids again, as the errors advise. It may take longer to replace a dead broker
+    than a submit waits. ``repeated`` gets the errors."""
+    put = client._put
+
+    def put_again(*arguments: Any) -> int | None:
+        for _ in turns(over):
+            try:
+                return put(*arguments)
+            except (ClusterUnreachable, SubmitFailed, UnknownSubmit) as error:
+                repeated.append(str(error))
+        raise Over
+
+    setattr(client, "_put", put_again)  # noqa: B010 - mypy lets nobody assign to a method
 
 
 def pull(cluster: Cluster, node: str, module: ModuleType, jobs: list[str], over: threading.Event) -> None:

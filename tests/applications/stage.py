@@ -31,7 +31,15 @@ from tests.applications.extras import HANDLERS, Extras
 from tests.applications.facts import ENDED, LOOK_S, Facts
 from tests.applications.model import Verdict, Wait, judge
 from tests.applications.partner import running_partner
-from tests.applications.people import Over, User, cancel_stuck, close_holders, pull, rule_on_held
+from tests.applications.people import (
+    Over,
+    User,
+    cancel_stuck,
+    close_holders,
+    pull,
+    repeat_failed_submits,
+    rule_on_held,
+)
 from tests.applications.plan import FORGETS_S, Application, World
 from tests.applications.shown import COMPLAINTS_MAX, wrongly_shown
 from tests.applications.source import PULLED_TTR_S, module_text, text_of
@@ -81,6 +89,7 @@ class Outcome:
     """How many tasks a person has resolved."""
     node_faults: int
     broker_kills: int
+    repeated_submits: int
     crashes: int
     wrongly_shown: list[str]
     audited: Counter[str]
@@ -163,6 +172,7 @@ class _Stage:
         self.wrongly_shown: list[str] = []
         self.audited = Counter[str]()
         self.broker_kills = 0
+        self.repeated_submits: list[str] = []
         self.has_all_brokers = True
 
         folder.mkdir(parents=True)
@@ -177,6 +187,8 @@ class _Stage:
         self.database = stack.enter_context(psycopg.connect(url, autocommit=True))
         self.database.execute(TABLES)
         self.cluster = _kind_of_cluster(self.world)(folder, MODULE, log_url or url, self.world)
+        if self.world.log == "kafka":
+            self.cluster.create_topics({job.queue for job in self.jobs.values() if job.queue})
         self.facts.lost_workers = self.cluster.lost_workers
         stack.callback(self.cluster.close)
         self.module = _imported(path)
@@ -216,10 +228,11 @@ class _Stage:
         for node in self.cluster.names:
             for at in range(0, len(jobs), 100):
                 self._beside(pull, self.cluster, node, self.module, jobs[at : at + 100], self.over)
-        self._beside(self._start_programs)
         if brokers is not None:
+            repeat_failed_submits(self.module.app.client, self.over, self.repeated_submits)
             self.has_all_brokers = False
             self._beside(self._kill_brokers, brokers)
+        self._beside(self._start_programs)
         while True:
             self._pause(until)
             with suppress(NoAnswer):
@@ -239,6 +252,7 @@ class _Stage:
             rulings=sum(any(each["act"] == "rule" for each in task.acts) for task in tasks),
             node_faults=len(self.facts.kills),
             broker_kills=self.broker_kills,
+            repeated_submits=len(self.repeated_submits),
             crashes=len(self.facts.crashes),
             wrongly_shown=self.wrongly_shown,
             audited=self.audited,
