@@ -175,6 +175,7 @@ class LogForWorkers:
                 _record(each.summary),
                 [*islice(rest, len(each.batches))],
                 each.has_given_keys,
+                each.follows,
             )
             for each in call.writes
         ]

@@ -11,6 +11,7 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta
 
+from oncekeeper.dedup.ids import KEY_BYTES
 from oncekeeper.log.port import CheckedId, RecordName
 from oncekeeper.message.envelope import BATCH_TASKS_MAX, BODY_BYTES_MAX, NAME
 
@@ -130,6 +131,7 @@ class SentPage(msgspec.Struct):
     summary: SentRecord | None
     batches: Batches
     has_given_keys: bool
+    follows: Annotated[bytes, Meta(max_length=KEY_BYTES)] = b""
 
 
 class AppendPages(_Call, tag="append_pages"):

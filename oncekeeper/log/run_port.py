@@ -48,6 +48,9 @@ class PageWrite(msgspec.Struct, frozen=True):
     batches: Sequence[TaskBatch] = ()
     has_given_keys: bool = False
     """Whether the application chose a key, so that the log may have that task already."""
+    follows: bytes = b""
+    """The id of the page before, if the writer only remembers that. A log that can lose its last commits refuses
+    the page without it, because readers would stop at the gap."""
 
 
 class SummaryCursor(msgspec.Struct, frozen=True):

@@ -90,7 +90,9 @@ class _NodesLog(LogDefaults):
 
     def append_pages(self, writes: Sequence[PageWrite]) -> tuple[list[bool], list[Appended]]:
         sent = [
-            calls.SentPage(_sent(each.page), _sent(each.summary), _rows(each.batches), each.has_given_keys)
+            calls.SentPage(
+                _sent(each.page), _sent(each.summary), _rows(each.batches), each.has_given_keys, each.follows
+            )
             for each in writes
         ]
         lost: list[str] = []

@@ -16,11 +16,12 @@ from oncekeeper.log.delay_port import RUN, WHEN_ADMITTED_MS, Deferral
 from oncekeeper.log.delay_table import DRAW_ROWS
 from oncekeeper.log.postgresql.address import parse_url
 from oncekeeper.log.postgresql.log import PostgresLog
+from oncekeeper.log.run_port import PageWrite
 from oncekeeper.node.coordinator.waiting import value_lines
 from tests.support.delayed_suite import *  # noqa: F403
 from tests.support.key_files import tasks_wait_for_missing_keys
 from tests.support.log_suite import *  # noqa: F403
-from tests.support.log_suite import NOW_MS, Clock, run
+from tests.support.log_suite import NOW_MS, Clock, page_of, run
 from tests.support.postgres import running_postgres
 from tests.support.value_storm import Storm
 
@@ -87,3 +88,10 @@ def test_the_size_of_the_log_grows_with_its_tasks(log: PostgresLog) -> None:
     before = log.stored_bytes()
     log.append([run(1, 1000)])
     assert 0 < before < log.stored_bytes()
+
+
+@pytest.mark.parametrize("batches", [(), (run(1, 1),)])
+def test_a_page_is_refused_if_the_one_before_is_lost(log: PostgresLog, batches) -> None:
+    log.append_pages([PageWrite(page_of(0, b"first"))])
+    write = PageWrite(page_of(2, b"third"), None, batches, follows=page_of(1, b"").id)
+    assert (log.append_pages([write]), log.run_records([write.page.id])) == (([False], []), [])

@@ -551,6 +551,14 @@ def summary_of(name: str, text: bytes, pages: int, at_ms: int = NOW_MS) -> Histo
     return HistoryRecord(summary_id(name), text, at_ms, pages)
 
 
+def test_a_page_that_follows_another_is_stored_once(log: TaskLog) -> None:
+    runs, first = runs_of(log), page_of(0, b"first")
+    runs.append_pages([PageWrite(first)])
+    tries = [PageWrite(page_of(1, text), follows=first.id) for text in (b"next", b"late")]
+    assert [runs.append_pages([each])[0] for each in tries] == [[True], [False]]
+    assert [each.text for each in runs.run_records([page_of(1, b"").id])] == [b"next"]
+
+
 def test_the_first_writer_of_a_page_wins_and_only_its_tasks_are_stored(log: TaskLog) -> None:
     runs, first = runs_of(log), PageWrite(page_of(0, b"first"), summary_of("7", b"one", 1), [run(1, 1)])
     assert runs.run_records([first.page.id]) == runs.summaries(SummaryCursor(), 9, False) == []

@@ -56,7 +56,7 @@ _VALUE = re.compile(r"\?(\d*)")
 _HINT = re.compile(r" INDEXED BY \w+")  # PostgreSQL finds the index by itself
 _ROWS = re.compile(r"(INSERT INTO \S+ VALUES )(\([?, ]+\))")
 _FREQUENT = re.compile(
-    "BEGIN|COMMIT|SELECT set_config|SELECT p.partition|WITH standing|WITH grown|SELECT pg_notify"
+    "BEGIN|COMMIT|SELECT set_config|SELECT p.partition|WITH standing|WITH grown|WITH put|SELECT pg_notify"
     "|UPDATE partitions SET"
     "|INSERT INTO batches VALUES [^)]+[)]$|INSERT INTO aside"
 )

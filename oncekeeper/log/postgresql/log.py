@@ -258,9 +258,20 @@ class PostgresLog(TableRunLog):
 
     def append_pages(self, writes: Sequence[PageWrite]) -> tuple[list[bool], list[Appended]]:
         try:
+            is_bare = len(writes) == 1 and quick_append.is_bare_page(writes[0])
+            if is_bare and not (connection := self._open_to_write()).has_other_isolation:
+                return [self._append_bare_page(connection, writes[0])], []
             return super().append_pages(writes)
         except Unsent:  # the connection has ended, or another process took the same page or place
             return super().append_pages(writes)
+
+    def _append_bare_page(self, connection: Connection, write: PageWrite) -> bool:
+        (row,) = self._record_rows([write.page], self._below_runs())
+        try:
+            return quick_append.commit_page(connection, row, write.follows)
+        except psycopg.Error as error:
+            self.close()
+            raise self._failure(error, is_committing=True) from error
 
     def _below_runs(self) -> int:
         return RUNS_BELOW + self._below_results()

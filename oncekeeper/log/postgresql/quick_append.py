@@ -16,6 +16,7 @@ from oncekeeper.log.delay_table import SHIFT
 from oncekeeper.log.port import Appended
 from oncekeeper.log.postgresql.connection import LOCK_S, Connection, SentStatement
 from oncekeeper.log.postgresql.lives import STANDS
+from oncekeeper.log.run_port import PageWrite
 from oncekeeper.log.tables.log import Piece
 
 ROWS_MAX: Final = 256
@@ -23,6 +24,12 @@ BYTES_MAX: Final = 1 << 20
 """Of several rows. More would take longer to copy into an array than a round trip takes."""
 _LOCK = "SELECT p.partition FROM partitions p WHERE p.partition = ANY(?) ORDER BY p.partition FOR UPDATE"
 _LOCK_LIMIT = f"set_config('lock_timeout', '{LOCK_S * 1000:.0f}', true) <> '' AND "
+# With ORDER BY, a plan that was made for an empty table uses the index, too.
+_PUT_PAGE = (
+    f"WITH put AS (INSERT INTO aside SELECT ?1, ?2, ?3, ?4, ?5, ?6 WHERE {_LOCK_LIMIT}"
+    "(SELECT a.id FROM aside a WHERE a.id >= ?7 ORDER BY a.id LIMIT 1) = ?7"
+    " ON CONFLICT (id, kind) DO NOTHING RETURNING 1) SELECT * FROM put"
+)
 
 
 def is_quick(pieces: Sequence[Piece]) -> bool:
@@ -55,6 +62,16 @@ def commit_single(connection: Connection, piece: Piece, life: str, stored_ms: in
     partition, batch, crc, message = piece
     values = partition, 0, len(batch.bodies), batch.ids.runs[0][0], b"", crc, message, life, stored_ms
     return connection.commit_one(_statement(True, False, _LOCK_LIMIT), values)
+
+
+def is_bare_page(write: PageWrite) -> bool:
+    """Such are the pages of a workflow's inline steps."""
+    return write.page is not None and bool(write.follows) and write.summary is None and not write.batches
+
+
+def commit_page(connection: Connection, row: Sequence[object], follows: bytes) -> bool:
+    """Stores a bare page, as a transaction of its own. Returns whether it was the next one."""
+    return bool(connection.commit_one(_PUT_PAGE, (*row, follows)))
 
 
 def places(pieces: Sequence[Piece], former_ends: Mapping[int, int]) -> list[Appended]:

@@ -43,10 +43,11 @@ class TableRunLog(TableLog):
         rows = [self._turns.rows(each.batches, now_ms) for each in writes]
         pieces = [self._pieces(some) for some in rows]
         page_ids = [each.page.id for each in writes if each.page is not None]
+        page_ids += [each.follows for each in writes if each.follows]
         with self._write(alone=False) as database:
             standing = self._standing(database, self._to_lock([*chain(*pieces)])) if any(pieces) else {}
             taken = self._existing(page_ids)
-            are_stored = [each.page is None or each.page.id not in taken for each in writes]
+            are_stored = [_comes_next(each, taken) for each in writes]
             stored = [each for each, is_stored in zip(writes, are_stored, strict=True) if is_stored]
             place = self._below_runs()
             pages = self._record_rows([each.page for each in stored], place)
@@ -90,3 +91,9 @@ class TableRunLog(TableLog):
     def drop_run_records(self, ids: Sequence[bytes]) -> None:
         with self._write(alone=False) as database:
             database.executemany(f"DELETE FROM aside WHERE id = ? AND {_OF_RUNS}", [(each,) for each in ids])
+
+
+def _comes_next(write: PageWrite, taken: set[bytes]) -> bool:
+    if write.page is None:
+        return True
+    return write.page.id not in taken and (not write.follows or write.follows in taken)
