@@ -329,7 +329,8 @@ class App:
         task that has not started by then is cancelled. The time counts from the submit, or from when the task was
         due. ``keep_result``: store the result durably, so that the tasks after this one can read it
         (``current_task().after.results()``). ``keep_types``: times, decimals, UUIDs, bytes, tuples, sets and keys
-        keep their types also where no type hint names them.
+        keep their types also where no type hint names them. ``inline``: as a step of a workflow, it is called in
+        the workflow's worker, without a task. That is much quicker, and needs ``on_doubt="rerun"``.
 
         ``per``: the parameter whose value tells the customers apart, a field of one ("order.customer_id"), or a
         tuple of these. ``concurrency`` and ``rate`` then hold for each value. ``ordered``: the tasks of one value

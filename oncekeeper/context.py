@@ -9,12 +9,12 @@ from contextlib import AbstractContextManager
 from contextvars import ContextVar, Token
 from datetime import UTC, datetime
 from enum import Enum
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar, overload
 
 import msgspec
 
 from oncekeeper.dedup.ids import Ids, TaskId, id_text
-from oncekeeper.errors import OncekeeperError
+from oncekeeper.errors import Interruption, OncekeeperError
 from oncekeeper.host.systems import boot_ns
 from oncekeeper.text.cutting import cut
 
@@ -77,6 +77,26 @@ class Results(Protocol):
     def erase_noted(self, task: CurrentTask) -> None: ...
 
 
+class InlineEnd(NamedTuple):
+    """How the call of an inline step has ended."""
+
+    result: bytes | None
+    """As JSON. None: the step must go on as a task."""
+    may_have_run: bool = True
+
+
+class InlineCaller(Protocol):
+    """Calls steps with ``inline=True`` in this process (worker/inline_steps.py)."""
+
+    def takes(self, handler: str, queue: str) -> bool:
+        """Whether it would call this handler now. May be called by any thread."""
+        ...
+
+    async def call(self, turn: CurrentTask, step: CurrentTask, body: bytes) -> InlineEnd:
+        """Returns or raises only when the call is over, or will never begin."""
+        ...
+
+
 class TaskHost:
     """The parts of the worker that its running tasks use."""
 
@@ -102,6 +122,8 @@ class TaskHost:
         """The RunEngine (oncekeeper/runs/run_engine.py), from the first turn of a workflow on."""
         self.item_sender: Any = None
         """The ItemSender (oncekeeper/runs/item_sender.py), from the first item of a step on."""
+        self.inline: InlineCaller | None = None
+        """None: all steps run as tasks."""
         self.stoppers: dict[int, Callable[[], None]] = {}
         """By thread id: the function that stops a task which runs outside of Python. Other threads get a
         TimeIsUp."""
@@ -133,6 +155,8 @@ class Holding(Enum):
     HELD = 2
     # They are also noted in the log, because the task may count as executed although its handler did not return.
     NOTED = 3
+    # It is the call of an inline step. That has no task to which they could belong, so a submit ends it.
+    REFUSED = 4
 
 
 class Phase(Enum):
@@ -153,6 +177,8 @@ class RunningAttempt(msgspec.Struct, eq=False):
     only_thread: int = 0
     """The id of the thread that runs the handler. 0 if it is async, or has started a thread or a call in a pool."""
     has_raised: bool = False
+    needs_task: bool = False
+    """It is the call of an inline step, and has asked for something that only a task can do."""
     owned: Any = None
     """The OwnedTasks (oncekeeper/submits/owned.py)."""
     items: Any = None
@@ -276,6 +302,7 @@ class CurrentTask(msgspec.Struct, frozen=True, weakref=True, dict=True):
         from oncekeeper.message.times import duration_ms  # not at the top: most programs do not need it
 
         ms = duration_ms(duration)
+        need_own_task(self)
         if (host := attempt_of(self).host) is not None and host.steward is not None:
             host.steward.extend(self, boot_ns() + ms * 1_000_000)
 
@@ -331,6 +358,17 @@ def attempt_of(task: CurrentTask) -> RunningAttempt:
     """Returns what the worker has attached to ``task``. Without a worker, that is an attempt which has ended."""
     attached: dict[str, RunningAttempt] = task.__dict__
     return attached.get(ATTEMPT) or attached.setdefault(ATTEMPT, RunningAttempt())
+
+
+class TaskNeeded(Interruption):
+    """Ends the call of an inline step, which then goes on as a task."""
+
+
+def need_own_task(task: CurrentTask) -> None:
+    """Raises TaskNeeded while ``task`` is the call of an inline step."""
+    if (attempt := attempt_of(task)).holding is Holding.REFUSED and attempt.phase is Phase.RUNNING:
+        attempt.needs_task = True
+        raise TaskNeeded
 
 
 def leaves_open(task: CurrentTask, error: BaseException) -> bool:

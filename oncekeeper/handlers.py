@@ -121,6 +121,7 @@ class TaskOptions(Defaults, total=False):
     memory: str | int | None
     expires: Duration | None
     keep_result: bool
+    inline: bool
     per: str | tuple[str, ...] | None
     ordered: bool | str
     if_dead: Literal["wait", "run"] | None
@@ -186,6 +187,7 @@ class Handler:
         expires: Duration | None = None,
         keep_result: bool = False,
         keep_types: bool = False,
+        inline: bool = False,
         per: str | tuple[str, ...] | None = None,
         ordered: bool | str = False,
         if_dead: str | None = None,
@@ -311,6 +313,26 @@ class Handler:
         if memory is not None and self.kind == "io":
             raise ValueError(
                 f'memory={memory!r} needs isolate=True or kind="cpu": tasks on threads share their memory'
+            )
+        self.inline = inline
+        if inline is not False:
+            self._check_inline()
+
+    def _check_inline(self) -> None:
+        if self.inline is not True:
+            raise ValueError(f"inline={self.inline!r} must be True or False")
+        if self.on_doubt != "rerun":
+            raise ValueError(
+                'inline=True needs on_doubt="rerun": without a task, nothing keeps a step from running twice'
+            )
+        if self.kind != "io":
+            raise ValueError(
+                'inline=True shares the process of a workflow, so it must be kind="io", without isolate'
+            )
+        if self.concurrency or self.starts or self.declared_rule is not None:
+            raise ValueError(
+                "inline=True calls the step without a task, so it can have no concurrency, rate, per, ordered, "
+                "unique or debounce"
             )
 
     @cached_property

@@ -13,7 +13,7 @@ from contextlib import AbstractContextManager
 from datetime import UTC, datetime
 from typing import Any, TypeVar, overload
 
-from oncekeeper.context import attempt_of, running_task
+from oncekeeper.context import attempt_of, need_own_task, running_task
 from oncekeeper.errors import InvalidTask, OncekeeperError, RunCancelled, StepFailed
 from oncekeeper.handle import Handle
 from oncekeeper.message.envelope import EPOCH, MS, TIME_MS_MAX
@@ -247,5 +247,7 @@ def emit(value: object, /) -> None:
     call: FunctionCall | None = inherited.workflow.get()
     if call is not None:
         call.emit(text)
-    elif (task := running_task()) is not None and (items := attempt_of(task).items) is not None:
-        items.emit(text)
+    elif (task := running_task()) is not None:
+        need_own_task(task)  # a node takes items only from the attempt that has claimed the step
+        if (items := attempt_of(task).items) is not None:
+            items.emit(text)

@@ -178,6 +178,11 @@ class AttemptRunner:
 
         return run_attempt
 
+    def run_inline(self, task: CurrentTask, arguments: Any) -> Any:
+        """Calls the handler for an inline step, and stores nothing. The caller has attached the attempt."""
+        task.__dict__[CALL] = self, arguments
+        return self._run(task, arguments)
+
     async def run_async(self, task: CurrentTask, arguments: Any) -> Any:
         task.__dict__[CALL] = self, arguments
         if not hosts:

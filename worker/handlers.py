@@ -42,6 +42,8 @@ class Calls(msgspec.Struct, frozen=True):
     errors: ErrorRule | None = None
     """Set if the handler's check is asked when ``run`` has raised (worker/error_checks.py)."""
     are_equal: Callable[[bytes, bytes], bool] = operator.eq  # as Signature.are_equal
+    run_inline: Callable[[CurrentTask, Any], Any] | None = None
+    """Takes the place of ``run`` for a step without a task (worker/inline_steps.py)."""
 
 
 def calls_of_app(app: App, writer: ResultWriter | None = None) -> dict[str, Calls]:
@@ -106,6 +108,7 @@ def calls_of(
         writer,
         handler.errors if handler.is_checked_after_errors else None,
         handler.signature.are_equal,
+        attempts.run_inline if handler.inline else None,
     )
 
 

@@ -63,7 +63,7 @@ POLL_S = 0.001  # how soon the worker notices a task that keeps others waiting
 _NO_LEASE = "the node's lease ran out"
 
 
-class HandlerTask(asyncio.Task[None]):
+class HandlerTask(asyncio.Task[Any]):
     """An asyncio task that only its own handler can cancel. Other handlers may try to, for example by cancelling
     all tasks of the event loop."""
 
@@ -355,6 +355,12 @@ class IoRunner:
         for cell, running in list(self._coroutines.items()):
             if isinstance(running, HandlerTask) and running.its is task:
                 extend_cell(self._journal.cells, cell, running.ttr_ms, until_ns)
+
+    def run_out(self, task: CurrentTask) -> None:
+        """Lets the node find that this coroutine has exceeded its time limit, by storing the earliest start."""
+        for cell, running in self._coroutines.items():
+            if isinstance(running, HandlerTask) and running.its is task and cell not in self._cancelled:
+                self._journal.cells[2 * cell] = 1
 
     # --- tasks that were interrupted ---------------------------------------------------------------------------
 

@@ -68,6 +68,7 @@ from oncekeeper.worker.frames import (
     encode,
 )
 from oncekeeper.worker.handlers import Calls, calls_of_app
+from oncekeeper.worker.inline_steps import INLINE_THREADS, InlineSteps
 from oncekeeper.worker.io import HandlerTask, IoRunner
 from oncekeeper.worker.loops import loop_of_thread, share
 from oncekeeper.worker.messages import Report
@@ -260,7 +261,7 @@ def serve_inout(
     context: Context,
     journal: WorkerJournal,
     spec: Spec,
-    thread_stop_hooks: Sequence[Hook],
+    app: App,
     look_at_outbox: Callable[[], OutboxLook] | None = None,
 ) -> None:
     """Runs the event loop until the node sends a Stop. It continues
@@ -279,7 +280,7 @@ def serve_inout(
             spec.async_tasks_max,
             spec.memory_bytes_max,
             spec.room,
-            partial(call_thread_stop_hooks, thread_stop_hooks),
+            partial(call_thread_stop_hooks, app.thread_stop_hooks),
         ),
         look_at_outbox,
     )
@@ -287,6 +288,9 @@ def serve_inout(
         worker.runner.extend, lambda message: loop.call_soon_threadsafe(worker.send_message, message)
     )
     hosts[-1].on_code_ended = EndedTasks(worker.send_message).add
+    # Somebody who allows only a few threads may have only so many connections, or code that must run alone.
+    has_threads = app.threads is None and spec.threads > INLINE_THREADS
+    hosts[-1].inline = InlineSteps(hosts[-1], app, handlers, context, worker.runner.run_out, has_threads)
     serving = HandlerTask(worker.serve(sock), loop=loop)
     serving.add_done_callback(lambda _: loop.stop())
     while not serving.done():
@@ -388,9 +392,7 @@ def main(text: str) -> None:
         try:
             if spec.kind == "io":
                 look_at_outbox = app.outbox.survey if app.outbox else None
-                serve_inout(
-                    loop, sock, handlers, context, journal, spec, app.thread_stop_hooks, look_at_outbox
-                )
+                serve_inout(loop, sock, handlers, context, journal, spec, app, look_at_outbox)
             else:
                 # The node is gone, or a handler has closed our socket: exit.
                 with contextlib.suppress(OSError):

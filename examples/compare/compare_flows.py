@@ -27,7 +27,7 @@ from oncekeeper.chaos.bench.processes import family, memory_alone
 
 HERE = Path(__file__).resolve().parent
 COMMAND = str(Path(sys.executable).with_name("oncekeeper"))
-SYSTEMS = "DBOS", "three nodes", "one container"
+SYSTEMS = "DBOS", "three nodes, inline", "one container, inline", "three nodes", "one container"
 AT_ONCE = 10_000
 
 
@@ -36,16 +36,14 @@ def running(system: str, url: str, place: Path) -> Iterator[dict[str, str]]:
     """Starts a new cluster, and yields the environment of its programs."""
     home = Path(tempfile.mkdtemp(dir=place))
     log = f"{url}?schema=flows_{time.time_ns()}"
-    cluster = log if system == "one container" else str(home / "data")
+    is_container = system.startswith("one container")
+    cluster = log if is_container else str(home / "data")
     env = {**os.environ, "ONCEKEEPER_CLUSTER": cluster} | ({"DBOS_URL": url} if system == "DBOS" else {})
+    env |= {"INLINE": "1"} if system.endswith("inline") else {}
     if system == "DBOS":
         yield env
         return
-    words = (
-        ["run", "flows:app"]
-        if system == "one container"
-        else ["cluster", "up", "--app", "flows:app", "--log", log]
-    )
+    words = ["run", "flows:app"] if is_container else ["cluster", "up", "--app", "flows:app", "--log", log]
     with (
         (home / "log").open("w") as out,
         subprocess.Popen(
@@ -72,7 +70,7 @@ def compare(url: str, place: Path, dbos: str, rounds: int) -> None:
                 found[name, system].append(figure)
     for (name, system), figures in sorted(found.items()):
         spread = f"{min(figures):,.1f} to {max(figures):,.1f}"
-        print(f"{name:26} {system:14} {statistics.median(figures):8,.1f}   ({spread})")
+        print(f"{name:26} {system:22} {statistics.median(figures):8,.1f}   ({spread})")
 
 
 def sleep(url: str, place: Path, count: int) -> None:

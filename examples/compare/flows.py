@@ -21,7 +21,8 @@ else:
     from oncekeeper import App, workflows
 
     app = App("flows")
-    task, workflow = app.task, app.workflow
+    task = app.task(on_doubt="rerun", inline=True) if os.environ.get("INLINE") else app.task
+    workflow = app.workflow
 
     @app.workflow
     def sleeper(number: int) -> None:

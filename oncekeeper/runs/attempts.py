@@ -18,11 +18,15 @@ def may_have_run(handler: Handler | None, attempts: Iterable[AttemptInfo], is_ca
     is_judged = handler is not None and (handler.on_doubt == "check" or handler.strict)
     if not is_rerun and (is_judged or not is_cancelled):
         return False
-    sure = (Retry, GiveUp, ConnectionRefusedError, *(handler.give_up_on if handler else ()))
-    paths = {path for each in sure for path in _paths(each)}
+    paths = {path for each in without_effect(handler) for path in _paths(each)}
     known = [*attempts]
     tried = [each for each in known if each.ending == "retry" or (is_rerun and each.ending != "released")]
     return not known or any(each.error_class not in paths for each in tried)
+
+
+def without_effect(handler: Handler | None) -> tuple[type[BaseException], ...]:
+    """Returns the errors which say that an attempt has had no effect."""
+    return Retry, GiveUp, ConnectionRefusedError, *(handler.give_up_on if handler else ())
 
 
 def _paths(kind: type[BaseException]) -> Iterable[str]:

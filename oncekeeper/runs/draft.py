@@ -6,6 +6,7 @@ history away, unless ``may_swap`` allows otherwise.
 Whatever a run waits for has a task that will tell the run:
 
     a step       a turn that waits for it with ``after``. That also makes the leader renew the step's key and result
+    inline step  the turn that calls it. That turn ends only after the step, and is tried again if it is lost
     a child run  the child's last page submits a turn. Another one waits for the child's task, which may never start
     a time       a delayed turn, the *alarm*
     a message    the task that brings it
@@ -20,7 +21,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from oncekeeper.dedup.ids import Ids, id_text, keyed_id
+from oncekeeper.dedup.ids import Ids, id_text, ids_of, keyed_id, parse_id
 from oncekeeper.log.run_port import HistoryRecord, PageWrite
 from oncekeeper.message.envelope import Header, TaskBatch
 from oncekeeper.runs import entries as e
@@ -60,6 +61,7 @@ class Draft:
         self._take_id = take_id
         self._per = per
         self._tasks: list[TaskBatch] = []
+        self._last_step: RunStep | None = None  # its tasks are not made yet, because it may need none
         self._has_summary = self._has_given_keys = False
         self._asks_node = False  # one turn does all that the page calls for
 
@@ -117,6 +119,18 @@ class Draft:
         """Submits a turn with the page, or without one if nothing else was added."""
         self._tasks.append(self._turn(event, in_order, self.now_ms + delay_ms if delay_ms else 0))
 
+    @property
+    def lone_step(self) -> RunStep | None:
+        """The step that this page starts, if it is the only open one of its run, and nothing delays or stops it."""
+        step = self._last_step
+        return None if step is None or len(self.history.pending) != 1 or step.is_stopped else step
+
+    def inline(self, caller: str) -> None:
+        """Leaves ``lone_step`` to the turn whose task has this id."""
+        assert self._last_step is not None
+        self.add(e.Inlined(self._last_step.called.serial, caller))
+        self._last_step = None
+
     def recheck(self) -> None:
         """Lets a stopped run try its function again. The longer it has been stopped, the later that is."""
         assert self.history.halt is not None
@@ -153,6 +167,7 @@ class Draft:
     def write(self) -> PageWrite | None:
         """Returns what there is to store. Call ``stored`` if the log takes it."""
         history, page, summary = self.history, None, None
+        self._tasks += self._of_last_step()
         if self.entries:
             self._notes = history.new_notes.for_one_page()
             text = e.page_text(self._texts, self._notes, max(map(e.format_of, self.entries)))
@@ -173,11 +188,14 @@ class Draft:
         """``halt``: the one before this entry."""
         match entry:
             case e.Called() if not entry.done_by:
-                yield from self._of_step(self.history.steps[entry.serial])
+                yield from self._of_last_step()
+                self._last_step = self.history.steps[entry.serial]
+                if entry.kind != "step" or entry.per or entry.due_ms:
+                    yield from self._of_last_step()
                 yield from self._to_steer() if entry.gets_cancel or entry.inherits else ()
             case e.UndoCalled():
                 yield from self._of_step(self.history.steps[entry.called.serial])
-            case e.ChildFreed():
+            case e.ChildFreed() | e.HandedOver():
                 yield from self._of_step(self.history.steps[entry.serial])
             case e.CodeFits():
                 for serial in (serial for serial in entry.steps if serial in self.history.pending):
@@ -209,6 +227,11 @@ class Draft:
                 yield from self._to_parent(entry.serial, entry.outcome)
                 yield from self._to_failed_children()
 
+    def _of_last_step(self) -> Iterator[TaskBatch]:
+        if (step := self._last_step) is not None:
+            self._last_step = None
+            yield from self._of_step(step)
+
     def _of_step(self, step: RunStep, with_task: bool = True) -> Iterator[TaskBatch]:
         history, called = self.history, step.called
         ids = Ids((), (history.id_of(step),))
@@ -218,6 +241,10 @@ class Draft:
             yield self._to_child(step, events.Again(step.mark))
             return
         if step.is_held:
+            return
+        if step.caller:  # a task must not start while the call may still go on
+            turn = self._turn(events.WakeUp(hands_over=called.serial))
+            yield replace(turn, after=ids_of([parse_id(step.caller)]), if_fails="run")
             return
         if step.is_closed:
             return  # the turn would find the step's old end

@@ -232,6 +232,24 @@ class Emitted(_Entry, frozen=True):
     value: Raw
 
 
+# --- steps without a task ---------------------------------------------------------------------------------------
+
+
+class Inlined(_Entry, frozen=True):
+    """This step has no task. The turn whose task has the id ``caller`` calls it, and lasts until it has told the
+    end. That is no decision, so code may begin or cease to ask for it."""
+
+    serial: int
+    caller: str
+
+
+class HandedOver(_Entry, frozen=True):
+    """That call has brought no result, so the step goes on as a task. ``may_have_run``: as in Conclusion."""
+
+    serial: int
+    may_have_run: bool = True
+
+
 # --- undos and retries ------------------------------------------------------------------------------------------
 
 
@@ -453,6 +471,7 @@ AboutUndos = UndosDeclared | Undoable | Repays | MayRepayParent | Inherited | Un
 Entry = (
     Arrival | Decision | Opened | Began | Armed | Blocked | CancelAsked | Halted | FailureTold
     | Resumed | Restarted | RunEnded | AboutUndos | Flagged | CodeFits | Reopening | Reopened | ChildFreed
+    | Inlined | HandedOver
 )  # fmt: skip
 
 
@@ -471,6 +490,8 @@ def format_of(entry: Entry) -> int:
             is_new = entry.keeps_ids
         case Restarted():
             is_new = entry.is_declared or (entry.cancel is not None and format_of(entry.cancel) > 1)
+        case Inlined() | HandedOver():
+            is_new = True
         case _:
             is_new = isinstance(
                 entry,

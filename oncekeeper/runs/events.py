@@ -34,11 +34,13 @@ class Alarm(_Event, frozen=True):
 class WakeUp(_Event, frozen=True):
     """The function may be able to go on. ``repairs``: the run's own tasks are submitted again, too.
     ``steers``: a node must first stop or reopen steps, as the history says.
-    ``gives_up``: the parent will never retry the Halted with this serial."""
+    ``gives_up``: the parent will never retry the Halted with this serial.
+    ``hands_over``: the turn that called this step has ended, so the step needs a task, unless it has ended, too."""
 
     repairs: bool = False
     steers: bool = False
     gives_up: int = 0
+    hands_over: int = 0
 
 
 class Recheck(_Event, frozen=True):

@@ -9,7 +9,6 @@ event once. So they may simply run again after a crash.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
@@ -28,6 +27,7 @@ from oncekeeper.runs import entries as e
 from oncekeeper.runs import events
 from oncekeeper.runs.attempts import may_have_run
 from oncekeeper.runs.draft import DAY_MS
+from oncekeeper.runs.inline_calls import carry_out
 from oncekeeper.runs.names import HALTED, MESSAGE, TURN, letter_key, parent_in
 from oncekeeper.runs.overtaking import obstacle_in_parents
 from oncekeeper.runs.run_engine import RunEngine
@@ -156,8 +156,10 @@ class WorkflowHandler(Handler):
         turn = RunTurn(self, self.messages.per, run, birth, event, task.attempt, step, outcome)
         turn.submitted_ms = task.submitted_ms
         turn.handlers = _host_of(task).results.handlers
-        engine_of(_host_of(task)).take(turn)
-        return await asyncio.wrap_future(turn.done)
+        turn.task = task.id_text
+        # A call would hold up the messages behind this turn, or the dead letter that it may become.
+        caller = None if task.handler.endswith((MESSAGE, HALTED)) else _host_of(task).inline
+        return await carry_out(turn, task, engine_of(_host_of(task)), caller)
 
 
 def engine_of(host: TaskHost) -> RunEngine:

@@ -89,6 +89,8 @@ class RunHistory:
         self.pending: dict[int, RunStep] = {}
         self.failed: dict[int, RunStep] = {}
         """Also those that were cancelled. The one that has ended last is the last."""
+        self.inline: RunStep | None = None
+        """The open step that has no task. There is one at most."""
         self.awaiting_code = frozenset[int]()
         """The steps of a retry that must not start yet, because a deploy may have removed them."""
         self.debts = RunDebts(self.steps)
@@ -121,6 +123,7 @@ class RunHistory:
         other.steps = {serial: copy.copy(step) for serial, step in self.steps.items()}
         other.pending = {serial: other.steps[serial] for serial in self.pending}
         other.failed = {serial: other.steps[serial] for serial in self.failed}
+        other.inline = self.inline and other.steps[self.inline.called.serial]
         other.debts = self.debts.copy_for(other.steps)
         other.cancels = dict(self.cancels)
         other.flags = dict(self.flags)
@@ -250,6 +253,13 @@ class RunHistory:
                     self.steps[entry.serial].inheritance = ()
                 case e.Reopened():
                     self.steps[entry.serial].is_closed = False
+                case e.Inlined():
+                    self.inline = self.steps[entry.serial]
+                    self.inline.caller = entry.caller
+                case e.HandedOver():
+                    self.steps[entry.serial].caller = ""
+                    self.steps[entry.serial].may_have_run |= entry.may_have_run
+                    self.inline = None
                 case e.Halted():
                     self.halt, self.halted_ms, self.is_reported = entry, at_ms, False
                     self.serial, self.blocked = entry.serial, ()
@@ -340,6 +350,8 @@ class RunHistory:
         step.ended_position = len(self.decisions)
         step.mark = max(step.mark, finished.mark)
         step.may_have_run |= finished.outcome.may_have_run
+        if step is self.inline:
+            self.inline = None
         self.pending.pop(finished.serial, None)
         self.failed.pop(finished.serial, None)
         if step.has_failed:
@@ -438,7 +450,8 @@ def may_swap(ours: Sequence[e.Entry], theirs: Sequence[e.Entry]) -> bool:
     if not (only_arrive(ours) or only_arrive(theirs)):
         return False
     of_the_run = e.Opened | e.Restarted | e.Resumed | e.RunEnded | e.CancelAsked | e.Undoing | e.Unwinding
-    return not any(isinstance(each, of_the_run) for each in (*ours, *theirs)) and not (
+    # The end of a call does not count any more when its step has got a task.
+    return not any(isinstance(each, of_the_run | e.HandedOver) for each in (*ours, *theirs)) and not (
         _subjects(ours) & _subjects(theirs)
     )
 

@@ -148,6 +148,7 @@ class RunEngine:
             if halt is not None and isinstance(turn.event, LetterRan) and turn.event.halt == halt.serial:
                 turn.error = turn.error or GiveUp(letter_of_halt(history))
             if turn.error is None:
+                turn.to_call = job.to_call_for(turn)
                 turn.done.set_result(history.state)
             else:
                 turn.done.set_exception(turn.error)

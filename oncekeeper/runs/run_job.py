@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from oncekeeper.context import InlineEnd
 from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.handlers import Handler
 from oncekeeper.log.run_port import PageWrite
@@ -29,6 +30,7 @@ from oncekeeper.runs.history import (
     RunHistory,
     may_swap,
     only_arrive,
+    page_id,
 )
 from oncekeeper.runs.history_reader import HistoryReader
 from oncekeeper.runs.restores import birth_of
@@ -55,6 +57,22 @@ class LetterRan(NamedTuple):
     """What ``obstacle_in_parents`` says; None if it was not asked."""
 
 
+class CallEnded(NamedTuple):
+    """The turn has called this inline step."""
+
+    serial: int
+    end: InlineEnd
+
+
+class InlineCall(NamedTuple):
+    """A step that a turn must call, and all that it needs of the history for that."""
+
+    called: e.Called
+    key: str
+    birth: str
+    traceparent: str
+
+
 class RunTurn(msgspec.Struct, eq=False):
     """A task that tells a run something. ``done`` gets the run's state when that is stored."""
 
@@ -62,7 +80,7 @@ class RunTurn(msgspec.Struct, eq=False):
     per: str  # the rule of the workflow's handler for messages
     run: str
     birth: str
-    event: events.RunEvent | e.Began | e.Arrived | LetterRan
+    event: events.RunEvent | e.Began | e.Arrived | LetterRan | CallEnded
     attempt: int
     step: TaskId | None = None  # for which it has waited
     outcome: e.Conclusion | None = None  # of that step, if a node has told it
@@ -70,6 +88,11 @@ class RunTurn(msgspec.Struct, eq=False):
     error: Exception | None = None
     submitted_ms: int = 0  # of its task
     handlers: Mapping[str, Handler] = {}  # of its worker
+    task: str = ""  # the id of its task
+    may_call: Callable[[e.Called], bool] | None = None
+    """Whether it is willing to call this step by itself."""
+    to_call: InlineCall | None = None
+    """Set with ``done``. The turn must not end before another one with a CallEnded is done."""
 
 
 class LiveRun(msgspec.Struct):
@@ -101,6 +124,10 @@ class RunJob:
         self.live = live or LiveRun(RunHistory(self.run))
         self.reader: HistoryReader | None = HistoryReader(self.run, self.live.history)
         """Must be done before ``next_write``."""
+        if live is not None and all(isinstance(turn.event, CallEnded) for turn in turns):
+            self.reader = (
+                None  # we have just written a page. If another has followed, the log refuses our next
+            )
         self.is_done = False
         self._setting = setting
         self._waiting = deque(turns)
@@ -133,9 +160,29 @@ class RunJob:
             draft.tell(events.WakeUp(), in_order=True)
         if self._has_recheck():
             draft.recheck()
+        self._inline(draft)
         if (write := draft.write()) is None:
             self.written(True)
-        return write
+            return None
+        if write.page is None or not history.pages:
+            return write
+        return msgspec.structs.replace(
+            write, follows=page_id(self.run, history.opened.birth, history.pages - 1)
+        )
+
+    def _inline(self, draft: Draft) -> None:
+        if (step := draft.lone_step) is None:
+            return
+        for turn in self._taken:
+            if turn.error is None and turn.may_call is not None and turn.may_call(step.called):
+                draft.inline(turn.task)
+                return
+
+    def to_call_for(self, turn: RunTurn) -> InlineCall | None:
+        history, step = self.live.history, self.live.history.inline
+        if step is None or step.caller != turn.task or history.began is None or history.end is not None:
+            return None
+        return InlineCall(step.called, history.key_of(step), history.opened.birth, history.began.traceparent)
 
     def written(self, is_stored: bool) -> None:
         assert self._draft is not None
@@ -196,6 +243,7 @@ class RunJob:
             turn.error = GiveUp(f"run {self.run} belongs to the workflow {history.opened.workflow}")
             return
         if history.end is None:
+            _end_call(turn, draft)
             self._tell(turn, draft, results)
         elif isinstance(event, e.Arrived) and event.task not in history.messages:
             turn.error = GiveUp(f"the message {event.name!r} has come after the end of its run")
@@ -343,6 +391,20 @@ class RunJob:
         elif isinstance(ending, e.Unwinding) or not _is_same_stop(draft.history.halt, ending):
             draft.resume()
             draft.add(ending)
+
+
+def _end_call(turn: RunTurn, draft: Draft) -> None:
+    """Settles the inline step, if this turn knows that no call of it goes on any more."""
+    if (step := draft.history.inline) is None:
+        return
+    serial, event = step.called.serial, turn.event
+    if isinstance(event, CallEnded) and event.serial == serial:
+        if event.end.result is None:
+            draft.add(e.HandedOver(serial, event.end.may_have_run))
+        else:
+            draft.add(e.Finished(serial, e.Conclusion("succeeded", msgspec.Raw(event.end.result))))
+    elif step.caller == turn.task or event == events.WakeUp(hands_over=serial):
+        draft.add(e.HandedOver(serial))  # an earlier attempt of that turn was lost, perhaps during the call
 
 
 def _goes_on(history: RunHistory) -> bool:

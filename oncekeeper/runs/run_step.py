@@ -32,6 +32,8 @@ class RunStep(msgspec.Struct, eq=False):
     """The cancel that has reached it while it was open."""
     is_withdrawn: bool = False
     """It was open when its run or its block began to undo."""
+    caller: str = ""
+    """While it has no task of its own: the id of the turn's task that calls it, or has called it."""
     is_closed: bool = False
     """It is retried, but the ledger may still count its task as ended."""
     is_held: bool = False

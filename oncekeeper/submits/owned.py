@@ -62,7 +62,7 @@ from heapq import heappop, heappush
 from itertools import count
 from typing import Any, NamedTuple, cast
 
-from oncekeeper.context import CurrentTask, Holding, Phase, attempt_of, running_task
+from oncekeeper.context import CurrentTask, Holding, Phase, attempt_of, need_own_task, running_task
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of, keyed_id
 from oncekeeper.errors import AlreadyExecuted, LogUnusable, SubmitFailed, UnknownSubmit
 from oncekeeper.host import fork_safety
@@ -692,6 +692,7 @@ def route_here(client: OwnedStore) -> SubmitRoute:
     if task is None or (attempt := attempt_of(task)).holding is Holding.NONE:
         return SubmitRoute()
     if attempt.phase is Phase.RUNNING:
+        need_own_task(task)
         owned = owned_by(task)
         return owned.route(client) if owned.is_open else SubmitRoute()
     call = inherited.pool_call.get()

@@ -118,6 +118,28 @@ def talk_cpu(name: str) -> None:
 def chat(name: str) -> None:
     globals()[name].submit(name).result()
     workflows.emit("bye")
+
+
+@app.task(on_doubt="rerun", inline=True, time_limit=2)
+def count(name: str, number: int) -> int:
+    with (HERE / name).open("a") as file:
+        file.write(f"{number} ")
+    if (HERE / name).read_text() == "0 1 ":
+        if name == "dies":
+            os.kill(os.getpid(), 9)
+        while name == "hangs":
+            time.sleep(0.01)
+    return number
+
+
+@app.task(on_doubt="rerun", inline=True)
+async def negate(number: int) -> int:
+    return -number
+
+
+@app.workflow
+async def counter(name: str) -> list:
+    return [await negate(await count.submit(name, number).result_async()) for number in range(3)]
 """
 
 
@@ -311,3 +333,13 @@ def test_claimed_steps_that_wait_for_a_worker_do_not_start_after_a_cancel(place)
         run.result(60)
     assert {*folder.glob("box-*")} == entered
     assert [row["state"] for row in run.info()["timeline"]].count("succeeded") == 30 + len(entered)
+
+
+@pytest.mark.parametrize("name", ["dies", pytest.param("hangs", marks=pytest.mark.nightly)])
+@pytest.mark.timeout(900)  # in the first ten minutes after a boot, a turn cannot be made to run out of time
+def test_an_inline_step_whose_call_is_lost_goes_on_as_a_task(place, name):
+    folder, flows = place
+    run = flows.counter.submit(name)
+    assert (run.result(), (folder / name).read_text()) == ([0, -1, -2], "0 1 1 2 ")
+    has_tasks = [row["task"] is not None for row in run.info()["timeline"] if row["kind"] == "step"]
+    assert has_tasks[:3] == [False, False, True]

@@ -7,6 +7,7 @@ import pytest
 
 from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.chaos.testing.crashes import WorkerDied
+from oncekeeper.chaos.testing.steps import START
 from oncekeeper.node.operations.steer_runs import RunSteering
 from oncekeeper.runs.cancels import RunCancels
 from oncekeeper.runs.debts import RunDebts
@@ -18,6 +19,7 @@ from oncekeeper.runs.overtaking import StepOvertaking
 from oncekeeper.worker.attempt_runner import hosts
 from tests.property.test_drawn_workflows import plant
 from tests.support import drawn_sagas as sagas
+from tests.support.inline_steps import call_inline
 from tests.support.saga_judge import SagaTrial
 
 pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
@@ -52,6 +54,8 @@ def play(seed, act, point):
                 raise WorkerDied
 
         cluster._crashes.on_place = arrive
+        if chance.random() < 0.7:
+            call_inline(sagas.app, lambda turn: arrive(turn, START))
         hosts[-1].runs.short_max = 0 if deploy % 2 else 512
         trial.submit()
         if chance.random() < 0.5:

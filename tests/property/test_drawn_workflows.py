@@ -27,6 +27,7 @@ from oncekeeper.runs.run_engine import RunEngine
 from oncekeeper.runs.run_job import LetterRan, RunJob
 from oncekeeper.worker.attempt_runner import hosts
 from tests.support import drawn_workflows as drawn
+from tests.support.inline_steps import call_inline
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore:coroutine .* was never awaited"
@@ -46,6 +47,7 @@ class Trouble:
         self.write, take = cluster.client._append_pages, self.engine.take
         cluster._crashes.on_place = self.kill
         cluster.client._append_pages = self.append
+        call_inline(drawn.app, lambda turn: self.kill(turn, None))
         self.engine.take = lambda turn: (self.turns.append(turn), take(turn))
         self.store_items = hosts[-1].item_sender._send
         hosts[-1].item_sender._send = self.send_items

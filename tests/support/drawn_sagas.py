@@ -12,6 +12,7 @@ from contextlib import nullcontext, suppress
 from pathlib import Path
 
 from oncekeeper import App, Found, GiveUp, Letter, Retry, RunCancelled, StepFailed, current_task, workflows
+from oncekeeper.handlers import TaskOptions
 
 app = App("sagas", absent_after=0, retries=50, retry_delay=0.01, retry_delay_max=0.05)
 FOLDER = "DRAWN_FOLDER"
@@ -105,6 +106,9 @@ def _attempt(name, label, way):
         raise Retry(way, after=NAP_S)
 
 
+INLINE = {"inline": True} if "inline" in TaskOptions.__optional_keys__ else {}  # release 0.3.0 lacks it
+
+
 def _booking(task_name):
     @app.task(name=task_name, on_doubt="check")
     def book(name: str, label: str, way: str) -> str:
@@ -116,7 +120,9 @@ def _booking(task_name):
     def is_booked(name: str, label: str, way: str):
         return ("do", label) in lines_of(name) and Found(label)
 
-    @app.task(name=f"{task_name}_unsurely", on_doubt="rerun", retry_delay=NAP_S, retry_delay_max=NAP_S)
+    @app.task(
+        name=f"{task_name}_unsurely", on_doubt="rerun", retry_delay=NAP_S, retry_delay_max=NAP_S, **INLINE
+    )
     def book_unsurely(name: str, label: str, way: str) -> str:
         """Its provider knows the label, and answers too late at first."""
         _attempt(name, label, way)
@@ -155,12 +161,12 @@ if hasattr(unbook, "undo"):  # so the programs that are written by hand also run
     BOOK[True][1].undo(unbook_if_booked)
 
 
-@app.task(on_doubt="rerun")
+@app.task(on_doubt="rerun", **INLINE)
 def mark(name: str, words: list[str]) -> None:
     write(name, *words)
 
 
-@app.task(on_doubt="rerun")
+@app.task(on_doubt="rerun", **INLINE)
 def pay_out(name: str, label: str) -> None:
     _attempt(name, label, "works")
 

@@ -294,7 +294,7 @@ def has_effect(name: str, label: int, way: str):
     return Found(mix(label)) if effects_of(name)[label] else False
 
 
-@app.task(on_doubt="rerun", retries=100, retry_delay=0.01)
+@app.task(on_doubt="rerun", retries=100, retry_delay=0.01, inline=True)
 def echo(value: int) -> int:
     return value
 

@@ -8,8 +8,11 @@ import pytest
 
 from oncekeeper import App, GiveUp, Retry
 from tests.support.docs import examples
+from tests.support.inline_steps import call_inline
 
-SIGN_UP, START, SAGA, BLOCKS, ALBUM, EXPORT, TOKENS, BRANCH, TESTS = examples("guides/workflows.md", "python")
+SIGN_UP, START, QUICK, SAGA, BLOCKS, ALBUM, EXPORT, TOKENS, BRANCH, TESTS = examples(
+    "guides/workflows.md", "python"
+)
 STEPS = {
     "send_welcome(order_id: int) -> None": "None",
     "refund(payment: str) -> None": "None",
@@ -67,6 +70,13 @@ class Page(ModuleType):
 def page(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "page", page := Page(tmp_path))
     return page
+
+
+def test_the_quick_step(page, oncekeeper_cluster):
+    page.catalog = SimpleNamespace(price=len)
+    page.define(QUICK, "@app.workflow\ndef quote() -> int:\n    return price_of('tea')")
+    caller = call_inline(page.app)
+    assert (page.quote.submit().result(), caller.calls) == (3, 1)
 
 
 def test_the_sign_up(page, oncekeeper_cluster):

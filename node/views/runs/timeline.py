@@ -204,6 +204,8 @@ def _waits(history: RunHistory, labels: Mapping[int, str], now_ms: int) -> Itera
         task = id_text(history.id_of(step))
         if step.called.kind == "child" and labels[serial] == "executed":
             yield f"It waits for the child run {step.called.handler}: oncekeeper why {task}"
+        elif step.caller:
+            yield f"It waits for step {step.called.handler}, which a turn calls: oncekeeper why {step.caller}"
         else:
             state = in_state(labels[serial])
             yield f"It waits for step {step.called.handler}, which is {state}: oncekeeper why {task}"
@@ -335,6 +337,8 @@ class _Rows:
         row = TimelineRow(kind=called.kind, name=called.handler, task=task, arguments=_text(called.body))
         if step.repays is not None:
             row.kind = "undo"
+        if step.caller:
+            row.task = None
         if called.done_by:
             row.kind = "undo"
             row.task = None
@@ -343,7 +347,7 @@ class _Rows:
             row.state = "submitted"
         elif step.finished is None:
             label = self._labels.get(called.serial, "unfinished")
-            row.state = "running" if label == "executed" else state_name(label)
+            row.state = "running" if label == "executed" or step.caller else state_name(label)
         else:
             outcome = step.finished.outcome
             row.state = "result lost" if outcome.state == "lost" else outcome.state

@@ -1,0 +1,61 @@
+"""Lets a turn call the steps with ``inline=True`` that its run starts, one after the other.
+
+Each page has the result of one step and the start of the next. So a step costs one commit, and all that led to it
+is stored before it is called. The turn's own task stands in for that of the step: if it is lost, its next attempt
+finds the step open, and submits a task for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from concurrent.futures import Future
+from typing import Final
+
+from msgspec.structs import replace
+
+from oncekeeper.context import CurrentTask, InlineCaller
+from oncekeeper.dedup.ids import keyed_id
+from oncekeeper.runs import entries as e
+from oncekeeper.runs.run_engine import RunEngine
+from oncekeeper.runs.run_job import CallEnded, InlineCall, RunTurn
+
+TURN_S: Final = 2.0
+"""A turn that is older gives the next step a task. So a paused queue and a worker that stops get their say."""
+
+
+async def carry_out(
+    turn: RunTurn, task: CurrentTask, engine: RunEngine, caller: InlineCaller | None
+) -> e.RunState:
+    """Returns the state of the run. ``task``: that of the turn. Without ``caller``, all steps get tasks."""
+    until_s = time.monotonic() + TURN_S
+
+    def may_call(called: e.Called) -> bool:
+        if caller is None or called.queue != task.queue or time.monotonic() > until_s:
+            return False
+        return caller.takes(called.handler, called.queue)
+
+    turn.may_call = may_call
+    while True:
+        engine.take(turn)
+        state = await asyncio.wrap_future(turn.done)
+        if caller is None or (call := turn.to_call) is None:
+            return state
+        end = await caller.call(task, _as_task(call, task), bytes(call.called.body))
+        event = CallEnded(call.called.serial, end)
+        turn = replace(turn, birth=call.birth, event=event, attempt=1, step=None, done=Future(), to_call=None)
+
+
+def _as_task(call: InlineCall, turn: CurrentTask) -> CurrentTask:
+    """It has the id that the step's task would have, so an idempotency key that is made of it holds for both."""
+    called = call.called
+    return CurrentTask(
+        keyed_id(called.queue, call.key),
+        called.handler,
+        turn.fence,
+        queue=called.queue,
+        ttr_ms=called.ttr_ms,
+        traceparent=call.traceparent,
+        claimed_ms=turn.claimed_ms,
+        run_key=call.key,
+    )
