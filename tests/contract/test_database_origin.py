@@ -134,8 +134,8 @@ def test_each_copy_is_noticed_with_the_tasks_that_it_had_and_no_routine_work_is(
 @pytest.mark.parametrize("work", ["template", "dump", "base_backup"])
 def test_a_first_submit_to_a_copy_is_new_also_if_it_is_slow(site, work):
     submit_to(site.url, 1)
+    site.meanwhile = lambda: time.sleep(1.2 * SKEW_MS / 1000)
     getattr(site, work)()
-    time.sleep(1.2 * SKEW_MS / 1000)
     slow = TaskBatch(handler="pay", submitted_ms=wall_ms(), ids=Ids(((3, 1),)), bodies=(b"{}",))
     time.sleep(1.2 * SKEW_MS / 1000)
     with log_at(site.url) as log:

@@ -15,7 +15,7 @@ from contextlib import nullcontext
 from typing import Final, NamedTuple
 
 from oncekeeper.log.delay_table import OFFSETS, SHIFT
-from oncekeeper.log.former_data import FormerData
+from oncekeeper.log.former_data import SKEW_MS, FormerData
 from oncekeeper.log.postgresql.connection import Connection
 from oncekeeper.log.tables.retention import LIFE_MARK
 
@@ -131,8 +131,6 @@ BEGIN
         NULL;  -- only pg_upgrade gives the same files to another version, and it needs a clean stop
     ELSIF one.database_oid <> {_DATABASE} THEN
         found_cause := 'database';
-        -- Nothing says when it was made. But a task that the log has deleted is older than the ledger's last row.
-        written := least(written, to_timestamp(greatest(last.at_ms, {_LAST_STORED_MS}) / 1000.0));
     ELSE
         SELECT sign INTO found_cause
             FROM unnest(ARRAY['server', 'branch', 'timeline', 'backup', 'port']) WITH ORDINALITY AS s (sign, rank)
@@ -142,6 +140,11 @@ BEGIN
         END IF;
     END IF;
     IF found_cause IS NOT NULL THEN
+        -- Readers add the skew of programs' clocks. That is needed only behind the newest data, and would make the
+        -- first new task look old. A task that the log has deleted is older than the ledger's last row. Nothing
+        -- but the data says when a template was made.
+        written := least(written, greatest(to_timestamp(greatest(last.at_ms, {_LAST_STORED_MS}) / 1000.0),
+            CASE WHEN found_cause <> 'database' THEN written - interval '{SKEW_MS} ms' END));
         one.name := md5(clock_timestamp()::text || random());
         UPDATE {{schema}}.ledger_origins SET name = one.name, cause = found_cause, noticed_ms = {_NOW_MS},
             written_ms = extract(epoch FROM written) * 1000, after_row = last.number, ends = {_ENDS};
