@@ -20,18 +20,23 @@ from oncekeeper.runs import entries as e
 from oncekeeper.runs.run_engine import RunEngine
 from oncekeeper.runs.run_job import CallEnded, InlineCall, RunTurn
 
-TURN_S: Final = 2.0
+TURN_S: Final = 1.0
 """A turn that is older gives the next step a task. So a paused queue and a worker that stops get their say."""
+FEW_CALLS: Final = 50
+FEW_CALLS_S: Final = 10.0
+"""A turn with fewer calls goes on for so long. Its worker is busy, and tasks would only add to that."""
 
 
 async def carry_out(
     turn: RunTurn, task: CurrentTask, engine: RunEngine, caller: InlineCaller | None
 ) -> e.RunState:
     """Returns the state of the run. ``task``: that of the turn. Without ``caller``, all steps get tasks."""
-    until_s = time.monotonic() + TURN_S
+    began_s = time.monotonic()
+    calls = 0
 
     def may_call(called: e.Called) -> bool:
-        if caller is None or called.queue != task.queue or time.monotonic() > until_s:
+        is_late = time.monotonic() - began_s > (FEW_CALLS_S if calls < FEW_CALLS else TURN_S)
+        if caller is None or called.queue != task.queue or is_late:
             return False
         return caller.takes(called.handler, called.queue)
 
@@ -41,6 +46,7 @@ async def carry_out(
         state = await asyncio.wrap_future(turn.done)
         if caller is None or (call := turn.to_call) is None:
             return state
+        calls += 1
         end = await caller.call(task, _as_task(call, task), bytes(call.called.body))
         event = CallEnded(call.called.serial, end)
         turn = replace(turn, birth=call.birth, event=event, attempt=1, step=None, done=Future(), to_call=None)

@@ -241,9 +241,10 @@ def test_the_rate_of_a_queue_counts_each_step(app, calls):
 def test_an_old_turn_gives_the_next_step_a_task(app, calls, monkeypatch):
     flow, _ = counting(app, calls)
     monkeypatch.setattr(inline_calls, "TURN_S", -1)
+    monkeypatch.setattr(inline_calls, "FEW_CALLS", 2)
     call_inline(app)
-    run = flow.submit(2)
-    assert (run.result(), tasks_of(run)) == ([0, 2], [True, True])
+    run = flow.submit(4)
+    assert (run.result(), tasks_of(run)) == ([0, 2, 4, 6], [False, False, True, False])
 
 
 def test_a_slow_call_is_not_repeated_and_the_next_ones_get_tasks(app, calls, monkeypatch):
