@@ -6,6 +6,7 @@ import json
 import re
 import threading
 import time
+from contextlib import closing
 from itertools import accumulate
 
 import pytest
@@ -54,6 +55,16 @@ def all_ids(log: KafkaLog) -> list[int]:
     """Of both partitions, sorted."""
     items = [item for number in range(2) for item in all_items(log, number)]
     return sorted(int(i) for item in items if isinstance(item, Fetched) for i in item.batch.ids)
+
+
+def test_a_log_fetches_nothing_between_its_reads(kafka: Kafka, prefix: str) -> None:
+    with closing(opened(kafka.bootstrap(), prefix, cluster_id="ours")) as log:
+        assignment = log._reader()._consumer.assignment
+        assert assignment() == []
+        log.append_to([(0, run(1, 5))])
+        assert (log.read(0, 0, 2, 10**6)[0].end, assignment()) == (2, [])
+        assert (len(log.find(3)), assignment()) == (1, [])
+        assert (next(log.heads())[:1], assignment()) == (b"{", [])  # a scan that is left half way
 
 
 # --- refused --------------------------------------------------------------------------------------------------

@@ -1,8 +1,10 @@
 """Reads a part of a partition, without a consumer group.
 
-There is one consumer, which never commits. It continues where it stopped if the next read begins there; otherwise
-it is assigned to the new place. With ``auto.offset.reset=error`` an offset that Kafka has deleted is an error. So
-if offsets are missing between two records, there never was a task at them.
+There is one consumer, which never commits. It has an assignment only during a read or a scan. Otherwise it would
+ask the broker for new records a hundred times a second, in each process that has ever opened the log.
+
+With ``auto.offset.reset=error`` an offset that Kafka has deleted is an error. So if offsets are missing between two
+records, there never was a task at them.
 """
 
 from __future__ import annotations
@@ -89,8 +91,10 @@ class Reader:
         self._next = 0  # the offset from which the next read can continue directly
         self._held: deque[Message] = deque()  # fetched, but not returned yet
         self._end: int | None = None  # the partition's end, if it comes right after the records in _held
+        self._assignment: object = None  # stands for the present one
 
     def close(self) -> None:
+        self._assignment = None
         self._consumer.close()
 
     def read(
@@ -102,16 +106,13 @@ class Reader:
         There is no record between the last one and that offset. Raises Passed.
         """
         place = (topic, partition)
-        goes_on = place == self._place and offset == self._next and (bool(self._held) or self._end is None)
-        if goes_on:
-            self._fill()
-        if not goes_on or not self._held:
+        if not (self._held and place == self._place and offset == self._next):
             # Ask the broker, because the end that the client reported may be from before the last read.
             if offset == self._ends([place])[place]:
                 return [], offset
-            self._assign({place: offset})
+            with self._assigned({place: offset}):
+                self._fill()
             self._place = place
-            self._fill()
         found: list[Message] = []
         size = 0
         while self._held and len(found) < records_max and (size < bytes_max or not found):
@@ -161,34 +162,38 @@ class Reader:
                     self._held.append(record)
                 else:
                     self._end = record.offset()
-                    self._rest()
 
     def scan(
         self, places: Mapping[Place, int], ends: Mapping[Place, int] | None = None
     ) -> Iterator[list[Message]]:
         """Yields all records of these partitions, from the given offsets to the ends. Records of different
         partitions are mixed. With ``ends`` it reads at least up to these offsets, and does not wait for more."""
-        self._place = None
-        self._assign(places)
         left = set(places)
-        while left:
-            found = []
-            for record in self._fetch(time.monotonic() + READ_S):
-                if is_record := record.error() is None:
-                    found.append(record)
-                if ends is not None or not is_record:
-                    place = record.topic() or "", record.partition() or 0
-                    if ends is None or (record.offset() or 0) + is_record >= ends[place]:
-                        left.discard(place)
-            yield found
-        self._rest()
+        with self._assigned(places):
+            while left:
+                found = []
+                for record in self._fetch(time.monotonic() + READ_S):
+                    if is_record := record.error() is None:
+                        found.append(record)
+                    if ends is not None or not is_record:
+                        place = record.topic() or "", record.partition() or 0
+                        if ends is None or (record.offset() or 0) + is_record >= ends[place]:
+                            left.discard(place)
+                yield found
 
-    def _rest(self) -> None:
-        """Stops the consumer from asking the broker for more records after the end."""
-        with contextlib.suppress(KafkaException):
-            self._consumer.unassign()
+    @contextlib.contextmanager
+    def _assigned(self, places: Mapping[Place, int]) -> Iterator[None]:
+        ours = self._assignment = object()
+        try:
+            self._assign(places)
+            yield
+        finally:
+            if self._assignment is ours:  # a scan that its caller has left may end during a later read
+                with contextlib.suppress(KafkaException):
+                    self._consumer.unassign()
 
     def _assign(self, places: Mapping[Place, int]) -> None:
+        self._place = None
         self._held.clear()
         self._end = None
         try:
@@ -215,19 +220,16 @@ class Reader:
                 if said is None or said.code() == KafkaError._PARTITION_EOF:
                     found.append(record)
                 elif said.code() == KafkaError._AUTO_OFFSET_RESET:
-                    self._place = None
                     raise Passed(said.str())
                 elif said.code() not in PASSING:
                     raise self._unusable(KafkaException(said))
             if found:
                 return found
             if time.monotonic() >= until:
-                self._place = None
                 raise LogUnusable(
                     f"{self._address}: reading: no answer within {READ_S:g} s: {self.words.why()}"
                 )
 
     def _unusable(self, error: KafkaException) -> LogUnusable:
-        self._place = None
         why = self.words.why(error) if code_of(error) in PASSING else self._settings.clean(in_words(error))
         return LogUnusable(f"{self._address}: reading: {why}")
