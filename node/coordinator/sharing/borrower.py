@@ -1,7 +1,7 @@
 """Wishes for other nodes' ready tasks when this node has a slot for them, and passes them on to be claimed (pure).
 
-A borrowed task is a *guest*. It is claimed at once or forgotten, and never waits here: its owner takes it back by
-itself. So all that follows a claim, such as a retry or a doubt, is the owner's job (node/coordinator/lender.py).
+A borrowed task is a *guest*. It is claimed within LOAN_MS or forgotten, and then its owner takes it back by itself.
+All that follows a claim, such as a retry or a doubt, is the owner's job (node/coordinator/lender.py).
 
 A free slot goes to the node's own tasks, unless another node's are more urgent. While a wish waits for its answer,
 the slots for it count as taken, and so do those that become free meanwhile. The next wish asks for these together.
@@ -182,15 +182,17 @@ class Borrower:
             self._guests += [(_guest(each, now_ms), now_ms + LOAN_MS) for each in loan.tasks]
 
     def guests(self, paused: frozenset[str], now_ms: int) -> Iterator[TaskSlice]:
-        """Yields the guests that may be claimed now, and forgets the others. As in ``Lanes.claims``, the caller
-        must count each as claimed at once."""
+        """Yields the guests that may be claimed now. As in ``Lanes.claims``, the caller must count each as claimed
+        at once."""
         guests, self._guests = self._guests, []
         for rest, until_ms in guests:
             lane = self._lane_for(rest.batch.queue, rest.batch.handler, paused) if now_ms < until_ms else None
-            while (
-                lane is not None
-                and (piece := self._lanes.seat_guest(rest, self._gate, now_ms, is_urgent=True)) is not None
-            ):
+            while lane is not None:
+                if (piece := self._lanes.seat_guest(rest, self._gate, now_ms, is_urgent=True)) is None:
+                    # The room for short tasks changes from moment to moment. If we forgot the guest, nobody would
+                    # run it until its loan is over.
+                    self._guests.append((rest, until_ms))
+                    break
                 self._account_for(lane, piece)
                 yield piece
                 if piece is rest:

@@ -20,6 +20,8 @@ from oncekeeper.node.coordinator.scheduling.learned_classes import LONG, SHORT
 LOOK_MS: Final = 20
 SHORT_WAIT_MS: Final = 150
 """Short tasks are offered only if they wait so long. Else their own node runs them sooner than a loan takes."""
+LENT_US_MIN: Final = 100
+"""It costs as much to lend shorter tasks as to run them. So their backlog is offered only if it stands still."""
 OFFERS_MAX: Final = 64  # in a heartbeat
 LESS_URGENT_MS: Final = 5 * OLDER_MS
 """If the first task has waited this much less than the others were told, an urgent task has left."""
@@ -97,7 +99,7 @@ def _patience_ms(lane: Lane, handler: str, count: int) -> int:
     """Returns for how long the node must have claimed none of these tasks before it offers them."""
     length, flow = lane.length(handler), lane.handler(handler)
     work_ms = count * flow.run_us / 1000 / max(1, min(lane.slots, flow.outstanding))
-    if length == LONG or (flow.is_measured and work_ms > SHORT_WAIT_MS):
+    if length == LONG or (flow.is_measured and flow.run_us >= LENT_US_MIN and work_ms > SHORT_WAIT_MS):
         return 0
     return SHORT_WAIT_MS if length == SHORT else LOOK_MS
 
