@@ -20,7 +20,7 @@ import math
 import mmap
 import struct
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import compress
+from itertools import compress, repeat
 from typing import NamedTuple
 
 import mmh3
@@ -51,8 +51,8 @@ class Hashes(NamedTuple):
 def hash_keys(keys: Sequence[bytes], seed: int) -> Hashes:
     """Hashes a batch of keys. The result can be used for every filter and table with the same seed."""
     seed32 = (seed ^ (seed >> 32)) & 0xFFFFFFFF  # mmh3 takes 32 bits
-    digest = mmh3.mmh3_x64_128_digest
-    numbers = struct.unpack(f"<{2 * len(keys)}Q", b"".join([digest(key, seed32) for key in keys]))
+    digests = map(mmh3.mmh3_x64_128_digest, keys, repeat(seed32))
+    numbers = struct.unpack(f"<{2 * len(keys)}Q", b"".join(digests))
     return Hashes(numbers[::2], numbers[1::2])
 
 

@@ -16,6 +16,7 @@ from __future__ import annotations
 import hashlib
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
+from functools import lru_cache
 
 import msgspec
 
@@ -83,10 +84,17 @@ NO_IDS = Ids()
 
 def keyed_id(queue: str, key: str) -> bytes:
     """Returns the 128-bit id of an idempotency key within a queue (BLAKE2b, RFC 7693, personalised)."""
+    hasher = _hasher_of(queue).copy()
+    hasher.update(key.encode())
+    return hasher.digest()
+
+
+@lru_cache(maxsize=256)  # a copy takes half as long as a new one
+def _hasher_of(queue: str) -> hashlib.blake2b:
     name = queue.encode()
     # Put the length of the queue's name in front, so that ("ab", "c") and ("a", "bc") get different ids.
-    text = len(name).to_bytes(4, "big") + name + key.encode()
-    return hashlib.blake2b(text, digest_size=KEY_BYTES, person=b"oncekeeper-key").digest()
+    text = len(name).to_bytes(4, "big") + name
+    return hashlib.blake2b(text, digest_size=KEY_BYTES, person=b"oncekeeper-key")
 
 
 def serial_of(task_id: TaskId) -> int:

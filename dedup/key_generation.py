@@ -21,6 +21,7 @@ them through a view (dedup/views.py). That works because an add replaces a bucke
 
 from __future__ import annotations
 
+import re
 import struct
 from collections.abc import Iterator, Sequence
 from itertools import accumulate, compress, pairwise
@@ -43,6 +44,7 @@ _CARRY = 5  # how many keys are copied to the next filter for each key added
 # than an eighth of the keys: with many duplicates that is after the first probe.
 _GAIN_MIN = 1 / 8
 _BUCKETS_PER_PIECE = PIECE_BYTES // (_FILL * KEY_BYTES)
+_keys_of = re.compile(b".{%d}" % KEY_BYTES, re.DOTALL).findall  # divides a bucket
 _GENERATION = struct.Struct("<QQQQQ")  # start_ms, newest_ms, count, buckets, carried
 _FILTER = struct.Struct("<QB")  # size of the filter in bytes, whether it is the next filter
 
@@ -254,7 +256,3 @@ def _holds(bucket: bytes, key: bytes, offset: int) -> bool:
     while offset & _KEY_MASK and offset >= 0:
         offset = bucket.find(key, offset + 1)
     return offset >= 0
-
-
-def _keys_of(bucket: bytes) -> list[bytes]:
-    return [bucket[at : at + KEY_BYTES] for at in range(0, len(bucket), KEY_BYTES)]

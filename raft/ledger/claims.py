@@ -46,7 +46,7 @@ from oncekeeper.raft.ledger.commands import (
     Suspected,
     Testified,
 )
-from oncekeeper.raft.ledger.fingerprints import bind, check_fingerprints
+from oncekeeper.raft.ledger.fingerprints import bind, bind_all_new, check_fingerprints
 from oncekeeper.raft.ledger.late_words import hear_late
 from oncekeeper.raft.ledger.leases import LEASES_SINCE
 from oncekeeper.raft.ledger.limit_queue import TICKET_MS, LimitTicket, Waiter
@@ -182,6 +182,9 @@ def _grant_within(
 
 
 def _claim_parts(state: LedgerState, command: Claim, budget: _Budget, spans: list[Span]) -> None:
+    if command.attempt <= 1 and bind_all_new(state, command.ids, command.fingerprints):
+        _grant(state, command, budget, (command.ids, len(command.ids)), None, spans)
+        return
     for ids, count, may_go_on in bind(state, command.ids, command.fingerprints):
         if may_go_on:
             _claim_ids(state, command, ids, budget, spans)

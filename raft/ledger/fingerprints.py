@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from oncekeeper.dedup.claims import Waiting, cut
+from oncekeeper.dedup.claims import Waiting, cut, repeats
 from oncekeeper.dedup.first_submits import FINGERPRINT_BYTES, FIRSTS_SINCE
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of
 from oncekeeper.dedup.runmap import in_spans
@@ -40,6 +40,20 @@ def bind(
             firsts.bind(task_id, fingerprint)
         fits.append(firsts.bound.get(task_id, fingerprint) == fingerprint)
     return ((ids, count, True),) if all(fits) else cut(ids, in_spans(fits))
+
+
+def bind_all_new(state: LedgerState, ids: Ids, fingerprints: tuple[bytes, ...] | None) -> bool:
+    """Does ``bind`` for the usual claim: of keys that are all new and differ. The caller then need not look them up
+    again. Returns False for any other ids, and changes nothing."""
+    if not fingerprints or state.version < FIRSTS_SINCE or ids.runs or state.firsts.has_any(ids):
+        return False
+    count = len(ids)
+    if repeats(ids) or state.states.spans(ids) != [(count, None)]:
+        return False
+    if state.executed.spans(ids) != [(count, False)]:
+        return False
+    state.firsts.bound.update(zip(ids.keys, fingerprints, strict=True))
+    return True
 
 
 def parked_submits(state: LedgerState, command: Revive, count: int) -> dict[TaskId, tuple[bytes, int]]:

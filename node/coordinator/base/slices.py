@@ -19,6 +19,7 @@ import msgspec
 
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of
 from oncekeeper.log.delay_port import WaitRow
+from oncekeeper.log.fingerprints import fingerprints_of
 from oncekeeper.message.envelope import ENQUEUED, TaskBatch
 from oncekeeper.raft.ledger.commands import Span
 
@@ -137,6 +138,7 @@ class TaskSlice(msgspec.Struct, eq=False):
     _ids: Ids | None = None
     is_chained: bool = False
     """Whether it waits only for the row before it in its partition."""
+    _fingerprints: Sequence[bytes] = ()
 
     def enter(self, state: SliceState) -> None:
         if self.checks_moves and state not in MOVES[self.state]:
@@ -193,6 +195,13 @@ class TaskSlice(msgspec.Struct, eq=False):
         return self.batch.bodies[self.at : self.at + self.count]
 
     @property
+    def fingerprints(self) -> Sequence[bytes]:
+        """The fingerprint of each task (dedup/first_submits.py). The parts of a slice keep them."""
+        if not self._fingerprints:
+            self._fingerprints = fingerprints_of(self.batch, self.bodies)
+        return self._fingerprints
+
+    @property
     def is_delayed(self) -> bool:
         """Whether the store of delayed tasks decides when the tasks are due.
 
@@ -228,6 +237,7 @@ class TaskSlice(msgspec.Struct, eq=False):
         part.is_sure = self.is_sure
         part.is_apart = self.is_apart
         part.seat = self.seat
+        part._fingerprints = self._fingerprints[at : at + count]
         return part
 
     def __repr__(self) -> str:
@@ -265,6 +275,10 @@ class JoinedSlice(TaskSlice, kw_only=True):
     @property
     def keys(self) -> Sequence[str]:
         return [member.batch.keys[member.at] if member.batch.keys else "" for member in self.members]
+
+    @property
+    def fingerprints(self) -> Sequence[bytes]:
+        return [member.fingerprints[0] for member in self.members]
 
     def places(self) -> Sequence[tuple[int, int]]:
         offsets = self.offsets

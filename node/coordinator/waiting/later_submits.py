@@ -86,7 +86,7 @@ class LaterSubmits:
             return None
         if not any(map(self.needs_fingerprints, pieces)):
             return ()
-        return tuple([each for piece in pieces for each in fingerprints_of(piece.batch, piece.bodies)])
+        return tuple([each for piece in pieces for each in piece.fingerprints])
 
     def fates(self, piece: TaskSlice, outcome: Outcome, wall_ms: int) -> Iterable[tuple[TaskSlice, Fate]]:
         """Divides a piece for which ``may_have_any`` holds, and for which the ledger has answered ``outcome``."""

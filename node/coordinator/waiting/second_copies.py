@@ -64,7 +64,7 @@ class _Read:
         """A copy that was enqueued when it became due stands for a first submit that has left the store."""
         is_enqueued = piece.batch.then == ENQUEUED
         is_compared = is_keyed(piece) or not has_own_number(piece.batch)
-        fingerprints = fingerprints_of(piece.batch, piece.bodies) if is_compared else []
+        fingerprints = piece.fingerprints if is_compared else []
         for at, task_id in enumerate(piece.ids):
             if is_enqueued or task_id not in self.first_offsets:
                 self.first_offsets[task_id] = piece.offset + at

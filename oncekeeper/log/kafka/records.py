@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import itertools
 import re
+from binascii import hexlify
 from collections.abc import Iterator, Sequence
 from typing import Protocol
 
@@ -32,7 +33,6 @@ from oncekeeper.message.envelope import (
     BODY_BYTES_MAX,
     Message,
     TaskBatch,
-    batch_of,
     header_of,
 )
 from oncekeeper.message.wire import encode_header, validate_message
@@ -41,7 +41,7 @@ _ID = b',"id":"'
 _BODY = b'","body":'
 _KEY = b'","key":'
 # What follows the "k" of the id: the id's digits, a key without escaped characters, and the body.
-_KEYED = re.compile(rb'([0-9a-f]{32})","key":"([ !#-\[\]-~]{1,512})","body":(\{.*\})\}', re.DOTALL)
+_KEYED = re.compile(rb'(.{32})","key":"([ !#-\[\]-~]{1,512})","body":(\{.*\})\}', re.DOTALL)
 _check_json = msgspec.json.Decoder(msgspec.Raw).decode
 _text = msgspec.json.Encoder().encode
 
@@ -107,11 +107,10 @@ def messages(batch: TaskBatch, ring: KeyRing = NO_KEYS) -> Iterator[tuple[bytes 
         return
     keys = batch.keys or ("",) * len(batch.ids.keys)
     for digest, key, body in zip(batch.ids.keys, keys, batch.bodies, strict=True):
-        head = b"%bk%b" % (prefix, digest.hex().encode())
         if key:
-            yield key.encode(), b'%b","key":%b,"body":%b}' % (head, _text(key), body)
+            yield key.encode(), b'%bk%b","key":%b,"body":%b}' % (prefix, hexlify(digest), _text(key), body)
         else:
-            yield None, b'%b","body":%b}' % (head, body)
+            yield None, b'%bk%b","body":%b}' % (prefix, hexlify(digest), body)
 
 
 def _parts(batch: TaskBatch) -> list[tuple[bytes, bytes]]:
@@ -155,9 +154,10 @@ class _Reading:
         self._place = topic, kafka_partition
         self._items: list[Item] = []
         self._base = self._stored_ms = 0
-        # The first message of the present batch; all of its messages if they are keyed.
-        self._group: list[Message] = []
-        self._bodies: list[bytes] = []  # the bodies of the present batch if its ids are numbers
+        self._first: Message | None = None  # of the present batch
+        self._bodies: list[bytes] = []
+        self._digests: list[bytes] = []  # the ids of the present batch, unless they are numbers
+        self._keys: list[str] = []  # one for each digest
         self._bytes = 0  # size of the bodies in the present batch
 
     def read(self, records: Sequence[TaskRecord]) -> list[Item]:
@@ -178,20 +178,16 @@ class _Reading:
             if is_encrypted and value is not None and (value := self._opened(offset, value)) is None:
                 prefix = keyed = b""
                 continue
-            if prefix and value is not None:
-                head = b'%b%d","body":' % (prefix, next_id)
-                if value.startswith(head) and self._has_room(len(bodies)):
+            if value is not None and len(bodies) < BATCH_TASKS_MAX and self._bytes < ROW_BYTES_MAX:
+                if prefix:
+                    head = b'%b%d","body":' % (prefix, next_id)
                     body = value[len(head) : -1]
-                    if value.endswith(b"}") and _is_body(body):
+                    if value.startswith(head) and value.endswith(b"}") and _is_body(body):
                         bodies.append(body)
                         self._bytes += len(body)
                         next_id += 1
                         continue
-            if keyed and value is not None and value.startswith(keyed) and self._has_room(len(self._group)):
-                found = _next_keyed(value, len(keyed), self._group[0])
-                if found is not None:
-                    self._group.append(found)
-                    self._bytes += len(found.body)
+                elif keyed and value.startswith(keyed) and self._add_keyed(value, len(keyed)):
                     continue
             prefix = keyed = b""
             # Check for encryption only on the slow path, so that logs without encryption pay nothing for it.
@@ -208,6 +204,22 @@ class _Reading:
                 keyed = _keyed_prefix_of(value, message)
         self._flush()
         return self._items
+
+    def _add_keyed(self, value: bytes, at: int) -> bool:
+        """Adds a record that is equal to the one before up to ``at``. False: it needs the full check."""
+        assert self._first is not None
+        if (match := _KEYED.fullmatch(value, at)) is None:
+            return False
+        digits, text, body = match.groups()
+        key = text.decode()
+        digest = keyed_id(self._first.queue, key)
+        if hexlify(digest) != digits or not _is_body(body):
+            return False
+        self._digests.append(digest)
+        self._keys.append(key)
+        self._bodies.append(body)
+        self._bytes += len(body)
+        return True
 
     def _opened(self, offset: int, value: bytes) -> bytes | None:
         """Returns the decrypted value, or None if that is not possible; then an item with the reason is added."""
@@ -237,43 +249,38 @@ class _Reading:
             message = msgspec.structs.replace(message, id=made)
         if not self._joins(message):
             self._flush()
+            self._first = message
             self._base, self._stored_ms = offset, max(0, record.timestamp()[1])
+        self._bodies.append(message.body)
         self._bytes += len(message.body)
-        if isinstance(message.id, int):
-            if not self._group:
-                self._group.append(message)
-            self._bodies.append(message.body)
-        else:
-            self._group.append(message)
+        if isinstance(message.id, bytes):
+            self._digests.append(message.id)
+            self._keys.append(message.key)
         return message
 
     def _joins(self, message: Message) -> bool:
         """Whether the message fits into the present batch."""
-        if not self._group:
+        first, count = self._first, len(self._bodies)
+        if first is None or count >= BATCH_TASKS_MAX or self._bytes >= ROW_BYTES_MAX:
             return False
-        first = self._group[0]
         if isinstance(first.id, int):
-            adjacent = first.id + len(self._bodies) == message.id
-            count = len(self._bodies)
+            adjacent = first.id + count == message.id
         else:
             adjacent = isinstance(message.id, bytes)
-            count = len(self._group)
-        return adjacent and self._has_room(count) and header_of(first) == header_of(message)
-
-    def _has_room(self, count: int) -> bool:
-        return count < BATCH_TASKS_MAX and self._bytes < ROW_BYTES_MAX
+        return adjacent and header_of(first) == header_of(message)
 
     def _flush(self) -> None:
-        if not self._group:
+        if (first := self._first) is None:
             return
-        first = self._group[0]
         if isinstance(first.id, int):
-            ids = Ids(((first.id, len(self._bodies)),))
-            batch = first.with_tasks(ids, tuple(self._bodies))
+            batch = first.with_tasks(Ids(((first.id, len(self._bodies)),)), tuple(self._bodies))
         else:
-            batch = batch_of(self._group)
+            keys = tuple(self._keys) if any(self._keys) else ()
+            batch = first.with_tasks(Ids((), tuple(self._digests)), tuple(self._bodies), keys)
+            self._digests.clear()
+            self._keys.clear()
         self._items.append(Fetched(self._number, self._base, batch, self._stored_ms))
-        self._group.clear()
+        self._first = None
         self._bodies.clear()
         self._bytes = 0
 
@@ -296,18 +303,6 @@ def _keyed_prefix_of(value: bytes, message: Message) -> bytes:
     tail = b'k%b%b%b,"body":%b}' % (message.id.hex().encode(), _KEY, key, message.body)
     at = len(value) - len(tail)
     return value[: at + 1] if value.endswith(tail) and value[:at].endswith(_ID) else b""
-
-
-def _next_keyed(value: bytes, at: int, first: Message) -> Message | None:
-    """Returns the message of a record that is equal to ``first`` up to ``at``. None: the record needs the full
-    check."""
-    match = _KEYED.fullmatch(value, at)
-    if match is None or not _is_body(match[3]):
-        return None
-    digest, key = bytes.fromhex(match[1].decode()), match[2].decode()
-    if digest != keyed_id(first.queue, key):
-        return None
-    return msgspec.structs.replace(first, id=digest, key=key, body=match[3])
 
 
 def _is_body(body: bytes) -> bool:
