@@ -135,7 +135,7 @@ class DelayEffects:
     _asked_epoch = 0
     _current_epoch = 0  # the index has what the former owners of partitions up to this epoch have stored
     _catching_up: asyncio.Lock = field(factory=asyncio.Lock, init=False)
-    _looking_everywhere: asyncio.Lock = field(factory=asyncio.Lock, init=False)
+    _looking_everywhere: dict[int, asyncio.Lock] = field(factory=dict, init=False)  # by partition
     _writing: set[int] = field(factory=set, init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -257,8 +257,8 @@ class DelayEffects:
 
     async def _look_everywhere(self, effect: m.LookUp, read_s: float) -> None:
         """Asks the store last, because a task that its partition's position has passed meanwhile is there. The
-        answers keep their order, on which the coordinator relies when a task gives way to another."""
-        async with self._looking_everywhere:
+        answers for one partition keep their order: the coordinator relies on it when a task gives way."""
+        async with self._looking_everywhere.setdefault(effect.read[0].partition, asyncio.Lock()):
             earlier = await self._patiently(
                 lambda: self._log.search_keys(lambda log: log.earlier_submits(effect.read, read_s))
             )

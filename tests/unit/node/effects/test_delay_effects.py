@@ -15,6 +15,7 @@ class Keys:
 
     def __init__(self):
         self.now_ms, self.probes, self.is_scattered = 0, 0, False
+        self.failing = set()
         self.fed, memory = [], MemoryLog(3, lambda: 0)
         log = SimpleNamespace(
             group=object(), ask=lambda work, answer, _: answer(work(memory)), search_keys=self._search
@@ -39,6 +40,8 @@ class Keys:
         return self.is_scattered
 
     def earlier_submits(self, read, read_s):
+        if read[0].partition in self.failing:
+            raise LogUnusable("its topic has no leader")
         return {task_id: item.batch for item in read for task_id in item.batch.ids}
 
     async def look_up(self, partitions=1):
@@ -57,6 +60,13 @@ async def test_a_key_is_looked_up_in_other_partitions_once_a_probe_has_found_sca
         ((event,),) = await keys.look_up()
         seen.append((keys.probes, len(event.elsewhere)))
     assert seen == [(1, 0), (1, 0), (2, 0), (3, 1), (3, 1)]
+
+
+async def test_a_look_up_that_fails_holds_up_no_other_partition():
+    keys = Keys()
+    keys.is_scattered = True
+    keys.failing = {0}
+    assert [event.ticket for events in await keys.look_up(2) for event in events] == [1]
 
 
 async def test_the_look_ups_for_the_keys_of_one_round_are_fed_together_so_that_they_share_a_claim():
