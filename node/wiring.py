@@ -205,8 +205,16 @@ class Wiring:
             self._spawn,
             turns,
         )
-        pausable = parts.wake if isinstance(parts.wake, PausableWake) else None
-        self._pacer = WakePacer(self.clock, self._woken, pausable, len(self.config.peers), parts.queued_ms)
+        source = parts.wake if parts.log.group is None else parts.log.group
+        pausable = source if isinstance(source, PausableWake) else None
+        self._pacer = WakePacer(
+            self.clock,
+            self._woken,
+            pausable,
+            len(self.config.peers),
+            parts.queued_ms,
+            parts.log.group is not None,
+        )
         self.runners = Runners(
             parts,
             self.ledger,

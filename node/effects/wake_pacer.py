@@ -14,7 +14,8 @@ cheaper. So a node also gathers while it has to wait for a processor.
 
 Each partition that has grown costs a read, a claim and a message to a worker. Plain tasks stay in one partition for
 a while, but tasks with a value, and on Kafka those with a key, are scattered over all. A busy node gathers these
-for up to twice as long, unless it has a processor to itself.
+for up to twice as long, unless it has a processor to itself. So does a node on a full machine if each
+round costs requests to Kafka, too.
 """
 
 from __future__ import annotations
@@ -38,6 +39,8 @@ CROWDED_ROWS_MIN = 2
 WAIT_MS_MAX = 30
 SCATTERED_READS, SCATTERED_SHARES = (2, 4), (0.04, 0.12)
 """The wait doubles between these numbers of reads with rows in a round, and these shares of waiting."""
+FETCHED_PER_S, FETCHED_SHARES = (CALM_PER_S, 700), (0.12, 0.25)
+"""For tasks that are fetched from brokers, the wait grows to twice WAIT_MS_MAX between these loads and shares."""
 NODES_MAX = 3
 """A row counts at most so often. With a larger factor, a short burst would look like a high load."""
 LOAD_MS = 200
@@ -53,6 +56,8 @@ class WakePacer:
     _source: PausableWake | None = None
     _nodes: int = 1
     _queued_ms: Callable[[], float] = float
+    _is_fetched: bool = False
+    """Whether ``source`` fetches the tasks from brokers."""
 
     _load: float = field(default=0.0, init=False)  # at _load_ms
     _load_ms: float = field(default=0.0, init=False)
@@ -98,7 +103,11 @@ class WakePacer:
             self._crowding += ((self._queued[1] - before_ms) / (self._load_ms - read_ms) - self._crowding) / 2
         busy = _between(CALM_PER_S, BUSY_PER_S, self._load)
         scattered = _between(*SCATTERED_READS, self._reads) * _between(*SCATTERED_SHARES, self._crowding)
-        return WAIT_MS_MAX * (max(busy, _between(*CROWDED_SHARES, self._crowding)) + busy * scattered)
+        waits = max(busy, _between(*CROWDED_SHARES, self._crowding)) + busy * scattered
+        if self._is_fetched:
+            full = _between(*FETCHED_PER_S, self._load) * _between(*FETCHED_SHARES, self._crowding)
+            waits = max(waits, 2 * full)
+        return WAIT_MS_MAX * waits
 
     def _end_wait(self) -> None:
         if self._source is not None:

@@ -22,7 +22,8 @@ _OURS = {
     "enable.auto.offset.store": False,
     "auto.offset.reset": "error",  # otherwise the client would silently skip deleted tasks
     "enable.partition.eof": True,  # tells where a partition ends, also if it ends with markers of transactions
-    "queued.min.messages": 20_000,
+    # The client fetches only while it holds fewer records. With more, each append would cause a fetch of its own.
+    "queued.min.messages": 4,
     "queued.max.messages.kbytes": 16_384,
     "fetch.queue.backoff.ms": 5,  # how long a client waits after its queue was full; the default is a second
     "fetch.wait.max.ms": 100,  # a partition that continues after a pause may have to wait for this request

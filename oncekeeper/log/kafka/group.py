@@ -56,6 +56,9 @@ _log = logging.getLogger("oncekeeper.kafka")
 POLL_S = 0.1
 PAUSED_POLL_S = 0.005  # how soon a paused partition continues when it has room again
 RECORDS_MAX = 4096  # the most records of one round
+GATHER_S = 0.02
+"""How long the thread rests between two rounds while the node gathers tasks. The client soon stops fetching then
+(consumer.py), and its next request gets the tasks of many appends."""
 TOPICS_S = 5.0  # how often the thread looks for new queues
 ASK_S = 5.0
 # The longest that looking for queues may take, because the thread does not poll during that time.
@@ -110,6 +113,8 @@ class Group:
         self._broken: Exception | None = None
         self._said = ""  # the present problem; cleared when something is read
         self._away = ""  # set while no broker can be reached
+        self._is_hurried = threading.Event()  # cleared while the node gathers tasks
+        self._is_hurried.set()
         self._thread = threading.Thread(target=self._run, name="kafka-group", daemon=True)
 
     # --- the loop's side --------------------------------------------------------------------------------------
@@ -120,6 +125,13 @@ class Group:
         self._loop = asyncio.get_running_loop()
         self._on_change, self._on_more = on_change, on_more
         self._thread.start()
+
+    def pause(self) -> None:
+        """The node will read no new tasks for some milliseconds (node/effects/wake_pacer.py)."""
+        self._is_hurried.clear()
+
+    def resume(self) -> None:
+        self._is_hurried.set()
 
     def want(self, member: bool) -> None:
         """Joins or leaves the group. On leaving, ``positions`` becomes empty at once."""
@@ -420,6 +432,8 @@ class Group:
         if grown:
             self._said = self._away = ""
             self._deliver(self._on_more, frozenset(grown))
+            if len(records) <= RECORDS_MAX:
+                self._is_hurried.wait(GATHER_S)
 
     def _read_again(self, records: list[Message]) -> None:
         """Checks all partitions, because a broker may have restarted. ``records`` may be from before and after

@@ -91,6 +91,9 @@ class TaskSender:
             if in_order or any(piece.per for _, _, piece in pieces):
                 rows = self._row_of_each_partition(pieces)
                 self._sender.send_in_order(rows, limit)
+            elif all(len(piece.bodies) == 1 for _, _, piece in pieces):  # a row costs more than its task
+                rows = self._row_of_each_partition(pieces)
+                self._sender.send(rows, limit)
             else:
                 self._sender.send(self._rows(pieces, rows), limit)
         except LogUnusable as error:

@@ -96,6 +96,10 @@ async def test_a_node_that_waits_for_a_processor_gathers_only_if_more_tasks_will
     ids=["scattered", "in one partition", "a processor to itself"],
 )
 async def test_scattered_tasks_are_gathered_for_longer_on_a_full_machine(partitions, queued_share, wait_ms):
+    assert wait_under_load(partitions, queued_share) == pytest.approx(wait_ms)
+
+
+def wait_under_load(partitions, queued_share, is_fetched=False):
     clock, rounds = StillClock(), []
 
     def read(_):
@@ -103,7 +107,7 @@ async def test_scattered_tasks_are_gathered_for_longer_on_a_full_machine(partiti
         for _ in range(partitions):
             pacer.count(200 // partitions)
 
-    pacer = WakePacer(clock, read, queued_ms=lambda: clock.now_ms * queued_share)
+    pacer = WakePacer(clock, read, queued_ms=lambda: clock.now_ms * queued_share, is_fetched=is_fetched)
     with patch.object(asyncio.get_running_loop(), "call_later") as call_later:
         for _ in range(40):
             call_later.reset_mock()
@@ -111,4 +115,9 @@ async def test_scattered_tasks_are_gathered_for_longer_on_a_full_machine(partiti
             for (wait_s, end_wait), _ in call_later.call_args_list:
                 clock.now_ms += wait_s * 1000
                 end_wait()
-    assert rounds[-1] - rounds[-2] == pytest.approx(wait_ms)
+    return rounds[-1] - rounds[-2]
+
+
+async def test_tasks_from_brokers_are_gathered_for_longer_on_a_full_machine():
+    waits_ms = [wait_under_load(1, queued_share, is_fetched=True) for queued_share in (0, 0.3)]
+    assert waits_ms == pytest.approx([WAIT_MS_MAX, 2 * WAIT_MS_MAX])
