@@ -20,6 +20,7 @@ from oncekeeper.message.envelope import EPOCH, MS, TIME_MS_MAX
 from oncekeeper.message.times import Duration, duration_ms
 from oncekeeper.runs.entries import Receiving, Slept
 from oncekeeper.runs.function_call import FunctionCall
+from oncekeeper.runs.step_errors import StepError
 from oncekeeper.runs.workflow import Workflow
 from oncekeeper.runs.workflow_run import MessageKind, StreamItem, WorkflowRun, check_name, text_of, type_of
 from oncekeeper.submits import inherited
@@ -28,6 +29,7 @@ from oncekeeper.submitter import Submitter
 __all__ = [
     "MessageKind",
     "RunCancelled",
+    "StepError",
     "StepFailed",
     "StreamItem",
     "Workflow",
@@ -43,6 +45,7 @@ __all__ = [
     "receive_async",
     "run_id",
     "saga",
+    "scheduled_at",
     "settled",
     "shield",
     "sleep",
@@ -102,6 +105,13 @@ def now() -> datetime:
     """Returns the time in UTC. A replay gets the same time."""
     call = _call("now")
     return datetime.fromtimestamp(call.recorded("now", lambda: call.now_ms) / 1000, UTC)
+
+
+def scheduled_at() -> datetime | None:
+    """Returns the time for which a schedule has started this run, in UTC, however late it has begun. None for other
+    runs, and for one that somebody has fired by hand."""
+    began = _call("scheduled_at").history.began
+    return EPOCH + began.scheduled_ms * MS if began and began.scheduled_ms else None
 
 
 def random() -> float:

@@ -1,7 +1,7 @@
 """Oncekeeper in a Django project: add "oncekeeper.django" to INSTALLED_APPS (docs/start/django.md).
 
-``app`` is the project's App, and ``task`` is ``app.task``. They are made at their first use, because Django imports
-this package before it has loaded the applications.
+``app`` is the project's App, and ``task`` and ``workflow`` are its decorators. They are made at their first use,
+because Django imports this package before it has loaded the applications.
 """
 
 from importlib import import_module
@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 from oncekeeper.host.libraries import require
 
 if TYPE_CHECKING:
-    from oncekeeper.django.project import app, task
+    from oncekeeper.django.project import app, task, workflow
 
-__all__ = ["app", "task"]
+__all__ = ["app", "task", "workflow"]
 
 require("django", by="oncekeeper.django")
 

@@ -67,3 +67,4 @@ class ProjectApp(App):
 
 app = ProjectApp()
 task = app.task
+workflow = app.workflow

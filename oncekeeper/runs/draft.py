@@ -306,7 +306,7 @@ class Draft:
         history = self.history
         if halt.is_failure and history.parent is not None and not halt.holds_parent:
             yield from self._to_parent(
-                halt.serial, e.Conclusion("failed", e.NULL, halt.error, halt.error_class)
+                halt.serial, e.Conclusion("failed", halt.error_data, halt.error, halt.error_class)
             )
             if history.cancel is None:
                 return  # otherwise its clean-up has failed, and no retry of its parent will mend that

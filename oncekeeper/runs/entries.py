@@ -69,6 +69,7 @@ class Conclusion(msgspec.Struct, frozen=True, omit_defaults=True):
 
     state: Literal["succeeded", "lost", "failed", "cancelled"]
     result: Raw = NULL
+    """After a failure: the data of a StepError (step_errors.py)."""
     error: str = ""
     error_class: str = ""
     may_have_run: bool = False
@@ -356,6 +357,8 @@ class Began(_Entry, frozen=True):
     key: str = ""
     parent: ParentLink | None = None
     traceparent: str = ""
+    scheduled_ms: int = 0
+    """The time for which a schedule has submitted it; 0: none has."""
 
 
 class Armed(_Entry, frozen=True):
@@ -415,6 +418,8 @@ class Halted(_Entry, frozen=True):
     """The undo that has failed."""
     obstacle: str = ""
     """Why a retry does not start the step again whose failure this is."""
+    error_data: Raw = NULL
+    """As the ``result`` of a failed Conclusion."""
 
 
 class FailureTold(_Entry, frozen=True):

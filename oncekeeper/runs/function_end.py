@@ -7,6 +7,7 @@ to wait for open steps, and is asked for again after each of them.
 from __future__ import annotations
 
 import asyncio
+import dis
 import os
 import traceback
 from collections.abc import Sequence
@@ -22,6 +23,7 @@ from oncekeeper.runs.loose_ends import failed_clean_ups, half_done, named, unsur
 from oncekeeper.runs.overtaking import StepOvertaking, has_started
 from oncekeeper.runs.replay import RunReplay
 from oncekeeper.runs.run_step import RunStep
+from oncekeeper.runs.step_errors import data_of
 from oncekeeper.runs.steps import RunSteps
 from oncekeeper.runs.undoing import handed_over
 from oncekeeper.text.cutting import cut, cut_start
@@ -29,6 +31,10 @@ from oncekeeper.text.cutting import cut, cut_start
 ERROR_CHARS_MAX: Final = 500
 _TRACE_CHARS_MAX = 4_000
 _OURS = os.path.dirname(os.path.dirname(__file__)) + os.sep
+_NOT_ASYNC = (
+    ". A task or a call that is not async returns its result at once: leave out the await, or write "
+    "await task.submit(…).result_async(). A retry does not repeat that step"
+)
 
 Ending = e.Conclusion | e.Halted | e.Restarted | e.Unwinding
 
@@ -170,7 +176,9 @@ class FunctionEnd:
         self._flag_half_done()
         for loose in failed_clean_ups(history, [step.called.serial for step in unseen]):
             self._replay.flag(*loose)
-        failed = e.Conclusion("failed", e.NULL, failure.error, failure.error_class, is_undone=True)
+        failed = e.Conclusion(
+            "failed", failure.error_data, failure.error, failure.error_class, is_undone=True
+        )
         return e.Unwinding(failed if history.cancel is None else self._cancelled(), failure.trace)
 
     def _failure(
@@ -189,6 +197,8 @@ class FunctionEnd:
         if culprit is not None and culprit.called.serial not in redo and not is_undone:
             obstacle = self._obstacle(culprit, overtaking)
             remark += f" (a retry will not repeat that step, because {obstacle})"
+        if _has_awaited_a_value(error):
+            remark += _NOT_ASYNC
         kind = f"{type(error).__module__}.{type(error).__qualname__}"
         text = str(error) if isinstance(error, StepFailed | UnencodableResult) else one_line(error)
         is_unsettled = bool(history.pending or history.debts.owed)
@@ -197,7 +207,7 @@ class FunctionEnd:
             error_class=error.error_class if isinstance(error, StepFailed) else kind, trace=_trace(error),
             position=min((seen[serial] for serial in redo if serial in seen), default=len(history.decisions)),
             redo=redo, holds_parent=history.parent is not None and is_unsettled, is_early=bool(history.pending),
-            obstacle=obstacle,
+            obstacle=obstacle, error_data=msgspec.Raw(data_of(error)),
         )  # fmt: skip
 
     def _obstacle(self, step: RunStep, overtaking: StepOvertaking) -> str:
@@ -252,6 +262,16 @@ def _may_repeat(step: RunStep) -> bool:
     outcome = step.finished.outcome
     is_over = outcome.is_undone or (step.finished.mark and outcome.state == "cancelled")
     return not (is_over or _is_dropped(step))
+
+
+def _has_awaited_a_value(error: BaseException) -> bool:
+    """Whether an ``await`` has raised this because it has got nothing that can be awaited."""
+    trace = error.__traceback__
+    while trace is not None and trace.tb_next is not None:
+        trace = trace.tb_next
+    if type(error) is not TypeError or trace is None:
+        return False
+    return trace.tb_frame.f_code.co_code[trace.tb_lasti] == dis.opmap["GET_AWAITABLE"]
 
 
 def _trace(error: BaseException) -> str:

@@ -32,6 +32,7 @@ from oncekeeper.runs.names import HALTED, MESSAGE, TURN, letter_key, parent_in
 from oncekeeper.runs.overtaking import obstacle_in_parents
 from oncekeeper.runs.run_engine import RunEngine
 from oncekeeper.runs.run_job import LetterRan, OutcomeNeeded, ParentsNeeded, RunTurn
+from oncekeeper.runs.step_errors import data_in
 from oncekeeper.runs.steps import check_size
 from oncekeeper.task_info import info_of
 
@@ -79,7 +80,9 @@ class WorkflowHandler(Handler):
 
     async def run(self, arguments: Any, due_ms: int = 0) -> None:
         task = current_task()
-        began = e.Began(msgspec.Raw(arguments), task.run_key, parent_in(task.run_key), task.traceparent)
+        began = e.Began(
+            msgspec.Raw(arguments), task.run_key, parent_in(task.run_key), task.traceparent, task.scheduled_ms
+        )
         await self._take(task.id_text, "", began)
 
     async def _turn(self, run: str, event: events.RunEvent, birth: str = "") -> None:
@@ -214,7 +217,11 @@ def _outcome_of(client: Client, step: TaskId, run: str, handlers: Mapping[str, H
             may_have_run=is_unsure,
         )
     return e.Conclusion(
-        "failed", error=last.error or "", error_class=last.error_class or "", may_have_run=is_unsure
+        "failed",
+        msgspec.Raw(data_in(last.traceback or "")),
+        error=last.error or "",
+        error_class=last.error_class or "",
+        may_have_run=is_unsure,
     )
 
 

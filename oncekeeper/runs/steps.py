@@ -36,6 +36,7 @@ from oncekeeper.runs.recorded_values import result_of
 from oncekeeper.runs.replay import RunReplay
 from oncekeeper.runs.run_step import RunStep
 from oncekeeper.runs.step_block import StepBlock
+from oncekeeper.runs.step_errors import is_relayed, relayed
 from oncekeeper.runs.supplied import supply_command
 from oncekeeper.runs.undo_notes import debt_of, done_before, note_undo
 from oncekeeper.submits.options import Options
@@ -232,7 +233,7 @@ class RunSteps:
         outcome, name = step.finished.outcome, step.called.handler
         error: TaskFailed
         if outcome.state != "cancelled":
-            error = StepFailed(name, outcome.error, outcome.error_class)
+            error = relayed(StepFailed(name, outcome.error, outcome.error_class), bytes(outcome.result))
         elif step.finished.is_step_failure:
             error = StepCancelled(name)
         else:
@@ -242,7 +243,8 @@ class RunSteps:
 
     def step_of(self, error: BaseException) -> RunStep | None:
         """Returns the step whose failure this error is."""
-        return self._raised.get(error) if type(error) in (StepFailed, StepCancelled, TaskCancelled) else None
+        is_ours = type(error) in (StepFailed, StepCancelled, TaskCancelled) or is_relayed(error)
+        return self._raised.get(error) if is_ours else None
 
     def read_all_results(self) -> None:
         """Stops the run if it would stop later, at a result that the function has not asked for yet."""

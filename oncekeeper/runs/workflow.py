@@ -7,7 +7,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import Any, Generic, NoReturn, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
 
 from oncekeeper.dedup.ids import keyed_id, parse_id
-from oncekeeper.errors import InvalidHandler, InvalidTask
+from oncekeeper.errors import InvalidHandler, InvalidTask, KeyConflict
 from oncekeeper.handle import Handle
 from oncekeeper.message.validation import check_key
 from oncekeeper.runs.function_call import FunctionCall
@@ -98,6 +98,20 @@ class Workflow(RunStarter[P, R]):
         except ValueError as error:
             raise InvalidTask("id", f"{error}; for a key, write run(key=…)", self.name) from None
         return self._run_of(Handle(cast(Any, _LateClient(self.app)), task_id, self.handler.signature))
+
+    def run_or_start(self, key: str, /, *args: P.args, **kwargs: P.kwargs) -> WorkflowRun[R]:
+        """Returns the run with this key, and starts it if there is none. Unlike ``submit``, it accepts a run that
+        was started with other arguments. So ``run_or_start(…).send(…)`` needs to know nothing of earlier calls."""
+        try:
+            return self.options(key=key).submit(*args, **kwargs)
+        except KeyConflict:
+            return self.run(key=key)
+
+    async def run_or_start_async(self, key: str, /, *args: P.args, **kwargs: P.kwargs) -> WorkflowRun[R]:
+        try:
+            return await self.options(key=key).submit_async(*args, **kwargs)
+        except KeyConflict:
+            return self.run(key=key)
 
     def restart(self, /, *args: P.args, **kwargs: P.kwargs) -> NoReturn:
         """Inside this workflow: begins the same run again with these arguments, and with an empty history. The run

@@ -9,13 +9,16 @@ first. So a replay resumes the coroutines in the same order.
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from contextvars import Context, copy_context
 from itertools import count
+from types import FrameType
 from typing import Any, NoReturn, TypeVar
 
 from oncekeeper.errors import InvalidHandler, RunCancelled
+from oncekeeper.raised.reading import module_of
 from oncekeeper.runs import entries as e
 from oncekeeper.runs.blocks import open_shields
 from oncekeeper.runs.handwritten import clauses_here, created_in_clean_up, is_cleaning_up
@@ -50,6 +53,7 @@ class _Loop:
     def __getattr__(self, name: str) -> NoReturn:
         if name.startswith("_"):
             raise AttributeError(name)
+        _refuse_anyio([sys._getframe(1)])
         raise InvalidHandler(
             f"a workflow must not use sockets, threads or processes ({name}): do that in a step"
         )
@@ -135,6 +139,7 @@ class WorkflowLoop(_Loop):
             return
         if not waits:
             self._raise_unasked()
+            _refuse_anyio(frame for task in self._tasks for frame in task.frames)
             raise InvalidHandler("its coroutines wait for each other, and for no step, time or message")
         over = self._replay.next_over([*waits.values()], may_cancel=True)
         for wait in over:
@@ -279,6 +284,14 @@ class WorkflowLoop(_Loop):
         slept = self._sleep_for(0, max(1, origin_ms + round(1000 * (self._time + left_s))))
         self._timers[slept.serial] = slept, timer
         return timer
+
+
+def _refuse_anyio(frames: Iterable[FrameType]) -> None:
+    """Call it where the function cannot go on. The sleeps, timeouts and locks of anyio never get there."""
+    if any(module_of(frame).startswith("anyio.") for frame in frames):
+        raise InvalidHandler(
+            "a workflow cannot use the task groups, threads or sockets of anyio: use asyncio.TaskGroup, or a step"
+        )
 
 
 def _has_raised(future: object) -> bool:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Coroutine, Generator, Iterable
 from contextvars import Context
 from functools import partial
+from types import FrameType
 from typing import Any, TypeVar
 
 from oncekeeper.errors import RunCancelled
@@ -45,8 +46,12 @@ class WorkflowTask(asyncio.Task[T]):
         return self._number
 
     @property
+    def frames(self) -> Iterable[FrameType]:
+        return waiting_frames(self._coroutine)
+
+    @property
     def waits_in_clean_up(self) -> bool:
-        return bool(clauses_of(waiting_frames(self._coroutine)))
+        return bool(clauses_of(self.frames))
 
     @property
     def is_cleaning_up(self) -> bool:

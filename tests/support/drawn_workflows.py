@@ -24,6 +24,11 @@ CODE = {"version": _version.read_text() if _version.exists() else "first"}
 """"second" has a new step behind ``changed``. "misfit" has one without, in runs that have passed that place."""
 
 
+class Declined(workflows.StepError):
+    def __init__(self, code):
+        self.code = code
+
+
 def mix(*values):
     return zlib.crc32(repr(values).encode())
 
@@ -102,6 +107,8 @@ async def _carry_out(world, kind, parts, value):
         case "try":
             try:
                 return await interpret(world, parts[0], value)
+            except Declined as declined:
+                return await interpret(world, parts[1], value + declined.code)
             except StepFailed:
                 return await interpret(world, parts[1], value + 1)
         case "side":
@@ -134,7 +141,7 @@ class Expected:
 
     async def step(self, label, way):
         if way == "fails":
-            raise StepFailed("effect", "it fails")
+            raise Declined(label) if label % 2 else StepFailed("effect", "it fails")
         self.effects[label] += 1
         return mix(label)
 
@@ -146,7 +153,7 @@ class Expected:
         for each in coroutines:
             try:
                 ends.append(await each)
-            except StepFailed as failure:
+            except (StepFailed, Declined) as failure:
                 ends.append(failure)
         return ends
 
@@ -281,7 +288,7 @@ def _is_first_time(name):
 def effect(name: str, label: int, way: str) -> int:
     task = current_task()
     if way == "fails" or (way == "mended" and _is_first_time(f"{name}-{label}")):
-        raise GiveUp(way)
+        raise Declined(label) if label % 2 else GiveUp(way)
     if way == "flaky" and task.attempt == 1:
         raise Retry(way)
     with Path(os.environ[FOLDER], name).open("a") as file:

@@ -41,7 +41,7 @@ TESTED_BY: dict[str, dict[str, int]] = {
     "guides/testing.md": {"unit/chaos/test_pytest_plugin.py": 5, SHOP: 2},
     "guides/together.md": {GUIDES: 8, COMMANDS: 1},
     "guides/transactions.md": {GUIDES: 1, SHOP: 1},
-    "guides/workflows.md": {"unit/test_examples_of_workflows.py": 10, COMMANDS: 2},
+    "guides/workflows.md": {"unit/test_examples_of_workflows.py": 11, COMMANDS: 2},
     "guides/workers.md": {GUIDES: 4, "unit/oncekeeper/test_sentry.py": 1},
     "operate/backup.md": {ONE_MACHINE: 3, RECOVERY: 2, COMPARED: 1},
     "operate/cluster.md": {ONE_MACHINE: 2, RECOVERY: 3},

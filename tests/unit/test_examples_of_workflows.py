@@ -10,7 +10,7 @@ from oncekeeper import App, GiveUp, Retry
 from tests.support.docs import examples
 from tests.support.inline_steps import call_inline
 
-SIGN_UP, START, QUICK, SAGA, BLOCKS, ALBUM, EXPORT, TOKENS, BRANCH, TESTS = examples(
+SIGN_UP, START, QUICK, SAGA, BLOCKS, DECLINED, ALBUM, EXPORT, TOKENS, BRANCH, TESTS = examples(
     "guides/workflows.md", "python"
 )
 STEPS = {
@@ -119,6 +119,15 @@ def test_steps_side_by_side_and_the_branch(page, oncekeeper_cluster):
     (run := page.ship.submit(1)).send("delivered")
     run.result()
     assert page.done[2:] == ["check_fraud", "pack"]
+
+
+def test_the_own_error(page, oncekeeper_cluster):
+    def decline(reference):
+        raise page.CardDeclined("expired")
+
+    page.bank.pay = decline
+    page.define(DECLINED)
+    assert page.renew.submit(7).result() == "declined: expired"
 
 
 def test_the_long_job(page, oncekeeper_cluster):

@@ -26,7 +26,7 @@ from oncekeeper import (
     every,
 )
 from oncekeeper.chaos.testing import InMemoryCluster
-from oncekeeper.django import app, task
+from oncekeeper.django import app, task, workflow
 from oncekeeper.django.models import EffectMark, OutboxTask
 from oncekeeper.django.testing import run_tasks, submitted
 from shop import tasks
@@ -38,6 +38,20 @@ try:
     AT_IMPORT = "stored"
 except SubmitFailed:
     AT_IMPORT = "refused"
+
+
+@workflow
+def greet(text: str) -> str:
+    return notify(text)
+
+
+class Workflows(TestCase):
+    def test_a_run_has_the_projects_tasks_as_its_steps(self):
+        run = greet.submit("hello")
+        run_tasks()
+        assert (greet.name, Effect.objects.filter(text="hello").count()) == ("django.shop.tests.greet", 1), (
+            run
+        )
 
 
 @task(schedule=every("1m"))

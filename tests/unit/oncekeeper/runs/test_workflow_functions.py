@@ -5,6 +5,7 @@ import threading
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
+import anyio
 import pytest
 
 from oncekeeper import (
@@ -396,3 +397,64 @@ def test_values_past_the_limit_are_refused(app, sign_up):
         sign_up.run(key="k").send("m", "x" * (2 << 20))
     with pytest.raises(TaskFailed, match=r"item.*a workflow takes 2,097,152"):
         large.submit("x" * (1 << 20)).result()
+
+
+def test_a_send_may_start_its_run_whatever_the_arguments_of_the_first_start_were(app):
+    @app.workflow
+    def cart(first_seen: int) -> list:
+        return [first_seen, receive("add"), receive("add")]
+
+    cart.run_or_start("ann", 1).send("add", "tea")
+    run = asyncio.run(cart.run_or_start_async("ann", 2))
+    cart.run_or_start("ann", 3).send("add", "milk")
+    assert run.result() == [1, "tea", "milk"]
+
+
+def test_messages_reach_a_child_by_its_handle_and_by_its_published_id(app, oncekeeper_cluster):
+    @app.workflow
+    def child() -> list:
+        return [receive("m"), receive("m")]
+
+    @app.workflow
+    def parent() -> list:
+        started = child.submit()
+        started.send("m", "from the parent")
+        workflows.publish("child", started.id)
+        return started.result()
+
+    run = parent.submit()
+    oncekeeper_cluster.run()
+    child.run(run.value("child")).send("m", "from outside")
+    assert run.result() == ["from the parent", "from outside"]
+
+
+def test_a_scheduled_run_knows_the_time_that_it_stands_for(app, note, done, oncekeeper_cluster):
+    @app.workflow(schedule="0 * * * *")
+    def report(is_restarted: bool = False) -> None:
+        if not is_restarted:
+            sleep("5m")
+            report.restart(True)
+        note(f"{at:%M:%S}" if (at := workflows.scheduled_at()) else "by hand")
+
+    oncekeeper_cluster.use(app)
+    report.submit(True).result()
+    oncekeeper_cluster.advance("66m")
+    assert {*done} == {"by hand", "00:00"}
+
+
+@pytest.mark.parametrize(
+    ("mistake", "advice"),
+    [("await", "leave out the await"), ("group", "anyio: use asyncio"), ("event", "anyio")],
+)
+def test_the_usual_mistakes_of_async_workflows_are_explained(app, note, mistake, advice):
+    @app.workflow
+    async def mistaken() -> None:
+        if mistake == "await":
+            await note("a")
+        elif mistake == "event":
+            await anyio.Event().wait()
+        async with anyio.create_task_group() as group:
+            group.start_soon(asyncio.sleep, 1)
+
+    with pytest.raises(TaskFailed, match=advice):
+        mistaken.submit().result()
