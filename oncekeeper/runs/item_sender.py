@@ -89,61 +89,63 @@ class ItemSender:
     def __init__(self, send: Send, has_thread: bool = True) -> None:
         self._send = send
         self._has_thread = has_thread
-        self._is_started = False
-        self._changed = threading.Condition()
+        self._lock = threading.Lock()
+        """``with`` takes it directly. A TimeIsUp could leave it locked in the Python code of a Condition."""
+        self._changed = threading.Condition(self._lock)
         self._waiting: dict[StepItems, None] = {}  # those with unsent items, in the order of their turns
+        if has_thread:
+            thread = threading.Thread(target=self._run, name="oncekeeper-items", daemon=True)
+            Context().run(thread.start)  # it must inherit nothing of this task
 
     def add(self, items: StepItems, text: bytes) -> None:
-        with self._changed:
+        with self._lock:
             if items.is_closed:
                 return
+            items.unsent_bytes += len(text)
+            items.unsent.append(text)
             if not self._waiting:
                 self._changed.notify_all()
             self._waiting[items] = None
-            items.unsent_bytes += len(text)
-            items.unsent.append(text)
-            if self._has_thread and not self._is_started:
-                thread = threading.Thread(target=self._run, name="oncekeeper-items", daemon=True)
-                Context().run(thread.start)  # it must inherit nothing of this task
-                self._is_started = True
         if items.unsent_bytes > UNSENT_BYTES_MAX and self.hurry(items):
             self.wait(items, UNSENT_BYTES_MAX // 2)
 
     def hurry(self, items: StepItems) -> bool:
         """Has the items sent without a pause. Returns whether some are left."""
-        with self._changed:
+        with self._lock:
             items.gives_up_s = time.monotonic() + PATIENCE_S
+            if items.unsent:  # a TimeIsUp may have cut ``add`` short
+                self._waiting[items] = None
             self._changed.notify_all()
         while items.unsent and not self._has_thread:
             self._send_some()
         return bool(items.unsent)
 
     def wait(self, items: StepItems, bytes_max: int) -> None:
-        with self._changed:
+        with self._lock:
             while items.unsent and items.unsent_bytes > bytes_max:
                 self._changed.wait(1)  # a wait without an end could not be interrupted at a time limit
 
     def _run(self) -> None:
         while True:
-            with self._changed:
+            with self._lock:
                 self._changed.wait_for(lambda: self._waiting)
             began_s = time.monotonic()
             self._send_some()
-            with self._changed:
+            with self._lock:
                 self._changed.wait_for(self._is_urgent, began_s + GAP_S - time.monotonic())
 
     def _is_urgent(self) -> bool:
         return any(each.gives_up_s < math.inf or not each.stored for each in self._waiting)
 
     def _send_some(self) -> None:
-        with self._changed:
+        with self._lock:
             sent = self._next_request()
         try:
             positions = self._send([*sent.values()]) if sent else ()
         except Exception as error:  # noqa: BLE001 - the items are sent again, or their steps' logs say why not
             self._failed(sent, error)
             return
-        with self._changed:
+        with self._lock:
             for (items, part), position in zip(sent.items(), positions, strict=True):
                 self._answered(items, len(part.values), position)
             self._changed.notify_all()
@@ -186,7 +188,7 @@ class ItemSender:
 
     def _failed(self, sent: dict[StepItems, SentItems], error: Exception) -> None:
         is_final = isinstance(error, Refused) and error.status not in (408, 429)
-        with self._changed:
+        with self._lock:
             for items in [*self._waiting]:
                 if (is_final and items in sent) or time.monotonic() > items.gives_up_s:
                     self._drop(items, str(error))
