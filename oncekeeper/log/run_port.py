@@ -75,8 +75,8 @@ class RunLog(Protocol):
         ...
 
     def summaries(self, after: SummaryCursor, limit: int, newest_first: bool) -> list[HistoryRecord]:
-        """Returns the next summaries. With ``newest_first`` each call sorts all of them, so go through all runs
-        in the order of the ids."""
+        """Returns the next summaries. With ``newest_first`` a call may sort all of them, on Kafka and in tables
+        that release 0.3.0 has made. So go through all runs in the order of the ids."""
         ...
 
     def drop_run_records(self, ids: Sequence[bytes]) -> None: ...
@@ -105,5 +105,6 @@ def summaries_clause(after: SummaryCursor, newest_first: bool) -> tuple[str, tup
     """Returns the condition and the order of ``summaries`` in SQL, and their values."""
     if not newest_first:
         return "id > ? AND id < ? ORDER BY id", (after.id or SUMMARY_IDS, SUMMARY_IDS_END)
-    clause = "id > ? AND id < ? AND (at_ms < ? OR at_ms = ? AND id > ?) ORDER BY at_ms DESC, id"
+    # The first two conditions are those of the index ``runs_by_age``, and the third finds the place in it.
+    clause = "id > ? AND id < ? AND at_ms <= ? AND (at_ms < ? OR id > ?) ORDER BY at_ms DESC, id"
     return clause, (SUMMARY_IDS, SUMMARY_IDS_END, after.at_ms, after.at_ms, after.id)

@@ -44,6 +44,7 @@ CREATE TABLE aside (
     at_ms INTEGER NOT NULL,
     UNIQUE (id, kind)
 );
+CREATE INDEX runs_by_age ON aside (at_ms DESC, id) WHERE id > x'ff53' AND id < x'ff54';
 """
 
 

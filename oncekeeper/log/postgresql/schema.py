@@ -43,6 +43,8 @@ CREATE TABLE {schema}.aside (
     at_ms bigint NOT NULL,
     UNIQUE (id, kind)
 );
+CREATE INDEX runs_by_age ON {schema}.aside (at_ms DESC, id)  -- the ids of the summaries of runs
+    WHERE id > decode('ff53', 'hex') AND id < decode('ff54', 'hex');
 CREATE TABLE {schema}.delayed (
     place bigint PRIMARY KEY,
     count bigint NOT NULL,

@@ -7,10 +7,12 @@ from oncekeeper import (
 )
 from oncekeeper.chaos.testing.world import WorldAsNode, at_once
 from oncekeeper.errors import Refused
-from oncekeeper.log.run_port import SummaryCursor
+from oncekeeper.log.memory import MemoryLog
+from oncekeeper.log.run_port import HistoryRecord, PageWrite, SummaryCursor
 from oncekeeper.node.leader import run_cleaner
 from oncekeeper.node.leader.run_cleaner import RunCleaner
 from oncekeeper.node.views.runs.listing import WantedRuns, list_runs
+from oncekeeper.runs.history import summary_id
 from oncekeeper.workflows import receive
 from tests.support.workflow_shop import Shop
 
@@ -99,6 +101,20 @@ def test_the_items_of_steps_are_deleted_with_their_pages(oncekeeper_cluster, sho
         next(run.stream(after=first.cursor))
     oncekeeper_cluster._world.now_ms += 36 * 86_400_000
     assert _sweep(oncekeeper_cluster) == ([], 0)
+
+
+def test_a_page_of_the_list_takes_no_more_work_among_more_runs():
+    def work_among(count):
+        log, steps = MemoryLog(), []
+        log.append_pages(
+            [PageWrite(None, HistoryRecord(summary_id(str(at)), b"{}", at)) for at in range(count)]
+        )
+        log._open_to_write().set_progress_handler(lambda: steps.append(1), 10)
+        for cursor in (SummaryCursor(), SummaryCursor(b"", count // 2)):
+            assert len(log.summaries(cursor, 50, newest_first=True)) == 50
+        return len(steps)
+
+    assert work_among(2_000) < 1.1 * work_among(200)
 
 
 def test_runs_are_found_by_key_and_argument(oncekeeper_cluster, shop):
