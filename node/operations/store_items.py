@@ -46,7 +46,7 @@ async def store_items(
         unfinished = await node.with_log(partial(_read_and_write, unfinished, now_ms))
     for writer in writers.values():
         for at in writer.sent:
-            positions[at] = None if at in writer.overtaken else StreamPosition(writer.number, writer.pages)
+            positions[at] = None if at in writer.refused else StreamPosition(writer.number, writer.pages)
     return positions
 
 
@@ -87,8 +87,8 @@ class _ChunkWriter:
         """That of the first chunk that is not read."""
         self.pages = 0
         self.sent: dict[int, SentItems] = {}
-        self.overtaken: set[int] = set()
-        """Of these steps, a later attempt has stored items."""
+        self.refused: set[int] = set()
+        """These attempts may store nothing more, for example because a later one has stored items."""
         self._places: dict[str, int] = {}  # by step
         self._stored: dict[int, int] = {}  # how many items of each attempt the chunks have
         self._window = 2
@@ -101,18 +101,28 @@ class _ChunkWriter:
         self.pages = max(self.pages, position.pages)
 
     def wanted(self) -> list[bytes]:
+        return [chunks.floor_id(self.run), chunks.chunk_id(self.run, self.number - 1), *self._next_ids()]
+
+    def _next_ids(self) -> list[bytes]:
         return [chunks.chunk_id(self.run, self.number + at) for at in range(self._window)]
 
     def read(self, found: dict[bytes, HistoryRecord]) -> bool:
         """Takes the answer to ``wanted``. Returns whether it has reached the end."""
-        for each in self.wanted():
+        floor = found.get(chunks.floor_id(self.run))
+        is_oldest = self.number <= (floor.pages if floor else 0)
+        if not is_oldest and chunks.chunk_id(self.run, self.number - 1) not in found:
+            self.refused.update(
+                self.sent
+            )  # the log has lost its last commits, and readers would stop at the gap
+            return True
+        for each in self._next_ids():
             if each not in found:
                 return True
             for part in chunks.chunk_in(found[each]).parts:
                 if (at := self._places.get(part.step)) is None:
                     continue
                 if part.fence > self.sent[at].fence:
-                    self.overtaken.add(at)
+                    self.refused.add(at)
                 elif part.fence == self.sent[at].fence:
                     self._stored[at] = max(self._stored[at], part.first + len(part.values))
             self.number += 1
@@ -124,7 +134,7 @@ class _ChunkWriter:
         for step, at in self._places.items():
             sent = self.sent[at]
             values = sent.values[self._stored[at] - sent.first :]
-            if values and at not in self.overtaken:
+            if values and at not in self.refused:
                 parts.append(ChunkPart(step, sent.fence, self._stored[at], values))
         if not parts:
             return None

@@ -173,7 +173,7 @@ class ItemSender:
 
     def _answered(self, items: StepItems, count: int, position: StreamPosition | None) -> None:
         if position is None:
-            self._drop(items, "this attempt does not hold its task any more")
+            self._drop(items, "this attempt does not hold its task any more, or the log has lost its items")
             return
         items.position = position
         items.position_until_s = time.monotonic() + _POSITION_S if count else math.inf

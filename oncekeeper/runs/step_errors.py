@@ -19,7 +19,7 @@ DATA_CHARS_MAX: Final = 1_000
 """It must fit into the traceback that nodes keep of an attempt, beside the line that names the error."""
 _MARK: Final = "for its workflow: "
 
-_known: dict[str, type[StepError]] = {}
+_known: dict[str, type] = {}
 
 
 class StepError(GiveUp):
@@ -102,7 +102,7 @@ def relayed(failure: StepFailed, text: bytes) -> StepFailed:
     """Returns the failure as an instance of the step's own error, or of its nearest base that the code has."""
     data = msgspec.json.decode(text, type=_ErrorData | None)
     kind = next((_known[path] for path in data.classes if path in _known), None) if data else None
-    if kind is None:
+    if data is None or kind is None:
         return failure
     builtin: Any = next(each for each in kind.__mro__ if each.__module__ == "builtins")
     error: StepFailed = builtin.__new__(_joined(kind))
@@ -117,7 +117,7 @@ def is_relayed(error: BaseException) -> bool:
 
 
 @cache
-def _joined(kind: type[StepError]) -> type:
+def _joined(kind: type) -> type:
     return type(kind.__name__, (_Relayed, kind), {"__module__": kind.__module__})
 
 

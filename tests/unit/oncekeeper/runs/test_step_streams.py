@@ -128,6 +128,20 @@ def test_late_items_of_an_earlier_attempt_are_refused(app, oncekeeper_cluster, m
     assert (store(late[1]), told(run)) == (None, [(1, True), (2, True)])
 
 
+def test_items_leave_no_gap_behind_chunks_that_the_log_has_lost(app, oncekeeper_cluster):
+    @app.task(on_doubt="rerun")
+    def say() -> list:
+        task, node = current_task(), WorldAsNode(oncekeeper_cluster._world)
+        sent = SentItems(task.run_key, task.queue, task.fence, StreamPosition(1, 1), 1, [Raw(b"0")])
+        return at_once(store_items.store_items(node, [sent], 1))
+
+    @app.workflow
+    def talk() -> list:
+        return say()
+
+    assert talk.submit().result() == [None]
+
+
 def test_many_items_take_few_records_and_none_of_the_history(app, oncekeeper_cluster):
     @app.task(on_doubt="rerun")
     def say(count: int) -> None:

@@ -109,7 +109,7 @@ def test_a_page_of_the_list_takes_no_more_work_among_more_runs():
         log.append_pages(
             [PageWrite(None, HistoryRecord(summary_id(str(at)), b"{}", at)) for at in range(count)]
         )
-        log._open_to_write().set_progress_handler(lambda: steps.append(1), 10)
+        log._database.set_progress_handler(lambda: steps.append(1), 10)
         for cursor in (SummaryCursor(), SummaryCursor(b"", count // 2)):
             assert len(log.summaries(cursor, 50, newest_first=True)) == 50
         return len(steps)
