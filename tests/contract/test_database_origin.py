@@ -18,7 +18,7 @@ from oncekeeper.log.former_data import SKEW_MS
 from oncekeeper.log.plugins import open_place
 from oncekeeper.log.port import Fetched
 from oncekeeper.log.postgresql.address import parse_url
-from oncekeeper.log.postgresql.origin import first_id, read_former_data, read_origin
+from oncekeeper.log.postgresql.origin import first_id, leave_origin, read_former_data, read_origin
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.cluster.files import ClusterError
@@ -141,6 +141,22 @@ def test_a_first_submit_to_a_copy_is_new_also_if_it_is_slow(site, work):
     with log_at(site.url) as log:
         log.append([slow])
     assert may_have_run(site.url) == [1]
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize(("work", "cause"), [("promotion", "timeline"), ("snapshot_of_the_disk", "word")])
+def test_a_slow_first_submit_is_new_also_if_a_container_notices_the_loss_meanwhile(site, work, cause):
+    submit_to(site.url, 1)
+    name = origin_at(site.url).name
+    site.meanwhile = lambda: time.sleep(1.2 * SKEW_MS / 1000)
+    getattr(site, work)()
+    slow = TaskBatch(handler="pay", submitted_ms=wall_ms(), ids=Ids(((3, 1),)), bodies=(b"{}",))
+    time.sleep(1.2 * SKEW_MS / 1000)
+    with connected(site.url) as connection:
+        leave_origin(connection, name)
+    with log_at(site.url) as log:
+        log.append([slow])
+    assert (may_have_run(site.url), origin_at(site.url).cause) == ([1], cause)
 
 
 @pytest.mark.nightly

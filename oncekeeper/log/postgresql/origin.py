@@ -122,9 +122,7 @@ BEGIN
     INSERT INTO {{schema}}.ledger_origins (name) VALUES ('') ON CONFLICT DO NOTHING;
     SELECT * INTO one FROM {{schema}}.ledger_origins FOR UPDATE;
     SELECT * INTO last FROM {{schema}}.ledger_rows ORDER BY number DESC LIMIT 1;
-    IF one.name = went_back THEN
-        found_cause := 'word';
-    ELSIF one.name = '' OR one.loaded_at IS NOT NULL THEN
+    IF one.name = '' OR one.loaded_at IS NOT NULL THEN
         found_cause := 'rows';
         written := least(written, one.loaded_at);
     ELSIF one.signs -> 'version' <> found_signs -> 'version' THEN
@@ -137,6 +135,14 @@ BEGIN
             WHERE one.signs -> sign <> found_signs -> sign ORDER BY rank LIMIT 1;
         IF found_cause IS NOT NULL THEN
             written := greatest(pg_postmaster_start_time(), pg_last_xact_replay_timestamp());
+        END IF;
+    END IF;
+    -- A sign goes first, because it tells the time better.
+    IF found_cause IS NULL AND one.name = went_back THEN
+        found_cause := 'word';
+        -- If no container has written since the server's start, the files went back before that.
+        IF pg_postmaster_start_time() > to_timestamp(last.at_ms / 1000.0) THEN
+            written := pg_postmaster_start_time();
         END IF;
     END IF;
     IF found_cause IS NOT NULL THEN
