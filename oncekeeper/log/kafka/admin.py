@@ -361,7 +361,8 @@ class Admin:
         while name not in self.topics():
             if time.monotonic() >= until:
                 raise LogUnusable(
-                    f"{self._address}: topic {name}: was created, and is not known after {VISIBLE_S:g} s"
+                    f"{self._address}: topic {name}: was created, but the brokers do not list it after "
+                    f"{VISIBLE_S:g} s. They may be busy: try again"
                 )
             time.sleep(AGAIN_S)
 
