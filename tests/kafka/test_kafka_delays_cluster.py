@@ -87,6 +87,8 @@ def test_a_node_that_is_killed_at_any_step_loses_none_and_none_runs_twice(
     victim = next(iter(cluster.nodes))
     cluster.kill(victim)
     cluster.up(victim, crash_at=crash_at)
+    # The brokers may still count the killed process as a member, and the other nodes would take all tasks.
+    eventually("it has partitions", lambda: victim in cluster.owners().values())
     due_ms = wall_ms() + 4_000
     tasks = submit(cluster, 20, [due_ms + 50 * number for number in range(24)])
     assert cluster.died() == victim

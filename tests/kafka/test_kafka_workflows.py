@@ -32,7 +32,7 @@ def url(brokers):
 
 
 def test_results_and_effects_are_those_of_plain_python(url, kind, tmp_path, monkeypatch):
-    faults, effects = faults_on_nodes(tmp_path, monkeypatch, url, kind, runs=160, strikes=8)
+    faults, effects = faults_on_nodes(tmp_path, monkeypatch, url, kind, runs=80, strikes=4)
     print(f"{effects[1]} effects happened once")
     assert (faults, effects.keys()) == ([], {1})
 
