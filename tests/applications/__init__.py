@@ -32,7 +32,7 @@ at the end: in the API, on the command line and in the console. The worlds are:
   asks for hits its remote worker, the node to which that is connected, or both.
 
 With ``--log diskless`` the nodes are containers (containers.py), whose journals are lost with them.
-With ``--log kafka`` there are three brokers, and a world with kills kills each of them once.
+With ``--log kafka`` a world with kills also kills each broker once.
 
 A failure prints the application, what it did, and the commands that repeat it. The seed does not fix the timing, so
 a race may not show again. Killed nodes always return in time to testify, and no link between nodes is cut; the

@@ -39,6 +39,9 @@ def main() -> int:
     parser.add_argument(
         "--by-addresses", action="store_true", help="the App knows only the nodes' HTTPS addresses"
     )
+    parser.add_argument(
+        "--brokers", type=int, choices=(1, 3), default=3, help="of Kafka; one costs much less"
+    )
     parser.add_argument("--plant", default="", help="put this bug of plants.py into the workers")
     parser.add_argument("--tree", type=Path, help="another checkout with a .venv, whose Oncekeeper is tested")
     parser.add_argument(
@@ -93,11 +96,11 @@ def run(given: argparse.Namespace) -> int:
     with running_postgres() as port, ExitStack() as stack:
         brokers = None
         if given.log == "kafka":
-            from tests.support.broker_kills import three_brokers
+            from tests.support.broker_kills import mortal_brokers
             from tests.support.kafka_broker import delete_topics
 
             brokers = stack.enter_context(
-                three_brokers(Path(stack.enter_context(tempfile.TemporaryDirectory())))
+                mortal_brokers(Path(stack.enter_context(tempfile.TemporaryDirectory())), given.brokers)
             )
         for world in itertools.cycle(worlds_of(given)):
             count = given.at_once if given.minutes else min(given.at_once, given.apps - done)

@@ -55,7 +55,6 @@ QUIET_S = 3.0  # if all is right for so long, no task is still on its way that s
 PATIENCE_S = max(PULLED_TTR_S, 2 * FORGETS_S) + 10  # if nothing happens for so long, nothing will
 NOTICE_S = 20.0  # how long the nodes may take to notice that a task is stuck
 ROUND_S_MAX = 600
-BROKER_KILLS = 3
 CUT = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = current_database() AND usename = %s"
 
 
@@ -260,7 +259,7 @@ class _Stage:
 
     def _kill_brokers(self, brokers: BrokerKills) -> None:
         """The model is not told of these kills, so they excuse nothing."""
-        while self.broker_kills < BROKER_KILLS and not self.over.wait(random.uniform(1, 5)):
+        while self.broker_kills < len(brokers.kafka.brokers) and not self.over.wait(random.uniform(1, 5)):
             brokers.strike()
             self.broker_kills += 1
         self.has_all_brokers = True

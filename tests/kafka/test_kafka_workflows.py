@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.broker_kills import three_brokers
+from tests.support.broker_kills import mortal_brokers
 from tests.support.drawn_on_nodes import faults_on_nodes, saga_faults_on_nodes
 from tests.support.kafka_broker import delete_topics, unique_prefix
 
@@ -15,7 +15,7 @@ pytestmark = [
 
 @pytest.fixture(scope="module")
 def brokers(tmp_path_factory):
-    with three_brokers(tmp_path_factory.mktemp("brokers")) as made:
+    with mortal_brokers(tmp_path_factory.mktemp("brokers")) as made:
         yield made
 
 

@@ -1,4 +1,4 @@
-"""Kills one of three Kafka brokers after the other, and starts it again."""
+"""Kills one Kafka broker after the other, and starts it again."""
 
 from __future__ import annotations
 
@@ -70,9 +70,9 @@ class BrokerKills:
 
 
 @contextmanager
-def three_brokers(folder: Path) -> Iterator[BrokerKills]:
+def mortal_brokers(folder: Path, count: int = 3) -> Iterator[BrokerKills]:
     start_soon()
-    kafka = started(folder, brokers=3, settings=SESSIONS)
+    kafka = started(folder, brokers=count, settings=SESSIONS)
     try:
         yield BrokerKills(kafka)
     finally:
