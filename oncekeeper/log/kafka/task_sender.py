@@ -94,6 +94,7 @@ class TaskSender:
             elif all(len(piece.bodies) == 1 for _, _, piece in pieces):  # a row costs more than its task
                 rows = self._row_of_each_partition(pieces)
                 self._sender.send(rows, limit)
+                return self._of_single_tasks(pieces, rows)
             else:
                 self._sender.send(self._rows(pieces, rows), limit)
         except LogUnusable as error:
@@ -135,6 +136,14 @@ class TaskSender:
             yield Appended(number, offsets[0], len(offsets))
         else:
             yield from (Appended(number, *run) for run in joined((offset, 1) for offset in offsets))
+
+    def _of_single_tasks(self, pieces: Sequence[Piece], rows: Sequence[PartitionRecords]) -> list[Appended]:
+        """Returns a place for each piece, although they have shared their rows."""
+        offsets = {(row.topic, row.partition): iter(sorted(row.offsets)) for row in rows}
+        return [
+            Appended(self._names.number(topic.name, partition), next(offsets[topic.name, partition]), 1)
+            for topic, partition, _ in pieces
+        ]
 
     def limit(self, topic: Topic) -> int:
         """Returns the most bytes of a message that both the topic and our own settings allow."""
