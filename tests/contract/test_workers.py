@@ -16,6 +16,7 @@ import uvloop
 from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.node.pools.events import PoolSettings, Printed, WorkerEnded, WorkerFailed, WorkerStartError
+from oncekeeper.node.pools.process import LINES_PER_S_MAX
 from oncekeeper.node.pools.supervisor import WorkerSupervisor
 from oncekeeper.worker.deadlines import LIFE_AT
 from oncekeeper.worker.messages import Ended, Mode, Part, Work
@@ -129,6 +130,7 @@ async def test_handlers_run_in_the_applications_directory(it: Bench, tmp_path: P
 
 
 async def test_what_handlers_print_becomes_lines_with_the_task_and_never_frames(it: Bench) -> None:
+    first_second = int(asyncio.get_running_loop().time())
     assert [end.ended for end in await it.run("bad.chatter", body(lines=2000), start=42)] == [DONE]
     await eventually_async("the flood is cut", lambda: any("dropped" in line for _, line in printed(it)))
     found = printed(it)
@@ -136,7 +138,9 @@ async def test_what_handlers_print_becomes_lines_with_the_task_and_never_frames(
     assert ("42", "to standard error") in found
     assert ("", "raw \x00\\xff bytes") in found
     assert ("42", "flood 0") in found
-    assert len(found) < 1100
+    seconds = int(asyncio.get_running_loop().time()) - first_second + 1
+    floods = sum(line.startswith("flood") for _, line in found)
+    assert floods <= min(1999, seconds * LINES_PER_S_MAX)
 
 
 def test_what_handlers_log_reaches_the_node_with_task_handler_and_attempt(tmp_path: Path) -> None:
