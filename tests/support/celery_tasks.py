@@ -147,16 +147,20 @@ def celery_of(home: Path) -> Celery:
 
     @task()
     def wait(name: str, stubborn: bool = False) -> str:
-        write(home, f"{name} waits")
-        while not (home / f"go {name}").exists():
-            try:
-                time.sleep(0.02)
+        has_begun = False
+        while True:
+            try:  # the signal may come at any line once the test has seen the effect
+                if not has_begun:
+                    has_begun = True
+                    write(home, f"{name} waits")
+                while not (home / f"go {name}").exists():
+                    time.sleep(0.02)
+                return "gone"
             except SoftTimeLimitExceeded:
                 return "soft"
             except BaseException:
                 if not stubborn:
                     raise
-        return "gone"
 
     def wait_for(name: str) -> None:
         while not (home / f"go {name}").exists():
