@@ -59,9 +59,9 @@ def running(system: str, url: str, place: Path) -> Iterator[dict[str, str]]:
             process.terminate()
 
 
-def compare(url: str, place: Path, dbos: str, rounds: int) -> None:
+def compare(url: str, place: Path, dbos: str, cases: list[str]) -> None:
     found: dict[tuple[str, str], list[float]] = defaultdict(list)
-    for case in ["short"] * rounds + ["long"]:
+    for case in cases:
         for system in SYSTEMS:
             with running(system, url, place) as env:
                 words = [dbos if system == "DBOS" else sys.executable, HERE / "flows.py", case]
@@ -100,10 +100,11 @@ def main() -> None:
     wanted.add_argument("--dbos", help="a Python that has DBOS")
     wanted.add_argument("--asleep", type=int, help="how many runs; a multiple of 50,000")
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--long", action="store_true", help="time one run of 10,000 steps instead")
     given = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder, running_server(POSTGRES, place := Path(folder)) as server:
         if given.dbos:
-            compare(server.url, place, given.dbos, given.rounds)
+            compare(server.url, place, given.dbos, ["long"] if given.long else ["short"] * given.rounds)
         else:
             sleep(server.url, place, given.asleep)
 
