@@ -49,6 +49,7 @@ def test_threads_that_wait_for_the_log_share_one_commit_and_a_conflict_fails_alo
 
 
 async def test_coroutines_share_a_commit_and_leave_the_loop_free(shop):
+    shop.app._may_submit = True  # else the first submits ask that in threads, and may join the queue too late
     with own_writes(shop) as write:
         with shop.client._routes.lock:
             submits = [asyncio.ensure_future(shop.charge.submit_async(n)) for n in range(30)]
