@@ -325,12 +325,6 @@ def test_the_judge_records_the_positions_that_the_log_has_and_not_those_that_a_n
     assert positions_never_go_back(world.judge.history) == ["partition 0: from 2 to 1"]
 
 
-def test_every_planted_bug_still_fits_the_code():
-    for plant in BY_NAME.values():
-        with plant.put_in():  # raises NoSuchText if the code that it edits has changed
-            pass
-
-
 def test_a_failure_names_the_invariant_the_history_of_the_id_and_the_command_that_replays_it(capsys):
     assert run(["simulate", "--seed", "0", "--plant", "fence-does-not-grow", "--only-faults", "none"]) == 1
     said = capsys.readouterr().out

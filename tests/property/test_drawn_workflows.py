@@ -1,15 +1,14 @@
 """Drawn workflows do in a troubled cluster in memory what they do as plain Python; and planted bugs are found."""
 
-import inspect
 import random
 import sys
-import textwrap
 from concurrent.futures import Future
 from contextlib import closing
 
 import pytest
 from msgspec.structs import replace
 
+from oncekeeper.chaos.simulation.mutants.plant import altered
 from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.chaos.testing.crashes import NodeDied, WorkerDied
 from oncekeeper.chaos.testing.world import WorldAsNode, at_once
@@ -158,7 +157,7 @@ def test_results_and_effects_are_those_of_plain_python(seed, tmp_path, monkeypat
     assert faults_of(seed, DAY_S if seed % 4 == 1 else 600, tmp_path, monkeypatch) == []
 
 
-NEW_TRY = "for step in history.pending.values(): step.key_number += 1"
+NEW_TRY = "history = self.history\nfor step in history.pending.values(): step.key_number += 1"
 PLANTS = {
     "a message that comes again counts again": (RunJob._tell, "if message.task not in history.messages", "if True"),
     "a half stored write is not mended": (RunJob.next_write, "if self._must_repair:", "if False:"),
@@ -169,18 +168,13 @@ PLANTS = {
     "chance is drawn again": (FunctionCall.recorded, "decode(decision.value)", "decode(e.encode(make()))"),
     "an alarm rings too early": (RunHistory._arrive, "clock_ms, entry.at_ms)", "clock_ms, 2 * entry.at_ms)"),
     "items that come again are stored again": (_ChunkWriter.read, "part.first + len(part.values)", "0"),
-    "a step that is submitted again is new": (Draft.repair, "= self.history\n", f"= self.history\n    {NEW_TRY}\n"),
+    "a step that is submitted again is new": (Draft.repair, "history = self.history", NEW_TRY),
 }  # fmt: skip
 
 
 def plant(monkeypatch, method, right, wrong):
-    source, module = textwrap.dedent(inspect.getsource(method)), sys.modules[method.__module__]
-    assert source.count(right) == 1
-    made = {}
-    exec("from __future__ import annotations\n" + source.replace(right, wrong), vars(module), made)
-    monkeypatch.setattr(
-        getattr(module, method.__qualname__.split(".")[0]), method.__name__, made[method.__name__]
-    )
+    owner = getattr(sys.modules[method.__module__], method.__qualname__.split(".")[0])
+    monkeypatch.setattr(owner, method.__name__, altered(method, right, wrong))
 
 
 QUICK = "a half stored write is not mended", "an alarm rings too early"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from oncekeeper.chaos.simulation.mutants.plant import altered
+from oncekeeper.chaos.simulation.mutants.plant import edit
 from oncekeeper.node.coordinator.scheduling.lane import Lane
 from oncekeeper.node.coordinator.scheduling.lanes import Lanes
 from oncekeeper.worker.messages import COMPUTING
@@ -67,19 +67,17 @@ def test_tasks_run_once_while_the_class_of_their_handler_changes(seed: int) -> N
     play(seed)
 
 
+PLANTS = {
+    "waiting tasks are forgotten": edit(Lanes, "_move", "self.push(piece, now_ms)", "pass"),
+    "running ones are counted twice": edit(Lane, "give", "self.by_queue -= flow.by_queue", "pass"),
+    "or not at all": edit(
+        Lane, "give", "other._handlers[handler] = self.handler(handler)", "self.handler(handler)"
+    ),
+}
+
+
 @pytest.mark.nightly
-@pytest.mark.parametrize(
-    ("owner", "name", "old", "new"),
-    [
-        (Lanes, "_move", "self.push(piece, now_ms)", "pass"),
-        (Lane, "give", "self.by_queue -= flow.by_queue", "pass"),
-        (Lane, "give", "other._handlers[handler] = self.handler(handler)", "self.handler(handler)"),
-    ],
-    ids=["waiting tasks are forgotten", "running ones are counted twice", "or not at all"],
-)
-def test_the_test_finds_planted_bugs(
-    owner: type, name: str, old: str, new: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(owner, name, altered(getattr(owner, name), old, new))
-    with pytest.raises(AssertionError):
+@pytest.mark.parametrize("name", PLANTS)
+def test_the_test_finds_planted_bugs(name: str) -> None:
+    with PLANTS[name](), pytest.raises(AssertionError):
         play_all()

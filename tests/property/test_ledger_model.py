@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from oncekeeper.chaos.simulation.mutants.bare_code import with_bug
 from oncekeeper.dedup import suspects as suspect_values
 from oncekeeper.raft.ledger import absences as ledger_absences
 from oncekeeper.raft.ledger import claims as ledger_claims
@@ -87,7 +88,7 @@ PLANTED = [
     ("an earlier incarnation testifies", ledger_suspects, "command.incarnation < value.incarnation", "False"),
     ("a second testimony overturns the first", ledger_suspects, "if incarnation in suspect.testified:", "if False:"),
     ("a ruling hits any fence", ledger_suspects, "command.fence not in (0, value.fence)", "False"),
-    ("a ruling to rerun keeps the attempt", ledger_suspects, "suspect.attempt + 1, due", "suspect.attempt, due"),
+    ("a ruling to rerun keeps the attempt", ledger_suspects, "suspect.attempt + 1, due_ms", "suspect.attempt, due_ms"),
     ("never started counts as an attempt", ledger_suspects, "is not Fact.NEVER_STARTED:", "is not None:"),
     ("a lapse loses the claims", ledger_suspects, "state.move(ids, len(ids), claim, suspect)", "pass"),
     ("an older incarnation joins", ledger_sessions, "command.incarnation < seen.incarnation", "False"),
@@ -99,7 +100,7 @@ PLANTED = [
     ("a cancel forgets the fence", ledger_registry, "Cancelled(value.fence,", "Cancelled(0,"),
     ("a dead id is cancelled", ledger_registry, "elif isinstance(value, Waiting):", "elif isinstance(value, Waiting | Dead):"),
     ("a suspect is revived", ledger_registry, "isinstance(value, Dead | Cancelled)", "isinstance(value, Dead | Cancelled | Suspect)"),
-    ("ids are allocated twice", ledger_registry, "start + command.count\n", "start + command.count - 1\n"),
+    ("ids are allocated twice", ledger_registry, "= start + command.count", "= start + command.count - 1"),
     ("a time fires twice", ledger_schedules, "at_ms <= last_ms", "at_ms <= known.since_ms"),
     ("what was due in a pause fires", ledger_schedules, "at_ms <= last_ms", "at_ms <= known.fired_ms"),
     ("a paused schedule fires", ledger_schedules, "known.paused or known.revision", "known.revision"),
@@ -173,17 +174,11 @@ def test_a_planted_bug_in_the_rules_for_values_is_seen(
             run_with_values(seed, twin="snapshot" in bug)
 
 
-def test_every_planted_bug_still_fits_the_code() -> None:
-    bugs = (*PLANTED, *PLANTED_IN_VALUES)
-    assert [bug for bug, module, right, _ in bugs if right not in inspect.getsource(module)] == []
-
-
 def plant(module: ModuleType, right: str, wrong: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Give the functions of a module the code that its changed source compiles to."""
-    source = inspect.getsource(module)
-    assert right in source, f"{module.__name__} has no text {right!r} to plant a bug into"
+    source = with_bug(inspect.getsource(module), right, wrong, module.__name__)
     namespace = dict(vars(module))
-    exec(compile(source.replace(right, wrong), f"planted {module.__name__}", "exec"), namespace)
+    exec(compile(source, f"planted {module.__name__}", "exec"), namespace)
     for name, original in functions(vars(module), module.__name__):
         changed = dict(functions(namespace, module.__name__))[name]
         monkeypatch.setattr(original, "__code__", changed.__code__)

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 import msgspec
 import pytest
 
-from oncekeeper.chaos.simulation.mutants.plant import altered
+from oncekeeper.chaos.simulation.mutants.plant import edit
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.node.coordinator.backlog import Backlog
 from oncekeeper.node.coordinator.base import messages as m
@@ -152,24 +152,17 @@ def test_under_a_limit_urgent_tasks_of_one_node_do_not_starve_those_of_another()
     assert [world.starts[task] for task in world.others] == [1] * 3
 
 
+PLANTS = {
+    "no task is lifted": edit(Overtaking, "passed", "self.credit >= 0", "False"),
+    "a retry keeps its turn": edit(Backlog, "divide", "here.turn = AS_NEW", "pass"),
+    "retries keep their room": edit(Backlog, "divide", "self._would_pass_left(piece)", "False"),
+    "the first rows stay first": edit(LeftRows, "take", "self._round += 1", "pass"),
+}
+
+
 @pytest.mark.nightly
-@pytest.mark.parametrize(
-    ("owner", "name", "old", "new"),
-    [
-        (Overtaking, "passed", "self.credit >= 0", "False"),
-        (Backlog, "divide", "here.turn = AS_NEW", "pass"),
-        (Backlog, "divide", "self._would_pass_left(piece)", "False"),
-        (LeftRows, "take", "self._round += 1", "pass"),
-    ],
-    ids=[
-        "no task is lifted",
-        "a retry keeps its turn",
-        "retries keep their room",
-        "the first rows stay first",
-    ],
-)
-def test_the_test_finds_planted_bugs(owner, name, old, new, monkeypatch) -> None:
-    monkeypatch.setattr(owner, name, altered(getattr(owner, name), old, new))
-    with pytest.raises(AssertionError):  # noqa: PT012 - any of the scenes may show it
+@pytest.mark.parametrize("name", PLANTS)
+def test_the_test_finds_planted_bugs(name) -> None:
+    with PLANTS[name](), pytest.raises(AssertionError):  # noqa: PT012 - any of the scenes may show it
         for scene in scenes(56):
             play(scene)

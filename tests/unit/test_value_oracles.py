@@ -13,7 +13,6 @@ from oncekeeper.errors import InvalidHandler
 from tests.applications.facts import Facts
 from tests.applications.model import judge
 from tests.applications.plan import WORLDS, Application, Job, Rule, Step
-from tests.applications.plants import PLANTS
 from tests.support import value_oracles as oracles
 
 
@@ -66,12 +65,6 @@ def test_tasks_with_the_same_delay_must_keep_their_order() -> None:
 def test_a_successor_must_have_a_run_of_its_own() -> None:
     wrong = judged(Rule("unfinished"), "?0 (0 ?1 0)", is_chain=True)
     assert wrong == ["a[1] was merged into the task that submitted it"]
-
-
-def test_the_planted_bugs_of_drawn_applications_still_fit_the_code() -> None:
-    for put_in in PLANTS.values():
-        with put_in():  # raises NoSuchText if the code that it edits has changed
-            pass
 
 
 def test_limits_hold_for_each_value_of_a_drawn_application() -> None:

@@ -1,4 +1,8 @@
-"""Plants a bug: replaces a piece of a function's source code for the time of a run."""
+"""Plants a bug for the time of a run.
+
+Use ``replaced`` if a whole function or constant can be swapped: that depends only on its name. ``edit`` changes a
+piece of a function. tests/unit/test_planted_bugs.py fails as soon as a bug no longer fits the code.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +14,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Any
 
+from oncekeeper.chaos.simulation.mutants.bare_code import with_bug
 from oncekeeper.raft.ledger import ledger
 
 PutIn = Callable[[], AbstractContextManager[None]]
@@ -25,10 +30,6 @@ class Plant:
     options."""
 
 
-class NoSuchText(Exception):
-    """The function's code has changed and no longer contains the text that the bug replaces."""
-
-
 @contextlib.contextmanager
 def replaced(owner: Any, name: str, value: Any) -> Iterator[None]:
     before = inspect.getattr_static(owner, name)
@@ -42,10 +43,7 @@ def replaced(owner: Any, name: str, value: Any) -> Iterator[None]:
 def altered(function: Any, old: str, new: str) -> Any:
     """Returns the function with a piece of its source replaced. It is compiled in the function's own module."""
     function = inspect.unwrap(function)
-    source = textwrap.dedent(inspect.getsource(function))
-    if old not in source:
-        raise NoSuchText(f"{function.__qualname__} has no {old!r}")
-    source = source.replace(old, new)
+    source = with_bug(textwrap.dedent(inspect.getsource(function)), old, new, function.__qualname__)
     module = inspect.getmodule(function)
     assert module is not None
     made: dict[str, Any] = {}
@@ -60,6 +58,11 @@ def altered(function: Any, old: str, new: str) -> Any:
 
 def edit(owner: Any, name: str, old: str, new: str) -> PutIn:
     return lambda: replaced(owner, name, altered(inspect.getattr_static(owner, name), old, new))
+
+
+def returns(owner: Any, name: str, value: Any) -> PutIn:
+    """Plants a function that does nothing but return this value."""
+    return lambda: replaced(owner, name, lambda *_, **__: value)
 
 
 def several(*bugs: PutIn) -> PutIn:

@@ -20,7 +20,7 @@ from oncekeeper.chaos.simulation.faults.aimed_at_workers import (
 )
 from oncekeeper.chaos.simulation.faults.slowness import DISK_STALLS
 from oncekeeper.chaos.simulation.machines import workers
-from oncekeeper.chaos.simulation.mutants.plant import Plant, edit, replaced, rule, several
+from oncekeeper.chaos.simulation.mutants.plant import Plant, edit, replaced, returns, rule, several
 from oncekeeper.chaos.simulation.mutants.planted_in_pauses import PLANTS_IN_PAUSES
 from oncekeeper.chaos.simulation.mutants.planted_in_sharing import PLANTS_IN_SHARING
 from oncekeeper.chaos.simulation.mutants.planted_in_values import PLANTS_IN_VALUES
@@ -116,13 +116,13 @@ PLANTS = (
     Plant(
         "crash-uses-a-retry",
         "an attempt that was lost in a neighbour's crash counts as a failure",
-        edit(Past, "failures", "attempt - self.lost", "attempt"),
+        functools.partial(replaced, Past, "failures", lambda self, attempt: max(1, attempt)),
         {"poison": True},
     ),
     Plant(
         "last-failure-forgotten",
         "a task runs again after its last failure, if its node died before it settled the task",
-        edit(Past, "is_given_up", "self.gave_up or self.failed > retries", "False"),
+        returns(Past, "is_given_up", False),
         {"fault": "crash point"},
     ),
     Plant(
@@ -133,13 +133,13 @@ PLANTS = (
             "_grant_within",
             "granted = min(",
             "fence = old.fence if old is not None and old.fence else state.index\n"
-            "    if granted := min(count, budget.left):\n"
-            "        attempt = 1 if old is None else old.attempt\n"
-            "        part = ids.part(0, granted)\n"
-            "        state.move(part, granted, old, OpenClaim(fence, command.session, attempt))\n"
-            "        put(spans, granted, Outcome.GRANTED, fence, attempt)\n"
-            "        return\n"
-            "    granted = min(",
+            "if granted := min(count, budget.left):\n"
+            "    attempt = 1 if old is None else old.attempt\n"
+            "    part = ids.part(0, granted)\n"
+            "    state.move(part, granted, old, OpenClaim(fence, command.session, attempt))\n"
+            "    put(spans, granted, Outcome.GRANTED, fence, attempt)\n"
+            "    return\n"
+            "granted = min(",
         ),
     ),
     Plant(
@@ -165,8 +165,8 @@ PLANTS = (
         edit(
             Durability,
             "_sync",
-            "self.log.sync()\n        took_s",
-            "self._economy.is_on or self.log.sync()\n        took_s",
+            "self.log.sync()\ntook_s",
+            "self._economy.is_on or self.log.sync()\ntook_s",
         ),
         {"economy": True, "nodes": 3},
     ),
@@ -186,9 +186,9 @@ PLANTS = (
         edit(
             claims,
             "_settle_part",
-            "elif value.fence != settlement.fence:\n            put(spans, count, Outcome.FENCED)\n"
-            "        elif isinstance(value, OpenClaim):\n            if value.session != session:",
-            "elif isinstance(value, OpenClaim):\n            if False:",
+            "elif value.fence != settlement.fence:\n    put(spans, count, Outcome.FENCED)\n"
+            "elif isinstance(value, OpenClaim):\n    if value.session != session:",
+            "elif isinstance(value, OpenClaim):\n    if False:",
         ),
         {"fault": "outlive the lease"},
     ),
@@ -198,10 +198,10 @@ PLANTS = (
         edit(
             Dispatcher,
             "_ended",
-            "        else:\n            self._closings.append(each)",
-            "        else:\n            self._closings.append(each)\n"
-            "            if each.result is Result.DONE:\n"
-            "                self._intake.settled(each.piece)",
+            "else:\n    self._closings.append(each)",
+            "else:\n    self._closings.append(each)\n"
+            "    if each.result is Result.DONE:\n"
+            "        self._intake.settled(each.piece)",
         ),
     ),
     Plant(
@@ -365,8 +365,8 @@ PLANTS = (
         edit(
             suspects,
             "take_word",
-            "if incarnation in suspect.testified:\n        return word.fact in _OPEN\n"
-            "    if word.fact is Fact.NEVER_STARTED and suspect.testified:",
+            "if incarnation in suspect.testified:\n    return word.fact in _OPEN\n"
+            "if word.fact is Fact.NEVER_STARTED and suspect.testified:",
             "if False:",
         ),
         {"fault": "witness comes back"},
@@ -386,7 +386,7 @@ PLANTS = (
     Plant(
         "sweeper-drops-first",
         "a parked task is deleted before it is appended to the log again",
-        edit(task_requeuer, "_append", "if batches:\n", "log.drop_parked(kept)\n    if batches:\n"),
+        edit(task_requeuer, "_append", "if batches:", "log.drop_parked(kept)\nif batches:"),
         {"fault": "kill between log writes"},
     ),
     Plant(
@@ -416,7 +416,7 @@ PLANTS = (
         "no-window",
         "a node has more proposals in flight than the ledger remembers, and takes a forgotten answer for a refusal",
         several(
-            edit(Window, "_has_room", "return not self._open or", "return True or"),
+            returns(Window, "_has_room", True),
             edit(Proposer, "_propose", "if not is_forgotten(effects):", "if True:"),
         ),
         {"fault": "crowd"},
@@ -464,7 +464,7 @@ PLANTS = (
             LibraryCore,
             "tick",
             "self._stands = stands",
-            "self.log.sync_mark()\n    self._stands = stands or self.election_deadline < self.clock()",
+            "self.log.sync_mark()\nself._stands = stands or self.election_deadline < self.clock()",
         ),
         {"fault": DISK_STALLS},
     ),
@@ -482,7 +482,7 @@ PLANTS = (
             "propose",
             "self._recorder.answered(",
             "self.lag_s = max(getattr(self, 'lag_s', 0), min(0.3, asyncio.get_running_loop().time() - began))\n"
-            "    await asyncio.sleep(self.lag_s)\n    self._recorder.answered(",
+            "await asyncio.sleep(self.lag_s)\nself._recorder.answered(",
         ),
         {"fault": DISK_STALLS},
     ),
@@ -607,11 +607,11 @@ PLANTS = (
         edit(
             rounds,
             "serve_round",
-            "    outcomes, grown = commit(",
-            "    for request in requests:\n"
-            "        request.answer([None] * len(request.submits))\n"
-            "    return commit([submit for request in requests for submit in request.submits])[1]\n"
-            "    outcomes, grown = commit(",
+            "outcomes, grown = commit(",
+            "for request in requests:\n"
+            "    request.answer([None] * len(request.submits))\n"
+            "return commit([submit for request in requests for submit in request.submits])[1]\n"
+            "outcomes, grown = commit(",
         ),
         WRITER,
     ),
@@ -669,7 +669,7 @@ PLANTS = (
     Plant(
         "late-work-is-taken",
         "a remote worker runs work of which it has said that it never got it",
-        edit(HeldWorks, "may_take", "work.fence > self._refused_up_to", "True"),
+        returns(HeldWorks, "may_take", True),
         {"fault": LATE_WORK},
     ),
     Plant(

@@ -3,7 +3,7 @@ coordinator."""
 
 from __future__ import annotations
 
-from oncekeeper.chaos.simulation.mutants.plant import Plant, PutIn, edit, rule, several
+from oncekeeper.chaos.simulation.mutants.plant import Plant, PutIn, edit, returns, rule, several
 from oncekeeper.chaos.simulation.world import LINE_IS_CUT
 from oncekeeper.node.coordinator.base.flow_walk import FlowWalk
 from oncekeeper.node.coordinator.claimer import Claimer
@@ -84,7 +84,7 @@ _IN_LEDGER = (
     _plant(
         "older-arguments-run-last",
         "a debounced task that has waited, or was retried, runs after a newer one",
-        edit(values, "_is_late", "submit.has_waited or submit.has_moved", "False"),
+        returns(values, "_is_late", False),
     ),
     _plant(
         "old-rule-stays",
@@ -129,12 +129,7 @@ _IN_COORDINATOR = (
     _plant(
         "reservation-ignored",
         "a task starts before an earlier one whose wait is over, and which is still in the store",
-        edit(
-            ValueLines,
-            "is_waiting",
-            "if reservation.row.reason",
-            "return True\n    if reservation.row.reason",
-        ),
+        returns(ValueLines, "is_waiting", True),
     ),
     _plant(
         "absent-task-overtaken",
@@ -186,7 +181,7 @@ _IN_COORDINATOR = (
     Plant(
         "stored-lines-not-found",
         "the new owner of a partition does not look for lines in the store",
-        edit(ValueLoads, "found", "self._lines.is_used,", "return; _,"),
+        returns(ValueLoads, "found", None),
         {"values": True, "fault": "cluster restored"},
     ),
 )
@@ -200,7 +195,7 @@ _IN_FLOWS = (
     Plant(
         "leads-not-listed",
         "the ledger forgets into which task another was merged, and the log does not have it",
-        edit(merge_lister, "_keep", "log.keep_lists(links_of(leads))", "pass"),
+        returns(merge_lister, "_keep", None),
         {"values": True, "dependents": True},
     ),
 )

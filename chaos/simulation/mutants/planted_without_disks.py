@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from oncekeeper.chaos.simulation.machines.database import OUTAGE
-from oncekeeper.chaos.simulation.mutants.plant import Plant, edit
+from oncekeeper.chaos.simulation.mutants.plant import Plant, edit, returns
 from oncekeeper.node.pools.slot import Handed
 from oncekeeper.raft.stored.rows import ListState
 from oncekeeper.raft.stored.snapshots import SnapshotWriter
@@ -12,7 +12,7 @@ PLANTS_WITHOUT_DISKS = (
     Plant(
         "a-restore-is-not-noticed",
         "a new container takes a restored database for the old one",
-        edit(ListState, "_vouches", "body.act is Act.ACCEPT", "True"),
+        returns(ListState, "_vouches", True),
         {"diskless": True, "fault": "cluster restored"},
     ),
     Plant(

@@ -412,21 +412,24 @@ def test_the_storm_sees_a_voter_that_lost_its_journal_and_votes_nevertheless():
         storm_with_lost_journals(5)
 
 
+PLANTS = {
+    "a second change at once": edit(Memberships, "_is_settled", "index <= self.commit_index and ", ""),
+    "a removed node still counts": edit(
+        Memberships, "_count_voters", "voters: set[Node] = set()", "voters: set[Node] = set(before)"
+    ),
+    "a deleted list stays in force": edit(
+        Replication, "_take_entries", "self._entries_deleted(index)", "self.synced_index = index - 1"
+    ),
+}
+
+
 @pytest.mark.nightly
-@pytest.mark.parametrize(
-    ("owner", "name", "old", "new"),
-    [
-        (Memberships, "_is_settled", "index <= self.commit_index and ", ""),
-        (Memberships, "_count_voters", "voters: set[Node] = set()", "voters: set[Node] = set(before)"),
-        (Replication, "_take_entries", "self._entries_deleted(index)", "self.synced_index = index - 1"),
-    ],
-    ids=["a second change at once", "a removed node still counts", "a deleted list stays in force"],
-)
-def test_the_storm_sees_a_planted_bug(owner: type, name: str, old: str, new: str):
-    with edit(owner, name, old, new)():
+@pytest.mark.parametrize("name", PLANTS)
+def test_the_storm_sees_a_planted_bug(name: str):
+    with PLANTS[name]():
         for seed in (1, 104, 332, *range(400)):  # the first three show the bugs at present
             try:
                 storm(seed)
             except (TwoTruths, EngineCorrupt, AssertionError):
                 return
-    pytest.fail(f"400 storms did not show it: {old} is {new or 'gone'}")
+    pytest.fail(f"400 storms did not show it: {name}")
