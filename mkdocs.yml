@@ -99,9 +99,7 @@ nav:
       - reference/diskless.md
       - reference/task-logs.md
       - reference/storage.md
-      - reference/recovery.md
       - reference/security.md
-      - reference/console.md
   - Internals:
       - internals/architecture.md
       - internals/ledger.md
