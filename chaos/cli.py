@@ -151,7 +151,8 @@ def measure(
 
     if kills < 0 or pauses < 0 or kills + pauses == 0:
         raise CliError("kills and pauses must not be negative, and one of them must be above 0", BAD_USAGE)
-    plan, directory = _plan(None, None, None, seed), Path(tempfile.mkdtemp(prefix="oncekeeper-chaos-"))
+    plan = _plan(None, None, None, seed)
+    directory = Path(tempfile.mkdtemp(prefix="oncekeeper-chaos-"))
     with signals_interrupt():
         runs = [
             _play(CATALOG[name], replace(plan, seed=seed + at), directory / f"{at}-{name}")

@@ -87,7 +87,8 @@ class TraceReport:
             )
         for effect in history.effects:
             task = history.submitted.get(effect.id)
-            name, args = task.handler if task else "", {"fence": effect.fence}
+            name = task.handler if task else ""
+            args = {"fence": effect.fence}
             self._add("e", "tasks", "tasks", name, effect.t_ns, id2=_local(id_text(effect.id)), args=args)
         for each in history.operations:
             if each.kind == "CLAIM" and each.outcome is Outcome.GRANTED:
@@ -99,11 +100,14 @@ class TraceReport:
         for each in history.decisions:
             match each:
                 case events.Suspected(why=why, node=node):
-                    phase, args = "b", {node: why}
+                    phase = "b"
+                    args = {node: why}
                 case events.Testified(node=node, fact=fact):
-                    phase, args = "n", {node: fact.name}
+                    phase = "n"
+                    args = {node: fact.name}
                 case events.Ruled(verdict=verdict, by=by) if verdict is not Verdict.HELD:
-                    phase, args = "e", {by: verdict.name}
+                    phase = "e"
+                    args = {by: verdict.name}
                 case _:
                     continue
             claim = _local(f"{id_text(each.id)}, fence {each.fence}")

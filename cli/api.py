@@ -159,7 +159,8 @@ class Api:
 
 
 def _refused(error: Refused) -> CliError:
-    text, field = str(error), error.field
+    text = str(error)
+    field = error.field
     if error.status == 401:
         text = f"{text}: the token is not this cluster's (ONCEKEEPER_TOKEN, or the directory's secret)"
     if field and str(field) not in text:

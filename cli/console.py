@@ -71,7 +71,8 @@ def console(
     if api.database:
         api.way = [], opened(find_cluster(api.database)).token, None
     known = _settings(settings, directory)
-    listen, url = listen or known.listen, url or known.url
+    listen = listen or known.listen
+    url = url or known.url
     if url and urlsplit(url).scheme not in ("http", "https"):
         raise BadUsage(f"url={url} must begin with https:// or http://")
 
@@ -134,7 +135,8 @@ def _run(api: Api, listen: str, url: str, settings: Settings, ready: Any) -> Non
     from oncekeeper.console.sign_in import SignInProvider
 
     # Try the port of the previous console first, so that the address stays the same.
-    host, ports = LOOPBACK, [*(port for port in PORTS if port == _last_port(api.directory)), *PORTS, 0]
+    host = LOOPBACK
+    ports = [*(port for port in PORTS if port == _last_port(api.directory)), *PORTS, 0]
     if listen:
         named, _, port = listen.rpartition(":")
         host = named.strip("[]")

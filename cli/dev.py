@@ -75,7 +75,8 @@ def dev(
 ) -> int:
     """Run one node until Ctrl-C, restart it when your code changes, show results, and stop at breakpoints."""
     app, app_dir = app_named(app, app_dir)
-    directory, from_dir = directory_of(dir), (app_dir or Path.cwd()).resolve()
+    directory = directory_of(dir)
+    from_dir = (app_dir or Path.cwd()).resolve()
     if keep and not exists(directory):
         prepare(directory, nodes=1, app=app, app_dir=app_dir, log={}, tls=False)
     is_kept = exists(directory) and not (directory / DEV_MARK).exists()
@@ -168,7 +169,8 @@ class Greeter:
 def follow(node: DevNode | KeptNodes, app_dir: Path, greeter: Greeter) -> None:
     """Starts the node again whenever the code has changed since the last start."""
     while True:
-        code, began = Code(app_dir), time.monotonic()
+        code = Code(app_dir)
+        began = time.monotonic()
         try:
             node.start(code)
             greeter.greet(time.monotonic() - began)
@@ -200,7 +202,8 @@ class Code:
         before = self._files
         while now != before:
             time.sleep(LOOK_S)
-            before, now = now, self._scan()
+            before = now
+            now = self._scan()
         return sorted({os.path.relpath(path, self._folder) for path, _ in self._files.items() ^ now.items()})
 
     def _scan(self) -> dict[Path, tuple[int, int, int]]:
@@ -257,7 +260,8 @@ class DevNode:
 
     def start(self, code: Code) -> None:
         """Starts the node with the present code. Raises CliError, or Outdated if the code changes."""
-        node, self._standby = self._standby, self._spawn()
+        node = self._standby
+        self._standby = self._spawn()
         self._node = node
         assert node.stdin is not None
         with contextlib.suppress(BrokenPipeError):  # somebody has killed it

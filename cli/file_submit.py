@@ -34,7 +34,10 @@ class FileSubmit:
 
         ``common``: the fields that the command line gives to all tasks. ``typed``: the same as the user has typed
         them, which is the same when the command is repeated."""
-        self._file, self._common, self._typed, self._keeps_ids = file, common, typed, keeps_ids
+        self._file = file
+        self._common = common
+        self._typed = typed
+        self._keeps_ids = keeps_ids
         self._digests: list[bytes] = []
         self.total = self._wanting = 0
         with self._reading("; nothing was submitted"):
@@ -48,10 +51,12 @@ class FileSubmit:
         """Raises CliError."""
         is_file = str(self._file) != "-" and self._file.is_file()
         place = _digest(os.fsencode(self._file.resolve())).hex() if is_file else ""
-        beginning, address = _digest(self._digests[:1]).hex(), _digest(os.fsencode(sending.api.name))
+        beginning = _digest(self._digests[:1]).hex()
+        address = _digest(os.fsencode(sending.api.name))
         with ExitStack() as stack:
             found = [stack.enter_context(closing(each)) for each in earlier_records(place, beginning)]
-            found, cluster = [each for each in found if each.sent()], ""
+            found = [each for each in found if each.sent()]
+            cluster = ""
             # One request is stored all or none anyway. But before we go on, the check tells which cluster this is.
             if len(self._digests) > 1 or found:
                 cluster = sending.check((batch for _, batch in self._again()), first_id)

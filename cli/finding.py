@@ -94,7 +94,8 @@ def task_named(api: Api, name: str) -> str:
 
 
 def _task_named(api: Api, name: str, of_celery: Callable[[], str | None]) -> str:
-    key, page = name.removeprefix("key:"), Page()
+    key = name.removeprefix("key:")
+    page = Page()
     is_uuid = _UUID.fullmatch(name) is not None
     if is_uuid and (found := of_celery()):
         return found

@@ -99,7 +99,8 @@ class Foreground:
 
     async def _watch(self, timeout_s: float) -> None:
         deadline = time.monotonic() + timeout_s
-        look_at_code_s, warning = 0.0, ""
+        look_at_code_s = 0.0
+        warning = ""
         while True:
             # Ask the cluster in a thread, because that blocks, and the supervisor must go on.
             rows, counts = await asyncio.to_thread(self._poll)
@@ -119,7 +120,8 @@ class Foreground:
                     self._fail(why)
             if self._ready and time.monotonic() > look_at_code_s:
                 look_at_code_s = time.monotonic() + LOOK_AT_CODE_S
-                before, warning = warning, await asyncio.to_thread(changed_code, self._api)
+                before = warning
+                warning = await asyncio.to_thread(changed_code, self._api)
                 if warning and not before:
                     self._say(warning)
             if self._live is not None:

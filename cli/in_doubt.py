@@ -259,7 +259,8 @@ def _ask_of(
     api: Api, path: str, fences: dict[str, int], at_once: int, more_s: float = 0.0, **more: str
 ) -> list[dict[str, Any]]:
     """Posts these tasks with their fences, ``at_once`` in each request. Returns the outcome for each."""
-    ids, outcomes = list(fences), []
+    ids = list(fences)
+    outcomes = []
     for at in range(0, len(ids), at_once):
         part = ids[at : at + at_once]
         try:

@@ -92,7 +92,9 @@ class TailedLog:
                 self._file.seek(self._at)
                 self._at += len(self._file.readline())  # skip the rest of a partial line
         elif size < self._at:
-            self._at, self._rest = 0, b""  # it was emptied: logrotate does so with copytruncate
+            # It was emptied: logrotate does so with copytruncate.
+            self._at = 0
+            self._rest = b""
         self._file.seek(self._at)
         data = self._file.read()
         self._at += len(data)
@@ -100,7 +102,9 @@ class TailedLog:
         lines = [parsed(each) for each in whole if each.strip()]
         if was_rotated:
             self._file.close()
-            self._file, self._at, self._rest = None, 0, b""
+            self._file = None
+            self._at = 0
+            self._rest = b""
             lines += self.read()
         return lines
 

@@ -70,10 +70,12 @@ def app_named(typed: str, app_dir: Path | None) -> tuple[str, Path | None]:
         start = app_dir or Path()
         if not (file := start / module).is_file():
             raise BadUsage(f"app={typed}: there is no file {file.absolute()}")
-        folder, parts = file.absolute().parent, [] if file.stem == "__init__" else [file.stem]
+        folder = file.absolute().parent
+        parts = [] if file.stem == "__init__" else [file.stem]
         while (folder / "__init__.py").exists():
             folder, parts = folder.parent, [folder.name, *parts]
-        module, app_dir = ".".join(parts), app_dir if folder == start.absolute() else folder
+        module = ".".join(parts)
+        app_dir = app_dir if folder == start.absolute() else folder
     elif ":" in typed or not all(part.isidentifier() for part in module.split(".")):
         return typed, app_dir
     return f"{module}:{name or 'app'}", app_dir

@@ -104,7 +104,8 @@ def _how_to_grow(cluster: ClusterDirectory) -> str:
 def _in_container(cluster: ContainerDirectory, backup: Path | None, ran_until_ms: int) -> str:
     """Prepares the recovery in a container, and returns the text for the user. The list of members is read-only
     there, so all nodes stay members, and Kubernetes starts them."""
-    node, home = cluster.config.node_id, cluster.config.data_dir
+    node = cluster.config.node_id
+    home = cluster.config.data_dir
     home.mkdir(mode=0o700, parents=True, exist_ok=True)
     runs = is_held(cluster.node_lock(node))
     if runs and backup is not None:

@@ -28,7 +28,8 @@ TOLD = ("retrying", "paused", "blocked", "delayed")
 
 def wait_for_results(api: Api, submitted: dict[str, Any], timeout_s: float | None, as_json: bool) -> int:
     """Returns the exit code. It is never UNREACHABLE: after that code a script may submit the tasks again."""
-    ids, results = submitted["ids"], []
+    ids = submitted["ids"]
+    results = []
     deadline = time.monotonic() + (math.inf if timeout_s is None else timeout_s)
     problems: list[str] = []
     for task_id in ids:
@@ -55,7 +56,8 @@ def wait_for_results(api: Api, submitted: dict[str, Any], timeout_s: float | Non
 
 def _result(api: Api, task_id: str, deadline: float, tells: bool) -> dict[str, Any]:
     """Asks for the result until the task has ended, waits for a person, or the time is over."""
-    heard, told = time.monotonic(), ""
+    heard = time.monotonic()
+    told = ""
     while True:
         wait_ms = round(1000 * max(0.0, min(ASK_S, deadline - time.monotonic())))
         try:
@@ -98,7 +100,8 @@ def _of_run(api: Api, task: dict[str, Any], wait_ms: int) -> dict[str, Any]:
 
 
 def _problem(answer: dict[str, Any]) -> str:
-    task_id, state = answer["id"], answer["state"]
+    task_id = answer["id"]
+    state = answer["state"]
     if state == "dead" and answer.get("starts_run"):
         return f"run {task_id} has failed: {answer['error']}"
     if state == "dead":

@@ -53,7 +53,8 @@ def batches(tasks: Iterable[Placed]) -> Iterator[Batch]:
         size += len(task["body"])
         if len(batch) >= BATCH_TASKS or size >= BATCH_BYTES:
             yield batch
-            batch, size = [], 0
+            batch = []
+            size = 0
     if batch:
         yield batch
 
@@ -87,7 +88,8 @@ class Sending:
         release that cannot check without storing."""
         numbers = None if first_id is None else iter(range(first_id, first_id + self.total))
         seen: dict[str, tuple[str, int]] = {}
-        cluster, done = "", 0
+        cluster = ""
+        done = 0
         with progress("checking", self.is_shown) as show:
             for batch in chain.from_iterable(map(_requests, all_batches)):
                 try:
@@ -100,7 +102,8 @@ class Sending:
                         return cluster
                     text = f"{self._in_place(error, batch)}; nothing was submitted"
                     raise CliError(text, error.code, **error.details) from error
-                cluster, done = answer["cluster"], done + len(batch)
+                cluster = answer["cluster"]
+                done = done + len(batch)
                 show(done, self.total)
         return cluster
 
@@ -116,7 +119,9 @@ class Sending:
     ) -> None:
         """Stores the batches, each of which comes with its digest. Raises CliError, which says how to go on."""
         numbers = chain.from_iterable(range(start, start + count) for start, count in runs)
-        sent_before, last, sending = len(record.sent()), "", Batch()
+        sent_before = len(record.sent())
+        last = ""
+        sending = Batch()
         try:
             with progress("submitting", self.is_shown) as show:
                 for begun, batch in _recorded(all_batches, record):
@@ -129,7 +134,8 @@ class Sending:
                             record.forget(max(begun, sent_before))
                         raise CliError(self._in_place(error, batch), error.code, **error.details) from error
                     self.ids += answer["ids"]
-                    last, sending = batch[-1][0], []
+                    last = batch[-1][0]
+                    sending = []
                     self.duplicates += answer.get("duplicates", 0)
                     self.past += answer.get("past", 0)
                     show(len(self.ids), self.total)

@@ -104,14 +104,16 @@ def workers(cluster: ClusterOption = None, json: JsonOption = False) -> None:
 
 
 def _worker_cells(row: dict[str, Any]) -> tuple[object, ...]:
-    state, running = row["state"], f"{row['running']:,}"
+    state = row["state"]
+    running = f"{row['running']:,}"
     if state == "working":
         running += f" of {row['slots']:,}"
         running += f" ({row['async_slots']:,} async)" if row["async_slots"] else ""
     elif row["gateway"] is None:
         left_ms = row["lease_left_ms"]
         state += f", lease ends in {span_text(left_ms)}" if left_ms else ", its tasks may still run"
-    queues, since = ", ".join(row["queues"]) or "all", f"{span_text(row['since_ms_ago'])} ago"
+    queues = ", ".join(row["queues"]) or "all"
+    since = f"{span_text(row['since_ms_ago'])} ago"
     return row["name"], state, running, queues, row["code"], row["release"], since, row["gateway"]
 
 
@@ -244,7 +246,8 @@ def _remarks(answer: dict[str, Any]) -> Iterator[str]:
     if answer["unserved_queues"]:
         names = ", ".join(answer["unserved_queues"])
         yield f"no live node serves {names}: such tasks wait until a node with these `queues` starts"
-    nodes, away = answer["nodes"], answer["unreachable"]
+    nodes = answer["nodes"]
+    away = answer["unreachable"]
     voters = answer.get("voters")  # nodes of release 107214b7 lack this field
     if voters and len(voters) < len(nodes) + len(away):
         spare = len(set(voters).difference(away)) - len(voters) // 2 - 1

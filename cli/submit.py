@@ -120,11 +120,13 @@ def submit(
         raise BadUsage("--keep-ids goes with --file")
     with ExitStack() as stack:
         if file is None:
-            total, send = count, partial(_send_same, task=_same_task(common, body, key, count))
+            total = count
+            send = partial(_send_same, task=_same_task(common, body, key, count))
         else:
             typed = common | {"due": delay or at}
             tasks = FileSubmit(stack, file, common, typed, keep_ids or first_id is not None)
-            total, send = tasks.total, partial(tasks.send)
+            total = tasks.total
+            send = partial(tasks.send)
         api = connect(cluster)
         sending = Sending(api, total, new, not json and total > BATCH_TASKS, str(file or ""))
         try:
@@ -137,7 +139,9 @@ def submit(
             _store_unchecked(sending, _same_task(common, body, key, count))
             if not json:
                 note(f"the task is stored, but its handler and arguments were not checked: {error}")
-    ids, duplicates, past = sending.ids, sending.duplicates, sending.past
+    ids = sending.ids
+    duplicates = sending.duplicates
+    past = sending.past
     submitted = {"ids": ids, "duplicates": duplicates} | ({"past": past} if past else {})
     if not json:
         if past:
@@ -253,4 +257,5 @@ def _store_unchecked(sending: Sending, task: dict[str, Any]) -> None:
             raise CliError(str(error), UNKNOWN) from error
         except (ClusterUnreachable, LogUnusable, SubmitFailed) as error:
             raise CliError(f"nothing was stored: {error}", UNREACHABLE) from error
-    sending.ids, sending.duplicates = [handle.id], int(handle.was_new is False)
+    sending.ids = [handle.id]
+    sending.duplicates = int(handle.was_new is False)

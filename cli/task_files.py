@@ -113,7 +113,8 @@ class _Reader:
         skipped = bytes(memoryview(self._text)[:count])
         del self._text[:count]
         if lines := skipped.count(b"\n"):
-            self.line, self._column = self.line + lines, 1
+            self.line = self.line + lines
+            self._column = 1
         last = skipped[skipped.rfind(b"\n") + 1 :]
         self._column += len(last if last.isascii() else last.decode().removeprefix("\ufeff"))
         return skipped
@@ -137,14 +138,19 @@ class _Reader:
 
     def _object_end(self) -> int:
         """Finds the brace that closes the first one. If there is none, returns the length of all that was read."""
-        text, at, depth, is_in_string = self._text, 0, 0, False
+        text = self._text
+        at = 0
+        depth = 0
+        is_in_string = False
         while True:
             at = (_IN_STRING if is_in_string else _TO_BRACE).match(text, at).end()  # type: ignore[union-attr]
             mark = bytes(text[at : at + 1])
             if mark == b'"':
-                at, is_in_string = at + 1, not is_in_string
+                at = at + 1
+                is_in_string = not is_in_string
             elif not is_in_string and mark in (b"{", b"}"):
-                at, depth = at + 1, depth + (1 if mark == b"{" else -1)
+                at = at + 1
+                depth = depth + (1 if mark == b"{" else -1)
                 if not depth:
                     return at
             elif is_in_string and text.startswith((b"\n", b"\\\n"), at):

@@ -31,7 +31,8 @@ def ask_graph(api: Api, task_path: str) -> dict[str, Any]:
 
 def graph_lines(graph: dict[str, Any]) -> Iterator[str]:
     """Yields the boxes from the first tasks on. A box that several lines lead to is drawn once, and then named."""
-    boxes, drawn = graph["boxes"], set[int]()
+    boxes = graph["boxes"]
+    drawn = set[int]()
     onwards: dict[int, dict[int, list[str]]] = {}
     for line in graph["lines"]:
         onwards.setdefault(line["source"], {}).setdefault(line["target"], []).insert(0, _WORDS[line["kind"]])

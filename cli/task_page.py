@@ -93,7 +93,8 @@ def _attempt_cells(row: dict[str, Any]) -> tuple[object, ...]:
         span = datetime.fromisoformat(row["ended"]) - datetime.fromisoformat(row["started"])
         took = span_text(span.total_seconds() * 1000)
     waited = None if row.get("waited_ms") is None else span_text(row["waited_ms"])
-    ending, error = ENDINGS.get(row["ending"], row["ending"]), one_line(row["error"] or "")
+    ending = ENDINGS.get(row["ending"], row["ending"])
+    error = one_line(row["error"] or "")
     return row["attempt"], row["node"], _time(row["started"]) or None, waited, took, ending, error
 
 

@@ -38,7 +38,8 @@ def restart_turn(
                     lock = cluster.node_dir(node) / RESTART_LOCK
                     announced.enter_context(hold_lock(lock, f"a restart of {node}"))
                 is_announced = True
-            rows, before = get_rows(), others
+            rows = get_rows()
+            before = others
             # In the middle of its restart a node is down, and cannot report the restart.
             others = {
                 row["node"]

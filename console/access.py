@@ -25,7 +25,8 @@ import msgspec
 from oncekeeper.console.store import Store
 from oncekeeper.message.times import wall_ms
 
-LINK, SESSION = "l", "s"
+LINK = "l"
+SESSION = "s"
 LINK_S = 600
 SESSION_S = 12 * 3600
 LIVES_S = {LINK: LINK_S, SESSION: SESSION_S}

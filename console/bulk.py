@@ -132,7 +132,9 @@ class BulkJobs:
         """Starts a job that is ready or stopped; otherwise returns False. ``by``: the person who starts it."""
         if job.state not in ("ready", "stopped"):
             return False
-        job.by, job.rate, job.state = by, rate, "running"
+        job.by = by
+        job.rate = rate
+        job.state = "running"
         job.reason = reason or job.reason
         self._store.put_job(job)
         left = job.matches - job.handled
@@ -184,7 +186,9 @@ class BulkJobs:
         self._running[job.id] = asyncio.create_task(run())
 
     def _end(self, job: BulkJob, state: Any, trouble: str = "") -> None:
-        job.state, job.trouble, job.ended_ms = state, trouble, wall_ms()
+        job.state = state
+        job.trouble = trouble
+        job.ended_ms = wall_ms()
         self._store.put_job(job)
 
     async def _search(self, job: BulkJob) -> None:
@@ -201,7 +205,8 @@ class BulkJobs:
                     if len(job.first) < SHOWN_MAX:
                         job.first.append(row)
             job.missing = sorted({*job.missing, *found.unreachable})
-            job.matches, job.handlers = len(ids), dict(handlers.most_common())
+            job.matches = len(ids)
+            job.handlers = dict(handlers.most_common())
             after = found.next
         job.more = after is not None
         job.state = "ready"

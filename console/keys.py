@@ -23,7 +23,8 @@ from oncekeeper.console.store import Activity, Store
 from oncekeeper.message.times import wall_ms
 
 POLL_S = 2.0
-AT_ONCE, WRONG_S = 4, 1.0
+AT_ONCE = 4
+WRONG_S = 1.0
 REMOVE = "/remove"
 CONSOLE_ROLES = ("view", "operate", "admin")
 
@@ -83,7 +84,9 @@ class KeyHolders:
             )
         if found.role not in CONSOLE_ROLES:
             raise RequestRefused(403, f"{found.name} may {found.role}, and not look here.", "key")
-        self._polled_s, self._knows_all = 0.0, False  # this key may be newer than our list of keys
+        # This key may be newer than our list of keys.
+        self._polled_s = 0.0
+        self._knows_all = False
         return Person(
             found.name, found.role != "view", is_admin=found.role == "admin", revision=found.revision
         )
@@ -113,7 +116,8 @@ class KeyHolders:
     # --- for admins -----------------------------------------------------------------------------------------
 
     async def post(self, request: web.Request) -> web.Response:
-        name, by = request.match_info["name"], request[PERSON].name
+        name = request.match_info["name"]
+        by = request[PERSON].name
         way = f"/v1/access/{quote(name, safe='')}"
         if request.path.endswith(REMOVE):
             what = "remove access"

@@ -41,7 +41,8 @@ class NodeClient:
 
         A request may reach two nodes. That is safe, because every request of the console can be repeated.
         """
-        said, is_unknown = "", False
+        said = ""
+        is_unknown = False
         for address in list(self._addresses):
             try:
                 status, content = await self._session.ask(

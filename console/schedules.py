@@ -26,7 +26,9 @@ class ScheduleChanges:
         app.router.add_post("/v1/schedules/{name}/{act:create|change|delete}", self._post)
 
     async def _post(self, request: web.Request) -> web.Response:
-        name, act, by = request.match_info["name"], request.match_info["act"], request[PERSON].name
+        name = request.match_info["name"]
+        act = request.match_info["act"]
+        by = request[PERSON].name
         path = f"/v1/schedules/{quote(name, safe='')}"
         if act == "delete":
             query = urlencode({"by": by, "revision": (await decode(request, Deletion)).revision})

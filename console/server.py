@@ -52,7 +52,9 @@ SUBMIT_BYTES_MAX = envelope.BODY_BYTES_MAX + envelope.OPTIONS_BYTES_MAX  # peopl
 ALIVE_S = 15.0  # a silent stream gets a comment at this interval, so that no proxy closes it
 RETRY_MS = 2000
 
-BEGIN, FINISH = "/sign-in", "/signed-in"  # FINISH must be registered at the provider
+# FINISH must be registered at the provider
+BEGIN = "/sign-in"
+FINISH = "/signed-in"
 BEGUN = "-begun-"  # part of the name of the cookie that lasts from BEGIN to FINISH
 SUBMIT = "/v1/tasks"
 ACCESS = "/v1/access"

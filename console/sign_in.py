@@ -203,7 +203,8 @@ class SignInProvider:
             raise self._trouble(
                 f"it calls itself {quoted(found.issuer, 200)}; sign_in.issuer must be the same text"
             )
-        self._metadata, self._metadata_until = found, time.monotonic() + METADATA_S
+        self._metadata = found
+        self._metadata_until = time.monotonic() + METADATA_S
         return found
 
     async def _exchange(
@@ -293,7 +294,8 @@ class SignInProvider:
 
     def _reason(self, answer: Mapping[str, Any]) -> str:
         """Returns what an error answer of OAuth says (RFC 6749, 4.1.2.1 and 5.2), and what to do about it."""
-        code, secret = str(answer.get("error", "")), self._settings.client_secret
+        code = str(answer.get("error", ""))
+        secret = self._settings.client_secret
         said = ": ".join(filter(None, (code, str(answer.get("error_description", "")))))
         for form in filter(None, (secret, quote(secret, safe=""))):  # a provider may quote the request
             said = said.replace(form, "********")
@@ -307,7 +309,8 @@ class SignInProvider:
 
 def _why_outside(asked: SignIn, claims: Mapping[str, Any]) -> str:
     """Says why the claims name none of the groups that may come in. It is for the console's log."""
-    claim, groups = asked.groups_claim, _words(claims, asked.groups_claim)
+    claim = asked.groups_claim
+    groups = _words(claims, asked.groups_claim)
     elsewhere = claims.get("_claim_names")
     if not groups and (claims.get("hasgroups") or (isinstance(elsewhere, dict) and claim in elsewhere)):
         return (

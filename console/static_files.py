@@ -20,7 +20,8 @@ def add_static_routes(app: web.Application) -> None:
 
 
 def _serve(path: Path) -> Callable[[web.Request], Awaitable[web.Response]]:
-    kind, content = KINDS[path.suffix], path.read_bytes()
+    kind = KINDS[path.suffix]
+    content = path.read_bytes()
     packed = gzip.compress(content, mtime=0)
     etag = f'"{hashlib.blake2b(content, digest_size=8).hexdigest()}"'
     # The browser keeps the file, but asks each time whether it is still the same.

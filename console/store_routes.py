@@ -133,7 +133,8 @@ class StoreRoutes:
 
     async def _post_note(self, request: web.Request) -> web.Response:
         asked = await decode(request, NewNote)
-        name, text = request[PERSON].name, " ".join(asked.text.split())
+        name = request[PERSON].name
+        text = " ".join(asked.text.split())
         self._store.put_note(asked.cause, Note(text, name, wall_ms()))
         what = "note" if text else "delete note"
         self._store.add_activity(Activity(wall_ms(), name, what, asked.title or asked.cause, 0, ""))

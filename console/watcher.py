@@ -202,9 +202,11 @@ class Watcher:
         return self._doubts
 
     def _point(self, status: Status) -> Point | None:
-        now, executed = time.monotonic(), status.tasks.get("executed", 0)
+        now = time.monotonic()
+        executed = status.tasks.get("executed", 0)
         # While a node reads its ledger after a start, it counts old tasks again. They were not executed just now.
-        before, self._executed = self._executed, (now, executed) if status.fresh else None
+        before = self._executed
+        self._executed = (now, executed) if status.fresh else None
         if before is None or not status.fresh:
             return None
         a_second = max(0, executed - before[1]) / max(now - before[0], 0.001)

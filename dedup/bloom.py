@@ -89,7 +89,8 @@ class BloomFilter:
         return len(self._bits)
 
     def add(self, hashes: Hashes) -> None:
-        size, bits = len(self._bits), self._bits
+        size = len(self._bits)
+        bits = self._bits
         views = list(self._views)
         bit_indices = [x % size for x in hashes.a]
         steps = [y % size for y in hashes.b]  # small numbers are added faster
@@ -109,7 +110,8 @@ class BloomFilter:
         Stops after a probe that rules out less than the share ``gain_min`` of the keys that were still possible. A
         caller that looks up the remaining keys exactly saves the probes that would mostly confirm them.
         """
-        size, bits = len(self._bits), self._bits
+        size = len(self._bits)
+        bits = self._bits
         steps = hashes.b
         bit_indices = [x % size for x in hashes.a]
         perhaps = hits = bits[bit_indices]
@@ -119,7 +121,8 @@ class BloomFilter:
             if hit_count == 0 or len(hits) - hit_count < gain_min * len(hits):
                 break
             if hit_count < len(hits):
-                bit_indices, steps = list(compress(bit_indices, hits)), list(compress(steps, hits))
+                bit_indices = list(compress(bit_indices, hits))
+                steps = list(compress(steps, hits))
                 possible = list(compress(range(len(hits)) if possible is None else possible, hits))
             bit_indices = [(bit + step) % size for bit, step in zip(bit_indices, steps, strict=True)]
             hits = bits[bit_indices]
@@ -155,7 +158,9 @@ class BloomFilter:
         for at in range(0, length, PIECE_BYTES):
             memoryview(bloom._bits)[at : at + PIECE_BYTES] = data.take(min(PIECE_BYTES, length - at))
         bloom._views = Views()
-        bloom._probes, bloom.capacity, bloom.added = probes, capacity, added
+        bloom._probes = probes
+        bloom.capacity = capacity
+        bloom.added = added
         return bloom
 
 

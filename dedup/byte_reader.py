@@ -17,7 +17,9 @@ class ByteReader:
     def __init__(
         self, read: Callable[[int, int], bytes], size: int, passed: Callable[[int], None] | None = None
     ) -> None:
-        self._read, self._size, self._passed = read, size, passed
+        self._read = read
+        self._size = size
+        self._passed = passed
         self._at = 0
 
     @classmethod

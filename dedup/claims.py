@@ -176,7 +176,8 @@ def cut(ids: Ids, spans: Sequence[tuple[int, V]]) -> Iterator[tuple[Ids, int, V]
     if len(spans) == 1:
         yield ids, spans[0][0], spans[0][1]
         return
-    runs, keys = ids.runs, ids.keys
+    runs = ids.runs
+    keys = ids.keys
     at_run = used = at_key = 0  # the next run, how many of its ids were yielded, the next key
     for count, value in spans:
         part: list[tuple[int, int]] = []
@@ -188,7 +189,8 @@ def cut(ids: Ids, spans: Sequence[tuple[int, V]]) -> Iterator[tuple[Ids, int, V]
             want -= take
             used += take
             if used == length:
-                at_run, used = at_run + 1, 0
+                at_run = at_run + 1
+                used = 0
         yield Ids(tuple(part), keys[at_key : at_key + want]), count, value
         at_key += want
 

@@ -218,7 +218,8 @@ class ExecutedSet:
             if found.all():
                 break
             found.invert()
-            missing, keys = list(compress(missing, found)), list(compress(keys, found))
+            missing = list(compress(missing, found))
+            keys = list(compress(keys, found))
             hashes = hashes.pick(found)
         return known
 
@@ -240,7 +241,9 @@ class ExecutedView:
     """A view of an executed set as it was at one moment (dedup/views.py)."""
 
     def __init__(self, header: bytes, ranges: RangeSet, generations: list[GenerationView]) -> None:
-        self._header, self._ranges, self._generations = header, ranges, generations
+        self._header = header
+        self._ranges = ranges
+        self._generations = generations
 
     @property
     def size(self) -> int:
@@ -264,9 +267,11 @@ class ExecutedView:
 
 
 def _extend_by_bits(spans: Spans, bits: bitarray) -> None:
-    at, value = 0, bool(bits[0]) if bits else False
+    at = 0
+    value = bool(bits[0]) if bits else False
     while at < len(bits):
         end = bits.find(not value, at)
         end = len(bits) if end < 0 else end
         extend(spans, end - at, value)
-        at, value = end, not value
+        at = end
+        value = not value

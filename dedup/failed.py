@@ -94,7 +94,8 @@ class FailedMap:
             following = islice(self._keys.onwards((prefix << _SHIFT).to_bytes(NAME_BYTES)), 1)
             self._prefixes[prefix] = _prefixes_of(map(name_of, following)) == [prefix]
         for start, count in ids.runs:
-            end, rests = start + count, []
+            end = start + count
+            rests = []
             records = list(self._within(start, end))
             for record in records:
                 high, low = _RUN.unpack_from(record)
@@ -143,12 +144,16 @@ class FailedMap:
 
     def _read_runs(self, runs: Runs) -> list[tuple[int, Failure | None]]:
         spans: list[tuple[int, Failure | None]] = []
-        free_from, free_to = self._end, _BEYOND  # ids without an entry; the next run usually lies there, too
+        # Ids without an entry; the next run usually lies there, too.
+        free_from = self._end
+        free_to = _BEYOND
         unknown = 0  # ids without an entry that are not in ``spans`` yet
         for start, count in runs:
-            at, end = start, start + count
+            at = start
+            end = start + count
             if not (free_from <= start and end <= free_to) and 0 <= start < self._end:
-                free_from, free_to = start, _BEYOND
+                free_from = start
+                free_to = _BEYOND
                 for record in self._runs.onwards(_RUN.pack(start + 1, 0)):
                     high, low = _RUN.unpack_from(record)
                     if max(low, at) >= end:
@@ -157,7 +162,9 @@ class FailedMap:
                     if unknown := unknown + max(0, low - at):
                         extend(spans, unknown, None)
                     extend(spans, min(high, end) - max(low, at), _state_in(record[NAME_BYTES:]))
-                    at, free_from, unknown = min(high, end), high, 0
+                    at = min(high, end)
+                    free_from = high
+                    unknown = 0
             unknown += end - at
         if unknown:
             extend(spans, unknown, None)
@@ -179,7 +186,8 @@ class FailedView:
     """The map as it was at one moment. Another thread may read it."""
 
     def __init__(self, runs: RecordsView, keys: RecordsView) -> None:
-        self._runs, self._keys = runs, keys
+        self._runs = runs
+        self._keys = keys
 
     def each_run(self) -> Iterator[tuple[tuple[int, int], Failure]]:
         return ((_run_in(record), _state_in(record[NAME_BYTES:])) for record in self._runs)

@@ -72,7 +72,8 @@ class Ids(msgspec.Struct, frozen=True, array_like=True):
         end = at + count
         position = 0
         for start, length in self.runs:
-            low, high = max(at, position), min(end, position + length)
+            low = max(at, position)
+            high = min(end, position + length)
             if low < high:
                 runs.append((start + low - position, high - low))
             position += length
@@ -182,8 +183,10 @@ def in_order(parts: Sequence[tuple[int, int] | bytes]) -> Ids:
 def _add_new(bounds: list[int], start: int, end: int) -> list[tuple[int, int]]:
     """Adds a range to a set, and returns the ranges that were not in it. ``bounds``: the starts and ends of the
     set's ranges in turn, ascending."""
-    low, high = bisect_left(bounds, start), bisect_right(bounds, end)
-    before, behind = [start] * (low % 2 == 0), [end] * (high % 2 == 0)
+    low = bisect_left(bounds, start)
+    high = bisect_right(bounds, end)
+    before = [start] * (low % 2 == 0)
+    behind = [end] * (high % 2 == 0)
     gaps = before + bounds[low:high] + behind
     bounds[low:high] = before + behind
     return [(first, last) for first, last in zip(gaps[::2], gaps[1::2], strict=True) if first < last]

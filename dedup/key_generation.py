@@ -125,7 +125,9 @@ class KeyGeneration:
         """Reads a generation. Raises ValueError on damaged bytes."""
         start_ms, newest_ms, count, buckets, carried = data.unpack(_GENERATION)
         generation = cls(seed, start_ms, error_rate)
-        generation.newest_ms, generation.count, generation._carried = newest_ms, count, carried
+        generation.newest_ms = newest_ms
+        generation.count = count
+        generation._carried = carried
         if buckets < 1 or carried > buckets or newest_ms < start_ms:
             raise ValueError(f"a generation of {buckets} buckets from {start_ms} to {newest_ms} cannot be")
         sizes = data.take(4 * buckets)
@@ -151,7 +153,8 @@ class KeyGeneration:
             found[is_next] = BloomFilter.restore(data, length)
         if found[0] is None:
             raise ValueError("a generation is without its Bloom filter")
-        generation._filter, generation._next = found[0], found[1]
+        generation._filter = found[0]
+        generation._next = found[1]
         return generation
 
     def free(self, buckets_max: int) -> bool:
@@ -164,7 +167,8 @@ class KeyGeneration:
 
     def _numbers(self, a: Sequence[int]) -> list[int]:
         """Returns the bucket of each hash: its low L + 1 bits, or its low L bits if there is no such bucket yet."""
-        mask, total = self._mask, len(self._buckets)
+        mask = self._mask
+        total = len(self._buckets)
         half = mask >> 1
         return [number if (number := x & mask) < total else number & half for x in a]
 
@@ -196,7 +200,9 @@ class KeyGeneration:
         # more. That does no harm. So once the end of the list is reached, every key is in the next filter.
         self._carried = end
         if end >= len(self._buckets):
-            self._filter, self._next, self._carried = self._next, None, 0
+            self._filter = self._next
+            self._next = None
+            self._carried = 0
 
 
 class GenerationView:
@@ -218,7 +224,8 @@ class GenerationView:
         """The generation calls this before it replaces these buckets. ``numbers`` may name a bucket twice."""
         if self._is_read:
             return
-        buckets, keep = self._buckets, self._replaced.setdefault
+        buckets = self._buckets
+        keep = self._replaced.setdefault
         for number in numbers:
             keep(number, buckets[number])
 

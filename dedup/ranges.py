@@ -42,7 +42,9 @@ _LOW = CONTAINER_IDS - 1
 # Kind, index of the (first) container, number of full containers or number of runs.
 _ENTRY = struct.Struct("<BQQ")
 _COUNT = struct.Struct("<Q")
-_FULL, _RUNS, _BITMAP = 0, 1, 2
+_FULL = 0
+_RUNS = 1
+_BITMAP = 2
 
 
 class Container:
@@ -58,8 +60,10 @@ class Container:
 
     def copy(self) -> Container:
         other = Container()
-        other.bounds, other.bits = self.bounds[:], None if self.bits is None else self.bits.copy()
-        other.count, other.run_count = self.count, self.run_count
+        other.bounds = self.bounds[:]
+        other.bits = None if self.bits is None else self.bits.copy()
+        other.count = self.count
+        other.run_count = self.run_count
         return other
 
     def add(self, low: int, high: int) -> int:
@@ -128,7 +132,8 @@ class Container:
         first = bisect_left(bounds, low)
         last = bisect_right(bounds, high)
         if first % 2 and last == first + 1:  # the usual case: a run grows at its end
-            new, bounds[first] = high - bounds[first], high
+            new = high - bounds[first]
+            bounds[first] = high
             return new
         gone = bounds[first:last]
         came = array("I")
@@ -197,11 +202,13 @@ class RangeSet:
     def add(self, start: int, count: int) -> int:
         """Adds a run, which must pass ``check``. Returns how many of its ids were new."""
         end = start + count
-        index, low = start >> _SHIFT, start & _LOW
+        index = start >> _SHIFT
+        low = start & _LOW
         if low + count <= CONTAINER_IDS:
             new = self._add_within(index, low, low + count)
         else:
-            last, high = end >> _SHIFT, end & _LOW
+            last = end >> _SHIFT
+            high = end & _LOW
             new = 0
             if low:
                 new += self._add_within(index, low, CONTAINER_IDS)
@@ -216,13 +223,15 @@ class RangeSet:
     def spans(self, runs: Iterable[tuple[int, int]]) -> Spans:
         """Returns which ids of the runs are in the set, in their order."""
         spans: Spans = []
-        index, container = -1, None
+        index = -1
+        container = None
         for start, count in runs:
             if count != 1:
                 self.read(start, count, spans)
                 continue
             if start >> _SHIFT != index:
-                index, container = start >> _SHIFT, self._containers.get(start >> _SHIFT)
+                index = start >> _SHIFT
+                container = self._containers.get(start >> _SHIFT)
             extend(spans, 1, container is not None and (container is FULL or container.has(start & _LOW)))
         return spans
 
@@ -244,7 +253,8 @@ class RangeSet:
 
     def copy(self) -> RangeSet:
         other = RangeSet()
-        other._containers, other.count = self._containers.copy(), self.count
+        other._containers = self._containers.copy()
+        other.count = self.count
         self._own.clear()
         return other
 

@@ -122,7 +122,8 @@ class RunMap(Generic[V]):
         """Returns a map that shares the values with this one. It takes no step in Python for an entry."""
         other: RunMap[V] = RunMap()
         other._splice(0, 0, self._starts, self._ends, self._values)
-        other._keyed, other._range_ids = self._keyed.copy(), self._range_ids
+        other._keyed = self._keyed.copy()
+        other._range_ids = self._range_ids
         return other
 
     @contextmanager
@@ -141,8 +142,12 @@ class RunMap(Generic[V]):
 
     def _read_runs(self, runs: Runs) -> list[tuple[int, V | None]]:
         spans: list[tuple[int, V | None]] = []
-        starts, ends, values = self._starts, self._ends, self._values
-        alike, last = 0, None  # ids with one value that are not in ``spans`` yet
+        starts = self._starts
+        ends = self._ends
+        values = self._values
+        # Ids with one value that are not in ``spans`` yet.
+        alike = 0
+        last = None
         for start, count in runs:
             at = bisect_right(ends, start)
             if at == len(starts) or starts[at] >= start + count:
@@ -158,7 +163,8 @@ class RunMap(Generic[V]):
             if alike and value is not last:
                 extend(spans, alike, last)
                 alike = 0
-            alike, last = alike + count, value
+            alike = alike + count
+            last = value
         if alike:
             extend(spans, alike, last)
         return spans
@@ -188,7 +194,9 @@ class RunMap(Generic[V]):
             at += 1
 
     def _write_run(self, start: int, end: int, value: V) -> None:
-        starts, ends, values = self._starts, self._ends, self._values
+        starts = self._starts
+        ends = self._ends
+        values = self._values
         at = bisect_right(ends, start)
         if at < len(starts) and starts[at] < end:
             self._cut_run(start, end)
@@ -207,7 +215,9 @@ class RunMap(Generic[V]):
             values.insert(at, value)
 
     def _cut_run(self, start: int, end: int) -> None:
-        starts, ends, values = self._starts, self._ends, self._values
+        starts = self._starts
+        ends = self._ends
+        values = self._values
         low = bisect_right(ends, start)
         if low < len(starts) and starts[low] < start:  # the head of this run stays
             if end < ends[low]:  # and its tail

@@ -25,7 +25,8 @@ import msgspec
 from oncekeeper.dedup.byte_reader import ByteReader
 from oncekeeper.dedup.views import untracked
 
-NAME_BYTES, TIME_BYTES = 16, 6
+NAME_BYTES = 16
+TIME_BYTES = 6
 PAGE_RECORDS = 32
 """A page with twice as many records is divided."""
 BLOCK_RECORDS = 3072
@@ -74,7 +75,8 @@ class SortedRecords:
             oldest = min(self._oldest[number], *map(time_of, some))
             self._none_before = min(self._none_before, oldest)
             if len(records) < 2 * PAGE_RECORDS:
-                self._pages[number], self._oldest[number] = _page(records), oldest
+                self._pages[number] = _page(records)
+                self._oldest[number] = oldest
             else:
                 self._replace(number, records)
         self.count += len(new)
@@ -82,7 +84,8 @@ class SortedRecords:
     def remove(self, names: Iterable[bytes]) -> None:
         """Removes the records with these names, as far as they are here."""
         for number, some in self._by_page(names):
-            gone, records = set(some), _decode(self._pages[number])
+            gone = set(some)
+            records = _decode(self._pages[number])
             kept = [record for record in records if record[:NAME_BYTES] not in gone]
             self.count -= len(records) - len(kept)
             self._replace(number, kept)

@@ -105,7 +105,8 @@ class LedgerEvents:
         self._economy.applied(result)
 
     def _heard(self) -> None:
-        beats, self._beats = self._beats, []
+        beats = self._beats
+        self._beats = []
         self._jobs.silent.heard()
         self._assignment.refresh()
         last = {each.session: offers_in(each.offers) for each in beats if isinstance(each, Heartbeat)}

@@ -33,7 +33,9 @@ PIECE_BYTES: Final = 16 * 1024
 AHEAD_BYTES_MIN: Final = 4 * PIECE_BYTES
 AHEAD_S: Final = 0.5
 
-_PIECE, _LAST_PIECE, _RECEIPT = b"\xc1p", b"\xc1l", b"\xc1r"
+_PIECE = b"\xc1p"
+_LAST_PIECE = b"\xc1l"
+_RECEIPT = b"\xc1r"
 _encoder = msgspec.msgpack.Encoder()
 
 
@@ -147,10 +149,12 @@ class LinkChannel(Generic[T]):
 
     def _overtaking(self) -> bytes:
         if self._urgent:
-            urgent, self._urgent = self._urgent, []
+            urgent = self._urgent
+            self._urgent = []
             return _encoder.encode(urgent)
         if self._owes_receipt:
-            self._owes_receipt, self._receipted = False, self._received
+            self._owes_receipt = False
+            self._receipted = self._received
             return _RECEIPT + self._received.to_bytes(8)
         return b""
 
@@ -160,7 +164,8 @@ class LinkChannel(Generic[T]):
             if not self._is_paced or len(packet) <= PIECE_BYTES:
                 return packet
             self._unsent = memoryview(packet)
-        piece, self._unsent = self._unsent[:PIECE_BYTES], self._unsent[PIECE_BYTES:] or memoryview(b"")
+        piece = self._unsent[:PIECE_BYTES]
+        self._unsent = self._unsent[PIECE_BYTES:] or memoryview(b"")
         return (_PIECE if self._unsent else _LAST_PIECE) + piece
 
     def _next_packet(self) -> list[msgspec.Raw]:
@@ -204,14 +209,16 @@ class LinkChannel(Generic[T]):
             raise LinkBroken(f"the other side has sent a packet of more than {PACKET_BYTES_MAX} bytes")
         if kind == _PIECE:
             return None
-        whole, self._pieces = bytes(self._pieces), bytearray()
+        whole = bytes(self._pieces)
+        self._pieces = bytearray()
         return whole
 
     def abort(self) -> None:
         self._is_closing = True
         self._out.clear()
         self._urgent.clear()
-        self._unsent, self._owes_receipt = memoryview(b""), False
+        self._unsent = memoryview(b"")
+        self._owes_receipt = False
         self._has_more.set()
         self._link.abort()
 

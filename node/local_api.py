@@ -91,7 +91,8 @@ class LocalNodeApi:
         self.ask_peer = node.parts.ask_peer
         self.printed = node.outputs.of
         shared = SharedSubmits(self._validate, self._store)
-        self.validate, self.append = shared.validate, shared.append
+        self.validate = shared.validate
+        self.append = shared.append
         self.watch = StallWatch(
             self,
             node.coordinator,
@@ -110,7 +111,8 @@ class LocalNodeApi:
         return self._identity
 
     def _new_identity(self) -> NodeIdentity:
-        node, config = self._node, self._node.config
+        node = self._node
+        config = self._node.config
         diskless = self.history is not None and self.history.is_shared
         return NodeIdentity(
             node=config.node_id,
@@ -144,7 +146,8 @@ class LocalNodeApi:
         return self._node.pools.pulled
 
     def has_tasks_to_pull(self, handlers: Collection[str]) -> bool:
-        running, paused = self.pulled.running(), self.ledger.paused_queues()
+        running = self.pulled.running()
+        paused = self.ledger.paused_queues()
         return any(self._node.coordinator.lanes.open_tasks(name, paused) > running[name] for name in handlers)
 
     @property
@@ -302,7 +305,8 @@ class LocalNodeApi:
     def activity(self, task_id: TaskId) -> TaskActivity:
         if self.ledger.describe(task_id).state in ("executed", "dead", "cancelled", "merged"):
             return TaskActivity()
-        does, stall = self._node.coordinator.where(task_id), self.watch.stall_of(task_id)
+        does = self._node.coordinator.where(task_id)
+        stall = self.watch.stall_of(task_id)
         stuck = ". ".join(told(stall)) if stall else ""
         endings = (does and f"{does}.", stuck and STUCK + stuck)
         text = " ".join(f"Node {self._node.config.node_id} {ending}" for ending in endings if ending)

@@ -171,7 +171,8 @@ class Shutdown:
         If all nodes are stopped at once, those without tasks are done first. If they ended, the others could not
         keep their sessions, and would have to kill their tasks. The ledger closes sessions one after the other, so
         two nodes cannot both believe that the other one stays."""
-        this, voters = self._parts.config.node_id, self._replica.members[1].voters
+        this = self._parts.config.node_id
+        voters = self._replica.members[1].voters
         # Nodes that are not stopped with this one go on to claim tasks. So wait only for claims that are made in
         # the first SETTLE_S_MAX seconds.
         latecomers_ms = self._parts.clock.monotonic_ms() + SETTLE_S_MAX * 1000

@@ -102,7 +102,8 @@ class NobodyWakes:
 
 
 def log_parts(config: NodeConfig, wake_ports: Collection[int]) -> tuple[LogPart, WakePart]:
-    plugin, log_address = plugin_of(config.log), config.log_place
+    plugin = plugin_of(config.log)
+    log_address = config.log_place
     if plugin.is_of_one_machine:
         return LogThread(lambda: plugin.open(log_address, create=True)), LoopbackWake(config.wake, wake_ports)
     if (news_of := getattr(plugin, "news", None)) is not None:
@@ -177,7 +178,8 @@ def pool_settings(config: NodeConfig, umask: int = -1) -> PoolSettings:
 
 def real_parts(config: NodeConfig, secret: bytes, tls: NodeTls | None, umask: int = -1) -> Parts:
     """``umask``: the workers' umask, for files that handlers make."""
-    incarnations, evidence = Incarnations(config.data_dir), WorkJournals(config)
+    incarnations = Incarnations(config.data_dir)
+    evidence = WorkJournals(config)
     restore_note = note_of(config)
     if incarnations.is_copy and not restore_note.at_ms():
         if len(config.peers) == 1 or is_whole_copy(config.cluster_dir, config.peers):
@@ -293,7 +295,8 @@ def history_shipping(config: NodeConfig, path: Path, records: HistoryStore) -> S
     from oncekeeper.node.history.shipper import ShipperConfig
     from oncekeeper.node.history.shipper_keeper import ShipperKeeper
 
-    url, node = config.history, config.node_id
+    url = config.history
+    node = config.node_id
     keys = source_of(config.log_place)
     return ShipperKeeper(
         ShipperConfig(url, config.cluster_id, node, str(path), config.history_days, keys), records
@@ -347,7 +350,8 @@ async def run_node(config: NodeConfig) -> int:
     os.environ["ONCEKEEPER_CLUSTER"] = str(config.cluster_dir)  # for handlers that submit
     os.environ.update(variables_of_node(config.cluster_id, OwnNode(), config.data_dir))
     _log.info("node %s, pid %d, of cluster %s", config.node_id, os.getpid(), config.cluster_id)
-    secret, tls = read_secret(config.cluster_dir), load_tls(config)
+    secret = read_secret(config.cluster_dir)
+    tls = load_tls(config)
     node = Node(real_parts(config, secret, tls, umask))
     api = LocalNodeApi(node, history_database(config))
     http = http_server(api, config, secret, tls)

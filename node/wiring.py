@@ -120,7 +120,8 @@ class Wiring:
             self._fatal,
             lambda index: self._events.restored(index),
         )
-        name, wall_ms = parts.proposer_name, self.clock.wall_ms
+        name = parts.proposer_name
+        wall_ms = self.clock.wall_ms
         self.proposer = Proposer(self.replica, name, wall_ms, self.recorder, self.counts.proposals)
         # People's requests have a proposer of their own. Otherwise heartbeats and claims would wait behind them.
         self.requests = Proposer(self.replica, name ^ 1, wall_ms, self.recorder)

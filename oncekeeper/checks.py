@@ -185,7 +185,8 @@ class HttpCheck:
             return is_there
         if self.absent_after is None:
             return None  # then a person decides
-        run, now = (task.id, task.fence), time.monotonic()
+        run = (task.id, task.fence)
+        now = time.monotonic()
         if run not in self._absent_since and len(self._absent_since) >= ABSENT_TASKS_MAX:
             self._absent_since.clear()  # harmless: the forgotten tasks only wait longer
         return None if asked - age_s - self._absent_since.setdefault(run, now) < self.absent_after else False
@@ -228,7 +229,8 @@ def _age_s(headers: Message) -> float:
     return math.inf if age or any(word in said for word in ("hit", "stale", "updating")) else 0
 
 
-file, http = FileCheck, HttpCheck
+file = FileCheck
+http = HttpCheck
 
 
 def _seconds(name: str, given: Duration, most: int) -> float:

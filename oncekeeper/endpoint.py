@@ -209,7 +209,8 @@ class Endpoint(Foreign):
         headers = {"Content-Type": "application/json", SIGNATURE: f"sha256={signature}"}
         span, state = trace_context()
         if not span:
-            span, state = task.traceparent, task.tracestate
+            span = task.traceparent
+            state = task.tracestate
         if span:
             headers |= {"traceparent": span} | ({"tracestate": state} if state else {})
         # A task that cannot be sent must fail before its time limit is over. Later it would be in doubt.

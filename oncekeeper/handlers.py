@@ -42,11 +42,14 @@ from oncekeeper.text.units import DURATION_RULE, NO_LIMIT, Duration, duration_ms
 Kind = Literal["io", "cpu", "pulled"]
 Length = Literal["short", "long"]
 Policy = Literal["rerun", "check", "skip", "hold"]
-KINDS, LENGTHS, POLICIES = get_args(Kind), get_args(Length), get_args(Policy)
+KINDS = get_args(Kind)
+LENGTHS = get_args(Length)
+POLICIES = get_args(Policy)
 TIME_LIMIT_S = 30
 RETRIES_MAX = 1000
 RESULT_BYTES_MAX = BODY_BYTES_MAX
-MEMORY_BYTES_MIN, MEMORY_BYTES_MAX = 16 * 1000**2, 1024 * 1000**3
+MEMORY_BYTES_MIN = 16 * 1000**2
+MEMORY_BYTES_MAX = 1024 * 1000**3
 ABSENT_AFTER_S = 10
 ABSENT_AFTER_MS_MAX = 3_600_000
 _DAY_MS = 86_400_000
@@ -265,7 +268,8 @@ class Handler:
             _one_of("on_doubt", on_doubt, POLICIES)
             self.on_doubt = on_doubt
         elif isinstance(on_doubt, CheckStrategy):
-            self.on_doubt, self.strategy = "check", on_doubt
+            self.on_doubt = "check"
+            self.strategy = on_doubt
         else:
             raise ValueError(
                 f"on_doubt={on_doubt!r} must be one of {', '.join(POLICIES)}, or a check strategy "

@@ -113,7 +113,8 @@ class JavaClass(Embedded):
         if not jpype.isJVMStarted():
             self._start_jvm()
         try:
-            interface, mine = jpype.JClass(INTERFACE), jpype.JClass(self.name)
+            interface = jpype.JClass(INTERFACE)
+            mine = jpype.JClass(self.name)
         except TypeError as error:
             raise ApplicationError(f"{self!r}: {error} in {', '.join(self.path)}") from None
         if not issubclass(mine, interface):

@@ -6,10 +6,13 @@ from typing import Any
 
 import msgspec
 
-ON_DEAD, ON_HELD = "on_dead", "on_held"
-"""The names of the handlers that get the letters, in each application."""
-ON_CANCELLED, ON_RULED = "oncekeeper:on_cancelled", "oncekeeper:on_ruled"
-"""No function has such a name. Programs of earlier releases may have an ordinary task ``on_cancelled``."""
+# The names of the handlers that get the letters, in each application.
+ON_DEAD = "on_dead"
+ON_HELD = "on_held"
+
+# No function has such a name. Programs of earlier releases may have an ordinary task ``on_cancelled``.
+ON_CANCELLED = "oncekeeper:on_cancelled"
+ON_RULED = "oncekeeper:on_ruled"
 
 
 class Letter(msgspec.Struct, frozen=True):

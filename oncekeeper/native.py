@@ -90,7 +90,8 @@ class NativeLibrary(Embedded):
             # the worker ends. Make it write each line at once.
             libc.setvbuf(ctypes.c_void_p.in_dll(libc, "stdout"), None, LINES, ctypes.c_size_t(0))
             handle, check, release = (getattr(library, name) for name in FUNCTIONS)
-            release.argtypes, release.restype = [ctypes.c_void_p], None
+            release.argtypes = [ctypes.c_void_p]
+            release.restype = None
             self._functions = handle, check, release
         return self._functions
 

@@ -71,7 +71,8 @@ class Every:
     def overdue(self, after_ms: int, now_ms: int, most: int) -> tuple[list[int], bool]:
         """Returns the firings after ``after_ms`` and up to ``now_ms``, but at most the latest ``most`` of them; and
         whether there are more."""
-        first, last = after_ms // self.ms + 1, now_ms // self.ms
+        first = after_ms // self.ms + 1
+        last = now_ms // self.ms
         begin = max(first, last - most + 1)
         return [number * self.ms for number in range(begin, last + 1)], begin > first
 
@@ -98,7 +99,8 @@ class Cron:
         """Returns the first firing after ``time_ms``, or None if there is none within fifty years."""
         if time_ms > _TIME_MS_MAX:
             return None
-        fields, today = _fields(self.line), self._clock(time_ms).date()
+        fields = _fields(self.line)
+        today = self._clock(time_ms).date()
         found_ms = None
         # Clocks may be set back across midnight, and then the firings of two days are mixed. So the search begins a
         # day earlier, and also looks at the day after the first one that has a firing.
@@ -131,7 +133,8 @@ class Cron:
         while True:
             begin_ms = max(after_ms, now_ms - span_ms)
             found: deque[int] = deque(maxlen=most)
-            count, at_ms = 0, self.after(begin_ms)
+            count = 0
+            at_ms = self.after(begin_ms)
             while at_ms is not None and at_ms <= now_ms:
                 found.append(at_ms)
                 count += 1
@@ -143,7 +146,8 @@ class Cron:
 
     def last(self, first_ms: int, now_ms: int) -> int:
         """Returns the latest firing up to ``now_ms``. ``first_ms`` is the same firing or an earlier one."""
-        last_ms, none_after_ms = first_ms, now_ms
+        last_ms = first_ms
+        none_after_ms = now_ms
         while none_after_ms - last_ms >= 60_000:  # two firings are at least a minute apart
             middle_ms = (last_ms + none_after_ms) // 2
             at_ms = self.after(middle_ms)
@@ -159,7 +163,9 @@ class Cron:
 
         If clocks change in between, the number may be wrong by the firings in the skipped or double hour.
         """
-        after, now, fields = self._clock(after_ms), self._clock(now_ms), _fields(self.line)
+        after = self._clock(after_ms)
+        now = self._clock(now_ms)
+        fields = _fields(self.line)
 
         def on(day: date) -> int:
             return len(fields.minutes) if fields.fit(day) else 0
@@ -202,7 +208,8 @@ def _first_above(ordered: tuple[int, ...], number: int) -> int | None:
 @lru_cache(maxsize=1024)
 def _on_a_day_of_change(cron: Cron, day: date) -> tuple[int, ...]:
     """Returns the firings of a day on which the clocks change, in order."""
-    fields, midnight = _fields(cron.line), datetime.combine(day, time.min, cron.zone)
+    fields = _fields(cron.line)
+    midnight = datetime.combine(day, time.min, cron.zone)
     found: set[int] = set()
     shown = midnight - _MINUTE  # what the clock showed at the last firing
     for minute in fields.minutes:

@@ -96,7 +96,8 @@ class Submitter(Generic[P, R]):
         return self._store_one(client, body)
 
     def _header(self, clock_ms: Callable[[], int]) -> Header:
-        trace, options = trace_context(), self._options
+        trace = trace_context()
+        options = self._options
         if self._usual_header is not None and not trace[0]:
             return self._usual_header
         header = options.header(self.handler.name, self._queue, self.handler.per, clock_ms, trace)
@@ -105,7 +106,8 @@ class Submitter(Generic[P, R]):
         return header
 
     def _store_one(self, client: Client, body: bytes) -> Handle[R]:
-        header, key = self._header(client.wall_ms), self._options.key
+        header = self._header(client.wall_ms)
+        key = self._options.key
         while True:
             try:
                 return client._store_one(header, body, self._options, self.handler.signature)
@@ -151,7 +153,8 @@ class Submitter(Generic[P, R]):
     def _put(self, transaction: object, bodies: list[bytes], keys: list[str]) -> DatabaseOutbox:
         """Inserts tasks into the outbox, and returns it."""
         inherited.refuse_in_workflow("submit in a transaction")
-        outbox, now_ms = self._app.outbox, self._app.wall_ms()
+        outbox = self._app.outbox
+        now_ms = self._app.wall_ms()
         assert outbox is not None
         outbox.put(
             transaction, outbox.rows(self._header(lambda: now_ms), keys, bodies, now_ms, parent_here())
@@ -212,7 +215,8 @@ class Submitter(Generic[P, R]):
             return self._put_many(transaction, [body for bodies in chunks for body in bodies], keys)
         if isinstance(items, Sequence):
             chunks = list(chunks)
-        client, signature = self._app._client_for_submits(), self.handler.signature
+        client = self._app._client_for_submits()
+        signature = self.handler.signature
         header = self._header(client.wall_ms)
         wanted = iter(keys) if keys is not None else None
         try:
@@ -249,7 +253,8 @@ class Submitter(Generic[P, R]):
         another order, for example), the text of the first task is submitted again."""
         if not keys:
             raise conflict
-        first, are_equal = conflict.standing, self.handler.signature.are_equal
+        first = conflict.standing
+        are_equal = self.handler.signature.are_equal
         again = [
             first[key] if key in first and are_equal(first[key], body) else body
             for key, body in zip(keys, bodies, strict=True)
@@ -263,7 +268,8 @@ class Submitter(Generic[P, R]):
         return self._options.queue or self.handler.queue
 
     def _chunks(self, items: Iterable[object]) -> Iterator[list[bytes]]:
-        source, done = iter(items), 0
+        source = iter(items)
+        done = 0
         while True:
             bodies: list[bytes] = []
             while len(bodies) < SUBMIT_TASKS_MAX and (some := list(islice(source, _ENCODE_TASKS))):

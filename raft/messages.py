@@ -245,7 +245,8 @@ class FrameReader:
         """Returns the next whole body, or None if more bytes are needed.
 
         Raises Malformed on a bad length or format."""
-        buffer, at = self._buffer, self._at
+        buffer = self._buffer
+        at = self._at
         if len(buffer) - at < _HEAD.size:
             return None
         length, version = _HEAD.unpack_from(buffer, at)

@@ -219,7 +219,8 @@ class Proposals:
         self._wake()
 
     def _unsend(self, pending: Pending) -> None:
-        key, pending.key = pending.key, None
+        key = pending.key
+        pending.key = None
         if key is None:
             return
         left = self._in_flight[key] - 1

@@ -163,7 +163,8 @@ class Replica:
         self._threads.shutdown(wait=False)
 
     def _shut(self, reason: str) -> None:
-        engine, transport = self._engine, self._transport
+        engine = self._engine
+        transport = self._transport
         if engine is None or engine.stopped:
             return
         if self._timer is not None:
@@ -344,7 +345,9 @@ class Replica:
         self._guarded(lambda engine: engine.hand_over(to))
 
     def _follow_members(self) -> None:
-        engine, transport, config = self._engine, self._transport, self.config
+        engine = self._engine
+        transport = self._transport
+        config = self.config
         if engine is None or transport is None or engine.stopped:
             return
         # A list that is not committed yet may be taken back, so keep the links of the list before it, too.
@@ -368,7 +371,8 @@ class Replica:
 
     def _step(self) -> None:
         self._woken = False
-        engine, loop = self._engine, self._loop
+        engine = self._engine
+        loop = self._loop
         if engine is None or engine.stopped or loop is None:
             return
         try:
@@ -392,8 +396,10 @@ class Replica:
             self._timer = loop.call_later(wait_s, self._on_timer)
 
     def _on_timer(self) -> None:
-        self._timer, self._timer_at = None, float("inf")
-        engine, loop = self._engine, self._loop
+        self._timer = None
+        self._timer_at = float("inf")
+        engine = self._engine
+        loop = self._loop
         if engine is None or engine.stopped or loop is None:
             return
         at = engine.deadline()
@@ -413,7 +419,8 @@ class Replica:
         self._guarded(lambda _: self.background(journal.sync_mark, done))
 
     def _report(self) -> None:
-        engine, transport = self._engine, self._transport
+        engine = self._engine
+        transport = self._transport
         if engine is None or transport is None:
             return
         if engine.ready and not self._is_marked:
@@ -443,7 +450,8 @@ class Replica:
         return self._engine is not None and not self._engine.stopped and self._engine.is_leader
 
     def status(self) -> ReplicaStatus:
-        engine, transport = self._engine, self._transport
+        engine = self._engine
+        transport = self._transport
         fatal = None if self.fatal is None else str(self.fatal)
         pending = 0 if self._proposals is None else len(self._proposals)
         if engine is None or transport is None or engine.stopped:

@@ -126,7 +126,8 @@ class Tally:
             ended_ms = self._epoch_ms + (now_ns - self._boot_ns) // 1_000_000
             busy_us = (now_ns - self._sent_ns) // 1000
             ran = sum(part.count for part in self._parts if part.ended is not Ended.NOT_STARTED)
-            before_ns, self._computed_ns = self._computed_ns, time.thread_time_ns()
+            before_ns = self._computed_ns
+            self._computed_ns = time.thread_time_ns()
             computed_us = (self._computed_ns - before_ns) // 1000
             self._send(
                 Report(
@@ -212,17 +213,24 @@ class CpuRunner:
         work = job.work
         count = len(work.bodies)
         # The loop below uses only local names, because it runs a hundred thousand times a second.
-        clock, boot = time.clock_gettime_ns, BOOT_CLOCK
-        lease, cells = self._journal.lease, self._journal.cells
+        clock = time.clock_gettime_ns
+        boot = BOOT_CLOCK
+        lease = self._journal.lease
+        cells = self._journal.cells
         withheld = self._journal.withheld(job.entry)
-        decode, call, new_context, child = calls.decode, calls.run, self._context.copy, forked
+        decode = calls.decode
+        call = calls.run
+        new_context = self._context.copy
+        child = forked
         handler, fence, attempt, queue, due_ms, ttr_ms, span, before, tracestate, claimed_ms, scheduled_ms = (
             task_fields(work)[:-2]
         )
         run_keys = work.run_keys
         spans = work.traceparents
         latest = work.start_by_ms * 1_000_000 or sys.maxsize
-        started, finished, failed = int(State.STARTED), int(State.FINISHED), int(State.FAILED)
+        started = int(State.STARTED)
+        finished = int(State.FINISHED)
+        failed = int(State.FAILED)
         cells[1] = job.entry << 32 | SOME_POSITION
         held = None if calls.writer is None else HeldResults(calls.writer, self._stored.extend)
         record_states = SimpleNamespace(states=states)
@@ -291,7 +299,8 @@ class CpuRunner:
             if held is not None:
                 if type(value) is HeldResult:
                     cells[0] = 0  # its state byte stays "started": see Slot.not_started
-                    began, now = now, clock(boot)
+                    began = now
+                    now = clock(boot)
                     if not held.hold(value, record_states, position, began, now):
                         catch_up()
                         now = clock(boot)

@@ -40,10 +40,8 @@ def is_overdue(journal: memoryview, now_ns: int) -> bool:
 def may_take_effect(journal: memoryview, states_at: int, count: int) -> bool:
     """Whether a task of a record runs its handler, or may start to. A second byte for each task follows the state
     bytes. It is set for a task that can have no effect now, whatever its state says."""
-    states, exempt = (
-        journal[states_at : states_at + count],
-        journal[states_at + count : states_at + 2 * count],
-    )
+    states = journal[states_at : states_at + count]
+    exempt = journal[states_at + count : states_at + 2 * count]
     return any(state < _FINISHED and not is_exempt for state, is_exempt in zip(states, exempt, strict=True))
 
 

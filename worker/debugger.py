@@ -32,7 +32,8 @@ _log = logging.getLogger("oncekeeper.debugger")
 
 def stop_at(frame: FrameType) -> None:
     """Stops the running task in this frame, if a person is there to debug it."""
-    task, directory = running_task(), Path(cluster_in_environment())
+    task = running_task()
+    directory = Path(cluster_in_environment())
     try:
         terminal = Terminal(directory) if task is not None and _has_person(directory) else None
     except OSError:

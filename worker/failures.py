@@ -145,10 +145,8 @@ def is_by_interruption(error: BaseException) -> bool:
             return any(is_a(inner, TimeIsUp) for inner in chain(each))
         if is_a(each, TimeIsUp):
             return True
-        cause, context = (
-            field_of(BaseException, "__cause__", each),
-            field_of(BaseException, "__context__", each),
-        )
+        cause = field_of(BaseException, "__cause__", each)
+        context = field_of(BaseException, "__context__", each)
         is_declared = field_of(BaseException, "__suppress_context__", each) and is_a(context, TimeIsUp)
         if is_declared or is_a(each, AlreadyExecuted):
             return False

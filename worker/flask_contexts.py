@@ -51,7 +51,8 @@ def _app_contexts() -> Callable[[], _AppContext] | None:
     flask = sys.modules.get("flask")
     if flask is None or not flask.has_app_context():
         return None
-    app, values = flask.current_app._get_current_object(), dict(vars(flask.g._get_current_object()))
+    app = flask.current_app._get_current_object()
+    values = dict(vars(flask.g._get_current_object()))
     app.teardown_appcontext_funcs[:] = [
         each if isinstance(each, _Teardown) else _Teardown(app.ensure_sync(each))
         for each in app.teardown_appcontext_funcs

@@ -92,11 +92,15 @@ class HeldResults:
 
     def hold(self, one: HeldResult, job: Any, position: int, started_ns: int, ended_ns: int) -> bool:
         """Holds a result, and returns ``may_go_on``."""
-        one.job, one.position, one.started_ns, one.ended_ns = job, position, started_ns, ended_ns
+        one.job = job
+        one.position = position
+        one.started_ns = started_ns
+        one.ended_ns = ended_ns
         self._held.append(one)
         if self.last is None:
             self._room = HELD_MAX - self._writer.waiting if self._watch() else 0
-            self._bytes, self._until_ns = 0, ended_ns + HOLD_NS
+            self._bytes = 0
+            self._until_ns = ended_ns + HOLD_NS
         self.last = one
         self._room -= 1
         self._bytes += len(one.result.text)
@@ -169,7 +173,8 @@ class AwaitedResults:
 
     def _write(self, writer: ResultWriter) -> None:
         loop = asyncio.get_running_loop()
-        turn, self._turn = self._turn, []
+        turn = self._turn
+        self._turn = []
 
         def end(error: BaseException | None) -> None:
             for one, over in turn:

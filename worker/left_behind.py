@@ -29,7 +29,9 @@ class LeftBehind:
 
     def watch(self, loop: asyncio.AbstractEventLoop) -> None:
         """From now on, notes what handlers start."""
-        start, submit, factory = threading.Thread.start, ThreadPoolExecutor.submit, loop.get_task_factory()
+        start = threading.Thread.start
+        submit = ThreadPoolExecutor.submit
+        factory = loop.get_task_factory()
 
         def start_and_note(thread: threading.Thread) -> None:
             # A pool's thread stays alive while it is idle. So we note the calls submitted to the pool instead.

@@ -26,7 +26,8 @@ class LeftTask(msgspec.Struct, frozen=True):
 
 def store_leftover(client: Client, task: LeftTask) -> str:
     """Tries until the log can be reached. Returns a note if the result is too large. Raises other errors."""
-    left, note = task.leftover, ""
+    left = task.leftover
+    note = ""
     if left.result is not None:
         result = Unstored(TaskResult(task.id, task.handler, left.result))
         ResultWriter(lambda: client).store([result], lambda: None)

@@ -44,7 +44,9 @@ def run_to_end(loop: asyncio.AbstractEventLoop, awaitable: Awaitable[T]) -> T:
 def share(loop: asyncio.AbstractEventLoop, *, is_served: bool) -> None:
     """Lets several threads call ``loop.run_until_complete``. ``is_served``: the calling thread will run the loop
     all the time, so other threads hand their coroutines to it. Otherwise the threads run the loop in turns."""
-    run, server, turn = loop.run_until_complete, threading.get_ident(), threading.RLock()
+    run = loop.run_until_complete
+    server = threading.get_ident()
+    turn = threading.RLock()
 
     def run_until_complete(awaitable: Awaitable[Any]) -> Any:
         if is_served and threading.get_ident() != server:

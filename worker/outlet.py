@@ -34,7 +34,8 @@ class Outlet:
 
     def _pass_on(self) -> None:
         with self._lock:
-            rest, self._rest = self._rest, []
+            rest = self._rest
+            self._rest = []
             if not self._transport.is_closing():
                 self._transport.write(b"".join(rest))
                 self._is_direct = not self._transport.get_write_buffer_size()

@@ -23,7 +23,9 @@ from oncekeeper.text.cutting import cut_bytes, cut_start
 if TYPE_CHECKING:
     from oncekeeper.app import App
 
-START, END = "\x1e", "\x1f"  # around the header
+# Around the header.
+START = "\x1e"
+END = "\x1f"
 TEXT_BYTES_MAX = 4000
 TRACE_BYTES_MAX = 6000
 _LIBRARIES = ("/site-packages/", "/dist-packages/")
@@ -150,7 +152,8 @@ def logging_to_node(output: TaggedOutput) -> Iterator[Callable[[tuple[str, ...]]
     ``logging.basicConfig`` does nothing if the root logger has a log handler. So if the application calls it later
     in this context, ours is removed first.
     """
-    root, basic_config = logging.getLogger(), logging.basicConfig
+    root = logging.getLogger()
+    basic_config = logging.basicConfig
     ours: list[tuple[ToNode, int]] = []  # with the root logger's level before
 
     def when_loaded(own: tuple[str, ...]) -> None:

@@ -76,7 +76,8 @@ class SharedMemory:
     def measured(self, running: int, bytes_now: int) -> int:
         """Returns by how much the process has grown since it was idle. ``running``: how many tasks run now."""
         if not running:
-            self._idle_bytes, self._only = bytes_now, None
+            self._idle_bytes = bytes_now
+            self._only = None
         grown = bytes_now - self._idle_bytes
         if running and self._only:
             self.needed[self._only] = max(self.needed.get(self._only, 0), grown // running)

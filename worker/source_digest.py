@@ -16,7 +16,8 @@ def source_digest(folder: str, modules: Iterable[str]) -> str:
     """Returns eight hex digits. They depend on the loaded modules that are in ``folder``, or in the same package
     as one of ``modules``. They do not depend on where these are installed, nor on libraries."""
     packages = {name.partition(".")[0] for name in modules}
-    home, python = Path(os.path.abspath(folder)), Path(os.__file__).parent
+    home = Path(os.path.abspath(folder))
+    python = Path(os.__file__).parent
     digest = hashlib.blake2b(digest_size=4)
     for name, module in sorted(sys.modules.copy().items()):
         package = name.partition(".")[0]

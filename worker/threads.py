@@ -47,7 +47,9 @@ IDLE_S = 10.0  # a thread that was not needed for so long ends
 MEASURE_NS = 5_000_000  # how often to measure how much of its time a handler waits
 MEASURE_NS_MIN = 500_000
 MEASURE_LONE_NS = 100_000_000  # the same for quick, single tasks: measuring costs more than they do
-FULL, IDLE = 0.95, 0.7  # shares of the interpreter's time that all threads use together
+# Shares of the interpreter's time that all threads use together.
+FULL = 0.95
+IDLE = 0.7
 _CHECKED = {True: Ended.TRUE, False: Ended.FALSE, None: Ended.UNSURE}
 
 
@@ -70,7 +72,8 @@ class Pace(msgspec.Struct):
 
     def measured(self, busy_ns: int, computed_ns: int, awake: int) -> None:
         """``awake``: how many threads were running tasks that are not slow."""
-        busy_ns, computed_ns = busy_ns + self.short[0], computed_ns + self.short[1]
+        busy_ns = busy_ns + self.short[0]
+        computed_ns = computed_ns + self.short[1]
         self.short = (busy_ns, computed_ns) if busy_ns < MEASURE_NS_MIN else (0, 0)
         if busy_ns < MEASURE_NS_MIN:
             return
@@ -253,7 +256,8 @@ class HandlerThreads:
         """Returns the most tasks that ran at once since the last call, and how many are older than this."""
         before = time.clock_gettime_ns(BOOT_CLOCK) - slow_ns
         with self._lock:
-            peak, self._peak = self._peak, self.running
+            peak = self._peak
+            self._peak = self.running
             # Not by the cells of the journal, because a task that asks for more time moves its start there.
             return peak, sum(began < before for began in list(self._began.values()))
 
@@ -362,7 +366,8 @@ class HandlerThreads:
 
     def _store_held(self, held: HeldResults, last: HeldResult, thread: int) -> None:
         # The cell tells the node that this process must not be ended yet.
-        cells, now = self._journal.cells, time.clock_gettime_ns(BOOT_CLOCK)
+        cells = self._journal.cells
+        now = time.clock_gettime_ns(BOOT_CLOCK)
         with self._lock:
             cells[2 * thread] = now
             cells[2 * thread + 1] = last.job.entry << 32 | last.position
@@ -375,7 +380,8 @@ class HandlerThreads:
         cells[2 * thread] = 0
 
     def _end_held(self, stored: Sequence[HeldResult]) -> None:
-        end, done = self._ended.append, Ended.DONE
+        end = self._ended.append
+        done = Ended.DONE
         for each in stored:
             if each.note or each.error is not None:
                 how, note, trace, cause, _ = each.failure()
@@ -445,28 +451,43 @@ class HandlerThreads:
     def _run(self, batch: Batch, thread: int, held: HeldResults | None) -> int:
         """Runs tasks of a batch, until none is left or it is time to report. Returns how many."""
         # The loop below uses only local names, because it runs a hundred thousand times a second.
-        clock, boot = time.clock_gettime_ns, BOOT_CLOCK
-        work, calls, entry, states, ids = batch.work, batch.calls, batch.entry << 32, batch.states, batch.ids
+        clock = time.clock_gettime_ns
+        boot = BOOT_CLOCK
+        work = batch.work
+        calls = batch.calls
+        entry = batch.entry << 32
+        states = batch.states
+        ids = batch.ids
         is_check = work.mode is Mode.CHECK
-        bodies, spans = work.bodies, work.traceparents
+        bodies = work.bodies
+        spans = work.traceparents
         handler, fence, attempt, queue, due_ms, ttr_ms, span, before, tracestate, claimed_ms, scheduled_ms = (
             task_fields(work)[:-2]
         )
         run_keys = work.run_keys
-        lease, cells = self._journal.lease, self._journal.cells
+        lease = self._journal.lease
+        cells = self._journal.cells
         withheld = self._journal.withheld(batch.entry)
         latest = work.start_by_ms * 1_000_000 or sys.maxsize
-        decode, new_context, child = calls.decode, self._context.copy, forked
+        decode = calls.decode
+        new_context = self._context.copy
+        child = forked
         run = partial(calls.check, wait=self._wait, has_waited=work.has_waited) if is_check else calls.run
-        started, finished, failed = int(State.STARTED), int(State.FINISHED), int(State.FAILED)
+        started = int(State.STARTED)
+        finished = int(State.FINISHED)
+        failed = int(State.FAILED)
         done = Ended.UNSURE if is_check else Ended.DONE  # the outcome if the call returns None
-        start_cell, task_cell = 2 * thread, 2 * thread + 1
-        take, end = batch.positions.popleft, self._ended.append
+        start_cell = 2 * thread
+        task_cell = 2 * thread + 1
+        take = batch.positions.popleft
+        end = self._ended.append
         ran = 0
-        interruptible, is_closed = self._interruptible, self._interruptible.pop
+        interruptible = self._interruptible
+        is_closed = self._interruptible.pop
         self._batches[thread] = batch
         now = clock(boot)
-        self._began[thread], tell_at = now, now + TELL_NS
+        self._began[thread] = now
+        tell_at = now + TELL_NS
         if work.is_long:
             with self._lock:
                 self._long[handler] += 1
@@ -510,7 +531,11 @@ class HandlerThreads:
                 run_keys[position] if run_keys else "",
             )
             ran += 1
-            text, note, trace, cause, again_ms = None, "", "", None, 0
+            text = None
+            note = ""
+            trace = ""
+            cause = None
+            again_ms = 0
             how = done
             interruptible[thread] = 1
             try:
@@ -537,7 +562,8 @@ class HandlerThreads:
                     continue
                 how, note, trace, cause, again_ms = failure_of(error, calls.outcome_of, bodies[position])
                 if is_check:
-                    how, note = done, note or one_line(error)
+                    how = done
+                    note = note or one_line(error)
                 states[position] = STATE_BYTES.get(how, failed)
                 until = clock(boot)
             else:

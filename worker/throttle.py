@@ -33,15 +33,20 @@ CROWD = 12  # failures among fewer running tasks are not taken for overload
 SLOW_S = 0.5  # a task that runs longer is slow
 AWAITED_S = 2.0  # the throttle does not wait for the ends of tasks that take longer
 TRIAL_S = 0.1  # the shortest time for which a limit is tried
-STEP, STEP_S = 1.25, 1.0  # how the limit grows after failures
-PAUSE_S, PAUSE_S_MAX = 5.0, 160.0
+# How the limit grows after failures.
+STEP = 1.25
+STEP_S = 1.0
+PAUSE_S = 5.0
+PAUSE_S_MAX = 160.0
 CEILING_S = 300.0
 QUIET_S = 30.0  # after so long with a pool that is not full, the next burst begins as the first one did
 SURE_TASKS = 64  # so many tasks at least give a sure measurement
 MUCH_SLOWER = 3.0
-HARMLESS, USELESS = 0.2, 0.8
-"""Bounds for x, if durations change with the x-th power of the limit. At 0 tasks do not slow each other down, and
-at 1 more of them finish no more."""
+
+# Bounds for x, if durations change with the x-th power of the limit. At 0 tasks do not slow each other down, and
+# At 1 more of them finish no more.
+HARMLESS = 0.2
+USELESS = 0.8
 
 
 class Times(msgspec.Struct):
@@ -85,7 +90,8 @@ class Throttle:
         self._failures = FailureWatch()
         self._failed_at = 0  # the limit at which tasks failed; 0: none is known
         self._uncut = 0  # the limit before the present series of cuts; 0: there is no such series
-        self._ceiling, self._ceiling_until_s = most, math.inf
+        self._ceiling = most
+        self._ceiling_until_s = math.inf
 
     def ended(self, handler: str, began_s: float, done: int, failed: int, busy_s: float) -> None:
         """Tasks have ended, which took ``busy_s`` together. The first of them began at ``began_s``."""
@@ -106,12 +112,15 @@ class Throttle:
         if now_s - self._full_s > QUIET_S:
             self._forget_trouble()
             self._change(now_s, max(min(self._start, self._ceiling), min(self.limit, 2 * slow)))
-            self._full_s, self._is_guessed, self._needs_all = now_s, False, False
+            self._full_s = now_s
+            self._is_guessed = False
+            self._needs_all = False
         if now_s >= self._ceiling_until_s:
             self._ceiling = self._most
         is_full = running >= USED_SHARE * self.limit
         if is_full:
-            self._full_s, self._was_full = now_s, True
+            self._full_s = now_s
+            self._was_full = True
         else:
             self._moved_s = now_s
         if self._failures.is_unusual(now_s, slow):
@@ -147,7 +156,8 @@ class Throttle:
         elif 2 * tasks >= self.limit and has_grown and power < HARMLESS and self._may_hurry(now_s):
             self._go_on(now_s, is_sure=False)
         elif not self._is_settled and tasks >= self.limit:
-            self._times, self._is_settled = {}, True
+            self._times = {}
+            self._is_settled = True
 
     def _may_hurry(self, now_s: float) -> bool:
         may_grow = self._was_full and self.limit < self._ceiling and now_s >= self._paused_until_s
@@ -161,14 +171,16 @@ class Throttle:
             self._quickest_s.update(before.took_s)
             self._needs_all = True
         self._change(now_s, before.limit)
-        self._is_careful, self._patience_s = True, PAUSE_S
+        self._is_careful = True
+        self._patience_s = PAUSE_S
         if before.is_sure:
             self._pause(now_s)
 
     def _go_on(self, now_s: float, *, is_sure: bool) -> None:
         """Begins the next trial."""
         took_s = {name: each.busy_s / each.tasks for name, each in self._times.items()}
-        trial, longest_s = TriedLimit(self.limit, took_s, is_sure), max(took_s.values())
+        trial = TriedLimit(self.limit, took_s, is_sure)
+        longest_s = max(took_s.values())
         if is_sure:
             for name, each_s in took_s.items():
                 self._quickest_s[name] = min(each_s, self._quickest_s.get(name, each_s))
@@ -180,14 +192,18 @@ class Throttle:
         may_change = self._was_full and now_s >= self._paused_until_s
         if may_change and is_doubted and self.limit > self._start:
             self._change(now_s, max(self._start, self.limit // 2))
-            self._before, self._patience_s = trial, PAUSE_S
+            self._before = trial
+            self._patience_s = PAUSE_S
         elif may_change and self.limit < self._ceiling and not (is_slower and self.limit > self._start):
             self._grow(now_s, self.limit)
-            self._before, self._is_guessed = trial, False
+            self._before = trial
+            self._is_guessed = False
             if longest_s < AWAITED_S or self._is_careful:
                 self._patience_s = max(SLOW_S, min(PAUSE_S, 4 * longest_s))
         else:
-            self._times, self._was_full, self._before = {}, False, None
+            self._times = {}
+            self._was_full = False
+            self._before = None
 
     def _stretch(self, former_s: Mapping[str, float]) -> float:
         """Returns how many times longer the tasks have taken than they would have at these durations."""
@@ -198,7 +214,8 @@ class Throttle:
     def _grow(self, now_s: float, beyond: int) -> None:
         most = self._ceiling if self.limit < self._ceiling else self._most
         self._change(now_s, min(most, math.ceil(beyond * (STEP if self._failed_at else 2))))
-        self._proven, self._uncut = beyond, 0
+        self._proven = beyond
+        self._uncut = 0
         self._failures.acquit()
         if self._failed_at and self.limit > 1.5 * self._failed_at:
             self._forget_trouble()
@@ -215,12 +232,15 @@ class Throttle:
             # Half of what worked, because other nodes and programs need their part of the service, too.
             half = max(LIMIT_MIN, min(self._proven, max(running, CROWD)) // 2)
             # If one cut has not helped, the cause may be bad input or an outage. Neither needs a ceiling.
-            self._ceiling, self._ceiling_until_s = self._most if self._uncut else half, now_s + CEILING_S
+            self._ceiling = self._most if self._uncut else half
+            self._ceiling_until_s = now_s + CEILING_S
             if not self._uncut:
-                self._uncut, self._failed_at = self.limit, self.limit
+                self._uncut = self.limit
+                self._failed_at = self.limit
                 self._pause(now_s)
             self._change(now_s, half)
-            self._paused_until_s, self._patience_s = now_s + self._pause_s, self._pause_s
+            self._paused_until_s = now_s + self._pause_s
+            self._patience_s = self._pause_s
         self._failures.begin_anew(now_s)
 
     def _pause(self, now_s: float) -> None:
@@ -231,9 +251,14 @@ class Throttle:
         self._failed_at = self._uncut = 0
         self._is_careful = False
         self._failures.acquit()
-        self._pause_s, self._paused_until_s = 0.0, -math.inf
+        self._pause_s = 0.0
+        self._paused_until_s = -math.inf
 
     def _change(self, now_s: float, limit: int) -> None:
         self.limit = self._proven = limit
-        self._changed_s, self._patience_s, self._is_settled = now_s, SLOW_S, False
-        self._times, self._was_full, self._before = {}, False, None
+        self._changed_s = now_s
+        self._patience_s = SLOW_S
+        self._is_settled = False
+        self._times = {}
+        self._was_full = False
+        self._before = None

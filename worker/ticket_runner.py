@@ -27,7 +27,8 @@ def run_entered(table: TicketTable, handed: TaskHanded, calls: Calls) -> TaskEnd
     """Call it between ``enter`` and ``leave``. What is no ``Exception`` passes, and the task stays "started".
 
     The task gets no context of its own, because the tasks of such a pool may keep connections in theirs."""
-    started_ms, started_ns = time.time_ns() // 1_000_000, boot_ns()
+    started_ms = time.time_ns() // 1_000_000
+    started_ns = boot_ns()
     before = context.enter(task := task_of(handed.work))
     try:
         if handed.work.mode is Mode.CHECK:

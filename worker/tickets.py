@@ -119,13 +119,15 @@ class TicketTable:
 
     def enter(self, ticket: TaskTicket, process: Lineage) -> bool:
         """Marks the task as started. Returns False if it must not start."""
-        words, row = self._words, ticket.row
+        words = self._words
+        row = ticket.row
         fcntl.lockf(self.fd, fcntl.LOCK_EX, 1, row)
         try:
             # A pool may give a job to a second process if the first one has died.
             if words[row + _NUMBER] != ticket.number or words[row + _PID] or self.state(ticket):
                 return False
-            words[row + _MARK], words[row + _PID] = process.mark, process.pid
+            words[row + _MARK] = process.mark
+            words[row + _PID] = process.pid
         finally:
             fcntl.lockf(self.fd, fcntl.LOCK_UN, 1, row)
         # Only now. A process that is paused after this test is killed at the task's deadline.

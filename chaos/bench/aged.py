@@ -40,8 +40,11 @@ def measure(nodes: BenchNodes, what: str) -> list[BenchRow]:
     (node,) = nodes.names
     nodes.start_node(node, {"journal_entries_max": ENTRIES})
     nodes.ready()
-    pid, snapshot = nodes.pid(node), nodes.cluster.node_dir(node) / "raft/snapshots/snapshot"
-    running_mb, start_mb, start_s = memory(pid).rss / MB, peak_rss(pid) / MB, exact_cpu_ms(pid)[1] / 1000
+    pid = nodes.pid(node)
+    snapshot = nodes.cluster.node_dir(node) / "raft/snapshots/snapshot"
+    running_mb = memory(pid).rss / MB
+    start_mb = peak_rss(pid) / MB
+    start_s = exact_cpu_ms(pid)[1] / 1000
     used = [exact_cpu_ms(pid)]
     with ThreadPoolExecutor(1) as pool:
         working = pool.submit(_work, nodes.cluster.dir, snapshot)
@@ -67,8 +70,10 @@ def measure(nodes: BenchNodes, what: str) -> list[BenchRow]:
 
 def _work(directory: Path, snapshot: Path) -> None:
     """Uses the cluster until it has written SNAPSHOTS snapshots."""
-    api, seen = connect_directory(directory), {snapshot.stat().st_mtime_ns}
-    numbers, looks = itertools.count(), itertools.cycle(LOOKS)
+    api = connect_directory(directory)
+    seen = {snapshot.stat().st_mtime_ns}
+    numbers = itertools.count()
+    looks = itertools.cycle(LOOKS)
     with Client(directory) as client:
         bench_app.app.use(client)
         while len(seen) <= SNAPSHOTS:

@@ -14,8 +14,10 @@ from oncekeeper.cli.options import JsonOption
 from oncekeeper.cli.options import seconds as in_seconds
 from oncekeeper.cli.output import BAD_USAGE, DONE, CliError, note, print_json, print_table
 
-TASKS_MIN, TASKS_MAX = 100, 10_000_000
-SECONDS_MIN, SECONDS_MAX = 0.1, 600
+TASKS_MIN = 100
+TASKS_MAX = 10_000_000
+SECONDS_MIN = 0.1
+SECONDS_MAX = 600
 ROUNDS_MAX = 100
 WORKERS_MAX = 2_000
 

@@ -63,7 +63,8 @@ def _at_rest(plan: BenchPlan, containers: ContainerProcesses) -> BenchRow:
         ((before, _),) = connection.execute(_USE).fetchall()
         time.sleep(seconds)
         ((after, connections),) = connection.execute(_USE).fetchall()
-    mb, per_s = memory_alone(family([containers.processes[NAME].pid])) / MB, (after - before) / seconds
+    mb = memory_alone(family([containers.processes[NAME].pid])) / MB
+    per_s = (after - before) / seconds
     return BenchRow(
         "one container at rest, with its worker",
         f"{mb:.0f} MB; {connections} connections; {per_s:.2f} transactions/s",

@@ -69,7 +69,8 @@ class CoreQuota:
 @contextmanager
 def throttled(node_pids: Iterable[int], share: float) -> Iterator[None]:
     """Each of these child processes gets ``share`` of one core, together with its descendants."""
-    throttles, ended = [CoreQuota(pid, share) for pid in node_pids], threading.Event()
+    throttles = [CoreQuota(pid, share) for pid in node_pids]
+    ended = threading.Event()
     with ThreadPoolExecutor(len(throttles)) as threads:
         runs = [threads.submit(each.run, ended) for each in throttles]
         try:

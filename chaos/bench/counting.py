@@ -53,10 +53,12 @@ def check_not_twice(first: int) -> None:
 
 def wait_for_count(count: Callable[[], int], wanted: int, what: str, check: Callable[[], object]) -> None:
     """Waits for as long as the count grows. ``check`` is called meanwhile, and may raise an error."""
-    moved, standing = time.monotonic(), -1
+    moved = time.monotonic()
+    standing = -1
     while (found := count()) < wanted:
         if found != standing:
-            moved, standing = time.monotonic(), found
+            moved = time.monotonic()
+            standing = found
         elif time.monotonic() - moved > STALL_S_MAX:
             raise CliError(f"{found} {what} of {wanted}, and nothing has moved for {STALL_S_MAX:g} s")
         check()

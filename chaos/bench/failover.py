@@ -65,7 +65,9 @@ class Trickle:
 
 
 def failover(plan: BenchPlan, nodes: BenchNodes) -> list[BenchRow]:
-    claims_s, command_s, takeover_s = [], [], []
+    claims_s = []
+    command_s = []
+    takeover_s = []
     with Trickle(nodes) as trickle:
         for _ in range(plan.kills):
             leader = _steady(nodes, "leader")
@@ -100,7 +102,8 @@ def _steady(nodes: BenchNodes, role: str) -> str:
 
 
 def _kill_follower(nodes: BenchNodes, follower: str, trickle: Trickle) -> float:
-    before, killed_ns = starts_so_far(), time.monotonic_ns()
+    before = starts_so_far()
+    killed_ns = time.monotonic_ns()
     nodes.kill(follower)
     watched = range(trickle.next_number + 1, trickle.next_number + 1 + WATCHED_TASKS)
 

@@ -93,7 +93,8 @@ def _fill(log: KafkaLog, count: int) -> None:
     (summary,) = log.summaries(SummaryCursor(), 1, newest_first=True)
     opened = (told := summary_in(summary.text)).opened
     pages = [log.run_records([page_id(opened.run, opened.birth, number)])[0] for number in range(told.pages)]
-    old_name, now_ms = f'"{opened.run}"'.encode(), wall_ms()
+    old_name = f'"{opened.run}"'.encode()
+    now_ms = wall_ms()
     for first in range(0, count, RUNS_AT_ONCE):
         runs = [f"k{number:032x}" for number in range(first, min(count, first + RUNS_AT_ONCE))]
         records = []

@@ -41,7 +41,8 @@ def start_times(plan: BenchPlan, task: Submitter[[int, int], None]) -> tuple[lis
 
 def _starts_of(kind: str, plan: BenchPlan) -> BenchRow:
     ms, submit_ms = start_times(plan, bench_app.start_io if kind == "io" else bench_app.start_cpu)
-    p50, p99 = percentile(ms, 0.5), percentile(ms, 0.99)
+    p50 = percentile(ms, 0.5)
+    p99 = percentile(ms, 0.99)
     return BenchRow(
         f"submit → start (kind={kind}), idle cluster, {plan.latency_per_s}/s",
         f"p50 {p50:.2f} ms, p99 {p99:.2f} ms (submit itself p50 {percentile(submit_ms, 0.5):.2f} ms)",

@@ -92,7 +92,8 @@ class BenchResult:
 def run_bench(
     plan: BenchPlan, groups: frozenset[str], report: Callable[[str], None], keep: bool
 ) -> BenchResult:
-    began, load_before = time.monotonic(), os.getloadavg()[0]
+    began = time.monotonic()
+    load_before = os.getloadavg()[0]
     plan.home.mkdir(parents=True, exist_ok=True)
     home = Path(tempfile.mkdtemp(prefix="bench-", dir=plan.home))
     try:

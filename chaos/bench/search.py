@@ -43,7 +43,8 @@ def fill(cluster: ClusterDirectory, count: int, is_single: bool) -> None:
     place = load_config(cluster.config_path(cluster.here[0])).log_place
     with closing(open_place(msgspec.structs.replace(place, index_dir=None), create=False)) as log:
         log.retain(0, wall_ms() + 1)
-        first, size = FIRST_ORDER[is_single], 1 if is_single else AT_ONCE
+        first = FIRST_ORDER[is_single]
+        size = 1 if is_single else AT_ONCE
         for start in range(first, first + count, AT_ONCE):
             end = min(first + count, start + AT_ONCE)
             log.append([_batch(range(at, min(end, at + size))) for at in range(start, end, size)])
@@ -65,7 +66,8 @@ def searches(nodes: BenchNodes, count: int, is_single: bool, rounds: int) -> Ite
     orders = {"the newest": first + count - 1, "the oldest": first, "none": first - 1}
     for which, order in orders.items():
         times = [_timed(nodes, order, order >= first) for _ in range(rounds)]
-        page_ms, whole_ms = [each[0] for each in times], [each[1] for each in times]
+        page_ms = [each[0] for each in times]
+        whole_ms = [each[1] for each in times]
         yield BenchRow(
             f"search for {which} of {count:,} tasks, submitted {'one by one' if is_single else 'in batches'}",
             f"first page {median(page_ms):,.0f} ms, whole log {median(whole_ms):,.0f} ms",
@@ -75,7 +77,9 @@ def searches(nodes: BenchNodes, count: int, is_single: bool, rounds: int) -> Ite
 
 def _timed(nodes: BenchNodes, order: int, exists: bool) -> tuple[float, float]:
     """Returns the milliseconds until the first page and until the last one."""
-    began, times, found = time.monotonic(), [], []
+    began = time.monotonic()
+    times = []
+    found = []
     for page in nodes.api.pages("/v1/tasks", text=f"order_id:{order}"):
         times.append((time.monotonic() - began) * 1000)
         found += [row["id"] for row in page["tasks"]]

@@ -44,11 +44,15 @@ def _singles(plan: BenchPlan, nodes: BenchNodes, per_s: int, seconds: float, how
 
 def _cost(what: str, nodes: BenchNodes, tasks: int, run: Callable[[], object]) -> BenchRow:
     pids = list(nodes.pids.values())
-    cpu, disk, network, began = cpu_by_kind(pids), _written(pids), _loopback(), time.monotonic()
+    cpu = cpu_by_kind(pids)
+    disk = _written(pids)
+    network = _loopback()
+    began = time.monotonic()
     run()
     elapsed = time.monotonic() - began
     used = {kind: (value - cpu[kind]) * 1e6 / tasks for kind, value in cpu_by_kind(pids).items()}
-    disk_bytes, network_bytes = (_written(pids) - disk) / tasks, (_loopback() - network) / tasks
+    disk_bytes = (_written(pids) - disk) / tasks
+    network_bytes = (_loopback() - network) / tasks
     return BenchRow(
         f"{what}, {len(pids)} nodes",
         f"for each task {sum(used.values()):,.0f} µs of processor time (nodes {used['nodes']:,.0f}, workers "

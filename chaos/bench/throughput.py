@@ -38,7 +38,8 @@ class Throughput:
         with_keys: bool = False,
         arguments: Callable[[int], object] = lambda number: {"number": number},
     ) -> dict[str, Any]:
-        first, self._next = self._next, self._next + count
+        first = self._next
+        self._next = self._next + count
         items = [arguments(number) for number in range(first, first + count)]
         keys = [f"order-{number}" for number in range(first, first + count)] if with_keys else None
         settled = self._nodes.settled()

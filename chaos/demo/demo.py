@@ -67,10 +67,13 @@ POLL_S = 0.02
 STATUS_S = 0.3  # the pause between two status requests, because each makes work for all nodes
 FAILOVER_POLL_S = 0.005
 FAILOVER_S_MAX = 30.0
-SPARE_ORDERS, SPARE_S = 12, 0.5
-"""The surviving nodes may have finished their tasks before the leader is killed. So some orders are kept back, one
-for each partition. Until a task is settled under the next leader, the demo submits one of these orders every
-SPARE_S seconds."""
+
+# The surviving nodes may have finished their tasks before the leader is killed. So some orders are kept back, one
+# For each partition. Until a task is settled under the next leader, the demo submits one of these orders every.
+# SPARE_S seconds.
+SPARE_ORDERS = 12
+SPARE_S = 0.5
+
 # If there is no progress for this long, something is wrong. There is no limit for the whole demo, because that
 # depends on the machine.
 STALL_S_MAX = 30.0
@@ -179,7 +182,8 @@ class Demo:
         broker = self._trial.broker
         later = len(orders) // 4 if broker is not None else 0
         rest_at = len(orders) - later
-        at_once, spare = orders[: rest_at - SPARE_ORDERS], orders[rest_at - SPARE_ORDERS : rest_at]
+        at_once = orders[: rest_at - SPARE_ORDERS]
+        spare = orders[rest_at - SPARE_ORDERS : rest_at]
         with Client(cluster.dir) as client:
             began = time.monotonic()
             self._submit(client, "shop.charge", at_once, _charge_body)
@@ -236,13 +240,15 @@ class Demo:
         """Kills the workers that wait to be killed, and shows the progress. Ends when ``reached()`` is true, or
         when there is no more progress."""
         patience_s = KAFKA_STALL_S_MAX if self._trial.is_kafka else STALL_S_MAX
-        moved, standing = time.monotonic(), -1
+        moved = time.monotonic()
+        standing = -1
         while True:
             for place, pid in self._kill_caught().items():
                 self._say(f"killed worker process {pid} {_where(place)}")
             now_standing = charges_standing(self._shop)
             if now_standing != standing:
-                moved, standing = time.monotonic(), now_standing
+                moved = time.monotonic()
+                standing = now_standing
                 show(standing)
             if reached():
                 return
@@ -275,14 +281,16 @@ class Demo:
         self._say(f"{self._outcome.failover_ms} ms later a task was settled under the next leader")
 
     def _watch_failover(self, watch: Api, old_term: int, killed: float, give_work: Callable[[], None]) -> int:
-        settled_before, spare_at = -1, math.inf
+        settled_before = -1
+        spare_at = math.inf
         while time.monotonic() - killed < FAILOVER_S_MAX:
             rows = [row for _, row in watch.ask_each("/v1/status?local=1") if row is not None]
             settled = sum(row["tasks_settled"] for row in rows)
             if settled_before >= 0 and settled > settled_before:
                 return round((time.monotonic() - killed) * 1000)
             if settled_before < 0 and any(row["term"] > old_term and row["leader"] for row in rows):
-                settled_before, spare_at = settled, time.monotonic() + SPARE_S
+                settled_before = settled
+                spare_at = time.monotonic() + SPARE_S
             if time.monotonic() > spare_at:
                 give_work()
                 spare_at = time.monotonic() + SPARE_S

@@ -29,7 +29,8 @@ from oncekeeper.raft.messages import FOR_THE_MACHINE, TOKEN_END
 from oncekeeper.raft.storage.store import open_store
 
 HANDLER = "aged.task"
-DAYS, BUSY_DAYS = 365, 32
+DAYS = 365
+BUSY_DAYS = 32
 _DONE = c.Outcome.GRANTED, c.Outcome.SETTLED
 _AT_ONCE = 2_000
 
@@ -64,7 +65,8 @@ class AgingLedger(Ledger):
         """Lets the year pass. Returns the dead letters, each with how many days ago it died.
 
         A further tenth of ``age.failed`` has expired at one moment, and the ledger is about to forget these."""
-        chance, dead = random.Random(1), []
+        chance = random.Random(1)
+        dead = []
         for days_ago in range(DAYS, 0, -1):
             share = BUSY_DAYS if days_ago <= BUSY_DAYS else 100 * BUSY_DAYS
             self.do(c.Join("aged", 1, 1000, speaks=self.speaks))

@@ -17,9 +17,11 @@ class ContainerNodes(NodeProcesses):
     another name in the cluster."""
 
     def __init__(self, containers: ContainerProcesses, settings: Mapping[str, object]) -> None:
-        self.containers, self._settings = containers, settings
+        self.containers = containers
+        self._settings = settings
         self.names = ("n1", "n2", "n3")
-        self.environment, self.processes = containers.environment, containers.processes
+        self.environment = containers.environment
+        self.processes = containers.processes
         self.api = DatabaseClient(containers.url)
         self._client = None
 

@@ -34,7 +34,10 @@ class ContainerProcesses:
     def __init__(
         self, url: str, app: str, app_dir: Path, folder: Path, environment: Mapping[str, str] = {}
     ) -> None:
-        self.url, self.app, self.app_dir, self.folder = url, app, app_dir, folder
+        self.url = url
+        self.app = app
+        self.app_dir = app_dir
+        self.folder = folder
         self.environment = dict(environment)
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         self._logged_before: dict[str, int] = {}

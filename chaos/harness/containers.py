@@ -69,7 +69,8 @@ def containers_on(
         server = PostgresServer(find_postgres())
         stack.callback(server.remove)
         server.start()
-        user, port = "postgres", server.port
+        user = "postgres"
+        port = server.port
         if set_up is SetUp.LIMITED:
             with psycopg.connect(server.url) as admin:
                 admin.execute(GUEST)

@@ -84,7 +84,8 @@ async def _come_again(kind: str, url: str, context: ssl.SSLContext, arrived: asy
 
 async def _crowd(kind: str, count: int, urls: list[str], certificate: str) -> None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     if certificate:
         context.load_cert_chain(f"{certificate}.pem", f"{certificate}.key")
     arrived = asyncio.Semaphore(0)

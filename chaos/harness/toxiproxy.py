@@ -31,8 +31,10 @@ VARIABLE = "ONCEKEEPER_TOXIPROXY"
 PACKAGE = "github.com/Shopify/toxiproxy/v2/cmd/server"
 CALL_S = 30.0
 START_S = 60.0
-UP, DOWN = "upstream", "downstream"
-"""Upstream is from the node that connects to the node that accepts; downstream is the other direction."""
+
+# Upstream is from the node that connects to the node that accepts; downstream is the other direction.
+UP = "upstream"
+DOWN = "downstream"
 
 
 class NoToxiproxy(Exception):

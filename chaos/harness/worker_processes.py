@@ -62,7 +62,8 @@ class WorkerProcesses:
         environment: Mapping[str, str] = {},
     ) -> None:
         self.cluster = cluster
-        self.app, self.app_dir = app, app_dir
+        self.app = app
+        self.app_dir = app_dir
         self.folder = folder
         self.environment = dict(environment)
         self.processes: dict[str, subprocess.Popen[bytes]] = {}

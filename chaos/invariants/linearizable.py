@@ -72,7 +72,8 @@ def answers_fit_the_log(history: History) -> list[str]:
     """3: each answer is right for the state at its index. The state comes from a model that does not use the
     ledger's code."""
     wrong = []
-    known, sessions = lives(history), Sessions(history)
+    known = lives(history)
+    sessions = Sessions(history)
     settled = {(each.index, each.id, each.fence) for each in history.decisions if isinstance(each, h.Settled)}
     for each in history.operations:
         if each.outcome is None or not each.index:

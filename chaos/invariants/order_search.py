@@ -73,7 +73,8 @@ def _search(events: Sequence[_Timed]) -> str:
             return f"cannot be judged: the answer to {event.kind} lacks its index"
     needed = sum(1 << at for at, each in enumerate(events) if each.returned_ns != _NEVER)
     stack = [(0, _Task())]
-    seen, most = set(stack), 0
+    seen = set(stack)
+    most = 0
     while stack:
         done, task = stack.pop()
         if done & needed == needed:

@@ -12,7 +12,8 @@ from oncekeeper.dedup.ids import id_text
 def positions_pass_nothing_open(history: History) -> list[str]:
     """6: all tasks below a committed position have ended, were merged, or are stored durably elsewhere."""
     wrong = []
-    known, committed = lives(history), history.committed()
+    known = lives(history)
+    committed = history.committed()
     for placed in history.placed:
         if placed.offset >= committed.get(placed.partition, 0) or placed.id in history.parked:
             continue

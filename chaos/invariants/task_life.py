@@ -99,7 +99,8 @@ class TaskLife:
             case h.Suspected(index, _, fence):
                 if self.state is not LifeStage.CLAIMED or fence != self.fence:
                     self._bad(decision, "is no open claim")
-                self.state, self.suspected_at = LifeStage.SUSPECT, index
+                self.state = LifeStage.SUSPECT
+                self.suspected_at = index
             case h.Testified(fence=fence, fact=Fact.FINISHED | Fact.RAN_ON) if fence in self._overruled:
                 self._word = decision.fact
             case h.Ruled(index, _, fence, Verdict.EXECUTED, by) if fence in self._overruled:
@@ -169,7 +170,9 @@ class TaskLife:
             self._bad(claim, f"is to run for the {self.attempt}. time")
         if claim.fence != claim.index:
             self._bad(claim, "has another fence than its entry")
-        self.state, self.fence, self.session = LifeStage.CLAIMED, claim.fence, claim.session
+        self.state = LifeStage.CLAIMED
+        self.fence = claim.fence
+        self.session = claim.session
         self.attempt = claim.attempt
         self._is_revived = False
         self.fences.append(claim.fence)
@@ -218,7 +221,9 @@ class TaskLife:
             return  # the same request again, with the same answer
         if self.state not in (LifeStage.DEAD, LifeStage.CANCELLED):
             self._bad(decision, "was neither dead nor cancelled")
-        self.state, self.attempt, self._is_revived = LifeStage.WAITING, 1, True
+        self.state = LifeStage.WAITING
+        self.attempt = 1
+        self._is_revived = True
         self.revivals += 1
 
 

@@ -41,7 +41,8 @@ def effects_are_as_many_as_allowed(history: History) -> list[str]:
     """2: a task with a sound check has exactly one effect. Other tasks may have one more for each resolution that
     let them run again."""
     wrong = []
-    known, effects = lives(history), history.effects_by_id()
+    known = lives(history)
+    effects = history.effects_by_id()
     entered = set() if history.sink_is_exact else {each.id for each in history.starts}
     for submitted in history.submitted.values():
         life = known.get(submitted.id) or TaskLife(submitted.id)

@@ -22,7 +22,8 @@ from oncekeeper.node.cluster.free_ports import free_ports
 
 FILE = "kafka.json"
 FORMAT = 1
-PLAIN, CONTROLLER = "PLAIN", "CONTROLLER"
+PLAIN = "PLAIN"
+CONTROLLER = "CONTROLLER"
 BROKERS = (1, 3)
 # Small values, because these brokers are only for trying out. Short sessions, so that a dead broker is noticed
 # soon. They also make restarts faster: the controllers refuse a killed broker until its old session has lapsed.

@@ -23,7 +23,8 @@ from oncekeeper.log.postgresql.urls import is_postgres, split_schema
 from oncekeeper.node.cluster.config import ConfigError
 from oncekeeper.node.cluster.settings import check_log as check_place
 
-EMBEDDED, KAFKA = "embedded", "kafka"
+EMBEDDED = "embedded"
+KAFKA = "kafka"
 ANSWER_S = 30.0
 GONE_S = 3.0  # if the broker does not answer for this long, its topics are not deleted
 

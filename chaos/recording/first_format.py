@@ -76,7 +76,8 @@ def _operation(call: FirstFormatLine, answer: FirstFormatLine | None) -> h.Opera
 
 
 def _decision(line: FirstFormatLine) -> h.Decision:
-    about, word = (line.index, parse_id(line.id)), line.outcome.upper()
+    about = (line.index, parse_id(line.id))
+    word = line.outcome.upper()
     match line.kind:
         case "CLAIM":
             return h.Claimed(*about, line.fence, line.attempt, line.session, line.t_ns)
@@ -96,7 +97,8 @@ def _decision(line: FirstFormatLine) -> h.Decision:
 
 
 def _observed(line: FirstFormatLine) -> h.HistoryEvent:
-    t_ns, counts = line.t_ns, line.counts
+    t_ns = line.t_ns
+    counts = line.counts
     match line.kind:
         case "SUBMIT" if line.outcome == "failed":
             return h.SubmitFailed(t_ns, line.by)

@@ -51,7 +51,9 @@ def answered(call: Call, returned_ns: int, index: int, answers: Sequence[c.Answe
 
 
 def _asked(call: Call, command: c.Command) -> Iterator[Operation]:
-    process, op, called_ns = call.process, call.op, call.called_ns
+    process = call.process
+    op = call.op
+    called_ns = call.called_ns
     match command:
         case c.Claim(session, ids, lease=lease):
             for task_id in ids:

@@ -79,7 +79,9 @@ def _running(stage: Stage) -> list[TaskId]:
 def _change_minds(stage: Stage) -> None:
     """Submits delayed tasks, cancels some of them, and retries some of the cancelled ones. Also submits tasks
     without waiting for the answer."""
-    nodes, load, kind = stage.nodes, stage.load, stage.kind("write")
+    nodes = stage.nodes
+    load = stage.load
+    kind = stage.kind("write")
     due_ms = time.time_ns() // 1_000_000 + 1500
     tasks = [task for _ in range(6) for task in load.submit(kind, 1, due_ms=due_ms)]
     for at, task_id in enumerate(tasks[:4]):

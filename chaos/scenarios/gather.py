@@ -170,7 +170,8 @@ def tell_decisions(
         if not payloads:
             raise
         # A snapshot has shortened the journal. The nodes' own records have all entries since the first.
-        entries, who = _entries_in(payloads), APPLIED
+        entries = _entries_in(payloads)
+        who = APPLIED
     _tell_replay(history, who, entries, ledger, newest[node], payloads)
 
 
@@ -209,7 +210,8 @@ def _payloads(history: h.History, said: list[Said]) -> dict[int, Said]:
 
 def tell_log(history: h.History, log: TaskLog) -> None:
     """Adds the place of each task in the log, and the tasks that are parked. Closes the log."""
-    history.placed, history.parked = [], set()
+    history.placed = []
+    history.parked = set()
     with contextlib.closing(log):
         for partition, end in log.ends().items():
             at = 0

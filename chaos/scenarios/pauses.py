@@ -23,13 +23,15 @@ from oncekeeper.chaos.workload.load import Kind
 DEFAULTS = dict.fromkeys(TIMEOUTS) | {"io_threads": 32}
 HOLDS = "no task is killed, in doubt, or for a person"
 LONG_TASKS = 12
-HELD, CHECKED = Kind("chaos.lasting", "hold"), Kind("chaos.lasting_checked", "check")
+HELD = Kind("chaos.lasting", "hold")
+CHECKED = Kind("chaos.lasting_checked", "check")
 
 
 @contextmanager
 def long_tasks(stage: Stage, *kinds: Kind) -> Iterator[None]:
     """Lets tasks run during the whole block, and expects that no task of the cluster is ever in doubt."""
-    home, since = stage.nodes.home, len(stage.nodes.history.submitted)
+    home = stage.nodes.home
+    since = len(stage.nodes.history.submitted)
     if stage.nodes.is_own:
         for number in range(LONG_TASKS):
             stage.load.submit(kinds[number % len(kinds)])

@@ -54,7 +54,8 @@ def _no_toxiproxy() -> str:
 )
 def database_cut_off(stage: Stage) -> None:
     nodes = cast("Containers", stage.nodes)
-    node, url = stage.random.choice(nodes.names), nodes.containers.url
+    node = stage.random.choice(nodes.names)
+    url = nodes.containers.url
     with closing(Toxiproxy(find_server(), nodes.folder / "toxiproxy.log")) as server:
         proxy = server.proxy("database", f"127.0.0.1:{urlsplit(url).port}")
         nodes.stop(node)
@@ -78,7 +79,8 @@ def database_cut_off(stage: Stage) -> None:
 )
 def containers_churn(stage: Stage) -> None:
     """Plays each fault once in a round, in a drawn order, and ends the last round."""
-    platform, until = _Platform(stage), time.monotonic() + stage.duration_s
+    platform = _Platform(stage)
+    until = time.monotonic() + stage.duration_s
     faults = [platform.replace, platform.kill, platform.pause, platform.restart_database]
     while not platform.killed or time.monotonic() < until:
         for fault in stage.random.sample(faults, len(faults)):
@@ -91,7 +93,8 @@ def containers_churn(stage: Stage) -> None:
 
 class _Platform:
     def __init__(self, stage: Stage) -> None:
-        self._stage, self._nodes = stage, cast("Containers", stage.nodes)
+        self._stage = stage
+        self._nodes = cast("Containers", stage.nodes)
         self._started = len(self._nodes.names)
         self.killed: list[str] = []
 

@@ -192,7 +192,9 @@ def _play_on(nodes: Nodes, strike: Callable[[Stage], None], run: Run, plan: Scen
     kinds = scenario.kinds if plan.kinds == OWN else plan.kinds
     load = Load(nodes.client, nodes.history, kinds)
     stage = Stage(nodes, load, kinds, random.Random(plan.seed), plan.duration_s)
-    run.bounds, run.notes, run.wrong = stage.bounds, stage.notes, stage.wrong
+    run.bounds = stage.bounds
+    run.notes = stage.notes
+    run.wrong = stage.wrong
     try:
         nodes.start()
         nodes.wait_up()

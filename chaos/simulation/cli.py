@@ -141,7 +141,8 @@ def _seeds(seeds: Sequence[int], options: RunOptions, jobs: int, plant: str, qui
     tasks = effects = 0
     virtual_s = 0.0
     for outcome in run_many(seeds, options, plant, jobs):
-        tasks, effects = tasks + outcome.tasks, effects + outcome.effects
+        tasks = tasks + outcome.tasks
+        effects = effects + outcome.effects
         virtual_s += outcome.virtual_s
         reached.update(outcome.reached)
         if outcome.failed:

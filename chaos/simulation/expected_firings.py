@@ -154,7 +154,9 @@ class ExpectedFirings:
                 if former is not None and former.timetable.when == command.timetable.when:
                     known.since_ms = former.since_ms
                     self._record.reached.add("a schedule goes on after its code was away")
-            known.timetable, known.overlap, known.revision = command.timetable, overlap, index
+            known.timetable = command.timetable
+            known.overlap = overlap
+            known.revision = index
             self.known[command.name] = known
 
     def _delete(self, command: c.DeleteSchedule, index: int, ledger: Ledger) -> None:
@@ -195,7 +197,8 @@ class ExpectedFirings:
         known.revision = index
 
     def _fire(self, command: c.Fire, index: int, ledger: Ledger) -> None:
-        name, at_ms = command.name, command.at_ms
+        name = command.name
+        at_ms = command.at_ms
         known = self.known.get(name)
         what = f"schedule {name} fires for {at_ms}"
         if known is None:
@@ -227,7 +230,8 @@ class ExpectedFirings:
     def _unfit(self, known: Known, command: c.Fire, now_ms: int, after_ms: int) -> str:
         """Returns why this firing was wrong at ``now_ms``, given the schedule's catch_up; "" if it was right. Times
         up to ``after_ms`` were decided before."""
-        at_ms, times = command.at_ms, known.times(now_ms, after_ms)
+        at_ms = command.at_ms
+        times = known.times(now_ms, after_ms)
         skipped = times.index(at_ms) if at_ms in times else 0
         is_late = bool(times) and now_ms - times[0] > self._late_ms
         is_late = is_late or len(times) > BACKLOG_MAX
@@ -273,7 +277,8 @@ class ExpectedFirings:
         known.skipped += not has_task
         if has_task:
             known.fired += 1
-            known.task_ms, known.is_task_noted = command.at_ms, ledger.version >= 6
+            known.task_ms = command.at_ms
+            known.is_task_noted = ledger.version >= 6
             reached.add(f"firing: {known.timetable.catch_up}")
             self.owed.setdefault(firing, known.timetable)
             self._tasks[firing] = known.timetable

@@ -56,7 +56,8 @@ class ExpectedLimits:
                 self._check_window(scope, limit, ids)
 
     def _check_window(self, scope: str, limit: HandlerInfo | QueueLimit, ids: tuple[TaskId, ...]) -> None:
-        now, starts = self._record.scheduler.now, self._starts[scope]
+        now = self._record.scheduler.now
+        starts = self._starts[scope]
         starts.append(now)
         while starts[0] <= now - limit.window_ms / 1000 * (1 - CLOCKS_DIFFER):
             starts.popleft()

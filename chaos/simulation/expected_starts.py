@@ -8,8 +8,10 @@ from dataclasses import dataclass, field
 from oncekeeper.chaos.invariants.task_life import TERMINAL, LifeStage, TaskLife
 from oncekeeper.dedup.ids import TaskId
 
-MOVED, REFUSED, UNKNOWN = "moved", "refused", "unknown"
-"""The possible answers to a client's reschedule."""
+# The possible answers to a client's reschedule.
+MOVED = "moved"
+REFUSED = "refused"
+UNKNOWN = "unknown"
 
 
 @dataclass

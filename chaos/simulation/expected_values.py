@@ -132,7 +132,8 @@ class ExpectedValues:
         self._merges_ended: list[tuple[ValueTask, ValueTask]] = []  # by the present entry, with their leads
         self.paused: Collection[str] = ()
         self._has_newest_ledger = False
-        judge.on_decision, judge.on_entry = self._on, self._on_entry
+        judge.on_decision = self._on
+        judge.on_entry = self._on_entry
 
     def state(self, task: ValueTask) -> LifeStage:
         life = self._judge.lives.get(task.id)
@@ -172,10 +173,12 @@ class ExpectedValues:
     # --- clients ------------------------------------------------------------------------------------------------
 
     def submitting(self, batch: TaskBatch, rule: ValueRule, values: Sequence[int]) -> list[ValueTask]:
-        called, carried = self._now(), parse_rule(batch.per)
+        called = self._now()
+        carried = parse_rule(batch.per)
         is_marked = carried is not None and carried.is_like(rule)
         for position, (task_id, value) in enumerate(zip(batch.ids, values, strict=True)):
-            line, rated = f"{rule.ordered or batch.handler} {value}", f"value {value} of {batch.handler}"
+            line = f"{rule.ordered or batch.handler} {value}"
+            rated = f"value {value} of {batch.handler}"
             self._limits.add(line, concurrency=1 if rule.ordered or rule.debounce_ms else rule.concurrency)
             self._limits.add(rated, starts=rule.starts, window_ms=rule.window_ms)
             task = self.tasks[task_id] = ValueTask(
@@ -321,7 +324,8 @@ class ExpectedValues:
             self.paused = ledger.paused_queues()
             for task in self.tasks.values():
                 if task.awaits_resume and task.batch.queue not in self.paused:
-                    task.ready, task.awaits_resume = self._now(), False
+                    task.ready = self._now()
+                    task.awaits_resume = False
         for event in effects.events:
             if (
                 type(event) is c.MergeEnded
@@ -347,7 +351,9 @@ class ExpectedValues:
         if isinstance(decision, h.Revived) and before in TERMINAL:
             task.was_retried = True
             if not (before is LifeStage.DEAD and task.rule.ordered and task.rule.if_dead == "wait"):
-                task.has_left_line, task.has_turn, task.acknowledged = True, False, math.inf
+                task.has_left_line = True
+                task.has_turn = False
+                task.acknowledged = math.inf
                 task.due_by_ms = max(task.due_by_ms, task.batch.due_ms)
         elif isinstance(decision, h.Merged):
             self._judge.check_wait_is_over(task.id, self._latest_ms())
@@ -357,7 +363,8 @@ class ExpectedValues:
             self._merges_ended.append((task, self.tasks[decision.into]))
 
     def _cannot_stand_for(self, lead: ValueTask, task: ValueTask) -> str:
-        rule, is_new = task.rule, lead.has_newest_ledger
+        rule = task.rule
+        is_new = lead.has_newest_ledger
         is_paused = lead.batch.queue in self.paused and task.batch.queue not in self.paused
         is_late = task.may_be_late
         reasons = {
@@ -390,7 +397,8 @@ class ExpectedValues:
                 self._violated(MERGES, task, "is not merged into {}, which is running", other)
 
     def _check_ends_alike(self, task: ValueTask, lead: ValueTask) -> None:
-        own, other = self.state(task), self.state(lead)
+        own = self.state(task)
+        other = self.state(lead)
         if other not in TERMINAL or (own is LifeStage.EXECUTED) != (other is LifeStage.EXECUTED):
             self._violated(MERGES, task, f"is {own.value}, and {{}} in its place is {other.value}", lead)
         elif own is LifeStage.EXECUTED and not (lead.has_effect and lead.line == task.line):

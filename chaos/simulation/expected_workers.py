@@ -90,7 +90,8 @@ class ExpectedWorkers:
         self._hosts[event.session] = event.node.partition("/")[0]
 
     def closed(self, event: LeaseClosed) -> None:
-        lease, host = event.session, self._hosts[event.session]
+        lease = event.session
+        host = self._hosts[event.session]
         for task_id, (_, _, holder) in self._running.items():
             if holder == lease:
                 self._violated(4, task_id, f"still runs on {host}, whose lease has ended ({event.why})")

@@ -138,7 +138,9 @@ class _Site:
         world.log = run.programs
         cast(Any, world).log_of = self.logs.__getitem__
         world.judge = world.limits = world.values = cast(Any, _Unwatched())
-        world.effects, world.handlers, world.crashy = run.effects, (*HANDLERS, *WAITING), 0.0
+        world.effects = run.effects
+        world.handlers = (*HANDLERS, *WAITING)
+        world.crashy = 0.0
         world.speaks = dict.fromkeys(world.machines, NEWEST)
         world.session_ms, world.margin_ms, world.heartbeat_ms = SESSIONS[0]
         cast(Any, world).seen_appended = lambda act: act()
@@ -204,11 +206,14 @@ class _Run:
         self.given: Counter[int] = Counter()
         self.outcome = GenerationOutcome()
         self.programs = _Connection(self)
-        self.first, self.second = _Site(self), _Site(self)
+        self.first = _Site(self)
+        self.second = _Site(self)
         self.agents = SimulatedAgents(self.first.world, 2)
 
     def run(self) -> None:
-        first, second, loss = self.first, self.second, self.loss
+        first = self.first
+        second = self.second
+        loss = self.loss
         empty_log = self.database.serialize()
         first.start()
         self._wait(lambda: len(first.working) == 3, 10)
@@ -239,7 +244,8 @@ class _Run:
         self._judge(later)
 
     def run_survivor(self) -> None:
-        first, draw = self.first, self.scheduler.random
+        first = self.first
+        draw = self.scheduler.random
         started: set[TaskId] = set()
         first.world.watch("start", lambda _, work: started.update(work.ids))
         first.start()
@@ -283,7 +289,8 @@ class _Run:
         self._judge([])
 
     def run_workers(self) -> None:
-        first, second = self.first, self.second
+        first = self.first
+        second = self.second
         first.world.coordinate_only = second.world.coordinate_only = True
         first.start()
         self.agents.start()
@@ -341,7 +348,8 @@ class _Run:
 
     def _judge(self, later: list[TaskId]) -> None:
         """``later``: tasks that were submitted during the outage. Their handler skips tasks that are in doubt."""
-        wrong, second = self.outcome.wrong, self.second
+        wrong = self.outcome.wrong
+        second = self.second
         self._wait(lambda: not self._waiting() and all(self.effects[each] for each in later), 30)
         self._wait(lambda: False, 1.0)
         if len(second.working) < 3:

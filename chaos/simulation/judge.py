@@ -175,7 +175,8 @@ class Judge(RunRecord):
             if not isinstance(command, c.Advance) or born is None:
                 continue
             self._measured_ms[proposal.proposer] += command.elapsed_ms
-            told, passed = self._measured_ms[proposal.proposer], (self.scheduler.now - born) * 1000
+            told = self._measured_ms[proposal.proposer]
+            passed = (self.scheduler.now - born) * 1000
             if told > passed * 1.01 + 5:
                 text = f"{command.timekeeper} has measured {told} ms of ledger time, and lives for {passed:.0f} ms"
                 self.violated(4, text)
@@ -260,7 +261,8 @@ class Judge(RunRecord):
                 self._ruled_by_person(decision)
             if isinstance(decision, h.Settled):
                 self._retried(decision, life, ledger.now_ms, delays.get((decision.id, decision.fence), 0))
-            wrong, before = len(life.wrong), life.state
+            wrong = len(life.wrong)
+            before = life.state
             life.on(decision)
             self.on_decision(decision, before)
             self.expected_losses.on(decision)
@@ -307,10 +309,8 @@ class Judge(RunRecord):
             self.retry_due_ms[settled.id] = now_ms + delay_ms
 
     def _reach_changed(self, event: c.ReachChanged) -> None:
-        kind, what = (
-            "worker" if event.session > LEASES_FROM else "node",
-            "absent" if event.is_absent else "back",
-        )
+        kind = "worker" if event.session > LEASES_FROM else "node"
+        what = "absent" if event.is_absent else "back"
         self.reached.add(f"a {kind} is {what}")
         self.note("ledger", what.upper(), None, f"{event.node} session {event.session}")
         if event.is_absent and kind == "node":

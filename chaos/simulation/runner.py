@@ -59,7 +59,8 @@ def _shrink(report: RunReport, options: RunOptions, plant: str) -> tuple[tuple[i
         fewer = tuple(each for each in kept if each != number)
         tried = _run(report.seed, dataclasses.replace(options, only_faults=fewer), plant)
         if tried.violations and tried.violations[0].invariant == invariant:
-            kept, report = fewer, tried
+            kept = fewer
+            report = tried
     return kept, report
 
 

@@ -111,7 +111,9 @@ class SimulatedCluster:
 
     def _people(self) -> list[SimulatedUser]:
         """Returns the special clients of this run: some have schedules, and some reschedule delayed tasks."""
-        world, clients, draw = self.world, self.clients, self.world.random
+        world = self.world
+        clients = self.clients
+        draw = self.world.random
         names = draw.choice(((), (), ("a",), ("a", "b"))) if draw.random() < 0.6 else ()
         if draw.random() < 0.12:
             world.deploy()
@@ -146,7 +148,8 @@ class SimulatedCluster:
         if (self.seed % 7 < 2 or world.options.dependents or has_partner) and not world.options.long_lives:
             people.append(ChainSubmitter(clients, self.seed))
             if self.seed % 14 == 1 or world.options.dependents:
-                world.run_owner, world.has_flows = Owners(world, self.seed).run, True
+                world.run_owner = Owners(world, self.seed).run
+                world.has_flows = True
         if self.seed % 3 == 1 and not world.options.long_lives and world.workers <= FEW_WORKERS:
             people.append(Crowder(clients, self.seed))
         people.append(Prober(clients, self.seed))
@@ -242,7 +245,8 @@ class SimulatedCluster:
     def _kept(self) -> list[WaitRow]:
         """Returns the rows that are still in the store of delayed tasks. Leaves out rows that are due long after
         the run, and that only the leader's slow search (node/leader/delay_cleaner.py) would delete."""
-        rows, until_ms = [], self.clients.loop.clock.wall_ms() + FAR_MS // 8
+        rows = []
+        until_ms = self.clients.loop.clock.wall_ms() + FAR_MS // 8
         for row in self.log.delays.due(range(PARTITIONS), 1 << 50, None, 1000):
             ids = [task_id for _, item in self.log.delays.fetch([row]) for task_id in item.batch.ids]  # type: ignore[union-attr]
             if row.due_ms > until_ms and all(self._may_leave_a_row(each, until_ms) for each in ids):
@@ -254,7 +258,8 @@ class SimulatedCluster:
     def _may_leave_a_row(self, task_id: TaskId, until_ms: int) -> bool:
         """Whether the task has ended in such a way that nobody could delete its row: a cancel or a reschedule was
         cut short, or the task started because a clock was far ahead."""
-        life, expected = self.judge.lives.get(task_id), self.judge.expected_starts
+        life = self.judge.lives.get(task_id)
+        expected = self.judge.expected_starts
         if life is None or life.state not in TERMINAL:
             return False
         return task_id in expected.cut_short or (bool(life.fences) and expected.latest_ms(task_id) > until_ms)
@@ -359,7 +364,9 @@ class SimulatedCluster:
     def _judge_restore(self) -> None:
         """Checks that no task that ran between the backup and the restore has run again, and that no id of that
         time was given out again."""
-        world, judge, ran = self.world, self.judge, self.world.ran_in_lost_time
+        world = self.world
+        judge = self.judge
+        ran = self.world.ran_in_lost_time
         revived = {each.id for each in judge.history.decisions if isinstance(each, h.Revived)}
         for task_id in sorted(ran, key=id_text):
             # Allowed if a person has let it run again.

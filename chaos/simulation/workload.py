@@ -37,10 +37,14 @@ HANDLERS = (
 )
 TOIL = "toil"
 """Only chaos/simulation/users/crowder.py submits its tasks. They outlast the time in which all must start."""
-POISON, FRAIL = ("toxic", "venom"), "frail"
-"""Only chaos/simulation/users/poisoner.py submits tasks of these handlers. "toxic" always kills its process, and
-"venom" does so in its first three attempts. "frail" never does, but raises once."""
-PARTNER_QUEUE, HOURLY = "partner", "digest"
+
+# Only chaos/simulation/users/poisoner.py submits tasks of these handlers. "toxic" always kills its process, and
+# "venom" does so in its first three attempts. "frail" never does, but raises once.
+POISON = ("toxic", "venom")
+FRAIL = "frail"
+
+PARTNER_QUEUE = "partner"
+HOURLY = "digest"
 PARTNER_HANDLERS = (
     _handler("order", "io", "check"),
     _handler("quote", "cpu", "check"),
@@ -74,15 +78,18 @@ CATCH_UPS = ("none", "latest", "all")
 def with_limits(seed: int) -> tuple[HandlerInfo, ...]:
     """Returns the handlers with a limit for one of them, which is the same during the whole run."""
     if seed % 8:
-        name, limit = "post", {"concurrency": 2}
+        name = "post"
+        limit = {"concurrency": 2}
     else:
-        name, limit = "pay", {"starts": 4 + seed % 3, "window_ms": 700}
+        name = "pay"
+        limit = {"starts": 4 + seed % 3, "window_ms": 700}
     return tuple(msgspec.structs.replace(info, **limit) if info.name == name else info for info in HANDLERS)
 
 
 def with_partner(seed: int) -> tuple[HandlerInfo, ...]:
     """Returns the handlers with a limited queue. Some of the handlers in it have limits of their own."""
-    draw, replace = random.Random(seed), msgspec.structs.replace
+    draw = random.Random(seed)
+    replace = msgspec.structs.replace
     queue = draw.choice(
         (
             QueueLimit(PARTNER_QUEUE, concurrency=1),
@@ -154,7 +161,8 @@ def body_of(value: int) -> bytes:
 
 def with_schedule(handlers: tuple[HandlerInfo, ...], draw: random.Random) -> tuple[HandlerInfo, ...]:
     """Returns the handlers of a version of the application that declares a schedule."""
-    when, catch_up = f"every {draw.choice(EVERY_MS)}ms", draw.choice(CATCH_UPS)
+    when = f"every {draw.choice(EVERY_MS)}ms"
+    catch_up = draw.choice(CATCH_UPS)
     options = {"schedule": when, "catch_up": catch_up, "overlap": overlap_of(when, catch_up)}
     return tuple(
         msgspec.structs.replace(info, **options) if info.name == CODED else info for info in handlers
@@ -193,7 +201,8 @@ def plan(
         before *= draw.choice((1, 10, 40))  # often long enough for further submits of the value to come
         raises = draw.random() < (0.2 if work.attempt == 1 else 0.5)
         if work.attempt == 1 and work.bodies[0] == body_of(AIMED_VALUE):
-            before, raises = 0.06, draw.random() < 0.6
+            before = 0.06
+            raises = draw.random() < 0.6
     crash = ""
     # Tasks about which a person must decide crash more often than others, and even more often after the first
     # ruling.

@@ -44,7 +44,8 @@ class CancelJudge:
 
     def judge(self, cluster: InMemoryCluster) -> None:
         self.faults = []
-        cancelled, self._cancelled = self._cancelled, set()
+        cancelled = self._cancelled
+        self._cancelled = set()
         if not cancelled:
             return
         cluster.run_until_idle()

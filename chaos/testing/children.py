@@ -134,7 +134,8 @@ def _guard(work: Callable[[Notes], None], notes: Notes, timeout_s: float) -> int
 def _guard_by_looking(work: Callable[[Notes], None], notes: Notes, timeout_s: float) -> int | None:
     """Does what ``_guard`` does, on systems where a process cannot adopt orphans. Finds the processes that the
     child started by their process group, or by a variable in their environment."""
-    mark, deadline = os.urandom(8).hex(), time.monotonic() + timeout_s
+    mark = os.urandom(8).hex()
+    deadline = time.monotonic() + timeout_s
     pid = os.fork()
     if pid == 0:
         os.setpgid(0, 0)

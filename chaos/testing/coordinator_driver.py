@@ -78,7 +78,8 @@ class CoordinatorDriver(Generic[W]):
         self._feeding = True
         try:
             while self._events:
-                now_ms, wall_ms = self.world.now_ms, self.world.wall_ms
+                now_ms = self.world.now_ms
+                wall_ms = self.world.wall_ms
                 for effect in self.coordinator.on(self._events.popleft(), now_ms, wall_ms):
                     self.perform(effect)
         finally:

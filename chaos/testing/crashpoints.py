@@ -116,7 +116,8 @@ class CrashPoints:
         __tracebackhide__ = True  # pytest then shows the report, and not our code
         if not in_process and not IS_POSIX:
             raise CrashPointsError("this system cannot fork a process for the handler: pass in_process=True")
-        oracle, own = oracle_of(effects, observe), OwnCode(_files(task.handler, into))
+        oracle = oracle_of(effects, observe)
+        own = OwnCode(_files(task.handler, into))
         walk = _Walked(self, task, arguments, oracle, setup, own, in_process)
         report = walk.report()
         if fail and report.lies:
@@ -413,7 +414,8 @@ def _time_out() -> None:
 def _unclear(found: Mapping[int, Finding]) -> int | None:
     """Returns a place between two neighbouring places with different results; None if there is none left."""
     for one, other in pairwise(sorted(found)):
-        a, b = found[one], found[other]
+        a = found[one]
+        b = found[other]
         differ = (a.effect, a.submitted, a.answer) != (b.effect, b.submitted, b.answer)
         if other - one > 1 and differ and not (a.lie or b.lie):
             return (one + other) // 2

@@ -66,7 +66,8 @@ class DeterminismWatch:
             module = frame.f_globals.get("__name__", "").partition(".")[0]
             if module in _HARMLESS or not (module in _PASSED_ON or name.startswith("socket.")):
                 return
-            shown, frame = f"{module}.{frame.f_code.co_name}", frame.f_back
+            shown = f"{module}.{frame.f_code.co_name}"
+            frame = frame.f_back
         if frame is not None:
             place = f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
             why = f"calls {shown}() at {place}, and each replay would call it again: use {_INSTEAD[name]}"

@@ -47,12 +47,14 @@ class HandlerLoop:
     def loop(self) -> asyncio.AbstractEventLoop:
         if self._loop is None or self._loop.is_closed():
             found = loop_of_thread()  # the application may have got this loop when it was imported
-            self._loop, self._is_own = found or asyncio.new_event_loop(), found is None
+            self._loop = found or asyncio.new_event_loop()
+            self._is_own = found is None
             self._others = asyncio.all_tasks(self._loop)
         return self._loop
 
     def run(self, coroutine: Coroutine[Any, Any, T], walk: Walk | None = None) -> T:
-        loop, run = self.loop, walk.run if walk is not None else operator.call
+        loop = self.loop
+        run = walk.run if walk is not None else operator.call
         return beside_the_loop(lambda: run(lambda: run_to_end(loop, coroutine)))
 
     def begin_task(self) -> None:

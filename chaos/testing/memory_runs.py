@@ -33,7 +33,9 @@ def ask_about_run(
     """``what`` is the end of the path, and ``given`` has the query and the body. Raises Refused.
 
     In a request that waits, ``is_idle`` says that nothing more can happen in the time that it has."""
-    node, after, asked_ms = WorldAsNode(world), given.get("after", ""), world.wall_ms
+    node = WorldAsNode(world)
+    after = given.get("after", "")
+    asked_ms = world.wall_ms
     steering = RunSteering(node, world.wall_ms, "a test")
 
     def has_news() -> bool:

@@ -60,7 +60,8 @@ class ObservingOracle:
             )
         seen = self._observe()
         if not self._began:
-            self._before, self._began = seen, True
+            self._before = seen
+            self._began = True
         elif seen != self._before:
             raise OracleError(f"observe does not answer what it did at first: {_advice(False)}")
 

@@ -10,7 +10,10 @@ from oncekeeper.chaos.testing.steps import Place
 
 SOURCE_CHARS = 44
 
-NONE, ONCE, PART, MORE = "none", "once", "in part", "more than once"
+NONE = "none"
+ONCE = "once"
+PART = "in part"
+MORE = "more than once"
 
 
 class Finding(msgspec.Struct, frozen=True, kw_only=True):

@@ -109,7 +109,8 @@ def rule(world: MemoryWorld, task_id: TaskId, verdict: Verdict, reason: str) -> 
     """Resolves a task as a node does. Raises Refused if it is not in doubt."""
     fence = world.ledger.describe(task_id).fence
 
-    node, now_ms = WorldAsNode(world), world.wall_ms
+    node = WorldAsNode(world)
+    now_ms = world.wall_ms
     outcomes = refusing(operations.rule(node, {task_id: fence}, verdict, "human:test", reason, now_ms=now_ms))
     if outcomes[task_id] != operations.RULED:
         raise Refused(f"no suspect: it is {facts_of(world, task_id).state}", 409)

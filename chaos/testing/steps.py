@@ -44,7 +44,8 @@ _FUNCTIONS = (
     "register_at_fork scandir seekable set_blocking set_inheritable setblocking setsockopt settimeout stat "
     "strerror urandom waitstatus_to_exitcode writable"
 )
-HARMLESS_MODULES, HARMLESS = frozenset(_MODULES.split()), frozenset(_FUNCTIONS.split())
+HARMLESS_MODULES = frozenset(_MODULES.split())
+HARMLESS = frozenset(_FUNCTIONS.split())
 _IN_MEMORY = (io.StringIO, io.BytesIO, dict, list, set, frozenset, tuple, str, bytes, bytearray, int, float)
 _LIBRARIES = ("site-packages", "dist-packages")
 _STANDARD = tuple(
@@ -155,9 +156,11 @@ class Walk:
         if own is None or own is self._outside:
             # After the handler's last line, an event loop, a thread or a check strategy may still run. Use the last
             # known line for their calls.
-            file, line = self._last.file, self._last.line
+            file = self._last.file
+            line = self._last.line
         else:
-            file, line = own.f_code.co_filename, own.f_lineno
+            file = own.f_code.co_filename
+            line = own.f_lineno
         if file:
             self._on_place(Place("before" if event == "c_call" else "call", file, line, argument.__name__))
 

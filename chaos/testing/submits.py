@@ -38,7 +38,9 @@ def submits_noted(
 
     ``note`` is called with SUBMITTED, RETURNED or STORED, and the tasks. ``notes``: the notes of earlier processes,
     which are needed because the memory of these processes is gone."""
-    store, post, append_once = Client.store, InMemoryClient._post, InMemoryClient._append_once
+    store = Client.store
+    post = InMemoryClient._post
+    append_once = InMemoryClient._append_once
     write_notes = OwnedTasks._write_notes
     names: dict[TaskId, str] = {}
     equal: Counter[str] = Counter()
@@ -107,7 +109,8 @@ def different_tasks(notes: Sequence[Note]) -> Counter[str]:
 def wrong_submits(found: Counter[str], expected: Counter[str], runs_again: bool) -> str:
     """Returns what is wrong with the tasks that were submitted; "" if they are the same as in a complete run."""
     for handler in sorted({*found, *expected}):
-        there, right = found[handler], expected[handler]
+        there = found[handler]
+        right = expected[handler]
         if there > right:
             return f"run again, it has submitted {there} tasks of {handler}, not {right}: give each a key"
         if there < right:

@@ -18,7 +18,9 @@ from struct import Struct
 from typing import NamedTuple
 
 RECORD = Struct("<B39sQIQ")  # kind of event, id as text, fence, pid, CLOCK_BOOTTIME in ns
-START, EFFECT, CLOSED = 1, 2, 3
+START = 1
+EFFECT = 2
+CLOSED = 3
 
 
 class Moment(NamedTuple):

@@ -13,8 +13,10 @@ import signal
 import time
 from pathlib import Path
 
-BEFORE, AFTER = "before", "after"
-"""The moments: before and after the task's effect."""
+# The moments: before and after the task's effect.
+BEFORE = "before"
+AFTER = "after"
+
 HOME = "CHAOS_HOME"
 """The environment variable with the directory of traps and sink."""
 

@@ -20,8 +20,9 @@ from oncekeeper.chaos.workload.sink import EFFECT, START, Sink
 from oncekeeper.chaos.workload.traps import AFTER, BEFORE, HOME, befall
 from oncekeeper.loading import load_app
 
-APP, APP_DIR = "CHAOS_APP", "CHAOS_APP_DIR"
-"""Environment variables with the user's application and its directory."""
+# Environment variables with the user's application and its directory.
+APP = "CHAOS_APP"
+APP_DIR = "CHAOS_APP_DIR"
 
 
 def wrap(app: App, home: Path) -> App:

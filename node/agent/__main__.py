@@ -37,7 +37,8 @@ from oncekeeper.worker.remote_messages import SECRET_BYTES
 
 
 async def run(options: WorkerOptions, folder: Path) -> None:
-    cluster, host = find_cluster(), socket.gethostname()
+    cluster = find_cluster()
+    host = socket.gethostname()
     pool_settings = PoolSettings(
         cpu_workers=options.cpu_workers,
         isolated_workers=options.isolated_workers,

@@ -42,7 +42,8 @@ SILENT_PINGS: Final = 2.5
 """How long a gateway may be silent: until the next ping, and then long enough to answer it."""
 TRIES: Final = 6
 """How many connections a worker begins while it waits for the first of them."""
-PAUSE_S, PAUSE_S_MAX = 0.05, 2.0
+PAUSE_S = 0.05
+PAUSE_S_MAX = 2.0
 SETTLE_S_MAX: Final = 5.0
 """How long a worker that stops waits until the nodes have settled its last tasks. Then it testifies instead."""
 LEAVE_S_MAX: Final = 10.0
@@ -205,7 +206,8 @@ class Agent(Generic[Pools]):
     # --- the connection -----------------------------------------------------------------------------------------
 
     async def _stay_connected(self) -> None:
-        turn, pause_s = self._random.randrange(len(self._connects)), 0.0
+        turn = self._random.randrange(len(self._connects))
+        pause_s = 0.0
         connects = itertools.islice(itertools.cycle(self._connects), turn, None)
         while True:
             began_ms = self._clock_ms()
@@ -246,7 +248,8 @@ class Agent(Generic[Pools]):
                     sent_ms = self._greet(channel)
                     async for message in channel.messages():
                         if isinstance(message, r.Lapsed):
-                            self._has_lapsed, self._is_told = True, message.is_told
+                            self._has_lapsed = True
+                            self._is_told = message.is_told
                             return
                         if isinstance(message, r.Welcome):
                             self._welcomed(channel, message, sent_ms)
@@ -265,7 +268,8 @@ class Agent(Generic[Pools]):
                     pinging.cancel()
 
     def _greet(self, channel: LinkChannel[r.ToWorker]) -> int:
-        settings, now_ms = self._settings, self._clock_ms()
+        settings = self._settings
+        now_ms = self._clock_ms()
         self._connections += 1
         self._rooms = self._present_rooms()
         hello = r.Enlistment(
@@ -293,8 +297,12 @@ class Agent(Generic[Pools]):
         _log.info(
             "worker %s is connected to node %s, and takes tasks of %s", welcome.name, welcome.gateway, queues
         )
-        self.lease, self.name, self._lease_ms = welcome.lease, welcome.name, welcome.lease_ms
-        self._channel, self._former, self._trouble = channel, None, ""
+        self.lease = welcome.lease
+        self.name = welcome.name
+        self._lease_ms = welcome.lease_ms
+        self._channel = channel
+        self._former = None
+        self._trouble = ""
         self._confirmed(sent_ms, welcome.index)
         self.tell_rooms()
         if self._is_leaving:
@@ -375,7 +383,10 @@ class Agent(Generic[Pools]):
             await asyncio.sleep(POLL_S)
         if self.lease and not self._is_told:
             self._former = r.Statement(self.lease, self._held.outcomes())
-        self._held, self.lease, self._open_claims, self._has_lapsed = HeldWorks(), 0, 0, False
+        self._held = HeldWorks()
+        self.lease = 0
+        self._open_claims = 0
+        self._has_lapsed = False
         self.incarnation += 1
         if self._is_leaving and self._former is None:
             # Do not connect again, which would take a new lease. ``run`` cancels this wait.

@@ -79,7 +79,8 @@ class HeldWorks:
 
     def take(self, node: str, run: RunWork, now_ms: int = 0) -> Work:
         """Returns the Work for the pools. It has a number of our own, because those of two nodes may be equal."""
-        work, is_run = run.work, run.work.mode is Mode.RUN
+        work = run.work
+        is_run = run.work.mode is Mode.RUN
         follower = Follower(node, run.session, work.number)
         long_lane = run.lane if is_run and work.is_long else ""
         held = _Held(work.ids, work.fence, long_lane, follower, len(work.bodies), now_ms)
@@ -161,7 +162,8 @@ class HeldWorks:
 
     def uncollected(self, still_open: Iterable[tuple[int, Ids]]) -> tuple[Outcomes, ...]:
         """Returns the claimed tasks that do not run here, and did not at the last call either."""
-        before, self._idle = self._idle, self._facts(still_open)
+        before = self._idle
+        self._idle = self._facts(still_open)
         return self._told({claim: fact for claim, fact in self._idle.items() if before.get(claim) is fact})
 
     def testimony(self, doubted: Iterable[tuple[int, Ids]]) -> tuple[Outcomes, ...]:
@@ -169,7 +171,8 @@ class HeldWorks:
         return self._told(self._facts(doubted))
 
     def _facts(self, claims: Iterable[tuple[int, Ids]]) -> dict[tuple[int, TaskId], Fact]:
-        found, known = {}, cache(self._known)
+        found = {}
+        known = cache(self._known)
         for fence, ids in claims:
             for task_id in ids:
                 if (fact := known(fence).get(task_id, Fact.NEVER_STARTED)) is not None:

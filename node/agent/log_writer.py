@@ -48,6 +48,7 @@ class LogWriter(logging.Handler):
             with self._changed:
                 del self._waiting[:written]
                 if self._dropped and not self._waiting:
-                    text, self._dropped = f"{self._dropped} lines were dropped: the log was not read", 0
+                    text = f"{self._dropped} lines were dropped: the log was not read"
+                    self._dropped = 0
                     self.emit(logging.LogRecord("oncekeeper.worker", logging.WARNING, "", 0, text, (), None))
                 self._changed.notify_all()

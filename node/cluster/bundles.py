@@ -154,7 +154,8 @@ def unpack(wheels: Mapping[str, bytes], target: Path) -> None:
         try:
             with zipfile.ZipFile(io.BytesIO(content)) as archive:
                 for entry in archive.infolist():
-                    size, files = size + entry.file_size, files + 1
+                    size = size + entry.file_size
+                    files = files + 1
                     if size > UNPACKED_BYTES_MAX or files > FILES_MAX:
                         raise RefusedCode(
                             f"{name}: unpacked, the wheels have more than {UNPACKED_BYTES_MAX} bytes "
@@ -267,12 +268,14 @@ class BundleStore:
 
     def keep(self, signed: Signed, deployment: Deployment) -> None:
         """Stores the newest deployment. Deletes the wheels that no kept deployment needs."""
-        texts, deployments = [signed, *self.signed], [deployment, *self.deployments]
+        texts = [signed, *self.signed]
+        deployments = [deployment, *self.deployments]
         if len(deployments) > KEPT:
             # The workers need the code that ran last until newer code has started, and that may fail many times.
             oldest = -2 if deployments[-1].number in self.have_run[-1:] else -1
             del texts[oldest], deployments[oldest]
-        self.signed, self.deployments = texts, deployments
+        self.signed = texts
+        self.deployments = deployments
         write_atomically(self._dir / "deployments.json", msgspec.json.encode(self.signed), mode=0o600)
         self.withdrawn = ""
         self.forget_others(deployment)

@@ -209,7 +209,8 @@ def _write(
 
 
 def key_text(key: ec.EllipticCurvePrivateKey) -> str:
-    kind, no_passphrase = serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    kind = serialization.PrivateFormat.PKCS8
+    no_passphrase = serialization.NoEncryption()
     return key.private_bytes(serialization.Encoding.PEM, kind, no_passphrase).decode()
 
 

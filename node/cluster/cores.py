@@ -27,9 +27,11 @@ def _limits(root: Path, controller: str, old_files: list[str]) -> Iterator[list[
     for line in _text(root / "proc/self/cgroup").splitlines():
         _, controllers, name = line.split(":", 2)
         if not controllers:  # version 2
-            top, files = root / "sys/fs/cgroup", [f"{controller}.max"]
+            top = root / "sys/fs/cgroup"
+            files = [f"{controller}.max"]
         elif controller in controllers.split(","):
-            top, files = root / "sys/fs/cgroup" / controller, old_files
+            top = root / "sys/fs/cgroup" / controller
+            files = old_files
         else:
             continue
         # A container may see its own cgroup at the top, although ``name`` is its path on the host.

@@ -49,7 +49,10 @@ PARTITIONS = 12
 CONSOLE_LOCK = "console.lock"  # in the data directory; the web console holds it
 CERTS = "certs"  # the directory of the certificates, in the data directory
 HTTP_TLS_DEFAULT = True  # docs/operate/security.md says what it costs
-RAFT_PORT, HTTP_PORT, WAKE_PORT = 7001, 8001, 9001  # if each node has a machine of its own
+# If each node has a machine of its own.
+RAFT_PORT = 7001
+HTTP_PORT = 8001
+WAKE_PORT = 9001
 
 
 @dataclass(frozen=True, slots=True)
@@ -230,7 +233,9 @@ def write_secret(directory: Path) -> None:
 def addresses_on_loopback(nodes: int) -> Iterable[dict[str, object]]:
     ports = iter(free_ports(3 * nodes))
     for _ in range(nodes):
-        raft, http, wake = next(ports), next(ports), next(ports)
+        raft = next(ports)
+        http = next(ports)
+        wake = next(ports)
         yield {"raft": f"127.0.0.1:{raft}", "http": f"127.0.0.1:{http}", "wake": wake}
 
 
@@ -242,7 +247,8 @@ def on_machines(hosts: Sequence[str]) -> Iterable[dict[str, object]]:
 def address_on_machine(host: str, number: int) -> dict[str, object]:
     """Returns where node ``number`` listens if it has a machine of its own."""
     # The wake ports differ, because wake datagrams go to this machine's own loopback: one for n2 must not wake n1.
-    raft, http = Address(host, RAFT_PORT), Address(host, HTTP_PORT)
+    raft = Address(host, RAFT_PORT)
+    http = Address(host, HTTP_PORT)
     return {"raft": str(raft), "http": str(http), "wake": WAKE_PORT + number - 1}
 
 

@@ -22,7 +22,8 @@ from oncekeeper.node.cluster.directory import ClusterDirectory, create, exists
 from oncekeeper.node.cluster.files import ClusterError
 from oncekeeper.raft.storage.files import OS_FILES
 
-DRAFT, WHOLE = ".draft", ".whole"
+DRAFT = ".draft"
+WHOLE = ".whole"
 SETTINGS = {"coordinate_only": True, "partitions": 1}
 """With one partition, the calls of a task start in the order in which they were sent."""
 
@@ -39,7 +40,8 @@ def make(directory: Path) -> None:
     wait_for_lock(os.open(directory, os.O_RDONLY))
     if exists(directory):
         return
-    draft, whole = directory / DRAFT, directory / WHOLE
+    draft = directory / DRAFT
+    whole = directory / WHOLE
     if not exists(whole):
         shutil.rmtree(draft, ignore_errors=True)
         if {each.name for each in directory.iterdir()} - {"lost+found"}:

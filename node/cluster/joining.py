@@ -255,7 +255,8 @@ def join(directory: Path, url: str, token: Token, app_dir: Path) -> ClusterDirec
     # The first connection cannot check the certificate, because only its answer brings the authority. The token
     # says which authority it must be.
     stranger = ssl.create_default_context()
-    stranger.check_hostname, stranger.verify_mode = False, ssl.CERT_NONE
+    stranger.check_hostname = False
+    stranger.verify_mode = ssl.CERT_NONE
     authority = _ask(host, stranger, "GET", "/authority")
     if hashlib.sha256(authority).hexdigest() != token.authority:
         raise ClusterError(
@@ -292,7 +293,8 @@ def join(directory: Path, url: str, token: Token, app_dir: Path) -> ClusterDirec
 def _host_of(url: str) -> Address:
     parts = urlsplit(url if "://" in url else f"https://{url}")
     try:
-        host, port = parts.hostname, parts.port or PORT
+        host = parts.hostname
+        port = parts.port or PORT
     except ValueError:
         host = None
     if parts.scheme != "https" or not host or parts.path.strip("/"):

@@ -117,7 +117,8 @@ def go_on_alone(cluster: ClusterDirectory, store: Path, host: str) -> Callable[[
     ``cluster.json``: call it when the nodes have the store."""
     here = {node: dataclasses.replace(cluster.peers[node], observes=False) for node in cluster.staying}
     for node, peer in here.items() if host else ():
-        raft, http = Address(host, peer.raft.port), Address(host, peer.http.port)
+        raft = Address(host, peer.raft.port)
+        http = Address(host, peer.http.port)
         here[node] = dataclasses.replace(peer, raft=raft, http=http)
         if cluster.tls or cluster.http_tls:
             # Not at the top: each node imports this module, and the library would cost it some megabytes.

@@ -320,7 +320,8 @@ class StopTime:
         now = time.monotonic()
         with contextlib.suppress(OSError):  # a missing file counts as not touched
             if (touched_ns := self._lock.stat().st_mtime_ns) != self._touched_ns:
-                self._touched_ns, self._heard_s = touched_ns, now
+                self._touched_ns = touched_ns
+                self._heard_s = now
         return now >= self._deadline or (self._needs_pulse and now - self._heard_s > SILENT_S_MAX)
 
 

@@ -76,7 +76,8 @@ def load_tls(config: NodeConfig) -> NodeTls | None:
     if not (config.tls or config.http_tls):
         return None
     files = CertFiles(config.certs_dir)
-    node, cluster_id = config.node_id, config.cluster_id
+    node = config.node_id
+    cluster_id = config.cluster_id
     paths = (files.authority, files.certificate(node), files.key(node))
     for path in paths:
         if not path.is_file():
@@ -113,7 +114,8 @@ def load_tls(config: NodeConfig) -> NodeTls | None:
 
     try:
         with clean_files(paths) as clean:
-            link_server, link_client = server_context(*clean), client_context(*clean)
+            link_server = server_context(*clean)
+            link_client = client_context(*clean)
             http_server = server_context(*clean, clients=ssl.CERT_OPTIONAL)
         own = _try_out(link_server, link_client, node, cluster_id)
         tls = NodeTls(
@@ -179,7 +181,8 @@ def _try_out(server: ssl.SSLContext, client: ssl.SSLContext, node: str, cluster_
 
     Raises TlsRefused if the certificate is not that of this node.
     """
-    dials, accepts = Channel(client, server_side=False), Channel(server, server_side=True)
+    dials = Channel(client, server_side=False)
+    accepts = Channel(server, server_side=True)
     dials.start()
     for _ in range(_TURNS_MAX):
         if dials.established and accepts.established:

@@ -141,7 +141,8 @@ class Deployer:
     # --- what people and other nodes ask ----------------------------------------------------------------------
 
     def state(self) -> DeployedCode:
-        newest, runs = self._store.newest, self.runs
+        newest = self._store.newest
+        runs = self.runs
         return DeployedCode(
             self._config.node_id,
             newest.number if newest else 0,

@@ -31,7 +31,8 @@ def guard(folder: Path, pipe: int) -> None:
     killed: set[Lineage] = set()
     wait_ns = 0
     while not select.select([pipe], [], [], wait_ns / 1e9)[0]:
-        now_ns, wait_ns = boot_ns(), LOOK_NS
+        now_ns = boot_ns()
+        wait_ns = LOOK_NS
         for holder, kill_at_ns in table.holders():
             if kill_at_ns > now_ns:
                 wait_ns = min(wait_ns, kill_at_ns - now_ns)
@@ -46,7 +47,8 @@ def main(fd: int, url: str, name: str) -> None:
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT):
         signal.signal(number, lambda *_: None)
     drop_inherited_mark()
-    cluster, worker = find_cluster(url), os.getppid()
+    cluster = find_cluster(url)
+    worker = os.getppid()
     try:
         folder, lock = new_folder(cluster)
     except OSError as error:

@@ -49,7 +49,9 @@ if TYPE_CHECKING:
 
 CHANGE_S = 0.05
 """Celery adds and cancels its queues one by one. Changes within this time share a lease."""
-GATHER_S_MIN, GATHER_S_EACH, GATHER_S_MAX = 0.002, 0.000_3, 0.025
+GATHER_S_MIN = 0.002
+GATHER_S_EACH = 0.000_3
+GATHER_S_MAX = 0.025
 QUIET_S = 15.0
 """Nodes that are starting refuse connections for a moment. That is told only if it lasts so long."""
 LOST = "the main process of Celery's worker has died"
@@ -133,7 +135,9 @@ class ServedLease:
 
 class WorkerCompanion(asyncio.Protocol):
     def __init__(self, cluster: Cluster, name: str, folder: Path, journal: Journal, worker: int) -> None:
-        self.cluster, self.name, self.folder = cluster, name, folder
+        self.cluster = cluster
+        self.name = name
+        self.folder = folder
         self.desk = TicketDesk(journal, worker, self.send)
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
@@ -205,7 +209,8 @@ class WorkerCompanion(asyncio.Protocol):
             former.is_replaced.set()
         if not self._is_enlisted.is_set():
             self._is_enlisted.set()
-            self._is_quiet, self._withheld = False, None
+            self._is_quiet = False
+            self._withheld = None
             self.send(f.Enlisted(str(self.desk.journal.path), self._gate_to(lease)))
 
     def _serve(self, serve: f.Serve) -> None:
@@ -328,7 +333,8 @@ class _ToWorker(logging.Handler):
                 print(self.format(record), file=sys.stderr)
         elif not self._loop.is_closed():  # the threads of a private node log, too
             # A node's log has the handler of a task in a field, and Celery's log has only the text.
-            text, about = self.format(record), getattr(record, "about", {})
+            text = self.format(record)
+            about = getattr(record, "about", {})
             if about.get("task") and about.get("handler"):
                 text = f"{about['handler']}: {text}"
             line = f.LineToLog(record.levelno, text)

@@ -111,7 +111,8 @@ class LeaseTasks:
         self._reports.append(report)
 
     def _tell_all(self) -> None:
-        reports, self._reports = self._reports, []
+        reports = self._reports
+        self._reports = []
         self._on_reports(joined(sorted(reports, key=lambda each: (each.number, each.parts[0].at))))
 
     def release(self, number: int, at: int, count: int) -> None:

@@ -71,7 +71,8 @@ class PrivateNode:
             if self._is_stopped:
                 raise LinkBroken("its node has stopped")
             await asyncio.sleep(POLL_S)
-        there, back = asyncio.Queue[bytes | None](), asyncio.Queue[bytes | None]()
+        there = asyncio.Queue[bytes | None]()
+        back = asyncio.Queue[bytes | None]()
         serving = node.runners.gateway.serve_worker(_MemoryLink(back, there), frozenset(), lambda: True)
         self._serving.add(task := asyncio.create_task(serving))
         task.add_done_callback(self._serving.discard)
@@ -112,7 +113,8 @@ class _MemoryLink:
     """One end of a Link. None in a queue ends it."""
 
     def __init__(self, out: asyncio.Queue[bytes | None], incoming: asyncio.Queue[bytes | None]) -> None:
-        self._out, self._incoming = out, incoming
+        self._out = out
+        self._incoming = incoming
 
     async def send(self, packet: bytes) -> None:
         self._out.put_nowait(bytes(packet))

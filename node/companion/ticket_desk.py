@@ -89,7 +89,8 @@ class TicketDesk:
             self._send(TaskHanded(ticket, task.work))
 
     def _allow(self, task: HeldTask, ticket: TaskTicket) -> None:
-        work, lease_ns = task.work, task.owner.lease_ns
+        work = task.work
+        lease_ns = task.owner.lease_ns
         start_by_ns = min(lease_ns, work.start_by_ms * 1_000_000 or NEVER) if task.may_start else 0
         kill_at_ns = lease_ns + work.grace_ms * 1_000_000 if work.mode is Mode.RUN else NEVER
         self._table.allow(ticket, start_by_ns, kill_at_ns)
@@ -181,7 +182,8 @@ class TicketDesk:
 
             freeing.add_done_callback(go_on)
             return
-        state, part = self._table.state(task.ticket), told.part
+        state = self._table.state(task.ticket)
+        part = told.part
         # The task may have ended by itself just when Celery gave it up.
         if part is None or (state > State.STARTED and not told.started_ms):
             part = replace(part_by_state(task.work.mode, state, why), culprit=culprit)

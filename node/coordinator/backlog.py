@@ -88,7 +88,8 @@ class Backlog:
         """
         if self._bodies.free <= 0:
             return 0
-        free, half = self._unused(), self._settings.ready_max // 2
+        free = self._unused()
+        half = self._settings.ready_max // 2
         if free > half or (self.store is not None and not self._may_store):
             return free
         slow = sum(self._lanes.counts.of(stream) for stream in self._lanes.counts if self._overflows(stream))
@@ -104,7 +105,8 @@ class Backlog:
 
     def _share(self, stream: StreamName, partition: int) -> tuple[int, int]:
         """Returns how many tasks the stream may keep in memory, and how many it has."""
-        unused, counts = self._unused(), self._lanes.counts
+        unused = self._unused()
+        counts = self._lanes.counts
         coming = self._copies.looked_up_of(stream, partition)
         if self._overflows(stream):
             share = unused // SLOW_PART // max(1, len(self._partitions))
@@ -175,13 +177,16 @@ class Backlog:
         # A slow one gets the room that it had when it asked, even if tasks from the store have come meanwhile.
         room = max(share - waiting, share // 2) if self._overflows(stream) else self._settings.ready_max
         since_ms = left.since_ms
-        first, last = left.first, left.ranges[-1][1]
+        first = left.first
+        last = left.ranges[-1][1]
         taken: list[TaskSlice] = []
         for piece in pieces:
-            low, high = max(first, piece.offset), min(last, piece.offset + piece.count)
+            low = max(first, piece.offset)
+            high = min(last, piece.offset + piece.count)
             if low >= high or stream_name(piece.batch) != stream or not _may_stay(piece):
                 continue
-            since_ms, count = piece.ready_ms, high - low
+            since_ms = piece.ready_ms
+            count = high - low
             if not self._is_old(since_ms):  # old tasks take no room, because they go to the store
                 count = max(0, min(room, count))
                 room -= count

@@ -233,7 +233,8 @@ class Claimer:
     def _in_turn(self, enough: set[str]) -> Iterator[TaskSlice]:
         """Gives the free slots to guests, to more urgent tasks of other nodes, to this node's tasks, and to any
         tasks of other nodes, in this order. Yields what may be claimed now."""
-        state, borrower = self._state, self._borrower
+        state = self._state
+        borrower = self._borrower
         yield from borrower.guests(state.paused, state.now_ms)
         if borrower.heard.has_any and self._lanes.counts:
             state.effects += borrower.wishes(state.session, state.paused, state.now_ms, only_urgent=True)
@@ -324,7 +325,8 @@ class Claimer:
     # --- answers ------------------------------------------------------------------------------------------------
 
     def answered(self, number: int, answers: tuple[object, ...]) -> None:
-        ticket, rest = self.tickets.pop(number), iter(answers)
+        ticket = self.tickets.pop(number)
+        rest = iter(answers)
         for closings in ticket.settles:
             self._dispatcher.settle_answered(closings, _spans(next(rest), closings))
         for pieces in ticket.rulings:
@@ -345,7 +347,8 @@ class Claimer:
             self._gate.declared()
 
     def _admit_answered(self, admitting: Admitting, answer: object) -> None:
-        admitted, spans = [], self._state.admissions.answered(admitting, answer, self._state.now_ms)
+        admitted = []
+        spans = self._state.admissions.answered(admitting, answer, self._state.now_ms)
         for piece, span in share_out(admitting.pieces, spans) if spans else ():
             piece.enter(SliceState.SORTING)
             if span.outcome is Outcome.SETTLED:

@@ -101,12 +101,14 @@ class Coordinator:
             self._is_routine &= type(event) in _ROUTINE
             if is_last:
                 self._poll()
-        effects, state.effects = state.effects, []
+        effects = state.effects
+        state.effects = []
         return effects
 
     def _pass_on(self, event: m.Event) -> None:
         """The most frequent events are first, because Python tries the cases in turn."""
-        state, intake = self._state, self._intake
+        state = self._state
+        intake = self._intake
         match event:
             case m.WasRead():
                 self._reading.was_read(event)
@@ -124,7 +126,8 @@ class Coordinator:
             case m.MoreToRead() | m.Tick():
                 pass
             case m.SessionBegan(session):
-                state.session, state.leased_at = session, state.ledger.applied_index
+                state.session = session
+                state.leased_at = state.ledger.applied_index
                 state.strays.rescheduled()  # nobody tells a node without a session
                 intake.session_opened()
             case m.SessionLost():
@@ -193,8 +196,10 @@ class Coordinator:
     def _poll(self) -> None:
         """Lets each duty do what has become possible. The order matters: later steps act on the results of earlier
         ones."""
-        state, intake = self._state, self._intake
-        is_routine, self._is_routine = self._is_routine, True
+        state = self._state
+        intake = self._intake
+        is_routine = self._is_routine
+        self._is_routine = True
         if not is_routine or state.lines.is_used or state.dependents.has_business:
             intake.poll()
         if not is_routine:
@@ -379,8 +384,10 @@ class Coordinator:
             ready += [piece for admitting in ticket.admits for piece in admitting.unclaimed()]
         ready += self._intake.unconfirmed()
         ready += [piece for piece in self._lender.pieces() if piece.state is SliceState.LENT]
-        doubted, in_lines = self._state.suspects.pieces(), self._state.lines.tasks_by_partition()
-        kept, in_hand = self._state.delays.pieces(), self._state.delays.in_hand()
+        doubted = self._state.suspects.pieces()
+        in_lines = self._state.lines.tasks_by_partition()
+        kept = self._state.delays.pieces()
+        in_hand = self._state.delays.in_hand()
         further = in_lines + Counter(self._state.delays.left.tasks)
         views = self._state.partitions.views(ready, kept, doubted, in_hand, further)
         untimed = self._state.delays.in_hand_untimed()

@@ -12,7 +12,9 @@ from oncekeeper.raft.ledger.limits import Scopes
 
 
 def grace_ms_of(state: CoordinatorState, piece: TaskSlice, scopes: Scopes, rule: ValueRule | None) -> int:
-    ledger, settings, info = state.ledger, state.settings, state.lanes.info(piece)
+    ledger = state.ledger
+    settings = state.settings
+    info = state.lanes.info(piece)
     if ledger.version < GRACES_SINCE or info is None:
         return 0
     if settings.began_alone and piece.seat is None and len(ledger.sessions) == 1:

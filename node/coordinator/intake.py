@@ -53,7 +53,8 @@ def _make_ready(piece: TaskSlice) -> None:
     """Prepares a claim for this node's own workers, of tasks that have not waited in a lane."""
     piece.enter(SliceState.SORTING)
     piece.enter(SliceState.READY)
-    piece.seat, piece.is_apart = None, False
+    piece.seat = None
+    piece.is_apart = False
 
 
 class Intake:
@@ -167,7 +168,9 @@ class Intake:
     def may_join(self, piece: TaskSlice) -> bool:
         """Whether tasks of this stream may be joined: nothing depends on their submit times or their exact
         order."""
-        queue, handler, info = piece.batch.queue, piece.batch.handler, self._lanes.info(piece)
+        queue = piece.batch.queue
+        handler = piece.batch.handler
+        info = self._lanes.info(piece)
         if info is None or info.expires_ms or self.may_have_run(piece):
             return False
         if handler.endswith(MESSAGE):
@@ -178,7 +181,8 @@ class Intake:
 
     def sort(self, piece: TaskSlice) -> None:
         """Sorts a piece by what the local replica knows. The replica may be behind: the claim's answer decides."""
-        piece.is_sure, spans = False, self._ledger.classify(piece.ids)
+        piece.is_sure = False
+        spans = self._ledger.classify(piece.ids)
         for part, span in ((piece, spans[0]),) if len(spans) == 1 else share_out((piece,), spans):
             if span.outcome in _NOT_FINAL:
                 self.doubt_our_replica(part)
@@ -397,14 +401,10 @@ class Intake:
 
     def _line_up_admitted(self, piece: TaskSlice, permit: Permit) -> None:
         piece.enter(SliceState.SORTING)
-        wall_ms, is_due_by_row = (
-            self._state.wall_ms,
-            piece.row is not None and piece.row.reason is WaitsFor.TIME,
-        )
-        debounce_ms, due_ms = (
-            permit.debounce_left_ms(wall_ms, self._ledger.now_ms),
-            min(permit.due_ms, wall_ms),
-        )
+        wall_ms = self._state.wall_ms
+        is_due_by_row = piece.row is not None and piece.row.reason is WaitsFor.TIME
+        debounce_ms = permit.debounce_left_ms(wall_ms, self._ledger.now_ms)
+        due_ms = min(permit.due_ms, wall_ms)
         # If the row and the permit disagree, another owner may know of a shorter debounce.
         if may_be_stale(permit, piece, piece.offset) or (is_due_by_row and debounce_ms and not piece.is_sure):
             self.doubt_our_replica(piece)
@@ -534,7 +534,8 @@ class Intake:
             self._state.effects += self._later_submits.searches()
         if self._unsure and not self._confirming:
             number = next(self._state.numbers)
-            self._confirming[number], self._unsure = self._unsure, []
+            self._confirming[number] = self._unsure
+            self._unsure = []
             self._state.effects.append(m.Confirm(number))
 
     def pieces(self) -> Iterator[TaskSlice]:

@@ -83,9 +83,11 @@ def join(
             continue
         seen.add(task_id)
         if row is None:
-            source, stored_ms = None, piece.ready_ms
+            source = None
+            stored_ms = piece.ready_ms
         else:  # a fetch has rows of several partitions, and does not tell when their tasks were stored
-            source, stored_ms = (piece.partition, row.due_ms), batch.submitted_ms
+            source = (piece.partition, row.due_ms)
+            stored_ms = batch.submitted_ms
         alike = _options_of(batch), not ids.keys, not piece.weight, not batch.traceparent, source
         group = groups.get(alike)
         if (
@@ -116,7 +118,8 @@ def join_admitted(pieces: Sequence[TaskSlice], may_join: Callable[[TaskSlice], b
     found: list[TaskSlice] = []
     groups: dict[object, _Group] = {}
     for piece in pieces:
-        batch, row = piece.batch, piece.row
+        batch = piece.batch
+        row = piece.row
         is_plain = not (
             piece.weight or batch.due_ms or batch.after.runs or batch.after.keys or scheduled_ms(batch)
         )

@@ -46,7 +46,8 @@ class Lender:
     # --- lending ------------------------------------------------------------------------------------------------
 
     def lend(self, wish: Wish) -> Loan:
-        state, info = self._state, self._lanes.handlers.get(wish.handler)
+        state = self._state
+        info = self._lanes.handlers.get(wish.handler)
         is_ours = wish.session == state.session != 0 and wish.queue not in state.paused
         tasks = []
         if is_ours and info is not None and code_of(info) == wish.code:
@@ -60,7 +61,9 @@ class Lender:
 
     def _take(self, wish: Wish) -> Iterator[TaskSlice]:
         """Takes the tasks to lend out of their lane, in their order."""
-        now_ms, count, room = self._state.now_ms, wish.count, LOAN_BYTES_MAX
+        now_ms = self._state.now_ms
+        count = wish.count
+        room = LOAN_BYTES_MAX
         kept: list[TaskSlice] = []
         gone: list[TaskSlice] = []
         while count and room > 0 and len(kept) < KEPT_MAX and len(gone) < KEPT_MAX:

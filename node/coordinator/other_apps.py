@@ -92,7 +92,8 @@ class OtherApps:
         """
         if self._asking or not self._to_ask:
             return frozenset()
-        self._asking, self._to_ask = frozenset(self._to_ask), set()
+        self._asking = frozenset(self._to_ask)
+        self._to_ask = set()
         return self._asking
 
     def answered(self, known: Mapping[str, bool | None], now_ms: int) -> None:

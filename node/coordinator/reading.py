@@ -50,11 +50,13 @@ class Reading:
                     self._partitions.passed(event.partition, item)
                 continue
             if isinstance(item, Fetched):
-                batch, stored_ms = item.batch, item.stored_ms
+                batch = item.batch
+                stored_ms = item.stored_ms
                 if 0 < stored_ms < old_ms:
                     self._partitions.distrust_up_to(item)
             else:
-                batch, stored_ms = batch_of(item), 0
+                batch = batch_of(item)
+                stored_ms = 0
             piece = TaskSlice(event.partition, event.epoch, item.base, batch, 0, len(batch.bodies))
             # The wait counts from when the task was stored, not submitted: a retry of a dead task stores it anew.
             piece.ready_ms = stored_ms if stored_ms > batch.due_ms else batch.due_ms
@@ -202,7 +204,8 @@ class Reading:
 
 
 def _piece_of(found: DueEntry) -> TaskSlice:
-    row, batch = found.row, batch_of(found.item)
+    row = found.row
+    batch = batch_of(found.item)
     piece = TaskSlice(row.partition, found.epoch, row.offset, batch, 0, row.count, row)
     if row.reason is WaitsFor.TIME:
         piece.ready_ms = row.due_ms

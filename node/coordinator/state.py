@@ -110,6 +110,8 @@ class CoordinatorState:
         self.parking = Parking(self.numbers)
 
     def set_clocks(self, now_ms: int, wall_ms: int) -> None:
-        self.now_ms, self.wall_ms = now_ms, wall_ms
-        self.lines.now_ms, self.lines.wall_ms = now_ms, wall_ms
+        self.now_ms = now_ms
+        self.wall_ms = wall_ms
+        self.lines.now_ms = now_ms
+        self.lines.wall_ms = wall_ms
         self.gate.set_clocks(now_ms, wall_ms)

@@ -47,7 +47,8 @@ class Answerer:
 
     async def stop(self) -> None:
         """Sends the askers that still wait to other containers."""
-        loops, self._loops = self._loops, []
+        loops = self._loops
+        self._loops = []
         for loop in loops:
             loop.cancel()
         if loops:

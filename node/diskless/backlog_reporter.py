@@ -84,7 +84,8 @@ class BacklogReporter:
             _log.warning("the view queue_backlog will ask for another container: %r", error)
 
     async def _run(self) -> None:
-        node, pause_s = self._node, LOOK_S
+        node = self._node
+        pause_s = LOOK_S
         while True:
             await asyncio.sleep(pause_s)
             pause_s = LOOK_S
@@ -99,7 +100,8 @@ class BacklogReporter:
                 pause_s = PAUSE_S_MIN
 
     async def _report_last(self) -> None:
-        node, replica = self._node, self._node.replica
+        node = self._node
+        replica = self._node.replica
         if not (node.guard.is_admitted and replica.status().has_quorum and await replica.barrier()):
             return
         await replica.stop()  # a further row would make the report look outdated

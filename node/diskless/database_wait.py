@@ -17,7 +17,8 @@ from oncekeeper.log.postgresql.server_record import REFUSALS, Hindrance, hindran
 
 T = TypeVar("T")
 
-PAUSE_S_MIN, PAUSE_S_MAX = 0.1, 2.0
+PAUSE_S_MIN = 0.1
+PAUSE_S_MAX = 2.0
 TELL_S: Final = 30.0
 
 _log = logging.getLogger("oncekeeper.node")
@@ -25,7 +26,8 @@ _log = logging.getLogger("oncekeeper.node")
 
 async def when_database_answers(ask: Callable[[], T]) -> T:
     """Calls ``ask`` until it returns, or raises an error that waiting would not end."""
-    pause_s, tell_s = PAUSE_S_MIN, 0.0
+    pause_s = PAUSE_S_MIN
+    tell_s = 0.0
     while True:
         try:
             return await in_daemon_thread(ask)

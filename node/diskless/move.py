@@ -168,7 +168,8 @@ def _draft(connection: Connection, identity: Identity, directory: Path, create: 
 
 def _give_ledger(cluster: ClusterDirectory, node: str, ledger: Ledger, index: int) -> None:
     """Raft goes on after ``index``, so fences keep growing."""
-    home, term = cluster.node_dir(node), 1
+    home = cluster.node_dir(node)
+    term = 1
     journal, snapshots = open_store(home / "raft", cluster.cluster_id, has_peers=False)
     with closing(journal):
         snapshots.write(index, term, ledger.freeze())()

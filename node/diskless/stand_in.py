@@ -113,7 +113,8 @@ class StandIn:
         return asyncio.run_coroutine_threadsafe(close(), self._loop)
 
     async def _forget(self) -> None:
-        node, self._node = self._node, None
+        node = self._node
+        self._node = None
         if node is not None:
             await node.opened.aclose()
 

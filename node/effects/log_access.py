@@ -135,7 +135,8 @@ class _Handle:
                 self._log = self._open()
             return work(self._log)
         except (LogUnusable, UnknownAppend) as error:
-            self._failed_s, self._why = time.monotonic(), str(error)
+            self._failed_s = time.monotonic()
+            self._why = str(error)
             raise
 
     def close(self) -> None:

@@ -42,7 +42,8 @@ def _steps(item: Item) -> int:
     by value, so a row that ends with its first value usually has no other."""
     if type(item) is not Fetched or not item.batch.per:
         return 0
-    batch, count = item.batch, item.end - item.base
+    batch = item.batch
+    count = item.end - item.base
     if count < RUN_TASKS or batch.due_ms or batch.after or (rule := parse_rule(batch.per)) is None:
         return count
     is_run = values_of(rule, batch.bodies[0]) == values_of(rule, batch.bodies[-1])
@@ -124,11 +125,13 @@ class LogReader:
         self._guard.has_read(
             max((each.batch.submitted_ms for each in items if type(each) is Fetched), default=0)
         )
-        count, steps = len(items), 0
+        count = len(items)
+        steps = 0
         if items and items[-1].end - effect.offset >= PER_TASKS_MAX:
             items, steps = _for_one_turn(items)
         next_offset = items[-1].end if items else effect.offset
-        tasks, size = next_offset - effect.offset, sum(map(bytes_of, items))
+        tasks = next_offset - effect.offset
+        size = sum(map(bytes_of, items))
         is_large = size >= ROW_BYTES_MAX or steps >= PER_TASKS_MAX
         if is_large and not self._rests:
             self._rests = True
@@ -151,7 +154,8 @@ class LogReader:
 
     def _answer(self) -> None:
         """Feeds all reads of one turn of the event loop together, so that their tasks share a claim."""
-        answers, self._answers = self._answers, []
+        answers = self._answers
+        self._answers = []
         self._feed(*answers)
 
     def _has_rested(self) -> None:

@@ -115,7 +115,9 @@ class Performer:
             # Catch every error here, also when the event loop called us. Otherwise the node would handle no
             # events any more, but still send heartbeats.
             while self._events and not self._has_ended:
-                event, now_ms, wall_ms = self._events.popleft(), self._clock.lease_ms(), self._clock.wall_ms()
+                event = self._events.popleft()
+                now_ms = self._clock.lease_ms()
+                wall_ms = self._clock.wall_ms()
                 for effect in self._coordinator.on(event, now_ms, wall_ms, is_last=not self._events):
                     self._perform(effect)
         except Exception as error:  # noqa: BLE001 - after any error the node stops and is started again
@@ -194,7 +196,8 @@ class Performer:
                 assert_never(effect)
 
     async def _ask(self, effect: m.Propose) -> None:
-        commands, claims = effect.commands, bool(effect.claimed)
+        commands = effect.commands
+        claims = bool(effect.claimed)
         settles = any(isinstance(command, Settle) for command in commands)
         self._crash.reached("before_claim", claims)
         self._crash.reached("before_settle", settles)

@@ -35,7 +35,8 @@ class PositionCommitter:
             await self.commit()
 
     async def commit(self) -> None:
-        positions, drops = self._coordinator.commit_positions(), self._coordinator.delayed_drops()
+        positions = self._coordinator.commit_positions()
+        drops = self._coordinator.delayed_drops()
         # Delete the rows before the commit. In the reverse order a crash could leave rows behind, because the next
         # owner finds such a row only by reading its task again.
         if drops:

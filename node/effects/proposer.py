@@ -130,7 +130,8 @@ class Proposer:
         forgotten its answer, they are proposed again under a new token. ``kind`` is the kind of the Raft
         entry (raft/messages.py).
         """
-        op, began = self._recorder.called(commands), asyncio.get_running_loop().time()
+        op = self._recorder.called(commands)
+        began = asyncio.get_running_loop().time()
         effects = await self._propose(commands, timeout_ms, kind)
         self._took.add(asyncio.get_running_loop().time() - began)
         self._recorder.answered(op, effects)
@@ -160,7 +161,8 @@ class Proposer:
     ) -> Effects:
         """Proposes the payload, again and again under its one token, until there is an answer."""
         loop = asyncio.get_running_loop()
-        maybe_applied, ask_ms = False, ASK_MS
+        maybe_applied = False
+        ask_ms = ASK_MS
         while True:
             left_ms = ask_ms if deadline is None else min(ask_ms, int((deadline - loop.time()) * 1000))
             if left_ms <= 0:
@@ -179,7 +181,8 @@ class Proposer:
                 case ProposalRefused():
                     pass  # it is surely in no journal; ask again, because there may be a leader soon
                 case Unknown():
-                    maybe_applied, ask_ms = True, min(2 * ask_ms, ASK_MS_MAX)
+                    maybe_applied = True
+                    ask_ms = min(2 * ask_ms, ASK_MS_MAX)
                 case _:
                     assert_never(outcome)
             await asyncio.sleep(PAUSE_MS / 1000)

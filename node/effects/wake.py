@@ -41,7 +41,9 @@ class LoopbackWake:
         except OSError:
             receiver.close()
             raise
-        self._receiver, self._on_wake, self._loop = receiver, on_wake, asyncio.get_running_loop()
+        self._receiver = receiver
+        self._on_wake = on_wake
+        self._loop = asyncio.get_running_loop()
         self._loop.add_reader(receiver.fileno(), self._receive)
 
     def _receive(self) -> bool:

@@ -37,10 +37,15 @@ CROWDED_SHARES = 0.25, 0.6
 CROWDED_ROWS_MIN = 2
 """Then it gathers only if so many rows can be expected within WAIT_MS_MAX."""
 WAIT_MS_MAX = 30
-SCATTERED_READS, SCATTERED_SHARES = (2, 4), (0.04, 0.12)
-"""The wait doubles between these numbers of reads with rows in a round, and these shares of waiting."""
-FETCHED_PER_S, FETCHED_SHARES = (CALM_PER_S, 700), (0.12, 0.25)
-"""For tasks that are fetched from brokers, the wait grows to twice WAIT_MS_MAX between these loads and shares."""
+
+# The wait doubles between these numbers of reads with rows in a round, and these shares of waiting.
+SCATTERED_READS = (2, 4)
+SCATTERED_SHARES = (0.04, 0.12)
+
+# For tasks that are fetched from brokers, the wait grows to twice WAIT_MS_MAX between these loads and shares.
+FETCHED_PER_S = (CALM_PER_S, 700)
+FETCHED_SHARES = (0.12, 0.25)
+
 NODES_MAX = 3
 """A row counts at most so often. With a larger factor, a short burst would look like a high load."""
 LOAD_MS = 200
@@ -78,7 +83,8 @@ class WakePacer:
         now_ms = self._clock.monotonic_ms()
         load = self._load * math.exp((self._load_ms - now_ms) / LOAD_MS) + number * 1000 / LOAD_MS
         # With a bound, the node is calm again soon after it has read a backlog.
-        self._load, self._load_ms = min(load, 2 * BUSY_PER_S), now_ms
+        self._load = min(load, 2 * BUSY_PER_S)
+        self._load_ms = now_ms
 
     def woken(self, partitions: frozenset[int] | None) -> None:
         self._add(1)
@@ -116,8 +122,10 @@ class WakePacer:
         self._tell()
 
     def _tell(self) -> None:
-        grown, self._grown = self._grown, frozenset()
-        self._told_ms, self._reads = self._clock.monotonic_ms(), 0
+        grown = self._grown
+        self._grown = frozenset()
+        self._told_ms = self._clock.monotonic_ms()
+        self._reads = 0
         self._on_wake(grown)
 
 

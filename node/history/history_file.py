@@ -569,7 +569,8 @@ def _attempt_row(row: int, a: Attempt, texts: SealedTexts) -> tuple[object, ...]
     head = (row, _encode(a.ids), a.queue, a.handler, a.node, a.fence, a.attempt)
     how = (a.claimed_ms, a.started_ms, a.ended_ms, int(a.ending), results)
     cause = a.cause.id if a.cause is not None else ""
-    error, trace = texts.seal(_clean(a.error)), texts.seal(_clean(a.trace))
+    error = texts.seal(_clean(a.error))
+    trace = texts.seal(_clean(a.trace))
     return (*head, *how, error, trace, a.traceparent, cause)
 
 
@@ -582,11 +583,13 @@ def _attempt(row: tuple[Any, ...], texts: SealedTexts, waits: bool = False) -> A
     """Raises KeyMissing if the results need the key, or with ``waits`` if anything does."""
     _, ids, queue, handler, node, fence, attempt, claimed, started, ended, ending, results, *rest = row
     error, trace, traceparent, cause, title, place = rest
-    error, trace = texts.show(error, waits), texts.show(trace, waits)
+    error = texts.show(error, waits)
+    trace = texts.show(trace, waits)
     try:
         known = None if results is None else _decode_results(texts.ring.open(results))
     except InvalidTask as lost:
-        known, error = None, f"{NO_RESULT}: {lost.rule}"
+        known = None
+        error = f"{NO_RESULT}: {lost.rule}"
     head = _decode_ids(ids), queue, handler, node, fence, attempt
     ended_so = claimed, started, ended or claimed, _ENDINGS[ending], known
     why = None

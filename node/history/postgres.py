@@ -176,7 +176,8 @@ def away(error: psycopg.Error) -> HistoryAway:
 
 
 def _prepare(db: HistoryConnection, cluster_id: str) -> None:
-    encoding, schema = db.info.parameter_status("server_encoding"), db.schema
+    encoding = db.info.parameter_status("server_encoding")
+    schema = db.schema
     if encoding != "UTF8":
         raise HistoryAway(
             f"history: database {db.info.dbname} has the encoding {encoding}; it must have UTF8"
@@ -323,7 +324,8 @@ class HistoryDatabase:
         return [(_ids(first, count, keys), _ms(ended)) for first, count, keys, ended in rows]
 
     def _of(self, table: str, columns: Iterable[str], order: str, task_id: TaskId) -> list[tuple[Any, ...]]:
-        where, values = "keys @> ARRAY[%s::bytea]", [task_id]
+        where = "keys @> ARRAY[%s::bytea]"
+        values = [task_id]
         if isinstance(task_id, int):
             where = "first BETWEEN %s AND %s AND first + count > %s"
             values = [task_id - RUN_MAX + 1, task_id, task_id]
@@ -396,13 +398,15 @@ class HistoryDatabase:
 
     def close(self) -> None:
         with self._lock:
-            idle, self._idle = self._idle, None
+            idle = self._idle
+            self._idle = None
         if idle is not None:
             idle.close()
 
     def _rows(self, query: str, values: Sequence[Any]) -> list[tuple[Any, ...]]:
         with self._lock:
-            db, self._idle = self._idle, None
+            db = self._idle
+            self._idle = None
         try:
             if db is not None and db.is_spent:
                 db.close()
@@ -430,7 +434,8 @@ class HistoryDatabase:
             db.close()
             raise
         with self._lock:
-            spare, self._idle = self._idle, db
+            spare = self._idle
+            self._idle = db
         if spare is not None:
             spare.close()  # connections are scarce, and people seldom ask at the same time
         return found
@@ -471,7 +476,8 @@ def attempt_in(row: tuple[Any, ...], texts: SealedTexts) -> Attempt:
     try:
         known = None if results is None else _results(texts.open(results))
     except InvalidTask as lost:
-        known, error = None, f"{NO_RESULT}: {lost.rule}"
+        known = None
+        error = f"{NO_RESULT}: {lost.rule}"
     return Attempt(
         _ids(first, count, keys), queue, handler, node, fence, number, _ms(claimed), _ms(started),
         _ms(ended), Ending[ending.upper()], known, error, texts.show(trace or ""),
@@ -485,5 +491,6 @@ def _results(text: str) -> tuple[bytes, ...]:
 
 def event_in(row: tuple[Any, ...], texts: SealedTexts) -> RecordedEvent:
     at, first, count, keys, index, number, kind, *rest, reason = row
-    ids, kind = _ids(first, count, keys), EventKind[kind.upper()]
+    ids = _ids(first, count, keys)
+    kind = EventKind[kind.upper()]
     return RecordedEvent(index, number, kind, ids, _ms(at), *(*rest, texts.show(reason)))

@@ -62,7 +62,8 @@ class SharedHistory(HistoryDatabase):
             except BaseException:
                 self.close()
                 raise
-            db.limit_ms, self._used_s = READ_MS, time.monotonic()
+            db.limit_ms = READ_MS
+            self._used_s = time.monotonic()
 
     def close_if_idle(self) -> None:
         with self._in_use:
@@ -86,7 +87,8 @@ class SharedHistory(HistoryDatabase):
 
     def _of_each(self, table: str, columns: Sequence[str], ids: Sequence[TaskId]) -> list[tuple[Any, ...]]:
         """In both tables, the three columns after the time have the ids."""
-        at, rest = columns[0], ", ".join(columns[4:])
+        at = columns[0]
+        rest = ", ".join(columns[4:])
         return self._rows(
             f"SELECT {at}, one, 1, NULL, {rest} FROM unnest(%s::int8[]) AS one"
             f" JOIN {table} ON first BETWEEN one - {RUN_MAX - 1} AND one AND first + count > one UNION ALL"

@@ -51,11 +51,13 @@ class SharedCopy:
         """Raises psycopg.Error. Then call it again with the same rows."""
         after = self._written
         if self._has_failed:  # the last try may have been committed, or the database may have gone back
-            after, self._weeks = postgres_copy.copied(db, self._life) or 0, set()
+            after = postgres_copy.copied(db, self._life) or 0
+            self._weeks = set()
         self._has_failed = True
         if after <= self._written:
             self._write(db, rows, after)
-        self._written, self._has_failed = self._written + 1, False
+        self._written = self._written + 1
+        self._has_failed = False
 
     def _write(self, db: HistoryConnection, rows: Shipment, after: int) -> None:
         times = {each.ended_ms for each in rows.attempts} | {each.at_ms for each in rows.events}
@@ -63,7 +65,8 @@ class SharedCopy:
             postgres_copy.make_partitions(db, missing)
             self._weeks |= missing
         _write_decisions(db, rows.events)
-        seal, encode = self._texts.seal_bytes, msgspec.msgpack.encode
+        seal = self._texts.seal_bytes
+        encode = msgspec.msgpack.encode
         with db.ours(), db.cursor() as cursor:
             postgres_copy.write_rows(cursor, rows.attempts, rows.events, self._texts)
             if rows.attempts:

@@ -37,7 +37,8 @@ class ShippedStore(HistoryStore):
     """Also keeps each row in memory until it is shipped. The file's rows lack what the sums need."""
 
     def __init__(self, path: Path, rows_max: int, ring: KeyRing) -> None:
-        self._waiting, self._under_way = Shipment(), Shipment()
+        self._waiting = Shipment()
+        self._under_way = Shipment()
         self.has_news = threading.Event()
         super().__init__(
             path, HistoryLimits(bytes_max=FILE_BYTES_MAX, rows_max=rows_max, prune_ms=2000), ring=ring
@@ -70,13 +71,15 @@ class ShippedStore(HistoryStore):
         """Returns the same rows until ``shipped`` is called."""
         with self._lock:
             if not self._under_way:
-                self._under_way, self._waiting = self._waiting, Shipment()
+                self._under_way = self._waiting
+                self._waiting = Shipment()
                 self.has_news.clear()
             return self._under_way
 
     def shipped(self) -> None:
         with self._lock:
-            self.copied, self._under_way = self._under_way.last_row, Shipment()
+            self.copied = self._under_way.last_row
+            self._under_way = Shipment()
             self._written.notify_all()
 
     def wait_shipped(self, hurry: threading.Event, timeout_s: float) -> bool:
@@ -148,16 +151,19 @@ class ShippingThread:
             trouble = str(away(error) if isinstance(error, psycopg.Error) else error)
             if not self.trouble:
                 _log.warning("%s; the history waits in this container", trouble)
-            self.trouble, records.uncopied_since_ms = trouble, records.uncopied_since_ms or wall_ms()
+            self.trouble = trouble
+            records.uncopied_since_ms = records.uncopied_since_ms or wall_ms()
         else:
-            self.trouble, records.uncopied_since_ms = "", 0
+            self.trouble = ""
+            records.uncopied_since_ms = 0
             records.shipped()
         return True
 
     def _trim(self, *, is_due: bool) -> None:
         if self.trouble or self._is_finishing or not (is_due or time.monotonic() > self._trim_at_s):
             return
-        self._has_trimmed, self._trim_at_s = True, time.monotonic() + TRIM_S
+        self._has_trimmed = True
+        self._trim_at_s = time.monotonic() + TRIM_S
         try:
             with self._history.writing() as db:
                 trim(db, wall_ms(), self._days)

@@ -71,5 +71,6 @@ class ShipperKeeper:
         if state.trouble:
             self._records.uncopied_since_ms = self._records.uncopied_since_ms or wall_ms()
         else:
-            self._records.copied, self._records.uncopied_since_ms = state.copied, state.waits_since_ms
+            self._records.copied = state.copied
+            self._records.uncopied_since_ms = state.waits_since_ms
             self._records.copy_bytes = state.stored_bytes or self._records.copy_bytes

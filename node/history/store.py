@@ -197,7 +197,8 @@ class HistoryStore:
     def close(self, timeout_s: float = 10.0) -> int:
         """Writes the last rows and stops. Returns how many rows could not be written."""
         with self._lock:
-            is_first, self._closing = not self._closing, True
+            is_first = not self._closing
+            self._closing = True
             self._work.notify()
         self._thread.join(timeout_s)
         if not self._thread.is_alive():
@@ -222,7 +223,9 @@ class HistoryStore:
                     # Wait for more rows, to write them in one transaction.
                     self._work.wait_for(lambda: self._hurry or self._closing, FLUSH_MS / 1000)
                 self._hurry = False
-                attempts, events, outputs = self._attempts[:], self._events[:], self._outputs[:]
+                attempts = self._attempts[:]
+                events = self._events[:]
+                outputs = self._outputs[:]
                 closing = self._closing
             if not attempts and not events and not outputs:
                 return  # only ``close`` ends the wait without rows
@@ -283,7 +286,8 @@ class HistoryStore:
     def _close_readers(self) -> None:
         """Closes the idle connections. ``_reader`` closes those in use when their read has ended."""
         with self._lock:
-            readers, self._readers = self._readers, []
+            readers = self._readers
+            self._readers = []
         for reader in readers:
             reader.close()
 
@@ -293,7 +297,8 @@ class HistoryStore:
             return
         self._pruned_ms = now
         row_max = ROW_MAX if self.copied is None else self.copied
-        before_ms, lost = now - self._limits.keep_ms, 0
+        before_ms = now - self._limits.keep_ms
+        lost = 0
         try:
             # Delete a limited number of rows at a time, so that new rows never wait long.
             for _ in range(20):

@@ -73,7 +73,8 @@ class Sum(msgspec.Struct, array_like=True):
         self.waited_ms_max = max(self.waited_ms_max, other.waited_ms_max)
 
     def count(self, attempt: Attempt) -> None:
-        tasks, ending = len(attempt.ids), attempt.ending
+        tasks = len(attempt.ids)
+        ending = attempt.ending
         if ending is Ending.DONE:
             self.executed += tasks
         elif ending in (Ending.RETRY, Ending.DEAD, Ending.DOUBT):
@@ -203,7 +204,8 @@ class SumTables:
             if at_ms not in named:
                 which = "SELECT queue, handler FROM sums WHERE step_ms = ? AND at_ms = ?"
                 named[at_ms] = set(self._db.execute(which, (step_ms, at_ms)))
-            names, name = named[at_ms], (queue, handler)
+            names = named[at_ms]
+            name = (queue, handler)
             if name not in names and len(names) >= HANDLERS_MAX and queue != _AFTER_DOUBT:
                 has_room = (queue, OTHERS) in names or len(names) < ROWS_MAX
                 name = queue if has_room else OTHERS, OTHERS

@@ -44,7 +44,8 @@ async def get_access(node: NodeApi) -> AccessAnswer:
     Lists everybody who has a personal access key.
     """
     is_fresh = await fresh(node)
-    ledger, now_ms = node.ledger, wall_ms()
+    ledger = node.ledger
+    now_ms = wall_ms()
     rows = [
         AccessRow(
             name=name,

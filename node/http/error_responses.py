@@ -50,7 +50,8 @@ def response_to(error: Exception, method: str, path: str) -> web.Response:
 def _response(status: int, message: str, field: str | None = None, **details: object) -> web.Response:
     """``{"error": text, "field": name or null}`` and the details of the error."""
     # Errors may quote what a handler's types say of a large body.
-    text, field = cut(message, ERROR_CHARS_MAX), field and cut(field, ERROR_CHARS_MAX)
+    text = cut(message, ERROR_CHARS_MAX)
+    field = field and cut(field, ERROR_CHARS_MAX)
     response = reply({"error": text, "field": field, **details}, status)
     if status == 401:
         response.headers["WWW-Authenticate"] = 'Bearer realm="oncekeeper"'

@@ -41,7 +41,8 @@ async def get_late_effects(node: NodeApi, query: LateEffectsQuery) -> LateEffect
     An attempt of each went on after it had been resolved as not executed, as when a frozen machine wakes.
     """
     is_fresh = await fresh(node)
-    found, now_ms = node.ledger.late_effects(), node.ledger.time_at(wall_ms())
+    found = node.ledger.late_effects()
+    now_ms = node.ledger.time_at(wall_ms())
     rows = (
         LateEffectRow(
             id_text(task_id), effect.attempt, effect.node, effect.has_finished, now_ms - effect.at_ms

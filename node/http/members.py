@@ -78,7 +78,8 @@ async def post_member(node: NodeApi, body: NewMember) -> MembersAnswer:
 
     It gets a vote when it has copied the ledger, unless `votes` is false.
     """
-    raft, http = Address.parse(body.raft, "raft"), Address.parse(body.http, "http")
+    raft = Address.parse(body.raft, "raft")
+    http = Address.parse(body.http, "http")
     wanted = Member(
         body.node,
         raft=(raft.host, raft.port),

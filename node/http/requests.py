@@ -182,7 +182,8 @@ async def read_bytes(
     ``check`` gets the beginning of a long body now and then, and may refuse it by raising."""
     # With Content-Encoding the length is that of the compressed body, which is not much longer than the body.
     size = request.content_length or 0
-    read, check_at = bytearray(), CHECK_BYTES
+    read = bytearray()
+    check_at = CHECK_BYTES
     while size <= bytes_max:
         if not (more := await request.content.readany()):
             return bytes(read)

@@ -46,9 +46,11 @@ class ScheduleRow(msgspec.Struct, kw_only=True):
 
 
 def _row(node: NodeApi, name: str, known: Schedule) -> ScheduleRow:
-    timetable, overlap = known.timetable, node.ledger.overlap(name)
+    timetable = known.timetable
+    overlap = node.ledger.overlap(name)
     last_ms = overlap.task_ms if overlap.skipped_ms == known.fired_ms else known.fired_ms
-    coming, error = None, None
+    coming = None
+    error = None
     try:
         coming = next_firing_ms(known, schedules.parse(timetable.when, timetable.zone))
     except InvalidSchedule as wrong:

@@ -104,7 +104,8 @@ class HttpServer:
         except OSError:
             await runner.cleanup()
             raise
-        self._runner, self._listener = runner, listener
+        self._runner = runner
+        self._listener = listener
         return port
 
     def new_protocol(self) -> asyncio.Protocol | None:
@@ -117,7 +118,9 @@ class HttpServer:
         the same parser, limits and rights as any other. Raises OSError."""
         if self._runner is None or self._runner.server is None:
             raise ConnectionError("this node stops")
-        loop, body, answer = asyncio.get_running_loop(), request.body or b"", bytearray()
+        loop = asyncio.get_running_loop()
+        body = request.body or b""
+        answer = bytearray()
         head = (
             f"{request.method} {request.path} HTTP/1.0\r\nHost: localhost\r\nContent-Type: {request.kind}\r\n"
             f"Authorization: Bearer {request.token or self._token}\r\nContent-Length: {len(body)}\r\n\r\n"

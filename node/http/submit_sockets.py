@@ -38,12 +38,16 @@ class SubmitSockets:
         self._is_closed = False
 
     async def serve(self, request: web.Request) -> web.StreamResponse:
-        authorization, task = request.headers.get("Authorization", ""), asyncio.current_task()
+        authorization = request.headers.get("Authorization", "")
+        task = asyncio.current_task()
         assert task is not None
         origin = Origin(self._admit(authorization), request.remote, request.headers.get("User-Agent", ""))
         socket = web.WebSocketResponse(timeout=CLOSE_S, max_msg_size=MESSAGE_BYTES_MAX + 1, compress=False)
         await accept(socket, request)
-        node, route, app, status = self._node, self._route, request.app, 200
+        node = self._node
+        route = self._route
+        app = request.app
+        status = 200
         with suppress(ConnectionError):  # the client has gone
             while not self._is_closed and status != 401:
                 self._idle.add(task)
@@ -56,10 +60,12 @@ class SubmitSockets:
                 began = time.perf_counter()
                 try:
                     self._admit(authorization)
-                    status, content = 200, _encode(await submit_body(node, app, message.data, NDJSON, origin))
+                    status = 200
+                    content = _encode(await submit_body(node, app, message.data, NDJSON, origin))
                 except Exception as error:  # noqa: BLE001 - it is answered and logged as for any request
                     refusal = response_to(error, route.method, route.path)
-                    status, content = refusal.status, cast(bytes, refusal.body)
+                    status = refusal.status
+                    content = cast(bytes, refusal.body)
                 node.counts.answered(route.name, status, time.perf_counter() - began)
                 await socket.send_bytes(b"%d%b" % (status, content))
         return socket

@@ -104,7 +104,8 @@ class DelayCleaner:
         while await self._has_replaced.wait():
             await asyncio.sleep(self._step_ms / 1000)
             self._has_replaced.clear()
-            ids, self._replaced = self._replaced, []
+            ids = self._replaced
+            self._replaced = []
             with suppress(_Unreadable):  # then the rows stay until they are due
                 for at in range(0, len(ids), STEP_ROWS):
                     if found := await self._ask(partial(_entries_of, ids[at : at + STEP_ROWS])):

@@ -61,7 +61,9 @@ class LeaderJobs:
         handlers: Callable[[], Mapping[str, HandlerInfo]],
         look_at_outbox: Callable[[float], Awaitable[OutboxLook | None]],
     ) -> None:
-        config, log, clock = parts.config, parts.log, parts.clock
+        config = parts.config
+        log = parts.log
+        clock = parts.clock
         self._parts = parts
         self._ledger = ledger
         self._replica = replica

@@ -32,7 +32,8 @@ class KeyKeeper:
 
     async def run(self) -> None:
         while True:
-            ledger, wish = self._ledger, KeepKeys(self._node, self._keep_ms, tuple(self._nodes))
+            ledger = self._ledger
+            wish = KeepKeys(self._node, self._keep_ms, tuple(self._nodes))
             if (
                 ledger.version >= NEW_COMMANDS[KeepKeys]
                 and with_wish(ledger.key_keeping, wish) != ledger.key_keeping

@@ -95,7 +95,8 @@ class MemoryRenewer:
 
     async def renew_all(self) -> bool:
         """Makes one pass. Returns whether it was complete."""
-        self._seen, self._failure = set(), None
+        self._seen = set()
+        self._failure = None
         sources = self._in_store(), self._in_log(), self._parked("suspect"), self._parked("dead")
         for source in sources:
             try:
@@ -207,7 +208,8 @@ class MemoryRenewer:
             size += sum(len(each.text) for each in found)
             if size > PAGE_BYTES:
                 log.keep_results(old)
-                old, size = [], 0
+                old = []
+                size = 0
         if old:
             log.keep_results(old)
 

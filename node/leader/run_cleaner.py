@@ -127,7 +127,8 @@ def _summaries(after: SummaryCursor, log: TaskLog) -> list[HistoryRecord]:
 
 def _drop_chunks(summary: e.RunSummary, before_ms: int, log: TaskLog) -> bool:
     """Deletes the oldest items of steps that may go. Returns whether more may follow."""
-    runs, opened = runs_of(log), summary.opened
+    runs = runs_of(log)
+    opened = summary.opened
     is_whole = summary.is_over and summary.at_ms < before_ms
     floor = floor_of(opened, runs.run_records)
     # The floor is raised first, so a crash may have left the chunks below it.
@@ -149,9 +150,12 @@ def _drop_chunks(summary: e.RunSummary, before_ms: int, log: TaskLog) -> bool:
 
 def _drop_some(summary: e.RunSummary, before_ms: int, log: TaskLog) -> bool:
     """Deletes the oldest pages that may go. Returns whether more may follow."""
-    runs, run, birth = runs_of(log), summary.opened.run, summary.opened.birth
+    runs = runs_of(log)
+    run = summary.opened.run
+    birth = summary.opened.birth
     is_whole = summary.is_over and summary.at_ms < before_ms
-    low, end = lowest_page(summary, runs.run_records), summary.pages if is_whole else summary.first_page
+    low = lowest_page(summary, runs.run_records)
+    end = summary.pages if is_whole else summary.first_page
     ids = [page_id(run, birth, number) for number in range(low, min(end, low + STEP_ROWS))]
     if not is_whole:
         young = {each.id for each in runs.run_records(ids) if each.at_ms >= before_ms}

@@ -168,7 +168,8 @@ class ScheduleDeclarer:
     # --- until the upgrade to version 8 of the ledger is finished ---------------------------------------------
 
     async def _put_own(self) -> None:
-        ledger, by = self._ledger, f"node {self._node}"
+        ledger = self._ledger
+        by = f"node {self._node}"
         if self._unversioned is not None:
             wanted = declared(self._unversioned)
             self._unversioned = None

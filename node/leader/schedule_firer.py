@@ -100,7 +100,8 @@ class Due:
     missed: int = 0
 
     def commands(self, name: str, schedule: Schedule) -> list[Fire]:
-        revision, last_ms = schedule.revision, schedule.last_ms
+        revision = schedule.revision
+        last_ms = schedule.last_ms
         if self.passed_ms:
             return [Fire(name, revision, self.passed_ms, False, self.missed, last_ms)]
         return [
@@ -326,7 +327,8 @@ class ScheduleFirer:
 
     async def _follow_clock(self) -> None:
         """Moves the schedules that stand at a time of another clock."""
-        ledger, now_ms = self._ledger, self._wall_ms()
+        ledger = self._ledger
+        now_ms = self._wall_ms()
         clocks = (ledger.clocks() | {self._node: now_ms}).values()
         moves: list[MoveSchedule] = []
         stopped: list[str] = []
@@ -365,7 +367,8 @@ class ScheduleFirer:
         schedules = self._ledger.schedules
         for name in self._next.keys() - schedules.keys():
             del self._next[name]
-        computed, now_ms = 0, self._wall_ms()
+        computed = 0
+        now_ms = self._wall_ms()
         for name, schedule in list(schedules.items()):
             known = self._next.get(name)
             if known is None or known[0] is not schedule:

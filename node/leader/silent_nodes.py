@@ -54,7 +54,8 @@ class SilentNodes:
         """Call it when a heartbeat was applied."""
         if self._ledger.version < LAPSES_SINCE:
             return  # two heartbeats may look the same
-        now_ms, before = self._clock.monotonic_ms(), self._heard
+        now_ms = self._clock.monotonic_ms()
+        before = self._heard
         last = [Lapse(number, each.expires_ms) for number, each in self._ledger.sessions.items()]
         self._heard = {each: before.get(each, now_ms) for each in last}
 
@@ -64,7 +65,8 @@ class SilentNodes:
             self.heard()
             now_ms = self._clock.monotonic_ms()
             left_ms = {each: at_ms + self._timeout_ms(each) - now_ms for each, at_ms in self._heard.items()}
-            before, overdue = overdue, {each for each, left in left_ms.items() if left <= 0}
+            before = overdue
+            overdue = {each for each, left in left_ms.items() if left <= 0}
             if self._is_leader() and (silent := before & overdue):
                 await self._end(silent)
             next_ms = LOOK_AGAIN_MS if overdue else min(left_ms.values(), default=LOOK_MS)

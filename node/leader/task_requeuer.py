@@ -134,7 +134,8 @@ class TaskRequeuer:
 def _found(ids: Ids, log: TaskLog) -> tuple[list[ParkedTask], Ids]:
     """Returns a page of the parked tasks among ``ids``, and the ids that were not looked for yet."""
     tasks: list[ParkedTask] = []
-    at, count = 0, len(ids)
+    at = 0
+    count = len(ids)
     while at < count and sum(len(task.message) for task in tasks) < PAGE_BYTES:
         some = ids.part(at, min(LOADED_AT_ONCE, count - at))
         at += len(some)

@@ -92,7 +92,8 @@ class VersionRaiser:
                 )
             self._waits_for = missing
         if able != self._able:
-            self._able, self._able_since_ms = able, ledger.now_ms
+            self._able = able
+            self._able_since_ms = ledger.now_ms
         outlived_ms = max((ledger.sessions[number].timeout_ms for number in able.values()), default=0)
         if missing or ledger.now_ms - self._able_since_ms < outlived_ms + LATE_MS:
             return

@@ -72,11 +72,13 @@ class BroadcastRelay:
                 self._copiers[peer] = asyncio.create_task(self._copy_to(peer))
 
     def add(self, origin: str, copies: Iterable[BroadcastCopy]) -> None:
-        latest, now_s = self._latest.pop(origin, 0), monotonic()
+        latest = self._latest.pop(origin, 0)
+        now_s = monotonic()
         for copy in copies:
             if copy.number <= latest:
                 continue  # the origin has repeated its request
-            latest, topic = copy.number, copy.message.topic
+            latest = copy.number
+            topic = copy.message.topic
             kept = _Kept(next(self._arrivals), origin, latest, now_s - copy.age_ms / 1000, copy.message)
             self._kept[topic].setdefault(origin, deque()).append(kept)
             self._bytes[topic] += len(copy.message.data) + _OVERHEAD_BYTES
@@ -93,7 +95,8 @@ class BroadcastRelay:
         """Without ``after``, returns only the present cursor. Raises Unavailable when the node stops."""
         if after is None:
             return Heard([], dict(self._latest))
-        since_s, until_s = monotonic() - age_s_max, monotonic() + wait_s
+        since_s = monotonic() - age_s_max
+        until_s = monotonic() + wait_s
         while True:
             self._check_open()
             found, is_full = _first(

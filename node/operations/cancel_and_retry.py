@@ -155,7 +155,8 @@ async def _cancel_own(
     timeout_ms: int,
     handlers: Mapping[str, HandlerInfo] | None,
 ) -> Refusals:
-    ids, by = command.ids, command.by
+    ids = command.ids
+    by = command.by
     if handlers and are_wanted(handlers, ON_CANCELLED):
         unended = [each for each in task_ids if ledger_state(node.ledger, each) not in FINAL]
         try:
@@ -238,7 +239,8 @@ async def stop(node: NodeApi, task_id: TaskId, by: str) -> str:
 
 
 async def _stop_there(node: NodeApi, holder: str, task_id: TaskId, by: str) -> str:
-    path, body = f"/v1/tasks/{id_text(task_id)}/cancel", {"by": by, "running": True}
+    path = f"/v1/tasks/{id_text(task_id)}/cancel"
+    body = {"by": by, "running": True}
     try:
         answer = await node.ask_peer(holder, "POST", path, body, timeout_ms=STOP_MS + PROPOSE_MS)
     except PeerUnreachable as error:

@@ -194,7 +194,8 @@ async def _timetable(node: NodeApi, name: str, wanted: WantedSchedule) -> Timeta
     """Checks all that a schedule needs. Raises ApiError 400 that names the wrong field."""
     known = node.ledger.schedules.get(name)
     stored = "" if known is None else known.timetable.when
-    info, body = node.handlers.get(wanted.handler), bytes(wanted.body)
+    info = node.handlers.get(wanted.handler)
+    body = bytes(wanted.body)
     queue = wanted.queue if wanted.queue is not None else info.queue if info is not None else "default"
     try:
         line, zone, catch_up = schedules.check_new(wanted.schedule, wanted.tz, wanted.catch_up, stored)

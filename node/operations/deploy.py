@@ -30,7 +30,8 @@ class DeploymentsAnswer(msgspec.Struct):
 
 
 async def deployments(node: NodeApi, local: bool) -> DeploymentsAnswer:
-    found, silent = [deploys_of(node).state()], dict[str, str]()
+    found = [deploys_of(node).state()]
+    silent = dict[str, str]()
     if not local:
         answers, missing = await ask_all(node, "/v1/deployments?local=1", DeploymentsAnswer)
         silent = {name: each.why for name, each in missing.items()}

@@ -21,7 +21,8 @@ WAIT_S = 2.0
 """How long a submit waits for the ledger to decide about its stored task."""
 BEHIND_S = 30.0
 """If that was not enough, the nodes are behind with the log. For this long, the handler's submits do not wait."""
-_LOOK_S_MIN, _LOOK_S_MAX = 0.002, 0.02
+_LOOK_S_MIN = 0.002
+_LOOK_S_MAX = 0.02
 
 
 def is_unique(info: HandlerInfo | None) -> bool:
@@ -58,7 +59,8 @@ class FirstTasks:
 
     async def after_storing(self, info: HandlerInfo, task_id: TaskId) -> TaskId | None:
         """Returns the task into which this one was merged; None if it was not, or not in time."""
-        until, pause_s = time.monotonic() + WAIT_S, _LOOK_S_MIN
+        until = time.monotonic() + WAIT_S
+        pause_s = _LOOK_S_MIN
         while self._is_undecided(task_id) and self._is_worth_waiting(info):
             if time.monotonic() > until:
                 self._behind_until[info.name] = time.monotonic() + BEHIND_S

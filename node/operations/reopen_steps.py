@@ -70,10 +70,14 @@ async def _revive(
     node: ReopeningNode, history: RunHistory, steps: Sequence[RunStep], now_ms: int, by: str
 ) -> None:
     draft = draft_of(history, now_ms)
-    copies, old, commands = [], [], []
+    copies = []
+    old = []
+    commands = []
     for step in steps:
         assert step.reopening is not None
-        task_id, fence, at_ms = history.id_of(step), step.reopening.fence, step.reopening.at_ms
+        task_id = history.id_of(step)
+        fence = step.reopening.fence
+        at_ms = step.reopening.at_ms
         copies.append(ParkedTask("dead", task_id, encode_task(draft.task_of(step)), BROUGHT_BACK, wall_ms()))
         commands.append(Revive(ids_of([task_id]), by, fence, at_ms, forgotten=not at_ms, reopens=True))
         if node.ledger.now_ms - at_ms > DAY_MS:

@@ -60,7 +60,8 @@ class SharedCalls(Generic[Q, A]):
             self._timer = loop.call_soon(self._begin)  # more may come in this turn of the event loop
 
     def _begin(self) -> None:
-        sharing, self._waiting = self._waiting[:SHARED_MAX], self._waiting[SHARED_MAX:]
+        sharing = self._waiting[:SHARED_MAX]
+        self._waiting = self._waiting[SHARED_MAX:]
         self._timer = None
         self._running = asyncio.create_task(self._share(sharing))
         self._calls.add(self._running)

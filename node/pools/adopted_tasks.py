@@ -118,7 +118,8 @@ class AdoptedTasks:
 
     def _report(self, left: _Left, ended: Ended, note: str) -> None:
         del self._waiting[left]
-        part, result = Part(left.position, 1, ended, None, note), left.leftover.result
+        part = Part(left.position, 1, ended, None, note)
+        result = left.leftover.result
         if ended is Ended.DONE:
             left.handed.record.states[left.position] = State.FINISHED
             part = replace(part, results=None if result is None else (result,))

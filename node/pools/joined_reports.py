@@ -35,13 +35,15 @@ def _is_plain(report: Report) -> bool:
 
 
 def _follows(first: Report, second: Report) -> bool:
-    one, other = first.parts[0], second.parts[0]
+    one = first.parts[0]
+    other = second.parts[0]
     is_next = first.number == second.number and one.at + one.count == other.at
     return is_next and (one.results is None) == (other.results is None)
 
 
 def _both(first: Report, second: Report) -> Report:
-    one, other = first.parts[0], second.parts[0]
+    one = first.parts[0]
+    other = second.parts[0]
     results = None if one.results is None or other.results is None else one.results + other.results
     return replace(
         first,

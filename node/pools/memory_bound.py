@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from enum import Enum
 
-SCAN_S, SCAN_S_MAX = 0.05, 0.25
+SCAN_S = 0.05
+SCAN_S_MAX = 0.25
 GROWTH_BYTES_PER_S = 4 << 30  # about as fast as a process can fill new memory
 RETIRE_SHARE = 0.9  # of the bound: a larger process gets no new tasks
 GRACE_S = 1.0  # how long the running tasks of a process above its bound may take to end

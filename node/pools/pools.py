@@ -110,7 +110,8 @@ class WorkerPools:
             on_event,
             lambda work: self._return(work, Ended.NOT_STARTED, BEHIND_SLOW),
         )
-        self.handler_stats, self.slots = dispatcher.handler_stats, dispatcher.slots
+        self.handler_stats = dispatcher.handler_stats
+        self.slots = dispatcher.slots
         self._adopted = AdoptedTasks(settings.is_remote, self._supervisor.doubts, self._tell)
         self._receiver: ReportReceiver = ReportReceiver(
             self._supervisor,
@@ -267,7 +268,8 @@ class WorkerPools:
 
     def at_work(self) -> AtWork:
         """Returns what the workers, and the programs that fetch tasks, have got."""
-        in_time, busy_kinds = self.pulled.fetched_handlers(), set()
+        in_time = self.pulled.fetched_handlers()
+        busy_kinds = set()
         overdue: dict[str, list[TaskId]] = {}
         for slot in self._supervisor.all:
             for handed in slot.handed.values() if slot.kind != PULLED else ():

@@ -68,7 +68,8 @@ class Lines:
     def _take(self, line: bytes) -> None:
         loop = asyncio.get_running_loop()
         if int(loop.time()) != self._second:
-            self._second, self._left = int(loop.time()), LINES_PER_S_MAX
+            self._second = int(loop.time())
+            self._left = LINES_PER_S_MAX
         if self._left <= 0:
             if not self._dropped:
                 loop.call_later(1.0, self._say_dropped)
@@ -91,7 +92,9 @@ class OutputPipe:
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, fd: int, lines: Lines) -> None:
-        self._loop, self._fd, self._lines = loop, fd, lines
+        self._loop = loop
+        self._fd = fd
+        self._lines = lines
         os.set_blocking(fd, False)
         loop.add_reader(fd, self._read)
 
@@ -260,7 +263,8 @@ class WorkerProcess(asyncio.Protocol):
         if self._process is None or self._process.returncode is not None:
             return
         if not self.killed_why:
-            self.killed_why, self.killed_for = why, killed_for
+            self.killed_why = why
+            self.killed_for = killed_for
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(self._group, signal.SIGKILL)
         # A task may have moved the worker to another group, or paused the reaper.

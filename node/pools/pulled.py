@@ -164,7 +164,8 @@ class PulledTasks:
                     return []
                 if found := self._take(handlers, tasks_max, request):
                     return found
-                news, waited_s = self._news, time.monotonic() - began_s
+                news = self._news
+                waited_s = time.monotonic() - began_s
                 self._tell_room(wanted)
                 if waited_s < wait_s:
                     # Also wake up each second without news: the program may be gone.
@@ -181,7 +182,8 @@ class PulledTasks:
 
     def answer(self, answers: Sequence[PulledEnd]) -> list[PulledEnd]:
         """Records how tasks ended. Returns the answers for tasks that no program has any more."""
-        late, ends = [], []
+        late = []
+        ends = []
         for each in answers:
             task = self._out.get((each.fence, each.task))
             if task is None:
@@ -208,7 +210,8 @@ class PulledTasks:
         found: list[PulledTask] = []
         if not self._has_lease():
             return found
-        now_ns, now_ms = _now_ns(), time.time_ns() // 1_000_000
+        now_ns = _now_ns()
+        now_ms = time.time_ns() // 1_000_000
         size = 0
         for task in self._next(handlers):
             size += len(task.work.bodies[task.at])
@@ -224,7 +227,9 @@ class PulledTasks:
                 break
             self._handed[task.work.number] = handed
             handed.record.states[task.at] = State.STARTED
-            task.request, task.sent_ns, task.sent_ms = request, now_ns, now_ms
+            task.request = request
+            task.sent_ns = now_ns
+            task.sent_ms = now_ms
             task.until_ns = now_ns + task.work.ttr_ms * 1_000_000 if task.work.ttr_ms else 0
             self._out[task.key] = task
             found.append(task)
@@ -251,7 +256,8 @@ class PulledTasks:
 
     def _report(self, ends: list[tuple[PulledTask, Part]]) -> None:
         """Reports the tasks of each Work together, because a program answers for many at once."""
-        now_ns, now_ms = _now_ns(), time.time_ns() // 1_000_000
+        now_ns = _now_ns()
+        now_ms = time.time_ns() // 1_000_000
         # Before the reports, or the node would claim other tasks in the place of these.
         self._tell_room({task.work.handler for task, _ in ends})
         ends.sort(key=lambda end: (end[0].work.number, end[0].at))
@@ -267,7 +273,8 @@ class PulledTasks:
     def _give_back(self, first: PulledTask, why: str) -> None:
         """Reports ``first`` as not started, together with all other waiting tasks of its Work. The caller has
         removed ``first`` from the waiting tasks already."""
-        work, waiting = first.work, self._waiting[first.work.handler]
+        work = first.work
+        waiting = self._waiting[first.work.handler]
         others = [task for task in waiting if task.work is work]
         for task in others:
             waiting.remove(task)

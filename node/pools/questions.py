@@ -52,14 +52,16 @@ class Questions:
             if size and size + len(body) > VALIDATED_BYTES_MAX:
                 if wrong := await self._validate(handler, queue, bodies, at, end, compares):
                     return wrong
-                at, size = end, 0
+                at = end
+                size = 0
             size += len(body)
         return await self._validate(handler, queue, bodies, at, len(bodies), compares)
 
     async def _validate(
         self, handler: str, queue: str, bodies: Sequence[bytes], at: int, end: int, compares: bool
     ) -> tuple[int, str] | None:
-        ids, some = Ids(((1, end - at),)), tuple(bodies[at:end])
+        ids = Ids(((1, end - at),))
+        some = tuple(bodies[at:end])
         work = Work(0, Mode.VALIDATE, handler, ids, 0, 0, 0, some, queue=queue, compares=compares)
         for _ in range(VALIDATE_TRIES):
             try:

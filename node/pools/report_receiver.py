@@ -140,7 +140,8 @@ class ReportReceiver:
         self._of_programs.append(report)
 
     def _tell_pulled(self) -> None:
-        reports, self._of_programs = self._of_programs, []
+        reports = self._of_programs
+        self._of_programs = []
         self._tell(reports)
 
     def take_dead(self, slot: Slot, reports: list[tuple[Handed, Report]]) -> None:

@@ -63,7 +63,8 @@ class RunTimes:
         """Yields the tasks without a limit that have been running for far longer than usual."""
         for slot in slots:
             for handed, position, started_ns in slot.without_limit():
-                handler, running_us = handed.work.handler, (now_ns - started_ns) // 1000
+                handler = handed.work.handler
+                running_us = (now_ns - started_ns) // 1000
                 longest_us = self._longest_us.get(handler)
                 if running_us > (FIRST_US if longest_us is None else TIMES_LONGER * longest_us):
                     (task_id,) = handed.work.ids.part(position, 1)

@@ -315,9 +315,11 @@ class WorkerSupervisor:
         slot.ailing = ""
         slot.is_spare = False
         slot.retiring = False
-        slot.is_recalling, slot.recalled = False, 0
+        slot.is_recalling = False
+        slot.recalled = 0
         slot.quiet_scans = 0
-        slot.was_held_up, slot.held_up_by = False, ""
+        slot.was_held_up = False
+        slot.held_up_by = ""
         slot.room = min(slot.room_min, self._settings.io_threads)
         slot.greeted = False
         slot.memory = None
@@ -369,7 +371,8 @@ class WorkerSupervisor:
         is_changed = self._changing is not None and slot is self._changing[0]
         if self._changing is not None and is_changed:
             _, self._spec, done = self._changing
-            self._changing, self._handlers = None, names
+            self._changing = None
+            self._handlers = names
             self._end_former(slot)
             if not done.done():  # the node may have given up waiting
                 done.set_result(None)
@@ -387,7 +390,9 @@ class WorkerSupervisor:
         slot.greeted = True
         # Equal parts, because idle threads keep their connections for a while.
         part = math.ceil(hello.threads / self._settings.io_workers) or self._settings.io_threads
-        slot.threads, slot.threads_most, slot.share = hello.threads, min(part, self._settings.io_threads), 0
+        slot.threads = hello.threads
+        slot.threads_most = min(part, self._settings.io_threads)
+        slot.share = 0
         slot.room = min(slot.room, slot.threads_most)
         if self._settings.memory_bytes_max:
             bound = self._settings.memory_bytes_max
@@ -449,7 +454,8 @@ class WorkerSupervisor:
             slot.timer.cancel()
             slot.timer = None
         if slot.journal.was_reaped and status == -signal.SIGKILL and not process.killed_why:
-            process.killed_why, process.killed_for = GRACE_OVER, "fenced"
+            process.killed_why = GRACE_OVER
+            process.killed_for = "fenced"
         why = describe_end(status, process.killed_why)
         if not slot.greeted and not slot.is_spare:
             self._take_failure(slot, process.killed_why or why)
@@ -493,7 +499,8 @@ class WorkerSupervisor:
 
     def _take_failure(self, slot: Slot, error: str) -> None:
         if self._changing is not None and slot is self._changing[0]:
-            (_, _, done), self._changing = self._changing, None
+            (_, _, done) = self._changing
+            self._changing = None
             if not done.done():
                 done.set_exception(WorkerStartError(error))
             self._fill(slot.kind)  # a process of the former code may have ended meanwhile

@@ -18,7 +18,8 @@ from oncekeeper.node.pools.slot import ISOLATED, Handed, Slot
 from oncekeeper.worker.frames import CancelTask
 from oncekeeper.worker.messages import Report
 
-SCAN_S_MIN, SCAN_S_MAX = 0.05, 1.0
+SCAN_S_MIN = 0.05
+SCAN_S_MAX = 1.0
 SCANS_PER_TTR = 20
 PAUSE_NS = 1_000_000_000
 """If a scan comes so much too late, the whole machine may have stood still. That time is not the tasks' fault."""

@@ -272,7 +272,8 @@ class WorkDispatcher:
     # --- how many tasks can run at once ---------------------------------------------------------------------
 
     def rooms(self) -> dict[str, int]:
-        settings, threads = self._settings, self.room("io")
+        settings = self._settings
+        threads = self.room("io")
         return {
             "io": threads,
             "async": self.slots("io", is_async=True),

@@ -111,7 +111,8 @@ class LostMerges:
 
     async def _reason(self, after: Ids, leads: Mapping[TaskId, TaskId]) -> str:
         """Returns why a dependent of these tasks must wait for a person; empty if it need not."""
-        flows, ids = FlowTasks(parents_in(after)), after
+        flows = FlowTasks(parents_in(after))
+        ids = after
         while ids:
             for task_id in self._unexecuted(ids):
                 if lead := leads.get(self._ledger.describe(task_id).into or task_id):

@@ -427,7 +427,8 @@ class Recovery:
                 await self.proposer.propose((admit,))
 
     async def _restore_page(self, tasks: Sequence[ParkedTask], reason: str) -> None:
-        dead, held = [], []
+        dead = []
+        held = []
         for task in tasks:
             known = self.ledger.describe(task.id)
             if known.held_by or known.state in ("executed", "cancelled", "merged", "unallocated"):
@@ -461,7 +462,8 @@ class Recovery:
                     self._find([ids])
                     continue
                 outcomes = [(span.count, span.outcome) for span in self.ledger.classify(ids)]
-                begun, at = len(lost.begun(item)), 0
+                begun = len(lost.begun(item))
+                at = 0
                 for part, count, outcome in cut(ids, outcomes):
                     if outcome not in ENDED:
                         found.append((part, part.part(0, max(0, min(count, begun - at)))))
@@ -475,7 +477,8 @@ class Recovery:
     def _timed_by_rule(self, item: Fetched, lost: _LostTime) -> Ids:
         """Returns the tasks that may have started although their row is not due. A deploy in the lost time may have
         relaxed their rule (node/coordinator/waiting/value_holders.py)."""
-        ids, rule = lost.begun(item), parse_rule(item.batch.per)
+        ids = lost.begun(item)
+        rule = parse_rule(item.batch.per)
         if rule is None or not rule.merges:  # the nodes' code may have one
             ids = ids_of(permit.id for permit in self.ledger.values.of(ids) if permit.rule.merges)
         return ids_of(task for task in ids if self.ledger.describe(task).why != "retry")
@@ -518,7 +521,8 @@ class Recovery:
         return before - self.ledger.counts().suspect
 
     async def _hold_missing(self) -> int:
-        count, after = 0, None
+        count = 0
+        after = None
         while runs := self.ledger.suspects(after, PAGE):
             after = list(runs[-1].ids)[-1]
             lost = [run.ids for run in runs if not run.suspect.held_by]

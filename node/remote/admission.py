@@ -123,7 +123,8 @@ def _check_application(
     replaces: bool,
     allowed: frozenset[str],
 ) -> None:
-    ours, theirs = {info.app for info in known.values()}, {info.app for info in handlers.values()}
+    ours = {info.app for info in known.values()}
+    theirs = {info.app for info in handlers.values()}
     if not ours or not ours.isdisjoint(theirs):
         return
     if not replaces:

@@ -105,7 +105,8 @@ class Gateway:
     async def _serve(
         self, channel: LinkChannel[r.FromWorker], allowed: frozenset[str], is_allowed: Callable[[], bool]
     ) -> None:
-        messages, loop = channel.messages(), asyncio.get_running_loop()
+        messages = channel.messages()
+        loop = asyncio.get_running_loop()
         async with asyncio.timeout(GREETING_S):
             greeting = await anext(messages)
         if not isinstance(greeting, r.Greeting):
@@ -240,7 +241,8 @@ class Gateway:
             worker.channel.send(r.Withhold(tuple(task_ids)), is_urgent=True)
 
     def _renewed(self, pings: dict[int, int]) -> None:
-        ledger, clocks_ms = self._ledger, {}
+        ledger = self._ledger
+        clocks_ms = {}
         for lease, clock_ms in pings.items():
             if (worker := self._workers.get(lease)) is None:
                 continue
@@ -269,7 +271,8 @@ class Gateway:
         """Returns when the connection has ended."""
         async with LinkChannel(link, _from_node) as channel:
             self._relays[channel] = None
-            node, send = "", channel.send
+            node = ""
+            send = channel.send
             try:
                 with suppress(LinkBroken):
                     async for message in channel.messages():

@@ -148,14 +148,16 @@ class LeaseKeeper:
         groups = [*groups, *self._closing.values()][:COMMANDS_MAX]
         sizes = itertools.accumulate(len(packed(group)) for group in groups)
         groups = groups[: max(1, sum(size <= BYTES_MAX for size in sizes))]
-        asked, self._asked = self._asked[: len(groups)], self._asked[len(groups) :]
+        asked = self._asked[: len(groups)]
+        self._asked = self._asked[len(groups) :]
         for lease in list(self._closing)[: len(groups) - len(asked)]:
             del self._closing[lease]
         return asked, [command for group in groups for command in group]
 
     async def _round(self) -> None:
         asked, commands = self._next_commands()
-        pings, self._pings = self._pings, {}
+        pings = self._pings
+        self._pings = {}
         if not (self._asked or self._closing):
             self._has_work.clear()
             self._is_urgent.clear()

@@ -67,7 +67,8 @@ class FarClock:
     back."""
 
     def __init__(self, far_ms: int, now_ms: int) -> None:
-        self._far_ms, self._at_ms = far_ms, now_ms
+        self._far_ms = far_ms
+        self._at_ms = now_ms
 
     def at(self, now_ms: int) -> int:
         """Returns the least time that the far clock shows at this time of ours."""
@@ -75,4 +76,5 @@ class FarClock:
 
     def heard(self, far_ms: int, now_ms: int) -> None:
         if far_ms > self.at(now_ms):
-            self._far_ms, self._at_ms = far_ms, now_ms
+            self._far_ms = far_ms
+            self._at_ms = now_ms

@@ -103,7 +103,8 @@ class RemoteWorkers:
         self._events.append(event)
 
     def _feed_all(self) -> None:
-        events, self._events = self._events, []
+        events = self._events
+        self._events = []
         self._feed(*events)
 
     # --- workers ------------------------------------------------------------------------------------------------
@@ -133,10 +134,12 @@ class RemoteWorkers:
             self._changed(lease, False)
 
     def _changed(self, number: int, may_have_lost: bool) -> None:
-        route, lease = self.routes.known.get(number), self._ledger.leases.get(number)
+        route = self.routes.known.get(number)
+        lease = self._ledger.leases.get(number)
         worker = None
         if route is not None and lease is not None and (takes := self._catalog.takes(lease.code)) is not None:
-            queues, is_near = frozenset(lease.queues), route.gateway == self._config.node_id
+            queues = frozenset(lease.queues)
+            is_near = route.gateway == self._config.node_id
             worker = m.RemoteWorker(number, lease.node, queues, lease.code, takes, route.rooms, is_near)
         if worker != self.workers.get(number):
             if worker is None:
@@ -306,7 +309,8 @@ class RemoteWorkers:
 
     async def progress(self, task_id: TaskId) -> r.ToldProgress | None:
         """Asks the remote worker that runs the task. Returns None if there is none, or if it does not answer."""
-        lease, number = self._ledger.describe(task_id).session, next(self._turns)
+        lease = self._ledger.describe(task_id).session
+        number = next(self._turns)
         if lease not in self.routes.known:
             return None
         seen: asyncio.Future[r.ToldProgress] = asyncio.get_running_loop().create_future()

@@ -118,7 +118,8 @@ class Runners:
     @property
     def handlers(self) -> Mapping[str, HandlerInfo]:
         """Those of this node's application, and those that only remote workers have declared."""
-        own, remote = self._pools.handlers, self._catalog.handlers
+        own = self._pools.handlers
+        remote = self._catalog.handlers
         if not remote:
             return own
         if self._merged[0] is not own or self._merged[1] is not remote:
@@ -138,7 +139,8 @@ class Runners:
     def _is_away(self, handler: str) -> bool:
         """Whether the handler has several versions, and a worker with one of them has a lease but no connection.
         Arguments that the other workers have refused may fit that one."""
-        own, away = self._pools.handlers.get(handler), False
+        own = self._pools.handlers.get(handler)
+        away = False
         versions = {own.takes} if own is not None else set()
         for lease in self._ledger.all_leases():
             if (takes := (self._catalog.takes(lease.code) or {}).get(handler)) is not None:

@@ -69,7 +69,8 @@ class WorkerWatch:
         """Adds the remote workers' last answers to what the node's pools have got, and asks them again."""
         self._ask()
         overdue = {handler: list(ids) for handler, ids in own.overdue.items()}
-        lengthy, frozen = list(own.lengthy), list(own.frozen)
+        lengthy = list(own.lengthy)
+        frozen = list(own.frozen)
         for number, told in self._told.items():
             if (lease := self._ledger.leases.get(number)) is None:
                 continue
@@ -96,7 +97,8 @@ class WorkerWatch:
             return
         works = frozenset((lease, sent.work.number) for lease, sent in self._sent)
         leases = sorted({lease for lease, _ in works & self._seen})
-        self._asked_ms, self._seen = now_ms, works
+        self._asked_ms = now_ms
+        self._seen = works
         self._told = {lease: self._told.get(lease) or AtWork() for lease in leases}
         for lease in leases:
             self._send(lease, r.AskAtWork())

@@ -129,7 +129,8 @@ def owners(partitions: int, nodes: Iterable[str], *, even: bool = True) -> dict[
         return {}
     share, larger = divmod(partitions, len(loads))  # ``larger`` nodes own one more than the share
     if not even:
-        share, larger = share + bool(larger), 0
+        share = share + bool(larger)
+        larger = 0
     chosen = {}
     for partition in range(partitions):
         free = (node for node, load in loads.items() if load < share + bool(larger))

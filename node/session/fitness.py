@@ -30,9 +30,12 @@ _log = logging.getLogger("oncekeeper.node")
 
 CHECKS: Final = 8
 """How many checks there are in one ``session_timeout_ms``."""
-FAILED_CHECKS, SILENT_CHECKS = 4, 6
-"""The node is unfit after so many checks in a row that find an error, or no answer of the log. Checks are counted,
-and not seconds: if this process was suspended, the log has not been silent."""
+
+# The node is unfit after so many checks in a row that find an error, or no answer of the log. Checks are counted,
+# And not seconds: if this process was suspended, the log has not been silent.
+FAILED_CHECKS = 4
+SILENT_CHECKS = 6
+
 _NOTES: Final = {"log": "the task log cannot be reached", "workers": "no worker can start"}
 
 
@@ -108,7 +111,8 @@ class Fitness:
         self._silent_checks = 0
         self._unasked_checks += 1
         if self._asked is None or self._log_error or self._unasked_checks > self.quiet_checks:
-            self._asked, self._unasked_checks = asyncio.ensure_future(self._ask()), 0
+            self._asked = asyncio.ensure_future(self._ask())
+            self._unasked_checks = 0
         return self._log_error
 
     async def _ask(self) -> None:

@@ -112,7 +112,8 @@ def reach_from_now(ledger: Ledger) -> Reach:
 
 
 def read_state(log: TaskLog) -> LogState:
-    life, record = log.life, log.generation()
+    life = log.life
+    record = log.generation()
     progress = record.progress if record else Progress(last_session=int(_has_passed_tasks(log)))
     if life and (restored := read_restored_ids(log)) > progress.allocated:
         return LogState(record and replace(record, life=""), life, Progress(restored))
@@ -279,11 +280,14 @@ class GenerationGuard:
                     await self._hurry.wait()
 
     async def _compare(self) -> None:
-        asked_ms, ledger_ms = self._clock.lease_ms(), self._ledger.now_ms
+        asked_ms = self._clock.lease_ms()
+        ledger_ms = self._ledger.now_ms
         seen = await self._ask(read_state)
         if not await self._fits(seen) or self._note.at_ms():
             return
-        self.seen, self.is_admitted, self._is_refused = seen, True, False
+        self.seen = seen
+        self.is_admitted = True
+        self._is_refused = False
         self._sure_until_ms = asked_ms + LEASE_MS if self._is_shared else inf
         self._knows_until_ms = ledger_ms + LEASE_MS
         self._announce()
@@ -312,7 +316,8 @@ class GenerationGuard:
         return False
 
     def _refuse(self, why: str) -> None:
-        self._sure_until_ms, self._is_refused = -inf, True
+        self._sure_until_ms = -inf
+        self._is_refused = True
         self._tell(why)
 
     def _tell(self, why: str) -> None:
@@ -321,13 +326,15 @@ class GenerationGuard:
         self._notes["generation"] = why
 
     def _announce(self) -> None:
-        refreshed, self._refreshed = self._refreshed, asyncio.Event()
+        refreshed = self._refreshed
+        self._refreshed = asyncio.Event()
         refreshed.set()
 
     # --- writing ------------------------------------------------------------------------------------------------
 
     def _is_write_due(self) -> bool:
-        record, ours = self.record, progress_of(self._ledger)
+        record = self.record
+        ours = progress_of(self._ledger)
         if ours.last_session > record.progress.last_session or record.asked > record.answered[0]:
             return True
         if self._ledger.version > record.ledger_version:
@@ -340,7 +347,8 @@ class GenerationGuard:
 
     async def _write(self) -> None:
         """Writes the ledger's progress into the log. Raises Unsent, UnknownAppend or LogUnusable."""
-        seen, new = self.seen, self.record
+        seen = self.seen
+        new = self.record
         if seen is None or not self.is_sure:
             return
         # Without a majority a node claims nothing. So it must not answer that it runs. It must not move the horizon

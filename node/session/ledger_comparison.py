@@ -46,7 +46,8 @@ class LedgerComparison:
 
         ``is_member``: whether this node has a session. Without one it sends no heartbeats, and so no checksum.
         """
-        ledger, is_first = self._ledger, not self.due_ms
+        ledger = self._ledger
+        is_first = not self.due_ms
         self.due_ms = (ledger.now_ms // EVERY_MS + 1) * EVERY_MS
         if is_first or not is_member:
             # The other nodes may have taken their first checksum after another entry.

@@ -118,7 +118,8 @@ class ReachKeeper:
             last = self._paces.pop(stream, None)  # so that the oldest is first
             pace = self._paces[stream] = _Pace(int(now_ms))
             if last is not None and now_ms - last.began_ms < 2 * PACE_MS:
-                pace.before, pace.ends_before = last.own, last.ends
+                pace.before = last.own
+                pace.ends_before = last.ends
             while now_ms - self._paces[oldest := next(iter(self._paces))].began_ms >= 2 * PACE_MS:
                 del self._paces[oldest]
         pace.add(span)
@@ -129,14 +130,16 @@ class ReachKeeper:
         while True:
             await self._is_wanted.wait()
             self._is_wanted.clear()
-            wanted, self._wanted = self._wanted, {}
+            wanted = self._wanted
+            self._wanted = {}
             await self._guard.put_reach(Reach(wanted))
 
 
 def _spans(pieces: Iterable[TaskSlice], bases: Mapping[int, int]) -> dict[str, _Span]:
     spans: dict[str, _Span] = {}
     for piece in pieces:
-        batch, partition = piece.batch, piece.partition
+        batch = piece.batch
+        partition = piece.partition
         stream = stream_of(batch.queue, batch.handler)
         span = spans.get(stream) or spans.setdefault(stream, _Span())
         if piece.offset < bases.get(partition, 0):

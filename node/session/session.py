@@ -154,7 +154,8 @@ class SessionKeeper:
         """Closes the session. Call it when the work has ended.
         If the ledger cannot be reached, the session lapses."""
         self._stopping = True
-        session, self.session = self.session, 0
+        session = self.session
+        self.session = 0
         if self._fence_timer is not None:
             self._fence_timer.cancel()
         if not session:

@@ -125,7 +125,8 @@ def _batches(said: list[Testimony]) -> Iterable[tuple[Testimony, ...]]:
     for one in said:
         if batch and count + len(one.ids) > IDS_MAX:
             yield tuple(batch)
-            batch, count = [], 0
+            batch = []
+            count = 0
         batch.append(one)
         count += len(one.ids)
     if batch:

@@ -26,19 +26,17 @@ COUNT_DOUBTS_AFTER_S = 15.0
 RESULT_BYTES_MAX = 500
 
 RAISED = "raised an error, and is in doubt whether it took effect"
-EXECUTED, FAILED, DEAD, UNSURE, HELD = (
-    "executed",
-    "failed, and will run again",
-    "became a dead letter",
-    "is in doubt, and its check could not tell yet; it is asked again",
-    "is in doubt, and waits for a person",
-)
-MERGED, BEHIND, HOLDING = (
-    "was merged",
-    "waits behind a dead letter of its value",
-    "holds back the later tasks of its value",
-)
-"""Only for `oncekeeper dev`: see value_logger.py."""
+EXECUTED = "executed"
+FAILED = "failed, and will run again"
+DEAD = "became a dead letter"
+UNSURE = "is in doubt, and its check could not tell yet; it is asked again"
+HELD = "is in doubt, and waits for a person"
+
+# Only for `oncekeeper dev`: see value_logger.py.
+MERGED = "was merged"
+BEHIND = "waits behind a dead letter of its value"
+HOLDING = "holds back the later tasks of its value"
+
 _KINDS = {Ending.DONE: EXECUTED, Ending.RETRY: FAILED, Ending.DEAD: DEAD, Ending.DOUBT: RAISED}
 _DONE = Ending.DONE
 _LEVELS = dict.fromkeys((EXECUTED, MERGED, BEHIND, HOLDING), logging.INFO)
@@ -96,14 +94,16 @@ class OutcomeLogger:
         if not _log.isEnabledFor(level):
             return
         if not self._tells_errors and kind not in _LEVELS:
-            why, trace = "its error is encrypted; `oncekeeper task show` has it", ""
+            why = "its error is encrypted; `oncekeeper task show` has it"
+            trace = ""
         if (kind, handler) not in self._counts:
             after_s = COUNT_DOUBTS_AFTER_S if kind in (RAISED, HELD) else COUNT_AFTER_S
             asyncio.get_running_loop().call_later(after_s, self._count_others, kind, handler)
         room = max(0, LINES_PER_S_MAX - self._counts[kind, handler])
         self._counts[kind, handler] += len(ids)
         for at, task_id in enumerate(islice(ids, room)):
-            task, text = id_text(task_id), why
+            task = id_text(task_id)
+            text = why
             if results and results[at] != b"null":
                 text = f"{why}{why and ', and '}it returned {cut_bytes(results[at], RESULT_BYTES_MAX)}"
             about = {"task": task, "handler": handler, "attempt": attempt, "exception": trace}

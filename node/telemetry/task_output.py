@@ -17,7 +17,9 @@ from oncekeeper.dedup.ids import id_text
 from oncekeeper.node.history.model import Attempt, Ending, OutputLine, TaskOutput
 from oncekeeper.worker.output import PrintedLine
 
-FIRST_BYTES, LAST_BYTES = 16 * 1024, 16 * 1024  # of one attempt
+# Of one attempt.
+FIRST_BYTES = 16 * 1024
+LAST_BYTES = 16 * 1024
 BYTES_MAX = 8 << 20
 ATTEMPTS_MAX = 20_000
 LINE_BYTES = 100  # what a line needs beside its text, roughly

@@ -22,7 +22,8 @@ class Request(NamedTuple):
 def serve_round(requests: Sequence[Request], commit: Commit) -> set[int]:
     """Returns the partitions that have grown."""
     outcomes, grown = commit([submit for request in requests for submit in request.submits])
-    known, at = [_answer_to(outcome) for outcome in outcomes], 0
+    known = [_answer_to(outcome) for outcome in outcomes]
+    at = 0
     for request in requests:
         request.answer(known[at : at + len(request.submits)])
         at += len(request.submits)

@@ -101,7 +101,8 @@ class SharedWriter:
                 continue
             self._awaited.discard(program)
             if number != self._last_program:
-                self._last_program, self._company_until = number, time.monotonic() + COMPANY_S
+                self._last_program = number
+                self._company_until = time.monotonic() + COMPANY_S
             yield Request(submits, partial(self._answer, program))
 
     def _answer(self, program: socket.socket, known: list[int | None]) -> None:

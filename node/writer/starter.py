@@ -64,7 +64,8 @@ class WriterStarter:
 
 
 async def _until_connected(listener: socket.socket) -> None:
-    loop, connected = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    connected = asyncio.Event()
     loop.add_reader(listener.fileno(), connected.set)
     try:
         await connected.wait()

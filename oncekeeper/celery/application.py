@@ -106,7 +106,8 @@ def declare_tasks(
 
 def _declare(app: App, worker: CeleryWorker, runner: TaskRunner, **others: Any) -> tuple[str, TaskRunner]:
     """``others``: options of the handler that replace the usual ones."""
-    task, conf = runner.task, worker.app.conf
+    task = runner.task
+    conf = worker.app.conf
 
     def handler(args: Any = (), kwargs: Any = None, id: str = "", celery: Any = None) -> Any:
         return runner.run(CeleryCall(args, kwargs or {}, id, celery or {}))

@@ -64,7 +64,8 @@ class DirectEntry:
 def declare(celery: Celery, app: App) -> list[DirectEntry]:
     """Adds the handlers that send Celery's periodic tasks to ``app``, and returns the entries that need another
     kind of handler. Raises ApplicationError, which names each entry that cannot be kept."""
-    wrong, direct = [], []
+    wrong = []
+    direct = []
     for name, fields in _entries(celery).items():
         try:
             entry = ScheduleEntry(**{**fields, "name": name, "app": celery})
@@ -124,14 +125,17 @@ def has_rows(celery: Celery) -> bool:
 
 def _direct_entry(celery: Celery, entry: ScheduleEntry) -> DirectEntry:
     """Raises ValueError for what only ``apply_async`` could do, because no message is sent."""
-    options, args, kwargs = dict(entry.options), tuple(entry.args or ()), dict(entry.kwargs or {})
+    options = dict(entry.options)
+    args = tuple(entry.args or ())
+    kwargs = dict(entry.kwargs or {})
     if (overlap := options.pop("overlap")) != "skip":
         raise ValueError(f"overlap must be one of allow, skip, not {overlap!r}")
     if (task := celery.tasks.get(entry.task)) is None:
         raise ValueError(f"overlap needs a task of this application, and {entry.task} is none")
     if value_options(task).rule:
         raise ValueError("overlap does not go with a task that has per, unique or debounce")
-    queue, expires = options.pop("queue", None) or getattr(task, "queue", None), options.pop("expires", None)
+    queue = options.pop("queue", None) or getattr(task, "queue", None)
+    expires = options.pop("expires", None)
     if options:
         raise ValueError(f"overlap goes only with the options queue and expires, not with {min(options)}")
     if not isinstance(expires, int | float | None):

@@ -50,8 +50,11 @@ class BeatRows:
         require("django-celery-beat")
         from django_celery_beat import models, schedulers  # not at the top: Django must be set up first
 
-        self._celery, self._app, self._is_scheduled = celery, app, is_scheduled
-        self._rows, self._changes = models.PeriodicTask.objects, models.PeriodicTasks
+        self._celery = celery
+        self._app = app
+        self._is_scheduled = is_scheduled
+        self._rows = models.PeriodicTask.objects
+        self._changes = models.PeriodicTasks
         self._entry = schedulers.ModelEntry
         self._look_s = max(1, celery.conf.beat_max_loop_interval or LOOK_S)
         self._unwritten = self._declared()
@@ -138,7 +141,8 @@ class BeatRows:
                 wrong.append(f"beat_schedule[{name!r}] cannot be stored: {type(error).__name__}: {error}")
 
     def _due_soon(self) -> list[int]:
-        changed, now_s = self._changes.last_change(), time.time()
+        changed = self._changes.last_change()
+        now_s = time.time()
         if changed != self._read[0] or not 0 <= now_s - self._read[1] < READ_ALL_S:
             self._due_s = dict.fromkeys(self._rows.filter(enabled=True).values_list("pk", flat=True), 0.0)
             self._read = (changed, now_s)

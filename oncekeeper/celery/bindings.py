@@ -55,7 +55,8 @@ class Bindings:
         )
 
     def _bound_here(self, exchange: str, routing_key: str) -> list[str]:
-        types, bound = dict(self.types), set(self.bound)
+        types = dict(self.types)
+        bound = set(self.bound)
         queue: Queue
         for queue in current_app.amqp.queues.values():
             for each in queue.bindings or [queue]:

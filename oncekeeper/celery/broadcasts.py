@@ -56,7 +56,8 @@ class Parcel(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, message: Message, exchange: str, routing_key: str, **more: Any) -> Parcel:
-        encoding, tag = message.content_encoding, message.properties["delivery_tag"]
+        encoding = message.content_encoding
+        tag = message.properties["delivery_tag"]
         body = message.body.encode(encoding) if isinstance(message.body, str) else message.body
         headers = json.dumps(message.headers)
         return cls(tag, exchange, routing_key, message.content_type, encoding, headers, body, **more)
@@ -138,7 +139,8 @@ class BroadcastReader:
         body = {**self._asked, **more, "wait_ms": int(wait_s * 1000)}
         answer = self._client.request("POST", "/v1/broker/listen", json=body, timeout_s=wait_s + ANSWER_S)
         heard = msgspec.convert(answer, Heard)
-        self._cursor, self.has_more = heard.cursor, heard.more
+        self._cursor = heard.cursor
+        self.has_more = heard.more
         return heard.messages
 
 
@@ -149,7 +151,10 @@ class BroadcastListener:
     def __init__(
         self, reader: BroadcastReader, inbox: Inbox, deliver: Callable[[Topic, Parcel], None], pause_s: float
     ) -> None:
-        self._reader, self._inbox, self._deliver, self._pause_s = reader, inbox, deliver, pause_s
+        self._reader = reader
+        self._inbox = inbox
+        self._deliver = deliver
+        self._pause_s = pause_s
         self._is_cancelled = False
         self._put_bytes = self._taken_bytes = 0
         with suppress(*NO_RELAY):  # the thread says so

@@ -80,7 +80,8 @@ class CeleryChannel(base.StdChannel):
 
     def _store(self, message: Message, exchange: str, routing_key: str) -> None:
         message.delivery_info = {"exchange": exchange, "routing_key": routing_key}
-        client, sends = client_of(self._url), sends_here()
+        client = client_of(self._url)
+        sends = sends_here()
         for queue in self._bindings.queues_of(exchange, routing_key):
             since = sends.since if sends else None
             task = ready(message, self._url, queue, self._options, since, self._bindings.priority_max(queue))
@@ -143,11 +144,14 @@ class CeleryChannel(base.StdChannel):
 
         kind = self._bindings.types.get(exchange, "topic")
         if exchange.endswith(_CONTROL):
-            topics, pause_s = control.TOPICS, 0.0
+            topics = control.TOPICS
+            pause_s = 0.0
         elif pattern.startswith(_OF_WORKER):
-            topics, pause_s = ("heartbeats",), _GOSSIP_PAUSE_S
+            topics = ("heartbeats",)
+            pause_s = _GOSSIP_PAUSE_S
         else:
-            topics, pause_s = ("heartbeats", "events"), _EVENTS_PAUSE_S
+            topics = ("heartbeats", "events")
+            pause_s = _EVENTS_PAUSE_S
         return BroadcastListener(
             BroadcastReader(client_of(self._url), topics), self.connection.inbox, deliver, pause_s
         )

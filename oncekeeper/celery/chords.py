@@ -78,7 +78,9 @@ def _are_ready(members: GroupResult) -> bool:
 
 
 def _unlock(backend: Any, request: Any, sends: Sends, members: GroupResult, name: str) -> None:
-    was_repeated, sends.is_repeated = sends.is_repeated, True  # members that end together all get here
+    # Members that end together all get here.
+    was_repeated = sends.is_repeated
+    sends.is_repeated = True
     try:
         with sends.of_chord(name):
             backend.fallback_chord_unlock(members, backend.app.signature(request.chord), countdown=None)

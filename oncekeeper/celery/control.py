@@ -87,9 +87,11 @@ class ControlCall:
 
     def __init__(self, client: Client, message: Message) -> None:
         message.accept = {message.content_type}  # this process has made the message
-        self._client, self._message = client, message
+        self._client = client
+        self._message = message
         self._request: dict[str, Any] = message.decode()
-        self._command, self._arguments = self._request["method"], self._request["arguments"]
+        self._command = self._request["method"]
+        self._arguments = self._request["arguments"]
         self.asker: str | None = self._request.get("reply_to", {}).get("routing_key")
         """The routing key of the replies; None if none are wanted."""
         self._reader: BroadcastReader | None = None
@@ -149,7 +151,8 @@ class ControlCall:
     def _is_for(self, hostname: str) -> bool:
         if destination := self._request["destination"]:
             return hostname in destination
-        pattern, matcher = self._request.get("pattern"), self._request.get("matcher")
+        pattern = self._request.get("pattern")
+        matcher = self._request.get("matcher")
         return not (pattern and matcher) or bool(match(hostname, pattern, matcher))
 
     def _broadcast(self, exchange: str, routing_key: str) -> None:

@@ -103,7 +103,8 @@ def declare(app: App, worker: CeleryWorker, runners: Mapping[str, TaskRunner]) -
             return  # the worker that saw the failure has told Celery
         arguments = arguments_of(letter)
         if (runner := runners.get(letter.handler)) is not None:
-            name, error = runner.task.name, WorkerLostError(letter.reason)
+            name = runner.task.name
+            error = WorkerLostError(letter.reason)
             if letter.reason.startswith(_AT_LIMIT):
                 of_call = arguments.celery.get("headers", {}).get("timelimit") or [None]
                 error = TimeLimitExceeded(of_call[0] or runner.task.time_limit)

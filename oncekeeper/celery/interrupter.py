@@ -99,7 +99,8 @@ class Interrupter:
             task.soft_s = None
             self._interrupt(task, SoftTimeLimitExceeded())
         elif task.hard_s and now - task.started >= task.hard_s:
-            limit, task.hard_s = task.hard_s, None
+            limit = task.hard_s
+            task.hard_s = None
             self._interrupt(task, Interrupted(TimeLimitExceeded(limit)))
         elif now < task.look_at:
             return

@@ -104,8 +104,11 @@ def ready(
     """Raises EncodeError if the message is too large, and NotSupported if it cannot obey its task's rule.
     ``url`` and ``options``: Celery's ``broker_url`` and ``broker_transport_options``. ``priority_max``: the
     queue's ``x-max-priority``."""
-    headers, properties = dict(message.headers), dict(message.properties)
-    name, task_id, tag = headers["task"], id_text_of(headers.pop("id")), properties.pop("delivery_tag")
+    headers = dict(message.headers)
+    properties = dict(message.properties)
+    name = headers["task"]
+    task_id = id_text_of(headers.pop("id"))
+    tag = properties.pop("delivery_tag")
     rest: dict[str, Any] = {
         "headers": {
             key: each for key, each in headers.items() if each is not None or key not in _EMPTY_HEADERS
@@ -169,9 +172,13 @@ def message_of(
     rest = dict(arguments.celery)
     canvas = _EMPTY_CANVAS | rest.pop("canvas", {})
     if (sent := rest.pop("body", None)) is not None:
-        content_type, encoding, body = sent[0], sent[1], base64.b64decode(sent[2])
+        content_type = sent[0]
+        encoding = sent[1]
+        body = base64.b64decode(sent[2])
     else:
-        content_type, encoding, body = JSON, "utf-8", _encode((arguments.args, arguments.kwargs, canvas))
+        content_type = JSON
+        encoding = "utf-8"
+        body = _encode((arguments.args, arguments.kwargs, canvas))
     text = _encode(rest)
     # kombu's decoder knows its types, such as times in headers, but it is slow.
     rest = json.loads(text) if b'"__type__"' in text else msgspec.json.decode(text)

@@ -25,10 +25,12 @@ _RUNS_MAX: Final = 100_000  # a scheduler in a database may have a new entry for
 
 def attach(sender: Any, **_: Any) -> None:
     """``sender``: beat's service."""
-    url, scheduler = str(sender.app.conf.broker_write_url), vars(sender).get("scheduler")
+    url = str(sender.app.conf.broker_write_url)
+    scheduler = vars(sender).get("scheduler")
     if url.startswith(SCHEME) and scheduler is not None and not hasattr(scheduler, "oncekeeper"):
         keyed = scheduler.oncekeeper = _KeyedScheduler(scheduler, url)
-        scheduler.reserve, scheduler.apply_async = keyed.reserve, keyed.apply_async
+        scheduler.reserve = keyed.reserve
+        scheduler.apply_async = keyed.apply_async
         releases = _patiently(lambda: consumers_of(client_of(url)).releases, "a worker or a node to start")
         if any(each.startswith(_WITHOUT_KEYS) for each in releases):
             _log.critical(  # beat does not print a SystemExit
@@ -42,7 +44,8 @@ class _KeyedScheduler:
     """It looks up the scheduler's methods at each call, because monitors replace them in the class."""
 
     def __init__(self, scheduler: Any, url: str) -> None:
-        self._scheduler, self._url = scheduler, url
+        self._scheduler = scheduler
+        self._url = url
         self._reserved: tuple[object, str] = None, ""
         self._runs: dict[str, tuple[object, BeatRun]] = {}
 

@@ -22,7 +22,8 @@ class DeclaredQueue:
     _fields = ("queue", "message_count", "consumer_count")
 
     def __init__(self, url: str, queue: str) -> None:
-        self._url, self.queue = url, queue
+        self._url = url
+        self.queue = queue
 
     @cached_property
     def message_count(self) -> int:

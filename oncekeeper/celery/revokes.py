@@ -27,7 +27,9 @@ from oncekeeper import Client
 from oncekeeper.celery.names import APP, OWN, OWN_QUEUE, id_text_of
 
 HANDLER = f"{OWN}revoke"
-REVOKE, TERMINATE, INTERRUPT = "revoke", "terminate", "interrupt"
+REVOKE = "revoke"
+TERMINATE = "terminate"
+INTERRUPT = "interrupt"
 _OVERDUE = "overdue"
 _STAMP = "stamp"
 _SPAN_BITS = (24, 16, 8, 0)
@@ -41,12 +43,14 @@ _HARMLESS = ("CHLD", "CONT", "URG", "WINCH", "STOP", "TSTP", "TTIN", "TTOU")
 
 def revoke(client: Client, task_ids: Any, terminate: bool, signal: str | int | None) -> list[str]:
     """Stores the revoke durably, and returns the ids."""
-    ids, now_ms = ids_in(task_ids), time.time_ns() // 1_000_000
+    ids = ids_in(task_ids)
+    now_ms = time.time_ns() // 1_000_000
     kinds = [REVOKE, *(_kinds_of(signal) if terminate else ())]
     tasks: dict[str, dict[str, str]] = {}  # by their keys
     for each in ids:
         for kind in kinds:
-            body, stamp = {"id": each, "kind": kind}, {"id": each, "kind": _STAMP}
+            body = {"id": each, "kind": kind}
+            stamp = {"id": each, "kind": _STAMP}
             tasks[_key(kind, each)] = body
             tasks[_key(f"{kind}-stamped", each)] = stamp
             for bits in _SPAN_BITS:

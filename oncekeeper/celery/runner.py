@@ -112,7 +112,8 @@ class TaskRunner:
 
     def run(self, arguments: CeleryCall) -> object:
         """Runs the task. Returns what people see as its result, or raises the task's own error."""
-        running, began = current_task(), datetime.now(UTC)
+        running = current_task()
+        began = datetime.now(UTC)
         if running.after.ids and not running.after.failed and arguments.celery:
             return "not run: it was sent for the failure of a task that was executed after all"
         with sending(self._app, self.task.backend, arguments, running.id_text, running.attempt > 1) as sends:
@@ -216,7 +217,8 @@ class TaskRunner:
 
     def _is_step(self, arguments: CeleryCall) -> bool:
         """Whether the task's delay was cut, and has not been shortened by a person."""
-        due_ms, since = current_task().due_ms, arguments.since
+        due_ms = current_task().due_ms
+        since = arguments.since
         return since is not None and due_ms / 1000 >= (since + STEP).timestamp() - 1
 
     def _send_merged_again(self, arguments: CeleryCall, task_id: str, sends: Sends) -> None:
@@ -305,7 +307,8 @@ class TaskRunner:
             self._send_again(attempt.request, attempt.sends, current_task().queue)
 
     def _stopped(self, attempt: _Attempt, stopped: Interrupted) -> object:
-        request, (reason,) = attempt.request, stopped.args
+        request = attempt.request
+        (reason,) = stopped.args
         if isinstance(reason, Terminated):
             if not request._already_revoked:
                 request._announce_revoked("terminated", True, reason.args[0], False)
@@ -324,7 +327,8 @@ class TaskRunner:
     def prepare(self) -> None:
         """Builds the tracer. Call it before any task runs: Celery takes the function to call from the task, and for
         that moment it is ours."""
-        task, has_custom = self.task, trace.task_has_custom
+        task = self.task
+        has_custom = trace.task_has_custom
         code = task if has_custom(task, "__call__") else task.run
         if not self._prepared_in:
             if self.retries_in_place:
@@ -386,7 +390,9 @@ class TaskRunner:
         """Calls the task's code. If that raises and the check finds the effect, Celery sees a success.
 
         Celery's ``retry`` does not say that there was no effect, so the error that led to it counts."""
-        running, handler, pid = current_task(), self.declared.handler, os.getpid()
+        running = current_task()
+        handler = self.declared.handler
+        pid = os.getpid()
         try:
             with self.recording(running), self._watching(attempt.request):
                 return code()
@@ -482,7 +488,8 @@ def mark_failed(
 
 def _refuse_changes(task: Any) -> None:
     """For a task that is retried in place. Its stored message cannot change, and no other can take its place."""
-    retry, replace = task.retry, task.replace
+    retry = task.retry
+    replace = task.replace
 
     def refuse(what: str) -> None:
         if not (task.request.called_directly or task.request.is_eager):
@@ -507,7 +514,8 @@ def _refuse_changes(task: Any) -> None:
         refuse("replace")
         return replace(*args, **kwargs)
 
-    task.retry, task.replace = retry_unchanged, replace_never
+    task.retry = retry_unchanged
+    task.replace = replace_never
 
 
 def _held(method: Callable[..., Any]) -> Callable[..., Any]:

@@ -63,7 +63,8 @@ class Sends:
 
     @contextmanager
     def holding(self) -> Iterator[None]:
-        before, self.holds = self.holds, True
+        before = self.holds
+        self.holds = True
         try:
             yield
         finally:
@@ -71,7 +72,8 @@ class Sends:
 
     @contextmanager
     def of_chord(self, name: str) -> Iterator[None]:
-        before, self._chord = self._chord, (name, [])
+        before = self._chord
+        self._chord = (name, [])
         try:
             yield
         finally:

@@ -245,7 +245,8 @@ def check_worker(celery: Celery) -> list[str]:
 
 def check(celery: Celery) -> list[str]:
     """The same for an application whose tasks run in Oncekeeper's own processes."""
-    conf, untested = celery.conf, versions.check()
+    conf = celery.conf
+    untested = versions.check()
     steps = sorted(_name(step) for steps in celery.steps.values() for step in steps)
     _refuse(celery, REFUSED, *(f"the bootstep {each} is not supported: {_NO_WORKER}" for each in steps))
     unknown = [name for name in DEFAULTS if conf.get(name) != DEFAULTS[name] and not is_known(name)]

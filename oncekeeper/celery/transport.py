@@ -92,7 +92,8 @@ class CeleryTransport(base.Transport):
             call, callback = self.asking
             callback(call.next_reply(timeout))
             return
-        began_s, sources = time.monotonic(), self._sources()
+        began_s = time.monotonic()
+        sources = self._sources()
         while not sum(source.deliver() for source in sources):
             left_s = None if timeout is None else began_s + timeout - time.monotonic()
             if left_s is not None and left_s <= 0:

@@ -56,9 +56,11 @@ class CeleryWorker:
 
     def initialize(self) -> None:
         self._is_initialized = True
-        app, here = self.app, current_worker()
+        app = self.app
+        here = current_worker()
         if here is not None:
-            self.hostname, self._is_first = hostname_of(here.node), here.is_first
+            self.hostname = hostname_of(here.node)
+            self._is_first = here.is_first
         trace.setup_worker_optimizations(app, self.hostname)
         signals.celeryd_init.send(sender=self.hostname, instance=self, conf=app.conf, options={})
         self._read_settings()

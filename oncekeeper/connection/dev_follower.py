@@ -40,5 +40,6 @@ class DevFollower(Generic[C]):
         if (known := self._outer.cluster).is_of_dev:
             with suppress(NoCluster):  # `dev` does not run, and the old client refuses to submit
                 if (found := find_cluster(known.directory)).cluster_id != self.current.cluster.cluster_id:
-                    self.current, self._outer.cluster = self._connect(found), found
+                    self.current = self._connect(found)
+                    self._outer.cluster = found
         return self.current

@@ -302,7 +302,8 @@ def _by_addresses(urls: tuple[str, ...], environ: Mapping[str, str] | None) -> C
 
 
 def _by_directory(directory: Path) -> Cluster:
-    file, secret_file = directory / "cluster.json", directory / "secret"
+    file = directory / "cluster.json"
+    secret_file = directory / "secret"
     try:
         # Check the format first, because a file of a newer format may differ in all other fields.
         content = read_json(file)

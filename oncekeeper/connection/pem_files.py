@@ -42,7 +42,8 @@ def pem_of(content: bytes, kind: Kind) -> bytes:
 
 
 def _block(text: str, begin: re.Match[str]) -> str:
-    label, end = begin[1], f"-----END {begin[1]}-----"
+    label = begin[1]
+    end = f"-----END {begin[1]}-----"
     end_at = text.find(end, begin.end())
     body = "".join(text[begin.end() : max(end_at, 0)].split())
     if label.startswith("ENCRYPTED") or body.startswith("Proc-Type:4,ENCRYPTED"):

@@ -18,7 +18,9 @@ MESSAGE_BYTES_MAX: Final = 16_000
 _READ_BYTES: Final = 16 * 1024
 _LAST: Final = 0x80
 _MASKED: Final = 0x80
-_BINARY, _CLOSE, _PING = 2, 8, 9
+_BINARY = 2
+_CLOSE = 8
+_PING = 9
 
 
 def upgrade(sock: socket.socket, request: bytes) -> bool:
@@ -42,13 +44,16 @@ def exchange(sock: socket.socket, body: bytes) -> tuple[int, bytes, bool]:
     while more := sock.recv(_READ_BYTES):
         data += more
         while len(data) >= 2:
-            kind, start, size = data[0], 2, data[1]
+            kind = data[0]
+            start = 2
+            size = data[1]
             if size >= 126:
                 start = 4 if size == 126 else 10
                 size = int.from_bytes(data[2:start])
             if len(data) < start + size:
                 break
-            content, data = data[start : start + size], data[start + size :]
+            content = data[start : start + size]
+            data = data[start + size :]
             if kind & ~_LAST >= _PING:  # of a proxy; if it insists on a pong, it closes the connection
                 continue
             answer += content
@@ -60,7 +65,8 @@ def exchange(sock: socket.socket, body: bytes) -> tuple[int, bytes, bool]:
 
 
 def _frame(body: bytes) -> bytes:
-    size, mask = len(body), os.urandom(4)
+    size = len(body)
+    mask = os.urandom(4)
     masked = (int.from_bytes(body) ^ int.from_bytes((mask * (size // 4 + 1))[:size])).to_bytes(size)
     if size < 126:
         return b"%c%c%b%b" % (_LAST | _BINARY, _MASKED | size, mask, masked)

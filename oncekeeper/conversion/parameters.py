@@ -171,7 +171,9 @@ def wrappers_of(function: Callable[..., Any]) -> Wrappers | None:
     layers = list(_layers(function))
     if not layers:
         return None
-    required, least, most = 0, 0, sys.maxsize
+    required = 0
+    least = 0
+    most = sys.maxsize
     reads_args = reads_kwargs = False
     names: set[str] = set()
     for layer in layers:

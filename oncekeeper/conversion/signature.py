@@ -117,7 +117,8 @@ class Signature:
 
         every = msgspec.inspect.TupleType(tuple(self._kinds.values()))
         self._has_only_numbers = all(isinstance(kind, _NUMBERS) for kind in self._kinds.values())
-        self._is_exact, self._safe = is_exact(every), safe_types(every)
+        self._is_exact = is_exact(every)
+        self._safe = safe_types(every)
         self._plain_fields = {field for field, kind in self._kinds.items() if keeps_plain(kind)}
         self._warned: set[str] = set()
         timed = {field for field, kind in self._kinds.items() if not is_foreign and may_have_times(kind)}
@@ -128,7 +129,8 @@ class Signature:
 
     def _declare(self, parameter: Parameter, hint: Any, is_wrapped: bool) -> bool:
         """Notes the type of a parameter. Returns False if only a decorator can give it a value."""
-        name, default = parameter.name, parameter.default
+        name = parameter.name
+        default = parameter.default
         parameters.check_rules(self._name, name, hint)
         hint = parameters.without_sentinel(hint, default)
         if rule := parameters.without_json_form(hint):
@@ -138,7 +140,8 @@ class Signature:
             self._local[name] = rule
             return default is not Parameter.empty
         if parameter.kind is Parameter.VAR_POSITIONAL:
-            name, hint = "*" + name, tuple[hint, ...]
+            name = "*" + name
+            hint = tuple[hint, ...]
         self._hints[_OTHERS if parameter.kind is Parameter.VAR_KEYWORD else name] = hint
         return True
 
@@ -394,7 +397,8 @@ class Signature:
 
     def decode(self, body: bytes) -> Arguments:
         """Returns the arguments in ``body``. Raises InvalidTask if they do not fit the handler's types."""
-        caller, positional = self._caller, self._positional
+        caller = self._caller
+        positional = self._positional
         if not self._is_fixed:
             given = self._arrive(body)
             if caller.wrappers:
@@ -510,7 +514,10 @@ class Signature:
 
 def users_level() -> int:
     """Returns the ``stacklevel`` at which the caller's warning names the line that submits."""
-    frame, level, ours = sys._getframe(1), 1, os.path.dirname(os.path.dirname(__file__)) + os.sep
+    frame = sys._getframe(1)
+    level = 1
+    ours = os.path.dirname(os.path.dirname(__file__)) + os.sep
     while frame.f_back is not None and frame.f_code.co_filename.startswith(ours):
-        frame, level = frame.f_back, level + 1
+        frame = frame.f_back
+        level = level + 1
     return level

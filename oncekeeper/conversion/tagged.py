@@ -77,7 +77,8 @@ def untag(plain: Any) -> Any:
         return plain
     if _TAG not in plain:
         return {key: untag(each) for key, each in plain.items()}
-    name, value = plain[_TAG], plain.get("value")
+    name = plain[_TAG]
+    value = plain.get("value")
     if name == "dict":
         return {untag(key): untag(each) for key, each in msgspec.convert(value, list[tuple[Any, Any]])}
     if name == "float":

@@ -95,7 +95,8 @@ def json_form(value: Any) -> Any:
 
 def kinds_in(kind: kinds.Type) -> Iterator[kinds.Type]:
     """Yields ``kind`` and all kinds inside of it, each once, also if a class refers to itself."""
-    seen, left = set(), [kind]
+    seen = set()
+    left = [kind]
     while left:
         if id(each := left.pop()) in seen:
             continue
@@ -189,7 +190,8 @@ def _is_same_atom(given: object, arrived: object) -> bool:
 
 def _changes_at(place: _Place) -> Iterator[Change | _Place]:
     """Yields the changes at one place, and the places inside of it."""
-    given, arrived = place.given, place.arrived
+    given = place.given
+    arrived = place.arrived
     kind = _member(place.kind, arrived)
     if isinstance(kind, kinds.AnyType) and type(given) is not type(arrived) and not _is_simple(given):
         yield Change(
@@ -252,7 +254,8 @@ def _items(place: _Place) -> Iterator[Change | _Place]:
         # item: it has the same fields.
         some = next((each for each in arrived if each is not None), None)
         by_form = {_form_of(each): each for each in arrived}
-        arrived, is_kept = [by_form.get(_form_of(each), some) for each in given], False
+        arrived = [by_form.get(_form_of(each), some) for each in given]
+        is_kept = False
     elif is_kept and len(given) > len(arrived):
         yield Change(Harm.REBUILT, f"{len(given)} items would arrive as {len(arrived)}")
     for here, there, each in zip(given, arrived, inner, strict=False):
@@ -269,7 +272,8 @@ def _form_of(value: object) -> bytes:
 
 def _entries(place: _Place) -> Iterator[Change | _Place]:
     given, arrived, kind, path, is_kept = place
-    keys, values = _inner(kind, "key_type"), _inner(kind, "value_type")
+    keys = _inner(kind, "key_type")
+    values = _inner(kind, "value_type")
     if len(given) > len(arrived):
         yield Change(
             Harm.WRONG, f"{len(given)} keys would arrive as {len(arrived)}: some of them would be lost"

@@ -42,7 +42,9 @@ def has_changing_offset(value: datetime | time) -> bool:
 
 def zones_in(value: Any) -> int:
     """Returns how many times in ``value`` have a zone whose offset changes."""
-    count, left, seen = 0, [value], set()
+    count = 0
+    left = [value]
+    seen = set()
     for each in left:
         if type(each) in ATOMS:
             continue

@@ -76,7 +76,8 @@ def forgotten(target: str, directory: Path) -> Iterator[str]:
 
     A module counts if it imports the application's name, and decorates with its ``task``."""
     name = target.rpartition(":")[2]
-    word, decorator = re.compile(rf"\b{name}\b"), re.compile(rf"^@{name}\.task\b", re.MULTILINE)
+    word = re.compile(rf"\b{name}\b")
+    decorator = re.compile(rf"^@{name}\.task\b", re.MULTILINE)
     files = (getattr(module, "__file__", None) for module in list(sys.modules.values()))
     known = {os.path.realpath(file) for file in files if file}
     for file in islice(python_files(directory), FILES_MAX):

@@ -105,17 +105,20 @@ def rule_for_bodies(declared: ValueRule, name: str, function: Callable[..., Any]
     """Returns the rule as logs and nodes need it: with the names that the fields have in JSON, and with their
     defaults. ``name`` is the handler's. Raises ValueError if a name cannot be a value, and InvalidHandler if a type
     hint cannot be resolved."""
-    call, hints = "", {}
+    call = ""
+    hints = {}
     if (called := getattr(function, CALLS, None)) is None:
         hints = hints_of(name, function)
     else:
-        function, call = called, call_text(called, declared.per)
+        function = called
+        call = call_text(called, declared.per)
         # Celery and Django need no hints, so these may be only for type checkers.
         with suppress(InvalidHandler):
             hints = hints_of(name, function)
     defaults: Mapping[str, object]
     if declared.per == ALL_ARGUMENTS:
-        per, defaults = ALL_ARGUMENTS, default_digests(function, {} if call else forms_of(function, hints))
+        per = ALL_ARGUMENTS
+        defaults = default_digests(function, {} if call else forms_of(function, hints))
         if len(_rule(declared, per, defaults, call).text) > RULE_CHARS_MAX:
             defaults = default_digests(function, {})  # then the JSON of the arguments is compared
     else:

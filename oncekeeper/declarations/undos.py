@@ -18,7 +18,8 @@ class UndoParameters:
     something else. ``what`` begins that error."""
 
     def __init__(self, what: str, step: Signature, undo: Signature) -> None:
-        theirs, own = step.listed, undo.listed
+        theirs = step.listed
+        own = undo.listed
         if RESULT in theirs and RESULT in own:
             raise InvalidHandler(
                 f"{what} cannot tell the task's result from its parameter {RESULT}: rename that"

@@ -50,7 +50,8 @@ def named_parameters(function: Callable[..., Any]) -> dict[str, Parameter]:
 
 def check_parameter(name: str, function: Callable[..., Any]) -> None:
     """Raises ValueError unless ``name`` begins with a parameter. It needs no type hints."""
-    top, known = name.partition(".")[0], named_parameters(function)
+    top = name.partition(".")[0]
+    known = named_parameters(function)
     if top not in known:
         remedy = f"name one of {', '.join(known)}" if known else "give it one"
         raise ValueError(f"per={name!r}: the function has no parameter {top}: {remedy}")

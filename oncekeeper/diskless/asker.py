@@ -30,7 +30,9 @@ LATE_S = 1.0
 """A caller should wait this much longer than its timeout, to learn whether the question was taken."""
 IDLE_S = 10.0
 REQUEST_BYTES_MAX = 65 << 20
-_POLL_S, _NOTIFIED_POLL_S = (0.005, 0.1), (0.05, 1.0)  # from a new question to an old one
+# From a new question to an old one.
+_POLL_S = (0.005, 0.1)
+_NOTIFIED_POLL_S = (0.05, 1.0)
 _MOVED = "this cluster was moved to Raft nodes: use the variables that `oncekeeper cluster env` prints"
 NO_CONTAINER = "no container runs. Start one with `oncekeeper run MODULE:APP`"
 
@@ -144,13 +146,15 @@ class Asker:
             for _ in range(len(self._new)):
                 self._post(self._new.popleft())
             if self._asked:
-                now_s, asked = time.monotonic(), self._asked.values()
+                now_s = time.monotonic()
+                asked = self._asked.values()
                 age_s = now_s - max(each.asked_s for each in asked)
                 left_s = min(each.until_s for each in asked) - now_s
                 self._line.sleep(min(max(least_s, age_s / 2), most_s, left_s))
 
     def _post(self, question: OpenQuestion) -> None:
-        line, question.asked_s = self._line, time.monotonic()
+        line = self._line
+        question.asked_s = time.monotonic()
         if (left_s := question.until_s - question.asked_s) <= 0:
             self._fail(question, "no answer in time")
             return
@@ -168,7 +172,8 @@ class Asker:
             self._fail(question, "it has ended" if question.container else NO_CONTAINER)
 
     def _collect(self) -> None:
-        now_s, asked = time.monotonic(), self._asked
+        now_s = time.monotonic()
+        asked = self._asked
         over = [number for number, each in asked.items() if now_s >= each.until_s]
         late = [number for number, each in asked.items() if now_s >= each.asked_s + TAKE_S]
         for number, taker, status, answer in self._line.rows(self._sql.collect, (list(asked), over, late)):
@@ -201,10 +206,8 @@ class Asker:
         cause: Exception | None = None,
     ) -> None:
         if question.failures:
-            why, kind = (
-                f"no container can serve this ({'; '.join(question.failures.values())})",
-                ClusterUnreachable,
-            )
+            why = f"no container can serve this ({'; '.join(question.failures.values())})"
+            kind = ClusterUnreachable
         error = kind(why if question.container or why.startswith(self._name) else f"{self._name}: {why}")
         error.maybe = question.maybe
         error.__cause__ = cause
@@ -212,7 +215,8 @@ class Asker:
 
     def _fail_all(self, error: Exception, kind: type[ClusterUnreachable]) -> None:
         new = [self._new.popleft() for _ in range(len(self._new))]
-        asked, self._asked = self._asked.values(), {}
+        asked = self._asked.values()
+        self._asked = {}
         for question in asked:
             question.maybe = True
         for question in (*asked, *new):

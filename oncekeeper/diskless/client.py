@@ -110,7 +110,8 @@ class OwnLine:
     def close(self) -> None:
         if self._connection is not None:
             self._connection.raw.close()
-            self._connection, self._is_listening = None, False
+            self._connection = None
+            self._is_listening = False
 
 
 class DatabaseClient(ApiClient):

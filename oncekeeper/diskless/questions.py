@@ -67,7 +67,9 @@ class Statements(NamedTuple):
 
 def statements(schema: str, container: str = "") -> Statements:
     """``container``: the name of the one that takes questions. Such names need no escaping."""
-    questions, containers, me = f'"{schema}".questions', f'"{schema}".containers', f"'{container}'"
+    questions = f'"{schema}".questions'
+    containers = f'"{schema}".containers'
+    me = f"'{container}'"
     untaken = (
         f"SELECT id FROM {questions} WHERE taker IS NULL AND until > now() AND container IN ('', {me})"
         f" AND {me} <> ALL(failed)"

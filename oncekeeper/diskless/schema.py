@@ -120,10 +120,8 @@ def identity_at(
             f"{address}: this cluster encrypts its tasks: set {KEYS_VARIABLE} as for its containers"
         )
     if create and (encrypts := bool(ring_of(log).writes)) != (_ENCRYPTS in meta):
-        add, delete = (
-            "INSERT INTO meta VALUES (?, '') ON CONFLICT DO NOTHING",
-            "DELETE FROM meta WHERE name = ?",
-        )
+        add = "INSERT INTO meta VALUES (?, '') ON CONFLICT DO NOTHING"
+        delete = "DELETE FROM meta WHERE name = ?"
         connection.execute(add if encrypts else delete, (_ENCRYPTS,))
     return Identity(
         cluster_id=log.cluster_id,
@@ -217,7 +215,8 @@ def _migrate(connection: Connection, address: PostgresAddress, partitions: int) 
 
 
 def _check_place(connection: Connection, address: PostgresAddress) -> None:
-    raw, schema = connection.raw, connection.schema
+    raw = connection.raw
+    schema = connection.schema
     if (encoding := raw.info.parameter_status("server_encoding")) != "UTF8":
         raise LogUnusable(f"{address}: the database has the encoding {encoding}: use one with UTF8")
     # A new schema with the user's name would also get the application's new tables. One that exists may be the

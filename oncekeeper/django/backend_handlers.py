@@ -146,7 +146,8 @@ def django_tasks(running: CurrentTask) -> Generator[None, None, None]:
 
 def _started(task: Any, running: CurrentTask) -> Any:
     due = datetime.fromtimestamp(running.due_ms / 1000, UTC) if running.due_ms else None
-    now, given = timezone.now(), running.arguments
+    now = timezone.now()
+    given = running.arguments
     task = as_enqueued(task, given["backend"] or task.backend, running.queue, given["priority"], due)
     result = new_result(task, running.id_text, given)
     # This process knows only its own attempt, but Django counts the attempts by this list.

@@ -49,7 +49,8 @@ def read_settings() -> ProjectSettings:
     for key in given:
         if key not in KEYS:
             raise WrongSetting(f"ONCEKEEPER has no key {key!r}; its keys are {', '.join(KEYS)}")
-    name, threads = given.get("NAME", "django"), given.get("THREADS", _default_threads())
+    name = given.get("NAME", "django")
+    threads = given.get("THREADS", _default_threads())
     defaults = given.get("TASK_DEFAULTS", {})
     if not isinstance(name, str):
         raise _wrong("NAME", name, "must be a text")

@@ -58,7 +58,8 @@ def _check_at_next_use() -> None:
     """As CONN_HEALTH_CHECKS does. After a restart of the database, a connection that was kept fails once. A visitor
     can load the page again, but a task would be a dead letter."""
     for each in connections.all(initialized_only=True):
-        each.health_check_enabled, each.health_check_done = True, False
+        each.health_check_enabled = True
+        each.health_check_done = False
 
 
 def _close_broken() -> None:

@@ -103,7 +103,8 @@ def watch(connection: Any, **_: Any) -> None:
 
 
 def _before_execute(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any) -> Any:
-    writer, connection = writer_here(), context["connection"]
+    writer = writer_here()
+    connection = context["connection"]
     run = writer.run
     if isinstance(run, DjangoRun) and connection is run.connection and not run.has_ended:
         run.on_own_statement(str(sql))

@@ -50,7 +50,8 @@ def guard_cluster() -> None:
 
 def is_real(connection: Any) -> bool:
     """Whether a connection leads to the database that the settings name, and not to one for tests."""
-    name, of_tests = str(connection.settings_dict["NAME"]), connection.settings_dict["TEST"]["NAME"]
+    name = str(connection.settings_dict["NAME"])
+    of_tests = connection.settings_dict["TEST"]["NAME"]
     if connection.vendor == "sqlite" and connection.is_in_memory_db():
         return False
     return name == _real_names.get(connection.alias, name) and name != str(of_tests)

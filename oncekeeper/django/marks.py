@@ -91,7 +91,8 @@ class DjangoMarks:
     @contextmanager
     def recording(self, task: CurrentTask) -> Iterator[None]:
         self._wait_for_database(task)
-        marks, execute = self._marks, self._database.execute
+        marks = self._marks
+        execute = self._database.execute
         run = DjangoRun(task, self._database, marks, self._repeatable)
         connection = run.connection
         self._wait_longer()
@@ -134,7 +135,8 @@ class DjangoMarks:
             self._marks.insert_result(self._database.execute, task, text)
 
     def _wait_for_database(self, task: CurrentTask) -> None:
-        until, is_told = time.monotonic() + OUTAGE_S_MAX, False
+        until = time.monotonic() + OUTAGE_S_MAX
+        is_told = False
         while True:
             try:
                 self._database.connection.cursor().close()

@@ -50,7 +50,8 @@ is much higher."""
 STALE_WAIT_S = 5.0
 TEXTS_MAX = 1 << 24  # the most texts that one derived key encrypts
 READERS_MAX = 4096  # derived keys that are remembered, for reading
-_SALT_BYTES, _NONCE_BYTES = 16, 12
+_SALT_BYTES = 16
+_NONCE_BYTES = 12
 _READER_BYTES = 24  # MAGIC, the key's id and the salt
 _length_at = struct.Struct("<I").unpack_from
 
@@ -166,9 +167,11 @@ class AesGcmRing:
 
     def _read_again(self) -> None:
         try:
-            keys, trouble = self.source.read(), ""
+            keys = self.source.read()
+            trouble = ""
             if list(keys.items()) != list(self._keys.items()):  # lists, because the order matters
-                self._keys, self._readers = keys, {}
+                self._keys = keys
+                self._readers = {}
         except LogUnusable as error:
             trouble = f"{error}. The keys are still in memory: restart nothing before this is mended"
         if trouble and trouble != self.trouble:

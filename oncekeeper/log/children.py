@@ -165,7 +165,8 @@ def _leads_of(tasks: Sequence[TaskId], log: TaskLog) -> tuple[dict[TaskId, TaskI
 
 def _own_children(parents: Iterable[TaskId], log: TaskLog) -> Children:
     by_id: dict[TaskId, TaskId] = {list_id(parent): parent for parent in parents}
-    listed, unlisted = [], _with_old_marks(by_id.values(), log)
+    listed = []
+    unlisted = _with_old_marks(by_id.values(), log)
     for each in log.kept_lists(ids_of(by_id)):
         try:
             if (found := _decode(each.text)).version > LIST_FORMAT:

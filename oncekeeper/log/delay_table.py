@@ -32,8 +32,10 @@ SPAN_SHIFT = 28
 """A span is 2**28 ms: 3.1 days."""
 SPANS_NEAR = 1
 """Rows in the present span, and in this many spans after it, are near."""
-DRAW_ROWS, DRAW_STEPS = 2_000, 10
-"""How many rows one transaction of ``draw_near`` moves, and the most transactions in one round of upkeep."""
+
+# How many rows one transaction of ``draw_near`` moves, and the most transactions in one round of upkeep.
+DRAW_ROWS = 2_000
+DRAW_STEPS = 10
 
 SCHEMA = """
 CREATE TABLE delayed (
@@ -140,7 +142,8 @@ def standing(ask: Ask, number: int, place: LogPosition) -> list[WaitRow]:
     end = start + place.count
     found = []
     for at, count, _, due_ms, way in overlapping(ask, start, end):
-        low, high = max(at, start), min(at + count, end)
+        low = max(at, start)
+        high = min(at + count, end)
         found.append(WaitRow(due_ms, place.partition, low & OFFSETS, high - low, WAYS[way]))
     return found
 
@@ -261,7 +264,8 @@ def carve(
         for place, count, partition, due_ms, way in rows:
             if was_ms not in (None, due_ms):
                 continue
-            low, high = max(place, start), min(place + count, end)
+            low = max(place, start)
+            high = min(place + count, end)
             taken.append((low, high - low, partition, due_ms, way))
             if (low, high) == (place, place + count):
                 gone.append((gone.pop()[0] if gone and gone[-1][1] == low else low, high))

@@ -25,7 +25,8 @@ def known_keys(batches: Sequence[TaskBatch], find: Callable[[bytes], TaskBatch |
     are not encrypted.
     """
     known: set[TaskId] = set()
-    refused, standing = "", dict[str, bytes]()
+    refused = ""
+    standing = dict[str, bytes]()
     here: dict[TaskId, tuple[str, bytes]] = {}  # tasks of this call, because a key may be in it twice
     for batch in batches:
         for at, task_id in enumerate(batch.ids.keys if batch.keys else ()):
@@ -33,7 +34,8 @@ def known_keys(batches: Sequence[TaskBatch], find: Callable[[bytes], TaskBatch |
             if task_id in here:
                 handler, body = here[task_id]
             elif (first := find(task_id)) is not None:
-                handler, body = first.handler, first.bodies[0]
+                handler = first.handler
+                body = first.bodies[0]
                 known.add(task_id)
             else:
                 here[task_id] = asked

@@ -69,7 +69,8 @@ class PartitionCursor(NamedTuple):
             return [], None
         if not (items := log.read(self.partition, self.offset, self.tasks_max, self.bytes_max)):
             return [], None
-        start, end = items[0].base, items[-1].end
+        start = items[0].base
+        end = items[-1].end
         rows = log.delays.standing(LogPosition(self.partition, start, end - start)) if self.with_rows else []
         fetched = (item for item in items if isinstance(item, Fetched))
         return list(_split(fetched, rows, self.end)), self._replace(offset=end) if end < self.end else None
@@ -111,7 +112,8 @@ def _split(items: Iterable[Fetched], rows: Sequence[WaitRow], end: int) -> Itera
     """Cuts the items at the borders of the rows, and at ``end``. Both are in the order of their offsets."""
     ahead = deque(rows)
     for item in items:
-        at, until = item.base, min(item.end, end)
+        at = item.base
+        until = min(item.end, end)
         while at < until:
             while ahead and ahead[0].end <= at:
                 ahead.popleft()

@@ -26,9 +26,12 @@ PER_TASKS_MAX = 256
 """The most tasks with ``per`` in a row. A node reads the whole row for each task that has waited in the store."""
 STAYS_A_SECOND = 24
 """A busy handler's single tasks move on to the next partition at least this many times per second."""
-FLOOD_TASKS, FLOOD_STAYS = 400, 10
-"""From so many tasks a second on, they move less often. Nodes then gather tasks, and each move costs them a claim
-and a settlement more."""
+
+# From so many tasks a second on, they move less often. Nodes then gather tasks, and each move costs them a claim
+# And a settlement more.
+FLOOD_TASKS = 400
+FLOOD_STAYS = 10
+
 STAY_TASKS_MAX = 256
 STREAMS_MAX = 1024
 """For this many handlers a writer remembers how busy they are."""
@@ -114,7 +117,9 @@ class Turns:
             stream.partition = self.turn
         if second != stream.second:
             stream.before = stream.count if second == stream.second + 1 else 0
-            stream.second, stream.count, stream.left = second, 0, 0
+            stream.second = second
+            stream.count = 0
+            stream.left = 0
         stream.count += 1
         if not stream.left:
             rate = max(stream.count, stream.before)

@@ -35,7 +35,8 @@ def open_parked(ring: KeyRing, task: ParkedTask) -> ParkedTask:
     if task.reason or not is_sealed(task.message):
         return task
     try:
-        name, text = (opened := ring.open(task.message))[: len(_name(task))], opened[len(_name(task)) :]
+        name = (opened := ring.open(task.message))[: len(_name(task))]
+        text = opened[len(_name(task)) :]
         if name != _name(task):
             raise InvalidTask("message", "it was sealed for another task")
         reason, message = _decode(text)

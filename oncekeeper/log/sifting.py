@@ -44,7 +44,9 @@ def sift(log: TaskLog, partition: int, before: int, tasks_max: int, needles: Nee
     size = 0
     while at < before and (items := log.read(partition, at, before - at, PAGE_BYTES)):
         if size > PAGE_BYTES:  # keep only the newer tasks in memory; the next call reads the others again
-            batches, size, below = [], 0, at
+            batches = []
+            size = 0
+            below = at
         elif at == below and items[0].base > at:
             below = 0  # retention has deleted the older ones
         batches += (item for item in items if isinstance(item, Fetched) and item.base < before)

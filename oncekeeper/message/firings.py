@@ -10,7 +10,8 @@ from oncekeeper.dedup.firing_ids import firing_id
 from oncekeeper.errors import InvalidTask
 from oncekeeper.message.envelope import TaskBatch, parse_time, time_text
 
-_BEFORE_NAME, _BEFORE_TIME = "schedule ", " for "
+_BEFORE_NAME = "schedule "
+_BEFORE_TIME = " for "
 _ERA = re.compile(r"(.*), in era ([0-9]{1,18})")
 
 
@@ -26,7 +27,8 @@ def scheduled_ms(batch: TaskBatch) -> int:
     name, _, time = batch.submitted_by.removeprefix(_BEFORE_NAME).rpartition(_BEFORE_TIME)
     era = 0
     if found := _ERA.fullmatch(time):
-        time, era = found[1], int(found[2])
+        time = found[1]
+        era = int(found[2])
     try:
         at_ms = parse_time(time, "submitted_by")
     except InvalidTask:  # it was fired by hand

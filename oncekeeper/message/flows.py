@@ -35,7 +35,8 @@ def parents_in(after: Ids) -> Ids:
 
 def after_texts(after: Ids) -> list[str]:
     """Returns ``after`` as a message has it. Parents that are only a part of a range are named again at the end."""
-    named, parents = run_texts(after), dict.fromkeys(run_texts(parents_in(after)))
+    named = run_texts(after)
+    parents = dict.fromkeys(run_texts(parents_in(after)))
     texts = [text + WITH_CHILDREN if parents.pop(text, False) is None else text for text in named]
     return texts + [text + WITH_CHILDREN for text in parents]
 

@@ -61,11 +61,13 @@ def encode_batch(batch: TaskBatch) -> bytes:
 def encode_parts(batch: TaskBatch) -> tuple[bytes, bytes]:
     """Returns the same in two parts. The second one has what may be confidential: keys and bodies."""
     header = wire_header(batch)
-    runs, keys = batch.ids.runs, batch.ids.keys
+    runs = batch.ids.runs
+    keys = batch.ids.keys
     if len(batch.ids) != len(batch.bodies) or not batch.bodies:
         raise ValueError(f"a batch has a body for each id: {len(batch.ids)} ids, {len(batch.bodies)} bodies")
     if len(runs) == 1 and not keys:
-        header.id, header.count = str(runs[0][0]), runs[0][1]
+        header.id = str(runs[0][0])
+        header.count = runs[0][1]
     elif keys and not runs:
         header.ids = ["k" + key.hex() for key in keys]
     else:
@@ -123,7 +125,10 @@ def decode_single(raw: bytes) -> TaskBatch | None:
     submitted_ms = (row.submitted - EPOCH) // MS
     if not 0 < submitted_ms <= TIME_MS_MAX:
         return None
-    submitted_by, tracestate, priority, per = row.submitted_by or "", "", None, ""
+    submitted_by = row.submitted_by or ""
+    tracestate = ""
+    priority = None
+    per = ""
     if "\t" in submitted_by:
         submitted_by, tracestate, priority, per = split_by(submitted_by)
     return TaskBatch(

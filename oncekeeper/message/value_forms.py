@@ -17,7 +17,9 @@ from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal
 
 import msgspec
 
-TIME, DECIMAL, EACH = "t", "d", "*"
+TIME = "t"
+DECIMAL = "d"
+EACH = "*"
 _OF_TAGS = {"datetime": TIME, "Decimal": DECIMAL, "decimal": DECIMAL, "set": [""], "frozenset": [""]}
 _EXACT = Context(MAX_PREC, Emin=MIN_EMIN, Emax=MAX_EMAX)
 sorted_json = msgspec.json.Encoder(order="sorted").encode

@@ -166,7 +166,8 @@ def _without_defaults(arguments: dict[str, object], digests: dict[str, object]) 
 
 def _inside(value: object, steps: list[list[str]], default: object) -> object:
     for names in steps:
-        value, missing = _untagged(value), default if names is steps[-1] else None
+        value = _untagged(value)
+        missing = default if names is steps[-1] else None
         if isinstance(value, list) and names[0].isdecimal():
             value = value[int(names[0])] if int(names[0]) < len(value) else missing
         elif isinstance(value, dict):

@@ -139,7 +139,8 @@ def validate_message(
     check_version(wire.v)
     body = bytes(wire.body)
     queue = wire.queue if wire.queue is not None else (queues or {}).get(wire.handler, queue_default)
-    key, task_id = wire.key or "", None
+    key = wire.key or ""
+    task_id = None
     check_options(wire.handler, queue, wire.ttr_ms, key if wire.key is not None else None)
     check_body_text(body)
     if wire.attempt < 1:
@@ -218,13 +219,16 @@ def split_by(submitted_by: str | None, priority: object = None) -> tuple[str, st
     by = submitted_by or ""
     if (priority is None or priority is msgspec.UNSET) and "\t" not in by:
         return by, "", None, ""
-    state, given = "", check_priority(priority)
+    state = ""
+    given = check_priority(priority)
     before, found, text = by.rpartition(_STATE_FOLLOWS)
     if found and TRACESTATE.fullmatch(text):
-        by, state = before, text
+        by = before
+        state = text
     before, found, text = by.rpartition(_PRIORITY_FOLLOWS)
     if found and _PRIORITY.fullmatch(text):
-        by, given = before, int(text) if given is None else given
+        by = before
+        given = int(text) if given is None else given
     before, found, text = by.rpartition(_PER_FOLLOWS)
     if found and len(text) <= RULE_CHARS_MAX and parse_rule(text) is not None:
         return before, state, given, text

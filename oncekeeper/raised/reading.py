@@ -95,7 +95,8 @@ def application_frames(error: BaseException) -> list[FrameType]:
 def one_line(error: BaseException) -> str:
     """Returns the error as one short line, ``ValueError: its text``. An InvalidTask is our own,
     and needs no type name."""
-    text, name = text_of(error), field_of(type, "__name__", type(error))
+    text = text_of(error)
+    name = field_of(type, "__name__", type(error))
     if is_a(error, InvalidTask):
         return cut(text, LINE_CHARS_MAX)
     return cut(f"{name}: {text}" if text else str(name), LINE_CHARS_MAX)

@@ -125,10 +125,8 @@ class EngineOutbox(DatabaseOutbox):
         self._need_table(partial(_by_cursor, connection))
         placeholder = "?" if type(connection).__module__.partition(".")[0] == "sqlite3" else "%s"
         for values in rows:
-            names, placeholders = (
-                ", ".join(f'"{name}"' for name in values),
-                ", ".join([placeholder] * len(values)),
-            )
+            names = ", ".join(f'"{name}"' for name in values)
+            placeholders = ", ".join([placeholder] * len(values))
             _by_cursor(
                 connection, f"INSERT INTO {TABLE} ({names}) VALUES ({placeholders})", tuple(values.values())
             )
@@ -150,7 +148,8 @@ class EngineOutbox(DatabaseOutbox):
         Raises SubmitFailed if the table is missing."""
         if is_autocommit(connection) or commits_at_once(connection.connection.dbapi_connection):
             raise _no_transaction("it is in AUTOCOMMIT mode")
-        there, ours = place_of(connection.engine.url), self._place
+        there = place_of(connection.engine.url)
+        ours = self._place
         if there and ours and there != ours and there not in self._also_ours:
             if not self._is_ours(connection):
                 raise InvalidTask(
@@ -210,7 +209,8 @@ class EngineOutbox(DatabaseOutbox):
             return work()
 
         def apart() -> T:
-            shared, self._engine = self._engine, self._apart()
+            shared = self._engine
+            self._engine = self._apart()
             try:
                 return work()
             finally:

@@ -43,7 +43,8 @@ def _postgres_engine(text: str) -> sa.Engine:
     driver = scheme.partition("+")[2]
     hosts: list[str] = []
     if (found := _SERVERS.fullmatch(rest)) is not None:
-        hosts, rest = found[2].split(","), found[1] + found[3]
+        hosts = found[2].split(",")
+        rest = found[1] + found[3]
     url = sa.make_url(f"postgresql{'+' if driver else ''}{driver}://{rest}")
     url = url.difference_update_query(["schema"])
     if hosts:

@@ -111,7 +111,8 @@ def _passes_on(statement: ast.stmt) -> bool:
 
 def _is_left(block: ast.With | ast.AsyncWith, frame: FrameType) -> bool:
     """The line of a ``with`` runs twice. The second time, its body lies before it in the bytecode."""
-    first, last = block.body[0].lineno, block.end_lineno or 0
+    first = block.body[0].lineno
+    last = block.end_lineno or 0
     return any(
         start < frame.f_lasti and first <= (line or 0) <= last for start, _, line in frame.f_code.co_lines()
     )

@@ -194,7 +194,9 @@ def store_rows(client: Client, rows: Iterable[StoredRow], handlers: Mapping[str,
     for is_group, some in groupby(
         sorted(rows, key=lambda row: row.number), lambda row: row.app.endswith(GROUP)
     ):
-        firsts, repeats = _Writes(), _Writes()  # repeats are stored only to find out whether they conflict
+        # Repeats are stored only to find out whether they conflict.
+        firsts = _Writes()
+        repeats = _Writes()
         for row in some:
             try:
                 if is_group:
@@ -216,7 +218,8 @@ def _task_of(row: StoredRow, handlers: Mapping[str, Handler]) -> tuple[Header, _
     """Raises InvalidTask for mistakes that ``Client.store`` does not look for."""
     try:
         found = msgspec.convert(row._asdict(), _Columns)
-        body, extended = found.body.encode(), _PLAIN
+        body = found.body.encode()
+        extended = _PLAIN
         if found.app.endswith(DEPENDENT):
             extended = msgspec.json.decode(body, type=ExtendedBody)
             body = bytes(extended.body)
@@ -253,7 +256,8 @@ def _store(
     client: Client, header: Header, tasks: list[_Task], handler: Handler | None
 ) -> Iterator[tuple[int, str]]:
     """Yields the number of each refused row, with the reason."""
-    bodies, keys = [task.body for task in tasks], [task.key for task in tasks]
+    bodies = [task.body for task in tasks]
+    keys = [task.key for task in tasks]
     try:
         with moving_rows(header.submitted_by):
             client.store(header.handler, bodies, keys=keys, **store_arguments(header))

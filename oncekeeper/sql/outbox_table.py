@@ -184,7 +184,8 @@ class OutboxTable:
             app = app.removesuffix(FLOW).removesuffix(DEPENDENT).removesuffix(GROUP)
             alike.setdefault((app, refused is not None), []).append((number, handler, key, refused))
         for (app, is_refused), some in alike.items():
-            (number, handler, key, refused), is_ours = some[0], app == self._app
+            (number, handler, key, refused) = some[0]
+            is_ours = app == self._app
             if is_ours or not is_refused:  # another application's cluster reports its own refused rows
                 why = first_line(f"{handler}: {refused}") if is_refused else ""
                 yield OutboxRows(app, len(some), f"{number} {zlib.crc32(key.encode())}", is_ours, why)

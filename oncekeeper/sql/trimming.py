@@ -51,6 +51,7 @@ def trim(execute: Execute, marks: MarkTable, age_ms: int) -> Trimmed:
                 after | {"last": cluster, "last_id": task_id},
             )
         are_old = [is_old for name, _, is_old in rows if not name.startswith("+")]
-        deleted, seen = deleted + sum(are_old), seen + len(are_old)
+        deleted = deleted + sum(are_old)
+        seen = seen + len(are_old)
         after |= {"cluster": cluster, "task_id": task_id}
     return Trimmed(deleted, seen - deleted)

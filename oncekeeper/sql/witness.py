@@ -82,7 +82,8 @@ class Witness:
 
     def renew(self, execute: Execute, marks: MarkTable, starting: CurrentTask | None = None) -> _Reach:
         """Inserts the witnesses that the table lacks. ``starting``: an attempt that is about to run."""
-        self._renewed_s, self._reach = time.monotonic(), None
+        self._renewed_s = time.monotonic()
+        self._reach = None
         rows = _rows_of(execute, marks)
         times = _own_times(execute, marks, rows)
         if not times:

@@ -79,7 +79,8 @@ class Committer:
 
     def store(self, batches: Batches) -> Outcome:
         """Stores one submit, and returns when its outcome is known."""
-        is_small, lock = _size_of(batches) <= SHARED_BYTES_MAX, self._log.lock
+        is_small = _size_of(batches) <= SHARED_BYTES_MAX
+        lock = self._log.lock
         try:  # around ``acquire``, too: another thread may raise TimeIsUp in this one at any moment
             if lock.acquire(not is_small):
                 return self._commit([batches])[0] if is_small else self._by_itself([batches])[0]

@@ -15,7 +15,8 @@ from oncekeeper.message.wire import encode_task
 POST_TASKS = 2000
 POST_BYTES = 2 * 1024 * 1024
 TOGETHER_BYTES = 60 << 20  # for tasks that are stored all or none, and so must fit into one request
-_PATH, _NDJSON = "/v1/tasks", "application/x-ndjson"
+_PATH = "/v1/tasks"
+_NDJSON = "application/x-ndjson"
 
 
 def post_tasks(

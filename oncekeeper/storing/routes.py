@@ -42,7 +42,8 @@ class ClientRoutes:
         self._http: ApiClient | None = None
         self._container: ApiClient | None = None
         self.log: LogHandle | None = None
-        cluster, writer = watch.cluster, None
+        cluster = watch.cluster
+        writer = None
         if plugin is not None:
             self.log = LogHandle(plugin, watch, None if cluster.own_node is None else self._nodes_log)
             if IS_LINUX and cluster.directory is not None:

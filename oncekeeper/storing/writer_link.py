@@ -91,7 +91,8 @@ class WriterLink:
         # We keep the socket only if the answer comes. Otherwise, after Ctrl-C, the next request would get this
         # answer.
         connection = self._asking = self._socket
-        self._socket, outcome = None, NOT_STORED
+        self._socket = None
+        outcome = NOT_STORED
         try:
             connection.send(request, _socket.MSG_NOSIGNAL)
             outcome = MAYBE_STORED
@@ -102,12 +103,15 @@ class WriterLink:
             if not isinstance(error, OSError | msgspec.DecodeError) or _is_of_signal_handler(error):
                 raise
             return [outcome] * len(submits)
-        self._socket, self._is_greeted = connection, True
+        self._socket = connection
+        self._is_greeted = True
         self._alone = 0 if answer.has_company or len(submits) > 1 else self._alone + 1
         return answer.known
 
     def close(self) -> None:
-        sockets, self._socket, self._asking = (self._socket, self._asking), None, None
+        sockets = (self._socket, self._asking)
+        self._socket = None
+        self._asking = None
         for each in sockets:
             if each is not None:
                 each.close()

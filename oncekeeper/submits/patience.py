@@ -30,7 +30,8 @@ def patiently(task: CurrentTask, act: Callable[[], T]) -> T:
         try:
             return act()
         except (LogUnusable, SubmitFailed, UnknownSubmit) as error:
-            host, waited_s = attempt_of(task).host, 0.0 if began_s is None else time.monotonic() - began_s
+            host = attempt_of(task).host
+            waited_s = 0.0 if began_s is None else time.monotonic() - began_s
             if host is None or isinstance(error.__cause__, TooLarge) or _blocks_loop():
                 raise
             if host.suspend(task):

@@ -102,7 +102,8 @@ class Together:
         if self._outer is not None:
             self._outer.hand_over()
         with fork_safety.none_meanwhile():
-            submits, self._submits = self._submits, []
+            submits = self._submits
+            self._submits = []
         try:
             if alive := _not_dropped(submits):
                 self.client.put_submits(alive, self.route, together=True)
@@ -124,9 +125,13 @@ class Together:
         # A thread of a block may have a block of its own, whose tasks join the outer one at its end.
         self._outer = None if self.submit_now else block_of(self.client)
         inherited.pass_on()
-        self._submits, self._count, self.is_open, self.has_raised = [], 0, True, False
+        self._submits = []
+        self._count = 0
+        self.is_open = True
+        self.has_raised = False
         self._handed_over = []
-        self.thread, self._opened_in = inherited.started_thread.get(), threading.get_ident()
+        self.thread = inherited.started_thread.get()
+        self._opened_in = threading.get_ident()
         self._token = inherited.open_block.set(self)
         return self
 

@@ -35,7 +35,8 @@ class ValueOrder:
             by_value[key].append(at)
         self._positions: list[int] = []
         self._is_sorted = len(by_value) == 1
-        values, done = [by_value[key] for key in sorted(by_value, key=sort_key)], 0
+        values = [by_value[key] for key in sorted(by_value, key=sort_key)]
+        done = 0
         while len(values) >= ROUND_VALUES_MIN:
             self._positions += [each[done] for each in values]
             done += 1

@@ -69,7 +69,8 @@ def plain_line(typed: str) -> str:
         )
     minute, hour, day, month, weekday = fields
     day, weekday = ("*" if field == "?" else field for field in (day, weekday))
-    month, weekday = _shortened(month, _MONTHS), _shortened(weekday, _WEEKDAYS)
+    month = _shortened(month, _MONTHS)
+    weekday = _shortened(weekday, _WEEKDAYS)
     # Sunday is 0 and 7. At the end of a range it must be 7.
     weekday = re.sub(r"(?i)\b(mon|tue|wed|thu|fri|sat|[1-6])-(sun|0)\b", r"\1-7", weekday)
     return " ".join((minute, hour, day, month, weekday))
@@ -114,7 +115,8 @@ def _mistakes(field: Field, term: str) -> Iterator[StepMistake]:
             f"{term} has a step that belongs to no range: write one, as in */5 or 10-30/5", True
         )
         return
-    step, count = int(digits), field.high - field.low + 1
+    step = int(digits)
+    count = field.high - field.low + 1
     begin, is_closed, end = span.partition("-")
     first = field.low if span == "*" else field.number(begin)
     # cronsim counts weekdays up to 7, which is Sunday again.

@@ -33,7 +33,8 @@ def contradiction_in(content: bytes | str) -> str:
     objects: list[dict[str, int]] = []  # for each object that is open: where the value of each name begins
     for found in _TOKEN.finditer(content.replace("\\\\", "__").replace('\\"', "__")):
         if found[1]:
-            name, at = content[found.start() + 1 : found.start(1) - 1], found.end()
+            name = content[found.start() + 1 : found.start(1) - 1]
+            at = found.end()
             if "\\" in name:
                 name = json.loads(f'"{name}"')
             before = objects[-1].get(name)

@@ -54,7 +54,8 @@ def pieces_in(file: IO[bytes], *, is_ascii: bool = False) -> Iterator[str]:
             raise BadText(f"it is no text, but {kind}")
     encoding = json.detect_encoding(head[:4])  # by the mark, or else by the zero bytes
     file.seek(0)
-    text, line = io.TextIOWrapper(file, encoding, "surrogateescape", newline=None), 1
+    text = io.TextIOWrapper(file, encoding, "surrogateescape", newline=None)
+    line = 1
     try:
         while piece := text.read(PIECE_CHARS):
             if is_ascii:
@@ -120,13 +121,15 @@ def toml_of(text: str) -> dict[str, Any]:
     except tomllib.TOMLDecodeError as error:
         if (place := re.fullmatch(r"(.*) \(at line (\d+), column (\d+)\)", str(error))) is None:
             raise BadText(str(error)) from None
-        line, column = int(place[2]), int(place[3])
+        line = int(place[2])
+        column = int(place[3])
         cause = _toml_mistake(text.split("\n")[line - 1], column - 1, place[1])
         raise BadText(f"line {line}, column {column}: {cause}") from None
 
 
 def _toml_mistake(line: str, at: int, said: str) -> str:
-    before, rest = line[:at].rstrip(), line[at:]
+    before = line[:at].rstrip()
+    rest = line[at:]
     if rest[:1] and not rest[:1].isascii() and not rest[:1].isprintable():
         return f"here is an invisible character (U+{ord(rest[0]):04X}): type a plain space instead"
     if rest.startswith("```"):

@@ -45,7 +45,8 @@ def duration_ms(given: Duration) -> int:
         return round(given * 1000)
     if not isinstance(given, str):
         raise ValueError(f"{DURATION_RULE}, not {given!r}")
-    wrong, parts = f"{DURATION_RULE}, not {quoted(given, _SHOWN_CHARS)}", _parts(given)
+    wrong = f"{DURATION_RULE}, not {quoted(given, _SHOWN_CHARS)}"
+    parts = _parts(given)
     if len(parts) == 1 and not parts[0][1]:
         return round(parts[0][0] * 1000)
     if any(not unit for _, unit in parts):
@@ -80,7 +81,9 @@ def truth(given: object) -> bool:
 
 def _parts(text: str) -> list[tuple[float, str]]:
     """Returns each number of the text with the letters after it; nothing if the text has anything else."""
-    parts, text, at = [], text.strip(), 0
+    parts = []
+    text = text.strip()
+    at = 0
     while found := _PART.match(text, at):
         parts.append((float(found[1]), found[2]))
         at = found.end()

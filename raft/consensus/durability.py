@@ -49,7 +49,8 @@ class Durability(EngineBase):
             if self.log.unsealed_bytes > self.limits.uncommitted_bytes:
                 self.log.sync()  # the disk hangs: wait for it, because further entries would fill the memory
             return
-        last, votes = self.last_index, self._unsynced_votes
+        last = self.last_index
+        votes = self._unsynced_votes
         if last == self.synced_index and not votes:
             return
         began = self._sync_began = self.clock()
@@ -69,7 +70,8 @@ class Durability(EngineBase):
                 return
             if error is not None:
                 raise error
-            index, self._syncing_index = self._syncing_index, None
+            index = self._syncing_index
+            self._syncing_index = None
             assert index is not None
             self._synced(index, votes, took_s)
             self.host.wake()
@@ -85,7 +87,8 @@ class Durability(EngineBase):
         self.sync_s = min(usual_s, SYNC_S_MAX) if usual_s >= SLOW_SYNC_S else 0.0
         self._unsynced_votes -= votes
         if votes and not self._unsynced_votes:
-            held, self._held = self._held, []
+            held = self._held
+            self._held = []
             for peer, message in held:
                 self.links.send(peer, message)
             if held:

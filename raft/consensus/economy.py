@@ -70,7 +70,8 @@ class Economy:
             self._order = sorted(followers, key=lambda node: node.id)
         if commit >= self._late_index:
             late_s = max(self._timings.late_ms / 1000, LATE_SYNCS * self.sync_s)
-            self._late_at, self._late_index = now + late_s, self.needed
+            self._late_at = now + late_s
+            self._late_index = self.needed
         elif now >= self._late_at:
             self._late_at = inf
             self._order = self._order[1:] + self._order[:1]
@@ -84,7 +85,8 @@ class Economy:
 
     def lacks_answers(self, commit: int, last: int) -> bool:
         """Whether entries of the last round are still not committed. Call it once in each round."""
-        former, self._round_index = self._round_index, last
+        former = self._round_index
+        self._round_index = last
         return commit < former
 
     def plan_round(self, now: float) -> None:

@@ -201,12 +201,14 @@ class Elections(Replication):
     def _lacks_majority(self, now: float) -> bool:
         # Followers of older releases do not answer while they sync.
         since = now - self.timings.fallback_ms / 1000 - 3 * self.sync_s
-        others, answered_at = self._SyncObj__otherNodes, self._SyncObj__lastResponseTime
+        others = self._SyncObj__otherNodes
+        answered_at = self._SyncObj__lastResponseTime
         return 2 * sum(1 for node in others if answered_at[node] > since) < len(others)
 
     def _holds_up_majority(self, now: float) -> bool:
         """Whether our present sync takes far longer than a majority without us has needed for a later entry."""
-        index, others = self._syncing_index, self._SyncObj__otherNodes
+        index = self._syncing_index
+        others = self._SyncObj__otherNodes
         if index is None:
             return False
         # The others may have begun to sync the same entries long before us, so only a later one shows their speed.

@@ -268,7 +268,8 @@ class Engine(Elections):
         if self.is_handing_over:
             return
         if self.is_leader:
-            forwarded, self._forwarded = self._forwarded, []
+            forwarded = self._forwarded
+            self._forwarded = []
             self._append_own_term(forwarded)
             if not self._is_full() and (own := self.host.take(self.term, self.limits.uncommitted_bytes)):
                 self._append_own_term(own)
@@ -286,7 +287,9 @@ class Engine(Elections):
                 return
 
     def _append_own_term(self, commands: list[bytes]) -> None:
-        journal, term, index = self.log, self.term, self.last_index
+        journal = self.log
+        term = self.term
+        index = self.last_index
         for command in commands:
             index += 1
             if command[0] == MEMBERS:

@@ -119,9 +119,11 @@ class Memberships(Durability):
 
     def _count_voters(self) -> None:
         """Makes the newest list the one by which majorities are counted."""
-        members, now = self._lists[-1][1], self.clock()
+        members = self._lists[-1][1]
+        now = self.clock()
         self.observer = self.node_id not in members.voters
-        before, connected = self._SyncObj__otherNodes, self._SyncObj__connectedNodes
+        before = self._SyncObj__otherNodes
+        connected = self._SyncObj__connectedNodes
         fed = before | self._SyncObj__readonlyNodes
         voters: set[Node] = set()
         observers: set[Node] = set()
@@ -140,7 +142,8 @@ class Memberships(Durability):
         for node in (voters | observers) - fed:
             self._SyncObj__raftNextIndex[node] = self.last_index + 1
             self._SyncObj__raftMatchIndex[node] = 0  # what it acknowledged in an earlier term proves nothing
-        self._SyncObj__otherNodes, self._SyncObj__readonlyNodes = voters, observers
+        self._SyncObj__otherNodes = voters
+        self._SyncObj__readonlyNodes = observers
 
     def _is_observer(self, name: str) -> bool:
         member = self._lists[-1][1].get(name)

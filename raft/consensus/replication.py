@@ -85,7 +85,8 @@ class Replication(SnapshotTransfer):
         The host may call this at any time, also in the middle of a step."""
         self._impatient_until = self.clock() + self.timings.impatient_ms / 1000
         if self.saves:
-            self._objects, self._leader_saves = self._leader_saves, False
+            self._objects = self._leader_saves
+            self._leader_saves = False
             self.host.wake()
 
     # --- follower -----------------------------------------------------------------------------------------------
@@ -100,15 +101,18 @@ class Replication(SnapshotTransfer):
             self._forward_hold = False
         self._leader_saves = m.saves and self.is_patient
         self._SyncObj__leaderCommitIndex = m.commit_index
-        first, last = self.first_index, self.last_index
-        previous, entries = m.prev_index, m.entries
+        first = self.first_index
+        last = self.last_index
+        previous = m.prev_index
+        entries = m.entries
         match = previous + len(entries)
         if previous > last:
             self.send(node, self.reply(0, last + 1))
             return
         if previous < first:
             # All our entries up to ``first`` are committed, so they equal the leader's.
-            entries, previous = entries[first - previous :], first
+            entries = entries[first - previous :]
+            previous = first
         elif self.entry_term(previous) != m.prev_term:
             self.send(node, self.reply(0, self._conflict_start(previous)))
             return
@@ -127,7 +131,8 @@ class Replication(SnapshotTransfer):
         """Adds those entries that our log does not have, and deletes ours only where they conflict.
 
         PySyncObj deletes all entries behind ``previous``, even if they are equal, acknowledged or applied."""
-        journal, first = self.log, self.first_index
+        journal = self.log
+        first = self.first_index
         index = previous
         for term, command in entries:
             index += 1
@@ -173,7 +178,8 @@ class Replication(SnapshotTransfer):
             self.commit_index = self._stored_index
         if self._objects and self.leader is not None:
             self._objects = False
-            self._ack, self._acked = self._ack or (self.leader, 0), -1
+            self._ack = self._ack or (self.leader, 0)
+            self._acked = -1
         if self._ack is None:
             return
         node, match = self._ack
@@ -190,7 +196,8 @@ class Replication(SnapshotTransfer):
         # A sync may outlast the term. The next leader's log may differ, so we must not acknowledge or commit by
         # what the last one has sent.
         if term > self.term:
-            self._ack, self._stored_index = None, 0
+            self._ack = None
+            self._stored_index = 0
         super()._SyncObj__setCurrentTerm(term, vote)
 
     # --- leader -------------------------------------------------------------------------------------------------
@@ -225,7 +232,8 @@ class Replication(SnapshotTransfer):
             self._economy.able.add(node)
         else:
             self._economy.patient.discard(node)
-        matched, following = self._SyncObj__raftMatchIndex, self._SyncObj__raftNextIndex
+        matched = self._SyncObj__raftMatchIndex
+        following = self._SyncObj__raftNextIndex
         self._is_learning[node] = m.learning
         if m.learning and not self.is_pair():
             # This peer lost its journal, and may have forgotten what it acknowledged to a later leader. So its
@@ -259,14 +267,16 @@ class Replication(SnapshotTransfer):
 
     def _replicate(self) -> None:
         """Sends every connected peer what it needs, up to its limit of unsent bytes, and syncs."""
-        economy, connected = self._economy, self._SyncObj__connectedNodes
+        economy = self._economy
+        connected = self._SyncObj__connectedNodes
         followers = self._SyncObj__otherNodes & connected
         are_patient = followers <= economy.patient and not self._outgoing and self.is_patient
         # A heartbeat tells all peers that the economy has ended, and gives them what was held back.
         now = self.clock()
         beat = self._beat_due or now >= self._beat_at or (economy.is_on and not are_patient)
         if beat:
-            self._beat_due, self._beat_at = False, now + self.timings.heartbeat_ms / 1000
+            self._beat_due = False
+            self._beat_at = now + self.timings.heartbeat_ms / 1000
             self._committed_at_beat = self.commit_index
             economy.beat(self.last_index, are_patient)
         shared: Shared = {}
@@ -291,8 +301,12 @@ class Replication(SnapshotTransfer):
 
     def _feed_sparingly(self, followers: set[Node], shared: Shared) -> None:
         """Sends only what a proposer or a commit waits for, unless it is time for a round."""
-        economy, following, told = self._economy, self._SyncObj__raftNextIndex, self._told
-        commit, last, now = self.commit_index, self.last_index, self.clock()
+        economy = self._economy
+        following = self._SyncObj__raftNextIndex
+        told = self._told
+        commit = self.commit_index
+        last = self.last_index
+        now = self.clock()
         others_needed = (len(self._SyncObj__otherNodes) + 1) // 2
         helpers = economy.helpers(followers, others_needed, commit, now)
         is_round = economy.begins_round(now)
@@ -352,7 +366,8 @@ class Replication(SnapshotTransfer):
 
         A command is never divided, because a frame has room for the largest command and a full batch. PySyncObj
         divides commands above its batch size, and damages them."""
-        journal, first = self.log, self.first_index
+        journal = self.log
+        first = self.first_index
         entries: list[tuple[int, bytes]] = []
         size = 0
         start = index - first
@@ -376,7 +391,8 @@ class Replication(SnapshotTransfer):
         if node not in self._outgoing:
             previous = max(previous, self._SyncObj__raftNextIndex[node] - 1)
         term = self.entry_term(previous)
-        commit, stored = self.commit_index, flags.stored and previous == self.last_index
+        commit = self.commit_index
+        stored = flags.stored and previous == self.last_index
         if self.send(
             node, AppendEntries(self.term, commit, previous, term, [], flags.beat, self.saves, stored)
         ):

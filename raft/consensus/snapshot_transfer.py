@@ -62,7 +62,10 @@ class Incoming:
     """A snapshot that a leader is sending to us. It is collected in memory."""
 
     def __init__(self, index: int, term: int, size: int, checksum: int) -> None:
-        self.index, self.term, self.size, self.checksum = index, term, size, checksum
+        self.index = index
+        self.term = term
+        self.size = size
+        self.checksum = checksum
         self.offset = 0
         self.checksum_so_far = 0
         self._freed = 0
@@ -165,7 +168,8 @@ class SnapshotTransfer(Memberships):
 
     def compact(self) -> None:
         """Writes a snapshot of the present state. When it is durable, the journal is shortened."""
-        index, term = self.applied_index, self._applied_term
+        index = self.applied_index
+        term = self._applied_term
         pieces = with_list(self.members_at(index), self.machine.freeze())
         self._applied_bytes = 0
         self._store(

@@ -59,9 +59,11 @@ def resume(state: LedgerState, holder: Holder) -> None:
     """Makes an absent holder live again. The caller renews it."""
     del state.absent[holder.session]
     if isinstance(holder, Session):
-        state.sessions[holder.session], state.session_of[holder.node] = holder, holder.session
+        state.sessions[holder.session] = holder
+        state.session_of[holder.node] = holder.session
     else:
-        state.leases[holder.session], state.lease_of[holder.node] = holder, holder.session
+        state.leases[holder.session] = holder
+        state.lease_of[holder.node] = holder.session
     state.events.append(ReachChanged(holder.session, holder.node, holder.incarnation, is_absent=False))
 
 

@@ -110,7 +110,8 @@ def _claim_limited(state: LedgerState, command: Claim, spans: list[Span]) -> Non
     limits = state.limits
     if any(scope not in limits.by_scope for scope in command.scopes):
         reject("scopes must have a limit each")
-    waiter, turn = Waiter(command.session, command.lane, command.scopes), (command.since_ms, command.rank)
+    waiter = Waiter(command.session, command.lane, command.scopes)
+    turn = (command.since_ms, command.rank)
     budget = _Budget(*limits.room(waiter, turn, state.now_ms, state.version))
     _claim_parts(state, command, budget, spans)
     if budget.refused:

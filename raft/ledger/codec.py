@@ -90,7 +90,8 @@ def _size_and_checksum(version: int, pieces: Iterable[bytes]) -> tuple[int, int]
     """Returns the size and the CRC32C of the body. From version 2 on the checksum covers the version too."""
     size = checksum = 0
     for piece in pieces:  # in pieces, because no other thread can run during a call
-        size, checksum = size + len(piece), google_crc32c.extend(checksum, piece)
+        size = size + len(piece)
+        checksum = google_crc32c.extend(checksum, piece)
     return size, checksum if version == 1 else google_crc32c.extend(checksum, bytes((version,)))
 
 

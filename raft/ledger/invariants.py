@@ -160,7 +160,8 @@ def _check_limits(state: LedgerState) -> None:
 
 
 def _check_permits(state: LedgerState) -> None:
-    values, built = state.values, ValueTable(state.values.row())
+    values = state.values
+    built = ValueTable(state.values.row())
     for task_id, place in values.permits.items():
         value = state.states.get(task_id)
         has_ended = isinstance(value, Cancelled | MergedTask) or state.executed.spans(ids_of([task_id]))[0][1]

@@ -25,7 +25,8 @@ _SHRINK_MS = 5 * DAY_MS  # the time loses 18 % a day, so renewals may fail for t
 
 def with_wish(keeping: KeyKeeping, command: KeepKeys) -> KeyKeeping:
     """Returns what the command makes of ``keeping``. The wishes of nodes that have left do not count any more."""
-    default_ms, told = KeyKeeping().wanted_ms, dict(keeping.wishes) | {command.node: command.keep_ms}
+    default_ms = KeyKeeping().wanted_ms
+    told = dict(keeping.wishes) | {command.node: command.keep_ms}
     wishes = [(node, told.get(node, default_ms)) for node in sorted({command.node, *command.nodes})]
     others = tuple(wish for wish in wishes if wish[1] != default_ms)
     return replace(keeping, wishes=others, wanted_ms=max(ms for _, ms in wishes))
@@ -35,7 +36,8 @@ def keep_keys(state: LedgerState, command: KeepKeys) -> Done:
     check_name("node", command.node)
     check_number("keep_ms", command.keep_ms, KEEP_MS_MIN, KEEP_MS_MAX)
     check_number("nodes", len(command.nodes), 0, state.settings.nodes_max)
-    keeping, kept_ms = with_wish(state.key_keeping, command), state.settings.keyed_retention_ms
+    keeping = with_wish(state.key_keeping, command)
+    kept_ms = state.settings.keyed_retention_ms
     if keeping.wanted_ms > kept_ms:
         keeping = replace(keeping, known_from_ms=max(keeping.known_from_ms, state.now_ms - kept_ms))
         state.set_settings(replace(state.settings, keyed_retention_ms=keeping.wanted_ms))
@@ -45,7 +47,8 @@ def keep_keys(state: LedgerState, command: KeepKeys) -> Done:
 
 def shrink(state: LedgerState) -> None:
     """Brings the time nearer to a shorter one that is wanted. Call it once in each ``FORGET_STEP_MS``."""
-    keeping, kept_ms = state.key_keeping, state.settings.keyed_retention_ms
+    keeping = state.key_keeping
+    kept_ms = state.settings.keyed_retention_ms
     if state.version >= NEW_COMMANDS[KeepKeys] and keeping.wanted_ms < kept_ms:
         kept_ms = max(keeping.wanted_ms, kept_ms - kept_ms * state.FORGET_STEP_MS // _SHRINK_MS)
         state.set_settings(replace(state.settings, keyed_retention_ms=kept_ms))

@@ -159,7 +159,9 @@ class Ledger(ScheduleReads):
             # Replicas with an older program cannot decode this entry and pass over it, so this one must do so too.
             return self._pass_over(index, f"a command is not known in version {state.version} of the ledger")
         self._step(index)
-        proposer, sequence, commands = proposal.proposer, proposal.sequence, proposal.commands
+        proposer = proposal.proposer
+        sequence = proposal.sequence
+        commands = proposal.commands
         if not (0 <= proposer <= UINT64_MAX and 1 <= sequence <= UINT64_MAX):
             return self._refuse(
                 index, proposal, "proposer and sequence must fit 64 bits, and sequence be >= 1"

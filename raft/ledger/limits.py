@@ -188,7 +188,8 @@ class LimitTable:
         return room, 0 if room else self.wait_ms(waiter.scopes, now_ms)
 
     def _share_in_scope(self, scope: str, session: int, now_ms: int) -> int:
-        free, usage = self.free(scope, now_ms)[0], self.usage.get(scope)
+        free = self.free(scope, now_ms)[0]
+        usage = self.usage.get(scope)
         return free if usage is None or free >= NO_LIMIT // 2 else free // (_ahead(usage.line, session) + 1)
 
     def ticket_until_ms(self, waiter: Waiter, turn: Turn, version: int) -> int:

@@ -58,7 +58,8 @@ class RecentStarts:
             groups.append(StartGroup(window_ms, fence, fence, bytearray()))
         group = groups[-1]
         group.keys += key
-        group.fence, group.within_ms = fence, max(group.within_ms, within_ms)
+        group.fence = fence
+        group.within_ms = max(group.within_ms, within_ms)
         self._counts[key] += 1
         self.total += 1
 
@@ -89,7 +90,8 @@ class RecentStarts:
             for group in reversed(groups):
                 if group.steps == 2:
                     break
-                group.steps, group.at_ms = group.steps + 1, now_ms
+                group.steps = group.steps + 1
+                group.at_ms = now_ms
             if not groups:
                 del self._groups[window_ms]
         for key in over:

@@ -67,7 +67,9 @@ _TTR_MS_MAX: Final = 2**40
 
 def put_schedule(state: LedgerState, command: PutSchedule) -> Done | Stale:
     _check_timetable(state, command)
-    name, timetable, now_ms = command.name, command.timetable, command.now_ms
+    name = command.name
+    timetable = command.timetable
+    now_ms = command.now_ms
     known = state.schedules.get(name)
     if known is not None:
         _check_owner(name, known, command.owner)
@@ -193,14 +195,16 @@ def fire(state: LedgerState, command: Fire) -> Done | Stale:
     check_name("name", command.name)
     check_number("at_ms", command.at_ms, 1, TIME_MS_MAX)
     check_number("missed", command.missed, 0, _MISSED_MAX)
-    name, at_ms = command.name, command.at_ms
+    name = command.name
+    at_ms = command.at_ms
     known = state.schedules.get(name)
     if known is None or known.paused or known.revision != command.revision:
         return Stale()
     last_ms = known.last_ms
     if at_ms <= last_ms or (state.version >= AFTER_SINCE and command.after_ms not in (0, last_ms)):
         return Stale()
-    runs, overlap = command.runs, overlap_of(state, name)
+    runs = command.runs
+    overlap = overlap_of(state, name)
     if runs and holds_back(state, overlap):
         leave_out(state, name, overlap, at_ms)
         runs = False

@@ -149,9 +149,12 @@ class FrozenState:
 
     def __init__(self, state: LedgerState, fields: dict[str, list[bytes]]) -> None:
         """``fields``: the bytes of the row's fields, by name. Those of the large tables are replaced later."""
-        self._version, self._fields = state.version, fields
-        self._unended, self._pasts = state.states.unended.copy(), state.pasts.copy()
-        self._failed, self._executed = state.states.failed.view(), state.executed.view()
+        self._version = state.version
+        self._fields = fields
+        self._unended = state.states.unended.copy()
+        self._pasts = state.pasts.copy()
+        self._failed = state.states.failed.view()
+        self._executed = state.executed.view()
         self._firsts = state.firsts.row()
         self._row: tuple[list[bytes], list[bytes]] | None = None
 
@@ -182,7 +185,8 @@ class FrozenState:
         runs: Iterable[tuple[tuple[int, int], TaskValue]] = self._unended.each_run()
         keys: Iterable[tuple[bytes, TaskValue]] = self._unended.each_key()
         if self._version < FAILED_APART_SINCE:
-            runs, keys = merge(runs, self._failed.each_run()), merge(keys, self._failed.each_key())
+            runs = merge(runs, self._failed.each_run())
+            keys = merge(keys, self._failed.each_key())
         values: dict[TaskValue, int] = {}
         return {
             "runs": _array((*run, values.setdefault(value, len(values))) for run, value in runs),
@@ -345,7 +349,8 @@ def state_from(data: ByteReader, bloom_seed: int, speaks: int) -> LedgerState:
         state.sessions[session.session] = session
         state.session_of[session.node] = session.session
         state.open[session.session] = Held()
-    state.leases_given, state.codes = body.leases_given, dict(body.codes)
+    state.leases_given = body.leases_given
+    state.codes = dict(body.codes)
     for lease in body.leases:
         state.leases[lease.session] = lease
         state.lease_of[lease.node] = lease.session

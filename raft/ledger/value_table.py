@@ -134,7 +134,8 @@ class ValueTable:
         self.add(row.permits)
 
     def row(self) -> ValuesRow:
-        spared, ended = tuple(sorted(self.spared.items())), tuple(self.ended.items())
+        spared = tuple(sorted(self.spared.items()))
+        ended = tuple(self.ended.items())
         return ValuesRow(tuple(self.permits.values()), self.starts.groups(), self.merges_given, spared, ended)
 
     def added_row(self) -> AddedRow:
@@ -248,7 +249,9 @@ class ValueTable:
 
     def add(self, permits: Iterable[Permit]) -> None:
         """Adds each permit before it takes the next one."""
-        by_id, values, unclaimed = self.permits, self._values, []
+        by_id = self.permits
+        values = self._values
+        unclaimed = []
         for permit in permits:
             by_id[permit.id] = permit
             if (value := values.get(permit.key)) is None:
@@ -266,7 +269,9 @@ class ValueTable:
         self._count_unclaimed(unclaimed, 1)
 
     def remove(self, permits: Iterable[Permit]) -> None:
-        by_id, values, freed = self.permits, self._values, self.freed
+        by_id = self.permits
+        values = self._values
+        freed = self.freed
         for permit in permits:
             if permit.is_open:
                 self.close(permit)
@@ -285,7 +290,8 @@ class ValueTable:
     def close(self, permit: Permit) -> None:
         """No further task is merged into this one."""
         if permit.is_open:
-            permit.is_open, self._values[permit.key].open = False, None
+            permit.is_open = False
+            self._values[permit.key].open = None
             self.queues.pop(permit.id, None)
 
     def put_before_newer(self, permit: Permit) -> None:

@@ -195,7 +195,9 @@ def _standings(state: LedgerState, ids: Ids) -> Iterator[tuple[Ids, int, Outcome
 
 def _give_permits(state: LedgerState, command: Admit, ids: Ids, at: int) -> list[tuple[int, bool]]:
     """Gives permits to tasks that may be claimed, and cannot be merged. Returns (count, whether they have one)."""
-    values, rule, tasks = state.values, command.rule, [*ids]
+    values = state.values
+    rule = command.rule
+    tasks = [*ids]
     end = at + len(tasks)
     keys = _KEY.findall(command.keys, at * KEY_BYTES, end * KEY_BYTES)
     alike = repeat(command.handler), repeat(rule), repeat(command.partition)
@@ -209,7 +211,8 @@ def _give_permits(state: LedgerState, command: Admit, ids: Ids, at: int) -> list
 
 
 def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> Outcome:
-    values, rule = state.values, command.rule
+    values = state.values
+    rule = command.rule
     if task_id in values.permits:
         return Outcome.SETTLED
     key = command.keys[at * KEY_BYTES : (at + 1) * KEY_BYTES]
@@ -347,8 +350,11 @@ def _merge(state: LedgerState, new: Permit, submit: SubmitTimes | None, old: Per
         values.submits[new.id] = submit
         _keep_fresh(state, new, values.submits.get(old.id))
     values.remove([old])
-    new.is_open, new.merge, new.since_ms = True, old.merge, old.since_ms
-    new.first_ms, new.last_ms = min(old.first_ms, new.first_ms), max(old.last_ms, new.last_ms)
+    new.is_open = True
+    new.merge = old.merge
+    new.since_ms = old.since_ms
+    new.first_ms = min(old.first_ms, new.first_ms)
+    new.last_ms = max(old.last_ms, new.last_ms)
     values.add([new])
     _merge_into(state, old.id, new, had_place=True)
     return Outcome.SETTLED

@@ -110,7 +110,8 @@ class OsFile:
         sync(self._fd)
 
     def close(self) -> None:
-        fd, self._fd = self._fd, -1
+        fd = self._fd
+        self._fd = -1
         if fd >= 0:
             os.close(fd)
 
@@ -191,7 +192,10 @@ class TimedFiles(OsFiles):
 
 
 # linux/stat.h
-_AT_FDCWD, _STATX_BTIME, _STATX_BYTES, _BTIME_AT = -100, 0x800, 256, 80
+_AT_FDCWD = -100
+_STATX_BTIME = 0x800
+_STATX_BYTES = 256
+_BTIME_AT = 80
 
 
 def birth_ns(path: str | os.PathLike[str]) -> int:

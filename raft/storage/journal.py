@@ -99,7 +99,8 @@ class RaftJournal:
     """The journal of one replica. Use ``RaftJournal.open`` to get one."""
 
     def __init__(self, directory: str, files: Files, cluster: bytes, segment_bytes: int) -> None:
-        self._directory, self._files = directory, files
+        self._directory = directory
+        self._files = files
         self._segment_bytes = segment_bytes
         self._segments = Segments(files, directory, cluster)
         self._segment = 0  # the one that will get the next batch
@@ -161,8 +162,12 @@ class RaftJournal:
 
     def _resume(self, found: Recovered) -> None:
         contents = found.contents
-        self._entries, self._runs, self._next_index = contents.entries, contents.runs, contents.next_index
-        self._term, self._vote, self._oldest = contents.term, contents.vote, contents.oldest
+        self._entries = contents.entries
+        self._runs = contents.runs
+        self._next_index = contents.next_index
+        self._term = contents.term
+        self._vote = contents.vote
+        self._oldest = contents.oldest
         self._commit_index = found.mark.commit_index
         self.torn_bytes = found.torn_bytes
         self._segments.resume(found)
@@ -216,15 +221,19 @@ class RaftJournal:
             raise ValueError(
                 f"{self.unsealed_bytes} bytes in one batch; sync before {BATCH_BODY_BYTES_MAX} are added"
             )
-        size, next_segment = self.unsealed_bytes, None
+        size = self.unsealed_bytes
+        next_segment = None
         self._segment_size += BATCH_HEADER_BYTES + size
         if self._segment_size >= self._segment_bytes:
             next_segment = (self._next_index, self._oldest, self._term, self._vote)
-            self._segment, self._segment_size = self._segment + 1, 0
+            self._segment = self._segment + 1
+            self._segment_size = 0
         self._sealed.append(
             _Sealed(self._batch, size, self._batch_records, self._commit_index, self._oldest, next_segment)
         )
-        self._batch, self.unsealed_bytes, self._batch_records = [], 0, 0
+        self._batch = []
+        self.unsealed_bytes = 0
+        self._batch_records = 0
 
     def write_sealed(self) -> None:
         """Makes all sealed batches durable, in their order. Any thread may call this."""
@@ -273,7 +282,8 @@ class RaftJournal:
         oldest = runs[0][1] if runs else self._segment
         self._append(RecordKind.HEAD, index, oldest)
         del self._entries[:entryTo]
-        self._runs, self._oldest = runs, oldest
+        self._runs = runs
+        self._oldest = oldest
 
     def clear(self) -> None:
         """Deletes all entries. The next entry may have any index.
@@ -281,7 +291,8 @@ class RaftJournal:
         This and all that is added before the next ``sync`` become durable together."""
         self._append(RecordKind.RESET, 0, self._segment)
         self._entries.clear()
-        self._runs, self._oldest = [], self._segment
+        self._runs = []
+        self._oldest = self._segment
         self._next_index = 0
 
     @overload
@@ -312,7 +323,8 @@ class RaftJournal:
         if len(vote) > VOTE_BYTES_MAX:
             raise ValueError(f"a node id of {len(vote)} bytes; at most {VOTE_BYTES_MAX} are kept")
         self._append(RecordKind.TERM, int(votedForNodeId is not None), term, vote)
-        self._term, self._vote = term, votedForNodeId
+        self._term = term
+        self._vote = votedForNodeId
 
     def getCurrentTerm(self) -> int:
         self._refuse_if_failed()
@@ -351,7 +363,8 @@ class RaftJournal:
             self._files.sync_directory(self._directory)
         except OSError as error:
             self._fail("writing the rejoining marker", error)
-        self._rejoining, self.newborn = True, False
+        self._rejoining = True
+        self.newborn = False
 
     def finish_rejoining(self) -> None:
         """Allows voting again.

@@ -59,7 +59,9 @@ class JournalDamaged(JournalError):
             f"{path}, offset {offset}: {what}. Synced entries or votes may be lost, so this node must not vote "
             "with this store: move it aside and let the node rejoin from its peers"
         )
-        self.path, self.offset, self.what = path, offset, what
+        self.path = path
+        self.offset = offset
+        self.what = what
 
 
 class JournalRefused(JournalError):
@@ -101,7 +103,8 @@ class Contents:
             self.next_index = index + 1
         elif kind == RecordKind.TERM:
             try:
-                self.term, self.vote = term, payload.decode() if index else None
+                self.term = term
+                self.vote = payload.decode() if index else None
             except UnicodeDecodeError:
                 return f"the vote of term {term} is no name"
         elif kind == RecordKind.CUT:
@@ -112,7 +115,10 @@ class Contents:
             self.drop(index)
             self.oldest = term
         elif kind == RecordKind.RESET:
-            self.entries, self.runs, self.next_index, self.oldest = [], [], 0, term
+            self.entries = []
+            self.runs = []
+            self.next_index = 0
+            self.oldest = term
         else:
             return f"unknown record kind {kind}"
         return None

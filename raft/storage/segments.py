@@ -22,7 +22,9 @@ class Segments:
     ``number`` is that of the newest segment; ``sizes`` are the synced bytes of each."""
 
     def __init__(self, files: Files, directory: str, cluster: bytes) -> None:
-        self._files, self._directory, self._cluster = files, directory, cluster
+        self._files = files
+        self._directory = directory
+        self._cluster = cluster
         self._file: File | None = None
         self._mark: File | None = None
         self._mark_turn = 0
@@ -33,7 +35,8 @@ class Segments:
 
     def create(self) -> None:
         """Creates the directory and the mark, but no segment yet."""
-        files, mark = self._files, f"{self._directory}/{MARK_NAME}"
+        files = self._files
+        mark = f"{self._directory}/{MARK_NAME}"
         files.make_directory(self._directory)
         for name in files.list(self._directory):
             if name.endswith(".new"):
@@ -47,7 +50,8 @@ class Segments:
     def resume(self, found: Recovered) -> None:
         """Continues with a journal that was read: removes the torn tail and old files, and syncs the rest."""
         files = self._files
-        self.number, self.sizes = found.segment, found.segment_sizes
+        self.number = found.segment
+        self.sizes = found.segment_sizes
         self._mark_turn = found.mark.turn
         self.path = f"{self._directory}/{segment_name(found.segment)}"
         self._file = files.open(self.path)
@@ -93,7 +97,9 @@ class Segments:
         self._files.sync_directory(self._directory)
         if self._file is not None:
             self._file.close()
-        self._file, self.path, self.number = file, path, number
+        self._file = file
+        self.path = path
+        self.number = number
         self.sizes[number] = len(header)
         self._write_mark(commit_index)
 

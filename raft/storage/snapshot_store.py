@@ -38,7 +38,8 @@ _TEMPORARY = ".new"
 _HEADER = Struct("<8sII16sQQQII")
 _HEADER_CHECKED_BYTES = _HEADER.size - 4
 _PIECE_BYTES = 1 << 20
-_PAUSED_FROM, _PAUSE_S = 10, 0.002
+_PAUSED_FROM = 10
+_PAUSE_S = 0.002
 _SYNC_BYTES = 16 << 20
 """Sync after so many bytes, because the journal's syncs have to wait for all that the disk still has to write."""
 
@@ -67,7 +68,8 @@ class SnapshotDamaged(SnapshotError):
             f"{path}: {what}. Entries that only this snapshot held are lost on this node, so it must not vote: "
             "move its store aside and let it rejoin from its peers"
         )
-        self.path, self.what = path, what
+        self.path = path
+        self.what = what
 
 
 class SnapshotRefused(SnapshotError):
@@ -117,7 +119,8 @@ class SnapshotStore:
     def __init__(
         self, directory: str | os.PathLike[str], *, files: Files = OS_FILES, cluster_id: str = ""
     ) -> None:
-        self._directory, self._files = os.fspath(directory), files
+        self._directory = os.fspath(directory)
+        self._files = files
         self._cluster = bytes.fromhex(cluster_id).rjust(16, b"\0")
         if len(self._cluster) != 16:
             raise ValueError(f"cluster_id has {len(self._cluster)} bytes; it must have 16 (32 hex digits)")
@@ -264,8 +267,10 @@ class SnapshotReader:
 
     def __init__(self, file: File, header: SnapshotHeader) -> None:
         self._file = file
-        self.index, self.term = header.last_index, header.last_term
-        self.size, self.checksum = header.body_bytes, header.body_crc32c
+        self.index = header.last_index
+        self.term = header.last_term
+        self.size = header.body_bytes
+        self.checksum = header.body_crc32c
 
     def read(self, offset: int, size_max: int) -> bytes:
         return self._file.pread(size_max, _HEADER.size + offset)

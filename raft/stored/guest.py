@@ -74,7 +74,8 @@ class GuestReplica:
 
     async def _exchange(self, mark: int, own: bytes | None) -> Applied | None:
         """Returns what came of the command in the row with this mark, if it has counted."""
-        standing, applied = self.standing, None
+        standing = self.standing
+        applied = None
         async with self._turn:
             page = await self._store.exchange(standing, mark, own)
             last = page.last

@@ -138,10 +138,14 @@ class PostgresRows:
         return head, become
 
     async def write_snapshot(self, standing: ListState, pieces: Iterable[bytes]) -> int:
-        parts, key, count, size = _parts(pieces), (standing.number, standing.mark), 0, 0
+        parts = _parts(pieces)
+        key = (standing.number, standing.mark)
+        count = 0
+        size = 0
         while part := await asyncio.to_thread(lambda: next(parts, b"")):
             await self._ask(_PUT_PART, *key, count + 1, count, part)
-            count, size = count + 1, size + len(part)
+            count = count + 1
+            size = size + len(part)
         await self._ask(_PUT_PART, *key, 0, count, encode(SnapshotHead(standing, size)))
         while await self._ask(_TRIM_SNAPSHOTS) or await self._ask(_TRIM_ROWS, standing.at_ms - ROWS_KEPT_MS):
             pass

@@ -97,7 +97,8 @@ class StoredReplica:
         self._news = News(self._clock, self._read_news)
 
     async def start(self) -> None:
-        loop, origin = asyncio.get_running_loop(), self._draw.randrange(INDEX_MAX) + 1
+        loop = asyncio.get_running_loop()
+        origin = self._draw.randrange(INDEX_MAX) + 1
         self._proposals = Proposals(loop, self._woken.set, 0, PENDING_MAX, PENDING_BYTES_MAX, origin)
         self._running = loop.create_task(self._run(self._proposals))
 
@@ -208,7 +209,8 @@ class StoredReplica:
             self._trouble = str(error)
             proposals.unanswered(self._trouble)
         except (RowTrimmed, RowLost) as error:
-            self._needs_snapshot, self._is_lost = True, isinstance(error, RowLost)
+            self._needs_snapshot = True
+            self._is_lost = isinstance(error, RowLost)
             proposals.unanswered("the row that this node read last is gone")
             self._write_now()
         else:
@@ -218,11 +220,13 @@ class StoredReplica:
 
     async def _turn(self, proposals: Proposals) -> None:
         self._woken.clear()
-        began_s, commands = self._clock(), proposals.take(0, APPEND_BYTES)
+        began_s = self._clock()
+        commands = proposals.take(0, APPEND_BYTES)
         writes = bool(commands) or began_s >= self._write_at_s
         if not (writes or self._barriers or self._has_news):
             return
-        barriers, self._barriers = self._barriers, []
+        barriers = self._barriers
+        self._barriers = []
         self._has_news = False
         self._news.read_s = began_s
         try:
@@ -237,7 +241,8 @@ class StoredReplica:
             self._report()  # after a pause, the leader's jobs may have seen the lead lapse, and stopped
             took_ms = int(1000 * (self._clock() - began_s))
             self._patience_ms = 2 * min(took_ms, self._took_ms)  # a single slow turn may have been a pause
-            self._led_s, self._took_ms = began_s, took_ms
+            self._led_s = began_s
+            self._took_ms = took_ms
         for each in barriers:
             each.set_result(None)
         self._follow_nodes()
@@ -281,7 +286,8 @@ class StoredReplica:
     # --- applying -----------------------------------------------------------------------------------------------
 
     async def _apply(self, rows: list[Row], proposals: Proposals) -> None:
-        standing, rest_s = self.standing, self._clock() + APPLY_S
+        standing = self.standing
+        rest_s = self._clock() + APPLY_S
         for row in rows:
             body = decode(row.body, RowBody)
             former_origin = standing.origin

@@ -79,15 +79,18 @@ class ListState(msgspec.Struct, array_like=True):
 
     def take(self, row: Row, body: RowBody) -> bool:
         """Moves on to the next row. Returns whether its commands count. The caller adds them to ``index``."""
-        self.number, self.mark = row.number, row.mark
+        self.number = row.number
+        self.mark = row.mark
         if self.is_sealed or body.era < self.era:
             return False
         if body.act is Act.RECOVER:
             self._begin_era(row)
-            self.restored_ms, self.leader = max(self.restored_ms, row.at_ms), ""
+            self.restored_ms = max(self.restored_ms, row.at_ms)
+            self.leader = ""
         elif self.origin not in ("", row.origin) and not self._vouches(body):
             return False
-        self.origin, self.at_ms = row.origin, row.at_ms
+        self.origin = row.origin
+        self.at_ms = row.at_ms
         self._choose_leader(row, body)
         if self.restored_ms and (not self.leader or body.node != self.leader):
             return False
@@ -108,9 +111,11 @@ class ListState(msgspec.Struct, array_like=True):
         lead_ms = RECOVERY_LEAD_MS if self.restored_ms else LEAD_MS
         is_silent = abs(row.at_ms - self.led_ms) > lead_ms + body.patience_ms
         if body.node == self.leader:
-            self.leader, self.led_ms = body.node if body.may_lead else "", row.at_ms
+            self.leader = body.node if body.may_lead else ""
+            self.led_ms = row.at_ms
         elif body.may_lead and (not self.leader or is_silent):
-            self.leader, self.led_ms = body.node, row.at_ms
+            self.leader = body.node
+            self.led_ms = row.at_ms
             self.term += 1
             if self.restored_ms:
                 self._begin_era(row)  # the former leader may only be paused, in the middle of its recovery

@@ -36,7 +36,9 @@ class SnapshotWriter:
     _writing: asyncio.Task[None] | None = field(default=None, init=False)
 
     def covers(self, head: SnapshotHead) -> None:
-        self.index, self._size, self._rows = head.standing.index, head.size, 0
+        self.index = head.standing.index
+        self._size = head.size
+        self._rows = 0
 
     def applied(self, row_bytes: int) -> None:
         self._rows += 1 + row_bytes / ROW_BYTES
@@ -57,7 +59,8 @@ class SnapshotWriter:
             log.warning("no snapshot of the ledger was stored: %s; trying again", error)
             await asyncio.sleep(AGAIN_S)
         else:
-            self.index, self._rows = standing.index, self._rows - rows
+            self.index = standing.index
+            self._rows = self._rows - rows
 
     def cancel(self) -> None:
         if self._writing is not None:

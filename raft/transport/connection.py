@@ -264,7 +264,8 @@ class PeerConnection(asyncio.Protocol):
 
         ``reason``: why we refuse the other end."""
         self.refused_for = self.refused_for or reason
-        transport, self._transport = self._transport, None
+        transport = self._transport
+        self._transport = None
         if transport is not None:
             transport.abort()
             # Tell the owner now. asyncio calls ``connection_lost`` only later, and until then the owner would use
@@ -297,7 +298,8 @@ class PeerConnection(asyncio.Protocol):
             raise Stranger(BAD_HELLO, "the hello is not from a peer that dials this node")
         if self._tls is not None and self._certified != hello.node_id:
             raise Stranger(WRONG_ID, f"the certificate is {self._certified}'s, the hello {hello.node_id}'s")
-        self._hello, self.peer = hello, peer
+        self._hello = hello
+        self.peer = peer
         nonce = os.urandom(NONCE_BYTES)
         self._answer = Challenge(
             owner.node_id, ROLE, nonce, owner.proof(b"accept", hello, owner.node_id, nonce)
@@ -305,7 +307,9 @@ class PeerConnection(asyncio.Protocol):
         self.write(encode(self._answer))
 
     def _on_challenge(self, answer: Challenge) -> None:
-        owner, hello, peer = self.owner, cast(Hello, self._hello), cast(PeerLink, self.peer)
+        owner = self.owner
+        hello = cast(Hello, self._hello)
+        peer = cast(PeerLink, self.peer)
         if answer.node_id != peer.name or len(answer.nonce) != NONCE_BYTES:
             raise Stranger(BAD_HELLO, "another node has answered than the one that was dialled")
         expected = owner.proof(b"accept", hello, answer.node_id, answer.nonce)
@@ -315,7 +319,9 @@ class PeerConnection(asyncio.Protocol):
         self._establish(peer)
 
     def _on_proof(self, message: Proof) -> None:
-        owner, hello, answer = self.owner, cast(Hello, self._hello), cast(Challenge, self._answer)
+        owner = self.owner
+        hello = cast(Hello, self._hello)
+        answer = cast(Challenge, self._answer)
         expected = owner.proof(b"dial", hello, answer.node_id, answer.nonce)
         if not hmac.compare_digest(expected, message.proof):
             raise Stranger(BAD_SECRET, "the dialler does not know the secret")

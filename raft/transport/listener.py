@@ -152,7 +152,8 @@ class Listener:
         self._hear()
 
     def _hear(self) -> None:
-        now, limits = self._loop.time(), self._limits
+        now = self._loop.time()
+        limits = self._limits
         self._tokens = min(limits.burst, self._tokens + (now - self._counted_at) * limits.heard_per_s)
         self._counted_at = now
         while self._waiting and self._tokens >= 1:
@@ -186,7 +187,8 @@ class Listener:
         self._sweep_timer = None
         if self._unheard or self._heard:
             self._sweep_timer = self._loop.call_later(SWEEP_S, self._sweep)
-        now, limits = self._loop.time(), self._limits
+        now = self._loop.time()
+        limits = self._limits
         for fd, (_, since, _) in list(islice(self._unheard.items(), CLOSED_PER_SWEEP)):
             if now - since < limits.unheard_ms / 1000:
                 break

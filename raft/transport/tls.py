@@ -158,7 +158,8 @@ class Channel:
     """One end of a TLS connection. It translates between the bytes of the socket and plain text."""
 
     def __init__(self, context: ssl.SSLContext, *, server_side: bool) -> None:
-        self._in, self._out = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._in = ssl.MemoryBIO()
+        self._out = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._in, self._out, server_side=server_side)
         self._heard = False
         self.established = False
@@ -189,7 +190,8 @@ class Channel:
 
     def seal(self, data: bytes) -> bytes:
         """Encrypts ``data``. Returns the bytes that must be sent, including any that were waiting before."""
-        view, at = memoryview(data), 0
+        view = memoryview(data)
+        at = 0
         while at < len(view):
             at += self._tls.write(view[at:])  # into memory, so it never has to wait
         return self._out.read()

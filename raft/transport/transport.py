@@ -173,7 +173,8 @@ class Transport:
         """Makes this the peer's connection, in place of an older one. It has passed the handshake."""
         if self._listener is not None:
             self._listener.proven(connection.transport)
-        old, peer.connection = peer.connection, connection
+        old = peer.connection
+        peer.connection = connection
         if old is not None:
             old.close()
             self.receiver.link_down(peer.name)

@@ -92,7 +92,10 @@ def run(given: argparse.Namespace) -> int:
     from tests.support.postgres import running_postgres
 
     home = Path(tempfile.mkdtemp(prefix="oncekeeper-applications-"))
-    began, first, done, failed = time.monotonic(), given.seed, 0, 0
+    began = time.monotonic()
+    first = given.seed
+    done = 0
+    failed = 0
     with running_postgres() as port, ExitStack() as stack:
         brokers = None
         if given.log == "kafka":

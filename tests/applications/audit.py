@@ -61,17 +61,20 @@ def audit(
     run, with their states, because the owner may have died before it wrote their ids down. Nor does the plan
     say which tasks were merged: these are shown only if they were cancelled."""
     for app, verdict in zip(apps, verdicts, strict=True):
-        waits, sure = {wait.id: wait for wait in verdict.waits}, set(verdict.ids)
+        waits = {wait.id: wait for wait in verdict.waits}
+        sure = set(verdict.ids)
         states: dict[str, list[str]] = {}
         unwritten = {job.name for job in _of_killed_owners(app, facts)}
         for job in app.jobs():
-            queue, states[job.name] = job.queue or "default", []
+            queue = job.queue or "default"
+            states[job.name] = []
             before = [state for other in jobs_before(job) for state in states[other.name]]
             strays = open_ids(f"drawn.{job.name}") if job.name in unwritten else {}
             for task_id, n in (dict.fromkeys(strays, 0) | _ids(job, facts)).items():
                 if task_id not in sure and not exists(task_id):
                     continue
-                state, waits_for = facts.states.get(task_id) or strays.get(task_id, "waiting"), ""
+                state = facts.states.get(task_id) or strays.get(task_id, "waiting")
+                waits_for = ""
                 if task_id in sure:
                     reason = waits[task_id].reason if task_id in waits else ""
                 else:

@@ -112,7 +112,8 @@ class Cluster(NodeProcesses):
         plugin_of(log_url).open(place, create=True).close()
         self._log_place = place
         super().__init__(made)
-        self.name, self.token = str(made.dir), http_token(read_secret(made.dir))
+        self.name = str(made.dir)
+        self.token = http_token(read_secret(made.dir))
         self._tls = tls_context(str(made.certs_dir / "ca.pem")) if made.http_tls else None
         self._api = ApiClient([], self.token, self._tls)
         self._prepare(folder, world)
@@ -229,7 +230,8 @@ class Cluster(NodeProcesses):
         may be after one that has ended later."""
         late_ms = 0
         for node in self.names:
-            after, oldest_ms = "", math.inf
+            after = ""
+            oldest_ms = math.inf
             while after is not None:
                 page = self.request("GET", f"/v1/tasks?local=1&limit=1000&after={after}", node=node)
                 for attempt in page["attempts"]:
@@ -320,7 +322,8 @@ class RemoteCluster(Cluster):
             self._end_at[node] = min(at, self._end_at.get(node, at))
 
     def tend(self) -> int:
-        workers, ended = self._workers, super().tend()
+        workers = self._workers
+        ended = super().tend()
         for name, process in list(workers.processes.items()):
             if process.poll() is not None and name not in self._end_at:
                 raise RuntimeError(f"{name} has ended by itself:\n{workers.log_text(name)[-3000:]}")

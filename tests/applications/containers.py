@@ -26,7 +26,9 @@ class ContainerCluster(ContainerNodes, Cluster):
         identity = open_cluster(url, create=True, partitions=PARTITIONS)
         containers = ContainerProcesses(url, f"{module}:app", folder, folder / "containers")
         ContainerNodes.__init__(self, containers, OWN_SETTINGS)
-        self.name, self.token, self._api = url, http_token(identity.secret), self.api
+        self.name = url
+        self.token = http_token(identity.secret)
+        self._api = self.api
         self._numbers = itertools.count(1)
         self._prepare(folder, world)
 

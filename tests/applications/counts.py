@@ -109,7 +109,8 @@ def _of_errors(
 
 def wrong_metrics(snapshots: Sequence[dict[str, Any]], tasks: Sequence[Audited]) -> Iterator[str]:
     """``snapshots``: the metrics of all nodes."""
-    states, reasons = Counter(task.state for task in tasks), _reasons(tasks)
+    states = Counter(task.state for task in tasks)
+    reasons = _reasons(tasks)
     true = reasons | {name: states[name] for name in ("delayed", "running")}
     true["waiting"] = states["waiting"] - sum(reasons.values())
     yield from differences(

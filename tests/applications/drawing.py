@@ -112,7 +112,10 @@ class _Drawing:
         self.choose_handler(job)
         self.choose_submit(job, step, known)
         if is_killer:  # kills are costly, so each one shall have much to break
-            job.count, job.delay_s, job.then, job.expires_s = 1, 0, "", 0
+            job.count = 1
+            job.delay_s = 0
+            job.then = ""
+            job.expires_s = 0
             job.keeps_result = job.worker != "pulled" and self.chance(0.8)
         self.choose_mishap(job, is_killer)
         is_free = not (job.after or job.delay_s == DAY_S or job.expires_s)  # it surely starts
@@ -217,7 +220,8 @@ def _add_rules(app: Application) -> None:
         [["ordered"] * app.world.has_values] * 5
         + [["ordered"], ["ordered"], ["limits"], KINDS, KINDS, KINDS[2:]]
     )
-    queue, per = random.choice([job.queue for job in app.jobs()]), random.choice(("value", "field", "tuple"))
+    queue = random.choice([job.queue for job in app.jobs()])
+    per = random.choice(("value", "field", "tuple"))
     rate = random.choice((None, None, None, (3, 1)))
     for job in app.jobs() if kinds else ():
         if job.name[0] in "yz" or random.random() < 0.25:
@@ -230,7 +234,10 @@ def _add_rules(app: Application) -> None:
         ):
             job.count = random.randint(3, 6)
         if kind == "ordered":
-            job.queue, job.rate, job.concurrency = queue, rate, 0  # handlers of one order must agree in these
+            # Handlers of one order must agree in these.
+            job.queue = queue
+            job.rate = rate
+            job.concurrency = 0
             job.rule = Rule(kind, per, random.randint(1, 2), random.choice(("wait", "wait", "run")))
             continue
         if kind == "limits" and not (job.concurrency or job.rate):

@@ -109,7 +109,8 @@ class Facts:
         return LOOK_S * (bisect(self.looks, self.alive[pid]) - bisect(self.looks, since))
 
     def take(self, line: dict[str, Any]) -> None:
-        what, job = line["what"], line["job"]
+        what = line["what"]
+        job = line["job"]
         self.lines[job].append(line)
         task = self.tasks[job, line["n"]]
         if what == "submit":

@@ -50,7 +50,9 @@ class Records:
 
 class Lists:
     def __init__(self, ask: Window, tasks: Sequence[Audited], random: Random, records: Records) -> None:
-        self._ask, self._random, self._records = ask, random, records
+        self._ask = ask
+        self._random = random
+        self._records = records
         self._tasks = {task.id: task for task in tasks}
         self._whole: dict[tuple[str, ...], list[Row]] = {}
         causes = (ask("/v1/errors", {}) or {})["errors"]
@@ -114,7 +116,8 @@ class Lists:
 
     def _bounds(self, state: str, query: Mapping[str, str], word: str) -> tuple[set[str], set[str]]:
         """Returns the tasks that the list must have and may have, if it asked for no time."""
-        must, may = set(), set()
+        must = set()
+        may = set()
         for task in self._tasks.values():
             names = query.get("queue", task.queue), query.get("handler", task.handler)
             if not self._is_in(task, state) or names != (task.queue, task.handler):

@@ -31,7 +31,8 @@ from tests.applications.plan import DAY_S, HARMLESS, Application, Job, Step
 NOTED_S = {"returned": 4.0, "raised": 1.0, "gave up": 1.0}
 # A remote worker's journal does not outlive it. So an end counts only when a node has settled it, which takes
 # longer if a node was down.
-SETTLED_S, SETTLED_AFTER_KILL_S = 4.0, 30.0
+SETTLED_S = 4.0
+SETTLED_AFTER_KILL_S = 30.0
 
 
 @dataclass(frozen=True)
@@ -93,7 +94,9 @@ def judge(app: Application, facts: Facts) -> Verdict:
 
 class _Model:
     def __init__(self, app: Application, facts: Facts) -> None:
-        self.app, self.facts, self.verdict = app, facts, Verdict()
+        self.app = app
+        self.facts = facts
+        self.verdict = Verdict()
         self.known: dict[str, list[_Known]] = {}
         self.jobs = {run.token: job for job in app.jobs() for task in self._tasks(job) for run in task.runs}
         """The job of each run, by its token."""
@@ -268,7 +271,9 @@ class _Model:
                 yield f"started too early: {other.name}, which comes before it, is {other.state}"
 
     def _judge_runs(self, task: _Known) -> Iterator[str]:
-        job, runs, effects = task.job, task.seen.runs, task.seen.effects
+        job = task.job
+        runs = task.seen.runs
+        effects = task.seen.effects
         for run in runs:
             # checks.sql refuses the commit of a run after the one that took effect.
             if run.how == "failed" and not (effects and run.error.startswith("AlreadyExecuted")):
@@ -364,7 +369,9 @@ class _Model:
                 yield f"needed a person because of crash {number} of its neighbour {neighbour}"
 
     def _judge_end(self, task: _Known, before: list[_Known], since: float) -> Iterator[str]:
-        job, runs, effects = task.job, task.seen.runs, task.seen.effects
+        job = task.job
+        runs = task.seen.runs
+        effects = task.seen.effects
         failed = [other for other in before if other.state in ("dead", "cancelled")]
         is_cancelled = task.stays_cancelled(("done", "stopping"), ("done", "unknown"))
         if task.state == "executed":
@@ -398,7 +405,8 @@ class _Model:
             ):
                 yield "is cancelled, and nobody cancelled it"
         else:
-            reason, awaited = "nothing", self._awaited(job, before, failed)
+            reason = "nothing"
+            awaited = self._awaited(job, before, failed)
             if is_cancelled or self._has_counted_effect(task):
                 pass
             elif self._due(task, since)[1] > since + DAY_S / 2:

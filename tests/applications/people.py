@@ -42,7 +42,10 @@ class User:
         self, cluster: Cluster, witness: Witness, over: threading.Event, goes_on: threading.Event
     ) -> None:
         """``goes_on``: no queue is resumed before this is set."""
-        self._cluster, self._witness, self._over, self._goes_on = cluster, witness, over, goes_on
+        self._cluster = cluster
+        self._witness = witness
+        self._over = over
+        self._goes_on = goes_on
         self._jobs: dict[str, str] = {}
 
     def submitted(self, job: str, by: str, handles: Iterable[Handle[Any]]) -> list[Handle[Any]]:
@@ -93,7 +96,8 @@ class User:
         self, act: str, handle: Handle[Any], call: Callable[[], object], success: str = "done", **more: object
     ) -> None:
         """Asks until there is an answer. After a request that was lost, a refusal proves nothing."""
-        asked, refused = time.time(), "refused"
+        asked = time.time()
+        refused = "refused"
         for _ in turns(self._over):
             try:
                 call()
@@ -153,7 +157,8 @@ _working: set[tuple[str, int]] = set()
 def _run_pulled(
     cluster: Cluster, node: str, pid: int, module: ModuleType, task: dict[str, Any], over: threading.Event
 ) -> None:
-    job, n = task["handler"].partition(".")[2], task["arguments"]["n"]
+    job = task["handler"].partition(".")[2]
+    n = task["arguments"]["n"]
     if task["mode"] == "check":
         ended = (
             "doubt"
@@ -220,10 +225,8 @@ def close_holders(cluster: Cluster, witness: Witness, facts: Facts, ids: set[str
     """Closes dead letters that hold back their values."""
     for (job, n), task in list(facts.tasks.items()):
         for task_id in ids & {run.id for run in task.runs}:
-            asked, answer = (
-                time.time(),
-                _answer(cluster, f"/v1/tasks/{task_id}/close", {"reason": "it holds others"}),
-            )
+            asked = time.time()
+            answer = _answer(cluster, f"/v1/tasks/{task_id}/close", {"reason": "it holds others"})
             witness.write("act", job, n, act="close", answer=answer, asked=asked, by="attention")
             if answer == "done":
                 facts.states.pop(task_id, None)  # where the ledger forgets, nobody asks again about an end
@@ -242,5 +245,6 @@ def _answer(cluster: Cluster, path: str, body: object) -> str:
 def cancel_stuck(cluster: Cluster, witness: Witness, waits: list[Wait]) -> None:
     """Does what ``attention`` advises for tasks that will never start."""
     for wait in waits:
-        asked, answer = time.time(), _answer(cluster, f"/v1/tasks/{wait.id}/cancel", {})
+        asked = time.time()
+        answer = _answer(cluster, f"/v1/tasks/{wait.id}/cancel", {})
         witness.write("act", wait.job, wait.n, act="cancel", answer=answer, asked=asked, by="attention")

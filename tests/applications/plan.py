@@ -13,7 +13,8 @@ DAY_S = 86_400
 HARMLESS = "", "raise", "always raise", "give up", "doubt"  # the mishaps that end no process
 FORGETS_S = 20  # how long the ledger remembers in a world that forgets
 POISON_CRASHES = 3
-DEBOUNCE_S, DEBOUNCE_S_MAX = 0.5, 1.5
+DEBOUNCE_S = 0.5
+DEBOUNCE_S_MAX = 1.5
 ABSENT_S = 10  # the default of ``absent_after``, as the docs state it
 SDKS = "stripe", "openai", "botocore"
 

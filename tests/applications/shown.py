@@ -72,7 +72,8 @@ def _of_searches(cluster: Cluster, tasks: Sequence[Audited], random: Random) -> 
     ask = windows.api(cluster)
 
     def found(**query: object) -> list[dict[str, Any]]:
-        rows, page = [], {"next": ""}
+        rows = []
+        page = {"next": ""}
         while page["next"] is not None:
             page = ask("/v1/tasks", {**query, "limit": 200, "after": page["next"]})
             rows += page["tasks"]
@@ -81,7 +82,8 @@ def _of_searches(cluster: Cluster, tasks: Sequence[Audited], random: Random) -> 
     audited = {each.id for each in tasks}
     kinds = list({(each.state, each.shown_as, each.id[0] == "k"): each for each in tasks}.values())
     for task in random.sample(kinds, min(len(kinds), TEXT_SEARCHES)):
-        state, names = task.shown_as or task.state, {"handler": task.handler}
+        state = task.shown_as or task.state
+        names = {"handler": task.handler}
         rows = found(text=task.handler.removeprefix("drawn."), state=state, **names)
         # A text search finds merged tasks, too, with the state of their lead. The audit has only cancelled ones.
         ids = sorted(row["id"] for row in rows if row["id"] in audited or not cluster.is_merged(row["id"]))

@@ -246,9 +246,11 @@ def _transaction(job: Job, submits: list[str], mishap: list[str], token: str) ->
     body = [effect, *submits] if job.writes_first else [*submits, effect]
     if not job.rollback:
         return [begin, *_indented(body + mishap)]
-    error, end = ("Undo", "raise Undo")
+    error = "Undo"
+    end = "raise Undo"
     if job.rollback == "commit":
-        error, end = "IntegrityError", f"{wait}tx.execute(FAILS_AT_COMMIT)"
+        error = "IntegrityError"
+        end = f"{wait}tx.execute(FAILS_AT_COMMIT)"
     body += ['if token == "rolled back":', f"    {end}", *(["else:", *_indented(mishap)] if mishap else [])]
     tried = [f"with suppress({error}):", *_indented([begin, *_indented(body)])]
     return ['for token in ("rolled back", run.token):', *_indented(tried)]

@@ -154,16 +154,19 @@ class _Stage:
     def __init__(
         self, apps: list[Application], folder: Path, url: str, log_url: str, searches: int, stack: ExitStack
     ) -> None:
-        self.apps, self.world = apps, apps[0].world
+        self.apps = apps
+        self.world = apps[0].world
         self.jobs = {job.name: job for app in apps for job in app.jobs()}
-        self.facts, self.witness = Facts(), Witness(folder)
+        self.facts = Facts()
+        self.witness = Witness(folder)
         self.over = threading.Event()
         self.trouble: BaseException | None = None
         self.lock = threading.Lock()  # of the facts
         self.news_at = time.time()
         self.history_at = 0.0
         self.has_rested = False
-        self.searches, self.goes_on = searches, threading.Event()
+        self.searches = searches
+        self.goes_on = threading.Event()
         if not searches:
             self.goes_on.set()
         self.extras: Extras | None = None
@@ -336,7 +339,8 @@ class _Stage:
 
     def _ask_states(self) -> None:
         """A ledger that forgets calls old tasks "waiting" again. So the first end that was seen counts there."""
-        states, final = self.facts.states, ENDED if self.world.forgets else ["executed"]
+        states = self.facts.states
+        final = ENDED if self.world.forgets else ["executed"]
         alike: defaultdict[object, list[str]] = defaultdict(list)
         with self.lock:
             for job, submits in self.facts.ids.items():
@@ -416,7 +420,8 @@ class _Stage:
         if (extras := self.extras.audited(self._losses() > self.losses_before_extras)) is None:
             return False
         self._ask_losses()
-        news_at, began = self.news_at, time.time()
+        news_at = self.news_at
+        began = time.time()
         paused = {app.queue for app in self.apps if app.pauses_queue and not self.goes_on.is_set()}
         with self.lock:
             verdicts = [judge(app, self.facts) for app in self.apps]
@@ -425,7 +430,8 @@ class _Stage:
         handlers = HANDLERS | {f"{MODULE}.{job.name}" for app in self.apps for job in app.jobs()}
         # While tasks may still move, the first difference ends the comparison, which is then done again.
         is_final = began - news_at >= PATIENCE_S
-        seed, most = self.apps[0].seed, COMPLAINTS_MAX if is_final else 1
+        seed = self.apps[0].seed
+        most = COMPLAINTS_MAX if is_final else 1
         wrong = wrongly_shown(self.cluster, tasks, paused, handlers, self.searches, seed, most)
         self._look()
         self._ask_states()

@@ -145,7 +145,8 @@ def _holds_at(member: _Member, at: float) -> bool:
 
 def _one_run(app: Application, line: list[_Member]) -> Iterator[str]:
     """Tasks that were all stored while none could start are merged into one."""
-    job, step = line[0].job, line[0].step
+    job = line[0].job
+    step = line[0].step
     is_held = app.is_early or (app.pauses_queue and job.queue)
     if (
         is_held

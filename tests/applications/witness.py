@@ -141,7 +141,10 @@ class Run:
     """One call of a handler. Its ``token`` is in its effect, its result, and the tasks that it submits."""
 
     def __init__(self, witness: Witness, job: str, n: int, by: str) -> None:
-        self._witness, self._job, self._n, self._by = witness, job, n, by
+        self._witness = witness
+        self._job = job
+        self._n = n
+        self._by = by
         self.token = os.urandom(4).hex()
         self.submitted = witness.submitted
         self._planned: BaseException | None = None

@@ -57,7 +57,8 @@ def good() -> History:
         h.SessionChanged(6, 102, "n2", 1, "", S),
         h.SessionChanged(13, 101, "n1", 1, "lapsed", 6 * S),
     ]
-    granted, settled = Outcome.GRANTED, Outcome.SETTLED
+    granted = Outcome.GRANTED
+    settled = Outcome.SETTLED
     history.operations = [
         *(
             h.Operation("n1/1", 1, "CLAIM", n, 101, 2 * S - 9, 2 * S, 10, None, granted, 10)

@@ -27,7 +27,8 @@ from oncekeeper.node.session.fitness import Fitness
 from oncekeeper.node.session.generation import GenerationGuard
 from oncekeeper.node.session.reach import ReachKeeper
 
-ALL_EMPTY, ALL_OLDER = Disaster((EMPTY,) * 3, KEPT), Disaster((OLDER,) * 3, KEPT)
+ALL_EMPTY = Disaster((EMPTY,) * 3, KEPT)
+ALL_OLDER = Disaster((OLDER,) * 3, KEPT)
 CUT_OFF = Disaster((OLDER,) * 3, KEPT, runs_on=True)
 
 

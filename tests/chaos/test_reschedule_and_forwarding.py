@@ -26,7 +26,8 @@ class LatePostponer(Postponer):
 
     async def work(self):
         await asyncio.sleep(2.0)
-        ours, now_ms = [bytes([number] * 16) for number in range(PARTITIONS)], self._now_ms()
+        ours = [bytes([number] * 16) for number in range(PARTITIONS)]
+        now_ms = self._now_ms()
         for task_id in ours:  # one in each partition
             ids = ids_of([task_id])
             await self.clients.append(

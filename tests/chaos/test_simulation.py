@@ -294,7 +294,8 @@ def spinning():
         while True:
             pass
 
-    before, Performer._tick = Performer._tick, spin
+    before = Performer._tick
+    Performer._tick = spin
     try:
         yield
     finally:

@@ -36,7 +36,8 @@ def site_in(folder):
 
 def test_the_agent_streams_asks_and_refunds_once_although_its_worker_is_killed(tmp_path, monkeypatch):
     folder = shutil.copytree(ROOT / "examples" / "agent", tmp_path / "agent")
-    bank, complaints = folder / "refunds.txt", []
+    bank = folder / "refunds.txt"
+    complaints = []
     monkeypatch.setenv("BANK_DELAY_S", "600")
     with (
         cluster_up(folder, "agent:app", "--nodes", "1"),

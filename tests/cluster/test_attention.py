@@ -146,7 +146,8 @@ def test_tasks_behind_a_cancelled_or_unknown_task_are_shown_and_explained(shop: 
     paid = note.options(delay="1h").submit("paid")
     with shop.tasks.engine.connect() as transaction:
         rolled_back = note.submit_in(transaction, "never")
-    sent, lost = note.options(after=paid).submit("sent"), note.options(after=rolled_back).submit("lost")
+    sent = note.options(after=paid).submit("sent")
+    lost = note.options(after=rolled_back).submit("lost")
     paid.cancel()
     found = shop.needs("unknown", "cancelled")
     assert [need["command"] for need in found] == [f"oncekeeper why {each.id}" for each in (lost, sent)]
@@ -176,11 +177,9 @@ def test_a_task_is_not_claimed_for_a_program_that_has_gone(shop: Shop) -> None:
         return list(client.request("POST", "/v1/pull", json=asked)["tasks"])
 
     assert pull() == []
-    cancelled, paused, expired = (
-        shop.tasks.fetched.submit(),
-        shop.tasks.fetched.submit(),
-        shop.tasks.perishable.submit(),
-    )
+    cancelled = shop.tasks.fetched.submit()
+    paused = shop.tasks.fetched.submit()
+    expired = shop.tasks.perishable.submit()
     shop.needs("program")  # the node has read them, and had the time to claim them
     assert [client.task(each.task_id)["state"] for each in (cancelled, paused, expired)] == ["waiting"] * 3
     cancelled.cancel()

@@ -58,7 +58,9 @@ def test_remote_workers_and_stand_ins_are_measured_and_run_each_task_once(tmp_pa
 def test_rules_for_values_are_measured_beside_tasks_without_them(tmp_path):
     small = ("--quick", "--tasks", "1000", "--dir", str(tmp_path))
     rows = [row["samples"] for row in oncekeeper(tmp_path, "bench", "--only", "values", *small)["rows"]]
-    rates, (following, *waits), backlogs = rows[:6], rows[6:12], rows[12:]
+    rates = rows[:6]
+    (following, *waits) = rows[6:12]
+    backlogs = rows[12:]
     assert [row["rounds"][0]["tasks"] for row in rates[3:]] == [500] * 3
     assert [row["of_keys"] for row in rates[::3]] == [1, 1]
     assert (len(following["next_ms"]), len(following["plain_ms"])) == (1, 1)

@@ -30,7 +30,8 @@ def test_a_perfect_queue_fills_each_slot_and_keeps_the_order_of_accounts():
 
 def test_a_task_that_is_lost_repeated_or_out_of_order_is_found():
     tasks = [Sleep("case", number, 1, "a") for number in range(2)]
-    first, second = ran(0, 1, 2), ran(1, 2, 3)
+    first = ran(0, 1, 2)
+    second = ran(1, 2, 3)
     assert what_is_wrong(tasks, [second, first]) == ""
     assert what_is_wrong(tasks, [first]) == "of 2 tasks, 1 have not run, and 0 have run more than once"
     assert what_is_wrong(tasks, [first, second, second]).endswith(

@@ -240,8 +240,10 @@ def test_a_task_that_exits_fails_once(shop: Shop):
 
 
 def test_why_and_task_show_take_celerys_id(shop: Shop):
-    done, later = shop.echo.delay(1), shop.echo.apply_async([2], countdown=3600)
-    executed, delayed = task_of(shop, done, "executed"), task_of(shop, later, "delayed")
+    done = shop.echo.delay(1)
+    later = shop.echo.apply_async([2], countdown=3600)
+    executed = task_of(shop, done, "executed")
+    delayed = task_of(shop, later, "delayed")
     assert shop.command("why", done.id)["id"] == executed.id
     assert shop.command("task", "show", later.id)["id"] == delayed.id
     shop.client.handle(delayed.id).cancel()

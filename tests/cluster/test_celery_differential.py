@@ -79,7 +79,8 @@ def test_both_brokers_show_the_same(sides: dict[str, dict[str, str]], tmp_path: 
         redis, ours = threads.map(observe, [tmp_path / side / scene for side in sides], sides.values())
     differences = []
     for case in redis | ours:
-        wanted, found = redis.get(case, {}), ours.get(case, {})
+        wanted = redis.get(case, {})
+        found = ours.get(case, {})
         for aspect, value in INTENDED.get(case, ("", {}))[1].items():
             wanted[aspect] = wanted.get(aspect, [])[: len(found.get(aspect, []))] if value is FEWER else value
         differences += (

@@ -94,7 +94,8 @@ def test_a_task_outlasts_a_sigterm_to_all_processes_and_beat_sends(shop: OwnShop
 
 
 def test_a_worker_of_another_queue_asks_the_check_of_a_lost_task(shop: OwnShop) -> None:
-    lost, other = start(shop, "mail"), start(shop, "celery")
+    lost = start(shop, "mail")
+    other = start(shop, "celery")
     result = shop.delegate.apply_async(("slow",), queue="mail")
     eventually("it runs", lambda: shop.effects("slow-began"))
     (task,) = shop.in_state("running").values()
@@ -108,7 +109,8 @@ def test_a_worker_of_another_queue_asks_the_check_of_a_lost_task(shop: OwnShop) 
 
 
 def test_ordered_tasks_keep_their_order_in_the_partitions_of_another_worker(shop: OwnShop) -> None:
-    workers, accounts = [start(shop, "celery"), start(shop, "mail")], [f"account{n}" for n in range(8)]
+    workers = [start(shop, "celery"), start(shop, "mail")]
+    accounts = [f"account{n}" for n in range(8)]
     sent = [shop.post.apply_async((entry, each)) for entry in "abcde" for each in accounts]
     eventually("all have run", lambda: all(each.ready() for each in sent))
     assert [worker.end() for worker in workers] == [0, 0]

@@ -228,7 +228,8 @@ def test_each_time_of_beat_schedule_is_sent_once_while_leaders_are_killed(
 
 def without_effect(site: Site, beginning: str) -> Counter[str]:
     """Counts the tasks that were killed before their effect, and wait for a person."""
-    client, ran = site.cluster.client, {task for (task,) in site.query("SELECT task FROM notes")}
+    client = site.cluster.client
+    ran = {task for (task,) in site.query("SELECT task FROM notes")}
     held = [client.handle(row["id"]).info().arguments for row in client.tasks("suspect")]
     texts = [each["args"][0] for each in held if each and "id" in each and each["id"] not in ran]
     return Counter(text for text in texts if text.startswith(beginning))
@@ -251,7 +252,8 @@ def test_a_row_runs_once_in_each_interval_under_two_beats_beside_a_hosted_node(t
 
     with running(tmp_path, 1) as site, Programs(tmp_path, site.variables, app="mysite") as programs:
         eventually("the node fires the row", lambda: site.notes("settings"))
-        began_s, before = time.time(), site.notes("settings").total()
+        began_s = time.time()
+        before = site.notes("settings").total()
         for name in "ab":
             programs.start(name, "beat", "-l", "INFO")
         eventually("both beats send", lambda: min(map(sends, "ab")) >= 15, START_S)

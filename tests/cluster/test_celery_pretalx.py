@@ -61,7 +61,9 @@ def installed(folder: Path) -> str:
 
 
 def test_pretalx_sends_each_mail_once_although_its_worker_is_killed(tmp_path: Path):
-    python, mails, (port,) = tool("get-pretalx"), MailServer(), free_ports(1)
+    python = tool("get-pretalx")
+    mails = MailServer()
+    (port,) = free_ports(1)
     env = {
         "PYTHONPATH": installed(tmp_path / "packages"),
         "DJANGO_SETTINGS_MODULE": "pretalx.settings",

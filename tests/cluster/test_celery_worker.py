@@ -53,7 +53,8 @@ def test_what_was_sent_before_the_first_worker_runs_and_so_does_a_canvas(shop: O
 
 
 def test_a_check_decides_about_a_lost_process_and_no_errback_runs(shop: OwnShop):
-    names, results = ("before", "after"), []
+    names = ("before", "after")
+    results = []
     for name in names:
         shop.set(f"trap {name} {name}")
         first = shop.checked.s(name=name).on_error(shop.errback.si(f"{name}-errback"))
@@ -81,7 +82,8 @@ def test_a_lost_task_waits_for_a_person_and_its_chain_goes_on(shop: OwnShop, tas
 def test_acks_late_repeats_a_lost_task_only_if_celery_would(shop: OwnShop):
     for name in ("late", "requeued"):
         shop.set(f"trap after {name}")
-    late, requeued = shop.late.delay(name="late"), shop.requeued.delay(name="requeued")
+    late = shop.late.delay(name="late")
+    requeued = shop.requeued.delay(name="requeued")
     assert (end_of(late), end_of(requeued)) == (("FAILURE", "WorkerLostError"), ("SUCCESS", "requeued"))
     eventually("it is a dead letter", lambda: late.id in shop.in_state("dead"))
     assert (len(shop.effects("late")), len(shop.effects("requeued"))) == (1, 2)
@@ -138,7 +140,8 @@ def test_commands_take_celerys_ids(shop: OwnShop):
 
 @nightly
 def test_revoked_expired_and_cancelled_tasks_end_with_their_programs(shop: OwnShop):
-    terminated, cancelled = shop.delegate.delay("terminated"), shop.delegate.delay("cancelled")
+    terminated = shop.delegate.delay("terminated")
+    cancelled = shop.delegate.delay("cancelled")
     eventually("both run", lambda: shop.effects("terminated-began") and shop.effects("cancelled-began"))
     revoked = shop.held.delay(name="revoked")
     expired = shop.held.apply_async(kwargs={"name": "expired"}, expires=0.001)
@@ -175,7 +178,8 @@ def test_checks_sql_writes_once_and_a_late_bank_charges_once(shop: OwnShop):
 
 @nightly
 def test_queues_change_while_a_task_runs(shop: OwnShop):
-    running, extra = shop.wait.delay("changing"), shop.echo.apply_async((1,), queue="extra")
+    running = shop.wait.delay("changing")
+    extra = shop.echo.apply_async((1,), queue="extra")
     eventually("it runs", lambda: shop.effects("changing"))
     shop.app.control.add_consumer("extra", reply=True, limit=1, timeout=WAIT_S)
     assert end_of(extra) == ("SUCCESS", 1)

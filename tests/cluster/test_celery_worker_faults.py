@@ -208,7 +208,8 @@ def test_a_worker_with_addresses_and_a_workers_token_testifies_for_its_predecess
 
 def test_chains_with_checks_take_effect_once_under_random_kills(shop: OwnShop):
     print("seed", seed := random.randrange(1 << 32))
-    chance, names = random.Random(seed), []
+    chance = random.Random(seed)
+    names = []
     for turn in range(6):
         worker = shop.start("--max-tasks-per-child", "40").ready()
         for number in range(100):
@@ -270,7 +271,8 @@ def test_each_kind_of_pool_keeps_time_limits_and_terminates(
 ):
     with own_shop(tmp_path, NO_LAPSE, **settings) as shop:
         worker = shop.start(*options.format(home=tmp_path).split()).ready()
-        late, revoked = shop.wait.apply_async(("late",), time_limit=5), shop.wait.delay("revoked")
+        late = shop.wait.apply_async(("late",), time_limit=5)
+        revoked = shop.wait.delay("revoked")
         (shop.held.s(name="first") | shop.held.s(name="second")).delay()
         eventually("it runs", lambda: shop.effects("revoked"))
         revoked.revoke(terminate=True)

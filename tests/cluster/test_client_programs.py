@@ -149,7 +149,8 @@ def by_http(cluster: RealCluster) -> Client:
 
 
 def submit_defaults_with_keys(cluster: RealCluster) -> None:
-    short, spelled = {"name": "default"}, {"name": "default", "wait": ""}
+    short = {"name": "default"}
+    spelled = {"name": "default", "wait": ""}
     with by_http(cluster) as client:
         first = client.submit("real.once", short, key="a", delay="1h")
         again = client.submit("real.once", spelled, key="a")

@@ -298,7 +298,8 @@ def test_a_selection_stays_while_tasks_arrive_and_a_colleague_sees_the_same_view
         page.keyboard.press(".")
         expect(page.get_by_label(f"Select {second}")).not_to_be_checked()
         expect(page.get_by_label(f"Select {first}")).to_be_checked()
-        seen, url = page.locator(".rows tbody").inner_text(), page.url
+        seen = page.locator(".rows tbody").inner_text()
+        url = page.url
     with browser(complaints) as page:
         page.goto(oncekeeper(directory, "console", "--for", "bob", "--view")["link"])
         expect(page.get_by_text("live", exact=True)).to_be_visible()

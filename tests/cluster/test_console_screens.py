@@ -96,7 +96,8 @@ def test_a_tasks_page_begins_with_its_state_and_the_cause(shop: Shop, page: Page
 
 
 def test_the_keyboard_follows_the_picture_of_a_chain_both_ways(shop: Shop, page: Page) -> None:
-    boxes, own = page.locator(".graph .box"), page.locator(".graph .own")
+    boxes = page.locator(".graph .box")
+    own = page.locator(".graph .own")
     visit(page, f"task/{shop.tasks['executed']}")
     expect(boxes.locator("b")).to_have_text(["shop.charge", "shop.send_receipt", "shop.remind"])
     expect(page.locator(".graph .wire[d^=M]")).to_have_count(2)

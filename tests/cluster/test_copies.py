@@ -49,7 +49,8 @@ def test_a_node_put_back_from_a_copy_does_not_say_that_its_tasks_never_started(
 
 def test_a_backup_of_a_busy_cluster_begins_a_new_life(cluster: RealCluster, tmp_path: Path) -> None:
     """The backup chapter of docs/operate/backup.md."""
-    data, backup = cluster.cluster.dir, tmp_path / "backup"
+    data = cluster.cluster.dir
+    backup = tmp_path / "backup"
     before = cluster.submit("once", count=200)
     cluster.wait_idle()
     (running,) = cluster.submit("careful", wait="after")

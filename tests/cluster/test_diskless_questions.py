@@ -72,7 +72,8 @@ def boxes(
             port = stack.enter_context(pooled(port, tmp_path, user))
         url = f"postgres://{user}:{PASSWORD}@127.0.0.1:{port}/postgres?schema={user}&connection_limit=1"
         monkeypatch.setenv("ONCEKEEPER_CLUSTER", url)
-        folder, variables = Path(__file__).parents[1] / "support", {"EFFECTS": str(tmp_path / "effects")}
+        folder = Path(__file__).parents[1] / "support"
+        variables = {"EFFECTS": str(tmp_path / "effects")}
         yield stack.enter_context(ContainerProcesses(url, "asked_app:app", folder, tmp_path, variables))
     for log in tmp_path.glob("?.log"):
         assert [word for word in ("hu@sh", "hu%40sh", "never retrieved") if word in log.read_text()] == []
@@ -101,7 +102,8 @@ def effects(boxes: ContainerProcesses) -> list[str]:
 def test_tasks_waits_and_history_outlast_all_containers(
     boxes: ContainerProcesses, client: Client, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    first, failed = submit(client, "relay", "first"), submit(client, "fail", "luck")
+    first = submit(client, "relay", "first")
+    failed = submit(client, "fail", "luck")
     later, unwanted = (submit(client, "echo", text, delay=3600) for text in ("later", "unwanted"))
     with pytest.raises(ClusterUnreachable, match="no container runs") as refusal:
         unwanted.cancel()
@@ -122,7 +124,8 @@ def test_tasks_waits_and_history_outlast_all_containers(
     with ThreadPoolExecutor(1) as threads:
         waiting = threads.submit(later.result, 60)
         start(boxes, "a")
-        child, gone = client.handle(first.result(60)), boxes.node_of("a")
+        child = client.handle(first.result(60))
+        gone = boxes.node_of("a")
         assert child.result(60) == "first"
         with pytest.raises(TaskFailed, match="no luck"):
             failed.result(60)
@@ -175,10 +178,8 @@ def test_another_container_takes_over_the_question_of_a_paused_one(
     boxes: ContainerProcesses, client: Client, server: PostgresServer, user: str
 ) -> None:
     start(boxes, "a", "b")
-    task, takers = (
-        submit(client, "echo", "late", delay=3600),
-        f"SELECT taker FROM {user}.questions WHERE asker = ''",
-    )
+    task = submit(client, "echo", "late", delay=3600)
+    takers = f"SELECT taker FROM {user}.questions WHERE asker = ''"
     lost: list[str] = []
     with ThreadPoolExecutor(1) as threads:
         waiting = threads.submit(

@@ -200,7 +200,8 @@ def test_a_burst_of_tasks_leaves_most_connections_to_the_site(tmp_path: Path, po
                 refused.append(str(error))
 
     with project.nodes(3):
-        visitor, began = threading.Thread(target=site), time.monotonic()
+        visitor = threading.Thread(target=site)
+        began = time.monotonic()
         visitor.start()
         try:
             project.script(

@@ -125,7 +125,8 @@ def test_each_order_is_charged_and_booked_once_and_has_one_receipt(
     database: sa.Engine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shop_port, bank_port, smtp_port = free_ports(3)
-    mailbox, ids = Mailbox(), []
+    mailbox = Mailbox()
+    ids = []
     for name, value in {
         "SHOP_BANK": f"http://127.0.0.1:{bank_port}",
         "SHOP_SMTP": f"127.0.0.1:{smtp_port}",

@@ -31,7 +31,8 @@ def test_a_task_is_found_by_its_argument_and_by_its_key(tmp_path: Path) -> None:
 
     (tmp_path / "post.py").write_text(APP)
     post = runpy.run_path(str(tmp_path / "post.py"))
-    app, ship = post["app"], post["ship"]
+    app = post["app"]
+    ship = post["ship"]
     with cluster_up(tmp_path, "post:app", "--nodes", "1"), Client(tmp_path / "oncekeeper-data") as client:
         app.use(client)
         done = ship.options(key="order-4711").submit(4711, "Bad Tölz")

@@ -41,7 +41,8 @@ def package(kind: str, folder: Path) -> str:
 
 @pytest.mark.parametrize("kind", ["wheel", "sdist", "git"])
 def test_the_task_of_the_readme_and_the_demo_run_after_a_plain_install(tmp_path: Path, kind: str) -> None:
-    project, python = tmp_path / "project", tmp_path / "env/bin/python"
+    project = tmp_path / "project"
+    python = tmp_path / "env/bin/python"
     project.mkdir()
     run(project, sys.executable, "-m", "venv", "--without-pip", tmp_path / "env")
     pip = (sys.executable, "-m", "pip", "--python", python, "install", "--quiet", "--no-compile")

@@ -14,7 +14,8 @@ from tests.support.real_cluster import RealCluster
 
 pytestmark = pytest.mark.nightly
 
-PROGRAMS, EACH = 3, 40
+PROGRAMS = 3
+EACH = 40
 
 
 def test_joined_tasks_take_effect_once_though_their_node_is_killed(tmp_path: Path) -> None:

@@ -38,7 +38,8 @@ def reaches(cluster: RealCluster, task_id: TaskId, *states: str) -> str:
 def test_a_task_that_kills_its_process_harms_its_neighbours_only_once(tmp_path: Path) -> None:
     with cluster_of(tmp_path, 1) as cluster:
         cluster.up()
-        rerun, held = send(cluster, "rerun", "rerun"), send(cluster, "hold", "held")
+        rerun = send(cluster, "rerun", "rerun")
+        held = send(cluster, "hold", "held")
         eventually("both run", lambda: len(noted(cluster, "starts")) == 2)
         poison = send(cluster, "poison", "poison")
         eventually("a person is asked", lambda: (cluster.status() or {}).get("held"))

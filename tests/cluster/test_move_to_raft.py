@@ -56,8 +56,10 @@ def test_nothing_is_lost_although_the_command_crashes_at_each_step(shop: Diskles
     shop.command(
         "schedule", "put", "yearly", "--handler=shop.note", "--cron", "0 0 29 2 *", "--body", '{"text": "x"}'
     )
-    done, held = shop.submit("note", "done", key="k"), shop.submit("doubt", "held")
-    paused, later = shop.submit("mail", "paused"), shop.submit("note", "later", delay="1h")
+    done = shop.submit("note", "done", key="k")
+    held = shop.submit("doubt", "held")
+    paused = shop.submit("mail", "paused")
+    later = shop.submit("note", "later", delay="1h")
     killed = shop.submit("wait", "killed")
     shop.wait_for("done", "held", "killed-began")
     assert "containers still run" in shop.command(*MOVE, expect=1)["error"]

@@ -138,5 +138,6 @@ def test_a_backup_of_a_release_is_restored(tmp_path: Path, told: dict) -> None:
     with up_and_down(tmp_path):
         for name in ("executed", "dead", "cancelled"):
             assert show_task(tmp_path, told["tasks"][name]["id"])["state"] == name
-        now, then = oncekeeper(tmp_path, "schedule", "list"), told["schedule list"]
+        now = oncekeeper(tmp_path, "schedule", "list")
+        then = told["schedule list"]
         assert [each["name"] for each in now["schedules"]] == [each["name"] for each in then["schedules"]]

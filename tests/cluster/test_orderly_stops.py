@@ -162,7 +162,8 @@ def export(name: str) -> None:
 @pytest.mark.parametrize("how", ["restart", "down"])
 def test_a_node_that_stops_waits_for_them_and_leaves_the_rest_in_doubt(tmp_path: Path, how: str) -> None:
     write_module(tmp_path, "long", APP)
-    data, names = tmp_path / "oncekeeper-data", ["cancelled", "endless", "ending"]
+    data = tmp_path / "oncekeeper-data"
+    names = ["cancelled", "endless", "ending"]
     with cluster_up(tmp_path, "long:app", drain_ms_max=10_000), Client(str(data)) as client:
         handles = [client.submit("long.export", {"name": name}) for name in names]
         eventually("all run", lambda: len(lines(tmp_path / "effects")) == 3)

@@ -182,7 +182,8 @@ def has_ended(process: psutil.Process) -> bool:
 @pytest.mark.nightly
 def test_dev_on_macos_serves_windows_follows_a_change_and_survives_a_killed_worker(mac: Mac) -> None:
     (mac.folder / ".windows").mkdir()
-    windows, data = Machine(WINDOWS, mac.folder / ".windows"), mac.folder / "oncekeeper-data"
+    windows = Machine(WINDOWS, mac.folder / ".windows")
+    data = mac.folder / "oncekeeper-data"
     windows.environment |= {
         "ONCEKEEPER_CLUSTER": f"http://{open_cluster(data).peers['n1'].http}",
         "ONCEKEEPER_TOKEN": http_token(read_secret(data)),

@@ -202,14 +202,16 @@ def test_pods_are_recovered_from_the_one_volume_that_is_left(pods: Pods) -> None
 
 @pytest.mark.nightly
 def test_keys_are_listed_and_a_backup_is_made_in_a_pod(server: PostgresServer, tmp_path: Path) -> None:
-    key, backup = bytes(range(32)), str(tmp_path / "backup")
+    key = bytes(range(32))
+    backup = str(tmp_path / "backup")
     (tmp_path / "letters.py").write_text(APP)
     (tmp_path / "keys").write_text(key.hex())
     (tmp_path / "keys").chmod(0o600)
     with Pods(
         tmp_path, "letters:app", log_url(server.port), encryption_keys=f"file:{tmp_path / 'keys'}"
     ) as pods:
-        shared, second = shared_files(pods), pods.names[1]
+        shared = shared_files(pods)
+        second = pods.names[1]
         pods.start(*pods.names)
         post(pods, "a")
         code, said = pods.exec(second, "keys", "list", "--json")
@@ -227,7 +229,8 @@ def test_keys_are_listed_and_a_backup_is_made_in_a_pod(server: PostgresServer, t
 def test_pods_that_have_all_lost_their_volumes_run_nothing_until_they_are_recovered(
     pods: Pods, has_backup: bool
 ) -> None:
-    first, backup = pods.names[0], str(pods.folder / "backup")
+    first = pods.names[0]
+    backup = str(pods.folder / "backup")
     shared = shared_files(pods)
 
     pods.start(*pods.names)

@@ -108,7 +108,8 @@ def test_when_a_replica_takes_over_that_was_behind_no_task_runs_twice_and_the_lo
             eventually("all nodes tell of it", lambda: all(map(lost_tasks, cluster.notes().values())))
             assert min(map(lost_tasks, cluster.notes().values())) >= behind
             # Only what no node had read is lost. All else ran, and nothing ran twice.
-            there, begun = cluster.content(), {parse_id(name) for name, _, _ in cluster.sink.read()}
+            there = cluster.content()
+            begun = {parse_id(name) for name, _, _ in cluster.sink.read()}
             lost = {each for each in cluster.history.submitted if each not in there and each not in begun}
             assert lost >= set(waiting)
             for each in lost:
@@ -133,7 +134,9 @@ def test_nodes_put_back_from_a_backup_learn_from_the_log_what_has_run(
 @pytest.mark.nightly
 def test_nodes_in_whose_place_others_were_restored_stay_down(server: PostgresServer, tmp_path: Path) -> None:
     with PostgresCluster(tmp_path, log_url(server.port), nodes=1) as cluster:
-        data, before, backup = cluster.cluster.dir, tmp_path / "before", str(tmp_path / "backup")
+        data = cluster.cluster.dir
+        before = tmp_path / "before"
+        backup = str(tmp_path / "backup")
         cluster.up()
         cluster.cli("backup", "create", backup)
         code, out, _ = ask_nodes("backup", "restore", backup, "--dir", str(tmp_path / "try"))

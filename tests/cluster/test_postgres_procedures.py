@@ -46,7 +46,8 @@ class Database:
     """The server ``db1``, which is also ``db.example.com``."""
 
     def __init__(self, hosts: Hosts, port: int) -> None:
-        self.hosts, self._port = hosts, port
+        self.hosts = hosts
+        self._port = port
         ((folder,),) = self.execute("postgres", "SHOW unix_socket_directories")
         hosts.add_database(100, f"{folder}/.s.PGSQL.{port}")
         for name in ("db1", "db.example.com"):

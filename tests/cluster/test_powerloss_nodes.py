@@ -70,7 +70,8 @@ def judge_what_is_left(
 ) -> None:
     """Go on with what a power loss left, and judge the history. The data directory must be out of the way."""
     directory = cluster.cluster.dir
-    before, effects = cluster.history, cluster.sink.path.read_bytes()
+    before = cluster.history
+    effects = cluster.sink.path.read_bytes()
     recording.rebuild(directory, seed=seed, loss=loss)
     for file in directory.glob("nodes/*/incarnation"):
         Incarnations(file.parent).accept()  # the files are made anew here, but they stand for the originals

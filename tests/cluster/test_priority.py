@@ -33,7 +33,8 @@ def test_priorities_order_a_backlog_and_stay_with_their_tasks(tmp_path: Path, lo
         address = cluster.client.cluster.log
         assert address is not None
         plugin_of(address.url).open(address, create=True).close()
-        client, priorities = cluster.client, (-100, None, 100, -20, 20)
+        client = cluster.client
+        priorities = (-100, None, 100, -20, 20)
         waiting = [
             client.submit("urgent.note", {"name": str(each)}, queue="default", priority=each)
             for each in priorities * 2

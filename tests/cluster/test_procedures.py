@@ -105,7 +105,8 @@ def test_certificates_are_changed_while_tasks_run(machines: list[Path], tmp_path
     def files(name: str) -> set[bytes]:
         return {path.read_bytes() for path in tmp_path.glob(f"*/oncekeeper-data/certs/{name}")}
 
-    (authority,), keys = files("ca.pem"), files("n?.key")
+    (authority,) = files("ca.pem")
+    keys = files("n?.key")
     commands = procedure("operate/security.md", heading)
     for number, line in enumerate(commands):
         submit(machines[number % 3], number, 0.5)

@@ -39,8 +39,10 @@ UP = "oncekeeper cluster up --app letters:app --detach"
 
 class Machine:
     def __init__(self, hosts: Hosts) -> None:
-        self.hosts, self.folder = hosts, hosts.add(1)
-        self._effects, self._submitted = self.folder / "effects", 0
+        self.hosts = hosts
+        self.folder = hosts.add(1)
+        self._effects = self.folder / "effects"
+        self._submitted = 0
         self._effects.touch()
         (self.folder / "letters.py").write_text(self.app("installed"))
 

@@ -23,7 +23,9 @@ def test_running_tasks_outlive_a_frozen_node_dead_ones_and_a_rolling_restart(tmp
         # So a worker comes to the frozen node several times in a row, as it may by chance.
         balancer(cluster.nodes.cluster, tmp_path / "lb", ends_tls=ends_tls, weights={"n1": 10}) as address,
     ):
-        nodes, workers, running = cluster.nodes, cluster.workers, range(12)
+        nodes = cluster.nodes
+        workers = cluster.workers
+        running = range(12)
         for name in WORKERS:
             cluster.start_worker(name, "--threads", "8", env=address)
         workers.wait_connected()

@@ -98,7 +98,8 @@ def test_a_program_runs_the_tasks_in_place_of_pythons_workers(
 
 def peaks(lines: list[str]) -> Counter[str]:
     """Returns how many tasks ran at once at most: in each worker, and in "all"."""
-    running, found = Counter[str](), Counter[str]()
+    running = Counter[str]()
+    found = Counter[str]()
     for line in lines:
         for where in (line[1:], "all"):
             running[where] += 1 if line[0] == "+" else -1

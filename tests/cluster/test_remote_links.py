@@ -83,10 +83,8 @@ def submit(nodes, handler, **arguments):
 
 def test_a_task_and_a_result_that_each_take_longer_than_a_lease_need_one_connection(nodes, proxy, tmp_path):
     proxy.bytes_per_s = 250_000
-    large, small = (
-        submit(nodes, "echo", name="large", text="x" * 4_000_000),
-        submit(nodes, "echo", name="small"),
-    )
+    large = submit(nodes, "echo", name="large", text="x" * 4_000_000)
+    small = submit(nodes, "echo", name="small")
     assert (len(large.result(2 * WAIT_S)), small.result(WAIT_S)) == (4_000_000, "")
     assert (sorted(lines(tmp_path / "effects")), proxy.websockets) == (["large", "small"], 1)
 

@@ -80,7 +80,8 @@ def test_nodes_and_workers_may_be_upgraded_in_any_order(tmp_path, of_nodes, of_w
         machine.install(build_wheel(release, tmp_path / release))
         return machine
 
-    nodes, far = installed(of_nodes), installed(of_worker)
+    nodes = installed(of_nodes)
+    far = installed(of_worker)
     (far.project / "shop.py").write_text(SHOP)
     nodes.says("cluster", "up", "--detach", "--nodes", "1", "--coordinate-only")
     try:

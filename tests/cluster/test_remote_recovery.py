@@ -18,7 +18,9 @@ FORGETS_S = 6
 @pytest.mark.parametrize("command", [("backup", "restore"), ("cluster", "recover", "--from")], ids=" ".join)
 def test_nothing_runs_twice_or_is_checked_while_a_worker_of_the_lost_cluster_may_run_it(tmp_path, command):
     with remote_cluster(tmp_path, nodes=1) as cluster:
-        nodes, workers, data = cluster.nodes, cluster.workers, ("--dir", "data")
+        nodes = cluster.nodes
+        workers = cluster.workers
+        data = ("--dir", "data")
         cluster.start_worker("deaf", "--threads", "1")
         cluster.start_gated([running := 1])
         cluster.start_worker("forgetful")

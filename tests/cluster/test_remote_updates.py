@@ -12,7 +12,8 @@ from tests.support.remote_cluster import remote_cluster
 
 pytestmark = pytest.mark.nightly
 
-OLD, NEW = {"REMOTE_VERSION": "old"}, {"REMOTE_VERSION": "new"}
+OLD = {"REMOTE_VERSION": "old"}
+NEW = {"REMOTE_VERSION": "new"}
 
 
 @pytest.fixture
@@ -98,7 +99,8 @@ def test_without_workers_schedules_fire_and_tasks_wait_also_after_a_restart_of_a
     cluster.nodes.up()
     cluster.submit("short", range(25, 49))
     assert schedules(cluster) == ["remote.tick"]
-    ticks, before = len(cluster.noted("tick", [0])), max(48, waiting())
+    ticks = len(cluster.noted("tick", [0]))
+    before = max(48, waiting())
     eventually("the schedule fires", lambda: waiting() >= before + 3, 60)
 
     start(cluster, "after", NEW)

@@ -44,7 +44,9 @@ def test_one_worker_runs_the_tasks_of_all_nodes_and_only_of_its_queues(cluster):
 
 
 def test_running_tasks_outlive_the_nodes_that_gave_them_out_and_are_never_in_doubt(cluster):
-    numbers, nodes, workers = range(200, 212), cluster.nodes, cluster.workers
+    numbers = range(200, 212)
+    nodes = cluster.nodes
+    workers = cluster.workers
     cluster.start_worker("survivor")
     handles = cluster.start_gated(numbers)
 
@@ -83,7 +85,8 @@ def test_sigterm_lets_running_tasks_finish_and_leaves_the_others_to_the_next_wor
 
 
 def test_the_tasks_of_a_killed_and_of_a_paused_worker_are_checked_and_take_effect_once(cluster):
-    workers, numbers = cluster.workers, [400, 401]
+    workers = cluster.workers
+    numbers = [400, 401]
     cluster.start_worker("killed", "--threads", "1")
     handles = cluster.start_gated([400])
     cluster.start_worker("paused", "--threads", "1")

@@ -380,7 +380,8 @@ def test_a_crash_of_the_database_amid_quick_submits_loses_and_doubles_nothing(
     monkeypatch.setattr(Rush, "count", lambda *_: True)
     shop.start("a")
     shop.wait_up()
-    stored, unknown = set[str](), set[str]()
+    stored = set[str]()
+    unknown = set[str]()
     crash = threading.Thread(target=server.kill)
     for text in map(str, range(2000)):
         if text == "500":

@@ -39,7 +39,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
 def test_the_cluster_goes_on_and_a_killed_node_comes_back_while_strangers_crowd_its_ports(
     cluster: RealCluster,
 ):
-    data, leader = cluster.cluster, cluster.leader()
+    data = cluster.cluster
+    leader = cluster.leader()
     killed = next(node for node in cluster.nodes if node != leader)
     crowds = (crowd("silent", STRANGERS, data, "http", leader), crowd("silent", STRANGERS, data, "raft"))
     with contextlib.ExitStack() as stack:

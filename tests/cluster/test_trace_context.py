@@ -14,7 +14,8 @@ from tests.support.real_cluster import RealCluster
 
 pytestmark = [pytest.mark.nightly, both_places]
 
-PARENT, STATE = f"00-{1:032x}-{2:016x}-01", "ot=th:8,shop=a b"
+PARENT = f"00-{1:032x}-{2:016x}-01"
+STATE = "ot=th:8,shop=a b"
 
 
 def test_a_handler_gets_the_parent_and_the_state_of_its_own_submit(tmp_path: Path, is_remote: bool) -> None:

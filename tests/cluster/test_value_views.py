@@ -197,7 +197,8 @@ def test_people_see_a_task_in_doubt_that_holds_back_an_account(shop: Shop) -> No
 
 @pytest.mark.nightly
 def test_a_task_that_is_first_for_very_long_is_named_only_if_others_wait_behind_it(shop: Shop) -> None:
-    alone, first = shop.tasks.book.submit("cem", "wait-alone"), shop.tasks.book.submit("dan", "wait-first")
+    alone = shop.tasks.book.submit("cem", "wait-alone")
+    first = shop.tasks.book.submit("dan", "wait-first")
     shop.tasks.book.submit("dan", "next")
     eventually("attention names the task", lambda: shop.needs("long_first"), 65)
     (need,) = shop.needs("long_first")

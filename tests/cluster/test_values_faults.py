@@ -15,6 +15,7 @@ NIGHTLY = [pytest.param(kind, marks=pytest.mark.nightly) for kind in ("postgresq
 
 @pytest.fixture(scope="module", params=["embedded", *NIGHTLY])
 def stage(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stage]:
-    folder, settings = tmp_path_factory.mktemp("values"), {"worker_lease_ms": 10_000}
+    folder = tmp_path_factory.mktemp("values")
+    settings = {"worker_lease_ms": 10_000}
     with cluster_on(request.param, folder, app=APP, settings=settings) as cluster, staged(cluster) as running:
         yield running

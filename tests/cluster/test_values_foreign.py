@@ -50,7 +50,8 @@ def in_java(to: str) -> str: ...
 
 class Bank:
     def __init__(self, home: Path, posted: list[str]) -> None:
-        self.home, self.posted = home, posted
+        self.home = home
+        self.posted = posted
         self.client = Client(home / "oncekeeper-data")
 
     def pull(self, handler: str, wait_ms: int = 1000) -> list[dict[str, Any]]:
@@ -67,7 +68,8 @@ class Bank:
 
 @pytest.fixture(scope="module")
 def bank(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Bank]:
-    home, posted = tmp_path_factory.mktemp("bank"), []
+    home = tmp_path_factory.mktemp("bank")
+    posted = []
 
     class Posting(BaseHTTPRequestHandler):
         def do_POST(self) -> None:

@@ -141,7 +141,8 @@ def server():
 
 @pytest.fixture
 def shop(server, tmp_path, capsys):
-    name, address = f"d{uuid4().hex[:8]}", f"127.0.0.1:{server.port}"
+    name = f"d{uuid4().hex[:8]}"
+    address = f"127.0.0.1:{server.port}"
     with psycopg.connect(f"postgres://postgres@{address}/postgres", autocommit=True) as admin:
         admin.execute(f"CREATE DATABASE {name}")
     url = f"postgres://postgres:hush-hush@{address}/{name}"
@@ -182,10 +183,8 @@ def test_view_commands_and_console_need_no_container(shop):
 
 @pytest.mark.nightly
 def test_a_cluster_is_scaled_to_zero_is_steered_there_and_comes_back(shop, monkeypatch):
-    doubted, dead = (
-        shop.submit("doubt", "doubt", "doubts", key="order-7"),
-        shop.submit("fail", "x", "letters"),
-    )
+    doubted = shop.submit("doubt", "doubt", "doubts", key="order-7")
+    dead = shop.submit("fail", "x", "letters")
     shop.submit("note", "behind", after=[dead])
     retried = shop.submit("again", "x", "retries")
     shop.submit("note", "later", delay=1800)
@@ -204,7 +203,8 @@ def test_a_cluster_is_scaled_to_zero_is_steered_there_and_comes_back(shop, monke
     due = shop.minutes_until_due()
     assert (set(due), due["default"]) == ({"default", "retries", "mail"}, 30)
 
-    rows, status = shop.ledger_rows(), shop.command("status")
+    rows = shop.ledger_rows()
+    status = shop.command("status")
     assert (status["no_container"], status["nodes"], status["held"]) == (True, [], 1)
     assert [status["tasks"][state] for state in ("waiting", "delayed", "executed", "dead")] == [1, 2, 1, 1]
     assert "No container runs" in " ".join(shop.command("why", dead.id)["summary"])
@@ -282,7 +282,8 @@ def test_each_loss_is_shown_for_a_day_with_the_times_that_were_noted_first(shop)
 def test_the_view_reads_encrypted_tasks_and_many_keys(shop, monkeypatch):
     monkeypatch.setenv("ONCEKEEPER_ENCRYPTION_KEYS", "env:SHOP_KEYS")
     monkeypatch.setenv("SHOP_KEYS", "ab" * 32)
-    bodies, queue = [{"text": '"due":null', "due": None}] * 3000, "q" * 200
+    bodies = [{"text": '"due":null', "due": None}] * 3000
+    queue = "q" * 200
     with Client(shop.url) as client:
         client.submit_many("h" * 200, bodies, queue=queue, keys=[f"a{n}" for n in range(3000)], delay=1800)
         client.submit_many("h" * 200, bodies, queue=queue, keys=[f"b{n}" for n in range(3000)])

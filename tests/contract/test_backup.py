@@ -30,7 +30,8 @@ def test_a_replica_that_writes_can_be_copied_at_any_moment(tmp_path: Path) -> No
     """The journal gets entries all the time, and snapshots replace the older ones."""
     journal = RaftJournal.open(tmp_path / "live" / "journal", cluster_id=CLUSTER, segment_bytes=4096)
     snapshots = SnapshotStore(tmp_path / "live" / "snapshots", cluster_id=CLUSTER)
-    synced, ended = [0], threading.Event()
+    synced = [0]
+    ended = threading.Event()
 
     def write() -> None:
         index = 0

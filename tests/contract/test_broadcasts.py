@@ -50,7 +50,8 @@ class Nodes:
         for name in (names := ("a", "b", "old")):
             (folder / name).mkdir()
             node: Any = CoordinatingNode(folder / name)
-            node.peers, node.ask_peer = dict.fromkeys({*names} - {name}), self._peers.ask
+            node.peers = dict.fromkeys({*names} - {name})
+            node.ask_peer = self._peers.ask
             if name == "old":
                 monkeypatch.setattr(
                     server, "ROUTES", [each for each in ROUTES if "/broker/" not in each.path]
@@ -110,7 +111,8 @@ def tags_until(reader: BroadcastReader, last: str) -> list[str]:
 
 
 def test_a_listener_gets_each_broadcast_once_and_in_order_when_its_node_goes(nodes: Nodes):
-    sender, reader = nodes.client("old", "b"), BroadcastReader(nodes.client("old", "a", "b"), ["events"])
+    sender = nodes.client("old", "b")
+    reader = BroadcastReader(nodes.client("old", "a", "b"), ["events"])
     for first in (0, 900):
         publish(sender, [tagged(n) for n in range(first, first + 900)])
     heard = tags_until(reader, "0")
@@ -187,7 +189,8 @@ async def test_these_are_the_topics_of_each_role(call: Caller):
 
 
 def test_a_submitter_can_ping_a_worker_and_cannot_shut_it_down(nodes: Nodes, monkeypatch: pytest.MonkeyPatch):
-    worker, submitter = nodes.app("a", "worker"), nodes.app("b", "submit")
+    worker = nodes.app("a", "worker")
+    submitter = nodes.app("b", "submit")
     done: list[str] = []
     handlers = {name: lambda _, name=name: done.append(name) for name in ("ping", "shutdown")}
     with worker.connection() as connection:
@@ -205,7 +208,9 @@ def test_a_submitter_can_ping_a_worker_and_cannot_shut_it_down(nodes: Nodes, mon
 
 
 def test_a_monitor_gets_the_events_of_its_routing_key_and_a_submitter_gets_none(nodes: Nodes):
-    worker, monitor, submitter = nodes.app("a", "worker"), nodes.app("b", "view"), nodes.app("b", "submit")
+    worker = nodes.app("a", "worker")
+    monitor = nodes.app("b", "view")
+    submitter = nodes.app("b", "submit")
     heard: list[Any] = []
     with monitor.connection() as connection, worker.events.default_dispatcher() as events:
         receiver = monitor.events.Receiver(connection, {"*": heard.append}, "task.#")

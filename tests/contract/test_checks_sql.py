@@ -116,7 +116,8 @@ def test_the_mark_stands_with_the_effect(engine: sa.Engine) -> None:
 
 
 def test_what_the_handler_submits_exists_exactly_if_its_effect_does(engine: sa.Engine) -> None:
-    app, sent = App("shop", outbox=engine), list[tuple[int, int]]()
+    app = App("shop", outbox=engine)
+    sent = list[tuple[int, int]]()
 
     @app.task(on_doubt=checks.sql(engine), retries=1, retry_delay=0)
     def charge(order_id: int) -> None:
@@ -144,7 +145,8 @@ def test_what_the_handler_submits_exists_exactly_if_its_effect_does(engine: sa.E
 
 
 def test_an_attempt_after_the_commit_submits_nothing_again(engine: sa.Engine) -> None:
-    app, sent = App("shop", outbox=engine), list[int]()
+    app = App("shop", outbox=engine)
+    sent = list[int]()
 
     @app.task(on_doubt=checks.sql(engine), retries=1, retry_delay=0)
     def charge(order_id: int) -> None:
@@ -164,7 +166,9 @@ def test_an_attempt_after_the_commit_submits_nothing_again(engine: sa.Engine) ->
 
 
 def test_a_result_that_was_lost_with_its_worker_is_found_again(engine: sa.Engine) -> None:
-    app, got, kept = App("shop"), [], []
+    app = App("shop")
+    got = []
+    kept = []
 
     @app.task(on_doubt=checks.sql(engine, result=lambda order_id: order_id * 5), keep_result=True)
     def charge(order_id: int) -> int:
@@ -181,7 +185,8 @@ def test_a_result_that_was_lost_with_its_worker_is_found_again(engine: sa.Engine
         receive.options(after=charge.submit(1)).submit()
         cluster.run_until_idle()
         assert (got, count(engine)) == ([[5]], 1)
-        calls, mine = calls_of(charge.handler), task()
+        calls = calls_of(charge.handler)
+        mine = task()
         calls.run(mine, calls.decode(b'{"order_id": 2}'))
         results: Any = SimpleNamespace(
             keep=lambda _, text: kept.append(text),
@@ -374,7 +379,8 @@ def test_the_engine_outside_of_tasks_is_left_alone(engine: sa.Engine) -> None:
 
 
 def test_two_handlers_on_one_engine_keep_their_marks_apart(engine: sa.Engine) -> None:
-    one, two = handler(engine), handler(engine)
+    one = handler(engine)
+    two = handler(engine)
     perform(one, task(1))
     perform(two, task(2))
     assert count(engine, MARKS) == 2
@@ -428,7 +434,8 @@ def test_an_async_handler_is_marked_on_an_async_engine(engine: sa.Engine) -> Non
 
 def test_an_async_function_may_tell_the_lost_result_of_an_async_handler(engine: sa.Engine) -> None:
     async_engine = create_async_engine(engine.url.set(drivername="sqlite+aiosqlite"), poolclass=sa.NullPool)
-    app, kept = App("shop"), []
+    app = App("shop")
+    kept = []
 
     async def paid(order_id: int) -> int:
         async with async_engine.connect() as connection:

@@ -319,7 +319,9 @@ def test_a_lost_commit_makes_no_dead_letter_of_a_task_without_retries(
 ) -> None:
     its_engine = engine_of(proxy)
     proxy.spoil(its_engine, lost)
-    app, started, number = App("shop"), [], next(NUMBERS)
+    app = App("shop")
+    started = []
+    number = next(NUMBERS)
 
     @app.task(on_doubt=checks.sql(its_engine), retries=0)
     def charge(order_id: int) -> None:
@@ -339,7 +341,8 @@ def test_a_task_that_is_submitted_with_the_effect_exists_once_if_the_commit_is_l
 ) -> None:
     its_engine = engine_of(proxy)
     proxy.spoil(its_engine, lost)
-    app, sent = App("shop", outbox=engine), []
+    app = App("shop", outbox=engine)
+    sent = []
 
     @app.task(on_doubt="rerun")
     def send_receipt(order_id: int) -> None:
@@ -364,7 +367,10 @@ def test_a_task_that_is_submitted_with_the_effect_exists_once_if_the_commit_is_l
 def test_a_connection_that_is_lost_just_before_the_commit_gives_the_handler_the_error_of_the_database(
     proxy: CommitProxy, engine: sa.Engine, oncekeeper_cluster: InMemoryCluster, driver: str, statement: str
 ) -> None:
-    its_engine, app, number, errors = engine_of(proxy, driver), App("shop"), next(NUMBERS), []
+    its_engine = engine_of(proxy, driver)
+    app = App("shop")
+    number = next(NUMBERS)
+    errors = []
 
     @sa.event.listens_for(its_engine, "do_execute")
     def cut_at_our_statement(cursor: Any, text: str, *_: Any) -> None:
@@ -399,7 +405,8 @@ def test_what_the_database_refuses_at_the_commit_is_a_failure_and_no_doubt(
             # The database checks this foreign key at the commit.
             connection.exec_driver_sql("INSERT INTO debts VALUES ('nobody')")
 
-    task, (handler, _) = CurrentTask(next(NUMBERS), "shop.charge", 100), charging(proxy, owe)
+    task = CurrentTask(next(NUMBERS), "shop.charge", 100)
+    (handler, _) = charging(proxy, owe)
     with pytest.raises(sa.exc.IntegrityError, match="debts_owner_fkey"):
         run(handler, task, 0)
     assert (payments(engine, 0), check(handler, task, 0)) == (0, False)
@@ -469,7 +476,9 @@ def test_the_mark_goes_to_one_schema_whatever_schema_the_handler_works_in(
 
 
 def test_threads_that_begin_at_once_make_one_table(proxy: CommitProxy, engine: sa.Engine) -> None:
-    app, orders, together = App("shop"), [next(NUMBERS) for _ in range(5)], threading.Barrier(5)
+    app = App("shop")
+    orders = [next(NUMBERS) for _ in range(5)]
+    together = threading.Barrier(5)
 
     @app.task(on_doubt=checks.sql(engine, "made_at_once"))
     def charge(order_id: int) -> None:
@@ -489,7 +498,8 @@ def test_marks_that_stand_in_a_later_schema_of_the_search_path_are_found(
     proxy: CommitProxy, engine: sa.Engine
 ) -> None:
     number = next(NUMBERS)
-    task, (handler, _) = CurrentTask(number, "shop.charge", 100), charging(proxy, with_core)
+    task = CurrentTask(number, "shop.charge", 100)
+    (handler, _) = charging(proxy, with_core)
     assert run(handler, task, number) is Ended.DONE
     tenant_first = engine_of(proxy, connect_args={"options": "-c search_path=tenant,public"})
     assert checks.sql(tenant_first).took_effect(task, {}) is True

@@ -128,7 +128,8 @@ def test_a_second_transaction_in_a_pool_fails_the_task_although_nobody_sees_its_
 
 
 def test_what_a_failed_handler_left_in_a_pool_cannot_commit_beside_its_retry(shop: Shop) -> None:
-    may_go_on, late = threading.Event(), []
+    may_go_on = threading.Event()
+    late = []
 
     def slow() -> None:
         assert may_go_on.wait(30)
@@ -229,7 +230,8 @@ def test_an_async_handler_has_one_mark_for_all_that_it_starts(shop: Shop, way: s
 
 @pytest.mark.parametrize("url", ON_POSTGRES, indirect=True)
 def test_the_check_does_not_pass_a_loose_mark_that_is_being_committed(shop: Shop) -> None:
-    strategy, task = checks.sql(shop.engine), CurrentTask(7, "shop.charge", 100)
+    strategy = checks.sql(shop.engine)
+    task = CurrentTask(7, "shop.charge", 100)
     assert strategy.took_effect(task, {}) is False
     with shop.twin.begin() as connection:
         strategy._store.marks.insert_loose(lambda sql, given: connection.execute(sa.text(sql), given), task)
@@ -384,7 +386,8 @@ def test_on_postgresql_the_autocommit_of_the_driver_is_refused(shop: Shop, drive
 
 @everywhere
 def test_the_outbox_refuses_autocommit_and_leaves_it_on_for_the_application(shop: Shop) -> None:
-    engine, ran = with_autocommit(shop.engine.url), []
+    engine = with_autocommit(shop.engine.url)
+    ran = []
     app = App("shop", outbox=engine)
 
     @app.task

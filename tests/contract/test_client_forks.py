@@ -138,7 +138,8 @@ def test_threads_of_forked_workers_never_share_an_id(
 
 
 def test_a_program_may_fork_while_its_threads_submit(directory: Path, tmp_path: Path) -> None:
-    app, told = App("shop", cluster=str(directory)), Acknowledged(tmp_path / "told")
+    app = App("shop", cluster=str(directory))
+    told = Acknowledged(tmp_path / "told")
     over = threading.Event()
 
     def customer() -> None:
@@ -163,7 +164,9 @@ def test_a_program_may_fork_while_its_threads_submit(directory: Path, tmp_path: 
 def test_a_signal_handler_may_fork_in_the_middle_of_a_submit(
     directory: Path, tmp_path: Path, node: ScriptedNode
 ) -> None:
-    client, told, children = Client(directory), Acknowledged(tmp_path / "told"), []
+    client = Client(directory)
+    told = Acknowledged(tmp_path / "told")
+    children = []
 
     def handle(*_: object) -> None:
         children.append(in_child(lambda: told.submit(client)))
@@ -186,7 +189,9 @@ def test_a_signal_handler_may_fork_in_the_middle_of_a_submit(
 def test_a_child_that_is_forked_while_the_log_opens_leaves_the_file_alone(
     directory: Path, tmp_path: Path, node: ScriptedNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    client, told, opens = Client(directory), Acknowledged(tmp_path / "told"), LogHandle._open
+    client = Client(directory)
+    told = Acknowledged(tmp_path / "told")
+    opens = LogHandle._open
 
     def open_and_be_interrupted(handle: LogHandle) -> object:
         log = opens(handle)

@@ -42,7 +42,8 @@ def send() -> None: ...
     ],
 )
 def test_code_that_could_not_run_says_why(tmp_path: Path, source: str, requires: str, error: str) -> None:
-    installed, code = tmp_path / "installed", tmp_path / "code"
+    installed = tmp_path / "installed"
+    code = tmp_path / "code"
     info = code / "shop-1.0.dist-info"
     installed.mkdir()
     info.mkdir(parents=True)

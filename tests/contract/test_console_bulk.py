@@ -294,7 +294,8 @@ async def test_a_damaged_file_is_set_aside(tmp_path: Path) -> None:
 
 
 def test_if_the_cluster_encrypts_the_file_shows_no_text_of_tasks(tmp_path: Path) -> None:
-    file, secret = tmp_path / "console.db", "card 4242"
+    file = tmp_path / "console.db"
+    secret = "card 4242"
     kept = store.Store(file, key_ring(tmp_path / "one", ONE))
     job = store.BulkJob(
         act="retry",
@@ -332,7 +333,8 @@ def test_if_the_cluster_encrypts_the_file_shows_no_text_of_tasks(tmp_path: Path)
 
 
 async def test_the_tasks_in_doubt_of_a_cause_are_resolved_under_the_fences_that_were_shown():
-    cluster, rulings = Cluster(0), []
+    cluster = Cluster(0)
+    rulings = []
     cause = {"cause": "v1:aa", "title": "KeyError", "count": 2, "handlers": {"shop.charge": 2}}
     found = {"causes": [cause | {"since_ms_ago": 5, "task": "1"}], "ids": ["1", "2"], "fences": [7, 8]}
 

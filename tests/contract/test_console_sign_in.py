@@ -260,7 +260,8 @@ async def test_an_id_token_that_is_not_for_this_sign_in_is_refused(
 )
 async def test_an_id_token_that_the_provider_has_not_signed_is_refused(algorithm: str, key: Any) -> None:
     async with browsing(ANN) as (browser, openid):
-        openid.algorithm, openid.signs_with = algorithm, key
+        openid.algorithm = algorithm
+        openid.signs_with = key
         assert (await sign_in(browser))[0] == 403
         assert await me(browser) is None
 

@@ -109,7 +109,8 @@ async def test_a_receiver_that_was_away_is_told_later_and_nothing_is_told_twice(
         told.put_nowait(json.loads(await request.read()))
         return web.Response(status=204)
 
-    url, file = "https://ops.example/", tmp_path / "console.db"
+    url = "https://ops.example/"
+    file = tmp_path / "console.db"
     with serving(nodes_that_say(CALM)) as node:
         async with receiving(take) as address:
             for port, state in ((1, "new"), (node.port, "gone")):

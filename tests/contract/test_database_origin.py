@@ -99,9 +99,11 @@ def may_have_run(url):
     with connected(url) as connection, log_at(url) as log:
         append_act(connection, Act.RECOVER)
         former = read_former_data(connection, read_standing(connection).origin)
-        items, at = [], 0
+        items = []
+        at = 0
         while page := log.read(0, at, 100, 1 << 20):
-            items, at = items + page, page[-1].end
+            items = items + page
+            at = page[-1].end
         return [task for item in items if isinstance(item, Fetched) for task in former.among(item)]
 
 
@@ -204,7 +206,8 @@ def test_ids_leap_once_over_those_of_a_future_that_was_lost_unnoticed(site):
 
     submit_to(site.url, 1)
     assert first(100) == 0
-    before, lost = origin_at(site.url), []
+    before = origin_at(site.url)
+    lost = []
     site.meanwhile = lambda: lost.append(first(100) + 64)
     site.snapshot_of_the_disk()
     leapt = first(100)
@@ -242,8 +245,10 @@ def test_a_copy_can_make_no_link_or_session_for_the_original(site):
         token = open_cluster(site.url, create=True).secret.hex()
         return Signer(token, passes=DatabasePasses(parse_url(site.url)))
 
-    original, admin = signer(), Person("ann")
-    link, session = original.link(admin), original.session(admin)
+    original = signer()
+    admin = Person("ann")
+    link = original.link(admin)
+    session = original.session(admin)
     site.template()
     made = [
         (LINK, link),

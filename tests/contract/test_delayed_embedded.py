@@ -306,7 +306,8 @@ def test_scattered_rows_are_fetched_and_dropped_without_a_statement_for_each(log
     base = log.append_to([(0, batch := tasks(1, 1000))])[0].base
     offsets = range(0, 1000, 10)
     log.delays.defer([Deferral(0, base + at, NOW_MS, RUN, batch.part(at, 1)) for at in offsets])
-    rows, statements = everything(log), []
+    rows = everything(log)
+    statements = []
     log.delays.move([LogPosition(0, base)], FAR_MS)
     with log._write() as database:
         database.set_trace_callback(statements.append)

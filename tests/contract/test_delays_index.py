@@ -322,7 +322,9 @@ def test_a_write_in_the_middle_of_a_fetch_is_not_taken_for_damage(
     index: Index, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
     fill(index, 1)
-    rows, before, standing = index.everything(), index.fetch_everything(), index.reader.standing
+    rows = index.everything()
+    before = index.fetch_everything()
+    standing = index.reader.standing
 
     def standing_and_write(place: LogPosition) -> list[WaitRow]:
         found = standing(place)

@@ -94,7 +94,8 @@ def test_workers_and_autoscaler_get_the_tokens_of_their_roles_and_reach_the_serv
     cluster = write_files(tmp_path / "cluster", ["oncekeeper-0.oncekeeper"], "letters:app", {}, SERVICES)
     service = manifest("workers.yaml", "Service")
     assert service["spec"]["selector"] == stateful_set()["spec"]["selector"]["matchLabels"]
-    name, port = service["metadata"]["name"], service["spec"]["ports"][0]["port"]
+    name = service["metadata"]["name"]
+    port = service["spec"]["ports"][0]["port"]
     for role in ("worker", "metrics"):
         file = cluster.dir / f"{role}.env"
         assert (file.stat().st_mode & 0o777, variables_in(file)) == (0o600, {

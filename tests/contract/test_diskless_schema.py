@@ -104,7 +104,8 @@ def test_a_user_with_one_schema_is_told_how_to_use_it(port: int, user: str, name
 
 
 def test_containers_and_nodes_with_disks_refuse_the_schemas_of_each_other(port: int, tmp_path: Path) -> None:
-    of_nodes, of_containers = url_of(port, "schema=nodes"), url_of(port, "schema=containers")
+    of_nodes = url_of(port, "schema=nodes")
+    of_containers = url_of(port, "schema=containers")
     open_place(LogAddress(url=of_nodes, directory=tmp_path, cluster_id="a"), create=True).close()
     open_cluster(of_containers, create=True)
     with pytest.raises(LogUnusable, match="nodes with disks"):

@@ -90,7 +90,8 @@ def test_a_projects_tests_pass_and_leave_the_real_database_and_cluster_alone(
 
 def test_a_test_for_which_django_makes_no_database_does_not_get_the_real_one(tmp_path: Path) -> None:
     project = with_real_data(tmp_path, sqlite_in(tmp_path))
-    before, name = real_data(project), "shop.tests.OnlyUnittest"
+    before = real_data(project)
+    name = "shop.tests.OnlyUnittest"
     project.manage("test", name)
     (tmp_path / "bare.py").write_text(
         "import django\ndjango.setup()\nfrom shop.tests import OnlyUnittest, WithoutDatabase\n"
@@ -156,7 +157,8 @@ def test_migrate_takes_over_the_tables_that_nodes_have_made_and_makes_the_same_o
             for table in tables
         ]
 
-    app, marks = App("django", outbox=engine), checks.sql(engine)
+    app = App("django", outbox=engine)
+    marks = checks.sql(engine)
     assert app.outbox is not None
     app.outbox.create()
     with marks.recording(CurrentTask(7, "django.f", 1)), engine.begin() as work:

@@ -89,7 +89,8 @@ async def test_a_crash_costs_one_process_and_the_check_knows_what_happened(
     monkeypatch.chdir(tmp_path)
 
     async with bench(tmp_path / "work", app="letters:app", app_dir=tmp_path) as it:
-        ann, bob = body(to="ann"), body(to="bob")
+        ann = body(to="ann")
+        bob = body(to="bob")
         # The process dies in the first task. The second had not started, so it is not in doubt.
         assert await it.states("letters.send", ann, bob) == [Ended.CRASHED, Ended.NOT_STARTED]
         assert await it.states("letters.send", ann, mode=Mode.CHECK) == [Ended.FALSE]

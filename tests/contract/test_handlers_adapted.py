@@ -65,7 +65,9 @@ class Workers:
     """The workers of each framework, which start at their first task."""
 
     def __init__(self, folder: Path, loop: asyncio.Runner, stack: AsyncExitStack) -> None:
-        self._folder, self._loop, self._stack = folder, loop, stack
+        self._folder = folder
+        self._loop = loop
+        self._stack = stack
         self._benches: dict[str, Bench] = {}
         self._tasks = 0
 
@@ -77,7 +79,8 @@ class Workers:
         if (module := adapter.module) not in self._benches:
             pools = bench(self._folder / module, app=f"tests.support.adapted.{module}:app")
             self._benches[module] = await self._stack.enter_async_context(pools)
-        it, notes = self._benches[module], self._folder / "notes"
+        it = self._benches[module]
+        notes = self._folder / "notes"
         notes.unlink(missing_ok=True)
         self._tasks += 1
         number = it.submit(adapter.handler, [adapter.body(deed)], start=self._tasks, ttr_ms=ttr_ms)
@@ -87,7 +90,8 @@ class Workers:
 
 @pytest.fixture(scope="module")
 def workers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Workers]:
-    folder, stack = tmp_path_factory.mktemp("adapted"), AsyncExitStack()
+    folder = tmp_path_factory.mktemp("adapted")
+    stack = AsyncExitStack()
     open_log(create(folder / "data", nodes=1, app="shop:app", app_dir=folder))
     with pytest.MonkeyPatch.context() as patch, asyncio.Runner() as loop:
         patch.setenv("ONCEKEEPER_CLUSTER", str(folder / "data"))

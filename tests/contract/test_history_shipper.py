@@ -241,7 +241,8 @@ def test_the_history_is_copied_under_a_publication_of_all_tables(
 def test_a_shipper_that_is_suspended_while_it_copies_is_ended_by_one_that_waits_for_it(
     task: ShipperConfig, port: int, schema: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    suspended, other = open_history(task.url, CLUSTER), open_history(task.url, CLUSTER)
+    suspended = open_history(task.url, CLUSTER)
+    other = open_history(task.url, CLUSTER)
     add_cause = "INSERT INTO causes VALUES ('v1:1', '', '') ON CONFLICT DO NOTHING"
 
     def copy_meanwhile() -> None:

@@ -54,7 +54,8 @@ def chart(
 
 @pytest.mark.parametrize("period", PERIODS)
 def test_each_step_has_exactly_the_attempts_that_ended_in_it(tmp_path: Path, period: PeriodName) -> None:
-    draw, now_ms = random.Random(1), START_MS + 200 * HOUR_MS + 7 * MINUTE_MS
+    draw = random.Random(1)
+    now_ms = START_MS + 200 * HOUR_MS + 7 * MINUTE_MS
     files = [started(tmp_path / name) for name in "ab"]
     times = sorted(now_ms - int(draw.random() ** 4 * 200 * HOUR_MS) for _ in range(600))
     attempts = [
@@ -69,9 +70,11 @@ def test_each_step_has_exactly_the_attempts_that_ended_in_it(tmp_path: Path, per
     ]
     for at in range(0, len(attempts), 10):
         store(draw.choice(files), *attempts[at : at + 10])
-    length, first_ms = PERIODS[period].step_ms, PERIODS[period].first_ms(now_ms)
+    length = PERIODS[period].step_ms
+    first_ms = PERIODS[period].first_ms(now_ms)
     for queue in ("", "a"):
-        executed, failed = Counter[int](), Counter[int]()
+        executed = Counter[int]()
+        failed = Counter[int]()
         for each in attempts:
             if each.ended_ms >= first_ms and queue in ("", each.queue):
                 step = (each.ended_ms - first_ms) // length
@@ -86,7 +89,9 @@ def test_each_step_has_exactly_the_attempts_that_ended_in_it(tmp_path: Path, per
 
 
 def test_means_are_weighted_by_tasks_and_leave_out_what_was_not_measured(tmp_path: Path) -> None:
-    one, other, at_ms = started(tmp_path / "a"), started(tmp_path / "b"), minute(1)
+    one = started(tmp_path / "a")
+    other = started(tmp_path / "b")
+    at_ms = minute(1)
     store(one, ended(at_ms, 9, ready_ms=at_ms - 10, run_us=1000), ended(at_ms, 50))
     store(other, ended(at_ms, 1, ready_ms=at_ms - 1010, run_us=11_000))
     idle, busy, present = chart(one, other, now_ms=minute(2)).steps[-3:]

@@ -53,7 +53,8 @@ def ended(number: int, fence: int, ending: Ending, error: str = "", at_ms: int =
 
 
 async def listed(call: Caller, query: str, limit: int = 1) -> list[str]:
-    ids, after = [], ""
+    ids = []
+    after = ""
     while after is not None:
         page = (await call.get(f"/v1/tasks?{query}&limit={limit}&after={after}")).body
         ids += [row["id"] for row in page["tasks"]]
@@ -134,7 +135,8 @@ async def test_without_a_majority_tasks_that_have_ended_do_not_count_as_waiting(
 ) -> None:
     await call.post("/v1/tasks", {"tasks": [TASK] * 3})
     node.settle(node.join(), one(1), Result.DONE)
-    node.reports, node.quorum = {}, False
+    node.reports = {}
+    node.quorum = False
     status = (await call.get("/v1/status")).body
     assert (status["tasks"]["waiting"], status["tasks"]["executed"], status["fresh"]) == (2, 1, False)
 
@@ -302,7 +304,8 @@ async def test_a_node_that_answers_with_an_error_is_not_called_silent(node: Fake
 
 
 async def test_a_frozen_node_is_not_asked_again_until_it_shows_that_it_lives() -> None:
-    thawed, asked = asyncio.Event(), []
+    thawed = asyncio.Event()
+    asked = []
 
     async def answer(request: web.BaseRequest) -> web.Response:
         asked.append(request.path)
@@ -328,7 +331,8 @@ async def test_a_frozen_node_is_not_asked_again_until_it_shows_that_it_lives() -
 def test_a_dead_letter_that_was_stored_without_a_time_gets_its_time_and_its_cause_back(
     tmp_path: Path,
 ) -> None:
-    path, error = tmp_path / "history.db", "handler='shop.new' is not registered by the application"
+    path = tmp_path / "history.db"
+    error = "handler='shop.new' is not registered by the application"
     records = HistoryStore(path, clock_ms=lambda: NOW_MS)
     records.add_attempts([ended(1, 5, Ending.DONE), ended(2, 6, Ending.DEAD, error)])
     records.close()

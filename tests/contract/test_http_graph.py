@@ -21,7 +21,8 @@ from tests.support.http_node import NOW_MS, Caller, FakeNode, one
 
 
 def put(node: FakeNode, handler: str, first: int, count: int = 1, by: str = "", **more: Any) -> None:
-    ids, bodies = Ids(((first, count),)), (b"{}",) * count
+    ids = Ids(((first, count),))
+    bodies = (b"{}",) * count
     more.setdefault("submitted_ms", wall_ms())
     node.log.append([TaskBatch(handler=handler, ids=ids, bodies=bodies, submitted_by=by, **more)])
 

@@ -28,7 +28,8 @@ def server() -> Iterator[str]:
 
 def execute(node: FakeNode, first: int, ending: Ending = Ending.DONE) -> None:
     """Adds a row with three tasks, of which the ledger knows nothing any more."""
-    ids, at_ms = Ids(((first, 3),)), NOW_MS + 1000 * first
+    ids = Ids(((first, 3),))
+    at_ms = NOW_MS + 1000 * first
     times = (at_ms, at_ms, at_ms)
     node.records.add_attempts([Attempt(ids, "q", "shop.charge", "n1", first, 1, *times, ending, (b"7",) * 3)])
     assert node.records.flush()
@@ -77,7 +78,8 @@ async def test_a_search_finds_every_task_though_history_is_copied_meanwhile(
 async def test_what_only_postgresql_has_is_told_and_is_missed_while_it_is_away(
     tmp_path: Path, server: str
 ) -> None:
-    node, url = FakeNode(tmp_path), f"{server}?schema=old"
+    node = FakeNode(tmp_path)
+    url = f"{server}?schema=old"
     execute(node, 1)
     execute(node, 4, Ending.DEAD)
     ship(url, node, tmp_path)

@@ -58,7 +58,9 @@ class Pair:
 
     async def listed(self, query: str, limit: int = 1) -> list[tuple[str, str]]:
         """Returns the id and the end of each task. The pages come from the nodes in turn."""
-        rows, after, calls = [], "", cycle(self.calls)
+        rows = []
+        after = ""
+        calls = cycle(self.calls)
         while after is not None:
             page = (await next(calls).get(f"/v1/tasks?{query}&limit={limit}&after={after}")).body
             assert page["unreachable"] == []
@@ -72,7 +74,8 @@ def connect(node: FakeNode, name: str, call: Caller) -> None:
         answer = await call.ask(method, path)
         return PeerAnswer(answer.status, answer.body)
 
-    node.peers, node.ask_peer = {name: f"127.0.0.1:{call.port}"}, ask_peer
+    node.peers = {name: f"127.0.0.1:{call.port}"}
+    node.ask_peer = ask_peer
 
 
 @pytest.fixture

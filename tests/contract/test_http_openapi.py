@@ -182,7 +182,8 @@ async def test_what_is_answered_fits_what_is_documented(node: FakeNode, call: Ca
         return {"clear": True}
 
     node.answers["n2"] = of_n2
-    session, absent = node.join(), node.join("n4")
+    session = node.join()
+    absent = node.join("n4")
     live = (session, node.join("n1"))
     node.apply(*(RaiseVersion(version, (*live, absent)) for version in range(2, NEWEST + 1)), AllocateIds(1))
     node.apply(Claim(absent, one(8), grace_ms=45_000))

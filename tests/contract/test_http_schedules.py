@@ -222,7 +222,8 @@ async def test_a_schedule_behind_a_lost_task_is_shown_and_goes_on_when_that_is_c
         node.apply(RaiseVersion(version, ()))
     put = await call.ask("PUT", "/v1/schedules/tick", json={**EVERY_MINUTE, "overlap": "skip"})
     first_ms = (node.ledger.schedules["tick"].since_ms // 60_000 + 1) * 60_000
-    times, lost = range(first_ms, first_ms + 100 * 60_000, 60_000), id_text(firing_id("tick", first_ms))
+    times = range(first_ms, first_ms + 100 * 60_000, 60_000)
+    lost = id_text(firing_id("tick", first_ms))
     node.apply(*(Fire("tick", put.body["revision"], at_ms) for at_ms in times[:-1]))
     assert [run["id"] for run in (await call.get("/v1/schedules/tick/runs")).body["last"]] == [lost]
     node.apply(Launched("tick", first_ms))

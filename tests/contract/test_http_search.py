@@ -68,7 +68,8 @@ async def ids(call: Caller, **query: object) -> list[str]:
     ],
 )
 def test_a_term_matches_whole_values_however_json_spells_them(text: str, body: str, matches: bool) -> None:
-    terms, batch = Terms(text), TaskBatch(handler="shop.charge", ids=one(1), bodies=(body.encode(),))
+    terms = Terms(text)
+    batch = TaskBatch(handler="shop.charge", ids=one(1), bodies=(body.encode(),))
     assert (
         has_needles(encode_task(batch), terms.needles) and any(at == 0 for at in terms.positions(batch))
     ) == matches

@@ -53,7 +53,8 @@ async def test_a_waiting_task_is_cancelled_and_a_started_one_is_too_late(
 
 async def test_a_running_task_is_stopped_on_the_node_that_runs_it(node: FakeNode, call: Caller) -> None:
     await call.post("/v1/tasks", {"tasks": [TASK] * 4})
-    here, there = node.join("n1"), node.join("n2")
+    here = node.join("n1")
+    there = node.join("n2")
     early = await call.post("/v1/tasks/1/cancel", {"running": True})
     assert (early.status, "upgrade the others first" in early.body["error"]) == (409, True)
     node.apply(RaiseVersion(2, (here, there)))

@@ -24,7 +24,8 @@ async def failed_task(node: FakeNode, call: Caller, key: str | None) -> dict[str
     """Returns what the submitter's token gets about a task that has failed once."""
     message = {"handler": "shop.charge", "body": {"card": SECRET}, "key": key, "priority": 3}
     (text,) = (await call.post("/v1/tasks", message, token=SUBMIT)).body["ids"]
-    ids, error = one(parse_id(text)), f"Declined: card {SECRET}"
+    ids = one(parse_id(text))
+    error = f"Declined: card {SECRET}"
     fence = node.settle(node.join(), ids, Result.RETRY, 60_000)
     times = NOW_MS, NOW_MS, NOW_MS
     node.records.add_attempts(

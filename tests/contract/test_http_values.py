@@ -17,7 +17,8 @@ from oncekeeper.raft.ledger.versions import NEWEST
 from tests.support.http_node import Caller, FakeNode, handler, one
 from tests.support.log_suite import everything
 
-ORDERED, UNIQUE = ValueRule("account", ordered="account"), ValueRule("page", unique="waiting")
+ORDERED = ValueRule("account", ordered="account")
+UNIQUE = ValueRule("page", unique="waiting")
 REFRESH = {"handler": "shop.refresh", "body": {"page": 7}}
 
 

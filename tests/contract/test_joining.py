@@ -117,7 +117,8 @@ async def test_a_machine_that_has_joined_itself_does_not_know_who_is_new(tmp_pat
 async def test_what_is_wrong_is_said_and_nothing_is_half_done(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
-    first, stranger = first_machine(tmp_path / "one"), first_machine(tmp_path / "stranger")
+    first = first_machine(tmp_path / "one")
+    stranger = first_machine(tmp_path / "stranger")
     new = tmp_path / "new"
     async with inviting(first, "n2") as (invitations, url, _):
         token = invitations.tokens["n2"]

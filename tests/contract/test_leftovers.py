@@ -91,7 +91,8 @@ def test_what_is_closed_loses_its_rows_and_what_is_open_keeps_them(log: Any) -> 
 
 
 def test_a_dead_task_loses_its_row_unless_it_turns_out_to_be_retried(log: Any) -> None:
-    book, both = Book(), Ids(((1, 2),))
+    book = Book()
+    both = Ids(((1, 2),))
     delay(log, 1, 2)
     fence = book.propose(c.Claim(book.session, both)).spans[0].fence
     book.propose(c.Settle(book.session, (c.Settlement(fence, both, c.Result.DEAD),)))

@@ -132,7 +132,8 @@ def test_a_task_cannot_wait_for_a_task_of_another_cluster(tmp_path: Path, start:
     address = start(working).address
     charge = submitter(shop(data_directory(tmp_path / "ours", [address])))
     other = submitter(shop(data_directory(tmp_path / "theirs", [address], cluster_id="c-other")))
-    strange, strangers = other.submit(1), other.submit_many([{"order_id": 2}])
+    strange = other.submit(1)
+    strangers = other.submit_many([{"order_id": 2}])
     for after in (strange, strangers, [charge.submit(1), strange]):
         with pytest.raises(InvalidTask, match="another one"):
             charge.options(after=after)
@@ -262,7 +263,9 @@ def test_the_next_address_is_tried(start: Start, token: None) -> None:
     def sick(node: ScriptedNode, call: str, body: bytes, query: Mapping[str, str]) -> Answer | None:
         return 503, {"error": "no leader", "field": None}
 
-    dead, ill, well = f"http://127.0.0.1:{closed_port()}", start(sick), start(working)
+    dead = f"http://127.0.0.1:{closed_port()}"
+    ill = start(sick)
+    well = start(working)
     client = Client(f"{dead},{ill.url},{well.url}")
     client.submit("shop.charge", {"order_id": 1})
     calls = len(ill.calls)
@@ -401,7 +404,8 @@ def test_a_key_that_is_used_for_something_else_is_refused_and_stores_nothing(
 
 def test_many_keys_of_one_batch_are_looked_up_in_one_reading(tmp_path: Path, start: Start) -> None:
     directory = data_directory(tmp_path / "d", [start(working).address])
-    client, keys = Client(directory), [f"order-{n}" for n in range(20_000)]
+    client = Client(directory)
+    keys = [f"order-{n}" for n in range(20_000)]
     bodies = [b'{"order_id":%d}' % n for n in range(20_000)]
     assert client.store("shop.charge", bodies, keys=keys).known == 0
     assert client.store("shop.charge", bodies, keys=keys).known == 20_000

@@ -404,7 +404,8 @@ def test_the_wal_is_copied_into_the_file_only_while_nobody_can_write(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Many versions of SQLite lose commits if a checkpoint meets another process's write."""
-    file, connect = log_path(tmp_path), log_file.connect
+    file = log_path(tmp_path)
+    connect = log_file.connect
     could_write: list[bool] = []
 
     def try_to_write(statement: str) -> None:
@@ -424,7 +425,8 @@ def test_the_wal_is_copied_into_the_file_only_while_nobody_can_write(
     logs = [open_log(tmp_path, create=True, partitions=1) for _ in range(2)]
     body = b'{"a":"%s"}' % (b"x" * 100_000)
     for number in range(30):
-        size, checkpoints = file.stat().st_size, len(could_write)
+        size = file.stat().st_size
+        checkpoints = len(could_write)
         logs[number % 2].append([run(1 + 10 * number, 10, body)])
         assert file.stat().st_size == size or len(could_write) > checkpoints, (
             "SQLite made a checkpoint itself"

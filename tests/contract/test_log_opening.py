@@ -12,7 +12,8 @@ import pytest
 
 from oncekeeper.log.embedded.log import open_log
 
-TOGETHER, ROUNDS = 6, 40
+TOGETHER = 6
+ROUNDS = 40
 
 
 def test_those_who_open_a_new_log_at_the_same_moment_all_get_it(tmp_path: Path) -> None:

@@ -92,10 +92,13 @@ def test_two_writers_that_store_one_task_in_different_partitions_at_once_leave_o
     url: str, task: TaskBatch, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A second copy of a delayed task would start it at its old time after a reschedule."""
-    first, second, watcher = opened(url, 12), opened(url, 12), opened(url, 12)
+    first = opened(url, 12)
+    second = opened(url, 12)
+    watcher = opened(url, 12)
     monkeypatch.setattr(first._turns, "rows", lambda *_: [(0, task)])
     monkeypatch.setattr(second._turns, "rows", lambda *_: [(1, task)])
-    meanwhile, put = threading.Thread(target=second.append_new, args=([task],)), first._put
+    meanwhile = threading.Thread(target=second.append_new, args=([task],))
+    put = first._put
 
     def put_late(*arguments: Any) -> Any:
         meanwhile.start()
@@ -138,8 +141,10 @@ def test_a_server_that_ends_a_connection_amid_a_packet_is_unknown_with_its_reaso
 
 
 def test_an_append_that_did_not_wait_for_the_synchronous_replica_is_unknown(url: str) -> None:
-    log, other = opened(url), opened(url)
-    admin, ended = other.open().raw, threading.Event()
+    log = opened(url)
+    other = opened(url)
+    admin = other.open().raw
+    ended = threading.Event()
 
     def cancel() -> None:
         while not ended.wait(0.05):
@@ -170,7 +175,8 @@ def test_an_append_that_did_not_wait_for_the_synchronous_replica_is_unknown(url:
 
 @pytest.mark.parametrize("task", [keyed("a"), run(7, 1)], ids=["key", "number"])
 def test_a_single_submit_takes_one_round_trip(url, task, monkeypatch):
-    log, packets = opened(url, 12), []
+    log = opened(url, 12)
+    packets = []
     read = log.open()._read
     monkeypatch.setattr(log.open(), "_read", lambda sent: packets.append(sent) or read(sent))
     ((place,), known) = log.append_new([task])
@@ -181,7 +187,9 @@ def test_a_single_submit_takes_one_round_trip(url, task, monkeypatch):
 
 def test_submits_for_several_partitions_share_one_round_trip_and_one_plan(url, monkeypatch):
     with closing(opened(url, 4)) as log:
-        packets, prepared, read = [], set(), log.open()._read
+        packets = []
+        prepared = set()
+        read = log.open()._read
         monkeypatch.setattr(log.open(), "_read", lambda sent: packets.append(sent) or read(sent))
         for size in range(2, 12):
             tasks = [keyed(f"k{size}"), *(run(10**size + 10 * at, 2 + at % 2) for at in range(size))]
@@ -246,7 +254,8 @@ def test_programs_that_submit_the_same_keys_at_once_store_each_once(url):
                 together.wait(30)
                 stored.extend(log.append_new([keyed(f"key-{number}")])[0])
 
-    together, stored = threading.Barrier(4), []
+    together = threading.Barrier(4)
+    stored = []
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(submit, range(4)))
     assert len(stored) == 50
@@ -264,7 +273,8 @@ def test_a_write_or_read_by_a_connection_that_was_ended_meanwhile_takes_a_new_on
 
 
 def test_a_server_that_does_not_answer_is_given_up_and_only_a_sent_commit_is_unknown(url: str) -> None:
-    log, other = opened(url), opened(url)
+    log = opened(url)
+    other = opened(url)
     log.open().raw.answer_s = 0.3
     with other.open().raw.transaction():
         other.open().execute("SELECT FROM partitions FOR UPDATE")
@@ -283,7 +293,8 @@ def test_a_program_that_is_suspended_in_a_transaction_blocks_the_others_only_for
     url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection, "IDLE_S", 0.5)
-    suspended, other = opened(url), opened(url)
+    suspended = opened(url)
+    other = opened(url)
 
     def append_meanwhile() -> None:
         with suspended._write(alone=False) as database:
@@ -303,7 +314,8 @@ def test_a_program_that_is_suspended_in_a_transaction_blocks_the_others_only_for
 def test_a_program_that_is_suspended_in_the_middle_of_a_packet_is_ended_by_the_next_writer(
     url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    suspended, other = opened(url), opened(url)
+    suspended = opened(url)
+    other = opened(url)
     other.open()
 
     def append_meanwhile() -> None:
@@ -433,9 +445,11 @@ def test_a_committed_position_survives_a_crash_of_the_server(server: PostgresSer
 
 
 def test_positions_are_not_lost_if_one_process_of_the_server_crashes(url: str) -> None:
-    log, other = opened(url), opened(url)
+    log = opened(url)
+    other = opened(url)
     log.append([run(1, 10)])
-    first, crashing = log.open(), other.open().raw.info.backend_pid
+    first = log.open()
+    crashing = other.open().raw.info.backend_pid
     log.commit({0: 7})
     # The server ends all connections, and forgets what is not on the disk yet.
     os.kill(crashing, signal.SIGKILL)
@@ -454,7 +468,8 @@ def test_positions_are_not_lost_if_one_process_of_the_server_crashes(url: str) -
 
 
 def test_a_restart_behind_a_pooler_is_noticed_by_the_next_write(url: str) -> None:
-    log, other = opened(url), opened(url)
+    log = opened(url)
+    other = opened(url)
     log.append([run(1, 3)])
     former = "of a former server"
     other.open().execute("UPDATE meta SET value = ? WHERE name = 'life'", (former,))
@@ -558,7 +573,8 @@ def test_an_append_tells_every_node_which_partitions_have_grown(url: str) -> Non
 
 def test_reads_that_are_under_way_together_are_answered_in_one_turn(url):
     async def read_all():
-        answers, turns = asyncio.Queue(), []
+        answers = asyncio.Queue()
+        turns = []
         for partition in range(3):
             assert node.listener.read((partition, 0, *ALL), answers.put_nowait, answers.put_nowait)
             if not partition:  # the server rests before it answers the next one
@@ -613,7 +629,8 @@ def test_the_log_knows_where_nodes_listen_to_it(url: str, monkeypatch: pytest.Mo
 def test_a_listener_that_is_closed_while_it_connects_leaves_no_connection(
     url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node, log = listening(url), opened(url, cluster_id="connecting")
+    node = listening(url)
+    log = opened(url, cluster_id="connecting")
     node.listener = LogListener(log)
     connect = node.listener._connect
 
@@ -652,7 +669,8 @@ def test_behind_a_pooler_that_works_by_transactions_all_works_and_nodes_say_that
 def test_a_pooler_gets_no_part_of_a_large_statement_before_it_has_answered_the_one_before(server, tmp_path):
     async def ask_in_pairs(url):
         opened = connection.Connection(parse_url(url))
-        link, sent = LoopConnection(opened, lambda payload: None, lambda reason: None), []
+        link = LoopConnection(opened, lambda payload: None, lambda reason: None)
+        sent = []
         send = opened.send
         opened.send = lambda *statement: sent.append(statement) or send(*statement)
         try:
@@ -675,7 +693,8 @@ def test_a_server_that_warns_and_crashes_with_our_question_unread_is_missed_at_o
         with socket.create_connection(listening.getsockname()) as ours, listening.accept()[0] as theirs:
             ours.setblocking(False)
             os.dup2(ours.fileno(), opened.raw.pgconn.socket)
-            link, outcome = LoopConnection(opened, lambda payload: None, lambda reason: None), asyncio.Queue()
+            link = LoopConnection(opened, lambda payload: None, lambda reason: None)
+            outcome = asyncio.Queue()
             link.ask("SELECT 1", (), outcome.put_nowait, outcome.put_nowait)
             theirs.recv(1)  # the rest is unread, so closing resets the connection
             fields = b"SWARNING\0Mterminating connection\0\0"
@@ -751,7 +770,8 @@ def test_behind_such_a_pooler_no_log_reads_from_the_tables_of_another(
 
 
 def test_a_few_new_tasks_are_read_on_the_event_loop_but_no_backlog(url: str) -> None:
-    log, node = opened(url), listening(url)
+    log = opened(url)
+    node = listening(url)
     with node as (listener, _):
         log.append([run(1, 3)])
         log.append([run(4, 100)])

@@ -47,7 +47,8 @@ def test_a_worker_that_has_gone_before_its_answer_is_no_fault_of_the_node():
     raised = []
 
     async def too_late(request):
-        request[ROLE], request[WHO] = "worker", ""
+        request[ROLE] = "worker"
+        request[WHO] = ""
         request.transport.close()
         with pytest.raises(Exception) as found:
             await connect_worker(node, request)

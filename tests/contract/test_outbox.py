@@ -287,7 +287,8 @@ def test_a_prepared_transaction_decides_about_its_task_when_it_ends(
     postgres: str, oncekeeper_cluster: InMemoryCluster, commits: bool
 ) -> None:
     engine = sa.create_engine(f"postgresql+psycopg://{postgres}")
-    app, ran = App("two_phases", outbox=engine), []
+    app = App("two_phases", outbox=engine)
+    ran = []
 
     @app.task(on_doubt="rerun")
     def charge(order_id: int) -> None:
@@ -376,7 +377,8 @@ def test_a_task_expires_while_its_row_waits(
 ) -> None:
     letter = shop.app.task(name="print", expires=3)(print_letter)
     oncekeeper_cluster.use(shop.app)
-    engine, handles = sa.create_engine(f"sqlite:///{tmp_path}/shop.db"), []
+    engine = sa.create_engine(f"sqlite:///{tmp_path}/shop.db")
+    handles = []
     with monkeypatch.context() as patch:
         patch.setattr(shop.app.outbox, "move", lambda client: 0)  # the cluster is down
         for text, wait_s in (("old", 3), ("new", 2)):
@@ -411,7 +413,8 @@ def test_the_first_row_of_a_key_decides_its_options(
 def test_the_first_row_of_a_key_decides_while_another_node_moves_it(postgres: str, library: None) -> None:
     place = f"postgresql+psycopg://{postgres}"
     app = App("racing", outbox=place)
-    letter, table = app.task(name="print")(print_letter), app.outbox
+    letter = app.task(name="print")(print_letter)
+    table = app.outbox
     assert table is not None
     table.create()
 
@@ -433,7 +436,8 @@ def test_a_worker_that_is_suspended_while_it_moves_rows_keeps_them_only_for_a_wh
 ) -> None:
     place = f"postgresql+psycopg://{postgres}"
     app = App("suspended", outbox=place)
-    letter, table = app.task(name="print")(print_letter), app.outbox
+    letter = app.task(name="print")(print_letter)
+    table = app.outbox
     assert table is not None
     table.create()
     with sa.create_engine(place).begin() as work:
@@ -741,7 +745,8 @@ def test_rows_with_large_bodies_are_moved_a_few_at_a_time(
     with sa.create_engine(place).begin() as transaction:
         for _ in range(40):
             task.submit_in(transaction, "x" * 250_000)
-    client, counts = Stored(), []
+    client = Stored()
+    counts = []
     while count := app.outbox.move(client):  # type: ignore[arg-type]
         counts.append(count)
     assert counts == [34, 6]
@@ -858,10 +863,8 @@ def test_no_worker_moves_later_rows_of_an_order_while_another_has_earlier_ones(
     postgres: str, library: None, knows_the_handler: bool
 ) -> None:
     deposit, _ = accounts(place := f"postgresql+psycopg://{postgres}")
-    moves, second = (
-        (deposit.app if knows_the_handler else App(deposit.app.name, outbox=place)).outbox,
-        Stored(),
-    )
+    moves = (deposit.app if knows_the_handler else App(deposit.app.name, outbox=place)).outbox
+    second = Stored()
     engine = sa.create_engine(place, poolclass=sa.NullPool)
 
     def commit(number: int) -> None:
@@ -915,7 +918,8 @@ def test_a_missing_table_is_named_with_its_command_and_a_test_gets_one(
 
 
 async def test_a_cluster_in_memory_takes_the_rows_of_an_async_engine(tmp_path: Path) -> None:
-    engine, ran = create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/shop.db"), []
+    engine = create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/shop.db")
+    ran = []
 
     @App("shop", outbox=engine).task
     def charge(order_id: int) -> None:

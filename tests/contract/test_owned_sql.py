@@ -60,7 +60,8 @@ def test_each_task_runs_that_committed_work_has_submitted_and_no_other(
     handles = {name: shop.submit(name) for name in CASES}
     oncekeeper_cluster.run_until_idle()
     assert {name: each.why()["story"] for name, each in handles.items() if each.status() != "executed"} == {}
-    paid, right = shop.paid(), expected(*CASES)
+    paid = shop.paid()
+    right = expected(*CASES)
     assert (paid - right, right - paid) == ({}, {})
     assert shop.booked() == set(CASES)
 
@@ -73,7 +74,8 @@ def test_an_outbox_does_the_same_on_a_log_without_marks(
     for name in CASES:
         shop.submit(name)
     oncekeeper_cluster.run_until_idle()
-    paid, right = shop.paid(), expected(*CASES)
+    paid = shop.paid()
+    right = expected(*CASES)
     assert (paid - right, right - paid) == ({}, {})
 
 
@@ -213,7 +215,8 @@ def test_a_transaction_that_the_database_cannot_serialize_is_run_again(
 ) -> None:
     """The first turn fails at its write, and the second one at its commit."""
     other = sa.create_engine(shop.engine.url, poolclass=sa.NullPool, isolation_level="SERIALIZABLE")
-    every, failed = sa.select(sa.func.count()).select_from(Booking), []
+    every = sa.select(sa.func.count()).select_from(Booking)
+    failed = []
 
     @shop.app.task(on_doubt=checks.sql(shop.engine), retries=0)
     def contended() -> None:
@@ -246,7 +249,8 @@ def test_a_transaction_that_the_database_cannot_serialize_is_run_again(
 def test_after_a_lost_commit_only_the_tasks_of_the_transaction_exist_that_was_committed(
     shop: Shop, proxy: CommitProxy, oncekeeper_cluster: InMemoryCluster, lost: str, then: str
 ) -> None:
-    engine, turns = sa.create_engine(shop.engine.url), count()
+    engine = sa.create_engine(shop.engine.url)
+    turns = count()
     proxy.spoil(engine, lost)
 
     @shop.app.task(on_doubt=checks.sql(engine))

@@ -57,11 +57,13 @@ def pause(world: World, paused: bool = True, queue: str = "mail") -> None:
 
 def work(world: World) -> None:
     """Goes on until nothing has changed for a second."""
-    quiet, seen = 0, None
+    quiet = 0
+    seen = None
     while quiet < 10:
         world.work_for_a_moment()
         now = (world.starts.total(), world.log.committed(), world.log.delays.counts(), world.ledger.counts())
-        quiet, seen = (quiet + 1 if now == seen else 0), now
+        quiet = quiet + 1 if now == seen else 0
+        seen = now
 
 
 def outlast_the_ledger(world: World) -> None:
@@ -97,7 +99,8 @@ def test_tasks_of_a_paused_queue_leave_the_way_of_all_others_and_run_once_when_i
     world = cluster(ready_max=50, file=file)
     before = world.submit("app.checked", 300, queue="mail")
     pause(world)
-    after, others = world.submit("app.checked", 300, queue="mail"), world.submit("app.checked", 300)
+    after = world.submit("app.checked", 300, queue="mail")
+    others = world.submit("app.checked", 300)
     work(world)
     assert starts(world, others) == [1] * 300
     assert world.log.committed() == world.log.ends()
@@ -262,7 +265,8 @@ async def test_people_see_the_tasks_of_a_paused_queue_as_waiting_and_may_cancel_
     tasks = (await call.get("/v1/status")).body["tasks"]
     assert (tasks["waiting"], tasks["delayed"]) == (3, 0)
     assert (await call.get("/v1/tasks?state=delayed")).body["tasks"] == []
-    found, after = [], ""
+    found = []
+    after = ""
     while after is not None:
         page = (await call.get(f"/v1/tasks?state=waiting&limit=2&after={after}")).body
         found += [(row["id"], row["state"], row["due"]) for row in page["tasks"]]

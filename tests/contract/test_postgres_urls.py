@@ -65,10 +65,8 @@ def test_a_schema_that_would_hide_the_tables_of_the_application_is_refused(
     ports: dict[str, int], tmp_path: Path
 ) -> None:
     plain = f"postgresql://shop@127.0.0.1:{ports['port']}/postgres"
-    url, advice = (
-        f"{plain}?schema=shop",
-        r"would hide them\. Choose another name, such as \?schema=oncekeeper_shop",
-    )
+    url = f"{plain}?schema=shop"
+    advice = r"would hide them\. Choose another name, such as \?schema=oncekeeper_shop"
     with pytest.raises(LogUnusable, match=advice):
         open_place(LogAddress(url=url, directory=tmp_path), create=True)
     with pytest.raises(HistoryAway, match=advice):

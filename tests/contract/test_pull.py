@@ -163,7 +163,8 @@ async def test_a_late_failure_uses_up_a_retry_as_one_in_time_does(
 ):
     async with pulling(node, tmp_path):
         node.apply(AllocateIds(1))
-        session, task = node.join(), one(1)
+        session = node.join()
+        task = one(1)
         node.handlers = {SEND: msgspec.structs.replace(node.handlers[SEND], on_doubt=on_doubt)}
         node.log.append([TaskBatch(queue="default", handler=SEND, ids=task, bodies=(b"{}",))])
         for version in range(2, NEWEST + 1):

@@ -64,7 +64,8 @@ def postgres() -> Iterator[int]:
 
 @pytest.fixture(params=["embedded", "encrypted", "postgresql"])
 def on_each_log(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[LogNode]:
-    url, keys = "embedded", ""
+    url = "embedded"
+    keys = ""
     if request.param == "postgresql":
         port = request.getfixturevalue("postgres")
         url = f"postgresql://postgres@127.0.0.1:{port}/postgres?schema=log_{os.urandom(4).hex()}"
@@ -103,7 +104,8 @@ def log_of(client: Client) -> Any:
 
 def test_tasks_are_stored_once_with_their_mark_which_replaces_the_notes(on_each_log: LogNode) -> None:
     client = on_each_log.client()
-    log, parent = log_of(client), running(1)
+    log = log_of(client)
+    parent = running(1)
     log.keep_results([note_of(parent, 0, [tasks(2, 2)]), note_of(parent, 70, [tasks(4)])])
     assert (noted(log, 1, 7), noted(log, 1, 8), client.has_returned(1)) == (
         [
@@ -124,7 +126,8 @@ def test_tasks_are_stored_once_with_their_mark_which_replaces_the_notes(on_each_
 
 
 def test_a_late_copy_of_a_note_does_not_bring_back_what_was_erased(on_each_log: LogNode) -> None:
-    log, parent = log_of(on_each_log.client()), running(1)
+    log = log_of(on_each_log.client())
+    parent = running(1)
     log.keep_results([note_of(parent, 0, [tasks(2)])])
     erase_notes(log, parent)
     log.keep_results(
@@ -244,7 +247,8 @@ def test_a_silent_node_is_passed_over(
     served: LogNode, monkeypatch: pytest.MonkeyPatch, is_balanced: bool
 ) -> None:
     monkeypatch.setattr(remote_log, "QUICK_S", 0.05)
-    ended, turns = threading.Event(), iter([True])
+    ended = threading.Event()
+    turns = iter([True])
     proxy = served.proxy(lambda pass_on: ended.wait() and None if next(turns, not is_balanced) else pass_on())
     with ExitStack() as stack:
         stack.callback(ended.set)
@@ -388,7 +392,8 @@ def test_a_token_writes_only_the_records_of_its_own_queues(served: LogNode) -> N
 
 def test_only_a_token_for_all_queues_reaches_histories_and_closes_only_steps(served: LogNode) -> None:
     page = HistoryRecord(page_id("7", "", 0), b'{"v":1,"entries":[{"is":"failuretold"}]}', 1)
-    limited, whole = served.client(queues=["mail"]), served.client()
+    limited = served.client(queues=["mail"])
+    whole = served.client()
     for act in (lambda log: log.append_pages([PageWrite(page)]), lambda log: log.run_records([page.id])):
         with pytest.raises(Refused, match="needs one for all queues"):
             act(log_of(limited))
@@ -404,7 +409,8 @@ def test_only_a_token_for_all_queues_reaches_histories_and_closes_only_steps(ser
 
 
 def test_a_token_for_some_queues_stores_only_the_items_of_their_steps(on_each_log: LogNode) -> None:
-    node, key = on_each_log, "workflow-step:2/b/1/1"
+    node = on_each_log
+    key = "workflow-step:2/b/1/1"
     draft = Draft(RunHistory("2"), 1, lambda: one(1))
     draft.add(Opened("2", "b", "shop.flow", "orders", 1))
     node.log.append_pages([draft.write()])
@@ -483,7 +489,8 @@ def test_a_revoke_learns_whether_celerys_task_runs(served: LogNode) -> None:
 
 
 def test_a_token_reads_results_but_no_bodies_of_other_queues(served: LogNode) -> None:
-    admin, client = served.client(), served.client(queues=["mail"])
+    admin = served.client()
+    client = served.client(queues=["mail"])
     served.log.append([tasks(1), tasks(2, queue="pay")])
     note = note_of(running(2), 0, [tasks(3, queue="pay")])
     served.log.keep_results([TaskResult(2, "f", b"[1]"), note])

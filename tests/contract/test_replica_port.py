@@ -39,7 +39,9 @@ async def test_proposals_are_applied_once_and_in_order_and_survive_a_restart(sta
 
 
 async def test_a_machine_that_raises_stops_the_replica_and_its_reason_is_told(started):
-    machine, fatal, statuses = TallyMachine(), [], []
+    machine = TallyMachine()
+    fatal = []
+    statuses = []
     machine.fail_on = b"poison"
     listeners = {"on_fatal": fatal.append, "on_status": statuses.append}
     async with started(machine, **listeners) as replica:

@@ -100,7 +100,8 @@ def test_a_program_that_can_start_no_thread_stores_its_tasks_all_the_same(shop):
 
 
 def test_the_writer_stores_the_same_tasks_as_the_program_would(shop, writer):
-    first, second = shop.charge.options(key="a").submit(1), shop.charge.submit(2)
+    first = shop.charge.options(key="a").submit(1)
+    second = shop.charge.submit(2)
     with own_writes(shop) as write:
         options = {"delay": "1h", "then": "enqueue", "ttr": 7, "if_fails": "run", "queue": "mail"}
         waiting = shop.charge.options(after=[first, second], **options).submit(3, note="ü\0")

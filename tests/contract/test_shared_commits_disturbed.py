@@ -68,7 +68,8 @@ def in_thread(work):
 @contextmanager
 def busy_log(shop):
     """Another thread has the log until a submit has lined up."""
-    taken, over = threading.Event(), threading.Event()
+    taken = threading.Event()
+    over = threading.Event()
 
     def hold():
         line = shop.client._routes.committer._pending
@@ -102,7 +103,8 @@ def time_is_up():
 
 def change_cluster(shop, **changes):
     """Replaces cluster.json in one step, as the commands do, because a writer may read it at any moment."""
-    file, new = shop.directory / "cluster.json", shop.directory / "cluster.new"
+    file = shop.directory / "cluster.json"
+    new = shop.directory / "cluster.new"
     new.write_text(json.dumps(json.loads(file.read_text()) | changes))
     new.replace(file)
 
@@ -137,7 +139,8 @@ def test_closing_stores_a_submit_that_was_interrupted_before_it_woke_the_thread_
 
 
 def test_a_signal_handler_that_submits_at_any_step_of_a_submit_is_told_the_truth_and_harms_none(shop, way):
-    orders, told = count(), []
+    orders = count()
+    told = []
 
     def submit():
         shop.charge.submit(order := next(orders))
@@ -178,7 +181,8 @@ def test_the_error_of_a_signal_handler_reaches_the_program_that_waits_for_the_wr
 @pytest.mark.parametrize("way", ["in the line", "by the writer"], indirect=True)
 def test_a_child_that_a_signal_handler_forks_in_a_submit_leaves_the_parents_answers_alone(shop, way, request):
     """The child returns from the handler, so that both processes go on with the same submit."""
-    parent, children = os.getpid(), []
+    parent = os.getpid()
+    children = []
     is_in_line = request.node.callspec.params["way"] == "in the line"
     moment = ("c_return", "append") if is_in_line else ("c_call", "send")
 

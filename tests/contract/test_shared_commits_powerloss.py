@@ -21,7 +21,8 @@ from tests.support.log_suite import everything
 from tests.support.powerloss import Kind, PowerLossRecorder
 from tests.support.shared_commits import listening
 
-PROGRAMS, TASKS = 3, 16
+PROGRAMS = 3
+TASKS = 16
 PROGRAM = f"""
 import asyncio, os, sys, time
 from oncekeeper import App

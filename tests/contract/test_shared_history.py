@@ -44,7 +44,9 @@ def history(port: int) -> Iterator[SharedHistory]:
 
 
 def shipment() -> Shipment:
-    now_ms, ids, cause = wall_ms(), Ids(((5, 3),), (KEY,)), Cause("c", "Bad", "")
+    now_ms = wall_ms()
+    ids = Ids(((5, 3),), (KEY,))
+    cause = Cause("c", "Bad", "")
     attempt = Attempt(
         ids, "q", "h", "a", 9, 1, now_ms, now_ms, now_ms, Ending.DOUBT, None, "\0\udc80", cause=cause
     )
@@ -63,7 +65,8 @@ def test_rows_count_once_although_the_answer_to_their_commit_was_lost(history: S
             super()._write(*arguments)
             raise psycopg.OperationalError
 
-    copy, rows = Unlucky("a", NO_KEYS), shipment()
+    copy = Unlucky("a", NO_KEYS)
+    rows = shipment()
     with pytest.raises(psycopg.OperationalError), history.writing() as db:
         copy.write(db, rows)
     with history.writing() as db:

@@ -188,7 +188,8 @@ async def test_a_dump_is_noticed_also_on_a_new_server_that_numbers_its_tables_al
 
 
 async def test_a_leader_that_was_paused_tells_its_node_that_it_leads_again(url):
-    clock, roles = [0.0], []
+    clock = [0.0]
+    roles = []
     async with stored(url, clock=lambda: clock[0], on_status=lambda now: roles.append(now.role)) as replica:
         replica.offer_to_lead()
         await applied(replica, b"before")
@@ -200,7 +201,9 @@ async def test_a_leader_that_was_paused_tells_its_node_that_it_leads_again(url):
 
 
 async def test_a_replica_leads_although_each_commit_takes_five_seconds(url, monkeypatch):
-    clock, leads, exchange = [0.0], [], postgresql.PostgresRows.exchange
+    clock = [0.0]
+    leads = []
+    exchange = postgresql.PostgresRows.exchange
 
     async def slowly(*given):
         clock[0] += 5

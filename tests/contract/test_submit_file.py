@@ -56,7 +56,9 @@ def orders(node):
 
 def interrupt(monkeypatch, node, request, how):
     """Lets one of the next requests that store tasks fail."""
-    post, append, paths = Api.post_lines, node.append, []
+    post = Api.post_lines
+    append = node.append
+    paths = []
 
     async def failing(batches):
         node.append = append

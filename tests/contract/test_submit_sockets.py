@@ -93,12 +93,14 @@ async def test_a_node_that_stops_answers_its_open_submit_and_waits_for_no_idle_c
         return await append(batches)
 
     monkeypatch.setattr(http_server, "STOP_S", 600)
-    server, stops = http_server.HttpServer(node, Address("127.0.0.1", 0), TOKEN), []
+    server = http_server.HttpServer(node, Address("127.0.0.1", 0), TOKEN)
+    stops = []
     port = await server.start()
     with closing(node.records), client_of(port) as idle, client_of(port) as busy:
         for client in (busy, idle, idle):
             await submit(client)
-        idle_socket, node.append = messages.call_args.args[0], slowly
+        idle_socket = messages.call_args.args[0]
+        node.append = slowly
         assert await submit(busy) == {"ids": ["4"], "duplicates": 0}
         await asyncio.wait_for(stops[0], 60)
         assert [await submit(idle), await submit(busy), messages.call_count] == [

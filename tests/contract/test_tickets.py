@@ -15,8 +15,10 @@ from oncekeeper.worker.messages import Ended, Mode, Work
 from oncekeeper.worker.tickets import NEVER, TaskTicket, TicketTable
 from oncekeeper.worker.work_journal import DATA_AT, Journal, State
 
-TICKET, NEXT = TaskTicket(1, 0, DATA_AT), TaskTicket(2, 0, DATA_AT + 1)
-PROCESS, OTHER = Lineage(10, 11), Lineage(20, 21)
+TICKET = TaskTicket(1, 0, DATA_AT)
+NEXT = TaskTicket(2, 0, DATA_AT + 1)
+PROCESS = Lineage(10, 11)
+OTHER = Lineage(20, 21)
 
 
 @pytest.fixture
@@ -50,7 +52,8 @@ def test_no_task_starts_after_the_lease(table: TicketTable):
 
 
 async def test_celerys_worker_cannot_start_a_withheld_task_and_a_started_one_goes_on(tmp_path: Path):
-    handed, reports = [], []
+    handed = []
+    reports = []
     desk = TicketDesk(Journal(tmp_path / "journal", 1, "boot"), 0, handed.append)
     tasks = LeaseTasks({}, "", desk, reports.extend, lambda: None, lambda: None)
     tasks.set_lease(boot_ns() + 600 * 10**9)

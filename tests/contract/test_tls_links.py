@@ -194,7 +194,8 @@ async def test_a_client_without_certificate_or_of_an_old_tls_is_refused(files: C
 async def test_a_handshake_that_stops_midway_ends_in_time_and_is_counted(cut_at: int, files: CertFiles):
     ports = two()
     one = make("n1", ports, contexts(files, "n1"))
-    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+    incoming = ssl.MemoryBIO()
+    outgoing = ssl.MemoryBIO()
     shaking = contexts(files, "n2")["client_ssl"].wrap_bio(incoming, outgoing)
     with contextlib.suppress(ssl.SSLWantReadError):
         shaking.do_handshake()

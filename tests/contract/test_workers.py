@@ -26,8 +26,11 @@ from tests.support.programs import ROOT
 from tests.support.recorder import lines
 from tests.support.worker_pool import LEASE_FOR_EVER, Bench, bench, body, ended_workers, is_running
 
-DONE, RAISED, INVALID = Ended.DONE, Ended.RAISED, Ended.INVALID
-CRASHED, NOT_STARTED = Ended.CRASHED, Ended.NOT_STARTED
+DONE = Ended.DONE
+RAISED = Ended.RAISED
+INVALID = Ended.INVALID
+CRASHED = Ended.CRASHED
+NOT_STARTED = Ended.NOT_STARTED
 
 
 @pytest.fixture(scope="module")
@@ -204,7 +207,8 @@ async def test_validate_names_the_first_body_that_does_not_fit(it: Bench) -> Non
 
 async def test_more_is_validated_than_fits_a_frame_and_nobody_else_hears_the_answers(tmp_path: Path) -> None:
     async with bench(tmp_path, cpu_workers=0) as it:
-        good, wrong = body(n=1) + b" " * 200_000, body(**{"x" * 480: 1})
+        good = body(n=1) + b" " * 200_000
+        wrong = body(**{"x" * 480: 1})
         assert await it.pools.questions.validate("bad.double", [good] * 85) is None  # 17 MB
         bodies = [good] * 30 + [wrong] * 9000  # these have 4.5 MB of errors
         found = await it.pools.questions.validate("bad.double", bodies)

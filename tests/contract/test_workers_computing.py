@@ -23,7 +23,8 @@ async def test_an_io_handler_that_computes_gets_a_process_apart_and_nothing_wait
     tmp_path: Path,
 ) -> None:
     async with bench(tmp_path / "work") as it:
-        opened, effects = tmp_path / "opened", tmp_path / "effects"
+        opened = tmp_path / "opened"
+        effects = tmp_path / "effects"
         blocked = [body(path=str(opened))]
         early = it.submit("bad.wait_for", blocked, computes=True)
 
@@ -87,10 +88,12 @@ def added() -> None: ...
 
 
 async def test_a_process_that_starts_late_may_load_newer_files_and_the_node_goes_on(tmp_path: Path) -> None:
-    module, opened = tmp_path / "deployed.py", tmp_path / "opened"
+    module = tmp_path / "deployed.py"
+    opened = tmp_path / "opened"
     module.write_text(DEPLOYED)
     async with bench(tmp_path / "work", app="deployed:app", app_dir=tmp_path, io_threads=1) as it:
-        known, (first,) = it.pools.handlers, it.pids()
+        known = it.pools.handlers
+        (first,) = it.pids()
         module.write_text(DEPLOYED + ADDED)
         runs_beside = it.submit("deployed.wait_for", [body(path=str(opened))], computes=True)
         await eventually_async(

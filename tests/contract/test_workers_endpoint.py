@@ -173,7 +173,9 @@ async def test_each_answer_has_its_meaning(tmp_path: Path, monkeypatch: pytest.M
             assert [part.ended for part in parts] == expected
 
 
-DONE, FAILED, DOUBT = Ended.DONE, Ended.RAISED, Ended.CRASHED
+DONE = Ended.DONE
+FAILED = Ended.RAISED
+DOUBT = Ended.CRASHED
 PAGE = "<html><head><title>{}</title></head></html>"
 WHO_SAYS = {  # status, text, headers; how the task ends by default, with marks_answers=True, and with False
     "own success": (200, "1", {}, (DONE, DOUBT, DONE)),
@@ -200,7 +202,9 @@ async def test_an_answer_counts_only_if_the_endpoints_own_code_gave_it(tmp_path,
     async def answer(request):
         status, text, headers, _ = WHO_SAYS[request["arguments"]["way"]]
         if request["mode"] == "check" and int(request["task"]) < 1_000:  # after an error
-            status, text, headers = 200, '{"done": false}', {"Oncekeeper-Task": "{task}"}
+            status = 200
+            text = '{"done": false}'
+            headers = {"Oncekeeper-Task": "{task}"}
         headers = {name: value.format(**request) for name, value in headers.items()}
         return web.Response(status=status, text=text, headers=headers)
 

@@ -18,8 +18,11 @@ from tests.support.hostile_deeds import ASYNC_DEEDS
 from tests.support.recorder import lines, record
 from tests.support.worker_pool import Bench, bench, body, ended_workers, is_running
 
-DONE, RAISED = Ended.DONE, Ended.RAISED
-CRASHED, TIMED_OUT, NOT_STARTED = Ended.CRASHED, Ended.TIMED_OUT, Ended.NOT_STARTED
+DONE = Ended.DONE
+RAISED = Ended.RAISED
+CRASHED = Ended.CRASHED
+TIMED_OUT = Ended.TIMED_OUT
+NOT_STARTED = Ended.NOT_STARTED
 
 
 @pytest.mark.parametrize(

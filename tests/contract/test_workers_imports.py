@@ -81,7 +81,8 @@ async def test_with_flasks_context_pushed_at_import_each_task_has_its_own_sessio
 
 
 def test_in_memory_too_each_task_has_its_own_context_of_flask() -> None:
-    app, web = App("shop"), flask.Flask("shop")
+    app = App("shop")
+    web = flask.Flask("shop")
 
     @app.task
     def count() -> int:
@@ -105,7 +106,8 @@ def shop_of_flask(folder: Path) -> tuple[flask.Flask, SQLAlchemy, type]:
 
 
 def test_a_teardown_that_raises_leaves_no_session_open(tmp_path: Path) -> None:
-    app, (web, db, order) = App("shop"), shop_of_flask(tmp_path)
+    app = App("shop")
+    (web, db, order) = shop_of_flask(tmp_path)
 
     @app.task
     def forgets_to_commit(id: int) -> int:
@@ -126,7 +128,8 @@ def test_a_teardown_that_raises_leaves_no_session_open(tmp_path: Path) -> None:
 
 
 def test_a_session_that_was_opened_after_its_task_goes_to_no_other_task(tmp_path: Path) -> None:
-    app, (web, db, order) = App("shop"), shop_of_flask(tmp_path)
+    app = App("shop")
+    (web, db, order) = shop_of_flask(tmp_path)
     pending = app.task(name="pending")(lambda: len(db.session.new))
 
     def write_late(sender: object, **_: object) -> None:

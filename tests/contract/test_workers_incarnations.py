@@ -66,7 +66,8 @@ async def test_a_moved_link_is_followed_when_the_code_is_changed_and_not_when_a_
 async def test_a_stop_waits_for_tasks_until_their_ttr_and_not_for_its_whole_time(tmp_path, monkeypatch):
     monkeypatch.setattr(supervisor, "EXIT_S", 0.2)
     (tmp_path / "shop.py").write_text(APP.format(release=1))
-    slow, hung = tmp_path / "slow", tmp_path / "hung"
+    slow = tmp_path / "slow"
+    hung = tmp_path / "hung"
     async with bench(tmp_path / "work", app="shop:app", app_dir=tmp_path) as it:
         first = it.submit("shop.nap", [body(path=str(slow), pause_s=1)], ttr_ms=60_000)
         second = it.submit("shop.nap", [body(path=str(hung), pause_s=600)], start=2, ttr_ms=1_500)

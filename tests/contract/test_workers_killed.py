@@ -54,7 +54,8 @@ def effects_of(path: Path) -> list[int]:
 
 
 def test_after_kill_9_of_the_node_its_journal_agrees_with_the_effects(tmp_path: Path, start: Start) -> None:
-    node, effects = start(lease_ms=600_000), tmp_path / "effects"
+    node = start(lease_ms=600_000)
+    effects = tmp_path / "effects"
     for number in range(20):
         bodies = [{"path": str(effects), "n": 1 + 100 * number + n} for n in range(100)]
         node.submit(number, "bad.effect", bodies, 1 + 100 * number, fence=1000 + number)
@@ -63,7 +64,8 @@ def test_after_kill_9_of_the_node_its_journal_agrees_with_the_effects(tmp_path: 
     evidence = read_testimony(tmp_path / "work", 1)
     took = effects_of(effects)
     assert len(took) == len(set(took)), "nothing ran twice"
-    started, finished = ids_with(evidence, Fact.STARTED), ids_with(evidence, Fact.FINISHED)
+    started = ids_with(evidence, Fact.STARTED)
+    finished = ids_with(evidence, Fact.FINISHED)
     assert evidence.complete
     assert finished <= set(took), "what is testified as finished did take effect"
     assert len(started) <= 2, "one task a worker is in doubt"
@@ -77,7 +79,8 @@ def test_after_kill_9_of_the_node_its_journal_agrees_with_the_effects(tmp_path: 
 def test_however_often_workers_are_killed_each_task_is_told_once_and_truly(
     tmp_path: Path, start: Start
 ) -> None:
-    node, effects = start(lease_ms=600_000), tmp_path / "effects"
+    node = start(lease_ms=600_000)
+    effects = tmp_path / "effects"
     dice = random.Random(3)
     works = []
 
@@ -111,7 +114,8 @@ def test_however_often_workers_are_killed_each_task_is_told_once_and_truly(
 
 
 def test_workers_and_what_they_spawned_die_with_the_node(tmp_path: Path, start: Start) -> None:
-    node, child = start(lease_ms=600_000), tmp_path / "child"
+    node = start(lease_ms=600_000)
+    child = tmp_path / "child"
     node.submit(1, "bad.spawn_child", [{"path": str(child)}], 1, fence=1)
     eventually("the children run", lambda: len(lines(child)) == 3, pause_s=0.005)
     node.kill()
@@ -124,7 +128,8 @@ def test_workers_and_what_they_spawned_die_with_the_node(tmp_path: Path, start: 
 def test_what_workers_spawned_has_ended_before_testimony_also_if_their_reapers_died_with_the_node(
     tmp_path: Path, start: Start
 ) -> None:
-    node, child = start(lease_ms=600_000, cpu_workers=1), tmp_path / "child"
+    node = start(lease_ms=600_000, cpu_workers=1)
+    child = tmp_path / "child"
     node.submit(1, "bad.spawn_child", [{"path": str(child)}], 1, fence=1)
     eventually("the children run", lambda: len(lines(child)) == 3, pause_s=0.005)
     node.signal(signal.SIGSTOP)
@@ -136,7 +141,8 @@ def test_what_workers_spawned_has_ended_before_testimony_also_if_their_reapers_d
 
 
 def test_a_released_task_is_forgotten_and_a_doubtful_one_is_not(tmp_path: Path, start: Start) -> None:
-    node, effects = start(lease_ms=600_000, cpu_workers=1), tmp_path / "effects"
+    node = start(lease_ms=600_000, cpu_workers=1)
+    effects = tmp_path / "effects"
     bodies = [{"path": str(effects), "n": n, "die_at": 3} for n in range(1, 6)]
     node.submit(1, "bad.effect", bodies, 1, fence=8)
     node.hear(lambda: len(node.ends(1)) == 5, "all are reported")
@@ -156,7 +162,8 @@ def test_a_released_task_is_forgotten_and_a_doubtful_one_is_not(tmp_path: Path, 
 def test_a_paused_nodes_running_task_is_killed_when_the_lease_runs_out_and_none_starts(
     tmp_path: Path, start: Start
 ) -> None:
-    node, effects = start(lease_ms=1500, cpu_workers=1), tmp_path / "effects"
+    node = start(lease_ms=1500, cpu_workers=1)
+    effects = tmp_path / "effects"
     one = {"path": str(effects)}
     node.submit(1, "bad.hold_interpreter_long", [one, one, one], 1, fence=8)
     eventually("the first one holds the interpreter", lambda: lines(effects), pause_s=0.005)
@@ -179,7 +186,8 @@ def test_a_paused_nodes_running_task_is_killed_when_the_lease_runs_out_and_none_
 def test_a_task_that_leaves_the_process_group_is_killed_like_others(
     tmp_path: Path, start: Start, why: str
 ) -> None:
-    node, effects = start(cpu_workers=1), tmp_path / "effects"
+    node = start(cpu_workers=1)
+    effects = tmp_path / "effects"
 
     def runs() -> list[str]:
         # Renew the lease until the task runs, because it must not end before.
@@ -206,7 +214,8 @@ def test_a_worker_whose_reaper_is_paused_is_replaced(tmp_path: Path, start: Star
 def test_a_node_and_workers_that_are_paused_together_start_nothing_after_the_lease(
     tmp_path: Path, start: Start
 ) -> None:
-    node, effects = start(cpu_workers=1), tmp_path / "effects"
+    node = start(cpu_workers=1)
+    effects = tmp_path / "effects"
     # Pause the worker while a task sleeps. Between its look at the lease and an effect, nothing could stop that.
     node.submit(
         1, "bad.effect", [{"path": str(effects), "n": n, "pause_s": 0.9} for n in range(500)], 1, fence=8
@@ -241,7 +250,8 @@ def timer_ns(pid: int) -> int:
 def test_a_lease_that_is_renewed_lets_a_task_that_holds_the_interpreter_live(
     tmp_path: Path, start: Start
 ) -> None:
-    node, effects = start(lease_ms=2000, cpu_workers=1), tmp_path / "effects"
+    node = start(lease_ms=2000, cpu_workers=1)
+    effects = tmp_path / "effects"
     node.submit(1, "bad.hold_interpreter_long", [{"path": str(effects)}], 1, fence=8)
     eventually("it runs", lambda: lines(effects), pause_s=0.005)
     first_is_over = time.monotonic() + 2.1

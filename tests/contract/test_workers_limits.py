@@ -134,7 +134,8 @@ async def test_a_task_gets_the_memory_that_its_handler_declares_above_the_settin
 async def test_a_task_that_is_out_of_time_waits_for_what_it_has_started_and_not_for_a_long_neighbour(
     tmp_path: Path,
 ) -> None:
-    exported, left = tmp_path / "exported", tmp_path / "left"
+    exported = tmp_path / "exported"
+    left = tmp_path / "left"
     async with bench(tmp_path / "work", app=APP) as it:
         neighbour = it.submit("limits.export", [body(until=str(exported))])
         leaving = it.submit(

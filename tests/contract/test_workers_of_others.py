@@ -115,6 +115,7 @@ async def test_a_journal_with_a_wrong_position_and_no_pulse_is_read(
     slot.handed[1] = handed = Handed(work, INFO, record, slot.journal)
     slot.process = WorkerProcess(*[lambda *_: None] * 4)  # type: ignore[arg-type]
     slot.process.pid = 1
-    slot.journal.cells[0], slot.journal.cells[1] = 1, record.entry << 32 | 77
+    slot.journal.cells[0] = 1
+    slot.journal.cells[1] = record.entry << 32 | 77
     found = slot.scan(10**18)
     assert (len(found.to_cancel), found.is_silent, handed.hung()) == (1, False, 2)

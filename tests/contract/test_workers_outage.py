@@ -147,7 +147,8 @@ async def test_neither_grace_nor_time_limit_kills_a_handler_that_has_returned(tm
             for n, kind in enumerate(KINDS, 1)
         ]
         await begin_outage(it, began=4, ended=3)
-        pids, later_ns = it.pids(), boot_ns() + 10**14
+        pids = it.pids()
+        later_ns = boot_ns() + 10**14
         for slot in it.pools._supervisor.all:
             found = slot.scan(later_ns)
             assert (found.to_cancel, slot.ailing) == ([], "")

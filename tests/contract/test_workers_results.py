@@ -26,7 +26,11 @@ from tests.support.worker_pool import bench, body
 
 APP = f"{__name__}:app"
 KINDS = ("io", "cpu", "async")
-LARGE, BROKEN, RAISES, WAITS, CRASHES = -1, -2, -3, -4, -5
+LARGE = -1
+BROKEN = -2
+RAISES = -3
+WAITS = -4
+CRASHES = -5
 
 app = App("kept")
 
@@ -125,7 +129,8 @@ async def test_after_a_kill_at_the_write_only_tasks_with_a_stored_result_are_don
     async with bench(here("work"), app=APP) as it:
         ends = await it.run(f"kept.{kind}", *bodies(*range(1, 201)))
     by_end = {how: {n for n, each in enumerate(ends, 1) if each.ended is how} for how in Ended}
-    done, in_doubt = by_end[Ended.DONE], by_end[Ended.CRASHED]
+    done = by_end[Ended.DONE]
+    in_doubt = by_end[Ended.CRASHED]
     assert len(done) + len(in_doubt) + len(by_end[Ended.NOT_STARTED]) == 200
     assert (100 in in_doubt, 100 in kept()) == (True, when == "kill-after")
     assert done <= kept().keys() <= set(effects()) <= done | in_doubt

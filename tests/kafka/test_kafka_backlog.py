@@ -28,7 +28,8 @@ async def test_a_second_read_gets_its_tasks_from_the_broker_and_a_loss_stops_the
     kafka, prefix, tmp_path: Path, monkeypatch
 ) -> None:
     monkeypatch.setattr(read_cache, "FIRST_READS_BYTES", 0)
-    url, topic = f"kafka://{kafka.bootstrap()}/{prefix}", f"{prefix}.q.default"
+    url = f"kafka://{kafka.bootstrap()}/{prefix}"
+    topic = f"{prefix}.q.default"
     address = LogAddress(url=url, directory=tmp_path, cluster_id="a" * 32, partitions=1, index_dir=tmp_path)
     PLUGIN.open(address, create=True).close()
     produce(kafka.bootstrap(), topic, task_values(range(1, 101)), 0)

@@ -101,7 +101,8 @@ def test_a_node_that_is_killed_at_any_step_loses_none_and_none_runs_twice(
 @pytest.mark.nightly
 def test_a_delayed_task_that_was_cancelled_can_be_retried(kafka: Kafka, prefix: str, tmp_path: Path) -> None:
     with working(tmp_path, kafka.bootstrap(), nodes=1, prefix=prefix) as cluster:
-        ids, api = [], cluster.api()
+        ids = []
+        api = cluster.api()
         for keys in ((), ("a key",)):
             body = json.dumps({"name": cluster.name()}).encode()
             ids += cluster.client.send("real.once", [body], keys=keys, due_ms=wall_ms() + 3_600_000)

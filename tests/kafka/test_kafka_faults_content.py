@@ -136,7 +136,8 @@ def test_what_kafka_deleted_unread_is_an_alarm_and_its_partition_waits_for_a_per
 def test_positions_that_a_person_set_back_bring_nothing_back_and_cost_no_claim(cluster: KafkaCluster) -> None:
     sent = [cluster.submit("drift", count=2000) for _ in range(REWOUND // 2000)]
     cluster.check()
-    effects, asked = cluster.sink.read(), cluster.asked()
+    effects = cluster.sink.read()
+    asked = cluster.asked()
     assert cluster.stop() == dict.fromkeys(cluster.nodes, 0)
     cluster.rewound()
     rewind(cluster)

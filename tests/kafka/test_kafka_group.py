@@ -84,7 +84,8 @@ async def test_only_the_cluster_that_owns_the_log_is_given_its_partitions(
             await stranger.until(lambda: stranger.group.trouble, "the reason")
             assert f"belongs to cluster {'a' * 32}, not to {'b' * 32}" in stranger.group.trouble
             assert stranger.assignments == []
-            name, client = Names(prefix).group, admin(kafka.bootstrap())
+            name = Names(prefix).group
+            client = admin(kafka.bootstrap())
             group = client.describe_consumer_groups([name])[name].result(ANSWER_S)
             assert len(group.members) == 1
 
@@ -154,7 +155,8 @@ async def test_a_partition_that_lost_its_newest_tasks_and_has_grown_since_stops_
     mortal_kafka: Kafka,
 ) -> None:
     """A single broker loses them in a power cut, and several in an unclean election."""
-    broker, topic = mortal_kafka, "lost.q.default"
+    broker = mortal_kafka
+    topic = "lost.q.default"
     create_topic(broker.bootstrap(), topic, 1)
     produce(broker.bootstrap(), topic, task_values(range(1, 401)), 0)
     produce(broker.bootstrap(), topic, task_values(range(401, 601)), 0)
@@ -182,7 +184,8 @@ async def test_tasks_that_come_to_the_places_of_lost_ones_after_a_restart_run_wh
     mortal_kafka: Kafka,
 ) -> None:
     """Partition 0 has lost one task, so that reading begins right at its end; partition 1 has lost three."""
-    broker, topic = mortal_kafka, "replaced.q.default"
+    broker = mortal_kafka
+    topic = "replaced.q.default"
     create_topic(broker.bootstrap(), topic, 2)
     for partition in range(2):
         for some in (range(7), [7], [8], [9]):
@@ -234,7 +237,8 @@ async def test_a_member_that_outlives_the_broker_notices_which_partition_has_los
 ) -> None:
     """Both partitions are full, so that the member fetches nothing until they have grown."""
     monkeypatch.setattr(kafka_buffers, "TASKS_HIGH", 8)
-    broker, topic = mortal_kafka, f"outlived-{protocol}.q.default"
+    broker = mortal_kafka
+    topic = f"outlived-{protocol}.q.default"
     create_topic(broker.bootstrap(), topic, 2)
     for partition in range(2):
         for some in (range(1, 6), range(6, 11)):
@@ -244,7 +248,8 @@ async def test_a_member_that_outlives_the_broker_notices_which_partition_has_los
         broker.bootstrap(), f"outlived-{protocol}", protocol=protocol, settings=settings
     ) as one:
         await one.until(lambda: len(one.at) == 2, "both partitions")
-        starts, one.at = one.at, {}
+        starts = one.at
+        one.at = {}
         await one.until(lambda: all(one.group._buffers.fetched_up_to(n) == 10 for n in starts), "fetched")
         one.group.commit({0: 10, 1: 10})
         await asyncio.to_thread(lose_tail, broker, topic, {0: 5})

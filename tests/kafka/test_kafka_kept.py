@@ -48,7 +48,9 @@ class Machine(ExitStack):
 
     def __init__(self, servers: str, prefix: str, folder: Path) -> None:
         super().__init__()
-        self.servers, self.prefix, self.folder = servers, prefix, folder
+        self.servers = servers
+        self.prefix = prefix
+        self.folder = folder
         self.url = f"kafka://{servers}/{prefix}"
         self.log = self.enter_context(
             closing(open_kafka(self.url, create=True, partitions=4, index_dir=folder))
@@ -75,7 +77,8 @@ def machine(kafka, prefix, tmp_path):
 @pytest.fixture
 def fetched(monkeypatch) -> Counter[str]:
     """Counts the records that this process gets from the broker, by the last part of their topic's name."""
-    counts, fetch = Counter[str](), Reader._fetch
+    counts = Counter[str]()
+    fetch = Reader._fetch
 
     def counting(reader, until):
         records = fetch(reader, until)
@@ -115,11 +118,13 @@ def test_a_new_worker_reads_only_what_came_after_the_index_of_its_node(machine, 
 def test_each_answer_is_the_same_wherever_the_index_ends(machine, monkeypatch, seed) -> None:
     monkeypatch.setattr(kept_topic, "TAIL_OFFSETS", 2)
     monkeypatch.setattr(kept_topic, "DROPPED_AT_ONCE", 3)
-    draw, logs = random.Random(seed), [machine.log, machine.worker()]
+    draw = random.Random(seed)
+    logs = [machine.log, machine.worker()]
     kept: dict[int, TaskResult] = {}
     runs: dict[int, PageWrite] = {}
     for step in range(24):
-        log, some = draw.choice(logs), draw.sample(range(1, 13), 4)
+        log = draw.choice(logs)
+        some = draw.sample(range(1, 13), 4)
         match draw.choice(["results", "results", "pages", "pages", "drop runs", "drop results"]):
             case "results":
                 log.keep_results(new := results(some, b"%d" % step))
@@ -169,7 +174,8 @@ def test_the_index_of_a_deleted_topic_is_not_used(machine) -> None:
 def test_records_that_the_broker_has_lost_are_gone_and_those_in_their_places_are_found(
     mortal_kafka, tmp_path
 ) -> None:
-    prefix, asked = unique_prefix(), ids_of([4, 8, 12, 16])
+    prefix = unique_prefix()
+    asked = ids_of([4, 8, 12, 16])
     with Machine(mortal_kafka.bootstrap(), prefix, tmp_path) as machine:
         for number in (4, 8):
             machine.log.keep_results(results([number]))
@@ -188,7 +194,8 @@ def test_records_that_the_broker_has_lost_are_gone_and_those_in_their_places_are
 
 @pytest.mark.nightly
 def test_more_partitions_move_no_record_and_fewer_are_refused(machine) -> None:
-    topic, client = f"{machine.prefix}.result", admin(machine.servers)
+    topic = f"{machine.prefix}.result"
+    client = admin(machine.servers)
     machine.log.keep_results(results(range(1, 9)))
     client.create_partitions([NewPartitions(topic, 7)])[topic].result(ANSWER_S)
     assert machine.worker().kept_results(Ids(((5, 2),))) == results([5, 6])

@@ -64,7 +64,8 @@ def test_a_password_in_an_address_is_refused_and_not_repeated() -> None:
 
 
 def test_the_default_queue_has_the_small_numbers_and_others_have_exact_large_ones() -> None:
-    names, later = Names("shop"), Names("shop")
+    names = Names("shop")
+    later = Names("shop")
     assert [names.number("shop.q.default", n) for n in range(3)] == [0, 1, 2]
     mail = [names.number("shop.q.mail", n) for n in range(3)]
     assert mail == [mail[0], mail[0] + 1, mail[0] + 2]
@@ -124,7 +125,9 @@ def test_settings_of_javas_client_are_explained() -> None:
 
 def test_all_else_passes_through_to_the_clients_that_it_is_for() -> None:
     settings = KafkaSettings({"compression.type": "lz4", "fetch.min.bytes": "2", "client.rack": "r1"})
-    producer, consumer, admin = settings.producer("h:1"), settings.consumer("h:1"), settings.admin("h:1")
+    producer = settings.producer("h:1")
+    consumer = settings.consumer("h:1")
+    admin = settings.admin("h:1")
     assert (producer["compression.type"], consumer["fetch.min.bytes"]) == ("lz4", "2")
     assert "fetch.min.bytes" not in producer
     assert "compression.type" not in consumer

@@ -73,7 +73,8 @@ def test_an_index_that_is_made_anew_gives_the_same_answers(opened: Open, seed: i
 @pytest.mark.parametrize("days", [-8, 400], ids=["it was away for long", "its clock was ahead"])
 def test_an_index_that_may_have_missed_tombstones_is_made_anew(opened: Open, days: int) -> None:
     """Kafka deletes a tombstone after a while. Whoever was away for longer would show a dropped letter for ever."""
-    away, other = opened(), opened()
+    away = opened()
+    other = opened()
     away.park([dead(1)])
     assert [task.id for _, task in everything(away)] == [1]
     other.drop_parked([dead(1)])

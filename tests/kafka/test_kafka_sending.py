@@ -44,7 +44,8 @@ def opened(bootstrap: str, prefix: str, **options: object) -> KafkaLog:
 
 def all_items(log: KafkaLog, number: int = 0) -> list[Item]:
     found: list[Item] = []
-    offset, end = 0, log.ends()[number]
+    offset = 0
+    end = log.ends()[number]
     while offset < end and (more := log.read(number, offset, 1000, 10**6)):
         found += more
         offset = found[-1].end

@@ -47,7 +47,8 @@ def opened(kafka: Kafka, prefix: str, monkeypatch: pytest.MonkeyPatch) -> Iterat
 @contextmanager
 def dying_after(records: int) -> Iterator[list[Died]]:
     """Lets so many records or rows of tasks reach the broker. Yields a list that has an item if there were more."""
-    left, died = [records], []
+    left = [records]
+    died = []
 
     def limited(send):
         def some(sender, given, limit):
@@ -80,7 +81,9 @@ def listed(log: KafkaLog, parent: int) -> set[int]:
 def test_the_leader_finishes_what_a_dead_writer_has_begun(
     opened: Open, has_topic: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    writer, leader, counts = opened(), opened(), []
+    writer = opened()
+    leader = opened()
+    counts = []
     assert writer.takes_marks()
     if not has_topic:
         monkeypatch.setattr(Admin, "create", lambda *_: (_ for _ in ()).throw(Forbidden("no CREATE")))
@@ -107,7 +110,9 @@ def test_the_leader_finishes_what_a_dead_writer_has_begun(
     ["reader", *(pytest.param(each, marks=pytest.mark.nightly) for each in ("rival", "leader"))],
 )
 def test_a_mark_exists_exactly_with_its_tasks(opened: Open, first_to_look: str) -> None:
-    writer, other, has_marks = opened(), opened(), []
+    writer = opened()
+    other = opened()
+    has_marks = []
     for records in itertools.count():
         parent = first = 1000 * (records + 1)
         mark = mark_of(parent, "f")
@@ -135,7 +140,9 @@ def test_a_mark_exists_exactly_with_its_tasks(opened: Open, first_to_look: str) 
 def test_a_write_that_a_topic_refuses_is_pending_once_and_finished_later(
     opened: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    writer, leader, send = opened(), opened(), Sender.send
+    writer = opened()
+    leader = opened()
+    send = Sender.send
 
     def refuse(*_):
         raise Unsent("refused")
@@ -154,7 +161,8 @@ def test_a_write_that_a_topic_refuses_is_pending_once_and_finished_later(
 @pytest.mark.nightly
 def test_real_nodes_run_each_task_of_a_dead_writer_once(kafka: Kafka, tmp_path: Path) -> None:
     with working_on(kafka, tmp_path) as cluster, closing(cluster.open_log()) as writer:
-        given, ids = cluster.bodies(200), cluster.client._ids.take(200)
+        given = cluster.bodies(200)
+        ids = cluster.client._ids.take(200)
         cluster.keys.update(zip(ids, (each["name"] for each in given), strict=True))
         bodies = tuple(json.dumps(each).encode() for each in given)
         with dying_after(2) as died:  # the pending write, and the first partition's tasks
@@ -172,7 +180,8 @@ def note(task: int, number: int, text: bytes) -> SubmitNote:
 
 
 def test_notes_of_any_size_are_stored_all_or_none_and_can_be_renewed(opened: Open) -> None:
-    log, counts = opened(settings={"message.max.bytes": "20000"}), []
+    log = opened(settings={"message.max.bytes": "20000"})
+    counts = []
     for records in itertools.count():
         notes = [note(records + 1, 0, b"[1]"), note(records + 1, 1, os.urandom(12_000).hex().encode())]
         ids = Ids(keys=tuple(each.id for each in notes))
@@ -189,7 +198,8 @@ def test_notes_of_any_size_are_stored_all_or_none_and_can_be_renewed(opened: Ope
 @pytest.mark.nightly
 def test_a_pending_write_is_encrypted(opened: Open, kafka: Kafka, prefix: str, tmp_path: Path) -> None:
     ring = key_ring(tmp_path / "keys", os.urandom(32).hex())
-    writer, leader = opened(ring=ring), opened(ring=ring)
+    writer = opened(ring=ring)
+    leader = opened(ring=ring)
     with dying_after(1):
         writer.append([run(1, 130, b'{"secret":1}')])
     (record,) = stored(kafka.bootstrap(), f"{prefix}.pending")

@@ -45,7 +45,9 @@ def run_parts(parts: dict[str, str], folder: Path, tree: Path, jobs: int) -> lis
     printing = threading.Lock()
 
     def fails(name: str) -> bool:
-        log, own_ports, began = folder / f"{name}.log", ports.get(), time.monotonic()
+        log = folder / f"{name}.log"
+        own_ports = ports.get()
+        began = time.monotonic()
         log.parent.mkdir(parents=True, exist_ok=True)
         variables = os.environ | {"PATH": path, "NIGHTLY": str(folder), PORTS_VARIABLE: own_ports}
         with log.open("wb") as output:

@@ -93,7 +93,8 @@ def test_a_result_arrives_whole_or_is_dropped_or_logged(
         def returning() -> None: ...
 
         returning.__annotations__ = {} if kind is UNHINTED else {"return": kind.hint}
-        handler, told = handler_of(returning, random.random() < 0.2), f"seed {seed}: {value!a} as {kind.hint}"
+        handler = handler_of(returning, random.random() < 0.2)
+        told = f"seed {seed}: {value!a} as {kind.hint}"
         caplog.clear()
         try:
             text = handler.encode_result(value)

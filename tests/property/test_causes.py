@@ -153,7 +153,8 @@ def test_an_error_of_httpx_without_a_request_has_a_cause() -> None:
 
 
 def test_an_exception_may_name_its_cause() -> None:
-    error, other = ValueError("card 1"), KeyError("pin")
+    error = ValueError("card 1")
+    other = KeyError("pin")
     error.oncekeeper_cause = other.oncekeeper_cause = "the bank is closed"  # type: ignore[attr-defined]
     assert cause_of(error, "ValueError: card 1") == cause_of(other, "KeyError: 'pin'")
     assert cause_of(error, "").title == "the bank is closed"

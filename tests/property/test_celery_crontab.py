@@ -61,7 +61,8 @@ LINES = st.tuples(fields(0, 59, 1), fields(0, 23, 3), fields(1, 31, 6), fields(1
 
 def by_celery(when: crontab, last: datetime) -> list[datetime]:
     """Asks as beat does: it sleeps for as long as ``is_due`` says, and notes the time at which it sends."""
-    found, now = [], last
+    found = []
+    now = last
     when.nowfun = lambda: now.astimezone(when.tz)
     while len(found) < FIRINGS:
         is_due, wait_s = when.is_due(last.astimezone(when.tz))
@@ -87,7 +88,9 @@ def test_a_crontab_fires_when_beat_would_send_it(line: str, zone: str, change: i
         reject()  # February 30
     when.app = celery_in(zone)
     start = changes(zone)[change % len(changes(zone))] - timedelta(minutes=minutes, seconds=1)
-    ours, at_ms, found = parse(*timing(when)), int(start.timestamp() * 1000), []
+    ours = parse(*timing(when))
+    at_ms = int(start.timestamp() * 1000)
+    found = []
     for _ in range(FIRINGS):
         at_ms = ours.after(at_ms)
         found.append(datetime.fromtimestamp(at_ms / 1000, UTC))

@@ -60,7 +60,8 @@ def check(world: World, dues: dict[TaskId, int]) -> None:
 def test_every_delayed_task_runs_once_and_never_early_whatever_dies(block: int) -> None:
     for seed in range(block * 10, block * 10 + 10):
         world = started(seed)
-        draw, dues = world.random, {}
+        draw = world.random
+        dues = {}
         for turn in range(6):
             name = sorted(HANDLERS)[turn % 2]
             due_ms = world.wall_ms + draw.choice((50, 1_500, 2_500, 4_000))
@@ -267,7 +268,8 @@ def test_what_falls_due_at_once_is_fetched_in_small_steps_one_after_the_other() 
     for _ in range(900):
         world.submit("app.checked", 1, due_ms=due_ms)
     world.read()
-    node, fetches = world.nodes["n1"], 0
+    node = world.nodes["n1"]
+    fetches = 0
     world.pass_time(2_900)
     world.now_ms += 200
     effects = node.coordinator.on(m.Tick(), world.now_ms, world.wall_ms)

@@ -47,7 +47,9 @@ def test_left_tasks_run_once_whatever_dies_meanwhile(seed: int) -> None:
 
 
 def test_ranges_are_noted_in_order_and_given_back_in_parts() -> None:
-    left, a, b = LeftTasks(), ("q", "a"), ("q", "b")
+    left = LeftTasks()
+    a = ("q", "a")
+    b = ("q", "b")
     for stream, start, count in ((a, 10, 5), (a, 15, 5), (b, 20, 1), (a, 30, 2)):
         left.leave(stream, start, count, 0)
     assert (list(left.streams[a].ranges), left.tasks) == ([(10, 20), (30, 32)], 13)

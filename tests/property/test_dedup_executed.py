@@ -53,12 +53,14 @@ def drawn_runs(draw: random.Random) -> tuple[tuple[int, int], ...]:
         counts = [draw.choice([draw.randrange(1, 41), draw.choice(whole)]) for _ in range(draw.randrange(5))]
         return tuple((start(), count) for count in counts)
     # Many short runs make a bitmap, and the ids between them make it a run list again.
-    first, gap = start(), draw.choice([2, 3])
+    first = start()
+    gap = draw.choice([2, 3])
     return tuple((first + number * gap, 1) for number in range(draw.randrange(5, 31)))
 
 
 def drawn_keys(draw: random.Random) -> tuple[bytes, ...]:
-    start, count = draw.randrange(2_001), draw.randrange(draw.choice([20, 400, 900]))
+    start = draw.randrange(2_001)
+    count = draw.randrange(draw.choice([20, 400, 900]))
     twice = [draw.randrange(2_401) for _ in range(draw.randrange(6))]
     return tuple(key_of(number) for number in [*range(start, start + count), *twice])
 
@@ -192,7 +194,8 @@ def test_a_filter_that_errs_always_loses_no_task() -> None:
 def test_equal_range_ids_are_equal_bytes_in_whatever_order_they_came(seed: int) -> None:
     draw = random.Random(seed)
     runs = [run for _ in range(3) for run in drawn_runs(draw)]
-    one, other = ExecutedSet(1), ExecutedSet(1)
+    one = ExecutedSet(1)
+    other = ExecutedSet(1)
     one.add(Ids(tuple(runs)), 0)
     draw.shuffle(runs)
     for start, count in runs:
@@ -219,7 +222,8 @@ def split_and_lose_what_moves(self: KeyGeneration) -> None:
 def replace_the_filter_without_carrying(self: KeyGeneration, added: int) -> None:
     real_tend(self, added)
     if self._next is not None:
-        self._filter, self._next = self._next, None
+        self._filter = self._next
+        self._next = None
 
 
 def bounds_that_do_not_touch(self: Container, low: int, high: int) -> int:
@@ -240,8 +244,10 @@ def keep_nothing(self: GenerationView | FilterView, places: Sequence[int]) -> No
     """The reader gets what was added after its moment."""
 
 
-real_split, real_tend = KeyGeneration._split, KeyGeneration._tend_filter
-real_bounds, real_bits = Container._add_to_bounds, Container._add_to_bits
+real_split = KeyGeneration._split
+real_tend = KeyGeneration._tend_filter
+real_bounds = Container._add_to_bounds
+real_bits = Container._add_to_bits
 real_retire = ExecutedSet.retire
 
 

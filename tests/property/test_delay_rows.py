@@ -16,7 +16,8 @@ from oncekeeper.log.delay_table import SHIFT, SPAN_SHIFT, Row
 from tests.support.searches import tries
 
 SPAN_MS = 1 << SPAN_SHIFT
-PARTITIONS, OFFSETS = 2, 40
+PARTITIONS = 2
+OFFSETS = 40
 EVER_MS = 100 * SPAN_MS
 
 partitions = st.integers(0, PARTITIONS - 1)

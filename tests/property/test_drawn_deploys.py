@@ -17,7 +17,9 @@ from oncekeeper.runs.workflow_loop import WorkflowLoop
 from tests.property.test_drawn_workflows import plant
 
 pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
-app, charged, code = App("auctions"), [], {"version": "new"}
+app = App("auctions")
+charged = []
+code = {"version": "new"}
 OPEN_S = 630
 
 
@@ -42,7 +44,8 @@ async def charge(cents: int, bids: list[int]) -> None:
 
 
 async def _take_bids(style, name):
-    bids, loop = [], asyncio.get_running_loop()
+    bids = []
+    loop = asyncio.get_running_loop()
     deadline = loop.time() + OPEN_S
     with suppress(TimeoutError):
         if style == "receive":
@@ -70,7 +73,8 @@ async def auction(lots: list[tuple[str, int]]) -> None:
 
 
 def faults_of(seed):
-    chance, expected = random.Random(seed), []
+    chance = random.Random(seed)
+    expected = []
     styles = ("receive", "wait_for", "around", "deadline")
     lots = [(chance.choice(styles), chance.choice((100, 5000))) for _ in range(4)]
     charged.clear()

@@ -42,7 +42,8 @@ class Play:
         self.enqueued: set[int] = set()
 
     def submit(self) -> None:
-        count, first = self.draw.randint(1, 4), 1 + 10 * len(self.places)
+        count = self.draw.randint(1, 4)
+        first = 1 + 10 * len(self.places)
         due_ms = self.wall_ms + self.draw.choice([1, 30, 90, 110, 400])
         ids = Ids(((first, count),))
         (place,) = self.log.append([TaskBatch(queue="q", handler="h", ids=ids, bodies=(b"{}",) * count)])
@@ -201,7 +202,8 @@ def test_what_is_delayed_fires_once_and_never_early(first: int) -> None:
 
 
 def test_tasks_in_hand_are_not_fetched_again_when_the_rest_of_their_row_is_loaded() -> None:
-    it, row = DueQueue(dues.DueSettings(), 1_000), WaitRow(1_000, 0, 0, 10)
+    it = DueQueue(dues.DueSettings(), 1_000)
+    row = WaitRow(1_000, 0, 0, 10)
     it.assign({0: 1})
     it.resumed([row])
     (fetch,) = (each for each in it.poll(1_000, 50) if isinstance(each, FetchDue))
@@ -224,7 +226,8 @@ def _early(self: DueQueue, wall_ms: int, room: int) -> list[dues.Effect]:
     return _POLL(self, wall_ms + 7, room)
 
 
-_LOADED, _POLL = DueQueue.loaded, DueQueue.poll
+_LOADED = DueQueue.loaded
+_POLL = DueQueue.poll
 
 
 @pytest.mark.parametrize(

@@ -43,11 +43,16 @@ def test_it_agrees_with_a_run_map_and_with_a_twin_that_is_restored(
 ) -> None:
     monkeypatch.setattr(sorted_records, "PAGE_RECORDS", 1 + seed % 3)
     monkeypatch.setattr(sorted_records, "BLOCK_RECORDS", 7)
-    chance, first = random.Random(seed), (1, RANGE_ID_MAX - 127)[seed % 2]
-    failed, twin, plain = FailedMap(), FailedMap(), RunMap[Failure]()
+    chance = random.Random(seed)
+    first = (1, RANGE_ID_MAX - 127)[seed % 2]
+    failed = FailedMap()
+    twin = FailedMap()
+    plain = RunMap[Failure]()
     for _ in range(120):
-        view, before = failed.view(), list(plain.items())
-        ids, state = some_ids(chance, first), chance.choice((*STATES, None, None))
+        view = failed.view()
+        before = list(plain.items())
+        ids = some_ids(chance, first)
+        state = chance.choice((*STATES, None, None))
         plain.set(ids, state) if state else plain.remove(ids)
         for each in (failed, twin):
             each.remove(ids)
@@ -58,7 +63,8 @@ def test_it_agrees_with_a_run_map_and_with_a_twin_that_is_restored(
         asked = some_ids(chance, first)
         assert failed.spans(asked) == twin.spans(asked) == plain.spans(asked)
 
-        before_ms, most = chance.choice((-5, 10, 11, 301, 70_001)), chance.choice((3, 1000))
+        before_ms = chance.choice((-5, 10, 11, 301, 70_001))
+        most = chance.choice((3, 1000))
         entries = [(Ids((run,)), each) for run, each in plain.each_run()]
         entries += [(Ids((), (key,)), each) for key, each in plain.each_key()]
         old = [entry for entry in entries if entry[1].at_ms < before_ms][:most]
@@ -77,11 +83,13 @@ def test_damaged_bytes_are_refused_or_make_a_map_that_can_be_read() -> None:
     failed = FailedMap()
     for number, state in enumerate(STATES):
         failed.add(Ids(((1 + 5 * number, 3),), (KEYS[number],)), state)
-    data, asked = stored(failed), Ids(((1, 30),), tuple(KEYS))
+    data = stored(failed)
+    asked = Ids(((1, 30),), tuple(KEYS))
     for at in range(len(data)):
         with pytest.raises(ValueError, match="end early"):
             FailedMap().restore(ByteReader.of(data[:at]))
-        other, numbers = FailedMap(), None
+        other = FailedMap()
+        numbers = None
         with suppress(ValueError, msgspec.DecodeError):
             numbers = other.restore(ByteReader.of(data[:at] + bytes((data[at] ^ 0x84,)) + data[at + 1 :]))
         assert numbers is None or sum(count for count, _ in other.spans(asked)) == len(asked)

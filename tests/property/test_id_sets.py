@@ -17,7 +17,8 @@ IDS = st.builds(
 
 @given(st.lists(IDS, max_size=4), IDS)
 def test_union_intersection_difference_and_index_agree_with_plain_sets(parts: list[Ids], other: Ids) -> None:
-    plain, union = {each for part in parts for each in part}, IdSet(parts)
+    plain = {each for part in parts for each in part}
+    union = IdSet(parts)
     assert (set(union.ids), union.size) == (plain, len(plain))
     assert set(union.common(other)) == set(other) & plain == {each for each in other if each in union}
     assert set(union.others(other)) == set(other) - plain

@@ -62,13 +62,17 @@ class Run:
     """
 
     def __init__(self, files: SimulatedFiles, rng: random.Random, journal: RaftJournal) -> None:
-        self.files, self.rng, self.journal = files, rng, journal
+        self.files = files
+        self.rng = rng
+        self.journal = journal
         self.model = state_of(journal)
         self.allowed = [self.model.copy()]
 
     def step(self) -> None:
         word = self.rng.choice(WORDS)
-        model, journal, rng = self.model, self.journal, self.rng
+        model = self.model
+        journal = self.journal
+        rng = self.rng
         count = len(model.entries)
         if word == "add":
             last = model.entries[-1][1] if count else (self._base() - 1)

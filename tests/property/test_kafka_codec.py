@@ -30,7 +30,9 @@ RING = AesGcmRing(Source("command", f"echo {ONE}"))
 
 class Record:
     def __init__(self, offset: int, value: bytes | None, time_ms: int = 0) -> None:
-        self._offset, self._value, self._timestamp = offset, value, (1, time_ms)
+        self._offset = offset
+        self._value = value
+        self._timestamp = (1, time_ms)
 
     def offset(self) -> int:
         return self._offset
@@ -133,7 +135,8 @@ def test_neighbours_are_read_as_each_would_be_alone(several: list[TaskBatch], da
         elif damage == "tail":
             values[at] = text + data.draw(st.sampled_from([b"}", b" ", b"{}", b',"v":1}']))
     offset = data.draw(st.integers(0, 2**40))
-    records, stored = [], []
+    records = []
+    stored = []
     sealed = data.draw(st.sets(st.integers(0, len(values))))
     for at, value in enumerate(values):
         offset += data.draw(st.sampled_from([1, 1, 1, 3]))

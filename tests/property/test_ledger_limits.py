@@ -79,7 +79,8 @@ class Run:
 
     def measure(self) -> None:
         """The leader measures the time that has passed. It proposes it at once, but others may come before."""
-        elapsed_ms, self._measured_ms = self.now_ms - self._measured_ms, self.now_ms
+        elapsed_ms = self.now_ms - self._measured_ms
+        self._measured_ms = self.now_ms
         late_ms = 0 if self.is_punctual else self.random.choice((0, 0, 20, 90))
         self.at(self.now_ms + late_ms, self.advance, elapsed_ms)
 
@@ -92,7 +93,8 @@ class Run:
         self.at(self.now_ms + self.random.choice((0, 5, 80)), self.claim, node, ids, self.now_ms)
 
     def claim(self, node: str, ids: Ids, asked_ms: int) -> None:
-        session, revision = self.sessions[node], self.driver.ledger.limits.revision
+        session = self.sessions[node]
+        revision = self.driver.ledger.limits.revision
         if len(ids) % 3 == 0:
             # The last task was given back before, so the ledger grants the claim in two parts.
             last = ids.part(len(ids) - 1, 1)

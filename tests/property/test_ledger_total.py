@@ -96,7 +96,8 @@ few_ids = st.builds(lambda start, count: Ids(((start, count),)), st.integers(1, 
 @st.composite
 def admissions(draw: st.DrawFn) -> Admit:
     """An Admit whose parts have the right lengths, so that it mostly passes the checks."""
-    some, rule = draw(few_ids), draw(rules)
+    some = draw(few_ids)
+    rule = draw(rules)
     each = st.tuples(*[numbers] * len(some))
     values = b"".join(draw(st.sampled_from(VALUES)) for _ in some)
     admit = Admit(some, "h", rule, values, draw(numbers), draw(each), draw(each) if rule.debounce_ms else ())

@@ -20,7 +20,8 @@ def model_position(start: int, settled: set[int]) -> int:
 def test_the_position_is_the_lowest_unsettled_offset_in_any_order_of_settling(
     start: int, runs: list[tuple[int, int]]
 ) -> None:
-    offsets, settled = Offsets(start), set(range(start))
+    offsets = Offsets(start)
+    settled = set(range(start))
     for at, count in runs:
         before = offsets.position
         moved = offsets.settle(at, count)
@@ -32,7 +33,8 @@ def test_the_position_is_the_lowest_unsettled_offset_in_any_order_of_settling(
 
 @given(st.lists(st.tuples(st.booleans(), st.integers(0, 40), st.integers(1, 8)), max_size=60))
 def test_offsets_that_are_opened_again_hold_the_position(steps: list[tuple[bool, int, int]]) -> None:
-    offsets, settled = Offsets(0), set[int]()
+    offsets = Offsets(0)
+    settled = set[int]()
     for reopens, at, count in steps:
         some = set(range(at, at + count))
         if reopens and some <= settled:

@@ -58,7 +58,8 @@ def handler(name: str, **options: Any) -> Any:
     return app.task(name=name, on_doubt="hold", **options)(act)
 
 
-plain, mail = handler("plain"), handler("mail", queue="mail")
+plain = handler("plain")
+mail = handler("mail", queue="mail")
 HANDLERS = [
     plain,
     mail,
@@ -75,7 +76,9 @@ LISTS = ("waiting", "delayed", "running", "suspect", "dead", "blocked", "paused"
 
 class Scene:
     def __init__(self, cluster: InMemoryCluster, node: FakeNode) -> None:
-        self.cluster, self.node, self.world = cluster, node, cluster._world
+        self.cluster = cluster
+        self.node = node
+        self.world = cluster._world
         node.ledger, node.log, node.handlers, node.reports = (
             self.world.ledger,
             self.world.log,
@@ -114,10 +117,12 @@ class Scene:
         return pages
 
     async def _listed(self, **filters: Any) -> list[tuple[str, str]]:
-        rows, after = [], ""
+        rows = []
+        after = ""
         while after is not None:
             page = await search(self.node, WantedTasks(limit=3, after=after, **filters), lambda *_: "")
-            rows, after = rows + page.tasks, page.next
+            rows = rows + page.tasks
+            after = page.next
         return sorted((row.id, row.state_name) for row in rows)
 
     async def _check_relatives(self, page: Facts, labels: dict[TaskId, str]) -> None:
@@ -132,10 +137,8 @@ class Scene:
         states = Counter(page.state for page in pages)
         reasons = Counter(page.reason for page in pages if page.state is ShownState.WAITING)
         dependent = sum(Reason.DEPENDENCY in page.reason for page in pages)
-        status, counted = (
-            await cluster_status(self.node),
-            ("waiting", "delayed", "running", "suspect", "dead"),
-        )
+        status = await cluster_status(self.node)
+        counted = ("waiting", "delayed", "running", "suspect", "dead")
         assert [status.tasks[each] for each in counted] == [states[each] for each in counted], "status"
         assert (status.paused, status.dependent) == (reasons[Reason.PAUSE], dependent), "status"
         for row in (await list_queues(self.node)).queues:
@@ -160,7 +163,8 @@ def scene(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Scene]:
 
 
 def submit_every_kind(cluster: InMemoryCluster) -> None:
-    dead, later = plain.submit(0, "fail"), plain.options(delay="1h").submit(0)
+    dead = plain.submit(0, "fail")
+    later = plain.options(delay="1h").submit(0)
     plain.submit(0, "doubt")
     plain.options(delay="1h").submit(0).cancel()
     plain.options(after=plain.submit(0, "child").with_children).submit(0)
@@ -187,7 +191,8 @@ def test_all_views_agree_in_every_state_and_for_every_reason(scene: Scene) -> No
 
 @pytest.mark.parametrize("seed", range(tries(40)))
 def test_all_views_agree_whatever_has_happened(scene: Scene, seed: int) -> None:
-    draw, cluster = random.Random(seed), scene.cluster
+    draw = random.Random(seed)
+    cluster = scene.cluster
     tasks: list[Handle[None]] = [plain.submit(0, "child")]
 
     def submit() -> None:

@@ -21,7 +21,9 @@ def some_ids(random: Random, first: int, width: int) -> Ids:
 
 @pytest.mark.parametrize("width", [30, 300, 3_000])
 def test_the_map_has_the_values_of_a_dict_in_the_fewest_runs(width: int) -> None:
-    random, runs, plain = Random(width), RunMap(), {}
+    random = Random(width)
+    runs = RunMap()
+    plain = {}
     for _ in range(400):
         ids = some_ids(random, 1, width)
         assert runs.spans(ids) == in_spans(map(plain.get, ids))
@@ -41,7 +43,9 @@ def test_the_map_has_the_values_of_a_dict_in_the_fewest_runs(width: int) -> None
 
 
 def test_the_set_has_the_same_bytes_in_whatever_order_its_ids_came() -> None:
-    random, scattered, plain = Random(0), RangeSet(), set()
+    random = Random(0)
+    scattered = RangeSet()
+    plain = set()
     for _ in range(500):  # enough for bitmaps on both sides of a container's end
         ids = some_ids(random, CONTAINER_IDS - 20_000, 40_000)
         ids = Ids((*ids.runs, (CONTAINER_IDS + random.randrange(-200, 200), 1)))

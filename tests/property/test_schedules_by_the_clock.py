@@ -15,8 +15,11 @@ import pytest
 
 from oncekeeper.schedules import parse
 
-MINUTE, DAY, WEEK = 60, 86_400, 7 * 86_400
-ALL, STEP = range(60), timedelta(minutes=1)
+MINUTE = 60
+DAY = 86_400
+WEEK = 7 * 86_400
+ALL = range(60)
+STEP = timedelta(minutes=1)
 
 
 class Line(NamedTuple):
@@ -45,7 +48,8 @@ def walk(line: Line, clocks: list[tuple[int, datetime]]) -> list[int]:
     """Returns the seconds at which the line fires. ``clocks``: what the clock shows at each minute."""
     if "*" in "".join(line.text.split()[:2]):
         return [at for at, clock in clocks if line.fits(clock)]
-    fired, latest = [], clocks[0][1] - STEP
+    fired = []
+    latest = clocks[0][1] - STEP
     for at, clock in clocks:
         # A set time fires when the clock first shows it or a later time.
         is_due = False
@@ -80,10 +84,12 @@ def disagreements(name: str, change: int) -> Iterator[str]:
     minutes = range(change - DAY, change + DAY + 7_200, MINUTE)
     clocks = [(at, datetime.fromtimestamp(at, zone).replace(tzinfo=None)) for at in minutes]
     for line in LINES:
-        timing, fired = parse(line.text, name), walk(line, clocks)
+        timing = parse(line.text, name)
+        fired = walk(line, clocks)
         # A search may begin at any time: a new leader begins where the old one stopped.
         for begin in [*fired, *range(change - 10_800, change + 10_800, 7 * MINUTE + 1)]:
-            found_ms, later = timing.after(1000 * begin), bisect_right(fired, begin)
+            found_ms = timing.after(1000 * begin)
+            later = bisect_right(fired, begin)
             is_right = (
                 found_ms == 1000 * fired[later] if later < len(fired) else found_ms > 1000 * minutes[-1]
             )

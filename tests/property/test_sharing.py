@@ -42,7 +42,8 @@ def cluster(*threads: int, handlers=HANDLERS, **options) -> BusyWorld:
 
 
 def drawn(seed: int) -> BusyWorld:
-    draw, world = random.Random(seed), BusyWorld(seed, HANDLERS)
+    draw = random.Random(seed)
+    world = BusyWorld(seed, HANDLERS)
     names = (f"n{number:02}" for number in draw.sample(range(100), 100))
 
     def add() -> None:
@@ -55,7 +56,8 @@ def drawn(seed: int) -> BusyWorld:
         add()
     last = {}
     for _ in range(25):
-        partition, step = draw.randrange(PARTITIONS), draw.random()
+        partition = draw.randrange(PARTITIONS)
+        step = draw.random()
         lengths = [length_ms() for _ in range(draw.choice((1, 1, 3, 12)))]
         live = [name for name, node in world.nodes.items() if node.alive]
         if step < 0.08:

@@ -212,7 +212,8 @@ def test_a_flood_stays_in_the_store_and_hides_no_other_value(monkeypatch):
 def test_the_tail_of_a_flood_enters_its_line_by_rows_and_shares_writes(monkeypatch):
     never_fails(monkeypatch)
     world = ValueWorld(1, {"app.book": ORDERED}, nodes=1, values=ValueSettings(line_tasks=4))
-    node, ids = world.nodes["n1"], world.put("app.book", [7] * 10)
+    node = world.nodes["n1"]
+    ids = world.put("app.book", [7] * 10)
     node.answer_all()
     with (
         patch.object(ValueLine, "put", autospec=True, side_effect=ValueLine.put) as put,
@@ -471,7 +472,8 @@ def test_a_refused_task_is_not_overtaken_if_its_row_came_from_the_log_and_from_t
 
 def test_a_backlog_of_many_values_is_read_in_small_steps_up_to_its_end(monkeypatch):
     never_fails(monkeypatch)
-    reads, perform = [], SlowStoreNode.perform
+    reads = []
+    perform = SlowStoreNode.perform
 
     def noting(node, effect):
         if (
@@ -495,7 +497,8 @@ def test_only_a_place_that_no_recovery_can_have_given_ends_the_wait_for_earlier_
     never_fails(monkeypatch)
     world = ValueWorld(1, {"app.book": ORDERED}, nodes=1)
     (answer,) = world.propose((AllocateIds(2),))
-    never_stored, ids = Ids(((answer.start, 1),)), Ids(((answer.start + 1, 1),))
+    never_stored = Ids(((answer.start, 1),))
+    ids = Ids(((answer.start + 1, 1),))
     bodies = (b'{"account":7}',)
     world.propose((Admit(ids, "app.book", ORDERED, value_keys(ORDERED, "app.book", bodies)[0], 0, (0,)),))
     world.log.append([TaskBatch(handler="app.book", ids=ids, bodies=bodies, after=never_stored, per=per)])
@@ -515,7 +518,8 @@ def test_a_task_that_a_recovery_has_put_in_doubt_keeps_its_turn_after_its_wait(m
     with monkeypatch.context() as unread:
         unread.setattr(world, "read", lambda: None)
         options = {wait: parent if wait == "after" else world.wall_ms - 1, "submitted_ms": world.wall_ms - 9}
-        first, later = world.put("app.book", [7], **options), world.put("app.book", [7])
+        first = world.put("app.book", [7], **options)
+        later = world.put("app.book", [7])
     (joined,) = world.propose((Join("recovery", 1, 60_000, False, "", speaks=NEWEST),))
     world.propose((Claim(joined.session, Ids(((*first, 1),))), Leave(joined.session)))
     world.read()
@@ -532,10 +536,13 @@ def test_a_task_whose_wait_is_over_is_not_overtaken_while_it_is_fetched(monkeypa
     never_fails(monkeypatch)
     world = ValueWorld(1, {"app.book": ORDERED}, nodes=1)
     monkeypatch.setattr(world.log, "append", lambda batches: world.log.append_to([(0, *batches)]))
-    node, perform, fetches = world.nodes["n1"], SlowStoreNode.perform, []
+    node = world.nodes["n1"]
+    perform = SlowStoreNode.perform
+    fetches = []
     parent = Ids(((world.propose((AllocateIds(1),))[0].start, 1),))
     options = {wait: parent if wait == "after" else world.wall_ms + 3_500}
-    first, passing = world.put("app.book", [7], **options), world.put("app.book", [7])
+    first = world.put("app.book", [7], **options)
+    passing = world.put("app.book", [7])
     world.work(30)
     assert world.starts_of(7) == passing
     with monkeypatch.context() as slowly:

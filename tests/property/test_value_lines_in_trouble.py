@@ -206,7 +206,8 @@ def test_stored_tasks_beyond_the_end_of_a_topic_that_was_made_anew_run(monkeypat
     never_fails(monkeypatch)
     world = KafkaWorld(1, {"app.book": ORDERED}, nodes=1)
     world.nodes["n1"].kill()
-    store, (_, task_id) = world.log.delays, world.put("app.book", [7, 7])
+    store = world.log.delays
+    (_, task_id) = world.put("app.book", [7, 7])
     store_in_line(world, task_id)
     monkeypatch.setattr(world.log, "read", lambda *_: [])
     answer_loads(monkeypatch, lambda load: msgspec.structs.replace(load_lines(store, load), log_end=0))
@@ -227,7 +228,8 @@ def test_kafka_is_asked_for_its_end_after_a_load_has_found_rows_that_were_not_re
         return work(world.log)
 
     log = SimpleNamespace(group=object(), ask=lambda work, answer, _: answer(work(world.log)))
-    crash, fed = SimpleNamespace(reached=lambda *_: None), []
+    crash = SimpleNamespace(reached=lambda *_: None)
+    fed = []
     effects = DelayEffects(
         log, SimpleNamespace(run=run), None, None, crash, {}, fed.append, asyncio.run, None
     )
@@ -240,11 +242,13 @@ def test_a_stored_task_whose_key_is_missing_holds_back_only_its_value(monkeypatc
     never_fails(monkeypatch)
     world = ValueWorld(1, {"app.book": ORDERED}, nodes=1, values=TIGHT)
     world.nodes["n1"].kill()
-    store, told = world.log.delays, []
+    store = world.log.delays
+    told = []
     for value in [*range(12)] * 4:
         store_in_line(world, *world.put("app.book", [value]))
     world.log.commit(world.log.ends())
-    ids, fetch = [1, 13, 25, 37], store.fetch
+    ids = [1, 13, 25, 37]
+    fetch = store.fetch
     (locked,) = store.find(ids[locked_at])
 
     def without_key(rows, bytes_max=0):
@@ -273,7 +277,9 @@ def test_a_line_for_which_there_was_no_room_is_opened_again_however_slowly_it_is
     never_fails(monkeypatch)
     world = ValueWorld(1, {"app.book": ORDERED}, nodes=1, values=ValueSettings(ready_max=1))
     world.work(1)
-    node, perform, writes = world.nodes["n1"], SlowStoreNode.perform, []
+    node = world.nodes["n1"]
+    perform = SlowStoreNode.perform
+    writes = []
     with monkeypatch.context() as slowly:
         slowly.setattr(
             SlowStoreNode,
@@ -389,7 +395,8 @@ def test_a_debounced_task_does_not_wait_for_the_time_of_a_clock_that_was_ahead(m
 def test_a_dead_letter_does_not_hold_back_another_value_with_the_same_number(
     monkeypatch, followers, other_is
 ):
-    rule, twins = ValueRule("account", ordered="account"), (330311, 1625596)
+    rule = ValueRule("account", ordered="account")
+    twins = (330311, 1625596)
     keys = value_keys(rule, "app.book", [b'{"account":%d}' % each for each in twins])
     assert len({(when_admitted(key), partition_of_value(key, PARTITIONS)) for key in keys}) == 1
     world = ValueWorld(1, {"app.book": rule}, nodes=1, values=TIGHT)

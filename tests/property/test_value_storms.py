@@ -117,9 +117,11 @@ def test_a_retried_task_is_not_overtaken_because_a_replica_still_shows_its_permi
 def test_a_holder_is_found_behind_another_task_in_the_partition_to_which_it_was_forwarded():
     storm, node, put = one_value("order behind dead letters")
     node.feed(m.Assigned({}))
-    other, holder = put(), put()
+    other = put()
+    holder = put()
     storm.rejoined.add(holder)
-    task, rule = storm.tasks[holder], storm.rule(holder)
+    task = storm.tasks[holder]
+    rule = storm.rule(holder)
     storm.propose((Admit(task.ids, task.handler, rule, *value_keys(rule, "", task.bodies), 1, (0,), ()),))
     node.assign()
     node.do_only("Read", "LoadLines", "Defer")
@@ -135,7 +137,8 @@ def test_a_holder_is_found_that_got_its_permit_late_and_waits_for_the_task_behin
     holder = put()
     storm.rejoined.add(holder)
     node.do_only("Read", "LoadLines", "Defer")
-    task, rule = storm.tasks[holder], storm.rule(holder)
+    task = storm.tasks[holder]
+    rule = storm.rule(holder)
     storm.propose((Admit(task.ids, task.handler, rule, *value_keys(rule, "", task.bodies), 0, (1,), ()),))
     storm.calm_down()
     assert [task_id for task_id, _ in storm.started] == [holder, parent]
@@ -161,8 +164,10 @@ def unread_holder(kind, delayed=0):
     storm, node, put = one_value(kind)
     node.feed(m.Assigned({}))
     storm.delayed = delayed
-    task, rule = storm.tasks[holder := put()], storm.rule(holder)
-    (key,), times = value_keys(rule, task.handler, task.bodies), (storm.wall_ms,) if rule.debounce_ms else ()
+    task = storm.tasks[holder := put()]
+    rule = storm.rule(holder)
+    (key,) = value_keys(rule, task.handler, task.bodies)
+    times = (storm.wall_ms,) if rule.debounce_ms else ()
     storm.propose((Admit(task.ids, task.handler, rule, key, 0, (0,), times),))
     return storm, node, task
 

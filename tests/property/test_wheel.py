@@ -46,7 +46,8 @@ class Naive:
 
 def agree(wheel: TimingWheel[int], naive: Naive) -> None:
     assert len(wheel) == len(naive.items)
-    first, shown = naive.first_ms(), wheel.next_due_ms()
+    first = naive.first_ms()
+    shown = wheel.next_due_ms()
     if first is None or shown is None:
         assert first is shown is None
     else:
@@ -71,7 +72,8 @@ STEPS = st.lists(
 
 
 def play(steps: list[tuple[str, int, int]], start_ms: int = START_MS) -> None:
-    wheel, naive = TimingWheel[int](start_ms), Naive()
+    wheel = TimingWheel[int](start_ms)
+    naive = Naive()
     now_ms = start_ms
     for what, number, item in steps:
         if what == "insert":
@@ -84,7 +86,8 @@ def play(steps: list[tuple[str, int, int]], start_ms: int = START_MS) -> None:
         else:
             now_ms = max(0, now_ms + number)
             # Of one millisecond, what the clock's jumps have set aside may come in another order.
-            fired, expected = wheel.advance(now_ms), naive.advance(now_ms)
+            fired = wheel.advance(now_ms)
+            expected = naive.advance(now_ms)
             assert sorted(fired) == sorted(expected)
         agree(wheel, naive)
     # A reader who follows next_due_ms sees everything in the end, and each look brings it nearer.
@@ -113,7 +116,8 @@ def test_it_fires_what_a_heap_would_fire_whatever_the_clock_does(
 def test_what_is_due_comes_in_due_order_and_in_the_order_of_insertion_within_a_millisecond(
     timers: list[tuple[int, bool]], moves: list[int]
 ) -> None:
-    wheel, naive = TimingWheel[int](START_MS), Naive()
+    wheel = TimingWheel[int](START_MS)
+    naive = Naive()
     for item, (delay_ms, cancelled) in enumerate(timers):
         wheel.insert(START_MS + delay_ms, item)
         naive.insert(START_MS + delay_ms, item)
@@ -128,7 +132,8 @@ def test_what_is_due_comes_in_due_order_and_in_the_order_of_insertion_within_a_m
 
 def test_a_hundred_thousand_timers_fire_as_a_heap_says() -> None:
     draw = random.Random(7)
-    wheel, naive = TimingWheel[int](START_MS), Naive()
+    wheel = TimingWheel[int](START_MS)
+    naive = Naive()
     timers = [(START_MS + draw.randrange(60_000), item) for item in range(100_000)]
     for due_ms, item in timers:
         wheel.insert(due_ms, item)

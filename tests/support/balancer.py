@@ -41,7 +41,9 @@ def balancer(cluster, folder, *, ends_tls, host="127.0.0.1", namespace="", weigh
     folder.mkdir()
     (port,) = free_ports(1)
     variables = {CLUSTER_VARIABLE: f"https://{host}:{port}"}
-    bind, to_node, extra = f"namespace {namespace}" if namespace else "", "", ""
+    bind = f"namespace {namespace}" if namespace else ""
+    to_node = ""
+    extra = ""
     if ends_tls:
         own = CertFiles(folder / "certs")
         make_all(own, "b" * 32, {"balancer": (host,)})

@@ -455,7 +455,8 @@ class Shop:
 
         @app.task
         def waits() -> list[str]:
-            never, now = payout.options(delay="1h").submit("waits", "never"), payout.submit("waits", "now")
+            never = payout.options(delay="1h").submit("waits", "never")
+            now = payout.submit("waits", "now")
             now.result()
             if current_task().attempt == 1:
                 never.cancel()
@@ -468,8 +469,11 @@ class Shop:
             if current_task().attempt == 1:
                 raise ConnectionError
 
-        self.payout, self.book, self.book_async = payout, book, book_async
-        self.waits, self.spreads = waits, spreads
+        self.payout = payout
+        self.book = book
+        self.book_async = book_async
+        self.waits = waits
+        self.spreads = spreads
 
     def create(self) -> None:
         Base.metadata.create_all(self.engine)

@@ -106,7 +106,8 @@ class BusyNode(FakeNode):
             self.later(task.run_ms, self._end, work, at, task_id)
 
     def _end(self, work, at: int, task_id: TaskId) -> None:
-        world, task = self.world, self.world.tasks[task_id]
+        world = self.world
+        task = self.world.tasks[task_id]
         if len(self.running) == self.threads:
             self.free_since_ms = world.now_ms
         self.running.remove(task_id)
@@ -176,7 +177,8 @@ class BusyWorld(World):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._calls, self._turns = [], itertools.count()
+        self._calls = []
+        self._turns = itertools.count()
         while self.ledger.version < NEWEST:
             self.raise_version()
         self.later(0, self._advance)
@@ -223,9 +225,11 @@ class BusyWorld(World):
     ) -> list[TaskId]:
         """Submits tasks as one row of a partition."""
         (allocated,) = self.propose((AllocateIds(len(runs_ms)),))
-        ids, body = Ids(((allocated.start, len(runs_ms)),)), header.pop("body", b"{}")
+        ids = Ids(((allocated.start, len(runs_ms)),))
+        body = header.pop("body", b"{}")
         batch = TaskBatch(handler, ids=ids, bodies=(body,) * len(ids), submitted_ms=self.wall_ms, **header)
-        ready_ms, after = max(self.now_ms, batch.due_ms), next(iter(batch.after), None)
+        ready_ms = max(self.now_ms, batch.due_ms)
+        after = next(iter(batch.after), None)
         for task_id, run_ms in zip(ids, runs_ms, strict=True):
             self.tasks[task_id] = Task(handler, batch.queue, run_ms, ready_ms, after, fails)
         self.log.append_to([(partition, batch)])
@@ -234,7 +238,8 @@ class BusyWorld(World):
 
     def put_in_order(self, handler: str, account: int, run_ms: int, before: TaskId | None) -> TaskId:
         """Submits a task of a handler with ``ordered``. ``before``: the last task of the account."""
-        body, per = b'{"account":%d}' % account, self.handlers[handler].per
+        body = b'{"account":%d}' % account
+        per = self.handlers[handler].per
         (allocated,) = self.propose((AllocateIds(1),))
         ids = Ids(((allocated.start, 1),))
         self.tasks[allocated.start] = Task(handler, "default", run_ms, self.now_ms, before)

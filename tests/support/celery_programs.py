@@ -31,7 +31,8 @@ class Programs(ExitStack):
         self, folder: Path, env: dict[str, str], python: str = sys.executable, app: str = APP
     ) -> None:
         super().__init__()
-        self.folder, self.env = folder, os.environ | env
+        self.folder = folder
+        self.env = os.environ | env
         self._celery = [python, "-m", "celery", "-A", app]
 
     def run(self, *words: str, expect: int = 0, **env: str) -> str:
@@ -70,7 +71,8 @@ class Watched(Programs):
     """The application celery_watched.py. ``app`` sends and asks from the test's own process."""
 
     def __init__(self, folder: Path, cluster: RealCluster, env: dict[str, str]) -> None:
-        self.cluster, data = cluster, str(cluster.cluster.dir)
+        self.cluster = cluster
+        data = str(cluster.cluster.dir)
         own = {"ONCE_TEST_HOME": str(cluster.home), "PYTHONPATH": str(ROOT), "ONCEKEEPER_CLUSTER": data}
         super().__init__(folder, own | env)
         self.app = self.enter_context(Celery(broker=f"oncekeeper://{data}", set_as_current=False))

@@ -168,7 +168,8 @@ def celery_of(home: Path) -> Celery:
 
     def hang(name: str) -> None:
         write(home, f"{name} hangs")
-        libc, mutex = ctypes.CDLL(None), ctypes.create_string_buffer(64)
+        libc = ctypes.CDLL(None)
+        mutex = ctypes.create_string_buffer(64)
         for _ in range(2):
             libc.pthread_mutex_lock(mutex)
 
@@ -333,7 +334,8 @@ class Shop:
     """What a test sees: the application as a sender has it, and its effects."""
 
     def __init__(self, home: Path, is_remote: bool = False) -> None:
-        self.home, self.is_remote = home, is_remote
+        self.home = home
+        self.is_remote = is_remote
         self.hostname = f"celery@{socket.gethostname() if is_remote else 'n1'}"
         self.app = celery_of(home)
 

@@ -44,7 +44,8 @@ def ask_nodes(*arguments: str, folder: Path | None = None, **environment: str) -
 
     It runs in this process, because it takes long to start Python. ``command`` is for tests that need another one.
     """
-    out, error = StringIO(), StringIO()
+    out = StringIO()
+    error = StringIO()
     with (
         chdir(folder or "."),
         patch.dict(os.environ, environment),

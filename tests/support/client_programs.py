@@ -74,7 +74,8 @@ def forks() -> None:
     """A pool of forked processes before, between and after submits, on an event loop."""
 
     async def use() -> list[tuple[str, str]]:
-        loop, told = asyncio.get_running_loop(), []
+        loop = asyncio.get_running_loop()
+        told = []
         for _ in range(3):
             told += await asyncio.gather(*(asyncio.to_thread(submit) for _ in range(10)))
             with ProcessPoolExecutor(4, multiprocessing.get_context("fork")) as pool:

@@ -262,7 +262,8 @@ class FakeNode(CoordinatorDriver[World]):
             return
         if at + 1 < len(work.bodies):
             self.works.appendleft((work, at + 1))
-        now, computes_us = self.world.now_ms, self.world.computes_us
+        now = self.world.now_ms
+        computes_us = self.world.computes_us
         report = Report(work.number, (Part(at, 1, ended),), now, now, 100, 1)
         if computes_us is not None:
             us = computes_us(self.world, work.handler)

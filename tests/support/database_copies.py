@@ -155,7 +155,8 @@ class Site(ExitStack):
         copying = "SELECT FROM pg_subscription_rel WHERE srsubstate NOT IN ('s', 'r')"
         eventually("all tables are copied", lambda: not self.sql(f"SELECT 1 WHERE EXISTS ({copying})"))
         self.sql(f"DROP SUBSCRIPTION {self.user}")
-        copy, self.database = self.database, original
+        copy = self.database
+        self.database = original
         self.meanwhile()
         self.database = copy
 

@@ -81,7 +81,8 @@ def test_strobing_clocks_start_nothing_early_and_nothing_twice(stage: Stage) -> 
     stage.bend_all(HOUR_MS)
     stage.wait_started(far)
     watched.wait_for(1)
-    shown, effects = watched.end(), watched.effects()
+    shown = watched.end()
+    effects = watched.effects()
     stage.bend_all(0)
     assert set(effects.values()) == {1}
     owed = range(watched.first_ms, max(effects) + 1, watched.every_ms)
@@ -112,7 +113,8 @@ def test_what_falls_due_while_its_owner_is_cut_off_is_run_by_the_others_and_once
     due_ms = wall_ms() + FAR_MS
     ids = stage.submit(DUE_TASKS, due_ms)
     stage.wait_kept(DUE_TASKS)
-    leader, kept = stage.cluster.leader(), stage.kept_of()
+    leader = stage.cluster.leader()
+    kept = stage.kept_of()
     cut = leader if role == "leader" else max((n for n in nodes if n != leader), key=lambda n: kept[n])
     assert kept[cut] > 0
     fault = stage.cut_off(cut)

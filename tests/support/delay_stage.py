@@ -79,7 +79,8 @@ class Stage:
     def bend(self, offsets_ms: Mapping[str, int]) -> None:
         """From now on these nodes' wall clocks are off by so much."""
         for node, offset_ms in offsets_ms.items():
-            clocks, before_ns = self._clocks[node], boot_ns()
+            clocks = self._clocks[node]
+            before_ns = boot_ns()
             self._shims[node].tell(wall_ns=offset_ms * 1_000_000)
             from_ns, _, former_ms = clocks.pop()
             clocks += [(from_ns, boot_ns(), former_ms), (before_ns, FOREVER, offset_ms)]
@@ -122,7 +123,8 @@ class Stage:
 
     def submit_to(self, node: str, count: int, due_ms: int) -> list[TaskId]:
         """By this node, and as of its wall clock."""
-        at_ns, due = boot_ns(), time_text(due_ms)
+        at_ns = boot_ns()
+        due = time_text(due_ms)
         tasks = [
             {"handler": "real.stamp", "body": {"name": self.cluster.name()}, "due": due} for _ in range(count)
         ]
@@ -172,7 +174,8 @@ class Stage:
 
     def reschedule(self, task_id: TaskId, due_ms: int, node: str) -> int | None:
         """What this one node answered; None: it died. Where nobody knows, either time may be the task's."""
-        known, at_ns = self.dues[task_id], boot_ns()
+        known = self.dues[task_id]
+        at_ns = boot_ns()
         path = f"/v1/tasks/{id_text(task_id)}/reschedule"
         try:
             status = self.post(node, path, {"due": time_text(due_ms)}).status

@@ -117,7 +117,8 @@ def test_what_was_deferred_is_found_whole_with_its_message(log: Log) -> None:
     row = delayed(log, 100, 20, NOW_MS + 5, ENQUEUE)
     assert everything(log) == [row]
     assert log.delays.counts() == {row.partition: 20}
-    found, whole = log.delays.fetch([row]), batch(100, 20, NOW_MS + 5)
+    found = log.delays.fetch([row])
+    whole = batch(100, 20, NOW_MS + 5)
     assert joined([part for part, _ in found]) == [row]
     for part, item in found:
         cut = whole.part(part.offset - row.offset, part.count)
@@ -223,7 +224,8 @@ def test_tasks_keep_their_own_due_time_whatever_they_wait_for(log: Log, own_ms: 
 def test_a_task_with_an_order_is_found_by_its_value_whatever_it_waits_for(log: Log) -> None:
     ordered = msgspec.structs.replace(batch(10, 2), bodies=(b'{"n":7}',) * 2, per="n ordered=n")
     (place,) = log.append([ordered])
-    line, other = when_admitted(reserved_values(ordered)[0]), when_admitted(bytes(16))
+    line = when_admitted(reserved_values(ordered)[0])
+    other = when_admitted(bytes(16))
     tasks, end = (LogPosition(place.partition, place.base + at, 2 - at) for at in (0, 2))
 
     def reserved(below=end, until_ms=NOW_MS):

@@ -76,8 +76,10 @@ class Customer(BaseModel):
     more: dict[str, Any] = {}
 
 
-MISSING, LOCK = object(), threading.Lock()
-NAN, INF = float("nan"), float("inf")
+MISSING = object()
+LOCK = threading.Lock()
+NAN = float("nan")
+INF = float("inf")
 WHEN = datetime(2026, 3, 4, 5, 6, 7, 8, UTC)
 IN_A_ZONE = WHEN.astimezone(ZoneInfo("Europe/Rome"))
 PLAIN: list[Any] = [None, True, 7, 2**70, -0.5, "", "deadbeef", "ü\n", [1, [2]], {"a": {"b": None}}]
@@ -268,7 +270,8 @@ def draw_call(seed: int) -> Call:
         return value
 
     count = random.randint(0, 3)
-    only, required = random.choice([0, 0, random.randint(0, count)]), random.randint(0, count)
+    only = random.choice([0, 0, random.randint(0, count)])
+    required = random.randint(0, count)
     by_position = random.randint(min(only, required), count)
     for at, name in enumerate("abc"[:count]):
         value = declare(name, has_default=at >= required)

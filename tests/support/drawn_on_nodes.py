@@ -53,7 +53,8 @@ def _running(module, folder, monkeypatch, log_url, kind):
 def faults_on_nodes(folder, monkeypatch, log_url, kind, runs, strikes):
     """``kind``: "nodes", "remote", "diskless", or "https": the program and the remote workers have only HTTPS
     addresses. Returns the faults, and the numbers of effects."""
-    chance, trials = random.Random(runs), []
+    chance = random.Random(runs)
+    trials = []
     with _running(drawn, folder, monkeypatch, log_url, kind) as (cluster, is_whole):
 
         def tend():
@@ -100,7 +101,8 @@ def saga_faults_on_nodes(folder, monkeypatch, log_url, kind, seeds, strikes):
                 if ":halted" in each and (trial.name in each or "workflow-step" in each)
             ]
 
-        trials, acts = [], {}
+        trials = []
+        acts = {}
 
         def tend():
             cluster.tend()

@@ -25,7 +25,9 @@ NAP_S = 0.2
 
 def draw(seed):
     """Returns whether the program declares its undos, whether it is async, and its rounds."""
-    chance, declares, is_async = random.Random(seed), seed % 3 != 0, seed % 2 == 1
+    chance = random.Random(seed)
+    declares = seed % 3 != 0
+    is_async = seed % 2 == 1
     drawing = _Drawing(chance, declares)
     rounds = [drawing.block(2, is_async, True) for _ in range(chance.choice((1, 1, 2)))]
     # These show their faults best in a run that has declared and booked nothing yet.
@@ -38,7 +40,8 @@ def draw(seed):
 
 class _Drawing:
     def __init__(self, chance, declares):
-        self.chance, self.declares = chance, declares
+        self.chance = chance
+        self.declares = declares
 
     def block(self, depth, is_async, is_top=False):
         return [self.statement(depth, is_async, is_top) for _ in range(self.chance.randint(1, 2) + is_top)]
@@ -97,7 +100,8 @@ def write(name, *words):
 
 
 def _attempt(name, label, way):
-    task, is_first = current_task(), not any(line[:2] == ("try", label) for line in lines_of(name))
+    task = current_task()
+    is_first = not any(line[:2] == ("try", label) for line in lines_of(name))
     write(name, "try", label, task.id_text, task.fence)
     if way == "fails" or (way == "mended" and is_first):
         write(name, "failed", label)
@@ -188,7 +192,9 @@ class Player:
     """In a plain function nothing here lets the coroutine wait. Each statement is a method."""
 
     def __init__(self, name, declares, is_async):
-        self.name, self.declares, self.is_async = name, declares, is_async
+        self.name = name
+        self.declares = declares
+        self.is_async = is_async
         self.shield = workflows.shield if declares else nullcontext
 
     async def play(self, label, block):
@@ -291,7 +297,8 @@ class Player:
 
     async def overtaken(self, label, kind, news, refund, asks):
         """The order is refunded while its parcel is on the way, and then the parcel fails."""
-        parcel, paid = f"{label}p0.", f"{label}p1."
+        parcel = f"{label}p0."
+        paid = f"{label}p1."
         if kind == "step":
             step = BOOK[self.declares][0].options(delay=3 * NAP_S).submit(self.name, parcel, "mended")
         else:
@@ -349,10 +356,8 @@ class Player:
             raise
 
     async def report(self, label):
-        steps, failure = (
-            [self.start(f"{label}p{at}.", way) for at, way in enumerate(("mended", "works"))],
-            None,
-        )
+        steps = [self.start(f"{label}p{at}.", way) for at, way in enumerate(("mended", "works"))]
+        failure = None
         for step in steps:
             try:
                 workflows.emit(await self.result(step))

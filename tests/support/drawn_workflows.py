@@ -135,7 +135,10 @@ class Expected:
     """Runs a program as plain Python, and notes what it does, and which messages it needs."""
 
     def __init__(self, rounds):
-        self.effects, self.items, self.messages, self.result = Counter(), [], [], 0
+        self.effects = Counter()
+        self.items = []
+        self.messages = []
+        self.result = 0
         for block in rounds:
             self.result = _at_once(interpret(self, block, self.result))
 
@@ -180,10 +183,12 @@ class Expected:
 class InWorkflow:
     """Nothing here lets a coroutine wait, so a plain function can use it. ``day_s``: how long a day is."""
 
-    side, all = Expected.side, Expected.all
+    side = Expected.side
+    all = Expected.all
 
     def __init__(self, name, day_s):
-        self.name, self.day_s = name, day_s
+        self.name = name
+        self.day_s = day_s
 
     async def result(self, handle):
         return handle.result()
@@ -198,7 +203,8 @@ class InWorkflow:
         return await self.result(effect.submit(self.name, label, way))
 
     async def many(self, label, count):
-        steps, total = [effect.submit(self.name, label + at, "works") for at in range(count)], 0
+        steps = [effect.submit(self.name, label + at, "works") for at in range(count)]
+        total = 0
         while steps:
             steps.remove(step := workflows.first(steps))
             total += await self.result(echo.submit(step.result()))
@@ -332,15 +338,21 @@ class Trial:
     """One drawn program on a cluster. Call ``tend`` now and then, until ``is_over``."""
 
     def __init__(self, seed, day_s):
-        self.name, self.rounds, self._day_s = f"seed-{seed}", draw(seed), day_s
-        self.expected, self._chance = Expected(self.rounds), random.Random(seed)
+        self.name = f"seed-{seed}"
+        self.rounds = draw(seed)
+        self._day_s = day_s
+        self.expected = Expected(self.rounds)
+        self._chance = random.Random(seed)
         self._workflow = of_async if seed % 2 else of_plain
         self.run = self._workflow.run(key=self.name)
-        self._sent, self._is_submitted, self.is_over = 0, False, False
+        self._sent = 0
+        self._is_submitted = False
+        self.is_over = False
 
     def tend(self):
         """Does what programs and people do. After an error, it does the same again."""
-        chance, messages = self._chance, self.expected.messages
+        chance = self._chance
+        messages = self.expected.messages
         while self._sent < len(messages) and chance.random() < 0.6:
             for at in {self._sent, chance.randint(0, self._sent)}:  # one of them may come twice
                 self.run.send("m", messages[at], key=str(at))

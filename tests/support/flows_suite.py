@@ -76,7 +76,8 @@ def wait_behind_a_merge(cluster: RealCluster, kills: bool = False) -> None:
     client = cluster.client
     (closed := cluster.home / "closed m").touch()
     (broken := cluster.home / "broken m").touch()
-    lead, merged = submit("flow.shared", key="lead"), submit("flow.shared", key="merged")
+    lead = submit("flow.shared", key="lead")
+    merged = submit("flow.shared", key="merged")
     eventually("it is merged", lambda: merged.info().merged_into or lead.info().merged_into)
     merged = merged if merged.info().merged_into else lead
     ends = [submit("flow.end", after=merged.with_children)]
@@ -104,7 +105,8 @@ def wait_behind_a_merge(cluster: RealCluster, kills: bool = False) -> None:
 
 def kill_during_flows(cluster: RealCluster, count: int, kills: int) -> None:
     """Submits flows, and kills all nodes when the first leaf of these is written."""
-    client, flows = cluster.client, [f"k{number:03}" for number in range(count)]
+    client = cluster.client
+    flows = [f"k{number:03}" for number in range(count)]
     for turn in range(kills):
         written = len(rows(cluster.home, "leaves", "k"))
         for flow in flows[turn::kills]:

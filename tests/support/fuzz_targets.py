@@ -101,10 +101,12 @@ HANDSHAKES: Final = (
 def read_frames(data: bytes) -> None:
     """A stream in chunks of uneven sizes, as it comes from a socket."""
     reader = wire.FrameReader(wire.FRAME_BYTES_MAX)
-    at, size = 0, 1
+    at = 0
+    size = 1
     while at < len(data):
         reader.feed(data[at : at + size])
-        at, size = at + size, size * 7 % 1000 + 1
+        at = at + size
+        size = size * 7 % 1000 + 1
         while (body := reader.next()) is not None:
             wire.decode(body)
 
@@ -169,12 +171,15 @@ def mend_segment(data: bytes) -> bytes:
     out = head + crc32c(head).to_bytes(4, "little")
     rest = body[head_bytes + vote_bytes :]
     while rest:
-        count, rest = rest[0] % 4 + 1, rest[1:]
+        count = rest[0] % 4 + 1
+        rest = rest[1:]
         records = b""
         for _ in range(count):
-            tail, rest = rest[:21].ljust(21, b"\0"), rest[21:]
+            tail = rest[:21].ljust(21, b"\0")
+            rest = rest[21:]
             size, kind, index, term = segments._TAIL.unpack(tail)
-            payload, rest = rest[: size % 40], rest[size % 40 :]
+            payload = rest[: size % 40]
+            rest = rest[size % 40 :]
             records += segments.encode_record(kind % 8, index, term, payload)
         out += segments.encode_batch_header(1, len(out), len(records), count) + records
     return out
@@ -321,7 +326,10 @@ def weigh_entries(data: bytes, *, mend: bool) -> None:
         fence, mode, data_at, runs, keys, count, crc = layout.ENTRY.unpack_from(data, at)
         if mend:
             data_at = layout.DATA_AT + data_at % (len(area) + 1)
-            mode, runs, keys, count = int(Mode.RUN), runs % 3, keys % 3, count % 9
+            mode = int(Mode.RUN)
+            runs = runs % 3
+            keys = keys % 3
+            count = count % 9
             states_at = data_at + layout.RUN.size * runs + layout.KEY_BYTES * keys - layout.DATA_AT
             crc = layout.entry_crc(
                 fence, mode, data_at, runs, keys, count, area[data_at - layout.DATA_AT : states_at]

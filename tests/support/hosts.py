@@ -91,7 +91,8 @@ class Hosts:
         self._ip("switch", f"link set v{number} {'master br0' if is_in else 'nomaster'}")
 
     def start(self, number: int, *command: str) -> subprocess.Popen[str]:
-        environment, programs = child_environment(), Path(sys.executable).parent
+        environment = child_environment()
+        programs = Path(sys.executable).parent
         if (own := self.folder(number) / "env" / "bin").exists():
             programs = own
             environment.pop("PYTHONPATH", None)

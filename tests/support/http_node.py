@@ -322,7 +322,8 @@ class Caller:
             return await response.text()
 
     async def raw(self, method: str, path: str, token: str, body: Any = None) -> tuple[int, str]:
-        url, headers = f"http://127.0.0.1:{self.port}{path}", {"Authorization": f"Bearer {token}"}
+        url = f"http://127.0.0.1:{self.port}{path}"
+        headers = {"Authorization": f"Bearer {token}"}
         async with self._session.request(method, url, headers=headers, json=body) as response:
             return response.status, await response.text()
 

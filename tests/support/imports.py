@@ -308,7 +308,8 @@ def unit_of(file: str) -> str:
 
 
 def _may_import(file: str, target: str) -> bool:
-    ours, theirs = unit_of(file), unit_of(target)
+    ours = unit_of(file)
+    theirs = unit_of(target)
     return ours == theirs or LINE_OF.get(ours, -1) < LINE_OF.get(theirs, len(LINES))
 
 

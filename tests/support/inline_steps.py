@@ -9,7 +9,9 @@ from oncekeeper.worker.inline_steps import InlineSteps
 
 class _Caller:
     def __init__(self, steps, around):
-        self.takes, self._steps, self._around = steps.takes, steps, around
+        self.takes = steps.takes
+        self._steps = steps
+        self._around = around
         self.calls = 0
 
     async def call(self, turn, step, body):

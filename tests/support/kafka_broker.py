@@ -305,7 +305,8 @@ def _first_file(kafka: Kafka, topic: str, partition: int) -> Path:
 
 def _batches(file: Path) -> Iterator[tuple[int, int]]:
     """Yields the first offset of each batch, and where the batch begins in the file."""
-    data, at = file.read_bytes(), 0
+    data = file.read_bytes()
+    at = 0
     while at < len(data):
         first, size = struct.unpack_from(">qi", data, at)
         yield first, at

@@ -42,7 +42,8 @@ def archive(number: int, pdf: str) -> None:
 
 def send_in_all_ways(cluster: RealCluster) -> None:
     cluster.up()
-    client, largest = cluster.client, PDF + "x" * ((16 << 20) - 5_000_100)
+    client = cluster.client
+    largest = PDF + "x" * ((16 << 20) - 5_000_100)
     first = client.submit("large.mail", {"way": "python", "pdf": largest})
     after = client.submit("large.measure", {}, after=first)
     dead = client.submit("large.mail", {"way": "dead", "pdf": PDF})

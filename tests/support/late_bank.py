@@ -80,7 +80,8 @@ class _Counter(BaseHTTPRequestHandler):
             self.rfile.read()  # until the client gives up
 
     def do_GET(self) -> None:
-        order, bank = self.path[1:], self.server
+        order = self.path[1:]
+        bank = self.server
         with bank.lock:
             bank.questions[order] += 1
             is_on_its_way = order.startswith("slow") and bank.questions[order] <= 2

@@ -175,7 +175,8 @@ class Decoder:
                 return Cancel(ids, "me")
             case 27:
                 continues = self.among(self.model.workers, d) if c % 4 == 0 else 0
-                code, handlers = bytes((d % 2,)) * 16, b"h" * (a % 5 > 0)
+                code = bytes((d % 2,)) * 16
+                handlers = b"h" * (a % 5 > 0)
                 return Enlist(WORKERS[a % 2], b % 3, 1000 + c % 3 * 1000, continues, (), code, handlers)
             case 28:
                 return Keep((self.among(self.model.workers, c), self.among(self.model.workers, d)))
@@ -372,7 +373,8 @@ def full_values(decoder: Decoder) -> set[tuple[bytes, ValueRule]]:
     """The values that have no place free. A node that waits for one of them must be told when that changes."""
     if not isinstance(decoder, ValueDecoder):
         return set()
-    rule, model = decoder.rule, decoder.model
+    rule = decoder.rule
+    model = decoder.model
     is_unchanged = all(place.rule == rule for place in model.places.values())
     return {(key, rule) for key in VALUES if is_unchanged and not model.has_room(key, rule)}
 
@@ -417,7 +419,8 @@ def run(
     ``version``: that of the ledger's rules, 1 or the newest. ``rule``: all tasks have a rule for their values, at
     first this one.
     """
-    ledger, other = Ledger(5, SETTINGS), Ledger(5, SETTINGS)
+    ledger = Ledger(5, SETTINGS)
+    other = Ledger(5, SETTINGS)
     kinds = KINDS if version == NEWEST else FIRST_KINDS
     decoder = Decoder(NaiveLedger(), kinds) if rule is None else ValueDecoder(NaiveValues(), rule)
     model = decoder.model
@@ -439,7 +442,8 @@ def run(
             commands = [decoder.command(step)]
             expected = [model.apply(index, commands[0])]
             while step[4] % 3 == 2 and pending:  # several commands in one entry, often about the same ids
-                before, step = step, pending.pop(0)
+                before = step
+                step = pending.pop(0)
                 if step[3] % 2:
                     kind = (6, 29, 9, 9, 13, 15, 14, 2)[step[0] % 8]
                     step = (kind, before[1], before[2], step[3], step[4])

@@ -142,7 +142,8 @@ class NaiveLedger:
                 return None
             case Advance():
                 if command.timekeeper != self.timekeeper:
-                    known, self.timekeeper = self.timekeeper, command.timekeeper
+                    known = self.timekeeper
+                    self.timekeeper = command.timekeeper
                     if known:
                         return self.now_ms
                 self.now_ms += min(command.elapsed_ms, 1000)
@@ -151,7 +152,8 @@ class NaiveLedger:
                         self.close(session, "lapsed")
                 return self.now_ms
             case AllocateIds(count):
-                start, self.next_id = self.next_id, self.next_id + count
+                start = self.next_id
+                self.next_id = self.next_id + count
                 return Allocated(start, count)
             case Claim():
                 return [self.claim(command, each) for each in command.ids]
@@ -198,7 +200,8 @@ class NaiveLedger:
                 else:
                     if known.timetable.when != timetable.when or known.timetable.zone != timetable.zone:
                         known.since_ms = max(known.since_ms, now_ms)
-                    known.timetable, known.revision = timetable, self.index
+                    known.timetable = timetable
+                    known.revision = self.index
             case DeleteSchedule(name, owner):
                 if known is None:
                     return Done()
@@ -236,7 +239,8 @@ class NaiveLedger:
         return Done()
 
     def join(self, command: Join) -> Any:
-        node, incarnation = command.node, command.incarnation
+        node = command.node
+        incarnation = command.incarnation
         if incarnation < self.highest.get(node, 0):
             return "rejected"
         lease = Lease(node, incarnation, command.timeout_ms, self.now_ms + command.timeout_ms)
@@ -414,7 +418,8 @@ class NaiveLedger:
 
     def hear_late(self, session: int, word: Settlement | Testimony, has_finished: bool) -> None:
         for each in word.ids:
-            lost, now = self.overruled.get((session, each)), self.ids.get(each)
+            lost = self.overruled.get((session, each))
+            now = self.ids.get(each)
             if lost is None or lost.fence != word.fence:
                 continue
             del self.overruled[session, each]

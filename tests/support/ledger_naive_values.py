@@ -82,7 +82,9 @@ class NaiveValues(NaiveLedger):
         )
 
     def admit(self, command: Admit, at: int, each: TaskId) -> Said:
-        rule, key, one = command.rule, command.keys[16 * at : 16 * at + 16], self.ids.get(each)
+        rule = command.rule
+        key = command.keys[16 * at : 16 * at + 16]
+        one = self.ids.get(each)
         stands = self.stands(each)
         is_in_doubt = stands[0] is Outcome.SUSPECT and bool(rule.ordered or rule.debounce_ms)
         is_dead = stands[0] is Outcome.DEAD and self.keeps_place(rule, self.ids[each])
@@ -133,7 +135,8 @@ class NaiveValues(NaiveLedger):
         self.events.append(("merged", each, into))
 
     def claim(self, command: Claim, each: TaskId) -> Said:
-        before, place = self.ids.get(each), self.places.get(each)
+        before = self.ids.get(each)
+        place = self.places.get(each)
         _, running, started = self.count(place.key if place else b"")
         said = super().claim(command, each)
         if self.ids.get(each) == before or not command.needs_place:
@@ -176,7 +179,8 @@ class NaiveValues(NaiveLedger):
     def follow(self) -> None:
         """Takes their places from the tasks that have moved on, and ends the tasks that were merged into them."""
         for each, place in list(self.places.items()):
-            one, is_executed = self.ids.get(each), each in self.executed
+            one = self.ids.get(each)
+            is_executed = each in self.executed
             if not is_executed and (one is None or one == place.seen or self.keeps_place(place.rule, one)):
                 place.seen = one
                 continue

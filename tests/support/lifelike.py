@@ -15,7 +15,9 @@ from tests.support import lifelike_app as shop
 from tests.support.cli_shop import oncekeeper
 
 ODD = "<img src=x onerror=alert(1)> שלום 🧾 " + "Donaudampfschifffahrt" * 12
-EXECUTED, DEAD, IN_DOUBT = 66, 11, 3
+EXECUTED = 66
+DEAD = 11
+IN_DOUBT = 3
 
 
 @dataclass(frozen=True)

@@ -54,7 +54,8 @@ def remind(order_id: int, text: str = "") -> None:
 
 @app.task(queue=REPORTS, ttr="1h")
 def export(month: str) -> None:
-    task, row = current_task(), 152.0
+    task = current_task()
+    row = 152.0
     while not CLOSING.exists():
         print(f"{month}: row {row:.0f}")
         task.progress(row, 4000.0, "rows")

@@ -53,7 +53,8 @@ def working(node: ScriptedNode, call: str, body: bytes, query: Mapping[str, str]
     if call == "POST /v1/ids":
         count = json.loads(body)["count"]
         with node.lock:
-            start, node.next_id = node.next_id, node.next_id + count
+            start = node.next_id
+            node.next_id = node.next_id + count
         return 200, {"start": start, "count": count}
     if call == "POST /v1/tasks":
         tasks = [json.loads(line) for line in body.splitlines()]
@@ -91,7 +92,8 @@ def data_directory(
 
 def answering(*answers: Answer) -> tuple[Route, list[str]]:
     """A node that gives these answers in turn, the last one again and again; and the calls that it got."""
-    left, seen = list(answers), []
+    left = list(answers)
+    seen = []
 
     def route(node: ScriptedNode, call: str, body: bytes, query: Mapping[str, str]) -> Answer | None:
         seen.append(call)

@@ -125,7 +125,9 @@ def test_a_new_log_has_its_partitions_and_no_task(log: TaskLog) -> None:
 def test_marked_tasks_of_one_value_stand_in_its_partition_in_their_order(log: TaskLog) -> None:
     rule = ValueRule("account", ordered="account")
     shapes = [run(1, 30), keyed(*"abcdefghijkl"), run(40, 1), keyed("m"), run(50, 20)]
-    batches, expected, number = [], dict[int, list[bytes]](), 0
+    batches = []
+    expected = dict[int, list[bytes]]()
+    number = 0
     for handler, shape in enumerate(shapes):
         numbers = range(number, number := number + len(shape))
         bodies = tuple(b'{"account":%d,"n":%d}' % (n % 9, n) for n in numbers)
@@ -217,7 +219,8 @@ def test_a_bad_submit_in_a_shared_commit_fails_alone(log: TaskLog) -> None:
 
 def test_equal_keys_meet_in_one_partition(log: TaskLog) -> None:
     names = [f"order-{n}" for n in range(50)]
-    first, again = log.append([keyed(*names)]), log.append([keyed(*names)])
+    first = log.append([keyed(*names)])
+    again = log.append([keyed(*names)])
     assert {a.partition: a.count for a in first} == {a.partition: a.count for a in again}
     for name in names:
         one, two = log.find(keyed_id("default", name))
@@ -418,7 +421,8 @@ def test_children_are_listed_with_their_append_and_no_list_replaces_another(log:
 
 def test_tasks_are_stored_once_with_a_mark(log: TaskLog) -> None:
     assert log.takes_marks()
-    note, mark_id = TaskResult(b"n" * 16, "f", b"{}"), b"m" * 16
+    note = TaskResult(b"n" * 16, "f", b"{}")
+    mark_id = b"m" * 16
     log.keep_results([note])
     mark = ReturnMark(mark_id, "f", b"1", Ids(keys=(note.id,)))
     assert sum(each.count for each in log.append_once([run(1, 3)], mark) or ()) == 3
@@ -552,7 +556,8 @@ def summary_of(name: str, text: bytes, pages: int, at_ms: int = NOW_MS) -> Histo
 
 
 def test_a_page_that_follows_another_is_stored_once(log: TaskLog) -> None:
-    runs, first = runs_of(log), page_of(0, b"first")
+    runs = runs_of(log)
+    first = page_of(0, b"first")
     runs.append_pages([PageWrite(first)])
     tries = [PageWrite(page_of(1, text), follows=first.id) for text in (b"next", b"late")]
     assert [runs.append_pages([each])[0] for each in tries] == [[True], [False]]
@@ -560,7 +565,8 @@ def test_a_page_that_follows_another_is_stored_once(log: TaskLog) -> None:
 
 
 def test_the_first_writer_of_a_page_wins_and_only_its_tasks_are_stored(log: TaskLog) -> None:
-    runs, first = runs_of(log), PageWrite(page_of(0, b"first"), summary_of("7", b"one", 1), [run(1, 1)])
+    runs = runs_of(log)
+    first = PageWrite(page_of(0, b"first"), summary_of("7", b"one", 1), [run(1, 1)])
     assert runs.run_records([first.page.id]) == runs.summaries(SummaryCursor(), 9, False) == []
     assert runs.append_pages([first])[0] == [True]
     late = PageWrite(page_of(0, b"late"), summary_of("7", b"late", 1), [run(2, 1)])
@@ -573,16 +579,19 @@ def test_the_first_writer_of_a_page_wins_and_only_its_tasks_are_stored(log: Task
 
 
 def test_histories_outlast_results_and_are_listed_until_they_are_dropped(log: TaskLog) -> None:
-    runs, summaries = runs_of(log), [summary_of(str(at), b"%d" % at, 1, NOW_MS + at // 2) for at in range(5)]
+    runs = runs_of(log)
+    summaries = [summary_of(str(at), b"%d" % at, 1, NOW_MS + at // 2) for at in range(5)]
     runs.append_pages([PageWrite(page_of(at, b"page"), each) for at, each in enumerate(summaries)])
     log.keep_results([TaskResult(1, "shop.a", b"1")])
     log.drop_results(1 << 60)
     assert log.kept_results(Ids(((1, 1),))) == []
     assert log.parked("dead", 0, 9) == []
     for newest_first, order in ((True, lambda each: (-each.at_ms, each.id)), (False, lambda each: each.id)):
-        listed, cursor = [], SummaryCursor()
+        listed = []
+        cursor = SummaryCursor()
         while some := runs.summaries(cursor, 2, newest_first):
-            listed, cursor = listed + some, SummaryCursor(some[-1].id, some[-1].at_ms)
+            listed = listed + some
+            cursor = SummaryCursor(some[-1].id, some[-1].at_ms)
         assert listed == sorted(summaries, key=order)
     runs.drop_run_records([page_of(0, b"").id, summaries[0].id])
     assert len(runs.summaries(SummaryCursor(), 9, False)) == 4

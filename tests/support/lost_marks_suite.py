@@ -134,7 +134,8 @@ def test_a_table_of_an_earlier_release_is_as_old_as_its_marks(shop):
 @pytest.mark.parametrize("has_witnesses", [True, False])
 def test_at_no_moment_of_a_trim_is_a_deleted_mark_taken_for_no_effect(shop, monkeypatch, has_witnesses):
     monkeypatch.setattr(trimming, "ROWS", 2)
-    now_ms, day_ms = witness.wall_ms(), 24 * HOUR_MS
+    now_ms = witness.wall_ms()
+    day_ms = 24 * HOUR_MS
     is_sqlite = shop.engine.dialect.name == "sqlite"
     ago = ("datetime('now', '-{} days')" if is_sqlite else "now() - interval '{} days'").format
     shop.make_table()
@@ -148,7 +149,8 @@ def test_at_no_moment_of_a_trim_is_a_deleted_mark_taken_for_no_effect(shop, monk
         shop.sql(f"INSERT INTO marks VALUES ('', '{number}', 50, {ago(days)}, {partial})")
     if has_witnesses:
         shop.run(5, fence=40, claimed_ms=now_ms - 120 * day_ms)
-    answers, results = [], []
+    answers = []
+    results = []
 
     def trim(execute, marks, _):
         def and_ask(*statement):

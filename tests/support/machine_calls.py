@@ -23,7 +23,8 @@ def machine_calls() -> Iterator[dict[str, str]]:
     def look(frame: FrameType, event: str, called: Any) -> None:
         if event != "c_call":
             return
-        name, module = called.__name__, getattr(called, "__module__", None)
+        name = called.__name__
+        module = getattr(called, "__module__", None)
         asks = (
             module in OF_THE_MACHINE or name in OTHERS or getattr(called, "__self__", None) is shared_random
         )

@@ -32,7 +32,8 @@ class Witness:
 
     def hear(self, net: Net, source: str, target: str, message: Message) -> None:
         """Checks that the sender's disk has all that the message promises."""
-        journal, leader = net[source].journal, net[target].engine
+        journal = net[source].journal
+        leader = net[target].engine
         if not isinstance(message, Vote | VoteRequest | AppendReply) or message.term < journal.synced_vote[0]:
             return
         term, vote = journal.synced_vote
@@ -63,7 +64,8 @@ class MemberStorm:
     def __init__(self, seed: int, losses: bool = False, slow: bool = False) -> None:
         """``losses``: journals are lost, too, however many. There may be no leader any more then.
         ``slow``: the disks change their speed all the time."""
-        self.losses, self.slow = losses, slow
+        self.losses = losses
+        self.slow = slow
         self.chance = random.Random(seed)
         self.net = Net(
             voters=self.chance.choice([1, 2, 3, 3, 4]),
@@ -93,7 +95,8 @@ class MemberStorm:
 
     def change(self, by: str) -> None:
         """Proposes a random change of the list that this node knows."""
-        net, draw = self.net, self.chance
+        net = self.net
+        draw = self.chance
         after, members = net[by].engine.members
         observers = [member for member in members.all if not member.votes]
         voters = list(members.voters)
@@ -131,7 +134,8 @@ class MemberStorm:
     # --- the storm ----------------------------------------------------------------------------------------------
 
     def run(self, rounds: int = 80) -> None:
-        net, draw = self.net, self.chance
+        net = self.net
+        draw = self.chance
         for number in range(rounds):
             name = draw.choice(sorted(net.nodes))
             if self.slow:

@@ -210,7 +210,8 @@ def dump(url: str) -> str:
 
 def _kafka_content(bootstrap: str, prefix: str) -> dict[str, Any]:
     """Returns each topic with its own settings, its records, and the group's positions. Bytes are Latin-1."""
-    content, client = {}, admin(bootstrap)
+    content = {}
+    client = admin(bootstrap)
     for name in topics(bootstrap, prefix):
         (answer,) = client.describe_configs([ConfigResource("topic", name)]).values()
         config = {each.name: each.value for each in answer.result(ANSWER_S).values() if each.source == 1}

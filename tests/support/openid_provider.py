@@ -15,7 +15,8 @@ from aiohttp.test_utils import TestServer
 from joserfc import jwt
 from joserfc.jwk import ECKey, KeySet
 
-CLIENT, SECRET = "console", "the client's secret: %/+"
+CLIENT = "console"
+SECRET = "the client's secret: %/+"
 
 
 class OpenIdProvider:

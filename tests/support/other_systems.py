@@ -15,7 +15,8 @@ from types import SimpleNamespace
 
 from oncekeeper.node.cluster.spawning import child_environment
 
-MACOS, WINDOWS = "darwin", "win32"
+MACOS = "darwin"
+WINDOWS = "win32"
 STUBS = Path(str(distribution("mypy").locate_file("mypy/typeshed/stdlib")))
 MODULES = ("errno", "fcntl", "grp", "mmap", "os", "pwd", "resource", "select", "signal", "socket", "time")
 
@@ -65,7 +66,9 @@ sys.addaudithook(refuse)
 
 def environment_of(system: str, folder: Path) -> dict[str, str]:
     """Returns the environment for processes on that system. Its files are in a new folder below ``folder``."""
-    no_modules, no_names = ["uvloop"], {}  # pyproject.toml asks for uvloop only on Linux
+    # pyproject.toml asks for uvloop only on Linux
+    no_modules = ["uvloop"]
+    no_names = {}
     for module in MODULES:
         stub = next(
             each for each in (STUBS / module / "__init__.pyi", STUBS / f"{module}.pyi") if each.exists()

@@ -33,14 +33,16 @@ TRAFFIC = {("payments", "shop.charge"): (900, 310), ("mail", "shop.send_receipt"
 
 def made_up(at_ms: int) -> dict[tuple[str, str], Sum]:
     """A shop that is quiet at night, and whose bank was slow for a while."""
-    draw, hour = random.Random(at_ms), at_ms / 3_600_000 % 24
+    draw = random.Random(at_ms)
+    hour = at_ms / 3_600_000 % 24
     busy = 0.1 + 0.9 * math.sin(math.pi * (hour - 3) / 24) ** 2
     found = {}
     for (queue, handler), (most, run_ms) in TRAFFIC.items():
         slow = 1 + 4 * math.exp(-(((hour - 20) * 2) ** 2)) * (queue == "payments")
         tasks = round(most * busy * draw.uniform(0.85, 1.15))
         failed = round(tasks * (0.004 * draw.random() + 0.006 * (slow - 1)))
-        wait_ms, ran_us = slow * draw.uniform(5, 9), run_ms * slow * draw.uniform(900, 1100)
+        wait_ms = slow * draw.uniform(5, 9)
+        ran_us = run_ms * slow * draw.uniform(900, 1100)
         runs = tasks + failed
         found[queue, handler] = Sum(
             tasks, failed, 0, tasks, tasks * wait_ms, runs, runs * ran_us, round(9 * wait_ms)

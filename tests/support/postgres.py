@@ -136,7 +136,8 @@ class _Link(socketserver.BaseRequestHandler):
     def handle(self) -> None:
         self.spoil = ""
         self.swallow = False
-        pid, marked = 0, False
+        pid = 0
+        marked = False
         self.far = socket.create_connection(("127.0.0.1", self.server.server_port))
         for sock in (self.request, self.far):
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -144,7 +145,8 @@ class _Link(socketserver.BaseRequestHandler):
         answers.start()
         while data := receive(self.request):
             if told := TO_PROXY.search(data):
-                pid, self.spoil = int(told[1]), told[2].decode()
+                pid = int(told[1])
+                self.spoil = told[2].decode()
             marked = marked or (MARK.search(data) is not None and WITNESS not in data)
             if self.spoil and marked and b"COMMIT" in data:
                 if self.spoil.endswith("answer"):

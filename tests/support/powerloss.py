@@ -141,7 +141,8 @@ def _decode(data: bytes, at: int) -> tuple[Event, int]:
     path2_at = path_at + path_bytes
     data_at = path2_at + path2_bytes
     end = data_at + data_bytes
-    path, path2 = data[path_at:path2_at].decode(), data[path2_at:data_at].decode()
+    path = data[path_at:path2_at].decode()
+    path2 = data[path2_at:data_at].decode()
     return Event(Kind(kind), pid, (inode, born), path, path2, offset, data[data_at:end]), end
 
 
@@ -196,7 +197,8 @@ class _Replay:
         self._all_begun: dict[tuple[int, int], tuple[dict[FileId, int], int]] = {}
 
     def take(self, event: Event) -> None:
-        disk, file = self.disk, event.file
+        disk = self.disk
+        file = event.file
         match event.kind:
             case Kind.WRITE:
                 disk.file(file).add(Write(event.offset, event.data))
@@ -233,7 +235,8 @@ class _Replay:
                     disk.sync_directory(folder, names_then)
 
     def _rename(self, event: Event) -> None:
-        source, target = event.path, event.path2
+        source = event.path
+        target = event.path2
         if source not in self.folders:
             self.disk.change_names({source: None, target: event.file})
             return

@@ -29,7 +29,10 @@ def commands_of(example: str) -> list[str]:
 
 def follow(hosts: Hosts, number: int, command: str) -> str:
     """Runs a command, and on other hosts the commands that it prints for them. Returns what it said."""
-    process, said, joining, other = hosts.start(number, *command.split()), "", [], 0
+    process = hosts.start(number, *command.split())
+    said = ""
+    joining = []
+    other = 0
     assert process.stdout is not None
     for line in process.stdout:
         said += line

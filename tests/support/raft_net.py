@@ -48,7 +48,8 @@ class MemoryJournal:
         self.newborn = False
 
     def begin_rejoining(self) -> None:
-        self.rejoining, self.newborn = True, False
+        self.rejoining = True
+        self.newborn = False
 
     def finish_rejoining(self) -> None:
         self.rejoining = False
@@ -97,7 +98,8 @@ class MemoryJournal:
             self.synced, self.synced_vote, self.sealed = self.sealed[0], self.sealed[1:], None
 
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:
-        self.term, self.vote = term, votedForNodeId
+        self.term = term
+        self.vote = votedForNodeId
 
     def getCurrentTerm(self) -> int:
         return self.term
@@ -138,8 +140,11 @@ class MemorySnapshots:
 
 class MemoryReader:
     def __init__(self, snapshot: Snapshot) -> None:
-        self.index, self.term, self.state = snapshot.index, snapshot.term, bytes(snapshot.state)
-        self.size, self.checksum = len(self.state), google_crc32c.value(self.state)
+        self.index = snapshot.index
+        self.term = snapshot.term
+        self.state = bytes(snapshot.state)
+        self.size = len(self.state)
+        self.checksum = google_crc32c.value(self.state)
 
     def read(self, offset: int, size_max: int) -> bytes:
         return self.state[offset : offset + size_max]

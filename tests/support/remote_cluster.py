@@ -22,7 +22,9 @@ class Event(NamedTuple):
 
 class RemoteCluster:
     def __init__(self, nodes: RealCluster):
-        self.nodes, self.workers, self.home = nodes, nodes.workers, nodes.home
+        self.nodes = nodes
+        self.workers = nodes.workers
+        self.home = nodes.home
         self.handles = {}
 
     def start_worker(self, name, *options, env=None, **how):
@@ -81,7 +83,8 @@ class RemoteCluster:
 
     def overlaps(self):
         """Returns what attempts have done after their check, or a later attempt, had begun."""
-        by_task, late = defaultdict(list), []
+        by_task = defaultdict(list)
+        late = []
         for event in self.events():
             by_task[event.number] += [event] if event.kind != "tick" else []
         for events in by_task.values():

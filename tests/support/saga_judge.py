@@ -15,11 +15,15 @@ class SagaTrial:
     that name a run, or of its children."""
 
     def __init__(self, seed, name, fence, letters):
-        self.name, self._fence, self._letters = name, fence, letters
+        self.name = name
+        self._fence = fence
+        self._letters = letters
         self.declares, is_async, self.rounds = sagas.draw(seed)
         self._workflow = sagas.of_async if is_async else sagas.of_plain
         self.run = self._workflow.run(key=name)
-        self.is_over, self._retries, self._faults = False, Counter(), []
+        self.is_over = False
+        self._retries = Counter()
+        self._faults = []
 
     def submit(self):
         self._workflow.options(key=self.name).submit(self.name, self.declares, self.rounds)
@@ -41,7 +45,8 @@ class SagaTrial:
             self._faults.append(f"it waits unseen: {self.run.info()['summary']}")
             self.is_over = True
         for info in failed:
-            run, error = self._workflow.run(info["id"]), (info["id"], info["error"])
+            run = self._workflow.run(info["id"])
+            error = (info["id"], info["error"])
             self._retries[error] += 1
             with suppress(Refused):
                 if self._retries[error] <= (RETRIES_MAX if "not undone" in error[1] else 3):
@@ -61,7 +66,9 @@ class SagaTrial:
     def faults(self):
         if not self.is_over:
             return [f"{self.name}: it has not ended: {self.run.info()['summary']}"]
-        lines, state, letters = sagas.lines_of(self.name), self.run.status(), self._letters(self)
+        lines = sagas.lines_of(self.name)
+        state = self.run.status()
+        letters = self._letters(self)
         items = [item.value for item in self.run.stream()]
         faults = [
             *self._faults,
@@ -122,7 +129,9 @@ def _late_attempts(lines, declares):
 
 
 def _declared(lines, state):
-    done, undone, blocks = _labels(lines, "do"), _labels(lines, "undo"), _labels(lines, "undone")
+    done = _labels(lines, "do")
+    undone = _labels(lines, "undo")
+    blocks = _labels(lines, "undone")
     final = max(_labels(lines, "final"), default="")
     for label in done:
         # A child that has failed has undone its steps, also if its parent has caught that.

@@ -84,9 +84,11 @@ def no_file_shows_a_task(
         stack.callback(call, "cluster", "down")
         stack.enter_context(remote_workers(folder, "secret:app", int(is_remote)))
         call("schedule", "put", "often", "--handler", "secret.echo", "--every", "1s", "--body", BODY)
-        first, failed = submit("echo"), submit("fail")
+        first = submit("echo")
+        failed = submit("fail")
         submit("echo", "--key", MARKER)
-        delayed, run = submit("echo", "--delay", "1h"), submit("flow", "--key", f"run {MARKER}")
+        delayed = submit("echo", "--delay", "1h")
+        run = submit("flow", "--key", f"run {MARKER}")
         doubt = submit("doubt")
         eventually("the failed check leaves the task to a person", lambda: shown(doubt)["held"])
         assert f"nobody knows {MARKER}" in shown(doubt)["aside"]["reason"]

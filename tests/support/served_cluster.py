@@ -102,7 +102,8 @@ class ServedCluster(RealCluster):
 
     def progress(self, tasks: int = 100, seconds: float = PROGRESS_S) -> float:
         """Seconds until so many more effects are there."""
-        began, since = time.monotonic(), len(self.sink.read())
+        began = time.monotonic()
+        since = len(self.sink.read())
         eventually(
             f"{tasks} effects more than {since}", lambda: len(self.sink.read()) >= since + tasks, seconds
         )
@@ -138,8 +139,11 @@ class Load:
     """Tasks submitted in the background, in steady batches, until the block ends."""
 
     def __init__(self, cluster: ServedCluster, batch: int = 20, pause_s: float = 0.05) -> None:
-        self._cluster, self._batch, self._pause_s = cluster, batch, pause_s
-        self._end, self._gone = threading.Event(), threading.Event()
+        self._cluster = cluster
+        self._batch = batch
+        self._pause_s = pause_s
+        self._end = threading.Event()
+        self._gone = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._error: Exception | None = None
         self.ids: list[Ids] = []

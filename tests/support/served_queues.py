@@ -17,7 +17,8 @@ def nodes_serve_their_queues(cluster: RealCluster) -> None:
     for node in ("n1", "n2", "n3"):
         cluster.start_node(node, {"queues": "apart" if node == "n2" else "default"})
     cluster.wait_up()
-    default, apart = cluster.submit(count=TASKS), cluster.submit(count=TASKS, queue="apart")
+    default = cluster.submit(count=TASKS)
+    apart = cluster.submit(count=TASKS, queue="apart")
     keyed = [task_id for at in range(TASKS) for task_id in cluster.submit(key=f"k{at}", queue="apart")]
     cluster.wait_idle()
     assert _nodes_of(cluster, (*apart, *keyed)) == {"n2"}

@@ -94,7 +94,8 @@ def played_writer(shop, act):
 @contextmanager
 def own_writes(shop):
     """Yields a mock that is called for each transaction of this process in the log of ``shop``."""
-    counted, write = mock.Mock(), EmbeddedLog._write
+    counted = mock.Mock()
+    write = EmbeddedLog._write
 
     def counting(log, *arguments, **named):
         if log.file.is_relative_to(shop.directory.resolve()):

@@ -32,7 +32,9 @@ def count_confirmations(confirmed):
 
 
 def main(directory, *kinds):
-    client, confirmed, names = Client(directory), [], itertools.count()
+    client = Client(directory)
+    confirmed = []
+    names = itertools.count()
     with suppress(ImportError):  # the last release has no shared writer
         count_confirmations(confirmed)
 
@@ -41,15 +43,19 @@ def main(directory, *kinds):
         os.write(1, json.dumps(told).encode() + b"\n")
 
     def submit(thread, kind, before):
-        name, options, more = f"{os.getpid()}-{next(names)}", {}, {}
+        name = f"{os.getpid()}-{next(names)}"
+        options = {}
+        more = {}
         if kind == "key":  # all programs submit the same keys at about the same time
             name = options["key"] = f"{thread}-{int(time.time() / PAUSE_S)}"
             tell(id_text(keyed_id("default", name)), acknowledged=False)
         elif kind == "delay":
             now_s = time.clock_gettime(time.CLOCK_BOOTTIME) - 0.002  # the sink's clock; due times are rounded
-            options, more = {"delay": DELAY_S}, {"due_s": now_s + DELAY_S}
+            options = {"delay": DELAY_S}
+            more = {"due_s": now_s + DELAY_S}
         elif kind == "after" and before is not None:
-            options, more = {"after": before}, {"after": before.id}
+            options = {"after": before}
+            more = {"after": before.id}
         handle = client.submit("real.once", {"name": name}, queue="default", **options)
         tell(handle.id, acknowledged=True, kind=kind, was_new=handle.was_new, **more)
         return handle

@@ -15,6 +15,7 @@ __all__ = ["app"]
 
 @checked()
 def stamp(name: str) -> None:
-    at_ns, task = boot_ns(), current_task()
+    at_ns = boot_ns()
+    task = current_task()
     record("stamps", task.id_text, task.fence, os.getpid(), node_pid(), at_ns)
     effect(name)

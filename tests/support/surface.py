@@ -141,10 +141,8 @@ def word_facts(scenarios, groups):
 
 def setting_facts(settings):
     for name, rule in settings.items():
-        low, high = (
-            (-NO_BOUND if rule.low is None else rule.low),
-            (NO_BOUND if rule.high is None else rule.high),
-        )
+        low = -NO_BOUND if rule.low is None else rule.low
+        high = NO_BOUND if rule.high is None else rule.high
         yield f"setting {name} bounds", f"{low} {high}"
 
 
@@ -172,7 +170,8 @@ def route_facts(document):
 
     for path, operations in document["paths"].items():
         for method, operation in operations.items():
-            subject, taken = f"route {method.upper()} {path}", of(operation.get("requestBody", {}))
+            subject = f"route {method.upper()} {path}"
+            taken = of(operation.get("requestBody", {}))
             yield subject, ""
             for each in operation.get("parameters", ()):
                 yield f"{subject} takes {each['in']} {each['name']}", ""
@@ -254,7 +253,8 @@ def _holds(subject, old, new):
     if subject.endswith(" needs"):
         return set(new.split()) <= set(old.split())
     if subject.endswith(" bounds"):
-        (old_low, old_high), (low, high) = map(int, old.split()), map(int, new.split())
+        (old_low, old_high) = map(int, old.split())
+        (low, high) = map(int, new.split())
         return low <= old_low and old_high <= high
     return old == new
 

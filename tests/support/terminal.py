@@ -28,8 +28,11 @@ class Terminal:
     ``profile``: what the shell runs before each command."""
 
     def __init__(self, hosts: Hosts, number: int = 1) -> None:
-        self.hosts, self.number, self.folder = hosts, number, hosts.add(number)
-        self.profile, self.handler = _PIP, "letters.send"
+        self.hosts = hosts
+        self.number = number
+        self.folder = hosts.add(number)
+        self.profile = _PIP
+        self.handler = "letters.send"
         self.expected: list[str] = []
         self._outbox = self.folder.parent / "outbox.txt"
         self._outbox.touch()

@@ -18,8 +18,11 @@ from tests.support.recorder import checked_by, home, record
 HOME = home()
 RUNS = HOME / "runs.jsonl"
 RULE = HOME / "rule.json"
-AT_ONCE, STARTS, WINDOW_S = 2, 10, 2
-DEBOUNCE_S, DEBOUNCE_S_MAX = 1, 4
+AT_ONCE = 2
+STARTS = 10
+WINDOW_S = 2
+DEBOUNCE_S = 1
+DEBOUNCE_S_MAX = 4
 
 engine = create_engine(f"sqlite:///{HOME / 'bank.db'}", connect_args={"timeout": 60})
 app = App("bank", cluster=os.environ.get("ONCE_TEST_CLUSTER"), outbox=engine, ttr=600, retry_delay=0.05)

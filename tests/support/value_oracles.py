@@ -74,7 +74,8 @@ def in_order(tasks: Sequence[Task]) -> Iterator[str]:
         elif previous and previous is not task and run is not task.runs[0]:
             yield f"{previous.name} started between two attempts of {task.name}"
         newest = task if newest is None or task.asked > newest.asked else newest
-        last_of[task.program], previous = task, task
+        last_of[task.program] = task
+        previous = task
 
 
 def within_rate(tasks: Sequence[Task], starts: int, window_s: float, late_s: float) -> Iterator[str]:

@@ -51,7 +51,9 @@ class Program:
         self.code = importlib.util.module_from_spec(spec)
         with mock.patch.dict(os.environ, ONCE_TEST_HOME=str(home), ONCE_TEST_CLUSTER=str(data)):
             spec.loader.exec_module(self.code)
-        self._home, self._data, self._name = home, data, name
+        self._home = home
+        self._data = data
+        self._name = name
         self._numbers = itertools.count()
         self._api = None
 
@@ -109,7 +111,8 @@ class Program:
 
 class Stage:
     def __init__(self, cluster: RealCluster) -> None:
-        self.cluster, self.home = cluster, cluster.home
+        self.cluster = cluster
+        self.home = cluster.home
         self._names = (f"p{number}" for number in itertools.count())
         self.program = self.new_program()
         self.program.code.app.outbox.create()
@@ -183,7 +186,8 @@ class Stage:
             elif task and task.runs[-1].has_effect:  # two runs of one task have overlapped
                 task.runs.append(Run(at, at, what == "effect"))
             elif task:
-                task.runs[-1].last, task.runs[-1].has_effect = at, what == "effect"
+                task.runs[-1].last = at
+                task.runs[-1].has_effect = what == "effect"
         return [task for task in tasks.values() if not values or task.value in values]
 
     def effects(self, *values: str) -> int:

@@ -72,7 +72,9 @@ class StormNode(FakeNode):
         self.late = []  # steps that are under way: (kind, function)
         self.writing = []  # those that may still happen after the node's death
         self.tickets = {}  # the answers, by the index of the ledger's entry
-        self.owners, self.is_committing, self.is_stopping = None, False, False
+        self.owners = None
+        self.is_committing = False
+        self.is_stopping = False
         self.current_epoch = 0
 
     def join(self):
@@ -122,7 +124,8 @@ class StormNode(FakeNode):
     def answer_one(self):
         """As in node/effects/performer.py, a node that is unsure of its log proposes no claims and no requests for
         places, or gives back what it was granted."""
-        asked, world = self.asked.popleft(), self.world
+        asked = self.asked.popleft()
+        world = self.world
         doubt = world.random.choice(("before", "after")) if world.random.random() < world.unsure else ""
         refused = {"": (), "before": (c.Claim, c.Admit), "after": (c.Claim,)}[doubt]
         commands = tuple(each for each in asked.commands if doubt != "before" or type(each) not in refused)
@@ -228,7 +231,8 @@ class StormNode(FakeNode):
     def commit(self):
         if self.is_committing or not self.alive:
             return
-        positions, drops = self.coordinator.commit_positions(), self.coordinator.delayed_drops()
+        positions = self.coordinator.commit_positions()
+        drops = self.coordinator.delayed_drops()
 
         def drop():
             self.world.story.append((self.name, "drop", drops))
@@ -283,7 +287,8 @@ class Storm(World):
         self.ready_max = draw.choice((8, 65_536, 65_536))
         self.padding = draw.choice((0, 0, 0, 4_000))
         self.bodies_bytes_max = 60_000 if self.padding else self.bodies_bytes_max
-        self.is_kafka, self.splits = bool(seed % 2), seed % 4 == 1
+        self.is_kafka = bool(seed % 2)
+        self.splits = seed % 4 == 1
         self.names = ["n1", "n2", "n3"][: draw.choice((1, 2, 2, 2, 3))]
         self.indexes = {name: self.new_log() for name in self.names if self.is_kafka}
         self.changes = {name: deque() for name in self.indexes}
@@ -292,12 +297,16 @@ class Storm(World):
         self.read_max = draw.choice((1, 4, 10_000))
         self.fails = draw.choice((0, 0.1, 0.3))
         self.far_retry_ms = draw.choice((60, delays.RETRY_HAND_ON_MS))
-        self.keyed, self.delayed = draw.choice((0, 0, 0.3, 1)), draw.choice((0, 0.2, 0.5))
+        self.keyed = draw.choice((0, 0, 0.3, 1))
+        self.delayed = draw.choice((0, 0.2, 0.5))
         self.dependent = draw.choice((0, 0.5))
         self.in_memory_ms = draw.choice((20, delays.HAND_ON_MS))  # for tasks that wait for a time or a parent
-        self.submitted_at, self.parents_ended = {}, {}  # by the number of the ledger's entries
+        # By the number of the ledger's entries.
+        self.submitted_at = {}
+        self.parents_ended = {}
         self.ended_at = {}  # the same for tasks that have started, which may become parents later
-        self.partitions, self.accounts = draw.choice((1, 1, PARTITIONS)), draw.choice((1, 3, 12, 60))
+        self.partitions = draw.choice((1, 1, PARTITIONS))
+        self.accounts = draw.choice((1, 3, 12, 60))
         self.mishaps = [each for each in MISHAPS if draw.random() < 0.5] + ["move"]
         self.often_slow = draw.choice(
             (["Read"], ["assign", "apply"], ["assign", "Defer", "commit"], ["work", "propose"], STEPS)
@@ -306,11 +315,17 @@ class Storm(World):
         # Only the nodes of the newest code can give an order to the tasks of submitters that lack the rule.
         has_strays = seed % 3 == 2 and "order" in self.kind and self.handlers is self.newer_handlers
         self.strays = 0.5 * has_strays
-        self.entries, self.story, self.dead_nodes = [], [], []
+        self.entries = []
+        self.story = []
+        self.dead_nodes = []
         self.tasks = {}  # each id with its batch of one, in the order of the submits
-        self.line_of, self.submitted_after = {}, {}
+        self.line_of = {}
+        self.submitted_after = {}
         self.strayed = {}  # the partition of each task without a rule
-        self.open, self.cancelled, self.rejoined, self.revived = {}, set(), set(), set()
+        self.open = {}
+        self.cancelled = set()
+        self.rejoined = set()
+        self.revived = set()
         self.move()
         for name in self.names:
             self.start(name)
@@ -346,7 +361,8 @@ class Storm(World):
 
     def put(self):
         draw = self.random
-        name, count = draw.choice(sorted(self.handlers)), draw.choice((1, 1, 3, 8))
+        name = draw.choice(sorted(self.handlers))
+        count = draw.choice((1, 1, 3, 8))
         partition = draw.randrange(self.partitions)
         accounts = [
             partition + PARTITIONS * draw.choice((0, draw.randrange(self.accounts))) for _ in range(count)
@@ -379,7 +395,8 @@ class Storm(World):
             due_ms=due_ms if draw.random() < self.delayed else 0,
         )
         for at, task_id in enumerate(ids):
-            self.tasks[task_id], self.open[task_id] = batch.part(at, 1), None
+            self.tasks[task_id] = batch.part(at, 1)
+            self.open[task_id] = None
             self.line_of[task_id] = accounts[at], self.rule(task_id).ordered or name
             self.submitted_after[task_id], self.submitted_at[task_id] = len(self.started), len(self.entries)
         self.append(batch)
@@ -397,7 +414,8 @@ class Storm(World):
 
     def strike(self, mishap):
         draw = self.random
-        node, task_id = draw.choice(list(self.nodes.values())), draw.choice(list(self.tasks)[-15:])
+        node = draw.choice(list(self.nodes.values()))
+        task_id = draw.choice(list(self.tasks)[-15:])
         self.story.append((mishap, node.name, task_id))
         if mishap == "kill" and node.alive:
             if node.works and draw.random() < 0.5:
@@ -431,7 +449,8 @@ class Storm(World):
             node.feed(m.Assigned({}, node.queues))
             node.assign()
         elif mishap == "misplace":  # as a bug could: the first task of each line goes astray for a while
-            lines, intake = node.coordinator._state.lines, node.coordinator._intake
+            lines = node.coordinator._state.lines
+            intake = node.coordinator._intake
             for line in lines.all():
                 for piece in slices_of(lines.take(line, [*line.present()][:1])):
                     piece.enter(SliceState.SORTING)
@@ -523,7 +542,8 @@ class Storm(World):
                     break
             for node in self.nodes.values():
                 node.commit()
-            before, self.open = self.open, {each: None for each in self.open if self.state(each) not in ENDED}
+            before = self.open
+            self.open = {each: None for each in self.open if self.state(each) not in ENDED}
             if not (self.open or self.ledger.values.permits):
                 return
             if len(self.open) < len(before):
@@ -534,7 +554,8 @@ class Storm(World):
     # --- what must hold ---------------------------------------------------------------------------------------
 
     def check_order(self, task_id):
-        rule, line = self.rule(task_id), self.line_of[task_id]
+        rule = self.rule(task_id)
+        line = self.line_of[task_id]
         if task_id in self.rejoined:  # a person has cancelled and retried it: either copy may run
             return
         starts = [each for each, _ in self.started[:-1] if self.line_of[each] == line]
@@ -549,7 +570,8 @@ class Storm(World):
 
     def waited_longer(self, task_id, other_id):
         """Whether the task was still waiting for its time or its parent when the other got its turn."""
-        task, other = self.tasks[task_id], self.tasks[other_id]
+        task = self.tasks[task_id]
+        other = self.tasks[other_id]
         ready_at = max([self.submitted_at[other_id], *map(self.parents_ended.get, other.after)])
         if self.rule(task_id).ordered:  # the other got its turn only when the task before it had ended
             starts = [each for each, _ in self.started if self.line_of[each] == self.line_of[task_id]]

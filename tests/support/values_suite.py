@@ -186,7 +186,8 @@ RULES = {
 )
 def test_new_code_changes_the_rule_of_a_backlog(stage: Stage, old: str, new: str) -> None:
     """Nodes follow their own code, if its rule promises no less than the one that a task carries."""
-    cluster, values = stage.cluster, [f"{old}-{new}-{number}" for number in range(3)]
+    cluster = stage.cluster
+    values = [f"{old}-{new}-{number}" for number in range(3)]
 
     def deploy(rule: str, *groups: tuple[str, ...]) -> None:
         (stage.home / "rule.json").write_text(json.dumps(RULES[rule]))

@@ -40,7 +40,10 @@ class Watched:
         ahead_ms: int = 0,
     ) -> None:
         """``ahead_ms``: how far any node's clock is ever ahead of ours, or behind."""
-        self.cluster, self.name, self.every_ms, self.ahead_ms = cluster, name, every_ms, ahead_ms
+        self.cluster = cluster
+        self.name = name
+        self.every_ms = every_ms
+        self.ahead_ms = ahead_ms
         self.earliest_ms = (wall_ms() - ahead_ms) // every_ms * every_ms
         wanted = {"schedule": f"every {every_ms}ms", "handler": handler, "body": {"name": name}}
         self._wanted = {**wanted, "catch_up": catch_up}

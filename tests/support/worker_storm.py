@@ -13,7 +13,9 @@ from tests.support.hosts import Hosts
 from tests.support.remote_cluster import CHILDREN_FROM, remote_cluster
 
 HOSTS = range(11, 17)
-ROUNDS, ROUND_S, STEP_S = 6, 10, 0.25
+ROUNDS = 6
+ROUND_S = 10
+STEP_S = 0.25
 CUT_S = (20, 5)
 """In turn: longer and shorter than the lease."""
 NODE_DOWN_S = 3
@@ -22,11 +24,15 @@ EACH_STEP = {"short": 10, "long": 1, "parent": 1}
 
 class Storm:
     def __init__(self, cluster, hosts, address):
-        self.cluster, self.hosts, self.address = cluster, hosts, address
+        self.cluster = cluster
+        self.hosts = hosts
+        self.address = address
         self.numbers = []
         self._random = random.Random(32)
-        self._names, self._given = {}, itertools.count()
-        self._cut, self._heals = set(), []
+        self._names = {}
+        self._given = itertools.count()
+        self._cut = set()
+        self._heals = []
 
     def start_worker(self, host):
         self._names[host] = name = f"w{host}-{next(self._given)}"
@@ -34,7 +40,8 @@ class Storm:
         self.cluster.start_worker(name, "--threads", "4", env=self.address, prefix=prefix)
 
     def strike(self, turn):
-        now_s, nodes = time.monotonic(), self.cluster.nodes
+        now_s = time.monotonic()
+        nodes = self.cluster.nodes
         killed, cut = self._random.sample(sorted(set(HOSTS) - self._cut), len(HOSTS) // 3)
         self.cluster.workers.kill(self._names[killed])
         self.start_worker(killed)
@@ -91,7 +98,8 @@ def nothing_is_lost_and_nothing_takes_effect_twice(folder, log_settings):
         kind: {(each.number, each.fence) for each in cluster.events() if each.kind == kind}
         for kind in ("start", "end", "check")
     }
-    broken_off, doubted = attempts["start"] - attempts["end"], attempts["check"]
+    broken_off = attempts["start"] - attempts["end"]
+    doubted = attempts["check"]
     assert broken_off, "no fault has hit a running task"
     assert broken_off <= doubted
     print(

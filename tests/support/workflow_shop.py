@@ -7,7 +7,9 @@ from oncekeeper import App, Found, GiveUp, RunCancelled
 
 class Shop:
     def __init__(self):
-        self.app, self.done, self.broken = App("shop"), [], set()
+        self.app = App("shop")
+        self.done = []
+        self.broken = set()
 
         @self.app.task(on_doubt="check")
         def do(text: str) -> str:
@@ -47,7 +49,8 @@ class BookingShop(Shop):
         def unbook(text: str, result: str) -> None:
             self.do(f"undo {result}")
 
-        self.book, self.unbook = book, unbook
+        self.book = book
+        self.unbook = unbook
 
 
 def letters(cluster):

@@ -211,7 +211,9 @@ def test_a_crash_may_harm_neighbours_again_only_if_all_before_it_were_lost_with_
 @pytest.mark.parametrize("has_lapses", [False, True])
 def test_a_task_may_be_in_doubt_without_a_run_if_a_node_has_lost_its_session(has_lapses: bool) -> None:
     facts = Facts()
-    facts.began[0], facts.states, facts.has_lapses = 0, {"a": "executed"}, has_lapses
+    facts.began[0] = 0
+    facts.states = {"a": "executed"}
+    facts.has_lapses = has_lapses
     facts.take({"what": "submit", "job": "a", "n": 0, "by": "program", "ids": ["a"], "at": 0})
     app = Application(0, WORLDS["calm"], [Step("plain", [Job("a", on_doubt="skip")])])
 
@@ -273,7 +275,8 @@ def test_a_seed_always_gives_the_same_valid_python(world: str) -> None:
 @pytest.mark.parametrize(("looks", "is_forgiven"), [(3, True), (40, False)])
 def test_a_worker_had_no_time_to_note_an_end_while_the_machine_stalled(looks: int, is_forgiven: bool) -> None:
     facts = Facts()
-    facts.began[0], facts.states = 0, {"a": "executed"}
+    facts.began[0] = 0
+    facts.states = {"a": "executed"}
     for pid, how in enumerate(("gave up", "returned")):
         line = {"job": "a", "n": 0, "at": 10 * pid, "token": how}
         facts.take(line | {"what": "start", "by": "program", "id": "a", "pid": pid})
@@ -281,7 +284,8 @@ def test_a_worker_had_no_time_to_note_an_end_while_the_machine_stalled(looks: in
             facts.take(line | {"what": "effect"})
         facts.take(line | {"what": "end", "how": how})
     facts.looks = [2 * (at + 1) / looks for at in range(looks)]
-    facts.alive[0], facts.dead = 2, {0}
+    facts.alive[0] = 2
+    facts.dead = {0}
     app = Application(0, WORLDS["kills"], [Step("plain", [Job("a", on_doubt="rerun")])])
 
     assert judge(app, facts).wrong == ([] if is_forgiven else ["a ran again after it had given up"])

@@ -156,7 +156,8 @@ MANUAL = [ROOT / "README.md", *sorted(DOCS.rglob("*.md"))]
 @pytest.mark.parametrize("path", MANUAL, ids=by_name)
 def test_each_example_has_a_test(path):
     """If this fails, let a test take the new example from its page, and count it in tests/support/examples.py."""
-    page, text = by_name(path).removeprefix("docs/"), by_hand(path)
+    page = by_name(path).removeprefix("docs/")
+    text = by_hand(path)
     tests = TESTED_BY.get(page, {})
     assert sum(language != "text" for language, _ in BLOCK.findall(text)) == sum(tests.values())
     assert not re.search(r"\n\n    \S", BLOCK.sub("", text)), "put examples between ```"

@@ -36,7 +36,8 @@ def test_the_settings_of_the_console_are_accepted(tmp_path: Path) -> None:
 
 def test_the_webhook_sends_the_message_that_is_shown() -> None:
     (shown,) = map(json.loads, examples("operate/console.md", "json"))
-    notices, needs = Notices({}, shown["url"]), [Need(shown["kind"], shown["title"], shown["detail"])]
+    notices = Notices({}, shown["url"])
+    needs = [Need(shown["kind"], shown["title"], shown["detail"])]
     notices.due(needs, 0)
     assert [msgspec.to_builtins(notice) for _, notice in notices.due(needs, HOLD_MS)] == [shown]
 

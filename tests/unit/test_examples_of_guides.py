@@ -37,7 +37,10 @@ class Page(ModuleType):
 
     def __init__(self, cluster):
         super().__init__("page")
-        self.cluster, self.errors, self.done, self.values = cluster, {}, [], []
+        self.cluster = cluster
+        self.errors = {}
+        self.done = []
+        self.values = []
         self.app = App("shop", strict=True)
         self.app.middleware(self.record)
 
@@ -122,7 +125,9 @@ def test_a_task_extends_its_time_and_reports_its_progress(page):
 
 
 def test_middleware_and_hooks_run_around_tasks_and_workers(page):
-    statsd, shop, session = Mock(), SimpleNamespace(), AsyncMock()
+    statsd = Mock()
+    shop = SimpleNamespace()
+    session = AsyncMock()
     page.run(HOOKS, "pack()", shop=shop, aiohttp=SimpleNamespace(ClientSession=lambda: session))
     page.run(MIDDLEWARE + TRACING, statsd=statsd)
     with InMemoryCluster(hooks=True) as cluster:
@@ -134,7 +139,8 @@ def test_middleware_and_hooks_run_around_tasks_and_workers(page):
 def test_people_hear_of_tasks_that_fail_and_of_those_in_doubt(page):
     bank = Mock(charge=Mock(side_effect=[GiveUp("declined"), InDoubt("no answer")]))
     page.run(NOTIFY + NO_ANSWER, log=Mock(), ops=Mock(), bank=bank)
-    dead, _ = page.charge.submit(1), page.charge.options(delay="1m").submit(2)
+    dead = page.charge.submit(1)
+    _ = page.charge.options(delay="1m").submit(2)
     page.after()
     assert page.log.warning.call_args.args[1:3] == (1, "shop.charge")
     assert page.ops.message.mock_calls == [
@@ -235,7 +241,8 @@ def test_chains_and_groups_wait_for_their_slowest_step(page):
 def test_a_saga_undoes_what_was_booked(page, fails, undone):
     cancelled = []
     page.run(SAGA, "book_flight(trip)", "book_hotel(trip)", errors={fails: GiveUp("sold out")})
-    page.bookings_of, page.cancel_flight = lambda trip: [*page.done, None, None][:2], cancelled.append
+    page.bookings_of = lambda trip: [*page.done, None, None][:2]
+    page.cancel_flight = cancelled.append
     assert (page.after(), cancelled) == ([*undone, "finish 7"], undone)
 
 

@@ -49,8 +49,13 @@ class Bank:
 class Page(ModuleType):
     def __init__(self, folder):
         super().__init__("page")
-        self.folder, self.app, self.bank, self.json = folder, App("shop", strict=True), Bank(), json
-        self.done, self.broken, self.note = [], "", self._note
+        self.folder = folder
+        self.app = App("shop", strict=True)
+        self.bank = Bank()
+        self.json = json
+        self.done = []
+        self.broken = ""
+        self.note = self._note
 
     def _note(self, name):
         if name == self.broken:

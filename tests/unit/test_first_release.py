@@ -39,7 +39,8 @@ def test_more_workers_than_a_node_can_have_become_its_most_with_a_warning(
 
 
 def test_former_scenarios_lead_to_those_that_have_their_faults() -> None:
-    at_steps, around = ["killed-at-steps"], ["killed-around-effect"]
+    at_steps = ["killed-at-steps"]
+    around = ["killed-around-effect"]
     names = "before-claim", "after-claim", "after-settle", "in-effect", "after-effect"
     found = [[each.name for each in chosen(f"killed-{name}")] for name in names]
     assert found == [at_steps, at_steps, at_steps, around, around]

@@ -125,7 +125,8 @@ def test_newer_files_for_a_machine_are_refused(tmp_path: Path) -> None:
 def test_a_newer_record_of_an_earlier_attempts_submits_lets_the_task_fail_and_doubles_nothing(
     oncekeeper_cluster: InMemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    app, packed = App("newer"), []
+    app = App("newer")
+    packed = []
 
     @app.task(name="pack")
     def pack() -> None:

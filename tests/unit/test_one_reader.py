@@ -98,7 +98,8 @@ def test_no_file_passes_by_a_reader():
 @pytest.fixture(scope="module")
 def parameters():
     """Each option and argument of each command, with the words of the command."""
-    found, left = [], [((), get_command(build(None)))]
+    found = []
+    left = [((), get_command(build(None)))]
     for words, command in left:
         found += [(words, each) for each in command.params]
         left += [((*words, name), each) for name, each in getattr(command, "commands", {}).items()]

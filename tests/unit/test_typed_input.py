@@ -40,7 +40,8 @@ BODIES = [
 ]
 LINES = [f'{{"handler": "t.pay", "body": {body}}}' for body in BODIES]
 SPREAD = [line.replace("{", "{\n  ").replace(",", ",\n  ").replace("}", "\n}") for line in LINES]
-KEY, OTHER = bytes([7] * 32), bytes([6] * 32)
+KEY = bytes([7] * 32)
+OTHER = bytes([6] * 32)
 
 
 def private(path, content):

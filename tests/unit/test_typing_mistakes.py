@@ -112,7 +112,9 @@ def test_a_capital_m_is_a_minute_only_next_to_hours_or_seconds():
 
 
 def firings(line, count):
-    timing, found = parse(line), [1_798_761_599_999]  # just before 2027 begins
+    # Just before 2027 begins.
+    timing = parse(line)
+    found = [1_798_761_599_999]
     for _ in range(count):
         found.append(timing.after(found[-1]))
     return found[1:]

@@ -20,7 +20,8 @@ def judged(rule: Rule, story: str, **options: Any) -> list[str]:
     """A program submits two tasks of one value. ``story`` has an event for each tenth of a second: "?0": task 0 is
     submitted; "(0": it starts; "0)": it returns; "0!": it gives up; ".": nothing happens."""
     facts = Facts()
-    facts.began[0], facts.states = 0, {"0": "executed", "1": "executed"}
+    facts.began[0] = 0
+    facts.states = {"0": "executed", "1": "executed"}
     facts.take({"what": "submit", "job": "a", "n": 0, "by": "program", "ids": ["0", "1"], "at": 9})
     for tenths, event in enumerate(story.split(), 1):
         n = event.strip("?()!.") or "0"

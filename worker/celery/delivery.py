@@ -84,7 +84,8 @@ class Delivery:
 
     def outlasts_limit(self) -> bool:
         """Ask it from the hard time limit on. A task whose code has ended may only be waiting for the database."""
-        ticket, now_s = self.handed.ticket, time.monotonic()
+        ticket = self.handed.ticket
+        now_s = time.monotonic()
         if (stage := self._table.stage(ticket)) is not CodeStage.RETURNED:
             return stage is CodeStage.RECORDED
         # It may also hang in a hook. A lost lease shows an outage, but only after some seconds.
@@ -155,7 +156,8 @@ class Delivery:
         if not isinstance(value[0], bytes):  # the pool has killed the task's greenlet
             self._failed(given | {"error_callback": lambda _: None}, SimpleNamespace(exception=Terminated()))
             return
-        ended, outcome = _decode(value[0]), value[1]
+        ended = _decode(value[0])
+        outcome = value[1]
         try:
             if self.request is not None and isinstance(outcome, tuple):
                 with self.recording() if outcome[0] else nullcontext():
@@ -183,8 +185,10 @@ class Delivery:
             self._put_off.append(partial(self._failed, given, info))
             return
         self._has_failed = True
-        error, ticket = error_in(info), self.handed.ticket
-        stage, why = self._table.stage(ticket), one_line(error)
+        error = error_in(info)
+        ticket = self.handed.ticket
+        stage = self._table.stage(ticket)
+        why = one_line(error)
         if self._table.state(ticket) != State.STARTED or not self.is_valid:
             self._hide("")
             self.end()

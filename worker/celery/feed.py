@@ -94,7 +94,8 @@ class TaskFeed:
     def declare_anew(self) -> None:
         """Follows the application if it has other tasks now, as after ``reload``."""
         if self.declared.tasks != dict(self._worker.app.tasks):
-            former, self.declared = self.declared, DeclaredTasks(self._worker.app, self._worker.hostname)
+            former = self.declared
+            self.declared = DeclaredTasks(self._worker.app, self._worker.hostname)
             self._install()
             former.uninstall()
             self._serve()
@@ -129,7 +130,8 @@ class TaskFeed:
     def attach(self, transport: Any) -> None:
         """Call it for each new connection of the consumer."""
         transport.feed = self
-        self._call_soon, self._is_waking = transport.inbox.put, False
+        self._call_soon = transport.inbox.put
+        self._is_waking = False
 
     def reserve(self, queue: str) -> str:
         """Returns why the worker cannot serve this queue, too; "" if it may add the queue."""
@@ -190,7 +192,8 @@ class TaskFeed:
                 each.end()
 
     def _serve(self) -> None:
-        queues, application = tuple(sorted(self._queues)), application_of(self._worker.app.main)
+        queues = tuple(sorted(self._queues))
+        application = application_of(self._worker.app.main)
         self._link.send(f.Serve(self.declared.infos, queues, self.declared.source, application))
 
     def _wake(self) -> None:
@@ -212,7 +215,8 @@ class TaskFeed:
         try:
             frames = self._link.receive()
         except EOFError:
-            self._is_lost, frames = True, []
+            self._is_lost = True
+            frames = []
             self._give_up(COMPANION_LOST)
             if self._journal in sides:
                 self._table.end_all()  # its reaper may be dead, too
@@ -248,7 +252,8 @@ class TaskFeed:
     # --- tasks --------------------------------------------------------------------------------------------------
 
     def _deliver_waiting(self) -> bool:
-        count, most = 0, self._capacity.prefetch
+        count = 0
+        most = self._capacity.prefetch
         # The pool solo runs each task within ``_deliver``, and the loop needs its turn.
         while self._waiting and self._consumers and max(count, len(self._delivered)) < most:
             if is_set(state.should_stop) or is_set(state.should_terminate):
@@ -259,7 +264,8 @@ class TaskFeed:
         return count > 0
 
     def _deliver(self, handed: f.TaskHanded) -> None:
-        work, number = handed.work, handed.ticket.number
+        work = handed.work
+        number = handed.ticket.number
         delivery = self._delivered[number] = Delivery(handed, self.declared, self._table, self._ended)
         runner = self.declared.runners.get(work.handler)
         if work.mode is Mode.RUN and revokes.is_stamp(work.handler, work.bodies[0]):
@@ -285,7 +291,8 @@ class TaskFeed:
     def _message(self, delivery: Delivery, name: str) -> Message:
         work = delivery.handed.work
         call = delivery.call = _decode_call(work.bodies[0])
-        call.id, call.kwargs = call.id or task_of(work).id_text, call.kwargs or {}
+        call.id = call.id or task_of(work).id_text
+        call.kwargs = call.kwargs or {}
         message = message_of(name, call, self.declared.worker.accept, work.attempt > 1)
         message.channel = delivery
         message.delivery_tag = message.properties["delivery_tag"] = delivery.handed.ticket.number

@@ -78,7 +78,8 @@ class _PoolRequest(Request):
 
     def on_success(self, outcome: tuple[bool, Any, float]) -> None:
         job = _job.get()
-        job.is_in_tracer, job.outcome = False, outcome
+        job.is_in_tracer = False
+        job.outcome = outcome
         job.table.reach(job.ticket, CodeStage.RECORDED)
         if outcome[0] and isinstance(error := error_in(outcome[1]), Reject):
             self.reject(error.requeue)
@@ -106,7 +107,8 @@ class PoolRunner(TaskRunner):
 
     @contextmanager
     def _around_code(self) -> Iterator[None]:
-        job, pid = _job.get(), os.getpid()
+        job = _job.get()
+        pid = os.getpid()
         try:
             yield
         except BaseException as error:
@@ -208,9 +210,12 @@ def run_in_pool(
         sides[journal] = DeclaredTasks(current_app._get_current_object(), hostname), TicketTable(journal)
         sides[journal][0].install(gate)
         _use_gates()
-    (declared, table), handed = sides[journal], _decode(packed)
-    job, ended = _Job(table, handed.ticket, fields), TaskEnded(handed.ticket.number)
-    calls, marks = declared.calls.get(handed.work.handler), _marks.get(os.getpid()) or _first_task()
+    (declared, table) = sides[journal]
+    handed = _decode(packed)
+    job = _Job(table, handed.ticket, fields)
+    ended = TaskEnded(handed.ticket.number)
+    calls = declared.calls.get(handed.work.handler)
+    marks = _marks.get(os.getpid()) or _first_task()
     with marks.of_task() as lineage:
         if calls is not None and table.enter(handed.ticket, lineage):
             before = _job.set(job)

@@ -12,11 +12,20 @@ import time
 from collections.abc import Callable
 from typing import NamedTuple
 
-NOTES, MACHINE, SLOTS, SERVER = "BUSY_NOTES", "BUSY_MACHINE", "BUSY_SLOTS", "BUSY_SERVER"
-"""The names of variables of the environment."""
-READY, RAN = "ready", "ran"
-SINGLY, TOGETHER, KEYED, ORDERED = "singly", "together", "keyed", "ordered"
-"""The ways to submit."""
+# The names of variables of the environment.
+NOTES = "BUSY_NOTES"
+MACHINE = "BUSY_MACHINE"
+SLOTS = "BUSY_SLOTS"
+SERVER = "BUSY_SERVER"
+
+READY = "ready"
+RAN = "ran"
+
+# The ways to submit.
+SINGLY = "singly"
+TOGETHER = "together"
+KEYED = "keyed"
+ORDERED = "ordered"
 
 
 class Sleep(NamedTuple):

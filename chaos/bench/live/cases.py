@@ -18,7 +18,11 @@ class LiveCase:
     way: str = ""  # the argument of ``connect``, see producer.py
 
 
-REST, PACED, HTTP, BACKLOG, OUTAGE = "rest", "paced", "http", "backlog", "outage"
+REST = "rest"
+PACED = "paced"
+HTTP = "http"
+BACKLOG = "backlog"
+OUTAGE = "outage"
 CASES = {
     REST: LiveCase("at rest", programs=0),
     PACED: LiveCase("200 tasks a second", programs=1, per_s=200),

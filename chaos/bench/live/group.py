@@ -16,9 +16,11 @@ from oncekeeper.node.cluster.spawning import child_environment
 
 MODULE = "oncekeeper.chaos.bench.live.app"
 APP = f"{MODULE}:app"
-WARM_SHARE, KAFKA_WARM_SHARE = 0.2, 10.0
-"""How long traffic runs before the first case, as a share of a case's time. A new broker is slow until Java has
-compiled its code."""
+
+# How long traffic runs before the first case, as a share of a case's time. A new broker is slow until Java has
+# Compiled its code.
+WARM_SHARE = 0.2
+KAFKA_WARM_SHARE = 10.0
 
 
 def live(plan: BenchPlan, nodes: BenchNodes, report: Callable[[str], None]) -> list[BenchRow]:

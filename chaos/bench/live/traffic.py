@@ -37,8 +37,11 @@ POLL_S = 0.01
 STALL_S_MAX = 30.0
 """If no task has taken effect for this long, the tasks that have no effect yet count as lost."""
 ANSWER_S_MAX = 120.0
-CALM_S, CALM_SHARE, CALM_S_MAX = 0.2, 0.15, 5.0
-"""Processes are calm when they use less than this share of a core for CALM_S. We wait no longer than CALM_S_MAX."""
+
+# Processes are calm when they use less than this share of a core for CALM_S. We wait no longer than CALM_S_MAX.
+CALM_S = 0.2
+CALM_SHARE = 0.15
+CALM_S_MAX = 5.0
 
 Figures = dict[str, float]
 
@@ -75,7 +78,8 @@ class LiveTraffic:
         used = self._cpu_s()
         while time.monotonic() < deadline:
             time.sleep(CALM_S)
-            before, used = used, self._cpu_s()
+            before = used
+            used = self._cpu_s()
             if abs(used - before) < CALM_S * CALM_SHARE:
                 return
 
@@ -102,11 +106,13 @@ class LiveTraffic:
                 run.hear(case.programs, 0, self._roots)
                 self._take(warming)
                 with holding or nullcontext():
-                    written, cpu = _written(case), machine_cpu_s()
+                    written = _written(case)
+                    cpu = machine_cpu_s()
                     run.go(case.programs)
                     count = run.hear(case.programs, seconds, self._roots)
                 self._wait_for(self.submitted + count)
-                cpu, written = machine_cpu_s() - cpu, _written(case) - written
+                cpu = machine_cpu_s() - cpu
+                written = _written(case) - written
                 run.finish()
             took = {first: array("Q", Path(folder, str(first)).read_bytes()) for first in warming}
         records = self._take([first + 1 + at for first, each in took.items() for at in range(len(each))])
@@ -136,10 +142,12 @@ class LiveTraffic:
 
     def _wait_for(self, total: int) -> None:
         """Waits until there are this many effects. Raises Inexact if they stop coming."""
-        moved, standing = time.monotonic(), -1
+        moved = time.monotonic()
+        standing = -1
         while (found := self._effects.stat().st_size // START.size) < total:
             if found != standing:
-                moved, standing = time.monotonic(), found
+                moved = time.monotonic()
+                standing = found
             elif time.monotonic() - moved > self._stall_s:
                 raise Inexact(
                     f"{total} tasks had {found} effects, and none was added for {self._stall_s:g} s: "
@@ -179,7 +187,9 @@ class _Programs:
     def __init__(self, process: subprocess.Popen[bytes], errors: IO[bytes]) -> None:
         assert process.stdin is not None
         assert process.stdout is not None
-        self._process, self._input, self._output = process, process.stdin, process.stdout
+        self._process = process
+        self._input = process.stdin
+        self._output = process.stdout
         self._errors = errors
 
     def hear(self, programs: int, seconds: float, check: Callable[[], object]) -> int:

@@ -13,11 +13,15 @@ from oncekeeper import App
 from oncekeeper.chaos.bench.effect_files import EFFECTS, NUMBER, SINGLES, START, STEPS, append
 
 ACCOUNTS = 10_000
-SLOW_FLOODER, QUICK_FLOODER = ACCOUNTS, ACCOUNTS + 1
+SLOW_FLOODER = ACCOUNTS
+QUICK_FLOODER = ACCOUNTS + 1
 FLOOD_TASK_S = 0.02
 STEP_S = 0.005
 BACKLOG_QUEUE = "backlog"
-PLAIN, KEYS, ORDERED, LIMITED = "plain", "keys", "ordered", "concurrency=2"
+PLAIN = "plain"
+KEYS = "keys"
+ORDERED = "ordered"
+LIMITED = "concurrency=2"
 
 app = App("values")
 

@@ -25,7 +25,8 @@ def backlog(plan: BenchPlan, nodes: BenchNodes, count: int) -> BenchRow:
     def peak_mb() -> float:
         return round(sum(map(peak_rss, nodes.living_pids())) / MB, 1)
 
-    first, queue = effects(), f"/v1/queues/{values_app.BACKLOG_QUEUE}"
+    first = effects()
+    queue = f"/v1/queues/{values_app.BACKLOG_QUEUE}"
     nodes.api.act(f"{queue}/pause")
     values_app.waiting.submit_many((number, number) for number in range(first, first + count))
     if not plan.is_kafka:  # there, a paused queue is not read
@@ -36,7 +37,8 @@ def backlog(plan: BenchPlan, nodes: BenchNodes, count: int) -> BenchRow:
     for part in (count * number // PARTS for number in range(1, PARTS + 1)):
         wait_for_count(lambda: effects() - first, part, "effects", nodes.refuse_ends)
         times.append(time.perf_counter())
-    rates, running_mb = [round(count / PARTS / (end - start)) for start, end in pairwise(times)], peak_mb()
+    rates = [round(count / PARTS / (end - start)) for start, end in pairwise(times)]
+    running_mb = peak_mb()
     check_once(first, count)
     return BenchRow(
         f"{count:,} values with an ordered task each: highest RSS of {plan.nodes} nodes together",

@@ -26,7 +26,8 @@ def single_rates(plan: BenchPlan, traffic: LiveTraffic) -> Iterator[BenchRow]:
 
 
 def batch_rates(plan: BenchPlan, nodes: BenchNodes) -> Iterator[BenchRow]:
-    runs, accounts = Throughput(nodes), random.Random(0)
+    runs = Throughput(nodes)
+    accounts = random.Random(0)
 
     def arguments(number: int) -> dict[str, int]:
         return {"account": accounts.randrange(ACCOUNTS), "number": number}

@@ -24,8 +24,10 @@ SHARE = 0.1
 
 
 def starved(plan: BenchPlan, cluster: ClusterDirectory, report: Callable[[str], None]) -> Iterator[BenchRow]:
-    app, queue = f"{values_app.__name__}:app", f"/v1/queues/{values_app.BACKLOG_QUEUE}"
-    first, starved_s = effects(), plan.live_s / SHARE
+    app = f"{values_app.__name__}:app"
+    queue = f"/v1/queues/{values_app.BACKLOG_QUEUE}"
+    first = effects()
+    starved_s = plan.live_s / SHARE
     with Client(cluster.dir) as client:
         values_app.app.use(client)
         values_app.waiting.submit_many((number, number) for number in range(first, first + plan.waiting))
@@ -50,7 +52,8 @@ def _rate(what: str, nodes: BenchNodes, seconds: float) -> BenchRow:
     def used_s() -> dict[int, float]:
         return {pid: cpu_s(pid) for pid in family(nodes.living_pids())}
 
-    first, before = effects(), used_s()
+    first = effects()
+    before = used_s()
     time.sleep(seconds)
     rate = round((effects() - first) / seconds)
     cores = round(sum(now - before.get(pid, 0.0) for pid, now in used_s().items()) / seconds, 2)

@@ -40,7 +40,8 @@ def next_of_account(plan: BenchPlan, traffic: LiveTraffic) -> BenchRow:
     """One account at a time has tasks, which take so long that about as many start as plain ones."""
     count = max(2, int(plan.live_s / STEP_S / STEP_ACCOUNTS / 2))
     paced = LiveCase("plain tasks", programs=1, per_s=plan.latency_per_s, way=PLAIN)
-    plain_ms, next_ms = [], []
+    plain_ms = []
+    next_ms = []
     for first in range(0, plan.rounds * STEP_ACCOUNTS, STEP_ACCOUNTS):
         traffic.wait_until_calm()
         plain_ms.append(traffic.run(paced, plan.live_s / 2)["start_p50_ms"])
@@ -79,7 +80,8 @@ def beside_flood(plan: BenchPlan, nodes: BenchNodes, traffic: LiveTraffic) -> It
 
     traffic.wait_until_calm()
     idle = [measure() for _ in range(plan.rounds)]
-    first, size = effects(), plan.waiting // plan.rounds
+    first = effects()
+    size = plan.waiting // plan.rounds
     sizes = [size // STEADY_PART] * plan.rounds + [size] * plan.rounds
     end = first + sum(sizes)
     with ProcessPoolExecutor(1, get_context("spawn"), _connect, (nodes.cluster.dir,)) as program:

@@ -86,7 +86,8 @@ def _one_worker(plan: BenchPlan, workers: WorkerProcesses) -> Iterator[BenchRow]
         {"s": rounded(took_s)},
     )
     pids = family(process.pid for process in workers.processes.values())
-    used, alone_mb = sum(map(memory, pids), ProcessMemory(0, 0)), memory_alone(pids) / MB
+    used = sum(map(memory, pids), ProcessMemory(0, 0))
+    alone_mb = memory_alone(pids) / MB
     yield BenchRow(
         f"an idle worker: memory of its {len(pids)} processes",
         f"{alone_mb:.0f} MB if it shares none with others; here {used.pss / MB:.0f} MB PSS; "
@@ -163,7 +164,8 @@ def _latency(plan: BenchPlan, nodes: BenchNodes, workers: WorkerProcesses) -> Be
         own += start_times(turn, nodes_app.start_io)[0]
         remote += start_times(turn, remote_start)[0]
     workers.stop(*workers.processes)
-    ours, theirs = spread(own), spread(remote)
+    ours = spread(own)
+    theirs = spread(remote)
     return BenchRow(
         f"submit → start, {plan.latency_per_s}/s, remote and (the nodes' own) workers in turns",
         ", ".join(f"{part} {theirs[part]:.2f} ms ({ours[part]:.2f})" for part in ("p50", "p99")),

@@ -20,7 +20,8 @@ LATE_S_MAX = 120.0
 def busy_percent(nodes: BenchNodes, meanwhile: Callable[[], object]) -> tuple[dict[str, float], float]:
     """Returns how much of a core each node's own process used during the call, and how long that took."""
     nodes.refuse_ends()
-    before, began = {name: cpu_s(pid) for name, pid in nodes.pids.items()}, time.monotonic()
+    before = {name: cpu_s(pid) for name, pid in nodes.pids.items()}
+    began = time.monotonic()
     meanwhile()
     nodes.refuse_ends()
     took_s = time.monotonic() - began
@@ -70,7 +71,8 @@ def starting(nodes: BenchNodes, count: int, who: str, start: Callable[[], object
 
 def waiting_tasks(plan: BenchPlan, nodes: BenchNodes, count: int, who: str) -> BenchRow:
     """Submits more tasks than the workers can finish in ``live_s``, and counts how many they do finish."""
-    most, skipped = count * THREADS / WAIT_S, starts_so_far()
+    most = count * THREADS / WAIT_S
+    skipped = starts_so_far()
     tasks = int(most * (plan.live_s + 2 * WAIT_S))
     remote_wait.submit_many([{"number": number} for number in range(tasks)])
     machine_s = machine_cpu_s()

@@ -35,9 +35,11 @@ from oncekeeper.worker.messages import Ended, HandlerInfo, Part, Report, Work
 from oncekeeper.worker.remote_messages import SECRET_BYTES
 
 READY = "all stand-ins have a lease"
-AT_ONCE, LATER_AT_ONCE = 100, 20
-"""So many start together. During the TLS handshakes of a large group, this one process would miss the deadlines of
-those that are connected."""
+
+# So many start together. During the TLS handshakes of a large group, this one process would miss the deadlines of
+# Those that are connected.
+AT_ONCE = 100
+LATER_AT_ONCE = 20
 
 
 class StandInPools(WorkerPools):

@@ -11,7 +11,9 @@ from oncekeeper.chaos.simulation.faults.strikes import (
 from oncekeeper.chaos.simulation.machines.process import Process
 from oncekeeper.chaos.simulation.world import LONG_PAUSE
 
-FIRING, ALL_DOWN, MOVING = "firing is cut short", "all are down", "reschedule is cut short"
+FIRING = "firing is cut short"
+ALL_DOWN = "all are down"
+MOVING = "reschedule is cut short"
 
 
 class AimedAtClocks(Strikes):
@@ -26,7 +28,8 @@ class AimedAtClocks(Strikes):
 
     def _cut_short(self, process: Process, until: float) -> Healer:
         """Kills or suspends the process, or cuts off its node."""
-        world, draw = self.world, self.random
+        world = self.world
+        draw = self.random
         choice = draw.random()
         if choice < 0.5:
             process.die()
@@ -38,7 +41,8 @@ class AimedAtClocks(Strikes):
 
     def _firing_cut_short(self, until: float) -> Healer:
         """Strikes the leader within milliseconds of a step of a firing, again and again."""
-        world, draw = self.world, self.random
+        world = self.world
+        draw = self.random
         heals: list[Healer] = []
         left = draw.randrange(1, 4)
 
@@ -82,7 +86,8 @@ class AimedAtClocks(Strikes):
 
     def _moving_cut_short(self, until: float) -> Healer:
         """Strikes a random node right after a delayed task was moved. That node may own the task's partition."""
-        world, draw = self.world, self.random
+        world = self.world
+        draw = self.random
         heals: list[Healer] = []
 
         def moved() -> None:

@@ -29,7 +29,8 @@ class AimedAtEvidence(Strikes):
         """Kills a node while it runs a task with on_doubt="hold", and restarts the node. After it has testified, it
         dies again, or is cut off or suspended for longer than its lease. Then it may continue in the same
         session."""
-        world, draw = self.world, self.random
+        world = self.world
+        draw = self.random
         world.favoured.append("wire")
         world.people_away_until = max(world.people_away_until, until)
         ends: list[Healer] = []
@@ -72,7 +73,8 @@ class AimedAtEvidence(Strikes):
         restarts while its old workers are still there. The node begins long tasks, and loses its session while they
         run. When it has the next session, the old workers end, but the newer workers are still there. The node must
         not confuse the work journals of the two groups."""
-        world, draw = self.world, self.random
+        world = self.world
+        draw = self.random
         orphans: list[MachineProcess] = []
         cuts: list[Healer] = []
         name = ""
@@ -82,7 +84,8 @@ class AimedAtEvidence(Strikes):
 
         def begun(node: str, work: Work) -> None:
             nonlocal name
-            process, machine = self._process(node), self.nodes.machines[node]
+            process = self._process(node)
+            machine = self.nodes.machines[node]
             if not name and process is not None:
                 name = node
                 machine.workers_hang_until = until
@@ -109,7 +112,8 @@ class AimedAtEvidence(Strikes):
     def _older_copy(self, until: float) -> Healer | None:
         """Copies a node's directory, or a part of it. The node continues, and may also restart. Later it dies while
         it runs a task with on_doubt="hold", and the old copy replaces the directory."""
-        world, draw = self.world, self.random
+        world = self.world
+        draw = self.random
         part = draw.choice(
             ("directory", "work journals", "snapshot of work journals", "snapshot of all but the store")
         )
@@ -119,7 +123,8 @@ class AimedAtEvidence(Strikes):
         if name is None:
             return None
         machine = self.nodes.machines[name]
-        put_back, copied = machine.copy(), self.nodes.processes.get(name)
+        put_back = machine.copy()
+        copied = self.nodes.processes.get(name)
         ends: list[Healer] = []
         world.favoured.append("wire")
         world.people_away_until = max(world.people_away_until, until)
@@ -153,7 +158,8 @@ class AimedAtEvidence(Strikes):
         """Stops all nodes, and starts them as if all data had been restored from a backup. The present state serves
         as the backup. The time after the backup is only simulated by its results: some waiting tasks have taken
         effect, and some ids were given out."""
-        world, names = self.world, list(self.world.names)
+        world = self.world
+        names = list(self.world.names)
         # The operator stops all nodes before a restore, also a new one that would start for the first time now.
         if world.lost_ids or world.lists.keys() - names:
             return None
@@ -184,10 +190,12 @@ class AimedAtEvidence(Strikes):
     def _play_lost_time(self) -> None:
         """Tells the nodes that the cluster was restored, and lets some of the waiting tasks take effect, as if they
         had run after the backup."""
-        world, draw = self.world, self.random
+        world = self.world
+        draw = self.random
         now_ms = min(clock.wall_ms() for clock in world.clocks.values())
         first = world.judge.last_id + 1
-        world.restored_ms, world.lost_ids = now_ms, range(first, first + 5000)
+        world.restored_ms = now_ms
+        world.lost_ids = range(first, first + 5000)
         world.database.restart(world.scheduler.now, is_another_server=True)
         for task_id, submitted in world.judge.history.submitted.items():
             # Two restores may overlap, and the first has let some tasks take effect already.

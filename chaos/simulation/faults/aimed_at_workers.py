@@ -142,7 +142,8 @@ class AimedAtWorkers(AimedAtEvidence):
         return self._during_long_task(strike)
 
     def _during_long_task(self, strike: Callable[[AgentProcess], None]) -> Healer:
-        world, is_healed = self.world, False
+        world = self.world
+        is_healed = False
         world.long_work += 1
         world.favoured.append("crunch")
 

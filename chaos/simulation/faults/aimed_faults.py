@@ -79,7 +79,8 @@ class AimedFaults(Strikes):
     def _late_snapshot(self, until: float) -> Healer:
         """A follower stays down until it needs a snapshot. When the leader sends one, the follower is suspended.
         Meanwhile the leader may remove the entries that follow this snapshot from its journal."""
-        world, leader = self.world, self._leader()
+        world = self.world
+        leader = self._leader()
         name = self.random.choice([each for each in world.names if each != leader])
         start_again = self._keep_down(name)
 
@@ -101,7 +102,8 @@ class AimedFaults(Strikes):
     def _line_is_cut(self, until: float) -> Healer:
         """A node stops when it has stored the tail of a value's line. It ends its running task, and the next one is
         then only in the log. Reads of the log are slow, so the next owner finds the tail first."""
-        world, read_s_max = self.world, self.world.read_s_max
+        world = self.world
+        read_s_max = self.world.read_s_max
         world.read_s_max = 0.6
 
         def stop(process: Process) -> None:
@@ -124,14 +126,16 @@ class AimedFaults(Strikes):
         """Tests a voter that has lost its disk. First some nodes are cut off, so that they miss the last entries.
         Then they come back, and the nodes that have these entries are cut off. Only one of these stays reachable,
         and it gets an empty disk. This voter must not elect a node that lacks the entries."""
-        world, names = self.world, list(self.world.names)
+        world = self.world
+        names = list(self.world.names)
         forgetful = self._ruin()
         if forgetful is None:
             return None
         names.remove(forgetful)
         leader = self._leader()
         names.sort(key=lambda name: (name != leader, name))
-        keepers, laggards = names[: len(names) // 2], names[len(names) // 2 :]
+        keepers = names[: len(names) // 2]
+        laggards = names[len(names) // 2 :]
         pairs = [(a, b) for a in laggards for b in (*keepers, forgetful)]
         behind = self._cut(pairs)
         back = self._cut([(b, a) for a, b in pairs])
@@ -157,7 +161,9 @@ class AimedFaults(Strikes):
         """A former leader, which does not know yet that there is a new one, can reach only one node of the other
         side. That node has lost its disk, or it was the new leader and has lost its power. All nodes that could
         tell the two about the new leader are down."""
-        world, draw, leader = self.world, self.random, self._leader()
+        world = self.world
+        draw = self.random
+        leader = self._leader()
         others = [name for name in world.names if name != leader]
         draw.shuffle(others)
         side = [leader, *others[: len(others) // 2 - 1]]
@@ -239,7 +245,9 @@ class AimedFaults(Strikes):
         """The disks of all nodes fail, sometimes those of all followers at the same entry. Nodes that stop because
         of it are killed soon. Then the power fails: either at once, or later, when the nodes have restarted and
         continued with what was on their disks."""
-        world, draw, leader = self.world, self.random, self._leader()
+        world = self.world
+        draw = self.random
+        leader = self._leader()
         at_once = draw.random() < 0.5
         names = [name for name in world.names if not at_once or name != leader]
         failed: set[str] = set()
@@ -277,8 +285,10 @@ class AimedFaults(Strikes):
 
     def _power_at_effect(self, until: float) -> Healer:
         """Cuts the power of a machine while its workers run a task, or right after one took effect."""
-        world, draw = self.world, self.random
-        kind, left = draw.choice(("start", "effect")), draw.randrange(1, 12)
+        world = self.world
+        draw = self.random
+        kind = draw.choice(("start", "effect"))
+        left = draw.randrange(1, 12)
         everywhere = draw.random() < 0.3
 
         def off(name: str) -> None:
@@ -302,7 +312,8 @@ class AimedFaults(Strikes):
         process = self._process(name)
         if process is None or process.node is None:
             return
-        node, judge = LocalNodeApi(process.node), self.world.judge
+        node = LocalNodeApi(process.node)
+        judge = self.world.judge
 
         async def ask() -> None:
             try:
@@ -329,7 +340,8 @@ class AimedFaults(Strikes):
 
     def _outlive_the_lease(self, until: float) -> Healer:
         """Cuts off or suspends a node that has begun a long task, until after its session has lapsed."""
-        world, draw = self.world, self.random
+        world = self.world
+        draw = self.random
         cuts: list[Healer] = []
         world.long_work += 1
         world.favoured.append("crunch")
@@ -358,7 +370,9 @@ class AimedFaults(Strikes):
     def _late_answer(self, until: float) -> Healer:
         """Suspends a node while its heartbeat is being answered. When it continues, nothing that it sends
         arrives."""
-        world, draw, leader = self.world, self.random, self._leader()
+        world = self.world
+        draw = self.random
+        leader = self._leader()
         name = draw.choice([each for each in world.names if each != leader])
         cuts: list[Healer] = []
 

@@ -11,7 +11,8 @@ from oncekeeper.chaos.simulation.machines.database import OUTAGE
 from oncekeeper.chaos.simulation.world import PARTITIONS
 from oncekeeper.worker.messages import Work
 
-ABSENT, ALL_SLEEP = "a holder is absent", "all machines sleep"
+ABSENT = "a holder is absent"
+ALL_SLEEP = "all machines sleep"
 OUTAGE_S = 7.0  # beyond the short grace; so long that the ledger's clock catches up
 
 
@@ -30,7 +31,8 @@ class Pauses(AimedAtWorkers):
         return (lease_ms + world.grace_ms) / 1000 + 2.5 if name in (ABSENT, ALL_SLEEP) else 0.0
 
     def _beside_long_tasks(self, strike: Callable[[str, float], Healer | None], until: float) -> Healer:
-        world, scheduler = self.world, self.world.scheduler
+        world = self.world
+        scheduler = self.world.scheduler
         world.long_work += 1
         for partition in self.random.sample(range(PARTITIONS), 2):
             for handler in self.random.choice((("wire",), ("wire", "crunch"), ("wire", "count"))):

@@ -89,7 +89,8 @@ class RandomFaults(AimedFaults, AimedAtClocks, Pauses, Slowness):
         )
 
     def start(self) -> None:
-        world, draw = self.world, self.random
+        world = self.world
+        draw = self.random
         long_lives = world.options.long_lives
         if long_lives:
             world.healed_s = PAUSE_S if world.options.fault == LONG_PAUSE else LONG_S
@@ -136,7 +137,9 @@ class RandomFaults(AimedFaults, AimedAtClocks, Pauses, Slowness):
     def _heal_all(self) -> None:
         world = self.world
         world.network.heal_all()
-        world.log_fails, world.history_full, world.kill_after_write = 0.0, False, ""
+        world.log_fails = 0.0
+        world.history_full = False
+        world.kill_after_write = ""
         self.nodes.stay_down.clear()
         for machine in self.nodes.machines.values():
             machine.files.mend()
@@ -211,7 +214,8 @@ class RandomFaults(AimedFaults, AimedAtClocks, Pauses, Slowness):
 
     def _one_way(self, until: float) -> Healer:
         """One node receives nothing, or sends nothing, or one direction between two nodes is cut."""
-        name, style = self.random.choice((self._name(), self._leader())), self.random.randrange(3)
+        name = self.random.choice((self._name(), self._leader()))
+        style = self.random.randrange(3)
         others = [other for other in self.world.names if other != name]
         if style == 0:
             return self._cut([(other, name) for other in others])

@@ -29,11 +29,13 @@ class Slowness(Strikes):
     def _slow_disk(self, until: float) -> None:
         usual_s = self.random.choice((0.01, 0.05, 0.2, 0.5))
         for speed in self._speeds():
-            speed.sync_s, speed.slow_until = lambda: usual_s * self.random.uniform(0.8, 1.2), until
+            speed.sync_s = lambda: usual_s * self.random.uniform(0.8, 1.2)
+            speed.slow_until = until
 
     def _disk_stalls(self, until: float) -> None:
         """Most syncs are quick, so a long one finds the node unprepared, in the middle of a step."""
-        draw, share = self.random, self.random.choice((0.03, 0.2))
+        draw = self.random
+        share = self.random.choice((0.03, 0.2))
         for speed in self._speeds():
             speed.sync_s = lambda: draw.uniform(0.3, 3.0) if draw.random() < share else 0.0
             speed.slow_until = until
@@ -41,4 +43,5 @@ class Slowness(Strikes):
     def _starved(self, until: float) -> None:
         share = self.random.choice((0.02, 0.05, 0.1, 0.3))
         for speed in self._speeds():
-            speed.core_share, speed.starved_until = share, until
+            speed.core_share = share
+            speed.starved_until = until

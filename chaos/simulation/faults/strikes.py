@@ -27,7 +27,8 @@ def both_ways(side: Sequence[str], others: Sequence[str]) -> list[tuple[str, str
 
 def slow_down(paths: list[Path], latency_s: float, jitter_s: float) -> Healer:
     for path in paths:
-        path.latency_s, path.jitter_s = latency_s, jitter_s
+        path.latency_s = latency_s
+        path.jitter_s = jitter_s
     return lambda: heal_each(path.reset_latency for path in paths)
 
 

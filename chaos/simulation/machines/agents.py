@@ -40,7 +40,8 @@ class AgentProcess:
         )
         self.loop.machine = self.machine
         self.loop.on_killed = self.die
-        self.up, self.down = network.Path(), network.Path()
+        self.up = network.Path()
+        self.down = network.Path()
         self.agent: Agent[WorkerPools] | None = None
         self._agents = agents
         world.judge.expected_workers.lease_left_ms[self.name] = self._lease_left_ms

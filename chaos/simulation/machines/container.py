@@ -17,9 +17,11 @@ from oncekeeper.raft.stored.replica import StoredReplica, WentBack
 
 class SimulatedContainer(Process):
     def build_node(self) -> Node:
-        world, node_id = self.world, f"{self.name}-{self.incarnation}"
+        world = self.world
+        node_id = f"{self.name}-{self.incarnation}"
         self.machine.incarnations.clear()
-        parts, peers = build_parts(self), {node_id: world.address(self.name)}
+        parts = build_parts(self)
+        peers = {node_id: world.address(self.name)}
         note = StoredNote(self._notices_restore)
         roster = Roster(node_id, peers, 0, lambda index, peers: None)
 

@@ -40,7 +40,8 @@ class SimulatedDatabase:
         self.down_until = max(self.down_until, at)
 
     def exchange(self, known: tuple[int, int] | None, mark: int, body: bytes | None) -> NewRows:
-        rows, first = self._rows, self._rows[0].number
+        rows = self._rows
+        first = self._rows[0].number
         if known is not None and known[0] < first:
             raise RowTrimmed
         if known is not None and (known[0] > rows[-1].number or rows[known[0] - first].mark != known[1]):
@@ -61,7 +62,9 @@ class DatabaseLink:
     def __init__(
         self, database: SimulatedDatabase, network: Network, loop: ProcessLoop, name: str, others: list[str]
     ) -> None:
-        self._database, self._scheduler, self._actor = database, database.scheduler, network.actor
+        self._database = database
+        self._scheduler = database.scheduler
+        self._actor = network.actor
         self._loop = loop
         self._out = [network.path(name, other) for other in others]
         self._back = [network.path(other, name) for other in others]
@@ -81,7 +84,8 @@ class DatabaseLink:
         self._travel(self._back, lambda: self._scheduler.after(0.0, self._loop, self._loop.enter, act, value))
 
     async def _ask(self, statement: Callable[[], T]) -> T:
-        database, starts = self._database, self._database.starts
+        database = self._database
+        starts = self._database.starts
         answer: asyncio.Future[T | Exception] = self._loop.create_future()
 
         def run() -> None:

@@ -75,7 +75,8 @@ class SimulatedLink:
 
     def beat(self, idle_s: float) -> None:
         """Ends the connection if the other process has not answered a ping for ``idle_s``."""
-        scheduler, far = self._links.scheduler, self.far
+        scheduler = self._links.scheduler
+        far = self.far
         if far.is_open and far.loop.held_until <= scheduler.now and self._passes() and far._passes():
             self._heard_s = scheduler.now
         elif scheduler.now - self._heard_s > idle_s:
@@ -89,14 +90,17 @@ class SimulatedLink:
         return not (self.path.cut or self.is_silent or self.stalled_until > self._links.scheduler.now)
 
     def _put(self, packet: bytes) -> None:
-        scheduler, path = self._links.scheduler, self.path
+        scheduler = self._links.scheduler
+        path = self.path
         due = scheduler.now + path.latency_s + path.jitter_s * scheduler.random.random()
         self._flying.append((due, packet))
         if len(self._flying) == 1:
             scheduler.at(due, self._links.kernel, self._arrive)
 
     def _arrive(self) -> None:
-        scheduler, flying, far = self._links.scheduler, self._flying, self.far
+        scheduler = self._links.scheduler
+        flying = self._flying
+        far = self.far
         if self.is_silent or not flying:
             return
         if not self._passes():
@@ -141,8 +145,10 @@ class Links:
         """Returns when the other process has accepted the connection, and runs ``serve`` on its end."""
         if there.dead:
             raise LinkBroken(f"{there.name} refuses the connection")
-        near, far = SimulatedLink(self, here, paths[0]), SimulatedLink(self, there, paths[1])
-        near.far, far.far = far, near
+        near = SimulatedLink(self, here, paths[0])
+        far = SimulatedLink(self, there, paths[1])
+        near.far = far
+        far.far = near
         for link in (near, far):
             self.open.setdefault(link.loop, {})[link] = None
 

@@ -33,8 +33,10 @@ from typing import Any
 
 import msgspec
 
-TURN_S_MIN, TURN_S_SPAN = 10e-6, 60e-6
-"""How long a loop waits before it runs a callback that is ready: the minimum, and a random addition."""
+# How long a loop waits before it runs a callback that is ready: the minimum, and a random addition.
+TURN_S_MIN = 10e-6
+TURN_S_SPAN = 60e-6
+
 TIMER_LATE_S = 400e-6
 APART = 0.2
 """How often a loop lets other events run first, before the callbacks that have just become ready."""
@@ -127,7 +129,9 @@ class Scheduler:
             heapq.heappush(self._heap, (self.now, *event[1:]))
 
     def _run(self, until: float) -> None:
-        heap, pop, push = self._heap, heapq.heappop, heapq.heappush
+        heap = self._heap
+        pop = heapq.heappop
+        push = heapq.heappush
         while heap and heap[0][0] < until and not self._is_cleared:
             when, asked, sequence, actor, act, args = pop(heap)
             if actor.dead:
@@ -337,7 +341,8 @@ class ProcessLoop(_Loop, Actor):  # type: ignore[misc]
     def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> Any:
         """Runs the work of a thread at one moment, some time later. The event loop gets the result after another
         delay. Nearly all threads of a node sync, so on a slow disk the work comes a sync later."""
-        future, scheduler = self.create_future(), self.scheduler
+        future = self.create_future()
+        scheduler = self.scheduler
         at = scheduler.now + 0.0005 + 0.004 * scheduler.random.random() ** 4
         sync_s = self.speed.next_sync_s(scheduler.now)
         at += sync_s
@@ -371,7 +376,8 @@ class ProcessLoop(_Loop, Actor):  # type: ignore[misc]
         speed = self.speed
         self._used_s += self.scheduler.random.expovariate(1 / CALLBACK_S)
         if self._used_s > speed.core_share * PERIOD_S:
-            seconds, self._used_s = self._used_s / speed.core_share, 0.0
+            seconds = self._used_s / speed.core_share
+            self._used_s = 0.0
             self._wait(min(seconds, speed.starved_until - self.scheduler.now))
 
     def _wait(self, seconds: float) -> None:
@@ -401,7 +407,9 @@ class ProcessLoop(_Loop, Actor):  # type: ignore[misc]
         Sometimes the new callbacks wait for the next turn instead, so that events from outside can come in
         between."""
         ready = self._ready
-        waits, self._turning = self._turning, True  # what becomes ready in here schedules no turn
+        # What becomes ready in here schedules no turn.
+        waits = self._turning
+        self._turning = True
         scheduler = self.scheduler
         if current.running is not self:
             events._set_running_loop(self)
@@ -447,9 +455,11 @@ class ProcessLoop(_Loop, Actor):  # type: ignore[misc]
     def _work(self, future: Any, func: Callable[..., Any], args: tuple[Any, ...]) -> None:
         current.loop = self
         try:
-            result, error = func(*args), None
+            result = func(*args)
+            error = None
         except Exception as raised:  # noqa: BLE001  # the future passes it to the caller
-            result, error = None, raised
+            result = None
+            error = raised
         except Killed:
             if not self.dead:
                 self.on_killed()

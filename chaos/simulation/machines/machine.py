@@ -103,7 +103,8 @@ class MachineProcess(Actor):
 
     def die(self, status: int) -> None:
         """Kills the process. If it hangs in the kernel, it does not end yet, but none of its code runs any more."""
-        machine, now = self.machine, self.machine.scheduler.now
+        machine = self.machine
+        now = self.machine.scheduler.now
         if status == -9 and machine.workers_hang_until > now:
             if self.held_until <= now:
                 self.hold(now, machine.workers_hang_until)
@@ -198,7 +199,8 @@ class Machine:
         self.journals.clear()
         # Directories and files survive, but any of their pages may be lost. The headers often survive, because they
         # were written long ago.
-        old_too, share = self.random.random() < 0.3, self.random.choice((0.5, 0.9))
+        old_too = self.random.random() < 0.3
+        share = self.random.choice((0.5, 0.9))
         for record in self.incarnations.values():
             for journal in record.journals.values():
                 for page in range(0 if old_too else PAGE_BYTES, len(journal.data), PAGE_BYTES):
@@ -237,7 +239,9 @@ class Machine:
         """Deletes the Raft store. Either the whole disk is new, or only the file "initialised" is left, which shows
         that there was a store."""
         if self.random.random() < 0.5:
-            self.files, self.incarnation, self.joined = _empty_disk(), 0, 0
+            self.files = _empty_disk()
+            self.incarnation = 0
+            self.joined = 0
             return
         for path in list(self.files.disk.names):
             if not path.endswith("/initialised"):

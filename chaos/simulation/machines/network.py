@@ -53,7 +53,8 @@ class Path:
         self.cut_at = 0.0
 
     def reset_latency(self) -> None:
-        self.latency_s, self.jitter_s = 0.0002, 0.0006
+        self.latency_s = 0.0002
+        self.jitter_s = 0.0006
 
 
 class SimulatedPeer:
@@ -124,7 +125,8 @@ class SimulatedConnection:
     def _deliver(self, target: SimulatedTransport) -> None:
         name = target.node_id
         self._pumping.discard(name)
-        queue, source = self.queues[name], self.other[name]
+        queue = self.queues[name]
+        source = self.other[name]
         if self.network.path(source.node_id, name).cut:
             return
         if not self.is_open[name]:
@@ -266,7 +268,8 @@ class Network:
     def cut(self, source: str, target: str) -> None:
         path = self._paths[source, target]
         if not path.cut:
-            path.cut, path.cut_at = True, self.scheduler.now
+            path.cut = True
+            path.cut_at = self.scheduler.now
 
     def heal(self, source: str, target: str) -> None:
         path = self._paths[source, target]
@@ -327,7 +330,8 @@ class Network:
             self.scheduler.after(delay, dialler.loop, self._dial, a, b)
 
     def _dial(self, a: str, b: str) -> None:
-        acceptor, dialler = self._open.get(a), self._open.get(b)
+        acceptor = self._open.get(a)
+        dialler = self._open.get(b)
         if acceptor is None or dialler is None or a not in dialler.peers or b not in acceptor.peers:
             return
         if dialler.peers[a].connection is not None:

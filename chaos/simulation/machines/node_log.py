@@ -64,7 +64,8 @@ class _Writer:
         return getattr(self._log, name)
 
     def write(self, name: str, act: Callable[..., T], *args: Any) -> T:
-        world, process = self.world, self.process
+        world = self.world
+        process = self.process
         if process.loop.dead:
             raise Killed
         draw = world.random.random()
@@ -85,7 +86,8 @@ class _Writer:
         return self.write("append", self.world.append, batches)
 
     def append_to(self, batches: Any) -> Any:
-        log, world = self._log, self.world
+        log = self._log
+        world = self.world
         return self.write("append_to", lambda: world.seen_appended(lambda: log.append_to(batches)))
 
     def commit(self, positions: Any) -> None:

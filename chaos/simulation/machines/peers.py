@@ -28,10 +28,13 @@ async def ask(
     timeout_ms: int,
 ) -> PeerAnswer:
     """Raises PeerUnreachable. A request or an answer on a link that is cut is lost."""
-    scheduler, node, name = world.scheduler, name, name.partition("-")[0]
+    scheduler = world.scheduler
+    node = name
+    name = name.partition("-")[0]
     if name == process.name:
         raise PeerUnreachable(f"{node} is a former container of this machine")
-    there, back = world.network.path(process.name, name), world.network.path(name, process.name)
+    there = world.network.path(process.name, name)
+    back = world.network.path(name, process.name)
     answer: asyncio.Future[PeerAnswer] = process.loop.create_future()
 
     def arrive() -> None:

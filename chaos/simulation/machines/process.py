@@ -269,7 +269,9 @@ class WatchedReplica(Replica):
         engine = self._engine
         if engine is None:
             return  # its start has failed
-        term, votes, (_, members) = engine.term, engine.votes, engine.members
+        term = engine.term
+        votes = engine.votes
+        (_, members) = engine.members
         super()._step()
         if engine.term > term and not (votes and (len(members.voters) == 1 or engine.term in self._invited)):
             text = f"{self.config.node_id} stands in term {engine.term} without a {'pre-' * votes}vote"
@@ -279,7 +281,9 @@ class WatchedReplica(Replica):
         await super().start()
         assert self._engine is not None
         journal = self._engine.log
-        seal, write, sealed = journal.seal, journal.write_sealed, []
+        seal = journal.seal
+        write = journal.write_sealed
+        sealed = []
 
         def watched_seal() -> None:
             seal()
@@ -312,7 +316,10 @@ class WatchedReplica(Replica):
 
 def watch_schedules(process: Process, driver: ScheduleFirer) -> None:
     """Tells the judge, and waiting faults, what the schedule driver decides and does."""
-    world, due, propose, append = process.world, driver._due, driver._propose, driver._append
+    world = process.world
+    due = driver._due
+    propose = driver._propose
+    append = driver._append
     looked_ms = 0
 
     async def looking() -> list[c.Fire]:
@@ -329,7 +336,8 @@ def watch_schedules(process: Process, driver: ScheduleFirer) -> None:
         world.happened("schedule: append", process)
         return await append(batches)
 
-    driver._propose, driver._append = proposing, appending
+    driver._propose = proposing
+    driver._append = appending
     driver._due = looking  # type: ignore[method-assign]
 
 
@@ -363,8 +371,10 @@ def watched_callbacks(
 
 def build_parts(process: Process) -> Parts:
     """Builds the simulated parts, as node/system.py builds the real ones."""
-    world, machine = process.world, process.machine
-    incarnations, evidence = SimulatedIncarnations(machine), SimulatedEvidence(machine)
+    world = process.world
+    machine = process.machine
+    incarnations = SimulatedIncarnations(machine)
+    evidence = SimulatedEvidence(machine)
     if incarnations.is_copy:
         forget_copied(Path(DATA), evidence, machine.files)
     first = {name: world.address(name) for name in world.first}

@@ -81,7 +81,8 @@ class SimulatedWriter:
         self._loop.call_later(ROUND_S + 2 * ANSWER_S * is_late, self._serve)
 
     def _serve(self) -> None:
-        arrived, self._arrived = self._arrived, []
+        arrived = self._arrived
+        self._arrived = []
         steps = self.random.choice((0, self.random.randint(1, len(arrived))))
         self._steps_left = steps if self._has_trouble(3) else -1
         requests = [rounds.Request(submits, partial(self._answer, answer)) for submits, answer in arrived]

@@ -209,7 +209,8 @@ class SimulatedWorker(MachineProcess):
         return now_ns < self.journal.lease_ns and (not work.start_by_ms or now_ns <= work.start_by_ms * 1e6)
 
     def _run(self, job: Job, position: int, thread: int) -> Iterator[float]:
-        world, work = self.machine.world, job.work
+        world = self.machine.world
+        work = job.work
         states = self.journal.states(job.states_at, len(work.bodies))
         if not self._may_start(work):
             self._report(job, position, Ended.NOT_STARTED, 0, "the node's lease ran out")
@@ -329,7 +330,8 @@ class SimulatedWorkerProcess:
     ) -> None:
         self.pid = 0
         self.killed_why = self.killed_for = ""
-        self._on_hello, self._on_reports = on_hello, on_reports
+        self._on_hello = on_hello
+        self._on_reports = on_reports
         self._on_end = on_end
         self._machine = machine_here()
         self._loop = asyncio.get_running_loop()
@@ -346,7 +348,8 @@ class SimulatedWorkerProcess:
     def _later(self, act: Callable[..., Any], *args: Any) -> None:
         """Calls ``act`` in the node's process after a delay, like a message on the socket or a signal of the
         kernel."""
-        scheduler, loop = self._machine.scheduler, self._loop
+        scheduler = self._machine.scheduler
+        loop = self._loop
         delay = 0.00005 + 0.0002 * scheduler.random.random()
         assert isinstance(loop, ProcessLoop)
         # Keep the order, because the socket is a stream.
@@ -378,7 +381,8 @@ class SimulatedWorkerProcess:
         if killed_for == "fenced" and why != NODE_FAILED and self._worker is not None:
             self._worker.fenced()
         if not self.killed_why:
-            self.killed_why, self.killed_for = why, killed_for
+            self.killed_why = why
+            self.killed_for = killed_for
         if self._worker is not None:
             self._worker.die(-9)
 

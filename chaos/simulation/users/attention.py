@@ -31,7 +31,8 @@ class Attention:
 
     async def _look_at(self, name: str) -> tuple[Stall, ...]:
         world = self._clients.world
-        node, clock = world.processes[name].node, world.clocks[name]
+        node = world.processes[name].node
+        clock = world.clocks[name]
         if node is None:
             return ()
 

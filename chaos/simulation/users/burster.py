@@ -22,7 +22,8 @@ class Burster(SimulatedUser):
         self.random = Random(f"burster {seed}")
 
     async def work(self) -> None:
-        world, draw = self.clients.world, self.random
+        world = self.clients.world
+        draw = self.random
         for _ in range(BURSTS_MAX):
             await asyncio.sleep(0.25 * world.healed_s * draw.random())
             if world.scheduler.now >= world.healed_s - 0.5:
@@ -42,9 +43,12 @@ class Burster(SimulatedUser):
 
     def _store(self, ids: list[TaskId]) -> None:
         """Stores the tasks in one partition. Most have the same handler, and one task may be stored twice."""
-        world, draw = self.clients.world, self.random
-        judge, wall_ms = world.judge, self.clients.loop.clock.wall_ms()
-        partition, names = draw.randrange(PARTITIONS), draw.sample(self.clients.names, 2)
+        world = self.clients.world
+        draw = self.random
+        judge = world.judge
+        wall_ms = self.clients.loop.clock.wall_ms()
+        partition = draw.randrange(PARTITIONS)
+        names = draw.sample(self.clients.names, 2)
         rows = []
         for task_id in ids:
             name = names[draw.random() < 0.2]

@@ -32,17 +32,20 @@ class ChainSubmitter(SimulatedUser):
         self._submitted: list[Ids] = []
 
     async def work(self) -> None:
-        world, draw = self.clients.world, self.random
+        world = self.clients.world
+        draw = self.random
         while world.scheduler.now < world.healed_s - 0.5:
             await (self._submit_chain() if self._chain_random.random() < 0.25 else self._submit())
             await asyncio.sleep(0.6 * draw.random())
 
     async def _submit_chain(self) -> None:
         """Submits a chain in one write, so that one node gets all its tasks."""
-        draw, batches = self._chain_random, list[TaskBatch]()
+        draw = self._chain_random
+        batches = list[TaskBatch]()
         ids = await self.clients.allocate(CHAIN_TASKS) or random_ids(draw, CHAIN_TASKS)
         for at in range(CHAIN_TASKS):
-            name, after = draw.choice(self.clients.names), batches[-1].ids if batches else Ids()
+            name = draw.choice(self.clients.names)
+            after = batches[-1].ids if batches else Ids()
             batches.append(
                 TaskBatch(queue="default", handler=name, ids=ids.part(at, 1), bodies=(b"{}",), after=after)
             )
@@ -51,7 +54,8 @@ class ChainSubmitter(SimulatedUser):
 
     async def _submit(self) -> None:
         """Submits tasks that wait for some of the most recently submitted tasks."""
-        draw, count = self.random, self.random.choice((1, 1, 2, 4))
+        draw = self.random
+        count = self.random.choice((1, 1, 2, 4))
         recent = self._submitted[-4:]
         before = draw.sample(recent, min(len(recent), draw.choice((0, 1, 1, 2))))
         runs = tuple(run for ids in before for run in ids.runs)
@@ -66,7 +70,8 @@ class ChainSubmitter(SimulatedUser):
         )
         if not after and self._key_random.random() < 0.4:
             # The ledger knows nothing of a keyed task that is not due, just as of one that it has forgotten.
-            keys, now_ms = (self._key_random.randbytes(16),), self.clients.loop.clock.wall_ms()
+            keys = (self._key_random.randbytes(16),)
+            now_ms = self.clients.loop.clock.wall_ms()
             due_ms = now_ms + self._key_random.randrange(500, 4000)
             ids = Ids((), keys)
             batch = msgspec.structs.replace(
@@ -79,7 +84,8 @@ class ChainSubmitter(SimulatedUser):
     async def guard(self) -> None:
         """Cancels the dependents that ``attention`` shows as blocked, as a person would. If ``attention`` misses
         one, the run ends with an open task."""
-        world, attention = self.clients.world, Attention(self.clients, stall_ms=0)
+        world = self.clients.world
+        attention = Attention(self.clients, stall_ms=0)
         expected = world.judge.expected_dependents
         while True:
             await asyncio.sleep(LOOK_S)

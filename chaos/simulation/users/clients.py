@@ -181,13 +181,17 @@ class Clients:
 
         async def serve() -> None:
             try:
-                result, error = await act(LocalNodeApi(node)), None
+                result = await act(LocalNodeApi(node))
+                error = None
             except (Unavailable, OutcomeUnknown, ApiError) as raised:
-                result, error = None, raised
+                result = None
+                error = raised
             except LogUnusable as raised:  # as node/http/server.py does
-                result, error = None, Unavailable(str(raised))
+                result = None
+                error = Unavailable(str(raised))
             except (Unsent, UnknownAppend) as raised:
-                result, error = None, OutcomeUnknown(str(raised))
+                result = None
+                error = OutcomeUnknown(str(raised))
             self.world.scheduler.after(0.0002, self.loop, self.loop.enter, complete, answer, result, error)
 
         process.loop.create_task(serve())
@@ -195,7 +199,8 @@ class Clients:
     # --- what they do -------------------------------------------------------------------------------------------
 
     async def _client(self) -> None:
-        world, draw = self.world, self.random
+        world = self.world
+        draw = self.random
         until = world.healed_s - 0.5
         pause_s = 0.2 * until  # longer runs have as many tasks as others
         while world.scheduler.now < until:
@@ -223,7 +228,8 @@ class Clients:
         self.busy -= 1
 
     async def _submit_run(self) -> None:
-        draw, name = self.random, self._handler()
+        draw = self.random
+        name = self._handler()
         count = draw.choice((1, 1, 2, 3, 5, 8))
         ids = await self.allocate(count) or random_ids(draw, count)
         due_ms = 0
@@ -279,7 +285,9 @@ class Clients:
                 await asyncio.sleep(0.02)  # and write the same ids again
 
     async def append(self, *together: TaskBatch) -> None:
-        world, judge, batches = self.world, self.world.judge, [*map(self.with_priority, together)]
+        world = self.world
+        judge = self.world.judge
+        batches = [*map(self.with_priority, together)]
         if self.writer is not None and sum(map(len, batches)) == 1 and self.writer.random.random() < 0.7:
             await self.share(self.writer, batches)
             return
@@ -399,7 +407,8 @@ class Clients:
 
     async def _rule_on_suspects(self) -> None:
         """A person who sometimes resolves tasks in doubt, after looking at their effects."""
-        world, judge = self.world, self.world.judge
+        world = self.world
+        judge = self.world.judge
         while True:
             await asyncio.sleep(0.4)
             if world.scheduler.now < world.people_away_until:
@@ -420,7 +429,8 @@ class Clients:
             if not held or world.scheduler.now < world.people_away_until:
                 continue
             task_id, fence = self.random.choice(held)
-            verdict, life = self.looked_at(task_id), world.judge.lives[task_id]
+            verdict = self.looked_at(task_id)
+            life = world.judge.lives[task_id]
             for _ in range(30):
                 await asyncio.sleep(0.1)
                 if life.fence != fence and life.state is LifeStage.SUSPECT:

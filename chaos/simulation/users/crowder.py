@@ -34,11 +34,13 @@ class Crowder(SimulatedUser):
         await asyncio.sleep(world.healed_s - world.scheduler.now)
 
     async def end(self) -> None:
-        world, calm_s = self.clients.world, 0.0
+        world = self.clients.world
+        calm_s = 0.0
         workers = self._workers()
         while calm_s < CALM_S:
             await asyncio.sleep(LOOK_S)
-            before, workers = workers, self._workers()
+            before = workers
+            workers = self._workers()
             calm_s = calm_s + LOOK_S if self._is_calm() and workers == before else 0.0
         machines = (0 if world.coordinate_only else len(set(world.names) - set(world.served))) + len(workers)
         ids = random_ids(self.random, LONG_SLOTS * max(1, machines))
@@ -80,7 +82,8 @@ class Crowder(SimulatedUser):
         )
 
     def _store(self, row: TaskBatch) -> None:
-        world, partition = self.clients.world, self.random.randrange(PARTITIONS)
+        world = self.clients.world
+        partition = self.random.randrange(PARTITIONS)
         for task_id in row.ids:
             world.judge.note("client", "SUBMIT", task_id, TOIL)
         world.judge.history.submit(row.ids, POLICY[TOIL], acknowledged=True, t_ns=world.judge.t_ns)

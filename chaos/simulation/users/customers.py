@@ -74,8 +74,10 @@ class Customers:
 
     async def _submit(self) -> None:
         draw = self.random
-        handler, queue = draw.choice(sorted(self._rules)), draw.choice(self._queues)
-        rule, count = self._rules[handler], draw.choice((1, 1, 1, 1, 2, 3, 7))
+        handler = draw.choice(sorted(self._rules))
+        queue = draw.choice(self._queues)
+        rule = self._rules[handler]
+        count = draw.choice((1, 1, 1, 1, 2, 3, 7))
         values = [draw.randrange(self._values) for _ in range(count)]
         ids, keys = await self._ids(queue, count)
         now_ms = self.clients.loop.clock.wall_ms()
@@ -86,7 +88,8 @@ class Customers:
         due_ms = now_ms + draw.randrange(30, 900) if draw.random() < self._waiting else 0
         if self._stored and (last := self._stored[-1]).per and draw.random() < 2 * self._waiting:
             # A further step for the same customer, which has the same wait, or none.
-            handler, rule = last.handler, self._rules[last.handler]
+            handler = last.handler
+            rule = self._rules[last.handler]
             values[0] = self.expected.tasks[next(iter(last.ids))].value
             after, due_ms = draw.choice(((last.after, last.due_ms), (Ids(), 0)))
         # A program may have newer or older code than the nodes.
@@ -108,7 +111,8 @@ class Customers:
 
     async def _submit_like(self, like: ValueTask, value: int = 0, **options: Any) -> ValueTask:
         """Submits a task with the same handler, and by default the same value, without asking a node first."""
-        task_id, value = self.random.randbytes(16), value or like.value
+        task_id = self.random.randbytes(16)
+        value = value or like.value
         batch = TaskBatch(
             queue=like.batch.queue,
             handler=like.batch.handler,
@@ -122,7 +126,9 @@ class Customers:
         return self.expected.tasks[task_id]
 
     async def _store(self, batch: TaskBatch, values: list[int]) -> None:
-        judge, rule, queue = self.world.judge, self._rules[batch.handler], batch.queue
+        judge = self.world.judge
+        rule = self._rules[batch.handler]
+        queue = batch.queue
         nodes = [each.node for each in self.world.processes.values() if each.alive and each.node]
         is_paused = bool(nodes) and all(queue in node.ledger.paused_queues() for node in nodes)
         for task in self.expected.submitting(batch, rule, values):
@@ -165,14 +171,17 @@ class Customers:
 
     async def _interfere(self) -> None:
         """Does what people do with tasks that were submitted."""
-        clients, draw = self.clients, self.random
+        clients = self.clients
+        draw = self.random
         while self._is_working:
             await asyncio.sleep(0.5 * draw.random())
             if not self._stored:
                 continue
-            choice, batch = draw.random(), draw.choice(self._stored[-5:])
+            choice = draw.random()
+            batch = draw.choice(self._stored[-5:])
             task_id = draw.choice(list(batch.ids))
-            dead, running = self._those(LifeStage.DEAD), self._those(LifeStage.CLAIMED)
+            dead = self._those(LifeStage.DEAD)
+            running = self._those(LifeStage.CLAIMED)
             if choice < 0.2 and dead:
                 await self._retry_or_close((task := draw.choice(dead)).id)
                 await self._submit_like(task)
@@ -198,7 +207,8 @@ class Customers:
 
     async def _aim(self) -> None:
         """Stops or retries tasks at moments that chance rarely hits, and submits right afterwards."""
-        draw, clients = self.random, self.clients
+        draw = self.random
+        clients = self.clients
         await asyncio.sleep(draw.random())
         tasks = [each for each in self.expected.tasks.values() if each.rule.takes_turns]
         if not tasks or self.world.options.long_lives:
@@ -232,7 +242,9 @@ class Customers:
     async def _reschedule(self, task: ValueTask) -> None:
         """The task waits for its time at least until the answer. Without an answer, nobody knows for how long."""
         due_ms = self.clients.loop.clock.wall_ms() + self.random.choice((0, 600))
-        before_ms, task.due_by_ms, task.due_from_ms = task.due_by_ms, math.inf, min(task.due_from_ms, due_ms)
+        before_ms = task.due_by_ms
+        task.due_by_ms = math.inf
+        task.due_from_ms = min(task.due_from_ms, due_ms)
         if await self._postponer.reschedule(task.id, due_ms) == MOVED and before_ms < math.inf:
             task.due_by_ms = max(due_ms, self.world.latest_ms() + 1, task.batch.due_ms * task.was_retried)
 
@@ -258,7 +270,9 @@ class Customers:
 
     async def guard(self) -> None:
         """If ``attention`` does not show a dead letter that holds back its value, the run ends with open tasks."""
-        world, expected, attention = self.world, self.expected, Attention(self.clients, stall_ms=0)
+        world = self.world
+        expected = self.expected
+        attention = Attention(self.clients, stall_ms=0)
         while True:
             await asyncio.sleep(LOOK_S)
             if world.scheduler.now < world.healed_s or not (waiting := self._open_tasks()):
@@ -281,7 +295,8 @@ class Customers:
 
     def _open_tasks(self) -> list[ValueTask]:
         """A task may also be stored although its submit got no answer."""
-        acknowledged, expected = set(self.world.open_tasks()), self.expected
+        acknowledged = set(self.world.open_tasks())
+        expected = self.expected
         unended = (each for each in expected.tasks.values() if expected.state(each) not in TERMINAL)
         return [each for each in unended if each.id in acknowledged or self.world.log.find(each.id)]
 

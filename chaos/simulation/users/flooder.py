@@ -19,7 +19,8 @@ class Flooder(SimulatedUser):
         self.random = Random(f"flooder {seed}")
 
     async def work(self) -> None:
-        world, draw = self.clients.world, self.random
+        world = self.clients.world
+        draw = self.random
         count = max(1, TASKS_A_WORKER * world.workers // BATCHES)
         pause_s = (world.healed_s - 1.0) / BATCHES
         for _ in range(BATCHES):

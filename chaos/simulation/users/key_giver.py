@@ -20,7 +20,8 @@ class KeyGiver(SimulatedUser):
         the last change is unknown."""
 
     async def work(self) -> None:
-        world, draw = self.clients.world, self.random
+        world = self.clients.world
+        draw = self.random
         people = 0
         while world.scheduler.now < world.healed_s - 0.5:
             await asyncio.sleep(0.4 * draw.random())

@@ -38,7 +38,8 @@ class MemberChanger(SimulatedUser):
         """Nodes that were added, and whose machines never start."""
 
     async def work(self) -> None:
-        world, draw = self._world, self._world.random
+        world = self._world
+        draw = self._world.random
         while world.scheduler.now < world.healed_s:
             await asyncio.sleep(0.1 + 0.5 * draw.random())
             staying = [name for name in world.names if name not in self._leaving]
@@ -83,7 +84,8 @@ class MemberChanger(SimulatedUser):
             self._nodes.processes[name].die()
 
     async def _add(self, replaces: str, observes: bool) -> None:
-        name, world = self._spare.pop(0), self._world
+        name = self._spare.pop(0)
+        world = self._world
         there = world.address(name)
         wanted = Member(
             name,

@@ -34,7 +34,8 @@ class Partner(SimulatedUser):
         """The tasks that wait for the hourly rate, each with its queue."""
 
     async def work(self) -> None:
-        world, draw = self.clients.world, self.random
+        world = self.clients.world
+        draw = self.random
         # Submit early and in bursts, so that several nodes wait for the limits at the same time.
         for _ in range(BATCHES):
             if world.scheduler.now > world.healed_s - 0.5:
@@ -45,7 +46,8 @@ class Partner(SimulatedUser):
             await asyncio.sleep(draw.choice((0.0, 0.0, 0.0, 0.3)))
 
     async def _submit(self, handler: str) -> Ids:
-        world, draw = self.clients.world, self.random
+        world = self.clients.world
+        draw = self.random
         count = draw.choice((3, 9) if handler == HOURLY else (1, 2, 3))
         ids = random_ids(draw, count)
         if draw.random() >= 0.3:

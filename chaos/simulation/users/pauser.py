@@ -15,7 +15,8 @@ class Pauser(SimulatedUser):
         self.clients = clients
 
     async def work(self) -> None:
-        world, draw = self.clients.world, self.clients.random
+        world = self.clients.world
+        draw = self.clients.random
         while not await self.clients.pause(QUEUE):
             await asyncio.sleep(0.1)
         while world.scheduler.now < world.healed_s - 0.3:

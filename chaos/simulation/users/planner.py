@@ -59,7 +59,8 @@ class Planner(SimulatedUser):
     async def end(self) -> None:
         """Checks that no firing is missing. Afterwards ``guard`` deletes the schedule (or pauses it, if the code
         declares it), and does so again if a late request restores it."""
-        world, name = self.world, self.name
+        world = self.world
+        name = self.name
         while world.scheduler.now < world.healed_s + LOOK_S:
             await asyncio.sleep(LOOK_S)
         wall_ms = self.clients.loop.clock.wall_ms() - BEHIND_MS
@@ -102,10 +103,12 @@ class Planner(SimulatedUser):
 
     def _timetable(self) -> c.Timetable:
         draw = self.random
-        when, handler = f"every {draw.choice(self._intervals_ms)}ms", draw.choice(HANDLERS)
+        when = f"every {draw.choice(self._intervals_ms)}ms"
+        handler = draw.choice(HANDLERS)
         body = b'{"n": %d}' % draw.randrange(9)
         if self._with_rules and self.world.options.overlaps:
-            handler, body = draw.choice(self._with_rules), body_of(0)
+            handler = draw.choice(self._with_rules)
+            body = body_of(0)
         return c.Timetable(when, "", handler, "default", body, 0, draw.choice(CATCH_UPS))
 
     def _by(self) -> str:
@@ -151,7 +154,8 @@ class Planner(SimulatedUser):
         answer."""
         task_id = self.random.getrandbits(128).to_bytes(16, "big")
         message = task_by_hand(self.name, known.timetable, task_id, "planner")
-        history, t_ns = self.world.judge.history, self.world.judge.t_ns
+        history = self.world.judge.history
+        t_ns = self.world.judge.t_ns
         policy = POLICY[message.handler]
         history.submit([task_id], policy, acknowledged=False, t_ns=t_ns)
         self.world.note_fired(*batches_of([message]))

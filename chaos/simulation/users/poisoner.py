@@ -21,7 +21,8 @@ class Poisoner(SimulatedUser):
         self.random = Random(f"poisoner {seed}")
 
     async def work(self) -> None:
-        world, draw = self.clients.world, self.random
+        world = self.clients.world
+        draw = self.random
         for _ in range(POISONS_MAX):
             # Submit innocent tasks after the poison task, too, so that some are running during its next attempt.
             for name in (FRAIL, FRAIL, draw.choice(POISON), FRAIL, "wire", FRAIL, FRAIL):

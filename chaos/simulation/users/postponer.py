@@ -24,8 +24,11 @@ from oncekeeper.node.operations.reschedule import reschedule
 
 FAR_MS = 3_600_000
 HANDLERS = ("count", "post", "mail", "pay", "slow", "bad")
-SHORT_S, LONG_S = 2.0, 6.0
-"""How long a client waits for the answer to its reschedule. Some clients give up before the answer comes."""
+
+# How long a client waits for the answer to its reschedule. Some clients give up before the answer comes.
+SHORT_S = 2.0
+LONG_S = 6.0
+
 AGAIN_S = 0.15
 NO_SUCH = "no such task"
 
@@ -39,7 +42,8 @@ class Postponer(SimulatedUser):
         self._soon: list[TaskId] = []
 
     async def work(self) -> None:
-        world, draw = self.world, self.random
+        world = self.world
+        draw = self.random
         while world.scheduler.now < world.healed_s - 0.3:
             await asyncio.sleep(0.1 + 0.7 * draw.random())
             choice = draw.random()
@@ -111,7 +115,8 @@ class Postponer(SimulatedUser):
 
     async def _move_what_waits(self) -> None:
         """Reschedules tasks that became due while their queue was paused, and then resumes the queue."""
-        clients, draw = self.clients, self.random
+        clients = self.clients
+        draw = self.random
         if not await clients.pause():
             return
         await self._submit()
@@ -140,18 +145,21 @@ class Postponer(SimulatedUser):
                 lambda face: reschedule(face, task_id, due_ms), self.random.choice((SHORT_S, LONG_S, LONG_S))
             )
         except Unreached as error:
-            what, why = REFUSED if error.surely_not else UNKNOWN, str(error)
+            what = REFUSED if error.surely_not else UNKNOWN
+            why = str(error)
             if what == UNKNOWN:
                 self.expected.cut_short.add(task_id)
             if not error.ended:
                 judge.note("client", "UNANSWERED", task_id, f"{number}: {why}")
                 return UNKNOWN
         except ApiError as error:
-            what, why = REFUSED, str(error)
+            what = REFUSED
+            why = str(error)
             if error.status == 404:
                 what = self._unknown_id(task_id)
         else:
-            what, why = MOVED, ""
+            what = MOVED
+            why = ""
         judge.note("client", what.upper(), task_id, f"{number}: {why}")
         self.expected.told(task_id, number, REFUSED if what == NO_SUCH else what)
         return what

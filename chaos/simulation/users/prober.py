@@ -39,7 +39,8 @@ class Prober(SimulatedUser):
     async def _round_s(self, until: float) -> float:
         """Submits tasks one by one, so that they go to several partitions. Returns how long they took."""
         world = self.clients.world
-        ids, began = [self.random.randbytes(16) for _ in range(ROUND_TASKS)], world.scheduler.now
+        ids = [self.random.randbytes(16) for _ in range(ROUND_TASKS)]
+        began = world.scheduler.now
         for each in ids:
             await self.clients.append(
                 TaskBatch(queue="default", handler="count", ids=Ids((), (each,)), bodies=(b"{}",))

@@ -26,7 +26,8 @@ class SharingPrograms(SimulatedUser):
         return not self._writer.rounds
 
     async def work(self) -> None:
-        world, draw = self.clients.world, self.random
+        world = self.clients.world
+        draw = self.random
         # After a long burst the handler counts as busy, so its tasks with keys may be stored in other partitions
         # than their keys would choose.
         for meetings in draw.sample((1, 1, draw.choice((1, 5))), 3):
@@ -37,7 +38,8 @@ class SharingPrograms(SimulatedUser):
                     await self._meet(handler)
 
     async def _meet(self, handler: str) -> None:
-        draw, ids = self.random, await self._ids(PROGRAMS * THREADS_MAX)
+        draw = self.random
+        ids = await self._ids(PROGRAMS * THREADS_MAX)
         programs = [
             [self._task(handler, ids.pop()) for _ in range(draw.randint(1, THREADS_MAX))]
             for _ in range(PROGRAMS)
@@ -50,13 +52,15 @@ class SharingPrograms(SimulatedUser):
         return list(await self.clients.allocate(count)) or [self.random.randbytes(16) for _ in range(count)]
 
     def _task(self, handler: str, task_id: TaskId) -> TaskBatch:
-        draw, now_ms = self.random, self.clients.loop.clock.wall_ms()
+        draw = self.random
+        now_ms = self.clients.loop.clock.wall_ms()
         if draw.random() < 0.4:
             due_ms = now_ms + draw.randrange(200, 1500) if draw.random() < 0.2 else 0
             return TaskBatch(
                 handler=handler, ids=ids_of([task_id]), bodies=(b"{}",), due_ms=due_ms, submitted_ms=now_ms
             )
         self._keys += draw.random() < 0.5
-        key, body = f"{handler}-{self._keys}", draw.choice((b"{}", b"{}", b'{"other":1}'))
+        key = f"{handler}-{self._keys}"
+        body = draw.choice((b"{}", b"{}", b'{"other":1}'))
         ids = ids_of([keyed_id("default", key)])
         return TaskBatch(handler=handler, ids=ids, bodies=(body,), keys=(key,), submitted_ms=now_ms)

@@ -18,7 +18,8 @@ def install_new_release(world: World, nodes: SimulatedNodes) -> None:
     """
     if not world.upgrades:
         return
-    draw, scheduler = world.random, world.scheduler
+    draw = world.random
+    scheduler = world.scheduler
     names = draw.sample(world.names, len(world.names))
     times = sorted(BEGIN_S + (world.healed_s - BEGIN_S) * draw.random() for _ in names)
     for name, at in zip(names, times, strict=True):

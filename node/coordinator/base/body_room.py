@@ -59,7 +59,9 @@ class BodyRoom:
         if now_ms < self._count_ms:
             self.look_ms = self._count_ms
             return
-        self.total, self._streams, self._places = 0, Counter(), set()
+        self.total = 0
+        self._streams = Counter()
+        self._places = set()
         pieces = list(in_hand())
         for piece in {id(piece.batch): piece for piece in pieces if piece.weight}.values():
             self.add(piece)

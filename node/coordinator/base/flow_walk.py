@@ -83,8 +83,11 @@ class FlowWalk:
 
     def round(self, ledger: LedgerReads, is_full: bool) -> Round:
         """Goes on as far as the ledger allows. If the caller gives up a round, it must give up the walk."""
-        inner, failed_before = self._inner_open + self._inner_failed, self._failed
-        self._inner_open, self._inner_failed, self._failed = [], [], []
+        inner = self._inner_open + self._inner_failed
+        failed_before = self._failed
+        self._inner_open = []
+        self._inner_failed = []
+        self._failed = []
         while failed_before:
             ended, failed, rest = _by_end(ledger, _take(failed_before))
             self._failed += filter(None, (failed,))
@@ -102,9 +105,12 @@ class FlowWalk:
                 ended, failed, rest = _by_end(ledger, _take(self._open))
                 self._failed += filter(None, (failed,))
                 unended += filter(None, (rest,))
-                wanted, found = ended, found + len(rest)
+                wanted = ended
+                found = found + len(rest)
             elif self._reads_failed and not unended and read < len(self._failed):
-                ended, wanted, read = NO_IDS, self._failed[read], read + 1
+                ended = NO_IDS
+                wanted = self._failed[read]
+                read = read + 1
             else:
                 break
             self._executed += len(ended)

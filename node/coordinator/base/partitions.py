@@ -77,7 +77,9 @@ class Offsets:
         """Takes ``settle`` back for ``count`` offsets from ``start`` on, which must all be settled."""
         end = start + count
         if start < self.position:
-            at, until, self.position = 0, self.position, start
+            at = 0
+            until = self.position
+            self.position = start
             self.settled_above += until - end
         else:
             at = bisect_left(self._ends, end)
@@ -321,7 +323,9 @@ class Partitions:
                 continue
             may_go_on = not partition.exhausted and in_memory < self._settings.window_max
             may_go_on = may_go_on and may_read_on(number)
-            offset, count, again = partition.next_offset, room if may_go_on else 0, None
+            offset = partition.next_offset
+            count = room if may_go_on else 0
+            again = None
             # Second reads take turns with reading on, so that a busy stream does not hide the tasks behind it.
             if (
                 partition.left.streams
@@ -330,10 +334,13 @@ class Partitions:
             ):
                 for stream, left in partition.left.streams.items():
                     if (tasks := wanted(stream, number, left)) > 0:
-                        offset, count, again = left.first, max(tasks, READ_AGAIN_MIN), stream
+                        offset = left.first
+                        count = max(tasks, READ_AGAIN_MIN)
+                        again = stream
                         break
             if count:
-                partition.reading, partition.reads_again = True, again
+                partition.reading = True
+                partition.reads_again = again
                 bounds = self._settings.values if partition.reads_little else self._settings
                 tasks_max = min(count, room, bounds.read_max)
                 room -= tasks_max
@@ -345,7 +352,8 @@ class Partitions:
         partition = self._owned.get(event.partition)
         if partition is None or partition.epoch != event.epoch:
             return False
-        has_grown, partition.has_grown = partition.has_grown, False
+        has_grown = partition.has_grown
+        partition.has_grown = False
         partition.reading = False
         if partition.reads_again:
             # If the log does not show them, look again when it has changed.
@@ -386,7 +394,9 @@ class Partitions:
         """
         early = [piece for piece, why in self._waiting if why in (Outcome.EARLY, Outcome.NEW)]
         elsewhere = [piece for piece, _ in self._waiting if piece.state is SliceState.ELSEWHERE]
-        waiting, delayed, suspects = _counts((*ready, *elsewhere)), _counts((*early, *kept)), _counts(doubted)
+        waiting = _counts((*ready, *elsewhere))
+        delayed = _counts((*early, *kept))
+        suspects = _counts(doubted)
         views = []
         for number, partition in sorted(self._owned.items()):
             left = partition.left.tasks

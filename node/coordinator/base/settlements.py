@@ -134,7 +134,8 @@ class Closings:
 
     def gather(self) -> Iterator[tuple[int, tuple[Settlement, ...], list[Closing]]]:
         """Yields one Settle for each session: (session, settlements, closings in the order of the settlements)."""
-        waiting, self._waiting = self._waiting, []
+        waiting = self._waiting
+        self._waiting = []
         # Closings with the same fence and result share a settlement. Range ids and keyed ids do not share one,
         # because ``Ids`` puts range ids first, so the answers would not be in the order of the closings.
         groups: dict[int, dict[tuple[int, Result, int, Lost, bool], list[Closing]]] = {}

@@ -154,7 +154,8 @@ class TaskSlice(msgspec.Struct, eq=False):
 
     def id_at(self, offset: int) -> TaskId:
         """Returns the id of one task of a slice that is not joined."""
-        ids, at = self.batch.ids, self.at + offset - self.offset
+        ids = self.batch.ids
+        at = self.at + offset - self.offset
         return ids.keys[at] if ids.keys else ids.runs[0][0] + at
 
     @property

@@ -211,7 +211,8 @@ class FairQueues:
     def place_of(self, name: str, turn: Turn) -> tuple[int, float]:
         """Returns where a queue stands among the queues, if its first task has this turn. The lowest is served
         next. The task need not wait here."""
-        queue, start = self._queues.get(name), self._served
+        queue = self._queues.get(name)
+        start = self._served
         if queue is not None:
             start = queue.start if queue.tasks else max(queue.start, start)
         return -between_queues(level_of(turn)) if self._order.is_strict else 0, start

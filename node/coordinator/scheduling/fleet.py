@@ -165,7 +165,8 @@ class Fleet:
         """Begins a look at what may be claimed. ``end`` must follow."""
         self._now_ms = now_ms
         self._seated.clear()
-        self._was_hungry, self._hungry = self._hungry, set()
+        self._was_hungry = self._hungry
+        self._hungry = set()
 
     def end(self) -> None:
         self.has_news |= self._hungry != self._was_hungry
@@ -187,7 +188,8 @@ class Fleet:
         ``reserved``: for each queue, the slots that long tasks of other queues must not take."""
         if len(self._seated[lane]) >= WORKERS_A_LOOK:
             return None
-        queue, handler = piece.batch.queue, piece.batch.handler
+        queue = piece.batch.queue
+        handler = piece.batch.handler
         count, unfit = self.unfit(piece)
         for name, group in self._groups.items():
             workers = group.open.get(lane)
@@ -240,7 +242,8 @@ class Fleet:
         if larger:
             place = rivals.index(self._node) + worker.lease + self._ledger.now_ms // TURN_MS
             share += place % len(rivals) < larger
-        long, short = (worker.lease, lane, True), (worker.lease, lane, False)
+        long = (worker.lease, lane, True)
+        short = (worker.lease, lane, False)
         ours = SLOT * share - self._own.get(long, 0)
         if is_long:
             return min(ours, SLOT * max(1, slots - kept) - self._used[long])

@@ -192,7 +192,8 @@ class Lane:
 
     def note_stuck(self, handlers: frozenset[str]) -> None:
         for name, flow in self._handlers.items():
-            flow.stuck, flow.length = name in handlers, None
+            flow.stuck = name in handlers
+            flow.length = None
 
     def look_at_lengths(self) -> None:
         """Forgets the cached lengths of the handlers, because they may have changed."""

@@ -53,7 +53,8 @@ CANCELLED_LOOK_MS = 1_000
 
 def _holds_some(ids: Ids) -> Callable[[TaskSlice], bool]:
     """Returns a function that tells whether a piece holds some of these ids, which must be merged."""
-    keys, runs = frozenset(ids.keys), ids.runs
+    keys = frozenset(ids.keys)
+    runs = ids.runs
 
     def is_meant(piece: TaskSlice) -> bool:
         for start, count in piece.ids.runs:
@@ -131,7 +132,8 @@ class Lanes:
         self._ever.update(handlers)
         self._order.follow({order for info in handlers.values() for order in info.queue_orders})
         for stray in [stray for stray in self._strays if stray[0] in handlers]:
-            (name, queue), count = stray, self._strays.pop(stray)
+            (name, queue) = stray
+            count = self._strays.pop(stray)
             self._lanes[UNKNOWN_KIND].claimed(queue, UNKNOWN_KIND, -count)
             self._lane_of(name).claimed(queue, name, count)
         return waiting
@@ -140,7 +142,8 @@ class Lanes:
         return self.handlers.get(piece.batch.handler)
 
     def rule_of(self, piece: TaskSlice) -> ValueRule | None:
-        info, carried = self.handlers.get(piece.batch.handler), piece.batch.per
+        info = self.handlers.get(piece.batch.handler)
+        carried = piece.batch.per
         text = "" if info is None else info.per
         if carried:
             text = rule_in_force(text, carried)
@@ -214,9 +217,11 @@ class Lanes:
     ) -> Iterator[TaskSlice]:
         blocked: set[tuple[str, str]] = set()
         before: Stream | None = None
-        room, seat = 0, None
+        room = 0
+        seat = None
         while (stream := lane.waiting.next_stream(paused, blocked)) is not None:
-            queue, handler = stream.queue.name, stream.handler
+            queue = stream.queue.name
+            handler = stream.handler
             if (
                 stream is not before or room <= 0 or self._fleet.workers
             ):  # else ``room`` is what the stream has left
@@ -244,7 +249,8 @@ class Lanes:
     ) -> tuple[Seat | None, int]:
         """Returns who runs ``first`` and the tasks behind it (None: this node's own pool), and how many of them."""
         assert first.turn is not None
-        queue, is_guest = first.batch.queue, first.epoch == GUEST
+        queue = first.batch.queue
+        is_guest = first.epoch == GUEST
         allows = gate.free if is_guest else gate.room
         room = 0
         if lane.name == UNKNOWN_KIND or self.is_own(first):
@@ -315,7 +321,8 @@ class Lanes:
 
     def takes_now(self, pieces: list[TaskSlice], gate: LimitGate, now_ms: int) -> bool:
         """Whether this node's own pool has room for all these tasks of one handler, and no task waits for it."""
-        first, handler = pieces[0], pieces[0].batch.handler
+        first = pieces[0]
+        handler = pieces[0].batch.handler
         lane = self._lane_of(handler)
         if lane.waiting.tasks() or self._fleet.workers or gate.reserved or not self.is_own(first):
             return False
@@ -332,7 +339,8 @@ class Lanes:
         """Whether this node's own workers may get the tasks."""
         if piece.batch.handler in self.remote:
             return False
-        served, queue = self._settings.served, piece.batch.queue
+        served = self._settings.served
+        queue = piece.batch.queue
         return not served or queue in served or not self._fleet.serves(queue)
 
     def own_takes(self, piece: TaskSlice) -> str:
@@ -348,7 +356,8 @@ class Lanes:
         self._count(piece, piece.count)
 
     def _count(self, piece: TaskSlice, count: int) -> None:
-        stream, queue = self._stream(piece), piece.batch.queue
+        stream = self._stream(piece)
+        queue = piece.batch.queue
         if piece.seat is not None:
             self._fleet.count(piece.seat, queue, count)
             return
@@ -361,7 +370,8 @@ class Lanes:
 
     def ended(self, piece: TaskSlice, report: Report, now_ms: int) -> None:
         """Tasks of the piece have left the workers."""
-        flow, handler = self.flow(piece), piece.batch.handler
+        flow = self.flow(piece)
+        handler = piece.batch.handler
         flow.finished(sum(part.count for part in report.parts), now_ms)
         ran = sum(part.count for part in report.parts if part.ended is not Ended.NOT_STARTED)
         if ran and piece.seat is None:
@@ -439,7 +449,8 @@ class Lanes:
 
     def by_queue(self) -> dict[str, tuple[int, int]]:
         """Returns for each queue how many of its tasks wait here, and how many run."""
-        waiting, running = Counter[str](), Counter(self._fleet.by_queue)
+        waiting = Counter[str]()
+        running = Counter(self._fleet.by_queue)
         for lane in self:
             running.update(lane.by_queue)
             for piece in lane.waiting.pieces():

@@ -35,8 +35,11 @@ SURE_TASKS = 5
 AGAIN_MS = 10_000
 """How long a node waits before it contradicts the ledger again. The nodes may measure different times."""
 
-SHORT, LONG, UNKNOWN = "short", "long", ""
-IO, CPU = "io", "cpu"
+SHORT = "short"
+LONG = "long"
+UNKNOWN = ""
+IO = "io"
+CPU = "cpu"
 
 
 class Average:
@@ -123,13 +126,16 @@ class LearnedClasses:
 
     def computes(self, handler: str) -> bool:
         """Whether the handler is declared as one for threads, and has turned out to compute."""
-        info, known = self.handlers.get(handler), self.known.get(handler)
+        info = self.handlers.get(handler)
+        known = self.known.get(handler)
         return info is not None and is_learned(info) and known is not None and known.kind == CPU
 
     def explained(self, handler: str) -> HandlerTimes:
         """Returns the handler's class, what was measured here, and why it has this class."""
-        run, computed = self.times(handler).run, self.times(handler).computed
-        memory_bytes, info = self.times(handler).memory_bytes, self.handlers.get(handler)
+        run = self.times(handler).run
+        computed = self.times(handler).computed
+        memory_bytes = self.times(handler).memory_bytes
+        info = self.handlers.get(handler)
         return HandlerTimes(
             self.length(handler),
             self._why_length(handler),
@@ -142,7 +148,9 @@ class LearnedClasses:
         )
 
     def _why_length(self, handler: str) -> str:
-        length, run, info = self.length(handler), self.times(handler).run, self.handlers.get(handler)
+        length = self.length(handler)
+        run = self.times(handler).run
+        info = self.handlers.get(handler)
         if info is not None and info.length == LONG:
             return "the application declares it"
         if length == UNKNOWN:
@@ -157,7 +165,8 @@ class LearnedClasses:
         return f"{runs}, and it is long above {LONG_US // 1000} ms"
 
     def _why_kind(self, handler: str) -> str:
-        info, computed = self.handlers.get(handler), self.times(handler).computed
+        info = self.handlers.get(handler)
+        computed = self.times(handler).computed
         if info is None or not is_learned(info):
             return "the application declares it"
         if computed.tasks < SURE_TASKS:
@@ -177,7 +186,8 @@ class LearnedClasses:
             info = self.handlers.get(handler)
             if info is None or info.kind == "pulled":
                 continue
-            kind, length = IO if info.kind == IO else CPU, LONG if info.length == LONG else UNKNOWN
+            kind = IO if info.kind == IO else CPU
+            length = LONG if info.length == LONG else UNKNOWN
             before = self.known.get(handler) or HandlerClass(kind, length)
             # A declared class also waits for AGAIN_MS, because other nodes may run code that declares another.
             if now_ms - times.computed.changed_ms < AGAIN_MS:

@@ -26,7 +26,8 @@ from oncekeeper.worker.messages import HandlerInfo
 
 LIMITED_SINCE = 2
 """The version of the ledger that brought limits."""
-LOOK_MS_MIN, LOOK_MS_MAX = 20, 500
+LOOK_MS_MIN = 20
+LOOK_MS_MAX = 500
 ANSWERS = 4
 """A claimed task gets this multiple of the ledger's answer time to start, because a busy machine also starts tasks
 slowly."""
@@ -153,7 +154,8 @@ class LimitGate:
 
     def begin(self, session: int, now_ms: int) -> None:
         """Begins a look at what this session may claim."""
-        self._session, self._now_ms = session, now_ms
+        self._session = session
+        self._now_ms = now_ms
         self.look_ms = None
         limits = self._ledger.limits
         if limits.revision != self._revision:
@@ -191,7 +193,9 @@ class LimitGate:
         if not scopes:
             return NO_LIMIT
         asked = sum(count for (_, others), count in self._asked.items() if not set(scopes).isdisjoint(others))
-        waiter, turn, ledger = Waiter(self._session, lane, scopes), self.shared_turn(turn), self._ledger
+        waiter = Waiter(self._session, lane, scopes)
+        turn = self.shared_turn(turn)
+        ledger = self._ledger
         room, wait_ms = limits.room(waiter, turn, ledger.now_ms, ledger.version)
         if room > asked:
             return room - asked

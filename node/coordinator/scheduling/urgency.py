@@ -65,7 +65,8 @@ def between_queues(level: int) -> int:
 
 
 def _patience_ms(level: int, higher: int) -> int:
-    low, high = between_queues(level), between_queues(higher)
+    low = between_queues(level)
+    high = between_queues(higher)
     steps = -low // RANKS - -high // RANKS
     return PATIENCE_MS * (steps or (RANK_STEPS if high > low else 1))
 

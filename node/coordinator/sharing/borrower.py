@@ -131,7 +131,8 @@ class Borrower:
                 if asking is not None:
                     asking.slots.append(slots)
                     continue
-                wish, ticket = Wish(owner, *kind, code, slots.count, least_ms), next(self._numbers)
+                wish = Wish(owner, *kind, code, slots.count, least_ms)
+                ticket = next(self._numbers)
                 self._asking[ticket] = _Asking(wish, session, now_ms, [slots])
                 yield m.Borrow(ticket, self._ledger.sessions[owner].node, wish)
 
@@ -167,7 +168,8 @@ class Borrower:
 
     def answered(self, event: m.Borrowed, session: int, now_ms: int) -> None:
         asking = self._asking.pop(event.ticket)
-        wish, loan = asking.wish, event.loan
+        wish = asking.wish
+        loan = event.loan
         kind = wish.queue, wish.handler
         self._free_slots(asking)
         if loan is None:
@@ -184,7 +186,8 @@ class Borrower:
     def guests(self, paused: frozenset[str], now_ms: int) -> Iterator[TaskSlice]:
         """Yields the guests that may be claimed now. As in ``Lanes.claims``, the caller must count each as claimed
         at once."""
-        guests, self._guests = self._guests, []
+        guests = self._guests
+        self._guests = []
         for rest, until_ms in guests:
             lane = self._lane_for(rest.batch.queue, rest.batch.handler, paused) if now_ms < until_ms else None
             while lane is not None:
@@ -202,7 +205,8 @@ class Borrower:
     def _account_for(self, lane: Lane, guest: TaskSlice) -> None:
         """A guest counts for the weight of its queue, and against the patience of the tasks that it passes."""
         assert guest.turn is not None
-        queue, slot_us = guest.batch.queue, guest.count * lane.handler(guest.batch.handler).run_us
+        queue = guest.batch.queue
+        slot_us = guest.count * lane.handler(guest.batch.handler).run_us
         lane.waiting.charge(queue, slot_us / self._gate.weight(queue))
         lane.waiting.passed(queue, guest.turn, slot_us, (guest.partition, guest.offset))
 

@@ -43,7 +43,8 @@ class HeardOffers:
         if told.number <= owner.number:
             return
         owner.number = told.number
-        before, sessions = owner.offers, sorted(self._ledger.sessions.keys() - {session} | {own_session})
+        before = owner.offers
+        sessions = sorted(self._ledger.sessions.keys() - {session} | {own_session})
         rank = (sessions.index(own_session) + told.number) % len(sessions)
         owner.offers = {}
         for offer in told.offers:

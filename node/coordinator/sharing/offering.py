@@ -97,7 +97,8 @@ class Offering:
 
 def _patience_ms(lane: Lane, handler: str, count: int) -> int:
     """Returns for how long the node must have claimed none of these tasks before it offers them."""
-    length, flow = lane.length(handler), lane.handler(handler)
+    length = lane.length(handler)
+    flow = lane.handler(handler)
     work_ms = count * flow.run_us / 1000 / max(1, min(lane.slots, flow.outstanding))
     if length == LONG or (flow.is_measured and flow.run_us >= LENT_US_MIN and work_ms > SHORT_WAIT_MS):
         return 0
@@ -106,7 +107,8 @@ def _patience_ms(lane: Lane, handler: str, count: int) -> int:
 
 def _most_urgent(offers: list[Offer]) -> tuple[Offer, ...]:
     """Keeps OFFERS_MAX. Each queue gets one before any gets two, because a node may serve only that queue."""
-    ranks, seen = {}, Counter[str]()
+    ranks = {}
+    seen = Counter[str]()
     for offer in sorted(offers, key=lambda each: -each.waited_ms):
         ranks[offer] = seen[offer.queue]
         seen[offer.queue] += 1

@@ -63,12 +63,14 @@ class Admitting(msgspec.Struct):
 
     def command(self, wall_ms: int, expires_ms: int) -> Admit:
         """``expires_ms``: the handler's."""
-        pieces, offsets = self.pieces, tuple([offset for offset, _ in self.tasks])
+        pieces = self.pieces
+        offsets = tuple([offset for offset, _ in self.tasks])
         keys = b"".join([self.lines[offset].key for offset, _ in self.tasks])
         times: list[int] = []
         for piece in pieces if self.rule.debounce_ms else ():
             times += [min(wall_ms, max(piece.ready_ms, piece.batch.submitted_ms) or wall_ms)] * piece.count
-        ids, parents = gather_ids(pieces), _parents(pieces) if self.rule.unique == "unfinished" else ()
+        ids = gather_ids(pieces)
+        parents = _parents(pieces) if self.rule.unique == "unfinished" else ()
         admit = Admit(
             ids, self.handler, self.rule, keys, self.partition, offsets, tuple(times), parents, self.queue
         )
@@ -149,8 +151,12 @@ class Admissions:
 
     def _take(self, turns: Turns, most: int, found: _Found) -> int:
         """Lets the lines of one handler and partition take turns. Returns how many tasks they have given."""
-        lines, waiting, (partition, handler, adds) = self._lines, self._lines.ready[turns], turns
-        where, total, paused = (partition, handler), 0, self._ledger.paused_queues()
+        lines = self._lines
+        waiting = self._lines.ready[turns]
+        (partition, handler, adds) = turns
+        where = (partition, handler)
+        total = 0
+        paused = self._ledger.paused_queues()
         used = self._ledger.values.unclaimed.get(where, 0) + self._asked[where]
         entry: InLine | None = None
         while waiting and total < most:
@@ -185,7 +191,8 @@ class Admissions:
                 admitting.tasks.append(task)
                 admitting.lines[task[0]] = line
             admitting.counted += (added := adds if rule.merges else len(tasks))
-            used, total = used + added, total + len(tasks)
+            used = used + added
+            total = total + len(tasks)
         self._asked[where] = used - self._ledger.values.unclaimed.get(where, 0)
         return total
 
@@ -194,8 +201,10 @@ class Admissions:
         positions as absent tasks. Returns nothing if the partition is not ours any more."""
         self._asked -= Counter({(admitting.partition, admitting.handler): admitting.counted})
         if not isinstance(answer, Answered):
-            answer, self.rest_ms = Answered((Span(len(admitting.tasks), Outcome.LIMITED),)), now_ms + REST_MS
-        owned, tasks = self._lines.owned.get(admitting.partition), iter(admitting.tasks)
+            answer = Answered((Span(len(admitting.tasks), Outcome.LIMITED),))
+            self.rest_ms = now_ms + REST_MS
+        owned = self._lines.owned.get(admitting.partition)
+        tasks = iter(admitting.tasks)
         if owned is None or owned.epoch != admitting.pieces[0].epoch:
             return ()
         for span in answer.spans:

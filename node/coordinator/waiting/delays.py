@@ -369,7 +369,8 @@ class Delays:
             yield m.Defer(ticket, tuple(_deferral(*kept) for kept in self._deferring[ticket]))
         if self._to_move and not self._moving:
             ticket = next(self._numbers)
-            self._moving[ticket], self._to_move = self._to_move, []
+            self._moving[ticket] = self._to_move
+            self._to_move = []
             groups: dict[tuple[int, int], list[LogPosition]] = {}
             for piece, due_ms in self._moving[ticket]:
                 assert piece.row is not None
@@ -506,7 +507,8 @@ class Delays:
                 continue
             at = 0
             for row in rows.get(piece.partition, ()):
-                low, high = max(row.offset - piece.offset, at), min(row.end - piece.offset, piece.count)
+                low = max(row.offset - piece.offset, at)
+                high = min(row.end - piece.offset, piece.count)
                 if low >= high:
                     continue
                 if low > at:

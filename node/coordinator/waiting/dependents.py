@@ -218,7 +218,8 @@ class Dependents:
 
     def take_cancels(self) -> list[tuple[str, list[TaskSlice]]]:
         """Returns groups of pieces to cancel, each with its reason. No group mixes keyed ids and range ids."""
-        cancels, self._cancels = self._cancels, {}
+        cancels = self._cancels
+        self._cancels = {}
         return [(by, pieces) for (by, _), pieces in cancels.items()]
 
     def for_store(self, now_ms: int) -> Iterator[TaskSlice]:
@@ -334,7 +335,8 @@ class Dependents:
 
     def is_waiting(self, reservation: Reservation) -> bool:
         """Whether nothing has happened to the task that a stored dependent awaits, since it was found waiting."""
-        row, offset = reservation.row, reservation.offset
+        row = reservation.row
+        offset = reservation.offset
         rows = self._rows_like(row)
         parts = (
             each for each in rows if each.partition == row.partition and each.offset <= offset < each.end

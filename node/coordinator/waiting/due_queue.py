@@ -89,7 +89,8 @@ class _Busy:
         busy = self.by_partition.get(row.partition)
         if not busy:
             return [] if are_busy else [row]
-        parts, at = [], row.offset
+        parts = []
+        at = row.offset
         for count, due_ms in busy.spans(Ids(((row.offset, row.count),))):
             if (due_ms == row.due_ms) == are_busy:
                 parts.append(row if count == row.count else part_of(row, at, count))
@@ -118,7 +119,9 @@ def _runs(rows: Iterable[WaitRow]) -> Iterator[tuple[WaitRow, list[WaitRow]]]:
             yield part_of(run[0], run[0].offset, end - run[0].offset), run
             run = []
         run.append(row)
-        due_ms, partition, end = row.due_ms, row.partition, row.offset + row.count
+        due_ms = row.due_ms
+        partition = row.partition
+        end = row.offset + row.count
     if run:
         yield part_of(run[0], run[0].offset, end - run[0].offset), run
 
@@ -185,7 +188,8 @@ class DueQueue:
         if known is None or known.epoch != load.epoch:
             return
         known.loading = False
-        late, known.late = known.late, []
+        late = known.late
+        known.late = []
         if known.stale:
             known.stale = False
             return
@@ -351,7 +355,8 @@ class DueQueue:
             self._busy.remove(row)
             self._drops.append(LogPosition(row.partition, row.offset, row.count))
         self._settled = []
-        drops, self._drops = gathered(self._drops), []
+        drops = gathered(self._drops)
+        self._drops = []
         return drops
 
     # --- what people see ------------------------------------------------------------------------------------

@@ -87,7 +87,8 @@ class Flows:
             self._states[flow] = now_ms, state
         for flow in list(takewhile(lambda flow: now_ms - self._states[flow][0] > KEPT_MS, self._states)):
             del self._states[flow]
-        walked, self._walking = self._walking, {}
+        walked = self._walking
+        self._walking = {}
         return [piece for pieces in walked.values() for piece in pieces]
 
     def pieces(self) -> list[TaskSlice]:

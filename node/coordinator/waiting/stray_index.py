@@ -65,7 +65,8 @@ def needs_permit(ledger: LedgerReads, task_id: TaskId) -> bool:
 
 def _waits_of(entry: Entry) -> tuple[int, bool]:
     """Returns the tasks' due time or 0, and whether they may be waiting for other tasks. A row knows best."""
-    batch, row = entry.item.batch, entry.row
+    batch = entry.item.batch
+    row = entry.row
     if row is None:
         return batch.due_ms if is_delayed(batch) else 0, bool(batch.after)
     if row.reason is WaitsFor.TIME:

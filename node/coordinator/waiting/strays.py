@@ -47,9 +47,12 @@ NOTE_AGAIN_MS = 1_000
 RETIME_MS = 2_000
 LOOK_MS = 50
 LOOK_VALUES = 256  # in one turn of the event loop
-RENEW_MS_MIN, RENEW_MS_MAX = 10_000, 600_000
-"""If a line has waited so long for a task that does not move, the index is made anew. That task may have left the
-partition in which it was found."""
+
+# If a line has waited so long for a task that does not move, the index is made anew. That task may have left the
+# Partition in which it was found.
+RENEW_MS_MIN = 10_000
+RENEW_MS_MAX = 600_000
+
 _Wake = Callable[[int, bytes], None]
 """Is called with the partition and value of a line that may go on now."""
 

@@ -42,7 +42,8 @@ class ValueCache:
 
     def examine(self) -> None:
         lines = self._lines
-        changed, lines.changed = lines.changed, {}
+        changed = lines.changed
+        lines.changed = {}
         is_tight = lines.tasks > self._settings.tasks_max or self._bodies.free < self._bodies.total
         surely_kept = 1 if is_tight else self._settings.line_tasks // 16
         for line in changed:
@@ -98,7 +99,9 @@ class ValueCache:
 
     def kept_tasks(self, line: ValueLine) -> int:
         """Returns how many tasks the line may keep in memory."""
-        settings, tasks, bodies = self._settings, self._lines.tasks, self._bodies
+        settings = self._settings
+        tasks = self._lines.tasks
+        bodies = self._bodies
         if tasks > settings.tasks_max:
             return 1
         if bodies.total and bodies.free < bodies.total and (first := _first(line)) and first.piece.weight:
@@ -115,7 +118,8 @@ class ValueCache:
     def evict(self, line: ValueLine, needs_sweep: bool) -> None:
         if self._lines.may_store:
             self._cut(line, 0)
-            line.is_leaving, line.needs_sweep = True, needs_sweep
+            line.is_leaving = True
+            line.needs_sweep = needs_sweep
             self._lines.owned[line.partition].wanted.pop(line.key, None)
             self._lines.changed[line] = None
 
@@ -142,7 +146,8 @@ class ValueCache:
 
     def evict_idle(self) -> None:
         """Evicts lines that make no progress. The committed offset cannot pass a task that is only in memory."""
-        lines, idle_ms = self._lines, self._settings.idle_ms
+        lines = self._lines
+        idle_ms = self._settings.idle_ms
         if lines.now_ms < self._idle_check_ms or not lines.may_store:
             return
         idle = [*islice(self._idle(), LEAVING_MAX)]
@@ -153,7 +158,8 @@ class ValueCache:
         self.examine()
 
     def _idle(self) -> Iterator[tuple[ValueLine, bool]]:
-        lines, idle_ms = self._lines, self._settings.idle_ms
+        lines = self._lines
+        idle_ms = self._settings.idle_ms
         for waiting in filter(None, lines.ready.values()):
             # Large tasks that have a permit come back from the store only if their handler has room for them.
             since_ms = lines.now_ms - (1 if self._lacks_bytes(_first(waiting[0])) else READY_IDLE) * idle_ms

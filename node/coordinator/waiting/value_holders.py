@@ -54,7 +54,8 @@ class ValueHolders:
             return
         if not self._rest:
             self._rest = list(self._ledger.values.permits.values())
-            self._sought_before, self._sought = self._sought, {}
+            self._sought_before = self._sought
+            self._sought = {}
         changed: dict[ValueRule, list[TaskId]] = {}
         for permit in self._rest[-STEP_PERMITS:]:
             if self._ledger.values.permits.get(permit.id) is permit and self._waiting_for(permit):
@@ -69,7 +70,8 @@ class ValueHolders:
 
     def _waiting_for(self, permit: Permit) -> list[OwnedLines]:
         """A holder may have been forwarded to another partition, and stand in a line there."""
-        key, owned = permit.key, self._lines.owned.values()
+        key = permit.key
+        owned = self._lines.owned.values()
         return [
             each
             for each in owned

@@ -34,12 +34,15 @@ class InLine(msgspec.Struct, eq=False, gc=False):
 
 def slices_of(tasks: Iterable[tuple[int, InLine]]) -> Iterator[TaskSlice]:
     """Yields the tasks at these offsets, in the same order. Neighbours stay in one slice."""
-    piece, first, end = None, 0, 0
+    piece = None
+    first = 0
+    end = 0
     for offset, entry in tasks:
         if offset != end or entry.piece is not piece:
             if piece is not None:
                 yield piece.part(first - piece.offset, end - first)
-            piece, first = entry.piece, offset
+            piece = entry.piece
+            first = offset
         end = offset + 1
     if piece is not None:
         yield piece.part(first - piece.offset, end - first)
@@ -83,7 +86,8 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
 
     def in_order(self) -> Iterable[tuple[int, InLine | None]]:
         if not self.is_sorted:
-            self.tasks, self.is_sorted = dict(sorted(self.tasks.items())), True
+            self.tasks = dict(sorted(self.tasks.items()))
+            self.is_sorted = True
         return self.tasks.items()
 
     def present(self) -> Iterator[tuple[int, InLine]]:
@@ -173,12 +177,14 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
         for offset in gone:
             self.tasks.pop(offset, None)
         first = min(gone, default=ALL)
-        self.known_to, self.cleared_to = min(self.known_to, first), min(self.cleared_to, first)
+        self.known_to = min(self.known_to, first)
+        self.cleared_to = min(self.cleared_to, first)
         return first
 
     def forget_passed(self) -> None:
         if self.passed:
-            self.cleared_to, self.passed = 0, ()
+            self.cleared_to = 0
+            self.passed = ()
 
 
 def _kind_of(entry: InLine) -> object:

@@ -38,8 +38,11 @@ from oncekeeper.raft.ledger.value_table import VALUES_SINCE, Permit
 
 Turns = tuple[int, str, bool]
 """Names the lines that take turns: a partition, a handler, and whether their tasks add to the permits."""
-TASK_BYTES, KEYED_TASK_BYTES = 64, 256
-"""About what a task in a tail takes in memory beside its body."""
+
+# About what a task in a tail takes in memory beside its body.
+TASK_BYTES = 64
+KEYED_TASK_BYTES = 256
+
 _count_of = attrgetter("count")
 
 
@@ -106,11 +109,13 @@ class ValueLines:
         """Returns the line of this value, and wakes it."""
         line = owned.lines.get(key)
         if line is None:
-            known_to, self.is_used = ALL if owned.is_bare else UNKNOWN, True
+            known_to = ALL if owned.is_bare else UNKNOWN
+            self.is_used = True
             line = ValueLine(owned.partition, key, when_admitted(key), known_to, known_to, self.now_ms)
             owned.lines[key] = line
             owned.blocked.discard(key)
-        line.is_leaving, self.changed[line] = False, None
+        line.is_leaving = False
+        self.changed[line] = None
         return line
 
     def wake_value(self, partition: int, key: bytes) -> None:
@@ -129,12 +134,14 @@ class ValueLines:
             return []
         piece.enter(SliceState.IN_LINE)
         self.strays.meet(piece.batch, rule)
-        owned, permits = self.owned[piece.partition], [*map(self._ledger.values.permits.get, piece.ids)]
+        owned = self.owned[piece.partition]
+        permits = [*map(self._ledger.values.permits.get, piece.ids)]
         # A task with an order whose wait in the store is over joins its line there, and is loaded in its turn.
         has_waited = piece.row is not None and piece.row.reason is not WaitsFor.VALUE
         joins_in_store = has_waited and rule.keeps_order and self.may_store
         keys = value_keys(rule, piece.batch.handler, piece.bodies)
-        holders, entry = [], InLine(piece, rule)
+        holders = []
+        entry = InLine(piece, rule)
         is_run = self._settings.tail_row <= piece.count == keys.count(keys[0]) and self.may_store
         if is_run and not (piece.row or piece.weight or any(permits)):
             line = self.open(owned, keys[0])
@@ -225,10 +232,12 @@ class ValueLines:
         self.release(owned.lines.get(key) or self.open(owned, key), piece.offsets)
 
     def release(self, line: ValueLine, offsets: Iterable[int]) -> None:
-        owned, first = self.owned[line.partition], line.release(offsets)
+        owned = self.owned[line.partition]
+        first = line.release(offsets)
         if owned.loading is not None:
             owned.missed[line.key] = min(first, owned.missed.get(line.key, ALL))
-        owned.is_bare, self.changed[line] = False, None
+        owned.is_bare = False
+        self.changed[line] = None
 
     # --- tails ------------------------------------------------------------------------------------------------
 
@@ -261,7 +270,8 @@ class ValueLines:
         return entry
 
     def _count_tail(self, line: ValueLine, piece: TaskSlice, sign: int) -> None:
-        owned, beside = self.owned[line.partition], KEYED_TASK_BYTES if is_keyed(piece) else TASK_BYTES
+        owned = self.owned[line.partition]
+        beside = KEYED_TASK_BYTES if is_keyed(piece) else TASK_BYTES
         owned.tail_tasks += sign * piece.count
         owned.tail_bytes += sign * (sum(map(len, piece.bodies)) + beside * piece.count)
         if line.tail:

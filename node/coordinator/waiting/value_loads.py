@@ -38,7 +38,9 @@ from oncekeeper.node.coordinator.waiting.value_store import FIRST_TASKS
 LINES_MAX = 64  # of one load; the event loop may have to decode a batch for each
 EMPTY_LINES_MAX = 512  # while few lines have rows
 HOLDERS_MAX = 16
-ABSENT_MS, ABSENT_LINES = 10, 128  # so often, so many lines of a partition are checked for their absent tasks
+# So often, so many lines of a partition are checked for their absent tasks.
+ABSENT_MS = 10
+ABSENT_LINES = 128
 CROWDED_SWEEP_MS = 1_000
 """A sweep that waits for a crowded handler still makes a step in this time, because of the other handlers."""
 
@@ -96,14 +98,16 @@ class ValueLoads:
     @property
     def is_behind(self) -> bool:
         """Whether reading must pause. A new line cannot go to the store before it has asked what waits there."""
-        most, wanted = self._settings.ready_max, [owned.wanted for owned in self._running()]
+        most = self._settings.ready_max
+        wanted = [owned.wanted for owned in self._running()]
         if sum(map(len, wanted)) <= most:
             return False
         return sum([line.known_to == UNKNOWN for lines in wanted for line in lines.values()]) > most
 
     def found(self, partition: int, number: int) -> None:
         """The store has a row with this number, perhaps of a former owner."""
-        self._lines.is_used, shelf = True, self._cache.shelf(partition, number)
+        self._lines.is_used = True
+        shelf = self._cache.shelf(partition, number)
         shelf.is_due |= not shelf.was_swept
 
     def loads(self) -> Iterator[LoadLines]:
@@ -116,7 +120,8 @@ class ValueLoads:
                     self._cache.examine()
             if owned.loading is not None or not (owned.wanted or owned.shelves or owned.sought):
                 continue
-            rows_max, read_to = self._settings.sweep_rows, self._partitions.read_to(owned.partition)
+            rows_max = self._settings.sweep_rows
+            read_to = self._partitions.read_to(owned.partition)
             most = min(LINES_MAX if owned.finds_rows else EMPTY_LINES_MAX, 4 * rows_max)
             lines = {line.number: line for line in reversed([*islice(owned.wanted.values(), most)])}
             lines = {at: line for at, line in lines.items() if owned.wanted.pop(line.key).needs_load()}
@@ -124,11 +129,9 @@ class ValueLoads:
             sweep = None if owned.wanted or waits_for_reads else self._sweep(owned)
             holders = tuple((each, owned.sought.pop(each)) for each in [*islice(owned.sought, HOLDERS_MAX)])
             if lines or sweep or holders:
-                owned.loading, wanted, now_ms = (
-                    lines,
-                    tuple(map(self._wanted, lines.values())),
-                    self._lines.wall_ms,
-                )
+                owned.loading = lines
+                wanted = tuple(map(self._wanted, lines.values()))
+                now_ms = self._lines.wall_ms
                 yield LoadLines(
                     owned.partition, owned.epoch, wanted, rows_max, sweep, read_to, now_ms, holders
                 )
@@ -140,7 +143,8 @@ class ValueLoads:
         return LineWanted(line.number, line.known_to, kept, line.end)
 
     def _sweep(self, owned: OwnedLines) -> tuple[int, int] | None:
-        now_ms, has_room = self._lines.now_ms, self._cache.has_room
+        now_ms = self._lines.now_ms
+        has_room = self._cache.has_room
         for first, shelf in owned.shelves.items():
             if not shelf.wants_sweep(now_ms):
                 continue
@@ -161,9 +165,12 @@ class ValueLoads:
         """``sort`` gets the tasks, and must put each into the line of its value, or list it as absent.
 
         If the event ``has_dependents``, the ledger's replica must have been confirmed to be up to date since."""
-        lines, owned = self._lines, self._lines.owned[event.load.partition]
-        wanted, old_lines = owned.loading or {}, len(owned.lines)
-        owned.is_bare, owned.finds_rows = event.is_bare and not owned.missed, len(found) > LINES_MAX // 4
+        lines = self._lines
+        owned = self._lines.owned[event.load.partition]
+        wanted = owned.loading or {}
+        old_lines = len(owned.lines)
+        owned.is_bare = event.is_bare and not owned.missed
+        owned.finds_rows = len(found) > LINES_MAX // 4
         unread = range(self._partitions.read_to(owned.partition) + 1, event.log_end)
         for piece in [each for each in found if each.offset in unread]:
             for offset, key, _ in lines.each(piece):
@@ -174,7 +181,8 @@ class ValueLoads:
         ends = {line: event.ends[number] for number, line in wanted.items()}
         for line in islice(reversed(owned.lines.values()), len(owned.lines) - old_lines):
             if line.number in event.swept:
-                line.is_swept, ends[line] = True, event.swept[line.number]
+                line.is_swept = True
+                ends[line] = event.swept[line.number]
         locked = {row.line: row.offset for row in event.locked}
         for line, end in ends.items():
             self._list_reservations(
@@ -185,11 +193,10 @@ class ValueLoads:
                 self._cache.evict(line, needs_sweep=False)
         for number in locked.keys() & (event.ends | event.swept):  # the others were wanted as holders
             shelf = self._cache.shelf(owned.partition, number)
-            shelf.round_ms, shelf.is_urgent = (
-                min(shelf.round_ms, lines.now_ms + self._settings.sweep_ms),
-                True,
-            )
-        owned.loading, owned.missed = None, {}
+            shelf.round_ms = min(shelf.round_ms, lines.now_ms + self._settings.sweep_ms)
+            shelf.is_urgent = True
+        owned.loading = None
+        owned.missed = {}
         if event.load.sweep is not None:
             self._swept(owned, owned.shelves[shelf_of(event.load.sweep[0])], event)
 
@@ -198,7 +205,8 @@ class ValueLoads:
         cleared_to, reservations = event.reserved.get(line.number, (ALL, ()))
         passed = []
         for each in reservations:
-            is_ours, row = each.tag == tag_of(line.key), part_of(each.row, each.offset, 1)
+            is_ours = each.tag == tag_of(line.key)
+            row = part_of(each.row, each.offset, 1)
             if row.reason is WaitsFor.VALUE:
                 if is_ours and each.offset not in line.tasks and any(self._store.not_in_hand([row])):
                     known_to = min(known_to, each.offset)  # a former owner may have moved it into the line
@@ -207,11 +215,9 @@ class ValueLoads:
             elif is_ours:
                 self._store.hurry(each.row)
                 line.put(each.offset, None)
-        line.passed, line.known_to, line.cleared_to = (
-            tuple(passed),
-            min(known_to, missed),
-            min(cleared_to, missed),
-        )
+        line.passed = tuple(passed)
+        line.known_to = min(known_to, missed)
+        line.cleared_to = min(cleared_to, missed)
 
     def _swept(self, owned: OwnedLines, shelf: ValueShelf, event: LinesLoaded) -> None:
         for number, end in event.swept.items():

@@ -37,12 +37,15 @@ class ValueShelf(msgspec.Struct):
     def next_numbers(self) -> tuple[int, int]:
         """Begins a sweep if there is none. Returns the numbers that it has not gone through."""
         if self.cursor is None:
-            self.cursor, self.lines, self.was_swept = self.first, 0, True
+            self.cursor = self.first
+            self.lines = 0
+            self.was_swept = True
             self.is_due = self.is_urgent = False
         return self.cursor, self.first + SHELF_NUMBERS - 1
 
     def swept(self, lines: int, cursor: int | None, now_ms: int, round_ms_min: int) -> None:
-        self.lines, self.cursor = self.lines + lines, cursor
+        self.lines = self.lines + lines
+        self.cursor = cursor
         if cursor is None:
             pause_ms = 0 if self.is_urgent else self.lines * ROUND_MS_PER_LINE
             self.round_ms = now_ms + min(max(round_ms_min, pause_ms), ROUND_MS_MAX)

@@ -67,7 +67,8 @@ def _sweep(
     cut = (
         page[-1].line if len(page) > load.rows_max else None
     )  # it may have earlier rows under its odd number
-    rows, ends = [], {}
+    rows = []
+    ends = {}
     for number, same in groupby(page, attrgetter("line")):
         some, end = _first_tasks([*same], ALL, FIRST_TASKS)
         ends[number] = 0 if number == cut else end
@@ -80,7 +81,9 @@ def _sweep(
 
 
 def _of_line(store: WaitReads, partition: int, wanted: LineWanted) -> tuple[list[WaitRow], int]:
-    number, offset, limit = wanted.number, wanted.offset, wanted.tasks_max + 1
+    number = wanted.number
+    offset = wanted.offset
+    limit = wanted.tasks_max + 1
     # The rows of tasks that may have run have the odd number.
     even, odd = (_rows(store, partition, (each, offset), each, limit) for each in (number, number + 1))
     end = min([some[-1].end for some in (even, odd) if len(some) == limit], default=ALL)

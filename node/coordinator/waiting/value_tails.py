@@ -38,7 +38,9 @@ class ValueTails:
         return self._step_ms if self._lines.tails else None
 
     def poll(self) -> None:
-        lines, settings, needs_copies = self._lines, self._settings, bool(self._partitions.queues)
+        lines = self._lines
+        settings = self._settings
+        needs_copies = bool(self._partitions.queues)
         bytes_max = settings.tails_bytes_max // (1 if needs_copies else WITHOUT_COPIES)
         left = 0
         if lines.tails and lines.now_ms >= self._step_ms:

@@ -15,6 +15,7 @@ def absent_holders(ledger: Ledger) -> list[AbsentHolder]:
         if claims := [claim for ids in held for _, claim in ledger.claims(ids) if claim is not None]:
             heard_ms = min(holder.expires_ms - holder.timeout_ms, ledger.now_ms)
             left_ms = max(deadline_ms(holder, claim) for claim in claims) - ledger.now_ms
-            tasks, first = ledger.claimed_by(number), id_text(next(iter(held[0])))
+            tasks = ledger.claimed_by(number)
+            first = id_text(next(iter(held[0])))
             found.append(AbsentHolder(holder.node, tasks, first, ledger.now_ms - heard_ms, left_ms))
     return found

@@ -72,7 +72,9 @@ class BlockedTasks:
 
     async def scan(self, node: LedgerAndLog, partitions: Sequence[int], flows: Flows) -> None:
         if partitions != self._partitions:
-            self._partitions, self._from_ms, self.stalls = partitions, WHEN_EXECUTED_MS, {}
+            self._partitions = partitions
+            self._from_ms = WHEN_EXECUTED_MS
+            self.stalls = {}
         if not partitions:
             return
         page, next_ms = await node.with_log(lambda log: _page(log, partitions, self._from_ms))
@@ -84,14 +86,16 @@ class BlockedTasks:
         for waiting in page:
             if (stall := await self._stall(node, waiting, flows)) is not None:
                 found[waiting.first.due_ms] = stall
-        self.stalls, self._from_ms = found, next_ms if next_ms < _END_MS else WHEN_EXECUTED_MS
+        self.stalls = found
+        self._from_ms = next_ms if next_ms < _END_MS else WHEN_EXECUTED_MS
         if (self._to_follow and next_ms >= _END_MS) or len(self._followed) >= KNOWN_MAX:
             self._followed.clear()
 
     async def _stall(self, node: LedgerAndLog, waiting: _Waiting, flows: Flows) -> Stall | None:
         first, batch, tasks = waiting
         if (flow := flow_of(batch)) is None:
-            before, walked = look_before(node.ledger, batch), None
+            before = look_before(node.ledger, batch)
+            walked = None
         elif (walked := flows.state(flow)) is not None:
             before = before_as_walked(walked, flow.if_fails, batch.ids)
         else:

@@ -102,7 +102,8 @@ async def doubt_groups(inquiry: Inquiry, handler: str = "") -> list[DoubtGroup]:
         await _put_recorded(inquiry, groups)
     rest = list(groups.left)
     for at in range(0, len(rest), NAMED_AT_ONCE):
-        some, handlers = rest[at : at + NAMED_AT_ONCE], {}
+        some = rest[at : at + NAMED_AT_ONCE]
+        handlers = {}
         with suppress(LogUnusable):  # the tasks get their line also without the names of their handlers
             handlers = await node.with_log(partial(_handlers_of, some))
         for task_id in some:

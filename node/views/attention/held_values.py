@@ -50,7 +50,8 @@ class HeldValues:
 
     def is_over(self, cause: str) -> bool:
         """Whether all tasks that the last scan has found for this cause have given up their permits since."""
-        found, permits = self._found.get(cause, []), self._node.ledger.values.permits
+        found = self._found.get(cause, [])
+        permits = self._node.ledger.values.permits
         return bool(found) and not any(permit.id in permits for permit in found)
 
     async def scan(self) -> list[Stall]:
@@ -59,13 +60,16 @@ class HeldValues:
         found: dict[str, list[Permit]] = {"dead_first": [], "doubt_first": [], "long_first": []}
         permits = list(ledger.values.permits.values())
         for at in range(0, len(permits), PERMITS_AT_ONCE):
-            old_ms, counts = ledger.now_ms - LONG_STALLS * self._stall_ms, ledger.counts()
+            old_ms = ledger.now_ms - LONG_STALLS * self._stall_ms
+            counts = ledger.counts()
             for permit in permits[at : at + PERMITS_AT_ONCE]:
                 if cause := _cause(ledger, permit, old_ms, counts.dead + counts.held):
                     found[cause].append(permit)
             await asyncio.sleep(0)
         found["long_first"] = await self._awaited(found["long_first"])
-        before, self._examples, self._found = self._examples, {}, found
+        before = self._examples
+        self._examples = {}
+        self._found = found
         return [await self._stall(cause, some, before) for cause, some in found.items() if some]
 
     async def _awaited(self, old: list[Permit]) -> list[Permit]:
@@ -82,7 +86,9 @@ class HeldValues:
         return [permit for permit in old if known.get(permit.id, True)]
 
     async def _stall(self, cause: str, permits: list[Permit], before: dict[TaskId, tuple[str, str]]) -> Stall:
-        ledger, first = self._node.ledger, permits[0]  # the oldest
+        # The oldest.
+        ledger = self._node.ledger
+        first = permits[0]
         if (example := before.get(first.id)) is None:
             batch = await self._node.with_log(partial(message_of, first.id))
             example = ("", "") if batch is None else (batch.queue, value_text(first.rule, batch.bodies[0]))

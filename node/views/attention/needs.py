@@ -202,9 +202,11 @@ def needs(
         detail = "A majority works together. But this node is catching up or overloaded, so its numbers may be old."
         yield Need("note", "The node that has answered is behind", detail)
     elif not status.fresh:
-        who, names = "the nodes", ""
+        who = "the nodes"
+        names = ""
         if 0 < len(status.voters) < len(status.nodes) + len(status.unreachable):  # the others observe
-            who, names = "the nodes that vote", f": {', '.join(status.voters)}"
+            who = "the nodes that vote"
+            names = f": {', '.join(status.voters)}"
         yield Need(
             "quorum",
             f"Less than half of {who} work together",

@@ -174,7 +174,8 @@ class StallWatch:
         return next(named, None) or (self._stuck_groups.get(_name_of(piece)) if piece is not None else None)
 
     def _stuck(self, groups: Iterable[_Group], now_ms: int) -> Iterable[Stall]:
-        before, self._standing = self._standing, {}
+        before = self._standing
+        self._standing = {}
         self._stuck_groups = {}
         for name, sample, stall in groups:
             known = before.get(name)
@@ -187,7 +188,9 @@ class StallWatch:
 
     async def _in_lines(self, firsts: Sequence[TaskSlice]) -> list[TaskSlice]:
         """Returns some slices of each handler that wait in lines, and one within each of ``firsts``."""
-        lines, found, counts = self._coordinator.value_lines(), [], Counter[_Stream]()
+        lines = self._coordinator.value_lines()
+        found = []
+        counts = Counter[_Stream]()
         by_partition: dict[int, list[TaskSlice]] = {}
         for first in firsts:
             by_partition.setdefault(first.partition, []).append(first)
@@ -209,7 +212,8 @@ class StallWatch:
         alike: dict[tuple[str, str, SliceState], list[TaskSlice]] = {}
         for piece in pieces:
             alike.setdefault(_name_of(piece), []).append(piece)
-        at_work, moved = self._at_work(), self._moved()
+        at_work = self._at_work()
+        moved = self._moved()
         for handler, ids in at_work.overdue.items():
             yield _Group(
                 ("overdue", handler), ids[0], Stall("overdue", len(ids), (handler,), (), id_text(ids[0]))
@@ -237,7 +241,8 @@ class StallWatch:
 
     def _awaits_late_check(self, piece: TaskSlice) -> bool:
         """Whether the time for evidence is over, and the handler's check has not decided the task."""
-        info, ledger = self._coordinator.lanes.info(piece), self._node.ledger
+        info = self._coordinator.lanes.info(piece)
+        ledger = self._node.ledger
         if info is None or info.on_doubt != "check" or info.kind == "pulled":
             return False
         found = ledger.describe(next(iter(piece.ids)))
@@ -258,12 +263,15 @@ class StallWatch:
         attempts = Counter[_Stream]()
         for (queue, handler, _), count in self._counts.attempts.items():
             attempts[queue, handler] += count
-        before, self._attempts = self._attempts, attempts
+        before = self._attempts
+        self._attempts = attempts
         return set(attempts - before)
 
     def _may_wait(self, piece: TaskSlice, now_ms: int) -> bool:
         """Whether a task that could be claimed waits for a limit or for a worker, or shall not start."""
-        queue, handler, ledger = piece.batch.queue, piece.batch.handler, self._node.ledger
+        queue = piece.batch.queue
+        handler = piece.batch.handler
+        ledger = self._node.ledger
         if self._is_stopped(queue) or limit_in_the_way(ledger, queue, handler):
             return True
         if self._coordinator.has_busy_worker(queue, handler):
@@ -276,7 +284,8 @@ class StallWatch:
 
     def _could_get_permit(self, piece: TaskSlice) -> bool:
         """Whether the task's value has a free permit, and no task of its handler waits with one."""
-        values, handler = self._node.ledger.values, piece.batch.handler
+        values = self._node.ledger.values
+        handler = piece.batch.handler
         rule = self._coordinator.lanes.rule_of(piece)
         if rule is None or values.unclaimed.get((piece.partition, handler)):
             return False
@@ -288,16 +297,19 @@ class StallWatch:
     def _group(self, name: Hashable, pieces: Sequence[TaskSlice], state: SliceState) -> _Group:
         known = self._standing.get(name, (None,))[0]
         piece = next((each for each in pieces if (each.partition, each.offset) == known), pieces[0])
-        batch, cause = piece.batch, _CAUSES.get(state, "step")
+        batch = piece.batch
+        cause = _CAUSES.get(state, "step")
         info = self._coordinator.lanes.info(piece)
         if cause in ("start", "worker") and info is not None and info.kind == "pulled":
             cause = "program"
-        tasks, first = sum(each.count for each in pieces), id_text(next(iter(piece.ids)))
+        tasks = sum(each.count for each in pieces)
+        first = id_text(next(iter(piece.ids)))
         detail = f"It {state.value}." if cause == "step" else ""
         if state is SliceState.IN_LINE and self._node.ledger.version < VALUES_SINCE:
             detail = "Rules for values need a finished upgrade: `oncekeeper cluster upgrade --finish`"
         if state in _NEEDS_A_WORKER and (lack := self._lacks_worker(batch.queue, batch.handler)):
-            cause, detail = "no_check" if state is SliceState.IN_DOUBT else "no_worker", lack
+            cause = "no_check" if state is SliceState.IN_DOUBT else "no_worker"
+            detail = lack
         stall = Stall(cause, tasks, (batch.handler,), (batch.queue,), first, detail)
         return _Group(name, (piece.partition, piece.offset), stall)
 
@@ -308,14 +320,16 @@ class StallWatch:
         not settled and the first that is not read, and the first that are due in the store.
 
         Runs in the log's thread."""
-        ends, delays = log.ends(), log.delays
+        ends = log.ends()
+        delays = log.delays
         positions = {(view.partition, view.position) for view in views if view.waiting}
         positions |= {
             (view.partition, view.frontier) for view in views if ends.get(view.partition, 0) > view.frontier
         }
         numbers = [view.partition for view in views]
         rows = delays.due(numbers, wall_ms, None, DUE_ROWS) if numbers else []
-        before, self._firsts_before = self._firsts_before, frozenset((*positions, *rows))
+        before = self._firsts_before
+        self._firsts_before = frozenset((*positions, *rows))
         found = [
             item for position in sorted(positions & before) for item in log.read(*position, 1, BYTES_MAX)[:1]
         ]
@@ -333,7 +347,8 @@ class StallWatch:
         if not firsts:
             return
         ledger = self._node.ledger
-        streams, by_partition = Counter[_Stream](), dict[int, list[TaskSlice]]()
+        streams = Counter[_Stream]()
+        by_partition = dict[int, list[TaskSlice]]()
         for piece in pieces:
             by_partition.setdefault(piece.partition, []).append(piece)
             if piece.state in (SliceState.READY, SliceState.STORING, SliceState.FORWARDING):

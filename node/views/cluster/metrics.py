@@ -82,7 +82,9 @@ async def _backlog(node: NodeApi, status: LocalStatus) -> Found:
 
 
 def _of_tasks(node: NodeApi, status: LocalStatus) -> Found:
-    counts, handlers, flow = node.counts, node.handlers, node.flow().queues
+    counts = node.counts
+    handlers = node.handlers
+    flow = node.flow().queues
     none_yet = {
         (counts.queue(info.queue), name, ending): 0 for name, info in handlers.items() for ending in ENDINGS
     }
@@ -124,7 +126,8 @@ def _of_remote_workers(node: NodeApi, status: LocalStatus) -> Found:
 
 
 def _of_ledger(node: NodeApi, now_ms: int) -> Found:
-    ledger, counts = node.ledger, node.ledger.counts()
+    ledger = node.ledger
+    counts = node.ledger.counts()
     values: dict[str, Any] = {
         "ledger_tasks": {state: getattr(counts, state) for state in STATES}
         | {"executed": counts.executed - counts.spared, "merged": counts.merged + counts.spared},
@@ -149,7 +152,8 @@ def _of_ledger(node: NodeApi, now_ms: int) -> Found:
 
 
 def _of_node(node: NodeApi, status: LocalStatus) -> Found:
-    counts, workers = node.counts, dict(status.workers)
+    counts = node.counts
+    workers = dict(status.workers)
     values: dict[str, Any] = {
         "build_info": {node.identity.version: 1},
         "start_time_seconds": node.identity.started_ms / 1000,

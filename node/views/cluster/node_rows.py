@@ -69,7 +69,8 @@ async def this_node(node: NodeApi, refused: Counter[str], digest: bool = False) 
     if digest:
         # The digest is computed in a thread, but of the ledger's state at this index. Replicas with the same
         # index must have the same digest.
-        row.ledger_index, compute = node.ledger.applied_index, node.ledger.digest_later()
+        row.ledger_index = node.ledger.applied_index
+        compute = node.ledger.digest_later()
         row.ledger_digest = (await asyncio.to_thread(compute)).hex()
     return row
 

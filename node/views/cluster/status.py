@@ -80,7 +80,8 @@ def merge(reports: list[LocalStatus]) -> Merged:
         for view in report.partitions:
             if view.partition in merged.views:
                 merged.contested.add(view.partition)
-            merged.owners[view.partition], merged.views[view.partition] = report, view
+            merged.owners[view.partition] = report
+            merged.views[view.partition] = view
     return merged
 
 
@@ -179,13 +180,15 @@ async def cluster_status(node: NodeApi) -> StatusAnswer:
         trouble = f"the task log cannot be asked: {error}"
         reports[0] = msgspec.structs.replace(reports[0], notes=(*reports[0].notes, trouble))
         ends = {number: view.frontier for number, view in merged.views.items()}
-        at, has_log = Positions(ends, {number: view.position for number, view in merged.views.items()}), False
+        at = Positions(ends, {number: view.position for number, view in merged.views.items()})
+        has_log = False
     else:
         has_log = True
     # If no node reports a partition, nothing above its committed position has been read.
     unread = {p: PartitionStatus(p, at.committed.get(p, 0), at.committed.get(p, 0)) for p in sorted(at.ends)}
     views = {p: merged.views.get(p, view) for p, view in unread.items()}
-    found, is_estimated = {p: estimate(view, at) for p, view in views.items()}, True
+    found = {p: estimate(view, at) for p, view in views.items()}
+    is_estimated = True
     counts = node.ledger.counts()
     quiet = (
         is_fresh
@@ -246,7 +249,8 @@ async def cluster_status(node: NodeApi) -> StatusAnswer:
 
 
 def _partition(view: PartitionStatus, at: Positions, backlog: OpenTasks, merged: Merged) -> PartitionRow:
-    number, owner = view.partition, merged.owners.get(view.partition)
+    number = view.partition
+    owner = merged.owners.get(view.partition)
     return PartitionRow(
         partition=number, owner=owner.node if owner else None, position=view.position,
         committed=at.committed.get(number, 0), frontier=view.frontier, end=at.ends[number], waiting=backlog.waiting,

@@ -58,7 +58,9 @@ def has_remote_workers(node: NodeApi) -> bool:
 
 
 def worker_rows(node: NodeApi, reports: Iterable[LocalStatus] = ()) -> list[WorkerRow]:
-    ledger, reached, rows = node.ledger, dict(node.reached_workers()), []
+    ledger = node.ledger
+    reached = dict(node.reached_workers())
+    rows = []
     for report in reports:
         reached |= {int(lease): each for lease, each in report.private_workers.items()}
     for lease in sorted(ledger.all_leases(), key=lambda each: -each.session):

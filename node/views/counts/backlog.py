@@ -67,7 +67,8 @@ class BacklogReport(msgspec.Struct):
 
 async def count_backlog(node: NodeApi, *, has_leader: bool) -> BacklogReport:
     """Raises LogUnusable. A leader puts resolved tasks back into the log; without one, they are looked for."""
-    ledger, now_ms = node.ledger, wall_ms()
+    ledger = node.ledger
+    now_ms = wall_ms()
     at = await node.with_log(positions_of)
     starts = {number: at.committed.get(number, 0) for number in at.ends}
     reads_log = sum(at.ends.values()) - sum(starts.values()) <= counted_max(node)
@@ -168,7 +169,8 @@ async def _uncounted(
     """Returns what the containers have read, or have left in the store, beyond the ``counted`` tasks.
 
     Of the ``read_tasks`` that wait, they keep only some in memory. The others are taken to have the same queues."""
-    waiting, running = Counter[str](), Counter[str]()
+    waiting = Counter[str]()
+    running = Counter[str]()
     for each in counted:
         waiting[each.queue] += 0 if each.due_ms else each.tasks
         running[each.queue] += each.running

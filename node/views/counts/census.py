@@ -95,11 +95,13 @@ async def take_census(
     ``rows``: reads the store, if the caller wants to leave out other rows.
     ``with_times``: makes ``Census.times`` exact. That takes longer, because fewer tasks are counted together.
     """
-    census, dependencies = Census(), Dependencies(node)
+    census = Census()
+    dependencies = Dependencies(node)
     store = StoreCursor(ROWS_AT_ONCE, with_bodies=True)
     due = store._replace(until_ms=wall_ms()), store._replace(after=WaitRow(WHEN_RESUMED_MS - 1, 0, 0))
     last: list[tuple[_Alike, Ids]] = []
-    size, until_s = 0, time.monotonic() + budget.seconds
+    size = 0
+    until_s = time.monotonic() + budget.seconds
     async for page in _pages(node, due if only_due else [rows or store], starts, census.ends, with_times):
         if not page.entries:
             continue
@@ -165,7 +167,8 @@ class _Grouping(NamedTuple):
     def read(self, log: TaskLog) -> tuple[_Page, _Grouping | None]:
         found, following = self.cursor.read(log)
         parts: dict[_Alike, tuple[list[tuple[int, int]], list[bytes]]] = {}
-        now_ms, entries = wall_ms(), len(found)
+        now_ms = wall_ms()
+        entries = len(found)
         for item, row in found:
             batch = item.batch
             exact_ms = due_ms_of(batch, row)
@@ -196,7 +199,8 @@ async def _count(ledger: Ledger, dependencies: Dependencies, census: Census, ali
         elif not dependency:
             await dependencies.load_briefly([head])
             dependency = dependencies.reason(head)
-    known, now_ms = Circumstances(alike.queue, alike.due_ms, dependency), wall_ms()
+    known = Circumstances(alike.queue, alike.due_ms, dependency)
+    now_ms = wall_ms()
     for some, _, was_seen in cut(ids, census.seen.spans(ids)):
         for part, (state, reason, due_ms) in () if was_seen else statuses(ledger, some, known, now_ms):
             if state in PENDING or state is ShownState.RUNNING:

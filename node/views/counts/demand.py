@@ -49,7 +49,8 @@ async def count_demand(node: NodeApi, queues: Set[str]) -> BacklogAnswer:
     committed, ends = await node.with_log(lambda log: (log.committed(), log.ends()))
     starts = {partition: committed.get(partition, 0) for partition in ends}
     census = await take_census(node, starts, BUDGET, only_due=True)
-    waiting, running = Counter[str](), Counter[str]()
+    waiting = Counter[str]()
+    running = Counter[str]()
     for group, count in census.groups.items():
         if group.state is ShownState.RUNNING:
             running[group.queue] += count

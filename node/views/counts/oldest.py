@@ -36,7 +36,8 @@ async def oldest_waiting(node: NodeApi, now_ms: int) -> dict[str, int]:
     kept = cache_of(node, _Oldest)
     if not 0 <= now_ms - kept.at_ms < KEPT_MS:
         views = node.local_status().partitions
-        numbers, before = [view.partition for view in views], kept.lines
+        numbers = [view.partition for view in views]
+        before = kept.lines
         try:
             first = await node.with_log(lambda log: list(_first_unsettled(log, views)))
             heads, kept.lines = await node.with_log(lambda log: _of_lines(log, numbers, *before))

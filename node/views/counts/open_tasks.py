@@ -64,7 +64,8 @@ class _UntimedShares(dict[tuple[int, int], tuple[float, float]]):
 def positions_of(log: TaskLog) -> Positions:
     """Reads the store before the ends: the proof in node/views/cluster/status.py needs this order. Runs in the
     log's thread."""
-    stored, untimed = log.delays.counts(), log.delays.paused_counts()
+    stored = log.delays.counts()
+    untimed = log.delays.paused_counts()
     ends = log.ends()
     queues = {number: queue for number in ends if (queue := log.queue_of(number)) is not None}
     return Positions(ends, log.committed(), stored, untimed, queues)
@@ -81,11 +82,13 @@ def estimate(view: PartitionStatus, at: Positions) -> OpenTasks:
 def counted_max(node: NodeApi) -> int:
     """Returns how many tasks one request may count. Counting takes processor time from running tasks, and the
     console asks each second, so it is fewer while the cluster executes many."""
-    pace, now_s = cache_of(node, _Pace), time.monotonic()
+    pace = cache_of(node, _Pace)
+    now_s = time.monotonic()
     if (passed_s := now_s - pace.since_s) >= 1:
         executed = node.ledger.counts().executed
         pace.is_busy = bool(pace.since_s) and executed - pace.executed >= BUSY_TASKS_PER_S * passed_s
-        pace.since_s, pace.executed = now_s, executed
+        pace.since_s = now_s
+        pace.executed = executed
     return COUNTED_MAX_IF_BUSY if pace.is_busy else COUNTED_MAX
 
 
@@ -145,7 +148,8 @@ async def _stored(node: NodeApi, at: Positions, partition: int, low_ms: int, hig
     at a time, and a large count is used again for a while, as a share of all tasks without a due time."""
     if not (untimed := at.untimed.get(partition, 0)):
         return 0
-    kept, now_s = cache_of(node, _UntimedShares), time.monotonic()
+    kept = cache_of(node, _UntimedShares)
+    now_s = time.monotonic()
     until_s, share = kept.get((partition, low_ms), (0.0, 0.0))
     if now_s < until_s:
         return round(share * untimed)

@@ -101,7 +101,8 @@ async def list_queues(node: NodeApi, local: bool = False, counts: bool = True) -
             census.count(queue=name, state=state) for state in (ShownState.WAITING, ShownState.RUNNING)
         )
         if not census.is_whole:
-            waiting, running = max(waiting, in_memory[0], stored.get(name, 0)), max(running, in_memory[1])
+            waiting = max(waiting, in_memory[0], stored.get(name, 0))
+            running = max(running, in_memory[1])
         limits = shown_limit(name, node.ledger.limits.by_scope.get(f"queue:{name}"))
         row = QueueRow(name, False, None, None, handlers, limits, waiting, running, oldest.get(name))
         if census.is_whole and not waiting:
@@ -110,7 +111,8 @@ async def list_queues(node: NodeApi, local: bool = False, counts: bool = True) -
         row.dependent = census.count(queue=name, reason=Reason.DEPENDENCY)
         row.known = name in known or waiting + running > 0
         if setting := node.ledger.queues.get(name):
-            row.paused, row.by = setting.paused, setting.by
+            row.paused = setting.paused
+            row.by = setting.by
             row.since_ms_ago = max(0, node.ledger.time_at(now_ms) - setting.since_ms)
         rows.append(row)
     return QueuesAnswer(rows, not census.is_whole, max(0, now_ms - kept.at_ms))

@@ -75,7 +75,8 @@ async def graph_of(node: NodeApi, index: RelatedTasks, task_id: TaskId) -> Graph
         scan = await index.search(node, node.identity.cluster_id, sorted(times_ms))
         gaps = list(_gaps_of_search(scan))
     except LogUnusable as error:
-        scan, gaps = FoundRelations(), [f"The log could not be read: {error}"]
+        scan = FoundRelations()
+        gaps = [f"The log could not be read: {error}"]
     graph = await asyncio.to_thread(_Graph, node, index, scan)
     await graph.grow(facts)
     boxes = [await graph.box(tasks, handlers) for tasks, handlers in graph.boxes]
@@ -86,8 +87,12 @@ async def graph_of(node: NodeApi, index: RelatedTasks, task_id: TaskId) -> Graph
 
 class _Graph:
     def __init__(self, node: NodeApi, index: RelatedTasks, scan: FoundRelations) -> None:
-        self._node, self._index, self._relations = node, index, scan
-        self._own, self._after, self._parent = ByIds[Related](), ByIds[Related](), ByIds[Related]()
+        self._node = node
+        self._index = index
+        self._relations = scan
+        self._own = ByIds[Related]()
+        self._after = ByIds[Related]()
+        self._parent = ByIds[Related]()
         for each in scan.related:
             self._learn(each)
         self.boxes: list[tuple[IdSet, list[str]]] = []

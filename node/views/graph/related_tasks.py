@@ -104,7 +104,8 @@ class RelatedTasks:
         async with self._turn:
             self._forget_if_due()
             ends = await node.with_log(lambda log: log.ends())
-            found, orders = FoundRelations(), []
+            found = FoundRelations()
+            orders = []
             for partition, end in ends.items():
                 first = await node.with_log(partial(_first, partition, 0)) if end else None
                 low = end if first is None else first[0]
@@ -121,11 +122,15 @@ class RelatedTasks:
         entries = sum(block.entries + len(block.hidden_s) for block in self._blocks.values())
         is_full = entries > 2 * ENTRIES_MAX or len(self._blocks) + len(self.singles) > 4 * BLOCKS_MAX
         if is_full or time.monotonic() > self._since_s + KEPT_S:
-            self._blocks, self._stored_ms, self.singles, self._since_s = {}, {}, {}, time.monotonic()
+            self._blocks = {}
+            self._stored_ms = {}
+            self.singles = {}
+            self._since_s = time.monotonic()
 
     async def _block_at(self, node: LedgerAndLog, partition: int, numbers: range, at_ms: int) -> int:
         """Returns the last block that was begun before this time, or else the first."""
-        low, high = numbers[0], numbers[-1]
+        low = numbers[0]
+        high = numbers[-1]
         while low < high:
             middle = (low + high + 1) // 2
             if (partition, middle) not in self._stored_ms:
@@ -160,7 +165,8 @@ class RelatedTasks:
                 began_s = time.monotonic()
                 block = self._blocks[key] = await node.with_log(partial(extended, partition, block, end))
                 left_s -= time.monotonic() - began_s
-            rows, entries = rows + block.rows, entries + block.entries
+            rows = rows + block.rows
+            entries = entries + block.entries
             found.related += block.related
             found.offsets_read += max(0, min(block.until, end) - start)
             found.has_holes |= block.has_holes
@@ -188,7 +194,10 @@ def _first(partition: int, offset: int, log: TaskLog) -> tuple[int, int] | None:
 
 def _extended(cluster_id: str, partition: int, block: _Block, end: int, log: TaskLog) -> _Block:
     """Reads once, and returns the block with what that has found. Runs in the log's thread."""
-    at, rows, has_holes, hidden_s = block.until, block.rows, block.has_holes, set(block.hidden_s)
+    at = block.until
+    rows = block.rows
+    has_holes = block.has_holes
+    hidden_s = set(block.hidden_s)
     found: dict[Related, list[Ids]] = {}
     items = [item for item in log.read(partition, at, end - at, _READ_BYTES) if item.base < end]
     for item in items:
@@ -204,7 +213,8 @@ def _extended(cluster_id: str, partition: int, block: _Block, end: int, log: Tas
             kind = msgspec.structs.replace(related_of(batch, cluster_id), ids=Ids())
             found.setdefault(kind, []).append(batch.ids)
     if not items:
-        at, has_holes = end, True
+        at = end
+        has_holes = True
     new = [msgspec.structs.replace(kind, ids=IdSet(parts).ids) for kind, parts in found.items()]
     entries = sum(len(ids.runs) + len(ids.keys) for each in new for ids in (each.ids, each.after))
     return _Block(at, (*block.related, *new), rows, block.entries + entries, has_holes, frozenset(hidden_s))

@@ -36,7 +36,8 @@ async def tree_of(node: NodeApi, task_id: TaskId) -> Branch:
     root, after = await _branch(node, ids)
     if root.handler is None and node.ledger.describe(task_id).state in ("new", "unallocated"):
         raise ApiError(404, f"no task {id_text(task_id)} is known", "id")
-    shown, open_ends = 1, [(root, after)]
+    shown = 1
+    open_ends = [(root, after)]
     while open_ends:
         branch, after = open_ends.pop(0)
         for part in (*(Ids((run,)) for run in after.runs), *(Ids((), (key,)) for key in after.keys)):
@@ -52,7 +53,8 @@ async def tree_of(node: NodeApi, task_id: TaskId) -> Branch:
 
 async def _branch(node: NodeApi, ids: Ids) -> tuple[Branch, Ids]:
     """Returns the tasks as a branch, and the tasks before the first of them."""
-    first, states = next(iter(ids)), Counter[str]()
+    first = next(iter(ids))
+    states = Counter[str]()
     scan = ledger_state(node.ledger, first) is not ShownState.EXECUTED
     batch = await node.with_log(partial(message_of, first, scan=scan))
     for part, status in await statuses_of_group(node, ids, batch):
@@ -60,5 +62,6 @@ async def _branch(node: NodeApi, ids: Ids) -> tuple[Branch, Ids]:
     branch = Branch(ids=run_texts(ids)[0], states=dict(states), before=[])
     if batch is None:
         return branch, Ids()
-    branch.handler, branch.if_fails = batch.handler, batch.if_fails or None
+    branch.handler = batch.handler
+    branch.if_fails = batch.if_fails or None
     return branch, batch.after

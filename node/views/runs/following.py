@@ -19,7 +19,8 @@ from oncekeeper.runs import entries as e
 from oncekeeper.runs.history import RunHistory, page_id
 from oncekeeper.runs.history_reader import WINDOW_MAX
 
-POLL_S_MIN, POLL_S_MAX = 0.005, 0.25
+POLL_S_MIN = 0.005
+POLL_S_MAX = 0.25
 STANDING = ("succeeded", "failed", "cancelled")
 
 

@@ -58,7 +58,8 @@ class WantedRuns(NamedTuple):
 
 
 def _has_words(summary: RunSummary, words: list[str]) -> bool:
-    arguments, key = SearchedArguments(summary.arguments), folded(shown_key(summary.key) or "")
+    arguments = SearchedArguments(summary.arguments)
+    key = folded(shown_key(summary.key) or "")
     return all(word == summary.opened.run or word in key or arguments.has(word) for word in words)
 
 
@@ -82,7 +83,8 @@ async def list_runs(
         raise ApiError(400, "after: must be the `next` of an earlier answer", "after")
     cursor = SummaryCursor(bytes.fromhex(parts[2]), int(parts[1])) if parts else SummaryCursor()
     # A search may go through all runs, and the log would sort all of them for each page.
-    newest_first, most = not (any_order or wanted.text or wanted.key), SEARCHED_MAX if any(wanted) else limit
+    newest_first = not (any_order or wanted.text or wanted.key)
+    most = SEARCHED_MAX if any(wanted) else limit
     found = await node.with_log(lambda log: runs_of(log).summaries(cursor, most, newest_first))
     rows: list[ListedRun] = []
     last = None

@@ -80,7 +80,9 @@ async def run_page(node: RunsAtHand, run: str, now_ms: int, before: int = 0, lim
     start = max(0, end - limit)
     labels = await _labels(node, history)
     rows = _Rows(history, labels)
-    began, halt, outcome = history.began, history.halt, history.end and history.end.outcome
+    began = history.began
+    halt = history.halt
+    outcome = history.end and history.end.outcome
     awaited = awaited_step(history)
     answer = RunAnswer(
         id=run, workflow=history.opened.workflow, queue=history.opened.queue, state=history.state,
@@ -118,7 +120,8 @@ async def _labels(node: LedgerAndLog, history: RunHistory) -> dict[int, str]:
 
 
 def _summary(history: RunHistory, labels: Mapping[int, str], now_ms: int) -> Iterator[str]:
-    run, halt = f"Run {history.run} ({history.opened.workflow})", history.halt
+    run = f"Run {history.run} ({history.opened.workflow})"
+    halt = history.halt
     if history.end is not None:
         outcome = history.end.outcome
         yield f"{run} has succeeded." if outcome.state == "succeeded" else f"{run} is over: {outcome.error}."
@@ -256,13 +259,15 @@ class _Rows:
             if isinstance(entry, e.Took):
                 self._took[entry.task] = entry
                 if entry.is_timeout or (entry.task and not entry.refusal):
-                    self._took[entry.serial], self._ended_ms[entry.serial] = entry, at_ms
+                    self._took[entry.serial] = entry
+                    self._ended_ms[entry.serial] = at_ms
             elif isinstance(entry, e.Finished):
                 self._ended_ms[entry.serial] = at_ms
 
     def row(self, number: int, at_ms: int, entry: e.Entry | e.Undo) -> TimelineRow:
         row = self._row(entry)
-        row.number, row.at = number, when(at_ms)
+        row.number = number
+        row.at = when(at_ms)
         return row
 
     def _row(self, entry: e.Entry | e.Undo) -> TimelineRow:
@@ -288,10 +293,8 @@ class _Rows:
                 state = "over" if entry.until_ms <= history.clock_ms else self._unless_left(entry)
                 return TimelineRow(kind="sleep", state=state, ended=when(entry.until_ms))
             case e.Receiving():
-                took, ended = (
-                    self._took.get(entry.serial),
-                    when(self._ended_ms.get(entry.serial, entry.until_ms)),
-                )
+                took = self._took.get(entry.serial)
+                ended = when(self._ended_ms.get(entry.serial, entry.until_ms))
                 state = (
                     self._unless_left(entry)
                     if took is None
@@ -333,7 +336,8 @@ class _Rows:
         return "waiting" if wait.serial in self._history.blocked else "left"
 
     def _of_step(self, step: RunStep) -> TimelineRow:
-        called, task = step.called, id_text(self._history.id_of(step))
+        called = step.called
+        task = id_text(self._history.id_of(step))
         row = TimelineRow(kind=called.kind, name=called.handler, task=task, arguments=_text(called.body))
         if step.repays is not None:
             row.kind = "undo"
@@ -353,7 +357,8 @@ class _Rows:
             row.state = "result lost" if outcome.state == "lost" else outcome.state
             if step.has_failed and step.may_have_run:
                 row.state += ", may have run"
-            row.ended, row.error = when(self._ended_ms[called.serial]), outcome.error or None
+            row.ended = when(self._ended_ms[called.serial])
+            row.error = outcome.error or None
             row.value = None if outcome.result == e.NULL else _text(outcome.result)
         return row
 

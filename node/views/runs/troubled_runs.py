@@ -75,7 +75,8 @@ def _needs_person(summary: RunSummary, now_ms: int) -> bool:
 
 
 def _need(summary: RunSummary) -> Need:
-    run, key = summary.opened.run, shown_key(summary.key)
+    run = summary.opened.run
+    key = shown_key(summary.key)
     title = f"Run {run} ({summary.opened.workflow}{f', key {key}' if key else ''}) has {summary.state}"
     if summary.parent:
         title += f", and is a child of run {summary.parent}"

@@ -112,7 +112,8 @@ async def _of_parked(node: NodeApi, wanted: WantedTasks) -> Found:
                 return rows, f"{DEAD_CURSOR}{place + 1}.0"
             row = TaskRow(id_text(task.id), "dead", queue or None, handler or None)
             row.attempt = standing.attempt if standing.state == "dead" else None
-            row.ended, row.error = when(task.at_ms), task.reason
+            row.ended = when(task.at_ms)
+            row.error = task.reason
             rows.append(row)
     # Compare with half of PAGE_BYTES, because the log counts the bytes of encrypted tasks, which are longer.
     is_full = len(page) == limit or sum(len(task.message) for _, task in page) >= PAGE_BYTES // 2

@@ -40,7 +40,8 @@ def _unescaped(found: re.Match[str]) -> str:
 async def add_arguments(node: LedgerAndLog, rows: Sequence[TaskRow]) -> None:
     """The fields stay null if the log does not have the task any more, or cannot be read."""
     for row in rows:
-        row.arguments, row.key = None, row.key if isinstance(row.key, str) else None
+        row.arguments = None
+        row.key = row.key if isinstance(row.key, str) else None
     if not rows:
         return
     with suppress(LogUnusable):  # people need the list most when something is wrong

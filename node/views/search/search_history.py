@@ -117,7 +117,8 @@ async def _of_database(
     except SearchTooLong as error:
         raise ApiError(503, str(error)) from None
     await inquiry.catch_up()  # as in ``_of_files``
-    pages, cursors = {DATABASE: page}, {DATABASE: place, EVIDENCE: of_evidence}
+    pages = {DATABASE: page}
+    cursors = {DATABASE: place, EVIDENCE: of_evidence}
     if _wants_all_executed(wanted):
         pages[EVIDENCE] = await executed_by_evidence(inquiry, wanted, of_evidence)
     attempts, more = _merged(pages, cursors, limit)
@@ -140,7 +141,8 @@ async def _of_files(
 ) -> Found:
     """Merges a page of every node by time. ``next`` has a cursor for each node, so that no task is left
     out. ``rest_in`` answers for the nodes that are gone."""
-    node, cursors = inquiry.node, _cursors(after)
+    node = inquiry.node
+    cursors = _cursors(after)
     me = node.identity.node
     wanted = msgspec.structs.replace(wanted, uncopied=uncopied)
     pages = {me: await asyncio.to_thread(own_page, node, wanted, cursors.get(me, ""))}
@@ -197,7 +199,8 @@ async def _rows(inquiry: Inquiry, wanted: WantedTasks, attempts: Sequence[Attemp
         earlier = [each for each in others if _was_decided(each, events[_id(each)])]
     else:
         # The later attempt of a task may have been on an earlier page.
-        matches, all_of = _filter(wanted).matches, await inquiry.attempts(list(set(map(_id, others))))
+        matches = _filter(wanted).matches
+        all_of = await inquiry.attempts(list(set(map(_id, others))))
         earlier = [
             each
             for each in others
@@ -227,7 +230,8 @@ def _entries(name: str, page: Page) -> list[tuple[int, str, int]]:
 
 async def _statuses(node: NodeApi, attempts: Sequence[Attempt]) -> dict[TaskId, TaskStatus]:
     """Takes the newest attempt first. Asks the log only about the tasks that wait for another attempt."""
-    found, now_ms = {}, wall_ms()
+    found = {}
+    now_ms = wall_ms()
     for each in reversed(attempts):
         known = Circumstances(each.queue, if_new=state_in_history([each]))
         found[_id(each)] = status_of(node.ledger, _id(each), known, now_ms)

@@ -30,7 +30,9 @@ from oncekeeper.node.history.model import NoCursor
 from oncekeeper.node.views.search.delayed_cursor import CURSOR, DelayedCursor, parse_cursor
 
 STEP_S = 0.01
-TASKS_FIRST, TASKS_MAX = 256, 65_536  # of one read
+# Of one read.
+TASKS_FIRST = 256
+TASKS_MAX = 65_536
 HITS_MAX = 100  # of one read
 ROWS_MAX = 500  # of one read of parked or delayed tasks
 PARTITIONS_MAX = 64
@@ -134,7 +136,10 @@ class MessageScan:
     """Moves ``cursor`` behind each hit that it returns."""
 
     def __init__(self, node: LedgerAndLog, cursor: ScanCursor, needles: Needles, pick: Pick) -> None:
-        self._node, self.cursor, self._needles, self._pick = node, cursor, needles, pick
+        self._node = node
+        self.cursor = cursor
+        self._needles = needles
+        self._pick = pick
         self._sources = [_Source(*each) for each in cursor.places.items()]  # a heap
 
     @property
@@ -157,7 +162,8 @@ class MessageScan:
         if self.cursor.more_from is not None and not any(map(str.isdigit, self.cursor.places)):
             await self._add_partitions(self.cursor.more_from)
             return None
-        source, hit = self._sources[0], None
+        source = self._sources[0]
+        hit = None
         if source.hits:
             hit = source.hits.popleft()
             self.cursor.places[source.name] = hit.after
@@ -165,7 +171,8 @@ class MessageScan:
             read = await self._node.with_log(partial(self._read, source))
             await asyncio.sleep(0)  # a log in memory never lets the event loop run
             source.hits += read.hits
-            source.place, source.unread_ms = read.after, read.at_ms or source.unread_ms
+            source.place = read.after
+            source.unread_ms = read.at_ms or source.unread_ms
         if not source.hits:
             if source.place is None:
                 del self.cursor.places[heapq.heappop(self._sources).name]
@@ -203,7 +210,8 @@ class MessageScan:
         sifted = sift(log, int(source.name), before, source.tasks_max, self._needles)
         hits: list[Hit] = []
         for item in sifted.batches:
-            batch, at_ms = item.batch.part(0, before - item.base), item.stored_ms or item.batch.submitted_ms
+            batch = item.batch.part(0, before - item.base)
+            at_ms = item.stored_ms or item.batch.submitted_ms
             for at in self._pick(batch):
                 hits.append(_hit(batch.part(at, 1), source.name, str(item.base + at), at_ms))
                 if len(hits) == HITS_MAX:
@@ -222,7 +230,8 @@ class MessageScan:
         return _Read(hits, str(page[-1][0]), page[-1][1].at_ms) if page else _Read([], None)
 
     def _read_delayed(self, log: TaskLog, place: str) -> _Read:
-        cursor, hits = parse_cursor(place and CURSOR + place), []
+        cursor = parse_cursor(place and CURSOR + place)
+        hits = []
         entries, following = StoreCursor(ROWS_MAX, after=cursor.after, with_bodies=True).read(log)
         for item, row in entries:
             for at in sorted(self._pick(item.batch)):

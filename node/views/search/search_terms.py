@@ -39,7 +39,8 @@ _Value = tuple[str, str]
 
 class _Term:
     def __init__(self, name: str, value: str) -> None:
-        self._name, self._value = name.removeprefix("."), value
+        self._name = name.removeprefix(".")
+        self._value = value
         self.word = f"{name}:{value}" if name else value
         before = f"(?<!{_LETTER})" if re.match(_LETTER, self.word[0]) else ""
         behind = f"(?!{_LETTER})" if re.match(_LETTER, self.word[-1]) else ""
@@ -92,13 +93,15 @@ class Terms:
 
     def positions(self, batch: TaskBatch) -> Iterator[int]:
         """Yields the positions of the tasks that match, the last one first."""
-        keys, bodies = batch.keys, batch.bodies
+        keys = batch.keys
+        bodies = batch.bodies
         left = [term for term in self._terms if term.word not in batch.handler]
         some: range | list[int] = range(len(bodies))
         if self._key:
             some = [at for at, key in enumerate(keys) if key == self._key]
         for term in left:
-            in_body, in_key = term.may_be_in, term.is_in
+            in_body = term.may_be_in
+            in_key = term.is_in
             some = [at for at in some if in_body(bodies[at]) or (keys and in_key(keys[at]))]
         for at in reversed(some):
             asked = [term for term in left if not (keys and term.is_in(keys[at]))]

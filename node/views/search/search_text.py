@@ -47,14 +47,18 @@ _OPEN = ("waiting", "delayed", "blocked")
 
 class TextSearch:
     def __init__(self, node: NodeApi, wanted: WantedTasks) -> None:
-        self._node, self._wanted = node, wanted
+        self._node = node
+        self._wanted = wanted
         self._terms = Terms(wanted.text, wanted.key)
         self._rows: dict[str, TaskRow] = {}
-        self._inquiry, self._dependencies = Inquiry(node), Dependencies(node)
+        self._inquiry = Inquiry(node)
+        self._dependencies = Dependencies(node)
         self._keys: dict[TaskId, tuple[str, str]] = {}  # queue and key of the ids that are looked up directly
 
     async def page(self) -> TasksAnswer:
-        node, wanted, began = self._node, self._wanted, time.monotonic()
+        node = self._node
+        wanted = self._wanted
+        began = time.monotonic()
         await self._inquiry.catch_up()
         if wanted.after:
             cursor = ScanCursor.parse(wanted.after)
@@ -67,7 +71,8 @@ class TextSearch:
             )
         scan = MessageScan(node, cursor, self._terms.needles, self._pick)
         hits: list[Hit] = []
-        is_late, first_places = False, dict(cursor.places)
+        is_late = False
+        first_places = dict(cursor.places)
         while len(self._rows) < wanted.limit and not scan.is_over and not is_late:
             hit = await scan.step()
             if hit is not None and not _was_listed(hit.id, cursor) and self._may_fit(hit.id):
@@ -80,7 +85,8 @@ class TextSearch:
         if not await node.with_log(lambda log: log.costs.has_index):
             cursor.remember(map(parse_id, self._rows))
         following = None if scan.is_over else str(cursor)
-        silent, is_stale = self._inquiry.silent, self._inquiry.is_stale
+        silent = self._inquiry.silent
+        is_stale = self._inquiry.is_stale
         searched = self._searched(scan)
         if scan.is_over and not (self._rows or wanted.after) and wanted.text.lower() != wanted.text.upper():
             searched = Searched(None, f"{searched.summary} Only whole words match, and case matters.")
@@ -103,12 +109,14 @@ class TextSearch:
 
     def _may_fit(self, task_id: TaskId) -> bool:
         """False saves asking the log and the other nodes."""
-        wanted, state = self._wanted.state, ledger_state(self._node.ledger, task_id, ShownState.UNKNOWN)
+        wanted = self._wanted.state
+        state = ledger_state(self._node.ledger, task_id, ShownState.UNKNOWN)
         return wanted in ("", state) or state == "unknown" or (wanted in _OPEN and state in _OPEN)
 
     async def _named(self) -> list[Hit]:
         """Returns the tasks whose id or key is the whole search."""
-        node, wanted = self._node, self._wanted
+        node = self._node
+        wanted = self._wanted
         word = self._terms.only_word
         key = word or ("" if wanted.text else wanted.key)
         queues = {wanted.queue} if wanted.queue else declared_queues(node.handlers) | {"default"}
@@ -147,28 +155,40 @@ class TextSearch:
     def _row(
         self, hit: Hit, status: TaskStatus, attempts: Sequence[Attempt], events: Sequence[RecordedEvent]
     ) -> TaskRow | None:
-        ledger, wanted, batch = self._node.ledger, self._wanted, hit.batch
+        ledger = self._node.ledger
+        wanted = self._wanted
+        batch = hit.batch
         if status.state is ShownState.UNKNOWN:
             status = TaskStatus(state_in_history(attempts))
         row = task_row(hit.id, status)
         row.queue, row.key = self._keys.get(hit.id, (None, None))
         at_ms = 0
         if batch is not None:
-            row.queue, row.handler, at_ms = batch.queue, batch.handler, batch.submitted_ms
+            row.queue = batch.queue
+            row.handler = batch.handler
+            at_ms = batch.submitted_ms
             row.submitted = when(at_ms)
             show_arguments(row, batch)
         if attempts:
             last = attempts[-1]
-            row.queue, row.handler = row.queue or last.queue or None, row.handler or last.handler or None
-            row.attempt, row.node, at_ms = last.attempt or None, last.node or None, last.ended_ms
-            row.started, row.ended = when(last.started_ms), when(last.ended_ms)
+            row.queue = row.queue or last.queue or None
+            row.handler = row.handler or last.handler or None
+            row.attempt = last.attempt or None
+            row.node = last.node or None
+            at_ms = last.ended_ms
+            row.started = when(last.started_ms)
+            row.ended = when(last.ended_ms)
         if row.state != ShownState.EXECUTED and (failure := last_failure(attempts)):
             row.error = failure.error
-        standing, blocked = ledger.describe(hit.id), ""
+        standing = ledger.describe(hit.id)
+        blocked = ""
         if batch is not None and Reason.FAILED_DEPENDENCY in status.reason:
             blocked = self._dependencies.failure(batch)
         elif row.state == ShownState.RUNNING:
-            row.attempt, row.node, row.started, row.ended = standing.attempt, standing.node, None, None
+            row.attempt = standing.attempt
+            row.node = standing.node
+            row.started = None
+            row.ended = None
         elif row.state == ShownState.CANCELLED:
             at_ms = max((each.at_ms for each in events if each.kind is EventKind.CANCELLED), default=at_ms)
             row.ended = when(at_ms)

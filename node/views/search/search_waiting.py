@@ -73,7 +73,8 @@ async def of_store_and_log(inquiry: Inquiry, wanted: WantedTasks) -> Found:
     for task_id, attempts in (await inquiry.attempts(list(tried))).items():
         if failure := last_failure(attempts):
             row = tried[task_id]
-            row.error, row.attempt = row.error or failure.error, row.attempt or failure.attempt
+            row.error = row.error or failure.error
+            row.attempt = row.attempt or failure.attempt
     return rows, following
 
 
@@ -88,7 +89,9 @@ def _may_exist(ledger: Ledger, wanted: WantedTasks) -> bool:
 
 class _Lister:
     def __init__(self, node: NodeApi, wanted: WantedTasks) -> None:
-        self._node, self._wanted, self._dependencies = node, wanted, Dependencies(node)
+        self._node = node
+        self._wanted = wanted
+        self._dependencies = Dependencies(node)
         self._permits = _only_permits(node.ledger, wanted.state)
 
     async def page(self, after: str, limit: int) -> Found:
@@ -168,7 +171,9 @@ class _Lister:
         return first()
 
     def _matching(self, entry: Entry) -> Iterator[_Match]:
-        wanted, batch, at = self._wanted, entry.item.batch, 0
+        wanted = self._wanted
+        batch = entry.item.batch
+        at = 0
         if not (wanted.fits(batch.queue, batch.handler) and wanted.fits_time(batch.submitted_ms)):
             return
         if wanted.error and not wanted.fits_error(self._dependencies.failure(batch)):
@@ -201,14 +206,18 @@ class _Lister:
         return [self._row(each) for each in matches if each.position not in spare]
 
     def _row(self, match: _Match) -> TaskRow:
-        batch, status = match.entry.item.batch, match.status
+        batch = match.entry.item.batch
+        status = match.status
         row = task_row(match.id, status)
-        row.queue, row.handler, row.submitted = batch.queue, batch.handler, when(batch.submitted_ms)
+        row.queue = batch.queue
+        row.handler = batch.handler
+        row.submitted = when(batch.submitted_ms)
         if Reason.FAILED_DEPENDENCY in status.reason:
             row.error = self._dependencies.failure(batch)
         elif status.state is ShownState.RUNNING:
             standing = self._node.ledger.describe(match.id)
-            row.attempt, row.node = standing.attempt, standing.node
+            row.attempt = standing.attempt
+            row.node = standing.node
         return row
 
 
@@ -244,7 +253,8 @@ def _read_log(start: Cursor, log: TaskLog) -> tuple[list[Entry], str | None]:
     that the store does not have, and where the next page begins."""
     found: list[Entry] = []
     tasks = size = 0
-    committed, stored = log.committed(), log.delays.counts()
+    committed = log.committed()
+    stored = log.delays.counts()
     for partition, end in sorted(log.ends().items()):
         offset = max(committed.get(partition, 0), start.place if partition == start.row else 0)
         while partition >= start.row and offset < end:

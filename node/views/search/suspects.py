@@ -58,7 +58,8 @@ async def list_suspects(node: NodeApi, wanted: WantedTasks) -> SuspectsAnswer:
     inquiry = Inquiry(node)
     await inquiry.catch_up()
     rows, following = await find_suspects(inquiry, wanted)
-    counts, silent = node.ledger.counts(), inquiry.silent
+    counts = node.ledger.counts()
+    silent = inquiry.silent
     return SuspectsAnswer(
         rows, following, counts.suspect, counts.held, inquiry.is_stale, sorted(silent), faults_of(silent)
     )
@@ -69,7 +70,8 @@ async def find_suspects(inquiry: Inquiry, wanted: WantedTasks) -> tuple[list[Sus
     is_filtered = (
         wanted.queue or wanted.handler or wanted.error or wanted.cause or wanted.since or wanted.until
     )
-    node, now_ms = inquiry.node, wall_ms()
+    node = inquiry.node
+    now_ms = wall_ms()
     rows, following = suspects_page(node, max(wanted.limit, LOOKED_AT if is_filtered else 0), wanted.after)
     standings = {row.id: node.ledger.describe(parse_id(row.id)) for row in rows}
     await _name(node, rows)
@@ -96,7 +98,8 @@ async def _name(node: NodeApi, rows: list[SuspectRow]) -> None:
         for row, task_id in zip(rows[at : at + NAMED_AT_ONCE], some, strict=True):
             batch, reason = named.get(task_id, (None, None))
             if batch is not None:
-                row.handler, row.queue = batch.handler, batch.queue
+                row.handler = batch.handler
+                row.queue = batch.queue
                 info = node.handlers.get(batch.handler)
                 row.has_check = row.held and info is not None and info.on_doubt == "check"
                 if info is not None and info.on_doubt == "check":

@@ -42,7 +42,8 @@ async def current_statuses(
 
     ``tasks`` may give a message for the case that the log finds none; see ``scan`` in oncekeeper/log/locating.py.
     Without ``dependencies``, the reasons leave out the tasks before a task."""
-    known, now_ms = await _circumstances(node, tasks, dependencies, scan), wall_ms()
+    known = await _circumstances(node, tasks, dependencies, scan)
+    now_ms = wall_ms()
     return {each: status_of(node.ledger, each, known.get(each, Circumstances()), now_ms) for each in tasks}
 
 
@@ -85,7 +86,8 @@ async def _circumstances(
         if dependencies is not None:
             await dependencies.load(messages.values())
         for task_id, actor in acting.items():
-            own, message = circumstances_of(found[actor]), messages[task_id]
+            own = circumstances_of(found[actor])
+            message = messages[task_id]
             if own.if_new is ShownState.UNKNOWN and not found[actor].entries and message is not None:
                 own = Circumstances(message.queue, due_ms_of(message, None))
             known[task_id] = own._replace(dependency=dependencies.reason(message)) if dependencies else own

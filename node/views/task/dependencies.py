@@ -55,7 +55,8 @@ class Dependencies:
 
     async def load(self, batches: Iterable[TaskBatch | None]) -> None:
         """Asks the log about the tasks before these."""
-        node, dependents = self._node, [batch for batch in batches if batch is not None and batch.after]
+        node = self._node
+        dependents = [batch for batch in batches if batch is not None and batch.after]
         awaited = {await self._walk(batch): None for batch in dependents}
         new = [each for each in awaited if each is not None and node.ledger.describe(each).state == "new"]
         for at in range(0, len(new), LOADED_AT_ONCE):
@@ -103,7 +104,8 @@ class Dependencies:
 
     async def _chain(self, task_id: TaskId, steps_max: int, *, scan: bool) -> list[TaskId]:
         """Follows ``after`` from a task to one that waits for no other, or that was reached before."""
-        node, chain = self._node, [task_id]
+        node = self._node
+        chain = [task_id]
         while (
             len(set(chain)) == len(chain) <= steps_max
             and ledger_state(node.ledger, chain[-1]) is ShownState.WAITING

@@ -38,7 +38,8 @@ class FoundResult(msgspec.Struct, frozen=True):
 
 async def wait_until_ended(node: NodeApi, task_id: TaskId, wait_ms: int) -> ShownState:
     """Waits up to ``wait_ms`` until the task has ended, and returns its state. Raises ApiError 404 for no task."""
-    state, message = ledger_state(node.ledger, task_id, ShownState.UNKNOWN), None
+    state = ledger_state(node.ledger, task_id, ShownState.UNKNOWN)
+    message = None
     if state in FINAL:
         return state
     if state is ShownState.UNKNOWN:

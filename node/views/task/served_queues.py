@@ -68,7 +68,8 @@ def unserved_queues(node: NodeApi, found: Set[str]) -> list[str]:
 
     ``found``: the queues of tasks that wait, as far as nodes have read them. The application need not name them.
     """
-    nodes, identity = node.ledger.served_queues(), node.identity
+    nodes = node.ledger.served_queues()
+    identity = node.identity
     if not identity.log_assigns:
         nodes = {
             name: nodes[name] for name in possible_owners(identity.partitions, nodes, node.ledger.version)

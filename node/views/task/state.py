@@ -141,7 +141,8 @@ def statuses(ledger: Ledger, ids: Ids, known: Circumstances, now_ms: int) -> Ite
 def _alike(ledger: Ledger, ids: Ids, *, is_postponed: bool) -> Iterable[Ids]:
     """Divides tasks that ``classify`` takes for equal. Each debounced task has a time of its own, and a retry that
     is due in the ledger may have been postponed in the store."""
-    permits, retried = ledger.values.permits, set(ledger.retried(ids) if is_postponed else ())
+    permits = ledger.values.permits
+    retried = set(ledger.retried(ids) if is_postponed else ())
     if not retried and (not permits or permits.keys().isdisjoint(ids)):
         return [ids]
     kinds = groupby((debounced_until(permits.get(each)), each in retried) for each in ids)
@@ -155,7 +156,9 @@ def ledger_left_ms(ledger: Ledger, due_ms: int, now_ms: int) -> int:
 
 
 def _unclaimed(ledger: Ledger, task_id: TaskId, known: Circumstances, now_ms: int) -> TaskStatus:
-    standing, permit, due_ms = ledger.describe(task_id), ledger.values.permits.get(task_id), known.due_ms
+    standing = ledger.describe(task_id)
+    permit = ledger.values.permits.get(task_id)
+    due_ms = known.due_ms
     if standing.state != "waiting" and permit is None and known.if_new is not ShownState.WAITING:
         return TaskStatus(known.if_new)
     left_ms = ledger_left_ms(ledger, standing.due_ms, now_ms)
@@ -197,7 +200,8 @@ def due_ms_of(batch: TaskBatch | None, row: WaitRow | None) -> int:
 
 def circumstances_of(found: Whereabouts) -> Circumstances:
     """Returns what its copies say of a task. They do not tell its ``dependency``."""
-    current, message = found.current, found.message
+    current = found.current
+    message = found.message
     if isinstance(current, WaitRow):
         due_ms = due_ms_of(None, current)
     else:

@@ -78,7 +78,8 @@ def summary(facts: Facts) -> list[str]:
         case ShownState.WAITING | ShownState.DELAYED:
             more, *lines = _waiting(facts)
         case _:
-            more, lines = "", ["Its message is no longer kept, and no node knows how it ended."]
+            more = ""
+            lines = ["Its message is no longer kept, and no node knows how it ended."]
     lines = [*late_effect(facts), *lines]
     handler = facts.handler or next((attempt.handler for attempt in facts.attempts), "")
     name = f"Task {id_text(facts.id)}{f' ({handler})' if handler else ''}"
@@ -234,7 +235,8 @@ def _cancelled(facts: Facts) -> Iterator[str]:
 
 
 def _waiting(facts: Facts) -> Iterator[str]:
-    state, now = facts.label, facts.standing
+    state = facts.label
+    now = facts.standing
     if facts.awaited_recovery:
         queue = facts.awaited_recovery
     elif facts.queue_paused:

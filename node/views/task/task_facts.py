@@ -144,7 +144,8 @@ class ClosedBy(NamedTuple):
 
 def closing(facts: Facts) -> ClosedBy | None:
     """Returns who has closed the dead letter, when and why; None if the task is not a closed one."""
-    now, last = facts.standing, facts.events[-1] if facts.events else None
+    now = facts.standing
+    last = facts.events[-1] if facts.events else None
     if facts.state != ShownState.CANCELLED:
         return None
     if last is not None and last.what == "closed" and (now.is_closed or now.state == "new"):

@@ -383,7 +383,8 @@ def waits_for(awaited: Awaited | None, blocked: str = "It is blocked: task") -> 
     sentence = f"It waits for task {name}, which is {_known(awaited.state)}{of}."
     if awaited.first is None:
         return sentence
-    first, state = id_text(awaited.first[0]), awaited.first[1]
+    first = id_text(awaited.first[0])
+    state = awaited.first[1]
     if state in (DeadEnd.EXPIRED, DeadEnd.CLOSED, ShownState.DEAD, ShownState.CANCELLED):
         sentence = f"It waits for task {name}{of}."  # the page of that task says "blocked", not "waiting"
     if state == DeadEnd.EXPIRED:

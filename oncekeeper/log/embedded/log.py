@@ -65,7 +65,8 @@ def open_log(
             meta = prepare(database, file, create, partitions or PARTITIONS_DEFAULT, cluster_id or "")
         except sqlite3.Error as error:
             raise LogUnusable(f"{file}: {error}") from error
-        standing, count = str(meta["cluster_id"]), int(str(meta["partitions"]))
+        standing = str(meta["cluster_id"])
+        count = int(str(meta["partitions"]))
         if cluster_id and standing and standing != cluster_id:
             wrong = f"belongs to cluster {standing}, not to {cluster_id}"
             raise LogUnusable(f"{file}: {wrong}: give another directory")
@@ -179,7 +180,8 @@ class EmbeddedLog(TableRunLog):
             raise Unsent(f"{self.file} now belongs to another cluster: start this program again")
         database.execute(f"PRAGMA busy_timeout = {_BUSY_MS}")
         self._database.close()
-        self._database, self._opened = database, now
+        self._database = database
+        self._opened = now
 
     def _roll_back(self) -> None:
         if self._database.in_transaction:  # after some errors SQLite has rolled back already

@@ -227,10 +227,12 @@ class Connection:
         sent: Sequence[Buffer | None]
         formats: Sequence[int] | None
         if is_frequent:
-            (sent, types), formats = encode_parameters(values), _BINARY * len(values)
+            (sent, types) = encode_parameters(values)
+            formats = _BINARY * len(values)
         else:
             sent = self._writer.dump_sequence(values, [PyFormat.AUTO] * len(values))
-            types, formats = self._writer.types or (), self._writer.formats
+            types = self._writer.types or ()
+            formats = self._writer.formats
         server = self.raw.pgconn
         if not (server.pipeline_status and self.is_direct and (is_frequent or self._prepares_all)):
             server.send_query_params(self._tag + text, sent, types, formats, Format.BINARY)
@@ -253,7 +255,8 @@ class Connection:
 
     def end_packet(self) -> None:
         """Sends the statements that wait in a pipeline, and reads the answers. Raises the first error."""
-        unread, self._unread = self._unread, []
+        unread = self._unread
+        self._unread = []
         if unread:
             self.raw.wait(self._read(unread))
 

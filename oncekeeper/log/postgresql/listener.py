@@ -69,7 +69,8 @@ class _Watch(NamedTuple):
 
 def nodes_at(log: PostgresLog) -> list[str]:
     """Returns the addresses from which nodes listen to this log."""
-    connection, until = log.open(), time.monotonic() + GONE_S
+    connection = log.open()
+    until = time.monotonic() + GONE_S
     while True:
         found = connection.execute(
             "SELECT DISTINCT coalesce(host(client_addr), 'the machine of the database') FROM pg_stat_activity"
@@ -143,7 +144,8 @@ class LogListener:
             with contextlib.suppress(RuntimeError):  # the loop is closed: the process is leaving
                 loop.call_soon_threadsafe(act, *values)
 
-        self._on_wake, self._tell = on_wake, tell
+        self._on_wake = on_wake
+        self._tell = tell
         threading.Thread(target=self._run, name="oncekeeper-listen", daemon=True).start()
 
     def watch(
@@ -220,7 +222,8 @@ class LogListener:
         self._on_wake(None)
 
     def _leave(self, reason: str) -> None:
-        link, self._link = self._link, None
+        link = self._link
+        self._link = None
         if link is not None:
             link.release(reason)
         self._is_back.set()
@@ -275,7 +278,8 @@ class LogListener:
         """Asks for the ends, and for what is watched."""
         if link is not self._link:
             return  # there is a new connection, which has its own timer
-        seen, watches = self._log.seen.copy(), list(self._watches.values())
+        seen = self._log.seen.copy()
+        watches = list(self._watches.values())
 
         def answered(rows: Sequence[tuple[Any, ...]]) -> None:
             untold = self._untold
@@ -286,7 +290,8 @@ class LogListener:
                 wait_s = self._next_poll_s(link, has_missed=self._untold > untold)
                 self._timer = asyncio.get_running_loop().call_later(wait_s, self._poll, link)
 
-        self._timer, self._polled_s = None, time.monotonic()
+        self._timer = None
+        self._polled_s = time.monotonic()
         more = "".join(f", ({watch.expression})" for watch in watches)
         link.ask(_ENDS.format(more), (), answered, lambda reason: None)
 
@@ -341,7 +346,9 @@ class LogListener:
     def _has_read(self, answer: Callable[[], None]) -> None:
         self._answers.append(answer)
         if len(self._answers) == self._reads:
-            answers, self._answers, self._reads = self._answers, [], 0
+            answers = self._answers
+            self._answers = []
+            self._reads = 0
             for each in answers:
                 each()
 

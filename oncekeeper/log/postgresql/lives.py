@@ -101,7 +101,8 @@ class Lives:
         life."""
         tasks = 0
         for partition, end in ends.items():
-            known, rows = former._of(partition), self._of(partition)
+            known = former._of(partition)
+            rows = self._of(partition)
             at = next((at for at, row in enumerate(rows) if row not in known), None)
             if at is not None:
                 then = (partition << SHIFT | end) - sum(count for _, count, _ in known)

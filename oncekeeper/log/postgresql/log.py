@@ -137,7 +137,8 @@ class PostgresLog(TableRunLog):
         """``grows``: the partitions whose new ends only the server will know."""
         connection = self._open_to_write()
         self._grown = {}
-        is_committing, commit = False, None
+        is_committing = False
+        commit = None
         try:
             with connection.begun(plans_once=bool(grows)):
                 if alone:
@@ -306,7 +307,8 @@ class PostgresLog(TableRunLog):
     # --- reading --------------------------------------------------------------------------------------------------
 
     def _rows(self, statement: str, values: Sequence[object] = ()) -> list[tuple[Any, ...]]:
-        former, connection = self._connection, self.open()
+        former = self._connection
+        connection = self.open()
         is_alone = connection.raw.pgconn.transaction_status == TransactionStatus.IDLE
         try:
             return connection.execute(statement, values).fetchall()

@@ -93,7 +93,8 @@ class LoopConnection:
     def _check(self) -> None:
         """Ends the connection if the server does not answer. It counts looks, and not seconds: if this process was
         paused, the answer may wait unread."""
-        raw, answer_s = self._connection.raw, server_connection.ANSWER_S
+        raw = self._connection.raw
+        answer_s = server_connection.ANSWER_S
         self._silent_checks = self._silent_checks + 1 if self._asked else 0
         silent_s = (self._silent_checks - 1) * answer_s / CHECKS
         raw.waits_since_s = time.monotonic() - silent_s if self._asked else 0.0

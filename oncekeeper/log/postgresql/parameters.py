@@ -10,7 +10,12 @@ import struct
 from collections.abc import Sequence
 from typing import Any, Final
 
-_ANY, _BYTEA, _BIGINT, _TEXT, _BYTEA_ARRAY, _BIGINT_ARRAY = 0, 17, 20, 25, 1001, 1016
+_ANY = 0
+_BYTEA = 17
+_BIGINT = 20
+_TEXT = 25
+_BYTEA_ARRAY = 1001
+_BIGINT_ARRAY = 1016
 _ARRAY: Final = struct.Struct(
     "!5i"
 )  # dimensions, whether it has NULLs, type of the items, length, first index
@@ -24,13 +29,16 @@ def encode_parameters(values: Sequence[Any]) -> tuple[list[bytes | None], tuple[
     types = []
     for value in values:
         if isinstance(value, int):
-            kind, encoded = _BIGINT, value.to_bytes(8, signed=True)
+            kind = _BIGINT
+            encoded = value.to_bytes(8, signed=True)
         elif isinstance(value, str):
-            kind, encoded = _TEXT, value.encode()
+            kind = _TEXT
+            encoded = value.encode()
         elif isinstance(value, (tuple, list)):
             kind, encoded = _array(value)
         else:
-            kind, encoded = _ANY if value is None else _BYTEA, value
+            kind = _ANY if value is None else _BYTEA
+            encoded = value
         sent.append(encoded)
         types.append(kind)
     return sent, tuple(types)
@@ -38,7 +46,11 @@ def encode_parameters(values: Sequence[Any]) -> tuple[list[bytes | None], tuple[
 
 def _array(values: Sequence[Any]) -> tuple[int, bytes]:
     if not values or isinstance(values[0], int):
-        kind, item, items = _BIGINT_ARRAY, _BIGINT, [_NUMBER_ITEM.pack(8, each) for each in values]
+        kind = _BIGINT_ARRAY
+        item = _BIGINT
+        items = [_NUMBER_ITEM.pack(8, each) for each in values]
     else:
-        kind, item, items = _BYTEA_ARRAY, _BYTEA, [len(each).to_bytes(4) + each for each in values]
+        kind = _BYTEA_ARRAY
+        item = _BYTEA
+        items = [len(each).to_bytes(4) + each for each in values]
     return kind, _ARRAY.pack(1, 0, item, len(values), 1) + b"".join(items)

@@ -42,9 +42,13 @@ def send(
     connection: Connection, pieces: Sequence[Piece], locks: Collection[int], life: str, stored_ms: int
 ) -> SentStatement:
     """Returns a statement whose rows have each partition and its former end. Without a row, nothing was stored."""
-    has_keys, added, rows = False, dict[int, int](), []
+    has_keys = False
+    added = dict[int, int]()
+    rows = []
     for partition, batch, crc, message in pieces:
-        at, count, keys = added.get(partition, 0), len(batch.bodies), batch.ids.keys
+        at = added.get(partition, 0)
+        count = len(batch.bodies)
+        keys = batch.ids.keys
         added[partition] = at + count
         first_id, key = (0, keys[0]) if keys else (batch.ids.runs[0][0], b"")
         rows.append((partition, at, count, first_id, key, crc, message))
@@ -75,7 +79,8 @@ def commit_page(connection: Connection, row: Sequence[object], follows: bytes) -
 
 
 def places(pieces: Sequence[Piece], former_ends: Mapping[int, int]) -> list[Appended]:
-    ends, appended = dict(former_ends), []
+    ends = dict(former_ends)
+    appended = []
     for partition, batch, _, _ in pieces:
         appended.append(Appended(partition, ends[partition], len(batch.bodies)))
         ends[partition] += len(batch.bodies)
@@ -86,12 +91,20 @@ def places(pieces: Sequence[Piece], former_ends: Mapping[int, int]) -> list[Appe
 def _statement(is_single: bool, has_keys: bool, first: str = "") -> str:
     columns = "(?1, ?2, ?3, ?4, ?5, ?6, ?7)"
     if is_single:  # arrays would cost the server more time
-        rows, which, added, life, stored_ms = f"(VALUES {columns})", "?1", "?3", "?8", "?9"
+        rows = f"(VALUES {columns})"
+        which = "?1"
+        added = "?3"
+        life = "?8"
+        stored_ms = "?9"
     else:
-        rows, which, life, stored_ms = f"unnest{columns}", "ANY(?8)", "?10", "?11"
+        rows = f"unnest{columns}"
+        which = "ANY(?8)"
+        life = "?10"
+        stored_ms = "?11"
         added = "?9[array_position(?8, p.partition::bigint)]"
     new = f"{rows} AS new (partition, at, count, first_id, key, crc, message)"
-    place, placed = f"new.partition << {SHIFT} | (base + at)", f"grown JOIN {new} USING (partition)"
+    place = f"new.partition << {SHIFT} | (base + at)"
+    placed = f"grown JOIN {new} USING (partition)"
     # With ORDER BY, a plan that was made for an empty table uses the index, too.
     are_new = (
         f" AND NOT EXISTS (SELECT FROM {new}"

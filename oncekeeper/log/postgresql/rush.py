@@ -35,5 +35,7 @@ class Rush:
             ends = self._ends()
             tasks = sum(ends[partition] - end for partition, end in self._former.items())
             self._is_on = tasks >= TASKS_A_SECOND_MIN * span_s and self._appends >= OWN_A_SECOND_MIN * span_s
-            self._former, self._since_s, self._appends = ends, now_s, 0
+            self._former = ends
+            self._since_s = now_s
+            self._appends = 0
         return self._is_on

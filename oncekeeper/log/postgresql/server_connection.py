@@ -320,7 +320,8 @@ class ServerConnection(psycopg.Connection[TupleRow]):
 
     def _while_backend_works(self, gen: PQGen[Any]) -> PQGen[Any]:
         """Passes a wait of psycopg on, and raises StatementGivenUp if no answer can come any more."""
-        heard_s, is_lost = time.monotonic(), False
+        heard_s = time.monotonic()
+        is_lost = False
         try:
             wanted = next(gen)
             while True:

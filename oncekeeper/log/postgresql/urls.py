@@ -43,7 +43,8 @@ def split_schema(url: str) -> tuple[str, str]:
     """Takes out of a URL what PostgreSQL's library does not know: the name of a driver, and the parameter
     ``schema``. Returns the rest and the schema. Raises ValueError."""
     address, _, query = re.sub(f"^{_SCHEME}", "postgresql://", url).partition("?")
-    schema, others = SCHEMA_DEFAULT, []
+    schema = SCHEMA_DEFAULT
+    others = []
     for option in filter(None, query.split("&")):
         name, _, value = option.partition("=")
         if name in ("schema", OWN_SCHEMA):

@@ -76,7 +76,8 @@ class _BatchReader:
     def expect(self, places: Sequence[int]) -> None:
         """Reads the small batches of the rows that begin at these places, with one query."""
         ((where, values),) = rows_of.listed(places)
-        self._small, self._decoded = self._log._rows(_SMALL.format(where), values), {}
+        self._small = self._log._rows(_SMALL.format(where), values)
+        self._decoded = {}
 
     def _batch_of(self, row: WaitRow) -> Fetched | Undecodable:
         place = row.partition << SHIFT | row.offset
@@ -161,7 +162,8 @@ class TableDelays:
 
     def draw_near(self, partitions: Iterable[int], now_ms: int) -> int:
         """Upkeep: moves rows that are due in the next days into the index by due time. Returns how many."""
-        drawn, wanted = 0, set(partitions)
+        drawn = 0
+        wanted = set(partitions)
         for partition in sorted(wanted.intersection(rows_of.all_to_draw(self._log._rows, now_ms))):
             for _ in range(rows_of.DRAW_STEPS):
                 with self._log._write() as database:
@@ -196,7 +198,8 @@ class TableDelays:
 
     def _fetch_some(self, rows: Sequence[WaitRow], reader: _BatchReader) -> Iterator[FetchedRows]:
         """Needs two queries for all rows that still stand as they were. On a server, each is a round trip."""
-        places, known = [row.partition << SHIFT | row.offset for row in rows], {}
+        places = [row.partition << SHIFT | row.offset for row in rows]
+        known = {}
         if len(rows) > 1:
             known = rows_of.beginning_at(self._log._rows, places)
             reader.expect(places)

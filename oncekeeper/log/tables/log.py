@@ -211,7 +211,8 @@ class TableLog(LogDefaults):
 
     def append_once(self, batches: Sequence[TaskBatch], mark: ReturnMark) -> list[Appended] | None:
         row = self._parked_row(ParkedTask(_RESULT, mark.id, mark.text, mark.handler, self._clock_ms()))
-        pieces, lists = self._assigned(batches), lists_of(batches)
+        pieces = self._assigned(batches)
+        lists = lists_of(batches)
         with self._write(alone=False) as database:
             standing = self._standing(database, self._to_lock(pieces))
             database.executemany(_KEEP_FIRST, [(self._below_results(), *row)])
@@ -257,7 +258,8 @@ class TableLog(LogDefaults):
         keys: list[tuple[bytes, int]] = []
         ends: dict[int, int] = {}
         for partition, row, crc, message in pieces:
-            base, count = ends.get(partition) or standing[partition][0], len(row.bodies)
+            base = ends.get(partition) or standing[partition][0]
+            count = len(row.bodies)
             place = partition << SHIFT | base
             ends[partition] = base + count
             first_id = row.ids.runs[0][0] if row.ids.runs else None
@@ -404,7 +406,8 @@ class TableLog(LogDefaults):
             (low, low + min(before, OFFSETS) - tasks_max),
         )
         start, stored_ms = first[0] if first else (low, 0)
-        where, values = "place >= ? AND place < ?", list[object]((start, low + min(before, OFFSETS)))
+        where = "place >= ? AND place < ?"
+        values = list[object]((start, low + min(before, OFFSETS)))
         # The database cannot look into encrypted messages, and it must not learn what people search for in them.
         for group in () if self.ring.ids else needles:
             conditions = [self._containing(text) for text in group]
@@ -569,7 +572,8 @@ class TableLog(LogDefaults):
     def _put_lists(self, database: Database, lists: Sequence[TaskResult]) -> None:
         """Called inside of a transaction. The lists have only ids, so they are not sealed."""
         if lists:
-            first, now_ms = self._below_results(), self._clock_ms()
+            first = self._below_results()
+            now_ms = self._clock_ms()
             tasks = [ParkedTask(list_name(each), each.id, each.text, each.handler, now_ms) for each in lists]
             database.executemany(
                 _KEEP_AGAIN, [(first - at, *self._parked_row(task)) for at, task in enumerate(tasks)]

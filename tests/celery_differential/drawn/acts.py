@@ -68,7 +68,8 @@ def priorities(on: Stage, worker: int, sent: list) -> None:
 
 
 def revoke(on: Stage, worker: int, when: str, id_kind: str, by: str, signal: object) -> None:
-    queue, task = on.queue("own", worker), on.id("revoked", id_kind)
+    queue = on.queue("own", worker)
+    task = on.id("revoked", id_kind)
 
     def send(queue: str, *arguments: object) -> None:
         link = app.signature("echo", task_id=on.id("link"), queue=queue)
@@ -149,7 +150,8 @@ def control(on: Stage, worker: int, commands: list[str], rate: object) -> None:
 
 def restart(on: Stage, worker: int, how: str, id_kind: str, meanwhile: list) -> None:
     """The worker stops during a task, and forgets its revokes. Then a revoked id is used again."""
-    queue, unserved = on.queue("own", worker), on.queue("unserved", worker)
+    queue = on.queue("own", worker)
+    unserved = on.queue("unserved", worker)
     outlasting = on.send("sent before its revoke", unserved, "return")
     on.ask(worker, "revoke", [on.id("id of an old revoke", id_kind), outlasting])
     on.await_acknowledgements()

@@ -55,7 +55,8 @@ def _options_of(drawn: dict) -> dict:
 
 
 def _signature(on: Stage, part: str, drawn: dict, is_alone: bool):
-    deed, options = drawn["deed"], _options_of(drawn["options"])
+    deed = drawn["deed"]
+    options = _options_of(drawn["options"])
     task_id = on.id(part, drawn["id"])
     task = "late" if drawn["is_late"] or deed == "requeue" else "early"
     arguments = DEEDS.get(deed, (deed,))

@@ -5,7 +5,8 @@ from flask import Flask, appcontext_tearing_down, g
 from oncekeeper import App
 from tests.support.adapted.deeds import do, do_async, fail_if_planned, has_effect, time_out
 
-app, web = App("own", retries=1, on_doubt="rerun"), Flask("own")
+app = App("own", retries=1, on_doubt="rerun")
+web = Flask("own")
 app.task(name="plain", kind="io")(do)
 app.task(name="kept", kind="io", keep_result=True)(lambda deed: do(deed))
 app.task(name="async")(do_async)

@@ -1,7 +1,8 @@
 import os
 
 SECRET_KEY = "for tests"
-USE_TZ, TIME_ZONE = True, "Europe/Berlin"
+USE_TZ = True
+TIME_ZONE = "Europe/Berlin"
 INSTALLED_APPS = ["django_celery_beat", "django_celery_results", "mysite"]
 DATABASES = {
     "default": {

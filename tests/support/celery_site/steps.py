@@ -57,7 +57,8 @@ def switch(name, enabled):
 
 
 def rows():
-    now, second = timezone.now(), IntervalSchedule.objects.create(every=1, period="seconds")
+    now = timezone.now()
+    second = IntervalSchedule.objects.create(every=1, period="seconds")
     at = ClockedSchedule.objects.create(clocked_time=now + timedelta(seconds=0.5))
     columns = {"headers": '{"tenant": "acme"}', "priority": 3, "queue": "mail", "expire_seconds": 600}
     row("clocked", clocked=at, one_off=True, **columns)
@@ -117,7 +118,8 @@ def end_rows():
 
 def burst():
     """Returns the most connections that were open at once. Connects anew each time, as a web site does."""
-    results, most = [note.delay("burst", 1) for _ in range(150)], 0
+    results = [note.delay("burst", 1) for _ in range(150)]
+    most = 0
 
     def are_done():
         nonlocal most

@@ -12,7 +12,8 @@ def rows(rules: dict[str, settings.SettingRule], without: Container[str] = ()) -
 
 def markdown() -> str:
     always = settings.REFUSED_BY_BROKER | settings.REFUSED_OPTIONS
-    refused, warned = rows(settings.REFUSED, without=always), rows(settings.WARNED | settings.WARNED_OPTIONS)
+    refused = rows(settings.REFUSED, without=always)
+    warned = rows(settings.WARNED | settings.WARNED_OPTIONS)
     signals = [(f"`{name}`", line(text)) for name, text in settings.UNSENT_SIGNALS.items()]
     harmless = [(codes(names.split()), line(reason)) for reason, names in settings.HARMLESS.items()]
     return blocks(

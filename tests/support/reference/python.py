@@ -61,7 +61,8 @@ def _class(name: str, kind: type) -> str:
         node, module, _ = members["__init__"]
         parts = [_signature(name, node, module), *parts, _prose(ast.get_docstring(node))]
     plumbing = [each for each in PLUMBING.get(kind.__name__, "").split() if each in members]
-    attributes, methods = [], []
+    attributes = []
+    methods = []
     for member, (node, module, about) in members.items():
         if member in plumbing or (member.startswith("_") and member != "__call__"):
             continue
@@ -122,7 +123,8 @@ def _signature(name: str, node: Function, module: str) -> str:
     begin = f"{'async ' if isinstance(node, ast.AsyncFunctionDef) else ''}def {name}("
     end = f") -> {ast.unparse(node.returns)}: ..."
     if node.name == "__init__":
-        begin, end = f"class {name}:\n    def __init__(", "): ..."
+        begin = f"class {name}:\n    def __init__("
+        end = "): ..."
         shown.insert(0, "self")
     text = begin + ", ".join(shown) + end
     if len(text.splitlines()[-1]) > LINE_MAX:

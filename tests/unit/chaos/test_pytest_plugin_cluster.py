@@ -201,7 +201,8 @@ def test_a_dead_letter_has_its_reason_and_may_be_retried(cluster: InMemoryCluste
 
 def test_a_paused_queue_waits_and_what_waits_may_be_cancelled(cluster: InMemoryCluster) -> None:
     cluster.pause("money")
-    gone, kept = cluster.submit(charge, 1), cluster.submit(charge, 2)
+    gone = cluster.submit(charge, 1)
+    kept = cluster.submit(charge, 2)
     cluster.run_until_idle()
     assert (cluster.status(gone), cluster.status(kept)) == ("waiting", "waiting")
     with pytest.raises(ResultTimeout, match="Queue money is paused"):
@@ -247,7 +248,8 @@ def test_a_result_is_lost_with_its_worker_and_nothing_else(cluster: InMemoryClus
 
 def test_what_asks_a_person_waits_for_one(cluster: InMemoryCluster) -> None:
     cluster.crash(hand_over, "end", times=2)
-    done, again = cluster.submit(hand_over, 1), cluster.submit(hand_over, 2)
+    done = cluster.submit(hand_over, 1)
+    again = cluster.submit(hand_over, 2)
     cluster.run_until_idle()
     assert set(cluster.suspects()) == {done.id, again.id}
     with pytest.raises(ResultTimeout, match="a person has to decide"):

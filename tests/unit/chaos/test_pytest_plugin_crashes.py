@@ -393,7 +393,9 @@ def test_coroutines_are_walked_through_too(home: Path, running_loop: bool) -> No
 
 @pytest.mark.nightly
 def test_tasks_that_the_handler_submits_are_a_part_of_its_effect_and_go_to_no_real_log(home: Path) -> None:
-    shop, post = App("shop"), App("post")  # there is no cluster here, so a submit to a real log would fail
+    # There is no cluster here, so a submit to a real log would fail.
+    shop = App("shop")
+    post = App("post")
 
     @post.task(on_doubt="rerun")
     def mail(order: str) -> None:

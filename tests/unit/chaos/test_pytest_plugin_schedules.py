@@ -242,7 +242,9 @@ def test_one_firing_waits_behind_a_dead_letter_of_its_order(cluster: InMemoryClu
 
 @pytest.mark.parametrize("options", [{}, {"concurrency": 5, "per": "day"}], ids=["plain", "with a rule"])
 def test_each_task_of_a_schedule_knows_its_time_in_every_attempt(options: dict[str, Any]) -> None:
-    reports, ran, down = App("reports"), [], [True]
+    reports = App("reports")
+    ran = []
+    down = [True]
 
     @reports.task(schedule="30 2 * * *", catch_up="all", retries=1, retry_delay="1h", **options)
     def report(day: int = 0) -> None:

@@ -64,7 +64,8 @@ class Cluster:
         return {"removed": [], "members": rows}
 
     def post(self, path: str, body: dict[str, Any], more_s: float) -> None:
-        raft, http = Address.parse(body["raft"], "raft"), Address.parse(body["http"], "http")
+        raft = Address.parse(body["raft"], "raft")
+        http = Address.parse(body["http"], "http")
         added = Member(
             body["node"], 1, (raft.host, raft.port), (http.host, http.port), body["wake"], False, GET_VOTE
         )

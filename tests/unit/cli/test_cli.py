@@ -283,7 +283,8 @@ def ids_and_tasks():
 
     def ids(asked):
         count = json.loads(asked.body)["count"]
-        start, given["next"] = given["next"], given["next"] + count
+        start = given["next"]
+        given["next"] = given["next"] + count
         return 200, {"start": start, "count": count}
 
     def tasks(asked):
@@ -322,7 +323,8 @@ def test_a_submit_is_unknown_only_if_a_node_may_have_got_it(asking):
 def test_a_refusal_after_a_lost_answer_keeps_the_ids_of_a_file(asking, tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     (tmp_path / "tasks.jsonl").write_text('{"body": {"n": 1}}\n{"body": {"n": 2}}\n')
-    answers, command = ids_and_tasks(), ("submit", "shop.x", "--file", "tasks.jsonl")
+    answers = ids_and_tasks()
+    command = ("submit", "shop.x", "--file", "tasks.jsonl")
     take = answers["POST /v1/tasks"]
     failures = [(503, {"error": "upstream reset"}), (429, {"error": "too many requests"})]
     answers["POST /v1/tasks"] = lambda asked: failures.pop(0) if failures else take(asked)
@@ -557,7 +559,8 @@ def test_nodes_says_for_whom_the_next_version_of_the_ledger_waits(capsys):
 
     told = {"up": True, "pid": 1, "role": "follower", "term": 1, "applied_index": 1, "takes_work": True}
     told |= {"running": 0, "http": "h", "raft": "r", "ledger_version": 1}
-    old, new = {"node": "n1", "ledger_version_known": 1}, {"node": "n2", "ledger_version_known": 2}
+    old = {"node": "n1", "ledger_version_known": 1}
+    new = {"node": "n2", "ledger_version_known": 2}
     down = {"node": "n3", "up": False, "error": "refused"}
     print_nodes([told | old, told | new, down])
     assert "the ledger has version 1: version 2 waits for n1 and n3" in capsys.readouterr().err

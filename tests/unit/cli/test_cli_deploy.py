@@ -36,9 +36,11 @@ class Asking:
     def __init__(
         self, folder: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
     ) -> None:
-        self.key, self.wheel = folder / "deploy.key", folder / "shop-2-py3-none-any.whl"
+        self.key = folder / "deploy.key"
+        self.wheel = folder / "shop-2-py3-none-any.whl"
         self.wheel.write_bytes(b"")
-        self._monkeypatch, self._capsys = monkeypatch, capsys
+        self._monkeypatch = monkeypatch
+        self._capsys = capsys
         monkeypatch.setenv("ONCEKEEPER_TOKEN", "t0ken")
         assert run(["certs", "deployer", str(self.key)]) == 0
         self.ran: list[Deployment] = []

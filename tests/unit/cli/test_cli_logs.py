@@ -25,7 +25,8 @@ def messages(*files: TailedLog) -> list[str]:
 
 
 def test_lines_of_several_nodes_are_in_the_order_of_their_times(tmp_path: Path) -> None:
-    one, two = tmp_path / "one", tmp_path / "two"
+    one = tmp_path / "one"
+    two = tmp_path / "two"
     one.write_text(line(1, "a") + "Segmentation fault\n" + line(4, "d"))
     two.write_text(line(2, "b") + line(3, "c"))
     assert messages(TailedLog(one), TailedLog(two)) == ["a", "Segmentation fault", "b", "c", "d"]
@@ -79,7 +80,8 @@ def test_a_line_about_a_task_without_a_handler_is_shown(capsys: pytest.CaptureFi
 def test_the_lines_of_a_task_are_found_by_its_id_and_by_its_key(tmp_path, monkeypatch, capsys) -> None:
     create(tmp_path / "data", nodes=1, app="mini:app", app_dir=tmp_path, tls=False, http_tls=False)
     cluster = open_cluster(tmp_path / "data")
-    path, task = cluster.node_dir(next(iter(cluster.here))) / "node.log", "k" + "1" * 32
+    path = cluster.node_dir(next(iter(cluster.here))) / "node.log"
+    task = "k" + "1" * 32
     path.parent.mkdir(exist_ok=True, parents=True)
     path.write_text("".join(json.dumps({"task": each, "message": "ran"}) + "\n" for each in (task, "7")))
     api = SimpleNamespace(get=lambda path, key, **_: {"tasks": [{"id": task}] * (key == "order-1")})

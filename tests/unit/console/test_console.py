@@ -68,7 +68,8 @@ def test_a_link_ends_after_ten_minutes_and_a_session_after_twelve_hours() -> Non
     clock = Clock()
     signer = Signer("token", clock)
     door = OneTimeLinks(signer, Store(None), clock)
-    link, session = signer.link(ANN), signer.session(ANN)
+    link = signer.link(ANN)
+    session = signer.session(ANN)
     clock.ms += 1000 * LINK_S
     assert door.enter(link) is None
     clock.ms += 1000 * (SESSION_S - LINK_S) - 1
@@ -233,10 +234,8 @@ def test_what_was_put_aside_comes_back_if_it_becomes_more_or_comes_again(tmp_pat
 
 
 def test_what_was_put_aside_stays_so_while_the_node_that_knows_it_is_away() -> None:
-    cause, paused = (
-        Need("cause", "12 dead letters", count=12, search="c1"),
-        Need("queue", "Queue q is paused"),
-    )
+    cause = Need("cause", "12 dead letters", count=12, search="c1")
+    paused = Need("queue", "Queue q is paused")
     aside = Snoozes(Store(None))
     aside.part([cause, paused], is_fresh=True)
     for need in (cause, paused):
@@ -268,10 +267,8 @@ def test_a_new_failure_does_not_bring_back_old_ones_before_its_cause_is_known() 
 
 
 def test_a_queue_whose_tasks_wait_for_long_needs_a_person_unless_another_line_says_why() -> None:
-    late, quick = (
-        Queue("mail", False, running=1, oldest_ms_ago=700_000),
-        Queue("quick", False, oldest_ms_ago=9000),
-    )
+    late = Queue("mail", False, running=1, oldest_ms_ago=700_000)
+    quick = Queue("quick", False, oldest_ms_ago=9000)
     (need,) = needs(status(), [], [], [late, quick])
     assert (need.kind, need.search, need.since) == ("late", "mail", 700_000)
     assert need.title == "Tasks of queue mail have waited for more than ten minutes"

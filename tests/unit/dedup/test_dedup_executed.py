@@ -103,7 +103,8 @@ def test_generations_stay_few_however_long_it_runs() -> None:
 
 def test_a_match_across_the_border_of_two_keys_is_none() -> None:
     executed = new_set()
-    left, right = b"\x01" * 8 + b"\x02" * 8, b"\x03" * 8 + b"\x04" * 8
+    left = b"\x01" * 8 + b"\x02" * 8
+    right = b"\x03" * 8 + b"\x04" * 8
     executed.add(Ids((), (left, right)), 0)
     across = b"\x02" * 8 + b"\x03" * 8
     generation = executed._generations[0]

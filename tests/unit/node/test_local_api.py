@@ -48,11 +48,14 @@ async def test_submits_that_have_queued_behind_a_log_that_is_away_fail_without_a
         all_queued.wait()
         raise LogUnusable("the server does not answer")
 
-    log, node = MagicMock(), MagicMock()
+    log = MagicMock()
+    node = MagicMock()
     log.append_new.side_effect = fail
     handle = _Handle("log", lambda: log)
     node.log.run = handle.start
-    api, count = LocalNodeApi(node), SMALL_TASKS + 1  # so that each submit is a commit of its own
+    # So that each submit is a commit of its own.
+    api = LocalNodeApi(node)
+    count = SMALL_TASKS + 1
     batch = TaskBatch(handler="shop.charge", ids=Ids(((1, count),)), bodies=(b"{}",) * count)
     submits = asyncio.gather(*(api.append([batch]) for _ in range(3)), return_exceptions=True)
     asyncio.get_running_loop().call_soon(all_queued.set)

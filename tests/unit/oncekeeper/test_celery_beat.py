@@ -110,7 +110,8 @@ def test_another_scheduler_is_refused() -> None:
 
 
 def test_each_time_sends_the_task_with_its_arguments_and_options(oncekeeper_cluster: InMemoryCluster) -> None:
-    sent, numbers = [], iter(range(10))
+    sent = []
+    numbers = iter(range(10))
     entry = {"args": (BeatLazyFunc(next, numbers),), "kwargs": {"to": "ann"}, "options": {"queue": "mail"}}
     celery = celery_with(beat_schedule={"a": {"task": "shop.report", "schedule": 10, **entry}})
     celery.send_task = lambda *args, producer, **options: sent.append((*args, options))
@@ -124,7 +125,8 @@ def test_each_time_sends_the_task_with_its_arguments_and_options(oncekeeper_clus
 def test_a_crontab_that_is_later_than_the_deadline_is_left_out(
     hours_late: int, count: int, oncekeeper_cluster: InMemoryCluster
 ) -> None:
-    at, sent = datetime.now(UTC) - timedelta(hours=hours_late), []
+    at = datetime.now(UTC) - timedelta(hours=hours_late)
+    sent = []
     celery = celery_with(
         beat_schedule=entries(a=crontab(at.minute, at.hour)), beat_cron_starting_deadline=3600
     )
@@ -149,7 +151,8 @@ def skipping(**fields: Any) -> Celery:
 
 
 def test_an_entry_that_skips_overlaps_runs_its_task_in_the_queue_of_its_route() -> None:
-    at, app = datetime(2030, 1, 2, tzinfo=UTC), App("celery")
+    at = datetime(2030, 1, 2, tzinfo=UTC)
+    app = App("celery")
     (entry,) = beat.declare(skipping(args=[at], options={"expires": 60}), app)
     assert (entry.task.name, dict(app.handlers)) == ("shop.report", {})
     assert entry.options == {

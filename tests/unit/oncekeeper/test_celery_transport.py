@@ -84,7 +84,8 @@ def test_every_name_gets_one_of_its_own_that_is_allowed():
 def test_a_publish_that_is_repeated_stores_one_task(
     app: Celery, monkeypatch: pytest.MonkeyPatch, lost_answers: int
 ):
-    put, tries = Client._put, []
+    put = Client._put
+    tries = []
 
     def lose_answer(client: Client, batches: Any, *more: Any) -> Any:
         tries.append(batches)
@@ -154,7 +155,8 @@ def test_without_a_node_nobody_replies_and_no_number_is_made_up(app: Celery):
 
 def test_a_revoke_is_stored_without_a_node(app: Celery):
     app.control.revoke(["a", "b"])
-    client, now = client_of(app.conf.broker_url), datetime.now(UTC)
+    client = client_of(app.conf.broker_url)
+    now = datetime.now(UTC)
     found = [client.has_key(f"revoke/{each}", queue="celery.oncekeeper", since=now) for each in "abc"]
     assert found == [True, True, False]
 
@@ -266,7 +268,9 @@ def test_two_beats_and_a_hosted_worker_store_each_run_once(app: Celery, new_beat
     task = CurrentTask(7, "celery.beat:a", 1, scheduled_ms=int(NOON.timestamp()) * 1000)
     with Running(task, None):
         ours.handlers[task.handler].function()
-    first, second, counts = new_beat(), new_beat(), []
+    first = new_beat()
+    second = new_beat()
+    counts = []
     for send, seconds in ((first, 1), (second, 3599), (first, 3601), (new_beat(), 3700), (second, 7200)):
         send(seconds)
         counts.append(len(stored(app)))

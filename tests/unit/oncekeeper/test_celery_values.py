@@ -64,7 +64,8 @@ def post(entry, account="main office", *, note: Unresolvable = None):  # noqa: F
 
 
 def test_a_value_is_the_same_by_position_by_name_and_by_default(app: Celery, sent: list[ReadyMessage]):
-    task, account = declare(app, post, per="account", ordered=True), uuid4()
+    task = declare(app, post, per="account", ordered=True)
+    account = uuid4()
     task.delay("a")
     task.delay("b", "main office")
     app.send_task(task.name, kwargs={"account": "main office", "entry": "c"})
@@ -192,7 +193,8 @@ def test_each_task_that_celerys_registry_takes_gets_a_handler(app: Celery):
         def __call__(self): ...
 
     class Partly(app.Task):
-        name, run = "partly", partial(post, "entry")
+        name = "partly"
+        run = partial(post, "entry")
 
     def annotated(order: Unknown, /, *more: int, id: object = MISSING, **rest: Unknown): ...  # noqa: F821
 

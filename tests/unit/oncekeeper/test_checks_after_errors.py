@@ -17,15 +17,20 @@ from tests.support import late_app
 from tests.support.late_bank import late_bank
 
 NO_CHECK = object()
-TIMEOUT, OTHER = TimeoutError("late"), KeyError("status")
+TIMEOUT = TimeoutError("late")
+OTHER = KeyError("status")
 NOT_RUN = no_effect(ForeignError("the library says that it has failed"))
 STRICT = {"strict": True}
-EXECUTED, RETRIED, DOUBT, DEAD = ["done"], ["retry", "done"], ["doubt"], ["dead"]
+EXECUTED = ["done"]
+RETRIED = ["retry", "done"]
+DOUBT = ["doubt"]
+DEAD = ["dead"]
 
 
 def shop(error, answer, **options):
     """Returns a task that submits another and then raises, once; and the list of what those others got."""
-    app, thanked = App("shop"), []
+    app = App("shop")
+    thanked = []
 
     @app.task
     def thank(by: str) -> None:
@@ -131,7 +136,8 @@ def test_a_strict_task_that_may_be_skipped_becomes_a_dead_letter_at_its_first_er
 
 
 def test_a_strict_task_is_tried_again_if_a_middleware_failed_before_its_handler_began(oncekeeper_cluster):
-    app, charges = App("shop", strict=True), []
+    app = App("shop", strict=True)
+    charges = []
 
     @app.middleware
     def connect(task):
@@ -145,7 +151,8 @@ def test_a_strict_task_is_tried_again_if_a_middleware_failed_before_its_handler_
 
 
 def test_a_step_that_raises_after_its_effect_holds_its_run_until_a_person_decides(oncekeeper_cluster):
-    app, effects = App("shop", strict=True), []
+    app = App("shop", strict=True)
+    effects = []
 
     @app.task
     def charge() -> None:
@@ -274,7 +281,8 @@ def test_crash_points_find_a_handler_that_takes_a_timeout_for_no_effect(
 def test_a_request_that_arrives_late_is_not_repeated_whatever_led_to_the_doubt(
     oncekeeper_cluster, way, options, late_ms
 ):
-    app, booked_ms = App("shop"), []
+    app = App("shop")
+    booked_ms = []
 
     @app.task(on_doubt="check", **options)
     def charge() -> None:

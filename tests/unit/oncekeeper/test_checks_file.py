@@ -14,7 +14,8 @@ def test_the_template_knows_the_arguments_and_the_task(tmp_path: Path) -> None:
     @app.task(on_doubt=checks.file(str(tmp_path) + "/{order_id}-{suffix}-{task_id}.pdf"))
     def invoice(order_id: int, *, suffix: str = "a") -> None: ...
 
-    handler, current = invoice.handler, CurrentTask(9, "shop.invoice", 1)
+    handler = invoice.handler
+    current = CurrentTask(9, "shop.invoice", 1)
     arguments = handler.decode(b'{"order_id": 3}')
     assert handler.on_doubt == "check"
     assert handler.check(current, arguments) is False

@@ -165,5 +165,6 @@ def test_an_absence_from_a_cache_counts_for_the_time_when_the_cache_saw_it(
     monkeypatch.setattr(checks, "time", clock)
     check = checks.http(partner.url + path, found=lambda said: bool(said["orders"]), absent_after="30s")
     assert check.took_effect(TASK, {}) is None
-    clock.monotonic, partner.cache = lambda: 40, cache
+    clock.monotonic = lambda: 40
+    partner.cache = cache
     assert check.took_effect(TASK, {}) is answer

@@ -22,7 +22,9 @@ from oncekeeper.submits import owned_records
 
 class Shop:
     def __init__(self, cluster: InMemoryCluster, **options: Any) -> None:
-        self.cluster, self.ran, self.broken = cluster, list[str](), set[str]()
+        self.cluster = cluster
+        self.ran = list[str]()
+        self.broken = set[str]()
         self.app = app = App("shop", on_doubt="rerun", retries=0, **options)
 
         @app.task(name="shop.step")
@@ -38,7 +40,8 @@ class Shop:
             else:
                 step.options(delay="1h").submit("leaf")
 
-        self.step, self.tree = step, tree
+        self.step = step
+        self.tree = tree
 
     def end(self, after: Any, name: str = "end", **options: Any) -> Handle[None]:
         return self.step.options(after=after, **options).submit(name)

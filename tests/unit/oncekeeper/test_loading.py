@@ -83,7 +83,8 @@ def test_a_name_means_what_it_means_to_celery(
     for file, text in NAMED_FOR_CELERY[name].items():
         module(package, file, text)
     monkeypatch.syspath_prepend(tmp_path)
-    found, app = [], App("celery")
+    found = []
+    app = App("celery")
     app.task(name="any")(lambda: None)
     monkeypatch.setattr(loading, "_of_celery", lambda celery, _: found.append(celery) or app)
     load_app(*app_named(name, None))

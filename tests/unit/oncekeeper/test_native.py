@@ -29,7 +29,8 @@ def test_the_answer_of_an_interrupted_task_is_not_that_of_the_next() -> None:
 
 
 def test_a_task_that_is_interrupted_early_leaves_no_other_handlers_name() -> None:
-    library, seen = NativeLibrary("none.so"), []
+    library = NativeLibrary("none.so")
+    seen = []
 
     def handle(task: Any, _: Any) -> int:
         seen.append((task.contents.handler, task.contents.fence))
@@ -45,7 +46,8 @@ def test_a_task_that_is_interrupted_early_leaves_no_other_handlers_name() -> Non
 
 
 def test_tasks_that_were_claimed_together_keep_their_own_attempt_and_time() -> None:
-    library, seen = NativeLibrary("none.so"), []
+    library = NativeLibrary("none.so")
+    seen = []
 
     def handle(task: Any, _: Any) -> int:
         seen.append((task.contents.attempt, task.contents.ttr_ms))

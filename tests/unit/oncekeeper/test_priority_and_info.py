@@ -24,7 +24,8 @@ class Outer:
 
 
 def test_a_priority_takes_the_place_of_the_handlers() -> None:
-    app, order = App("shop"), list[str]()
+    app = App("shop")
+    order = list[str]()
 
     @app.task(priority=5, concurrency=1)
     def note(name: str) -> None:
@@ -77,7 +78,8 @@ def test_every_way_to_submit_keeps_the_priority(tmp_path: Path) -> None:
 
 
 def test_info_has_the_message_and_each_attempt() -> None:
-    app, tries = App("shop"), list[int]()
+    app = App("shop")
+    tries = list[int]()
 
     @app.task(queue="mail")
     def send(to: str, copies: int = 1) -> str:
@@ -151,7 +153,8 @@ def test_a_failure_without_an_exception_has_no_class() -> None:
 
 
 def test_the_test_kit_runs_and_checks_tasks_without_a_time_limit() -> None:
-    app, limits = App("shop", ttr="none", on_doubt="check"), list[int]()
+    app = App("shop", ttr="none", on_doubt="check")
+    limits = list[int]()
 
     @app.task
     def export() -> None:

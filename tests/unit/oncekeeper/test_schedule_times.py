@@ -15,7 +15,9 @@ from oncekeeper.message.times import duration_ms, duration_text
 from oncekeeper.schedules import Cron, Every, check, every, parse
 
 BERLIN = "Europe/Berlin"
-SPRING, AUTUMN = "2026-03-28T12:00+01:00", "2026-10-24T12:00+02:00"  # the days before
+# The days before.
+SPRING = "2026-03-28T12:00+01:00"
+AUTUMN = "2026-10-24T12:00+02:00"
 DAY_MS = 86_400_000
 
 
@@ -25,7 +27,9 @@ def ms(text: str) -> int:
 
 def firings(when: str, after: str, count: int, zone: str = BERLIN) -> list[str]:
     """The next firings as the clock on the wall shows them, with its distance from UTC."""
-    timing, at_ms, found = parse(when, zone), ms(after), []
+    timing = parse(when, zone)
+    at_ms = ms(after)
+    found = []
     for _ in range(count):
         at_ms = timing.after(at_ms) or 0
         found.append(datetime.fromtimestamp(at_ms / 1000, ZoneInfo(zone)).strftime("%d %H:%M%z"))
@@ -117,7 +121,8 @@ def test_what_is_overdue_is_what_stepping_from_one_to_the_next_finds(
     timing = parse(when, "" if when.startswith("every") else BERLIN)
     if isinstance(timing, Every):
         span //= 400
-    stepped, at_ms = [], timing.after(begin)
+    stepped = []
+    at_ms = timing.after(begin)
     while at_ms is not None and at_ms <= begin + span:
         assert not stepped or at_ms > stepped[-1]
         stepped.append(at_ms)
@@ -133,7 +138,8 @@ def test_what_is_overdue_is_what_stepping_from_one_to_the_next_finds(
 @pytest.mark.parametrize("when", ["*/7 3 * * *", "30 2 * * *", "0 0 29 2 *", "* 9 * * mon#1", "0 0 L * *"])
 @pytest.mark.parametrize("span", [0, 59_999, 4 * 3_600_000, 3 * DAY_MS, 400 * DAY_MS])
 def test_missed_firings_are_counted_without_stepping_through_them(when: str, span: int) -> None:
-    timing, begin = parse(when), ms("2026-02-27T03:07Z")
+    timing = parse(when)
+    begin = ms("2026-02-27T03:07Z")
     stepped, _ = timing.overdue(begin, begin + span, 100_000)
     assert timing.count(begin, begin + span) == len(stepped)
 

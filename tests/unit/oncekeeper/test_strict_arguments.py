@@ -43,7 +43,8 @@ def taking(hint, got, declare="task", **options):
 @pytest.mark.parametrize(("hint", "value"), CHANGED)
 def test_each_way_to_submit_refuses_a_changed_argument_every_time(oncekeeper_cluster, hint, value):
     got = []
-    pack, flow = taking(hint, got), taking(hint, got, "workflow", name="flow")
+    pack = taking(hint, got)
+    flow = taking(hint, got, "workflow", name="flow")
     oncekeeper_cluster.use(pack.app)
     for submit in (pack.submit, pack.submit, lambda each: pack.submit_many([(each,)]), flow.submit):
         with pytest.raises(InvalidTask, match=r"given: .*arrives"):

@@ -64,7 +64,8 @@ def test_when_the_link_to_the_leader_breaks_another_leads_well_before_the_electi
 def test_two_followers_that_ask_at_the_same_moment_do_not_split_the_vote():
     net = Net()
     leader = net.elect()
-    term, at = net[leader].engine.term, net.clock.now
+    term = net[leader].engine.term
+    at = net.clock.now
     net.crash(leader)
     for name in set(net.voters) - {leader}:
         net[name].engine.election_deadline = at + 0.01

@@ -10,7 +10,8 @@ import pytest
 from oncekeeper.raft.messages import AppendEntries, AppendReply, Message
 from tests.support.raft_net import Net
 
-ROUND_S, LATE_S = 0.04, 0.004
+ROUND_S = 0.04
+LATE_S = 0.004
 
 
 def steady(net: Net) -> tuple[str, list[str]]:
@@ -47,7 +48,8 @@ def cost(net: Net) -> tuple[int, int]:
 def test_an_entry_costs_few_messages_and_two_syncs_and_its_proposer_waits_for_no_timer(leads: bool):
     net = Net()
     leader, followers = steady(net)
-    proposer, at = leader if leads else followers[1], net.clock.now
+    proposer = leader if leads else followers[1]
+    at = net.clock.now
     net.propose(proposer, b"one")
     assert (net.clock.now, cost(net), have_applied(net, b"one")) == (at, (2 if leads else 3, 2), {proposer})
     assert len(have_synced(net, b"one")) == 2
@@ -162,7 +164,8 @@ def test_an_observer_gets_the_outcome_of_its_proposal_at_once():
 
 @pytest.mark.parametrize("voters", [2, 3, 4, 5])
 def test_a_majority_has_synced_each_entry_whenever_a_message_or_a_replica_counts_it_as_committed(voters: int):
-    net, draw = Net(voters), random.Random(voters)
+    net = Net(voters)
+    draw = random.Random(voters)
     leader, _ = steady(net)
 
     def check(source: str, target: str, message: Message) -> list[Message]:
@@ -172,7 +175,8 @@ def test_a_majority_has_synced_each_entry_whenever_a_message_or_a_replica_counts
 
     net.alter = check
     for number in range(100):
-        payload, at = b"<%d>" % number, net.clock.now
+        payload = b"<%d>" % number
+        at = net.clock.now
         if number % 3 == 0:
             net[draw.choice(net.voters)].propose(b"another at the same time")
         net.propose(draw.choice(net.voters), payload)

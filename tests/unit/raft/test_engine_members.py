@@ -149,7 +149,8 @@ def test_a_leader_hands_over_without_an_election_timeout():
     net = Net()
     leader = net.elect()
     successor = next(name for name in net.voters if name != leader)
-    at, term = net.clock.now, net[leader].engine.term
+    at = net.clock.now
+    term = net[leader].engine.term
     waiting = [net[leader].propose(b"%d" % number) for number in range(3)]
     net[leader].engine.hand_over(successor)
     net.run(1, lambda: net.leaders() == [successor])

@@ -98,7 +98,9 @@ def test_a_follower_whose_disk_hangs_waits_for_it_before_its_memory_is_full():
 def test_a_sync_that_outlasts_its_term_neither_acknowledges_nor_commits_the_entries_of_the_next(stands: bool):
     net, leader = slow_net(0.1)
     node = net[others(net, leader)[0]]
-    engine, term, last = node.engine, node.engine.term, node.engine.last_index
+    engine = node.engine
+    term = node.engine.term
+    last = node.engine.last_index
     net.alter = lambda source, target, message: []
     engine.receive(leader, AppendEntries(term, last, last, term, [(term, NO_OP)] * 2, True, True, True))
     if stands:

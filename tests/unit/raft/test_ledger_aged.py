@@ -77,10 +77,12 @@ def test_a_snapshot_begins_without_a_step_for_each_retry_or_gap_and_shows_no_lat
         driver.raise_version(NEWEST)
         for _ in range(count):
             driver.allocate(1 << 16)
-        session, apart = driver.join(), ids_of(range(1, count << 16, 1 << 16))
+        session = driver.join()
+        apart = ids_of(range(1, count << 16, 1 << 16))
         for ids, result in ((apart, Result.DONE), (KEYS.part(0, count), Result.RETRY)):
             driver.settle(session, driver.claim(session, ids), ids, result)
-        wanted, pieces = driver.ledger.snapshot(), driver.ledger.freeze()
+        wanted = driver.ledger.snapshot()
+        pieces = driver.ledger.freeze()
         driver.settle(session, driver.claim(session, run_of(2)), run_of(2), Result.DONE)
         driver.do(Cancel(KEYS.part(0, 1)))
         assert b"".join(pieces) == wanted
@@ -94,7 +96,8 @@ def test_a_start_needs_hardly_more_memory_than_the_ledger_and_makes_no_object_fo
 ) -> None:
     before = restored(snapshots[1])
     monkeypatch.setattr(byte_reader, "PIECE_BYTES", 4096)  # this ledger is small, too
-    store, ledger = SnapshotStore(tmp_path), Ledger(1)
+    store = SnapshotStore(tmp_path)
+    ledger = Ledger(1)
     store.write(1, 1, before.freeze())()
     tracemalloc.start()
     try:

@@ -165,7 +165,8 @@ def test_a_claim_and_its_session_may_be_in_one_entry() -> None:
 @pytest.mark.parametrize("has_started", [False, True])
 @pytest.mark.parametrize(("version", "outcome"), [(6, Outcome.SETTLED), (7, Outcome.CANCELLED)])
 def test_a_retry_that_arrives_late_does_not_undo_a_later_cancel(version, outcome, has_started):
-    driver, task = Driver(), run_of(1)
+    driver = Driver()
+    task = run_of(1)
     driver.raise_version(version)
     driver.allocate()
     session = driver.join()

@@ -43,7 +43,8 @@ def claim_for(driver, session, lease, ids):
 
 
 def test_the_claims_of_a_worker_outlive_the_node_that_made_them_and_are_settled_in_its_name(driver):
-    session, lease = driver.join(), driver.do(enlisting()).session
+    session = driver.join()
+    lease = driver.do(enlisting()).session
     fence = claim_for(driver, session, lease, run_of(1, 2))
     assert driver.settle(session, fence, run_of(1), Result.DONE) == [(1, Outcome.FENCED)]
     driver.pass_ms(6000)
@@ -52,7 +53,8 @@ def test_the_claims_of_a_worker_outlive_the_node_that_made_them_and_are_settled_
 
 
 def test_a_claim_for_a_worker_is_never_granted_again_not_even_to_the_same_node_and_worker(driver):
-    session, lease = driver.join(), driver.do(enlisting()).session
+    session = driver.join()
+    lease = driver.do(enlisting()).session
     claim_for(driver, session, lease, run_of(1))
     driver.claim(session, run_of(2))
     assert driver.said(Claim(session, run_of(1, 2), lease=lease)) == [
@@ -63,14 +65,17 @@ def test_a_claim_for_a_worker_is_never_granted_again_not_even_to_the_same_node_a
 
 
 def test_a_claim_needs_both_a_live_node_and_a_live_worker(driver):
-    session, other, lease = driver.join(), driver.join("n2"), driver.do(enlisting()).session
+    session = driver.join()
+    other = driver.join("n2")
+    lease = driver.do(enlisting()).session
     driver.do(Leave(other))
     for asking, holder in ((other, lease), (session, lease + 1), (session, other)):
         assert driver.outcomes(Claim(asking, run_of(1), lease=holder)) == [(1, Outcome.LAPSED)]
 
 
 def test_a_lease_lapses_its_timeout_after_the_last_renewal_and_its_worker_may_testify(driver):
-    session, lease = driver.join(timeout_ms=60_000), driver.do(enlisting()).session
+    session = driver.join(timeout_ms=60_000)
+    lease = driver.do(enlisting()).session
     fence = claim_for(driver, session, lease, run_of(1, 2))
     driver.pass_ms(9000)
     driver.do(Keep((lease, lease + 7)))
@@ -100,7 +105,8 @@ def test_enlisting_twice_gives_one_lease_and_nobody_continues_that_of_another(dr
 
 
 def test_the_last_code_stays_and_an_earlier_one_goes_with_its_last_worker(driver):
-    old, new = driver.do(enlisting()).session, driver.do(enlisting("b/2", code=NEW)).session
+    old = driver.do(enlisting()).session
+    new = driver.do(enlisting("b/2", code=NEW)).session
     assert list(driver.ledger.codes) == [OLD, NEW]
     driver.do(Leave(old))
     driver.do(Leave(new))

@@ -11,7 +11,8 @@ from oncekeeper.raft.ledger.limits import Limit
 from oncekeeper.raft.ledger.versions import NEWEST
 from tests.support.ledger_driver import Driver, run_of
 
-QUEUE, HANDLER = "queue:q", "handler:h"
+QUEUE = "queue:q"
+HANDLER = "handler:h"
 BOTH = (QUEUE, HANDLER)
 DAILY = Limit(1, 86_400_000)
 
@@ -30,7 +31,8 @@ class Sessions:
         self._running: list[tuple[int, int, int]] = []
 
     def gets(self, session: int, scopes: tuple[str, ...], since_ms: int) -> bool:
-        task, revision = next(self._ids), self.driver.ledger.limits.revision
+        task = next(self._ids)
+        revision = self.driver.ledger.limits.revision
         claim = Claim(session, run_of(task, 1), 0, scopes, revision, since_ms=since_ms)
         ((_, outcome, fence, _),) = self.driver.said(claim)
         if outcome is Outcome.GRANTED:

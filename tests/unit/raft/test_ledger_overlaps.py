@@ -133,7 +133,8 @@ def test_a_changed_schedule_keeps_its_last_task_and_a_deleted_one_does_not() -> 
 
 
 def test_version_5_ignores_overlap_and_version_6_sees_the_task_that_runs_from_before() -> None:
-    ticks, plain = Ticks("skip", 5), Ticks("allow", 5)
+    ticks = Ticks("skip", 5)
+    plain = Ticks("allow", 5)
     assert ticks.ledger.digest() == plain.ledger.digest()
     ticks.run_first(None)
     ticks.raise_version(6)

@@ -41,7 +41,8 @@ def full() -> Driver:
     """A ledger with something in every table."""
     driver = Driver()
     driver.allocate()
-    n1, n2 = driver.join("n1"), driver.join("n2")
+    n1 = driver.join("n1")
+    n2 = driver.join("n2")
     fence = driver.claim(n1, Ids(((1, 100), (200, 5)), (KEY,)))
     driver.settle(n1, fence, run_of(1, 50), Result.DONE)
     driver.settle(n1, fence, run_of(60, 2), Result.DEAD)
@@ -160,8 +161,10 @@ def test_bytes_that_hold_no_ledger_are_refused_and_change_nothing() -> None:
 
 def test_a_snapshot_is_of_the_moment_at_which_it_was_begun_though_its_bytes_are_made_later() -> None:
     driver = full()
-    wanted, digest = driver.ledger.snapshot(), driver.ledger.digest()
-    pieces, later = driver.ledger.freeze(), driver.ledger.digest_later()
+    wanted = driver.ledger.snapshot()
+    digest = driver.ledger.digest()
+    pieces = driver.ledger.freeze()
+    later = driver.ledger.digest_later()
     later_keys = Ids((), tuple(bytes((n,)) * KEY_BYTES for n in range(100)))
     session = driver.join("n3")
     driver.settle(session, driver.claim(session, later_keys), later_keys, Result.DONE)

@@ -94,7 +94,8 @@ def test_the_window_of_a_rate_passes_while_no_container_runs():
 @pytest.mark.parametrize(("first", "more_ms"), [("new", 0), ("old", 60_000)])
 def test_a_container_that_only_lost_the_database_keeps_its_grace_and_its_answers(first, more_ms):
     it = Containers()
-    before_ms, given = it.grace_left_ms(), it.apply(c.AllocateIds(5), proposer=7, sequence=1).answers
+    before_ms = it.grace_left_ms()
+    given = it.apply(c.AllocateIds(5), proposer=7, sequence=1).answers
     it.stand_still(2 * HOUR_MS)
     it.advance(first)
     assert (it.ledger.now_ms, it.grace_left_ms()) == (2 * HOUR_MS - 1000, before_ms + more_ms)

@@ -13,7 +13,8 @@ from tests.support.ledger_driver import Driver
 from tests.support.scheduled import World
 from tests.support.searches import tries
 
-ONE, TWO = ids_of([1]), Ids(((1, 2),))
+ONE = ids_of([1])
+TWO = Ids(((1, 2),))
 
 
 def cancelled(version=8):
@@ -43,7 +44,8 @@ def test_a_late_retry_does_not_pass_a_retry_and_a_cancel_in_the_same_moment(vers
 
 
 def test_a_late_retry_of_a_forgotten_dead_letter_does_not_pass_a_cancel():
-    world, forgotten = cancelled(), ids_of([7])
+    world = cancelled()
+    forgotten = ids_of([7])
     late = retry(world, forgotten, forgotten=True)
     assert (said(world, late), world.ledger.describe(7).why) == ([Outcome.SETTLED], "revived")
     world.apply(c.Cancel(forgotten))
@@ -52,8 +54,11 @@ def test_a_late_retry_of_a_forgotten_dead_letter_does_not_pass_a_cancel():
 
 @pytest.mark.parametrize("seed", range(tries(40)))
 def test_a_retry_counts_if_it_saw_the_last_cancel_and_never_after_another_retry(seed):
-    draw, world = random.Random(seed), cancelled()
-    on_the_way, revived_at, cancelled_at = [], 0, 0
+    draw = random.Random(seed)
+    world = cancelled()
+    on_the_way = []
+    revived_at = 0
+    cancelled_at = 0
     for _ in range(60):
         is_cancelled = world.ledger.describe(1).state == "cancelled"
         match draw.randrange(7):

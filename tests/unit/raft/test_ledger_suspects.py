@@ -16,7 +16,9 @@ from oncekeeper.raft.ledger.commands import (
 from tests.support.ledger_driver import KEY, Driver, run_of
 
 IDS = run_of(1, 10)
-NODE, SESSION, FENCE = "n1", 2, 4
+NODE = "n1"
+SESSION = 2
+FENCE = 4
 
 
 @pytest.fixture

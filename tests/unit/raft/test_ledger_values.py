@@ -26,10 +26,14 @@ from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.value_table import IN_TURNS_SINCE, UNCLAIMED_MAX, VALUES_SINCE
 from tests.support.ledger_driver import Driver
 
-A, B = b"a" * 16, b"b" * 16
+A = b"a" * 16
+B = b"b" * 16
 ORDERED = ValueRule("account", ordered="account")
 DEBOUNCED = ValueRule("doc", debounce_ms=1_000, debounce_max_ms=2_500)
-PLACED, LIMITED, MERGED, GRANTED = Outcome.SETTLED, Outcome.LIMITED, Outcome.MERGED, Outcome.GRANTED
+PLACED = Outcome.SETTLED
+LIMITED = Outcome.LIMITED
+MERGED = Outcome.MERGED
+GRANTED = Outcome.GRANTED
 
 
 class Values(Driver):

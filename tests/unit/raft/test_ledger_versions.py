@@ -88,7 +88,8 @@ def test_from_version_2_on_a_node_joins_only_with_a_program_that_speaks_the_ledg
 
 
 def test_what_a_program_can_speak_is_no_part_of_the_state() -> None:
-    old, new = Driver(speaks=1), Driver()
+    old = Driver(speaks=1)
+    new = Driver()
     for driver, speaks in ((old, 1), (new, 2)):
         driver.do(Join("n1", 1, 4000, speaks=speaks))
         driver.do(Heartbeat(1, speaks))

@@ -65,7 +65,8 @@ def test_the_snapshot_and_the_journal_of_a_release_give_the_same_digest(
 ) -> None:
     shutil.unpack_archive(OLD_DATA.with_name(f"written-by-{archive}.tar.xz"), tmp_path)
     cluster = json.loads((tmp_path / "oncekeeper-data/cluster.json").read_text())
-    raft, ledger = tmp_path / "oncekeeper-data/nodes/n1/raft", Ledger(cluster["bloom_seed"])
+    raft = tmp_path / "oncekeeper-data/nodes/n1/raft"
+    ledger = Ledger(cluster["bloom_seed"])
     if snapshot := SnapshotStore(raft / "snapshots", cluster_id=cluster["cluster_id"]).load():
         stored = bytes(snapshot.state)
         ledger.restore(snapshot.state)

@@ -377,7 +377,8 @@ async def test_11_a_proposal_whose_time_has_passed_does_not_disturb_the_next_one
     """uvloop gives a handle without ``when`` for a time that has passed, which stopped nodes in a failover."""
 
     mine = proposals()
-    late, next_one = mine.propose(PAYLOAD, b"late", -100), mine.propose(PAYLOAD, b"next", 1)
+    late = mine.propose(PAYLOAD, b"late", -100)
+    next_one = mine.propose(PAYLOAD, b"next", 1)
     assert [await late, await next_one] == [ProposalRefused("no leader was reached in time")] * 2
 
 

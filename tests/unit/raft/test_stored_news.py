@@ -14,7 +14,8 @@ class Timers:
     """Stands for the event loop, in virtual time."""
 
     def __init__(self):
-        self.now, self._calls = 0.0, []
+        self.now = 0.0
+        self._calls = []
 
     def call_later(self, wait_s, call, *arguments):
         self._calls.append((self.now + wait_s, lambda: call(*arguments)))
@@ -29,7 +30,8 @@ class Timers:
 
 @pytest.mark.parametrize(("count", "share"), [(3, 1.0), (30, 0.2)])
 def test_each_row_is_read_within_two_windows_whoever_has_announced_it(monkeypatch, count, share):
-    timers, draw = Timers(), random.Random(count)
+    timers = Timers()
+    draw = random.Random(count)
     monkeypatch.setattr(asyncio, "get_running_loop", lambda: timers)
     reads = [[] for _ in range(count)]
 
@@ -43,7 +45,8 @@ def test_each_row_is_read_within_two_windows_whoever_has_announced_it(monkeypatc
     nodes = [News(lambda: timers.now, reader(at)) for at in range(count)]
     for node in nodes:
         node.nodes = count
-    written, announced = [], 0
+    written = []
+    announced = 0
     for number in range(400):
         timers.run_until(timers.now + (2.0 if number % 50 == 0 else draw.expovariate(100)))
         written.append(timers.now)

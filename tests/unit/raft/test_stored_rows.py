@@ -11,7 +11,8 @@ def write(standing, node, at_ms, origin="first", **fields):
 
 
 def test_the_lead_passes_on_when_the_leader_is_silent_or_gives_it_up():
-    standing, leaders = ListState(), []
+    standing = ListState()
+    leaders = []
     for node, at_ms, may_lead in (
         ("starting", 0, False),
         ("a", 0, True),

@@ -55,7 +55,8 @@ def test_every_message_comes_back_as_it_was(message: Message):
 def test_frames_come_back_whole_however_the_stream_is_cut():
     stream = b"".join(wire.encode(message) for message in MESSAGES)
     for size in (1, 2, 3, 7, 64, len(stream)):
-        reader, seen = FrameReader(wire.FRAME_BYTES_MAX), []
+        reader = FrameReader(wire.FRAME_BYTES_MAX)
+        seen = []
         for at in range(0, len(stream), size):
             reader.feed(stream[at : at + size])
             while (part := reader.next()) is not None:

@@ -12,7 +12,8 @@ def test_what_a_thread_writes_arrives_whole_and_in_order_also_if_the_socket_is_f
     parts = [bytes([number]) * (1 << 20 if number % 50 == 3 else 9) for number in range(200)]
 
     async def exchange():
-        loop, (ours, theirs) = asyncio.get_running_loop(), socket.socketpair()
+        loop = asyncio.get_running_loop()
+        (ours, theirs) = socket.socketpair()
         transport, _ = await loop.create_unix_connection(asyncio.Protocol, sock=ours)
         outlet = Outlet(loop, ours, transport)
         with theirs, theirs.makefile("rb") as stream:

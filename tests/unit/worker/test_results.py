@@ -106,7 +106,9 @@ def test_results_arrive_with_their_types_in_the_order_of_after(cluster: InMemory
 
 
 def test_results_keep_the_order_of_after_also_among_tasks_with_keys(cluster: InMemoryCluster) -> None:
-    one, two, three = charge.submit(1), charge.options(key="2").submit(2), charge.submit(3)
+    one = charge.submit(1)
+    two = charge.options(key="2").submit(2)
+    three = charge.submit(3)
     send.options(after=[three, two, one, three]).submit()
     cluster.run_until_idle()
     assert got == [[Receipt(30), Receipt(20), Receipt(10)]]
@@ -130,7 +132,8 @@ def test_no_node_is_asked_about_each_task_of_another_handler(
 
 
 def test_handlers_that_block_all_threads_of_asyncio_do_not_delay_a_result(cluster: InMemoryCluster) -> None:
-    calls, over = calls_of(pick.handler), threading.Event()
+    calls = calls_of(pick.handler)
+    over = threading.Event()
 
     async def work() -> str:
         loop = asyncio.get_running_loop()
@@ -151,7 +154,8 @@ def test_what_a_forked_child_returns_is_not_the_result(
 ) -> None:
     """The worker ends the child when the handler has returned there. The parent returns the result."""
     monkeypatch.setattr("oncekeeper.worker.attempt_runner.forked", [1])
-    picked, paid = pick.submit("hat"), charge.submit(1)
+    picked = pick.submit("hat")
+    paid = charge.submit(1)
     settle_all.options(after=[picked, paid]).submit()
     cluster.run_until_idle()
     assert got == [[None, None]]

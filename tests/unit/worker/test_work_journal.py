@@ -255,7 +255,8 @@ def test_a_copied_journal_is_no_evidence(tmp_path: Path) -> None:
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.tuples(st.booleans(), st.integers(1, 9)), max_size=60))
 def test_space_never_hands_out_what_is_taken_and_gets_all_of_it_back(steps: list[tuple[bool, int]]) -> None:
-    space, taken = Space(64, 64 + 32 * 64), []
+    space = Space(64, 64 + 32 * 64)
+    taken = []
     for take, granules in steps:
         if take:
             at = space.take(granules * 64)

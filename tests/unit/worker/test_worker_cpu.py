@@ -224,7 +224,9 @@ def test_a_result_that_cannot_be_encoded_is_dropped_with_the_reason() -> None:
 @given(st.lists(st.integers(1, 40), max_size=30))
 def test_frames_come_out_whole_however_the_stream_is_cut(cuts: list[int]) -> None:
     one = bytes(encode(Stop()))
-    stream, frames, found = one * 5, Frames(), []
+    stream = one * 5
+    frames = Frames()
+    found = []
     for cut in [*cuts, len(one) * 5]:
         found += list(frames.feed(stream[:cut]))
         stream = stream[cut:]

@@ -88,7 +88,8 @@ def test_a_handler_that_begins_to_wait_gets_more_threads_again() -> None:
 
 
 def test_small_batches_of_quick_tasks_add_up_to_a_measurement():
-    pace, threads = Pace(), []
+    pace = Pace()
+    threads = []
     for _ in range(5):
         pace.measured(100_000, 100_000, 2)
         threads.append(pace.threads)

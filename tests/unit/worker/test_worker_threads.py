@@ -51,7 +51,9 @@ class Threads:
             lambda *_: None,
         )
         pace = self.threads.pace("t.act", Mode.RUN)
-        pace.threads, pace.next_ns = 1, 2**62  # one thread is enough for this handler
+        # One thread is enough for this handler.
+        pace.threads = 1
+        pace.next_ns = 2**62
         self.entry = 0  # of the newest record
         self._fence = 0
 
@@ -78,7 +80,8 @@ class Threads:
 
     def running(self, entry: int) -> int:
         """Waits until a thread runs the first task of a record, and returns its number."""
-        cells, deadline = self.worker.cells, time.monotonic() + DEADLINE_S
+        cells = self.worker.cells
+        deadline = time.monotonic() + DEADLINE_S
         while True:
             for thread in range(16):
                 if cells[2 * thread] and cells[2 * thread + 1] == entry << 32:

@@ -29,7 +29,9 @@ class Pool:
     """Keeps as many tasks running as the throttle allows. ``make`` returns the next task."""
 
     def __init__(self, make: Callable[[Pool], Task], capacity: int = 10_000, seed: int = 1) -> None:
-        self.make, self.capacity, self.random = make, capacity, random.Random(seed)
+        self.make = make
+        self.capacity = capacity
+        self.random = random.Random(seed)
         self.throttle = Throttle(MOST)
         self.running: list[Task] = []
         self.ticks = 0
@@ -108,7 +110,8 @@ def test_durations_that_differ_widely_are_not_taken_for_overload() -> None:
 def test_a_database_that_saturates_gets_no_more_than_keeps_it_busy(
     capacity: int, seconds: float, enough: int
 ) -> None:
-    pool, span_s = Pool(querying(seconds), capacity), 200 * seconds + 10
+    pool = Pool(querying(seconds), capacity)
+    span_s = 200 * seconds + 10
     pool.run(span_s)
     seen = pool.run(span_s)
     assert seen.share(lambda limit: limit <= enough) > 0.6

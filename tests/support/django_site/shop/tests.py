@@ -111,7 +111,8 @@ class InEachKindOfTest:
         assert (effects(), Effect.objects.earliest("id").text) == (["a", "b", "first"], "first")
 
     def test_a_page_can_show_the_status_of_a_task_that_has_not_run(self):
-        now, later = notify.options(key="in each test").submit("a"), notify.options(delay="300d").submit("b")
+        now = notify.options(key="in each test").submit("a")
+        later = notify.options(delay="300d").submit("b")
         assert [app.handle(now.id).status(), later.status(), now.progress()] == ["waiting", "delayed", None]
         assert (now.info().arguments, texts()) == ({"text": "a"}, ["a", "b"])
         for ask in (now.result, now.cancel):
@@ -276,7 +277,8 @@ class InTransactionTestCase(InEachKindOfTest, TransactionTestCase):
     def test_the_check_waits_for_a_late_commit(self):
         if connection.vendor != "postgresql":
             self.skipTest("SQLite rolls back when the worker dies")
-        marks, answers = notify.handler.strategy, []
+        marks = notify.handler.strategy
+        answers = []
         for number, commits in enumerate((True, False)):
             task = CurrentTask(number, notify.name, 1)
             check = threading.Thread(target=lambda task=task: answers.append(marks.took_effect(task, {})))

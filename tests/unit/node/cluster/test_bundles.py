@@ -32,7 +32,8 @@ from oncekeeper.node.cluster.bundles import (
 )
 from oncekeeper.node.cluster.config import ConfigError
 
-KEY, STRANGER = Ed25519PrivateKey.generate(), Ed25519PrivateKey.generate()
+KEY = Ed25519PrivateKey.generate()
+STRANGER = Ed25519PrivateKey.generate()
 PUBLIC = KEY.public_key().public_bytes_raw()
 CLUSTER = "c" * 32
 SHOP = "shop-1.0-py3-none-any.whl"

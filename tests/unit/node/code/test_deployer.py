@@ -95,7 +95,8 @@ async def follow(node: Deployer) -> None:
 
 async def test_a_node_that_was_down_begins_with_the_code_that_runs_elsewhere(tmp_path: Path) -> None:
     nodes = Nodes(tmp_path)
-    first, late = await nodes.up("n1"), await nodes.up("n2")
+    first = await nodes.up("n1")
+    late = await nodes.up("n2")
     await deploy(first, 1)
     await follow(first)
     assert (first.state().runs, late.state().number) == (1, 0)
@@ -140,7 +141,8 @@ async def test_old_deployments_and_a_second_one_under_the_same_number_are_refuse
 
 async def test_nodes_that_got_two_deployments_of_one_number_agree_on_the_later_one(tmp_path: Path) -> None:
     nodes = Nodes(tmp_path)
-    one, other = nodes.start("n1"), nodes.start("n2")
+    one = nodes.start("n1")
+    other = nodes.start("n2")
     await deploy(one, 1, at_ms=10, by="ann")
     await deploy(other, 1, at_ms=20, by="bob")
     nodes |= {"n1": one, "n2": other}

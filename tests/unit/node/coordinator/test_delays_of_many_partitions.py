@@ -16,13 +16,15 @@ from oncekeeper.node.coordinator.waiting.resumed import is_scan
 from oncekeeper.raft.ledger.ledger import Ledger
 
 WALL_MS = 1_800_000_000_000
-PARTITIONS, ROWS = 60, 500
+PARTITIONS = 60
+ROWS = 500
 
 
 def test_pages_are_loaded_anew_a_few_partitions_at_a_time() -> None:
     partitions = Partitions(CoordinatorSettings(node="n1"))
     partitions.assign(dict.fromkeys(range(PARTITIONS), 0))
-    ledger, dues = Ledger(1), DueQueue(DueSettings(), WALL_MS)
+    ledger = Ledger(1)
+    dues = DueQueue(DueSettings(), WALL_MS)
     delays = Delays(partitions, itertools.count(1), dues, Dependents(ledger, partitions), ledger)
     delays.assign()
 

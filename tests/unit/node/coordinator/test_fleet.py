@@ -36,7 +36,8 @@ def fleet_of(*workers, node="n1", ledger_ms=0):
 
 def fill(fleet, piece, parts=SLOT, reserved=None):
     """Claims until there is no room. Returns how many tasks each worker has got."""
-    got, left = Counter(), piece.count
+    got = Counter()
+    left = piece.count
     while left and (found := fleet.seat(piece.part(piece.count - left, left), "io", parts, reserved or {})):
         fleet.count(found[0], piece.batch.queue, found[1])
         got[found[0].lease] += found[1]
@@ -132,14 +133,16 @@ def test_a_worker_that_has_refused_tasks_gets_none_for_a_moment():
 
 
 def test_tasks_that_one_code_refuses_go_to_the_other_and_are_given_up_when_both_have():
-    fleet, piece = fleet_of(worker(1, 8), worker(2, 8, takes="v2")), tasks(3)
+    fleet = fleet_of(worker(1, 8), worker(2, 8, takes="v2"))
+    piece = tasks(3)
     assert fleet.refused(piece, "v1", "")
     assert fill(fleet, piece) == {2: 3}
     assert not fleet.refused(piece, "v2", "")
 
 
 def test_refused_tasks_do_not_wait_for_a_code_whose_workers_have_gone():
-    fleet, piece = fleet_of(worker(1, 8), worker(2, 8, takes="v2")), tasks(3)
+    fleet = fleet_of(worker(1, 8), worker(2, 8, takes="v2"))
+    piece = tasks(3)
     assert fleet.refused(piece, "v1", "")
     fleet.know(2, None)
     assert fill(fleet, piece) == {1: 3}

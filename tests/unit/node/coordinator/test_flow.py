@@ -112,8 +112,10 @@ def test_tasks_that_programs_fetch_do_not_wait_for_the_programs_of_another_handl
 
 
 def test_in_a_container_a_queue_is_charged_for_the_time_in_which_its_claims_keep_slots_idle():
-    lanes, gate = Lanes(CoordinatorSettings("n1"), Fleet(Ledger(1), "n1")), LimitGate(Ledger(1))
-    quick, slow = handler("app.quick", "check"), handler("app.slow", "check")
+    lanes = Lanes(CoordinatorSettings("n1"), Fleet(Ledger(1), "n1"))
+    gate = LimitGate(Ledger(1))
+    quick = handler("app.quick", "check")
+    slow = handler("app.slow", "check")
     lanes.size({quick.lane: 1})
     lanes.ready[quick.lane] = 1
     lanes.know({quick.name: quick, slow.name: slow})
@@ -422,7 +424,8 @@ def test_a_slice_takes_only_the_moves_in_the_table() -> None:
 def test_slots_are_idle_only_if_no_task_has_them_except_short_ones_that_are_claimed_ahead() -> None:
     one = lane(slots=8)
     for name, length, count in (("long", LONG, 2), ("short", SHORT, 1), ("ahead", SHORT, 500)):
-        one.handler(name).length, one.handler(name).outstanding = length, count
+        one.handler(name).length = length
+        one.handler(name).outstanding = count
     assert [one.idle_slots("new", ready, "ahead".__eq__) for ready in (3, 8)] == [0, 5]
 
 

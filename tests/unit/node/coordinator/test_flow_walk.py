@@ -24,10 +24,12 @@ class Walked:
     """Stands for the ledger and the log, and counts what the walk asks."""
 
     def __init__(self, children: dict[TaskId, list[bytes]]) -> None:
-        self.children, self.outcomes = children, {1: Outcome.EXECUTED}
+        self.children = children
+        self.outcomes = {1: Outcome.EXECUTED}
         self.walk = FlowWalk(Flow(with_flows(ids_of([1]), ids_of([1])), ""))
         self.values = SimpleNamespace(lost_leads=LostLeads(LostLeadsRow()))
-        self.read, self.classified = Counter[TaskId](), 0
+        self.read = Counter[TaskId]()
+        self.classified = 0
         self.listed: list[Listed] = []  # children that wait for other tasks
 
     def classify(self, ids: Ids) -> list[Span]:
@@ -65,7 +67,8 @@ def test_the_end_of_one_task_of_a_wide_flow_costs_few_steps_and_a_full_round_fin
     flow = Walked({1: TASKS})
     flow.outcomes[TASKS[0]] = Outcome.DEAD
     for _ in range(3):
-        awaited, flow.classified = flow.round().unended, 0
+        awaited = flow.round().unended
+        flow.classified = 0
         flow.outcomes[awaited] = Outcome.EXECUTED
     assert flow.round().failed == NO_IDS
     assert flow.classified <= 3 * STEP_IDS
@@ -85,7 +88,8 @@ def test_a_chain_behind_its_own_flow_is_found_with_work_in_proportion_to_its_len
     tasks: Any, order: int
 ) -> None:
     def walk(length: int) -> None:
-        flow, chain = Walked({}), [ids_of([each]) for each in tasks[:length]]
+        flow = Walked({})
+        chain = [ids_of([each]) for each in tasks[:length]]
         before = [with_flows(ids_of([1]), ids_of([1])), *chain]
         listed = [Listed(1, ids, after) for ids, after in zip(chain, before, strict=False)]
         flow.listed = [*listed[::order], Listed(1, ids_of([5000]), ids_of([1]))]

@@ -69,7 +69,8 @@ def fetched(*rows: WaitRow) -> list[TaskSlice]:
     "other", [WaitRow(RESUMED_MS, 1, 6), WaitRow(RESUMED_MS + 1, 0, 6)], ids=["partition", "may have run"]
 )
 def test_only_rows_of_one_partition_and_due_time_are_joined(other: WaitRow) -> None:
-    first, last = WaitRow(RESUMED_MS, 0, 7), WaitRow(RESUMED_MS, 0, 5)
+    first = WaitRow(RESUMED_MS, 0, 7)
+    last = WaitRow(RESUMED_MS, 0, 5)
     both, alone = joined(fetched(first, other, last))
     assert (both.places(), both.offset, alone.row) == (((5, 1), (7, 1)), 5, other)
     assert [part.row for part in both.unjoined()] == [last, first]

@@ -49,7 +49,8 @@ def trace_of(number: int) -> str:
 
 
 def read(rows: Sequence[TaskBatch], stored_ms: Sequence[int] = ()) -> list[TaskSlice]:
-    pieces, offset = [], 0
+    pieces = []
+    offset = 0
     for row, ready_ms in zip(rows, stored_ms or [NOW_MS] * len(rows), strict=True):
         pieces.append(TaskSlice(0, 1, offset, row, 0, len(row), ready_ms=ready_ms))
         offset += len(row)
@@ -102,7 +103,8 @@ def test_the_second_copy_of_a_key_does_not_get_ahead_of_the_first() -> None:
 
 def test_only_tasks_that_were_stored_at_nearly_the_same_time_change_places() -> None:
     rows = [single(3), single(2), single(1)]
-    fresh, old = NOW_MS - 100, NOW_MS - 80_000
+    fresh = NOW_MS - 100
+    old = NOW_MS - 80_000
     assert offsets(read(rows, [fresh, fresh + WINDOW_MS, fresh + WINDOW_MS + 1])) == [[1, 0], [2]]
     assert offsets(read(rows, [old, old + 10_000, old + 10_001])) == [[1, 0], [2]]
 
@@ -315,7 +317,8 @@ class Watched(World):
 class WatchedNode(FakeNode):
     def commit(self) -> None:
         super().commit()
-        log, ledger = self.world.log, self.world.ledger
+        log = self.world.log
+        ledger = self.world.ledger
         for item in log.read(0, 0, 1000, 1 << 20)[: log.committed()[0]]:
             assert isinstance(item, Fetched)
             assert ledger.describe(next(iter(item.batch.ids))).state == "executed", "passed too early"

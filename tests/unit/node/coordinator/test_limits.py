@@ -171,7 +171,8 @@ def test_tasks_get_more_time_to_start_while_the_ledger_answers_slowly() -> None:
     driver = Driver()
     driver.raise_version(2)
     driver.do(PutLimit("queue:q", Limit(50, 1_000)))
-    gate, scopes = LimitGate(driver.ledger), ("queue:q",)
+    gate = LimitGate(driver.ledger)
+    scopes = ("queue:q",)
     within = []
     for answer_ms in (5, 300, 5, *(5 for _ in range(50))):
         gate.claimed(0, scopes, 1)

@@ -11,7 +11,8 @@ from tests.support.coordinated import FakeNode, World, handler
 
 def looks_within(node: FakeNode, ms: int) -> int:
     """Passes time for this node alone, and counts how often it wants to look. The ledger's clock stands still."""
-    world, looks = node.world, 0
+    world = node.world
+    looks = 0
     end_ms = world.now_ms + ms
     while (at_ms := node.coordinator.next_look_ms()) is not None and at_ms < end_ms:
         world.now_ms = max(world.now_ms, at_ms)

@@ -70,7 +70,8 @@ def test_there_is_one_question_at_a_time_for_any_number_of_handlers() -> None:
 
 
 def test_many_tasks_that_wait_for_long_are_looked_at_in_turn() -> None:
-    others, count = OtherApps(), 50_000
+    others = OtherApps()
+    count = 50_000
     others.answered({"new": True}, 0)
     looks = [others.wait_ms("new", 0) for _ in range(count)]
     assert (looks[0], looks[-1]) == (KNOWN_LOOK_MS, KNOWN_LOOK_MS + count * LOOK_US // 1000 - 1)

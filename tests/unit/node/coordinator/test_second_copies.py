@@ -207,7 +207,8 @@ def test_a_copy_that_a_former_leader_appends_does_not_undo_a_reschedule(kind: ty
 
 
 def test_a_retry_after_a_cancel_outlasts_the_sweep_of_an_earlier_retry(oncekeeper_cluster: Any) -> None:
-    app, ran = App("shop"), []
+    app = App("shop")
+    ran = []
 
     @app.task
     def mail() -> None:
@@ -234,7 +235,8 @@ def test_a_retry_after_a_cancel_outlasts_the_sweep_of_an_earlier_retry(oncekeepe
 
 def test_a_row_is_deleted_if_the_node_hears_of_the_cancel_only_after_it_wrote_the_row() -> None:
     world = started(World)
-    node, held = world.nodes["n1"], list[m.Confirm]()
+    node = world.nodes["n1"]
+    held = list[m.Confirm]()
     perform = node.perform
     node.perform = lambda effect: held.append(effect) if isinstance(effect, m.Confirm) else perform(effect)  # type: ignore[method-assign]
     task = submit(world, "a", due_ms=world.wall_ms + DAY_MS)
@@ -290,7 +292,8 @@ def test_a_task_that_is_retried_and_at_once_rescheduled_starts_at_the_new_time(
 
 def test_a_worker_is_told_no_later_time_than_that_of_the_claim(monkeypatch: pytest.MonkeyPatch) -> None:
     """checks.sql would trust a table of marks that was made after the attempt."""
-    world, told = started(), []
+    world = started()
+    told = []
     monkeypatch.setattr(FakeNode, "work_one", lambda node, *_: told.append(node.works.popleft()[0]))
     submitted_ms = world.wall_ms
     submit(world, "a")

@@ -10,7 +10,8 @@ WAIT_MS = CoordinatorSettings(node="").check_wait_ms
 
 def never_tells(world, ms):
     """Each run crashes, and each check answers None. Returns how often one was asked."""
-    node, asked = world.nodes["n1"], 0
+    node = world.nodes["n1"]
+    asked = 0
     for _ in range(ms // 1_000):
         world.read()
         node.answer_all()
@@ -31,7 +32,8 @@ def world_with_a_task():
 
 
 def test_a_restart_does_not_begin_the_wait_again():
-    world, held = world_with_a_task(), []
+    world = world_with_a_task()
+    held = []
     for _ in range(3):
         never_tells(world, WAIT_MS * 2 // 5)
         held.append(world.ledger.counts().held)

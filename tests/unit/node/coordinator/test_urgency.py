@@ -82,7 +82,8 @@ def test_a_gap_among_the_urgent_tasks_gives_the_others_their_patience_back():
 
 
 def test_a_task_that_a_limit_refuses_stays_lifted_to_the_tasks_of_another_node():
-    ours, theirs = FairQueues(), FairQueues()
+    ours = FairQueues()
+    theirs = FairQueues()
     put(ours, "old", 0)
     for now_ms in range(0, 2 * PATIENCE_MS, 100):
         put(theirs, "urgent", now_ms, 1)

@@ -71,7 +71,8 @@ def test_a_dead_task_that_somebody_retries_has_waited_since_then_only() -> None:
 
 def test_a_delayed_task_has_waited_since_its_time() -> None:
     world, node = world_and_node(retries=0)
-    near_ms, far_ms = world.wall_ms + 250, world.wall_ms + 1_850
+    near_ms = world.wall_ms + 250
+    far_ms = world.wall_ms + 1_850
     for due_ms in (near_ms, far_ms):
         world.submit("app.work", 1, due_ms=due_ms, submitted_ms=world.wall_ms)
     node.run_all()

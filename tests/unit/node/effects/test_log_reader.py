@@ -21,9 +21,11 @@ from oncekeeper.node.effects.log_reader import LogReader
 async def test_a_flood_of_one_value_does_not_make_the_others_wait(
     submits: int, tasks: int, load: int
 ) -> None:
-    log, pacer = MemoryLog(1), Mock()
+    log = MemoryLog(1)
+    pacer = Mock()
     for number in range(submits):
-        ids, bodies = Ids(((1 + number * tasks, tasks),)), (b'{"account":7}',) * tasks
+        ids = Ids(((1 + number * tasks, tasks),))
+        bodies = (b'{"account":7}',) * tasks
         log.append([TaskBatch(handler="pay", ids=ids, bodies=bodies, per="account concurrency=2")])
     reads = SimpleNamespace(read=lambda wanted, answer, _: answer(log.read(*wanted)))
 
@@ -47,7 +49,8 @@ async def test_a_flood_of_one_value_does_not_make_the_others_wait(
 async def test_a_read_ends_early_only_if_its_tasks_enter_lines_one_by_one(
     per: str, accounts: int, wanted: tuple[int, bool]
 ) -> None:
-    log, fed = MemoryLog(1), asyncio.Queue()
+    log = MemoryLog(1)
+    fed = asyncio.Queue()
     bodies = tuple(b'{"account":%d}' % (number % accounts) for number in range(2_048))
     log.append([TaskBatch(handler="pay", ids=Ids(((1, 2_048),)), bodies=bodies, per=per)])
     reads = SimpleNamespace(read=lambda wanted, answer, _: answer(log.read(*wanted)))
@@ -69,7 +72,9 @@ async def test_a_read_ends_early_only_if_its_tasks_enter_lines_one_by_one(
 
 
 async def test_a_message_that_needs_several_turns_waits_for_one_piece_of_bulk_work() -> None:
-    turns, done, ended = BulkTurns(lambda: False, asyncio.create_task), [], asyncio.Event()
+    turns = BulkTurns(lambda: False, asyncio.create_task)
+    done = []
+    ended = asyncio.Event()
     for number in range(3):
         turns.add(lambda number=number: done.append(number))
     turns.add(ended.set)
@@ -82,7 +87,8 @@ async def test_a_message_that_needs_several_turns_waits_for_one_piece_of_bulk_wo
 
 @pytest.mark.parametrize(("late_s", "second_s"), [(0, 1), (3, 3), (100, 9)])
 def test_bulk_work_rests_while_a_heartbeat_is_late_but_not_for_ever(late_s: int, second_s: int) -> None:
-    scheduler, began = Scheduler(0), []
+    scheduler = Scheduler(0)
+    began = []
     loop = ProcessLoop(scheduler, SimulatedClock(scheduler, 1.0, 0), 1, "n1", Mock())
     turns = BulkTurns(lambda: scheduler.now < late_s, loop.create_task)
 

@@ -14,7 +14,8 @@ class StillClock:
 
 
 async def test_a_node_with_two_hundred_tasks_a_second_never_waits():
-    clock, woken = StillClock(), []
+    clock = StillClock()
+    woken = []
     pacer = WakePacer(clock, woken.append)
     for number in range(1, 1000):
         clock.now_ms += 5
@@ -47,7 +48,8 @@ async def test_what_the_source_has_kept_during_the_wait_is_told_with_the_rest():
             self.is_paused = False
             pacer.woken(frozenset({3}))
 
-    woken, source = asyncio.Queue(), Source()
+    woken = asyncio.Queue()
+    source = Source()
     pacer = WakePacer(StillClock(), woken.put_nowait, source)
     pacer.count(500)
     pacer.woken(frozenset({1}))
@@ -57,7 +59,8 @@ async def test_what_the_source_has_kept_during_the_wait_is_told_with_the_rest():
 
 
 async def test_the_first_task_after_a_backlog_and_a_pause_does_not_wait():
-    clock, woken = StillClock(), []
+    clock = StillClock()
+    woken = []
     pacer = WakePacer(clock, woken.append)
     pacer.count(100_000)
     pacer.woken(frozenset({1}))
@@ -81,7 +84,8 @@ async def test_a_node_counts_the_rows_of_the_other_nodes_too():
 
 async def test_a_node_that_waits_for_a_processor_gathers_only_if_more_tasks_will_come():
     for every_ms, gathers in ((5, True), (50, False)):
-        clock, woken = StillClock(), []
+        clock = StillClock()
+        woken = []
         pacer = WakePacer(clock, woken.append, queued_ms=clock.monotonic_ms)
         for _ in range(200):
             clock.now_ms += every_ms
@@ -100,7 +104,8 @@ async def test_scattered_tasks_are_gathered_for_longer_on_a_full_machine(partiti
 
 
 def wait_under_load(partitions, queued_share, is_fetched=False):
-    clock, rounds = StillClock(), []
+    clock = StillClock()
+    rounds = []
 
     def read(_):
         rounds.append(clock.now_ms)

@@ -158,7 +158,8 @@ def test_sixteen_damaged_bytes_wherever_they_are_cost_history_at_most(tmp_path: 
     file = HistoryFile(sound)
     file.write([(row, attempt(run(row))) for row in range(1, 500)], [])
     file.close()
-    path, moved = tmp_path / "history.db", 0
+    path = tmp_path / "history.db"
+    moved = 0
     for at in (0, 16, 100, *range(4096, sound.stat().st_size, 4096)):
         data = bytearray(sound.read_bytes())
         data[at : at + 16] = b"\xff" * 16

@@ -30,7 +30,9 @@ from oncekeeper.raft.members import (
 from oncekeeper.raft.replica import Replica
 from tests.support.ledger_driver import Driver
 
-ONE, TWO, THREE = Member("n1"), Member("n2"), Member("n3")
+ONE = Member("n1")
+TWO = Member("n2")
+THREE = Member("n3")
 
 
 def steps(members: Members, leader: str, *, able: str = "", gone: str = "") -> list[Step]:
@@ -49,7 +51,8 @@ def test_a_node_is_replaced_only_when_the_new_one_votes():
     new = Member("n4", joined=1, votes=False, wish=GET_VOTE, replaces="n2")
     members = Members((ONE, TWO, THREE, new))
     assert steps(members, "n1", able="n1 n2 n3", gone="n2") == []
-    votes, leaves = Member("n4", joined=1), Member("n2", wish=LEAVE)
+    votes = Member("n4", joined=1)
+    leaves = Member("n2", wish=LEAVE)
     assert steps(members, "n1", able="n4", gone="n2") == [
         Members((ONE, leaves, THREE, votes)),
         Members((ONE, Member("n2", votes=False, wish=LEAVE), THREE, votes)),

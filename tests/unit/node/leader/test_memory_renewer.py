@@ -38,7 +38,8 @@ from tests.support.coordinated import PARTITIONS, World, handler
 DAY_MS = 86_400_000
 KEPT_MS = 35_000
 """In the ledger of these tests a second stands for a day."""
-PAID, PICKED = b"p" * 16, b"i" * 16
+PAID = b"p" * 16
+PICKED = b"i" * 16
 
 
 class Months:
@@ -92,8 +93,10 @@ def test_a_delayed_dependent_runs_after_the_ledger_would_have_forgotten(renews: 
 def test_what_ended_first_is_remembered_while_a_task_waits_for_the_last_and_then_forgotten() -> None:
     months = Months()
     world = months.world
-    paid, alone = world.submit_keys("pay", [PAID]), world.submit_keys("pay", [PICKED])
-    dropped, last = world.submit("pay", 1, due_ms=DAY_MS), world.submit("pay", 1, due_ms=130_000)
+    paid = world.submit_keys("pay", [PAID])
+    alone = world.submit_keys("pay", [PICKED])
+    dropped = world.submit("pay", 1, due_ms=DAY_MS)
+    last = world.submit("pay", 1, due_ms=130_000)
     world.propose((Cancel(dropped, "eve"),))
     world.log.keep_results([TaskResult(each, "pay", b"1") for each in (PAID, PICKED)])
     before = united(Ids((*dropped.runs, *last.runs), paid.keys))
@@ -163,7 +166,8 @@ def test_a_retry_that_waits_for_months_keeps_its_number_and_what_its_handler_has
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     months = Months()
-    world, attempts = months.world, []
+    world = months.world
+    attempts = []
 
     def fail(work: Work, task_id: TaskId) -> Ended:
         attempts.append(work.attempt)
@@ -201,7 +205,8 @@ def test_what_a_suspect_or_a_dead_task_has_submitted_is_kept_until_a_person_deci
 
 def test_a_flow_is_remembered_while_a_task_waits_for_it() -> None:
     months = Months()
-    world, paid = months.world, months.world.submit_keys("pay", [PAID])
+    world = months.world
+    paid = months.world.submit_keys("pay", [PAID])
     world.log.append([child_of(PAID, TaskBatch(handler="pay", ids=ids_of([PICKED]), bodies=(b"{}",)))])
     slow = TaskBatch(handler="pay", ids=ids_of([b"s" * 16]), bodies=(b"{}",), due_ms=100_000)
     world.log.append([child_of(PICKED, slow)])
@@ -215,7 +220,8 @@ def test_a_flow_is_remembered_while_a_task_waits_for_it() -> None:
 
 def test_the_lead_of_a_merged_task_is_remembered_while_a_task_waits_for_its_flow() -> None:
     months = Months()
-    world, merged = months.world, months.world.submit("pay", 1)
+    world = months.world
+    merged = months.world.submit("pay", 1)
     world.log.keep_lists(links_of(dict.fromkeys(merged, PAID)))
     slow = TaskBatch(handler="pay", ids=ids_of([PICKED]), bodies=(b"{}",), due_ms=100_000)
     world.log.append([child_of(PAID, slow)])

@@ -19,7 +19,8 @@ from oncekeeper.sql.outbox_look import OutboxLook
 from tests.unit.raft.test_ledger_values import B, Values
 
 MERGED = ids_of([2, 3, 5])
-EMPTY, WAITING = OutboxLook(numbers=(None,)), OutboxLook(numbers=((7, 9),))
+EMPTY = OutboxLook(numbers=(None,))
+WAITING = OutboxLook(numbers=((7, 9),))
 
 
 class Ended(Values):
@@ -27,7 +28,8 @@ class Ended(Values):
 
     def __init__(self, *looks: OutboxLook | None) -> None:
         super().__init__(ValueRule("page", unique="waiting"))
-        self.log, self.looks = MemoryLog(1), list(looks)
+        self.log = MemoryLog(1)
+        self.looks = list(looks)
         self.log.append([child_of(1, TaskBatch(handler="h", ids=ids_of([9]), bodies=(b"{}",)))])
         self.admit(1, 2, 3)
         self.admit(4, 5, key=B)

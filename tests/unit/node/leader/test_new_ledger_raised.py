@@ -82,7 +82,8 @@ def test_a_program_that_knows_only_the_first_version_does_not_ask() -> None:
     [("0.3.0", True, True), ("0.3.0", False, False), ("0.4.0", True, False), ("0.10.0", True, False)],
 )
 def test_an_upgrade_waits_for_remote_workers_that_would_not_find_held_submits(release, log_assigns, waits):
-    driver, notes = Driver(), {}
+    driver = Driver()
+    notes = {}
     while driver.ledger.version < MARKS_SINCE - 1:
         driver.do(RaiseVersion(driver.ledger.version + 1, ()))
     node = driver.do(Join("n1", 1, 4000, speaks=NEWEST))

@@ -13,7 +13,9 @@ from oncekeeper.raft.ledger.leaps import STEP_MS_MAX
 from tests.support.scheduled import START_MS, Leader, World
 from tests.support.searches import tries
 
-MINUTE, HOUR, DAY = 60_000, 3_600_000, 86_400_000
+MINUTE = 60_000
+HOUR = 3_600_000
+DAY = 86_400_000
 
 
 class Clocked(World):
@@ -28,7 +30,8 @@ class Clocked(World):
 
     def run(self, seconds, wrong_ms=0):
         """Returns the times of the tasks with new ids, in seconds since the start."""
-        self.wrong_ms, before = wrong_ms, len(self.messages)
+        self.wrong_ms = wrong_ms
+        before = len(self.messages)
         for _ in range(seconds):
             self.now_ms += 1000
             self.apply(c.Advance("n1", 1000))
@@ -136,7 +139,8 @@ def test_whatever_the_clock_has_shown_no_time_fires_twice_and_the_schedule_goes_
     catch_up, seed, monkeypatch
 ):
     monkeypatch.setattr("oncekeeper.node.leader.schedule_firer.BACKLOG_MAX", 20)
-    draw, world = random.Random(seed), Clocked(catch_up)
+    draw = random.Random(seed)
+    world = Clocked(catch_up)
     fired = world.run(2)
     for _ in range(16):
         fired += world.run(

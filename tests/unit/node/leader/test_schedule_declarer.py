@@ -39,7 +39,9 @@ class Deployment(World):
     def __init__(self, kind="nodes", version=8):
         super().__init__(version)
         self.kind = kind
-        self.sessions, self.declarers, self.notes = {}, {}, {}
+        self.sessions = {}
+        self.declarers = {}
+        self.notes = {}
         self.starts = 0
         self.leader = Leader(self)
         if kind == "workers":
@@ -226,7 +228,8 @@ def test_the_ledger_does_not_grow_with_the_deploys():
 @pytest.mark.parametrize("kind", ["nodes", "containers", "workers"])
 @pytest.mark.parametrize("seed", range(tries(12)))
 def test_after_any_starts_and_stops_the_newest_running_code_decides(kind, seed):
-    draw, world = random.Random(seed), Deployment(kind)
+    draw = random.Random(seed)
+    world = Deployment(kind)
     whens = ("", "every 1s", "every 2s")
     versions = [
         code(
@@ -236,7 +239,8 @@ def test_after_any_starts_and_stops_the_newest_running_code_decides(kind, seed):
         )
         for number in range(4)
     ]
-    running, seen = {"z": 0}, [0]
+    running = {"z": 0}
+    seen = [0]
     world.start("z", versions[0])
     for _ in range(30):
         name = draw.choice("abcz")

@@ -191,11 +191,14 @@ def test_after_a_weekends_stop_a_leader_steps_through_no_schedule_and_gives_way_
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Otherwise hundreds of cron lines keep it from its heartbeats, and it is fenced, as the next one is."""
-    looks, step = [0], Cron.after
+    looks = [0]
+    step = Cron.after
     monkeypatch.setattr(
         Cron, "after", lambda cron, at_ms: (looks.append(looks[-1] + 1), step(cron, at_ms))[1]
     )
-    world, schedules, turns = World(), 40, 0
+    world = World()
+    schedules = 40
+    turns = 0
     for number in range(schedules):
         world.put(f"line {number}", f"*/5 * * * {number % 7},{(number + 3) % 7}", "latest")
     world.now_ms += 62 * 3600 * SECOND

@@ -62,7 +62,8 @@ class Node:
             self.now_ms = self.beats_ms.pop(0)
             self.driver.do(Heartbeat(self.session))
             self.look_out.heard()
-        self.now_ms, self.stall_ms = wakes_ms + self.stall_ms, 0.0
+        self.now_ms = wakes_ms + self.stall_ms
+        self.stall_ms = 0.0
         if self.now_ms > 60_000:
             raise asyncio.CancelledError
 

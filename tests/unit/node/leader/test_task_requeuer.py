@@ -36,7 +36,8 @@ DEAD = TaskState("dead", why="")
 def test_a_parked_task_is_judged_after_the_ledger_has_caught_up(
     old: TaskState, new: TaskState, barriers: list[bool], leads: bool, is_appended: bool
 ) -> None:
-    log, ids = MemoryLog(), ids_of([7])
+    log = MemoryLog()
+    ids = ids_of([7])
     message = encode_task(TaskBatch(queue="default", handler="pay", ids=ids, bodies=(b"{}",)))
     log.park([ParkedTask("dead", 7, message, "why", 1)])
     ledger = SimpleNamespace(describe=lambda _: old, now_ms=0, settings=LedgerSettings())
@@ -70,7 +71,9 @@ def test_a_parked_task_is_judged_after_the_ledger_has_caught_up(
 def test_a_freed_task_that_a_former_owner_has_claimed_meanwhile_is_appended_and_stays_parked(
     standing, copies
 ):
-    log, ids, found = MemoryLog(), ids_of([7]), []
+    log = MemoryLog()
+    ids = ids_of([7])
+    found = []
     message = encode_task(TaskBatch(queue="default", handler="pay", ids=ids, bodies=(b"{}",)))
     log.park([ParkedTask("suspect", 7, message, "why", 1)])
     ledger = SimpleNamespace(describe=lambda _: standing, now_ms=0, settings=LedgerSettings())

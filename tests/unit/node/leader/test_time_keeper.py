@@ -28,7 +28,10 @@ class Leader:
         self.session = self.driver.join(timeout_ms=600_000)
         self.driver.raise_version(VALUES_SINCE)
         self.driver.allocate()
-        self.tasks, self.now_ms, self.starts_ms, self.steps_ms = list(tasks), 0, [], []
+        self.tasks = list(tasks)
+        self.now_ms = 0
+        self.starts_ms = []
+        self.steps_ms = []
         monkeypatch.setattr(TimeKeeper, "_wait", self.sleep)
         with pytest.raises(asyncio.CancelledError):
             asyncio.run(TimeKeeper("n1", self.driver.ledger, self, self, lambda: True, None).run())

@@ -57,7 +57,8 @@ from oncekeeper.raft.ledger.commands import (
 from oncekeeper.raft.proposals import PAYLOAD_BYTES_MAX
 from tests.support.ledger_driver import Driver
 
-COPIED_MS, RESTORED_MS = 1_700_000_000_000, 1_700_000_900_000
+COPIED_MS = 1_700_000_000_000
+RESTORED_MS = 1_700_000_900_000
 KEY = keyed_id("q", "order-7")
 
 
@@ -188,7 +189,8 @@ class NewerLog(Restored):
 
     def __init__(self, folder: Path) -> None:
         super().__init__(folder, 2)
-        driver, log = self.driver, MemoryLog(1)
+        driver = self.driver
+        log = MemoryLog(1)
         self.log = log
         named = ("claimed", "lost", "retry", "late retry", "dead", "parked")
         self.keys = {name: keyed_id("q", name) for name in named}
@@ -253,7 +255,8 @@ def states_after_recovery(folder: Path, record: Generation, *, is_exact: bool = 
     since the outage. Returns the first letters of their states after a recovery."""
     restored = Restored(folder, 2)
     log = restored.log = LogWithLives(1)
-    paused, key = batch(Ids(((101, 4),)), COPIED_MS), Ids((), (KEY,))
+    paused = batch(Ids(((101, 4),)), COPIED_MS)
+    key = Ids((), (KEY,))
     for each in (batch(key, COPIED_MS), paused, batch(Ids(((105, 4),)), COPIED_MS), batch(key, RESTORED_MS)):
         log.append_to([(0, each)])
     log.delays.defer([Deferral(0, 1, when_resumed("q"), RUN, paused)])
@@ -311,7 +314,8 @@ def test_a_retry_that_was_not_due_before_the_loss_is_not_in_doubt_for_a_survivor
     The ledger knows no attempt of 104."""
     monkeypatch.setattr(recovering, "LEASE_MS", 10)
     restored = Restored(tmp_path, 2)
-    driver, log = restored.driver, LogWithLives(1)
+    driver = restored.driver
+    log = LogWithLives(1)
     restored.log = log
     (session,) = driver.ledger.sessions
     driver.do(AllocateIds(100))
@@ -358,7 +362,8 @@ def test_a_history_that_is_away_or_knows_more_than_the_log_closes_no_suspect(tmp
 def test_a_crash_at_any_step_of_the_recovery_frees_no_task(tmp_path: Path) -> None:
     steps = 0
     while True:
-        restored, left = NewerLog(tmp_path), [steps]
+        restored = NewerLog(tmp_path)
+        left = [steps]
 
         async def propose(commands: tuple[Command, ...]) -> Effects:
             left[0] -= 1  # noqa: B023

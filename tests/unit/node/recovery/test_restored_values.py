@@ -37,10 +37,15 @@ from oncekeeper.raft.ledger.versions import NEWEST
 from tests.support.ledger_driver import run_of
 from tests.unit.node.recovery.test_restored import COPIED_MS, RESTORED_MS, Restored, batch
 
-ORDERED, UNIQUE = ValueRule("v", ordered="v"), ValueRule("v", unique="waiting")
+ORDERED = ValueRule("v", ordered="v")
+UNIQUE = ValueRule("v", unique="waiting")
 HOUR_MS = 3_600_000
 DEBOUNCED = ValueRule("v", debounce_ms=HOUR_MS, debounce_max_ms=HOUR_MS)
-FIRST, SECOND, PARENT, DEPENDENT, OTHER = 10, 11, 12, 13, 14
+FIRST = 10
+SECOND = 11
+PARENT = 12
+DEPENDENT = 13
+OTHER = 14
 
 
 @pytest.fixture
@@ -94,7 +99,8 @@ def test_a_retry_that_was_on_its_way_to_the_end_of_its_line_passes_no_task(resto
 def test_a_parked_task_that_a_person_frees_during_the_recovery_stays_free(
     restored: Restored, monkeypatch
 ) -> None:
-    driver, task = restored.driver, message(ORDERED)
+    driver = restored.driver
+    task = message(ORDERED)
     (place,) = restored.log.append([task])
     restored.log.commit({place.partition: place.base + 1})
     restored.log.park([ParkedTask("suspect", FIRST, encode_task(task), "in doubt", COPIED_MS)])
@@ -128,7 +134,8 @@ def test_a_task_that_the_log_has_lost_gives_up_its_place(
 def test_debounced_suspects_run_in_the_order_of_the_log_in_whichever_order_they_ask(
     restored: Restored,
 ) -> None:
-    driver, rule = restored.driver, ValueRule("v", debounce_ms=1, debounce_max_ms=1)
+    driver = restored.driver
+    rule = ValueRule("v", debounce_ms=1, debounce_max_ms=1)
     session = driver.join("n1")
     driver.claim(session, run_of(FIRST, 2))
     driver.do(Leave(session))
@@ -201,7 +208,8 @@ def test_the_dependent_of_a_task_whose_merge_was_lost_waits_for_a_person(
 
 
 def test_so_does_that_of_a_task_whose_lead_was_replaced_in_the_lost_time(restored: Restored) -> None:
-    driver, rule = restored.driver, ValueRule("v", debounce_ms=1, debounce_max_ms=1)
+    driver = restored.driver
+    rule = ValueRule("v", debounce_ms=1, debounce_max_ms=1)
     (key,) = value_keys(rule, "h", [b"{}"])
     driver.do(Admit(run_of(FIRST, 2), "h", rule, key * 2, 0, (1, 2), (1, 1)))
     for number in (FIRST, SECOND):
@@ -244,7 +252,8 @@ def test_a_stored_task_is_in_doubt_if_a_deploy_may_have_ended_its_wait(
 
 
 def awaited_by_new_dependent(restored: Restored, after: Ids) -> TaskId | None:
-    ledger, dependent = restored.driver.ledger, task(DEPENDENT, after=after)
+    ledger = restored.driver.ledger
+    dependent = task(DEPENDENT, after=after)
     ledger.restore(ledger.snapshot())
     if (flow := flow_of(dependent)) is None:
         return look_before(ledger, dependent).awaited

@@ -27,7 +27,8 @@ def enlisted(said, allowed=(), known=()):
 
 
 def test_a_token_for_one_queue_changes_nothing_for_others_whatever_its_worker_says():
-    driver, charge = Driver(), info("charge", "pay")
+    driver = Driver()
+    charge = info("charge", "pay")
     driver.raise_version(NEWEST)
     driver.do(Leave(driver.do(enlisted(hello(charge), ["pay"])).session))
     limits = QueueLimit("mail", concurrency=2), QueueLimit("pay", concurrency=1)
@@ -62,8 +63,10 @@ def test_a_worker_of_another_protocol_is_told_which_side_is_too_old(protocol, wo
 def test_the_newer_code_counts_and_only_a_node_without_an_application_keeps_it_when_the_workers_are_gone():
     driver = Driver()
     driver.raise_version(NEWEST)
-    bare, with_app = Catalog(driver.ledger, keeps_unused=True), Catalog(driver.ledger, keeps_unused=False)
-    old, new = hello(info("a", "q"), info("gone", "q")), hello(info("a", "q", "rerun"), secret=b"t" * 16)
+    bare = Catalog(driver.ledger, keeps_unused=True)
+    with_app = Catalog(driver.ledger, keeps_unused=False)
+    old = hello(info("a", "q"), info("gone", "q"))
+    new = hello(info("a", "q", "rerun"), secret=b"t" * 16)
     leases = [driver.do(enlisted(each)).session for each in (old, new)]
     assert [bare.refresh(), with_app.refresh(), bare.refresh()] == [True, True, False]
     assert bare.handlers == with_app.handlers == {"a": info("a", "q", "rerun"), "gone": info("gone", "q")}

@@ -41,7 +41,8 @@ def test_a_node_that_answers_is_found_behind_frozen_and_dead_ones():
 
 
 def test_of_two_links_that_come_together_the_other_is_closed():
-    links, both = [Mock(), Mock()], asyncio.Barrier(2)
+    links = [Mock(), Mock()]
+    both = asyncio.Barrier(2)
 
     async def together(link):
         await both.wait()

@@ -50,7 +50,8 @@ def test_a_task_of_which_the_worker_said_that_it_has_not_got_it_is_refused_when_
     held = HeldWorks()
     assert held.may_take(work(1, 1))
     assert ends(held.ask("n2", ask(1, 1))) == [(9, 0, Ended.NOT_STARTED, None)]
-    later, check = work(1, 1, fence=FENCE + 1), work(1, 1, mode=Mode.CHECK)
+    later = work(1, 1, fence=FENCE + 1)
+    check = work(1, 1, mode=Mode.CHECK)
     assert [held.may_take(each) for each in (work(1, 1), later, check)] == [False, True, True]
 
 

@@ -23,7 +23,9 @@ def test_a_peer_that_does_not_read_loses_its_connection(monkeypatch):
 
 @pytest.mark.parametrize(("is_paced", "place"), [(True, 0), (False, 2)])
 async def test_only_a_paced_channel_keeps_a_large_message_out_of_the_buffers(is_paced, place):
-    there, back, decoder = asyncio.Queue(), asyncio.Queue(), msgspec.msgpack.Decoder(list[str])
+    there = asyncio.Queue()
+    back = asyncio.Queue()
+    decoder = msgspec.msgpack.Decoder(list[str])
     sent = ["x" * 2_000_000, "small"]
     async with (
         links.LinkChannel(Mock(send=there.put, receive=back.get, close=AsyncMock()), decoder) as sender,
@@ -35,7 +37,8 @@ async def test_only_a_paced_channel_keeps_a_large_message_out_of_the_buffers(is_
             sender.send(each)
         await asyncio.sleep(0)  # the sender writes all that it may
         sender.send("urgent", is_urgent=True)
-        answer, messages = asyncio.ensure_future(anext(sender.messages())), receiver.messages()
+        answer = asyncio.ensure_future(anext(sender.messages()))
+        messages = receiver.messages()
         assert [await anext(messages) for _ in range(3)] == [*sent[:place], "urgent", *sent[place:]]
         receiver.send("thanks")
         assert await answer == "thanks"

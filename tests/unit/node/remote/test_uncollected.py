@@ -42,7 +42,8 @@ def close(driver, lease, outcomes):
 
 def test_tasks_that_have_ended_or_never_came_are_closed_at_the_second_look_and_those_that_run_stay():
     driver, _, lease, fence = claimed(6)
-    held, still_open = HeldWorks(), [(fence, run_of(1, 6))]
+    held = HeldWorks()
+    still_open = [(fence, run_of(1, 6))]
     number = held.take("n1", RunWork(10, "io", work(fence, 1, 5))).number
     ends = Part(0, 1, Ended.DONE), Part(1, 1, Ended.RAISED), Part(2, 1, Ended.CRASHED)
     held.ended(Report(number, ends, 1, 2, 0, 3))

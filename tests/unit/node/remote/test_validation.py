@@ -15,7 +15,8 @@ CALLBACKS = ("propose", "recovered_until", "is_ready", "feed", "spawn", "on_line
 @pytest.mark.parametrize(("queue", "asked"), [("mail", [1]), ("pay", [2]), ("video", [])])
 async def test_only_a_worker_of_the_tasks_queue_validates_its_body(queue, asked):
     parts = MagicMock()
-    parts.config.app, parts.config.worker_lease_ms = "", 15_000
+    parts.config.app = ""
+    parts.config.worker_lease_ms = 15_000
     runners = Runners(parts, Ledger(1), MagicMock(), MagicMock(), **dict.fromkeys(CALLBACKS, MagicMock()))
     for lease, name in ((1, "mail"), (2, "pay")):
         worker = RemoteWorker(lease, name, frozenset({name}), b"c", {"shop.send": ""}, {"io": 1}, True)

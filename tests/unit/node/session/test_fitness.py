@@ -15,7 +15,9 @@ class Judged:
     group: Any = None
 
     def __init__(self, *others: str) -> None:
-        self.log_is, self.ready_workers, self.notes = "well", 1, dict[str, str]()
+        self.log_is = "well"
+        self.ready_workers = 1
+        self.notes = dict[str, str]()
         self.session = SimpleNamespace(is_aside=False, correct=lambda known: asyncio.sleep(0))
         parts: list[Any] = [
             SimpleNamespace(node_id="n1"),

@@ -40,7 +40,9 @@ class LogWithLives(MemoryLog):
 
 class Node:
     def __init__(self, log: MemoryLog, *, has_run: bool = True, version: int = 1) -> None:
-        self.driver, self.lease_ms, self.has_majority = Driver(), 0, True
+        self.driver = Driver()
+        self.lease_ms = 0
+        self.has_majority = True
         if has_run:
             self.driver.join("n1")
             self.driver.do(AllocateIds(10))
@@ -156,7 +158,8 @@ async def test_the_front_of_a_quiet_line_is_exact() -> None:
 
 
 async def test_a_busy_line_seldom_writes_and_is_ahead_by_a_second() -> None:
-    node, ends = await working(log := LogWithLives(1)), set()
+    node = await working(log := LogWithLives(1))
+    ends = set()
     for claim in range(500):
         node.lease_ms = claim * 10
         assert await node.starts(claim * 100, 100)
@@ -166,7 +169,8 @@ async def test_a_busy_line_seldom_writes_and_is_ahead_by_a_second() -> None:
 
 
 async def test_a_line_that_is_busy_in_many_partitions_writes_no_more_often() -> None:
-    node, records = await working(log := LogWithLives(12)), set()
+    node = await working(log := LogWithLives(12))
+    records = set()
     for claim in range(1200):
         node.lease_ms = claim * 5
         assert await node.starts(claim // 12, partition=claim % 12)
@@ -196,7 +200,8 @@ async def test_after_a_new_life_the_reach_counts_only_for_ledgers_that_have_all_
 ) -> None:
     monkeypatch.setattr(generation, "CLAIM_WAIT_S", 0)
     log = LogWithLives(1)
-    late, noticing = await working(log), await working(log)
+    late = await working(log)
+    noticing = await working(log)
     await late.starts(0)
     assert (log.generation() or Generation()).reach.is_whole_for(0, 0)
     log.life = "second"

@@ -152,7 +152,8 @@ async def test_a_node_that_stops_takes_no_partitions_again_if_its_session_lapses
 
 
 async def test_a_gap_in_the_lease_is_noticed_also_if_the_renewal_comes_before_the_timer() -> None:
-    session, calls = keeper(Replica()), []
+    session = keeper(Replica())
+    calls = []
     session._on_fenced, session._on_joined = lambda: calls.append("ended"), lambda *_: calls.append("began")
     for now_ms in (1, 2_000, 60_000):
         session._clock.lease_ms = lambda now_ms=now_ms: now_ms
@@ -248,7 +249,8 @@ def assigned(name, partitions, **queues):
     config = SimpleNamespace(node_id=name, takes_tasks=True, served_queues=nodes[name])
     log = SimpleNamespace(group=None, partitions=partitions, ask=lambda _work, answer, _failed: answer({}))
     ledger = SimpleNamespace(version=NEWEST, served_queues=lambda: nodes)
-    notes, told = {"queues": "an earlier note"}, []
+    notes = {"queues": "an earlier note"}
+    told = []
     session = SimpleNamespace(session=1, fenced=False, is_aside=False)
     Assignment(config, log, ledger, session, notes, told.append).assign()
     return len(told[0].positions), [*notes.values()]

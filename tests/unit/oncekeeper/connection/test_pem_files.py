@@ -45,7 +45,8 @@ def authority() -> bytes:
 
 @pytest.mark.parametrize("save", SAVED.values(), ids=SAVED)
 def test_certificates_and_keys_may_be_saved_in_any_way(cluster, save):
-    files, signing = CertFiles(cluster.certs_dir), cluster.certs_dir / "deploy.key"
+    files = CertFiles(cluster.certs_dir)
+    signing = cluster.certs_dir / "deploy.key"
     deployer(signing)
     files.authority.write_bytes(files.authority.read_bytes() + authority())
 
@@ -104,7 +105,8 @@ def test_a_wrong_certificate_is_refused_with_its_cause(spoil, cause):
 
 @pytest.mark.parametrize("form", ["PKCS8", "TraditionalOpenSSL"])
 def test_a_node_names_a_passphrase_and_does_not_ask_for_it(cluster, form):
-    file, locked = CertFiles(cluster.certs_dir).key("n1"), serialization.BestAvailableEncryption(b"x")
+    file = CertFiles(cluster.certs_dir).key("n1")
+    locked = serialization.BestAvailableEncryption(b"x")
     form = getattr(serialization.PrivateFormat, form)
     file.write_bytes(certs.read_key(file).private_bytes(serialization.Encoding.PEM, form, locked))
     with pytest.raises(ConfigError, match=r"n1\.key: .* has a passphrase"):

@@ -27,7 +27,8 @@ class Missing:
     pass
 
 
-DB, ABSENT = Session(), Missing()
+DB = Session()
+ABSENT = Missing()
 
 
 @pytest.fixture
@@ -248,7 +249,8 @@ def test_bound_methods_partials_and_objects_are_handlers(app: App) -> None:
     def collect(order: int, into: list[int], db: Session) -> None:
         into.append(order)
 
-    mailer, orders = Mailer(), list[int]()
+    mailer = Mailer()
+    orders = list[int]()
     assert as_task(app.task(mailer.send), "ana") == (mailer, "ana")
     task = app.task(functools.partial(collect, into=orders, db=DB))
     as_task(task, 7)

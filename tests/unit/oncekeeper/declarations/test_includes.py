@@ -97,7 +97,8 @@ def test_include_must_be_a_list_of_modules(include: object) -> None:
 
 
 def test_files_behind_links_are_found_once(tmp_path: Path) -> None:
-    app, common = tmp_path / "app", tmp_path / "common"
+    app = tmp_path / "app"
+    common = tmp_path / "common"
     for file in (app / "shop" / "mail.py", common / "money.py", app / "node_modules" / "gyp.py"):
         file.parent.mkdir(parents=True)
         file.touch()

@@ -151,7 +151,8 @@ def test_middleware_needs_one_yield(caplog: pytest.LogCaptureFixture) -> None:
 def test_on_failure_hears_of_each_attempt_that_raised_and_changes_nothing(
     oncekeeper_cluster: InMemoryCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
-    app, heard = App("bank", retries=2, retry_delay=0), []
+    app = App("bank", retries=2, retry_delay=0)
+    heard = []
 
     @app.on_failure
     def hear(task: CurrentTask, error: Exception) -> None:
@@ -172,7 +173,8 @@ def test_on_failure_hears_of_each_attempt_that_raised_and_changes_nothing(
 def test_on_failure_hears_nothing_of_a_task_that_took_effect_before(
     oncekeeper_cluster: InMemoryCluster,
 ) -> None:
-    app, heard = App("bank"), []
+    app = App("bank")
+    heard = []
     app.on_failure(lambda task, error: heard.append(error))
 
     @app.task

@@ -193,7 +193,8 @@ def test_a_default_is_the_same_value_whether_or_not_the_body_has_it(per, same, o
 
 def test_keep_types_does_not_change_a_value():
     task = App("shop").task(per=("tenant", "loose"), ordered=True, keep_types=True)(work)
-    signature, customer = task.handler.signature, UUID(int=7)
+    signature = task.handler.signature
+    customer = UUID(int=7)
     body = signature.encode(signature.bind((1,), {"loose": customer}))
     assert b"$type" in body
     assert key_of(task, body) == key_of(task, b'{"tenant":1,"loose":"%b"}' % customer.hex.encode())
@@ -207,7 +208,8 @@ def test_a_field_is_found_in_an_object_that_has_a_type_of_its_own(keep_types):
 
 
 def test_none_differs_from_an_omitted_argument_if_the_handler_can_tell_them_apart():
-    app, missing = App("shop"), object()
+    app = App("shop")
+    missing = object()
 
     @app.task(unique="waiting")
     def rename(name=missing) -> None: ...

@@ -54,7 +54,8 @@ def test_a_conflict_costs_the_others_no_commits_of_their_own():
 )
 def test_each_submit_ends_as_if_they_had_come_one_after_the_other(drawn):
     submits = [[other(keyed(*keys)) if differs else keyed(*keys)] for keys, differs in drawn]
-    shared, single = MemoryLog(4), MemoryLog(4)
+    shared = MemoryLog(4)
+    single = MemoryLog(4)
     together = store_together(shared, submits).outcomes
     in_turn = [store_together(single, [submit]).outcomes[0] for submit in submits]
     assert list(map(str, together)) == list(map(str, in_turn))

@@ -45,11 +45,13 @@ def test_no_new_record_is_skipped_and_only_a_loss_is_an_alarm(
     is_task: list[bool], step: int, is_next_owner: bool, data: st.DataObject
 ) -> None:
     """The offsets without a task have markers of transactions."""
-    old, end = [Record(at) for at, each in enumerate(is_task) if each] or [Record(0)], len(is_task)
+    old = [Record(at) for at, each in enumerate(is_task) if each] or [Record(0)]
+    end = len(is_task)
     marks = QueueMarks(0, 0)
     assert reads(marks, old, end, step)
     position = data.draw(st.integers(0, end)) if is_next_owner else end
-    kept, added = data.draw(st.integers(0, end)), data.draw(st.integers(0, 14))
+    kept = data.draw(st.integers(0, end))
+    added = data.draw(st.integers(0, 14))
     now = [each for each in old if each.at < kept] + [Record(kept + n, 1) for n in range(added)]
     if is_next_owner:
         marks = QueueMarks(position, 0, marks.epoch, marks.metadata(position))

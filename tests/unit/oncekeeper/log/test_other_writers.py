@@ -28,9 +28,12 @@ def test_a_program_that_returns_from_the_shared_writer_is_not_its_own_company() 
 @pytest.mark.parametrize("commit_s", [0.0001, 0.02])
 @pytest.mark.parametrize(("others", "pause", "has_company"), [(0, 0, False), (7, 0, True), (7, 20, False)])
 def test_only_appends_at_the_same_time_are_company(commit_s, others, pause, has_company):
-    company, ends, found = OtherWriters(32), [0] * 12, []
+    company = OtherWriters(32)
+    ends = [0] * 12
+    found = []
     for turn in range(200):
-        began_s, own = turn * (1 + pause) * commit_s, turn % 12
+        began_s = turn * (1 + pause) * commit_s
+        own = turn % 12
         found.append(company.overlap([Appended(own, ends[own], 1)], 12, began_s, began_s + commit_s))
         for writer in range(1 + others):
             ends[(turn + writer) % 12] += 1

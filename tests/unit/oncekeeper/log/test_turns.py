@@ -40,7 +40,8 @@ def test_a_stay_grows_with_the_rate_and_ends_with_it():
 
 
 def test_the_tasks_of_a_rare_handler_are_spread_also_beside_a_flood():
-    turns, rare = Turns(12, 0, True), []
+    turns = Turns(12, 0, True)
+    rare = []
     partitions(turns, of("flood"), [0] * 10_000)
     for _ in range(12):
         partitions(turns, of("flood"), [0] * 12)

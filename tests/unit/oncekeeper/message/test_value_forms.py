@@ -84,5 +84,6 @@ def test_a_dict_that_only_looks_like_a_tagged_value_counts_whole():
 
 @pytest.mark.parametrize("texts", ["7 7 7", "7 8 7", '7 "7" 7.0', "1 true 1", "[1] [true] null", "7 1e999 7"])
 def test_tasks_get_the_same_keys_together_as_alone(texts):
-    rule, bodies = parse_rule("n concurrency=1"), [b'{"n":%b}' % each for each in texts.encode().split()]
+    rule = parse_rule("n concurrency=1")
+    bodies = [b'{"n":%b}' % each for each in texts.encode().split()]
     assert value_keys(rule, "h", bodies) == [value_keys(rule, "h", [body])[0] for body in bodies]

@@ -14,7 +14,8 @@ from oncekeeper.runs.history import page_id, summary_id
 from oncekeeper.runs.names import ParentLink, letter_key, message_key, step_key
 
 STORED = Path(__file__).parents[3] / "data" / "histories-1.json"
-app, done = App("old"), []
+app = App("old")
+done = []
 
 
 @app.task(on_doubt="rerun")

@@ -217,7 +217,8 @@ def test_a_cancel_spares_a_step_that_stands_for_the_task_of_another(oncekeeper_c
         return account
 
     flow = shop.workflow(lambda: sync(1))
-    one, other = flow.submit(), flow.submit()
+    one = flow.submit()
+    other = flow.submit()
     oncekeeper_cluster.advance(1)
     one.cancel()
     assert other.result() == 1

@@ -79,7 +79,8 @@ def test_only_code_that_knows_a_branch_moves_its_runs_on(oncekeeper_cluster, sho
     oncekeeper_cluster.advance("1s")
     assert (branched.status(), shop.done) == ("stopped", [])
     shop.code = lambda: settled("fee") or charge(5)
-    first, second = flow.submit(), flow.submit()
+    first = flow.submit()
+    second = flow.submit()
     assert branched.result() == "FEE 5"
     shop.code = lambda: charge(5 if changed("fee") else 3)
     first.send("confirmed")
@@ -123,7 +124,8 @@ def test_a_function_that_never_reaches_a_step_stops_its_own_run_only(oncekeeper_
 
     monkeypatch.setattr(function_thread, "STUCK_S", 1)
     flow = shop.workflow(lambda: shop.do("a"))
-    stuck, other = spins.submit(), flow.submit()
+    stuck = spins.submit()
+    other = flow.submit()
     assert other.result() == "A"
     assert "without reaching a step" in stuck.info()["error"]
 
@@ -141,7 +143,8 @@ def _failed_at_a_removed_step(cluster, shop, place):
             shop.do("fee") if place == "own" else child()
         return shop.do("z")
 
-    shop.broken, has_fee = {"fee"}, [True]
+    shop.broken = {"fee"}
+    has_fee = [True]
     run = shop.workflow(code).submit()
     cluster.run_until_idle()
     shop.broken = set()

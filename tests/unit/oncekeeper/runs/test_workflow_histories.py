@@ -105,7 +105,8 @@ def test_the_items_of_steps_are_deleted_with_their_pages(oncekeeper_cluster, sho
 
 def test_a_page_of_the_list_takes_no_more_work_among_more_runs():
     def work_among(count):
-        log, steps = MemoryLog(), []
+        log = MemoryLog()
+        steps = []
         log.append_pages(
             [PageWrite(None, HistoryRecord(summary_id(str(at)), b"{}", at)) for at in range(count)]
         )

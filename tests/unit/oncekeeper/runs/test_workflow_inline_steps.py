@@ -58,7 +58,8 @@ def die():
 def test_each_step_costs_one_commit_and_no_task(app, calls, oncekeeper_cluster):
     flow, _ = counting(app, calls)
     call_inline(app)
-    writes, append = [], oncekeeper_cluster.client._append_pages
+    writes = []
+    append = oncekeeper_cluster.client._append_pages
     oncekeeper_cluster.client._append_pages = lambda some: (writes.extend(some), append(some))[1]
     run = flow.submit(5)
     assert (run.result(), calls, tasks_of(run)) == ([0, 2, 4, 6, 8], [0, 1, 2, 3, 4], [False] * 5)

@@ -9,7 +9,9 @@ from tests.support.workflow_shop import BookingShop, Shop, cancelled, letters
 
 
 def test_a_failed_step_into_which_a_task_was_merged_keeps_its_letter(oncekeeper_cluster):
-    app, down, done = App("press"), [True], []
+    app = App("press")
+    down = [True]
+    done = []
 
     @app.task(unique="waiting", queue="slow", on_doubt="rerun")
     def reindex(article: int) -> None:

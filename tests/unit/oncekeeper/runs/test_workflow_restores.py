@@ -27,7 +27,8 @@ def _key(birth, is_child=False):
 
 def test_only_runs_from_before_a_recent_restore_are_in_doubt_and_so_are_their_children():
     restored_s = 1_800_000_000
-    leapt, now_ms = Ids(((restored_s * IDS_A_SECOND + 5, 1),)), (restored_s + 60) * 1000
+    leapt = Ids(((restored_s * IDS_A_SECOND + 5, 1),))
+    now_ms = (restored_s + 60) * 1000
     older, newer = (birth_of("", 1000 * second, "a") for second in (restored_s - 1, restored_s + 1))
     child = birth_of(_key(older, is_child=True), now_ms, "b")
     assert child == birth_of(_key(older, is_child=True), 0, "c")

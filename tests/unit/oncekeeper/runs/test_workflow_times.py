@@ -54,7 +54,8 @@ def test_one_deadline_holds_for_a_whole_loop(oncekeeper_cluster, is_paused):
     @App("auction").workflow
     async def auction() -> list[int]:
         await sleep_async("1d")
-        deadline, bids = asyncio.get_running_loop().time() + 3600, []
+        deadline = asyncio.get_running_loop().time() + 3600
+        bids = []
         with suppress(TimeoutError):
             while True:
                 async with asyncio.timeout_at(deadline):

@@ -140,7 +140,8 @@ class Ticket:
 
 
 def test_an_undo_gets_typed_arguments_defaults_and_the_result(cluster):
-    app, got = App("typed", strict=True, keep_types=True), []
+    app = App("typed", strict=True, keep_types=True)
+    got = []
 
     @app.task(queue="tickets")
     async def buy(day: date, extra, seats: int = 2) -> Ticket:

@@ -28,7 +28,8 @@ class Ledger:
         if self.down:
             raise ClusterUnreachable("no node answers")
         self.next += self.skip
-        start, self.next = self.next, self.next + count
+        start = self.next
+        self.next = self.next + count
         return start, count
 
 
@@ -83,13 +84,15 @@ def test_the_next_range_is_asked_for_before_the_last_is_used_up() -> None:
 
 
 def test_without_a_node_ids_are_random_and_nodes_are_left_alone_for_a_while() -> None:
-    ledger, clock = Ledger(), Clock()
+    ledger = Ledger()
+    clock = Clock()
     ledger.down = True
     ids = source(ledger, clock)
     assert ids.take(2) == Ids(keys=(b"r" * 12 + b"\0\0\0\0", b"r" * 12 + b"\0\0\0\1"))
     assert [*map(serial_of, ids.take(1))] == [2]
     assert len(ledger.asked) == 1
-    ledger.down, clock.now = False, 1.5
+    ledger.down = False
+    clock.now = 1.5
     assert ids.take(1).runs
 
 

@@ -33,7 +33,8 @@ from tests.support.log_suite import everything, keyed
 
 @pytest.fixture
 def shop(oncekeeper_cluster: InMemoryCluster) -> Any:
-    app, ran = App("shop"), []
+    app = App("shop")
+    ran = []
 
     @app.task(per="account", ordered=True, keep_result=True)
     def book(account: int, number: int) -> int:
@@ -87,14 +88,16 @@ def test_the_tasks_of_a_submit_many_run_in_order_and_their_results_have_it(shop)
 
 
 def test_after_an_unknown_submit_the_same_bodies_get_the_same_ids(shop, monkeypatch):
-    client, sent = shop.app.client, []
+    client = shop.app.client
+    sent = []
 
     def lost(batches, ids, together=False):
         sent.append([(batch.ids, batch.bodies) for batch in batches])
         raise UnknownSubmit("no answer", ids)
 
     monkeypatch.setattr(client, "_post", lost)
-    bodies, ids = [b'{"account":%d,"number":0}' % account for account in range(20)], None
+    bodies = [b'{"account":%d,"number":0}' % account for account in range(20)]
+    ids = None
     for _ in range(2):
         with pytest.raises(UnknownSubmit) as raised:
             client.store(shop.book.name, bodies, per=shop.book.handler.per, ids=ids)
@@ -104,7 +107,8 @@ def test_after_an_unknown_submit_the_same_bodies_get_the_same_ids(shop, monkeypa
 
 def test_a_marked_row_locks_the_partition_of_each_of_its_keys():
     """A second writer of one of these keys may store it elsewhere, and must still wait for the first."""
-    log, batch = MemoryLog(64), msgspec.structs.replace(keyed(*"abcde"), per="account ordered=account")
+    log = MemoryLog(64)
+    batch = msgspec.structs.replace(keyed(*"abcde"), per="account ordered=account")
     assert log._to_lock(log._assigned([batch])) >= {partition_of_key(key, 64) for key in batch.ids.keys}
 
 
@@ -119,7 +123,8 @@ def test_a_submit_right_after_a_retry_does_not_pass_the_retried_task(shop):
 
 
 def test_a_task_that_joins_its_line_during_a_reschedule_keeps_its_time(shop, monkeypatch):
-    dead, reminder = shop.book.submit(1, -1), shop.book.options(delay=5).submit(1, 1)
+    dead = shop.book.submit(1, -1)
+    reminder = shop.book.options(delay=5).submit(1, 1)
     shop.cluster.run()
     take = reschedule._Hold.take
 
@@ -137,7 +142,9 @@ def test_a_task_that_joins_its_line_during_a_reschedule_keeps_its_time(shop, mon
 
 
 def test_a_dead_letter_holds_back_its_account_and_is_retried_in_the_same_partition(shop):
-    dead, held, other = shop.book.submit(1, -1), shop.book.submit(1, 2), shop.book.submit(2, 3)
+    dead = shop.book.submit(1, -1)
+    held = shop.book.submit(1, 2)
+    other = shop.book.submit(2, 3)
     shop.cluster.run_until_idle()
     dead.retry()
     shop.cluster.run_until_idle()
@@ -224,7 +231,8 @@ def test_a_client_keeps_the_rules_that_it_has_learnt_while_no_node_answers(monke
 
 @pytest.mark.parametrize("submit_now", [False, True])
 def test_an_unfinished_handler_can_submit_its_own_successor(oncekeeper_cluster, submit_now):
-    app, pages = App("feeds"), []
+    app = App("feeds")
+    pages = []
 
     @app.task(per="feed", unique="unfinished", on_doubt="rerun")
     def read(feed: int, page: int) -> None:
@@ -238,7 +246,8 @@ def test_an_unfinished_handler_can_submit_its_own_successor(oncekeeper_cluster, 
 
 
 def test_a_task_that_has_begun_does_not_wait_again_for_an_earlier_one_that_is_retried(oncekeeper_cluster):
-    app, ran = App("bank"), []
+    app = App("bank")
+    ran = []
 
     @app.task(per="account", ordered=True, if_dead="run")
     def charge(account: int) -> None:

@@ -179,7 +179,8 @@ def with_lines(count: int) -> Watched:
     one = Watched(per="n ordered=n", version=VALUES_SINCE)
     for first in range(0, count, 100):
         (answer,) = one.world.propose((AllocateIds(100),))
-        ids, bodies = Ids(((answer.start, 100),)), tuple(b'{"n":%d}' % (first + at) for at in range(100))
+        ids = Ids(((answer.start, 100),))
+        bodies = tuple(b'{"n":%d}' % (first + at) for at in range(100))
         one.world.log.append_to([(0, TaskBatch(handler="pay", ids=ids, bodies=bodies))])
     assert one.after(2_000) == []
     assert len(one.node.coordinator.value_lines()) > count // 2
@@ -188,14 +189,17 @@ def with_lines(count: int) -> Watched:
 
 def longest_turn(one: Watched) -> int:
     """Returns how many lines of code a look runs at most before the event loop may do other work."""
-    look, turns = one.watch.scan(one.world.now_ms, one.world.wall_ms), []
+    look = one.watch.scan(one.world.now_ms, one.world.wall_ms)
+    turns = []
     while look.cr_frame is not None:
         turns.append(lines_of(next, look.__await__(), None))
     return max(turns)
 
 
 def test_no_turn_of_a_look_grows_with_the_lines_of_values(monkeypatch: pytest.MonkeyPatch) -> None:
-    few, many = with_lines(1_500), with_lines(4_500)  # four times as many lines, since 512 tasks have a place
+    # Four times as many lines, since 512 tasks have a place.
+    few = with_lines(1_500)
+    many = with_lines(4_500)
     assert longest_turn(many) < 1.5 * longest_turn(few)
     monkeypatch.setattr(stalls, "LINES_AT_ONCE", 1 << 30)
     assert longest_turn(many) > 1.5 * longest_turn(few)

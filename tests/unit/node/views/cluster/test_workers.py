@@ -76,8 +76,11 @@ def test_a_queue_is_not_served_by_a_node_that_gets_no_partition(node):
 
 
 def test_only_a_worker_with_old_tasks_is_asked_and_only_our_tasks_count(node):
-    busy, _idle = enlist(node, "busy"), enlist(node, "idle")
-    sent, asked, clock = SentWorks(), [], iter(range(0, 1 << 30, ROUND_MS))
+    busy = enlist(node, "busy")
+    _idle = enlist(node, "idle")
+    sent = SentWorks()
+    asked = []
+    clock = iter(range(0, 1 << 30, ROUND_MS))
     watch = WorkerWatch(node.ledger, sent, lambda *message: asked.append(message), lambda: next(clock) + 1000)
     sent.add(busy, Work(1, Mode.RUN, "pay", Ids(((1, 2),)), 7, 1, 0, (b"{}", b"{}")))
     watch.added_to(AtWork())

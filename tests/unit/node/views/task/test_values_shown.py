@@ -109,7 +109,8 @@ def test_a_burst_has_one_result_and_few_rows_in_the_history(
 
 
 def test_a_merged_task_is_known_although_the_log_does_not_find_it(cluster: InMemoryCluster) -> None:
-    merged, _ = save.submit(1, "old"), save.submit(1, "new")
+    merged = save.submit(1, "old")
+    _ = save.submit(1, "new")
     cluster.advance("1s")
     assert ledger_state(cluster._world.ledger, merged.task_id, ShownState.UNKNOWN) == "waiting"
 
@@ -124,7 +125,8 @@ def test_merged_keys_stop_counting_when_the_ledger_forgets_them() -> None:
 
 
 def test_a_merged_task_that_is_retried_runs_itself(cluster: InMemoryCluster) -> None:
-    first, last = save.submit(1, "old"), save.submit(1, "fail")
+    first = save.submit(1, "old")
+    last = save.submit(1, "fail")
     with pytest.raises(TaskFailed, match="secret"):
         first.result()
     assert (first.status(), first.info().merged_into) == ("dead", last.id)
@@ -135,7 +137,8 @@ def test_a_merged_task_that_is_retried_runs_itself(cluster: InMemoryCluster) -> 
 def test_a_submitter_reads_no_value_and_no_error_of_the_task_that_ran_for_its_own(
     cluster: InMemoryCluster,
 ) -> None:
-    own, other = save.options(key="unguessable:x").submit(1, "mine"), save.submit(1, "fail")
+    own = save.options(key="unguessable:x").submit(1, "mine")
+    other = save.submit(1, "fail")
     cluster.run_until_idle()
     whole = view(cluster.describe(own))
     shown = for_submitter(whole, is_open=True)
@@ -145,7 +148,8 @@ def test_a_submitter_reads_no_value_and_no_error_of_the_task_that_ran_for_its_ow
 
 def test_why_names_the_rate_or_the_task_that_a_value_waits_for(cluster: InMemoryCluster) -> None:
     limited = [export.submit("acme") for _ in range(2)][-1]
-    failing, behind = charge.submit(7, "fail"), book.submit(7, "next")
+    failing = charge.submit(7, "fail")
+    behind = book.submit(7, "next")
     cluster.advance("1s")
     assert (
         summary(cluster.describe(limited))[1]
@@ -198,14 +202,16 @@ def test_why_names_the_dead_letter_that_blocks_a_dependent(cluster: InMemoryClus
 
 
 def test_a_pause_does_not_hide_the_dead_letter_before_a_task(cluster: InMemoryCluster) -> None:
-    dead, behind = book.submit(7, "fail"), book.submit(7, "")
+    dead = book.submit(7, "fail")
+    behind = book.submit(7, "")
     cluster.run_until_idle()
     _, first, second = summary(msgspec.structs.replace(cluster.describe(behind), queue_paused=True))
     assert (f"task {dead.id}" in first, "queue resume" in second) == (True, True)
 
 
 def test_only_a_dead_letter_that_holds_back_its_value_offers_to_close_it(cluster: InMemoryCluster) -> None:
-    holding, other = book.submit(7, "fail"), save.submit(1, "fail")
+    holding = book.submit(7, "fail")
+    other = save.submit(1, "fail")
     cluster.run_until_idle()
     assert summary(cluster.describe(holding))[-1].endswith(f"`oncekeeper task close {holding.id}`.")
     assert summary(cluster.describe(other))[-1].endswith(f"oncekeeper task retry {other.id}")
@@ -249,7 +255,8 @@ def test_a_long_retry_is_named_only_if_tasks_wait_behind_it_and_these_count_as_o
     cluster: InMemoryCluster,
 ) -> None:
     charge.submit(1, "fail")
-    first, submitted_ms = charge.submit(2, "fail"), cluster.wall_ms
+    first = charge.submit(2, "fail")
+    submitted_ms = cluster.wall_ms
     book.submit(2, "next")
     cluster.advance(LONG_STALLS * STALL_MS / 1000 - 1)
     assert held(cluster) == []
@@ -269,7 +276,9 @@ def test_a_unique_task_that_the_log_has_lost_is_named_when_it_takes_submits_with
     cluster: InMemoryCluster,
 ) -> None:
     cluster.run()
-    lost, rule, name = b"l" * 16, parse_rule(refresh.handler.per), refresh.handler.name
+    lost = b"l" * 16
+    rule = parse_rule(refresh.handler.per)
+    name = refresh.handler.name
     (key,) = value_keys(rule, name, [b'{"page":1}'])
     cluster._world.propose((Admit(Ids(keys=(lost,)), name, rule, key, 0, (0,)),))
     refresh.options(key="behind").submit(1)
