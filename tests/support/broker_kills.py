@@ -19,8 +19,9 @@ from tests.support.kafka_broker import admin, started
 from tests.support.kafka_java import start_soon
 
 # With the short sessions of local brokers, a busy machine would take more than one broker away. But a dead leader
-# must be replaced well within the ten seconds that a submit waits.
-SESSIONS = {"broker.session.timeout.ms": "5000", "group.consumer.session.timeout.ms": "45000"}
+# must be replaced well within the ten seconds that a submit waits. And the session of a dead node must end between
+# two kills: a broker that takes over the group starts all its sessions anew, so the node would keep its partitions.
+SESSIONS = {"broker.session.timeout.ms": "5000", "group.consumer.session.timeout.ms": "12000"}
 HEAL_S = 180
 
 
