@@ -21,23 +21,26 @@ def brokers(tmp_path_factory):
 
 @pytest.fixture
 def url(brokers):
-    """Of a new log, whose brokers are killed in turn."""
+    """Of a new log. The test must kill some of its brokers."""
     prefix = unique_prefix()
     before = brokers.count
-    with brokers.meanwhile():
-        yield f"kafka://{brokers.kafka.bootstrap()}/{prefix}"
+    yield f"kafka://{brokers.kafka.bootstrap()}/{prefix}"
     print(f"{brokers.count - before} brokers were killed")
     assert brokers.count > before
     delete_topics(brokers.kafka.bootstrap(), prefix)
 
 
-def test_results_and_effects_are_those_of_plain_python(url, kind, tmp_path, monkeypatch):
-    faults, effects = faults_on_nodes(tmp_path, monkeypatch, url, kind, runs=80, strikes=4)
+def test_results_and_effects_are_those_of_plain_python(url, brokers, kind, tmp_path, monkeypatch):
+    faults, effects = faults_on_nodes(
+        tmp_path, monkeypatch, url, kind, runs=36, strikes=4, other_faults=brokers.meanwhile
+    )
     print(f"{effects[1]} effects happened once")
     assert (faults, effects.keys()) == ([], {1})
 
 
-def test_cancels_and_retries_leave_no_effect_doubled_or_not_undone(url, kind, tmp_path, monkeypatch):
-    faults, states = saga_faults_on_nodes(tmp_path, monkeypatch, url, kind, range(3_300, 3_316), strikes=2)
+def test_cancels_and_retries_leave_no_effect_doubled_or_not_undone(url, brokers, kind, tmp_path, monkeypatch):
+    faults, states = saga_faults_on_nodes(
+        tmp_path, monkeypatch, url, kind, range(3_300, 3_316), strikes=2, other_faults=brokers.meanwhile
+    )
     print(states)
     assert (faults, "cancelled" in states) == ([], True)

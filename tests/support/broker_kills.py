@@ -54,10 +54,12 @@ class BrokerKills:
 
     @contextmanager
     def meanwhile(self) -> Iterator[None]:
-        """Strikes again and again while the block runs."""
+        """Strikes again and again while the block runs, and at least once."""
         over = threading.Event()
 
         def strike_on() -> None:
+            over.wait(random.uniform(1, 4))
+            self.strike()
             while not over.wait(random.uniform(2, 10)):
                 self.strike()
 

@@ -5,7 +5,7 @@ import shutil
 import signal
 import time
 from collections import Counter
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 
 from oncekeeper import Client, OncekeeperError
 from oncekeeper.chaos.harness.waiting import NotInTime, eventually
@@ -50,9 +50,10 @@ def _running(module, folder, monkeypatch, log_url, kind):
                 module.app.use(before)
 
 
-def faults_on_nodes(folder, monkeypatch, log_url, kind, runs, strikes):
+def faults_on_nodes(folder, monkeypatch, log_url, kind, runs, strikes, other_faults=nullcontext):
     """``kind``: "nodes", "remote", "diskless", or "https": the program and the remote workers have only HTTPS
-    addresses. Returns the faults, and the numbers of effects."""
+    addresses. ``other_faults()`` is entered for the time of the strikes. Returns the faults, and the numbers of
+    effects."""
     chance = random.Random(runs)
     trials = []
     with _running(drawn, folder, monkeypatch, log_url, kind) as (cluster, is_whole):
@@ -64,30 +65,31 @@ def faults_on_nodes(folder, monkeypatch, log_url, kind, runs, strikes):
                     trial.tend()
             return all(each.is_over for each in trials)
 
-        for strike in range(strikes):
-            trials += [drawn.Trial(len(trials) + at, DAY_S) for at in range(runs // strikes)]
-            tend()
-            if version := {
-                strikes // 3: "second",
-                strikes // 2: "misfit",
-                strikes // 2 + 1: "second",
-            }.get(strike):
-                (folder / "version").write_text(version)
-            _strike(cluster, chance, is_deploy=bool(version))
-            eventually("the cluster has healed", is_whole, seconds=120)
-        for victim in _victims(cluster):  # none may keep the code that does not fit
-            while True:  # a strike at a remote worker may hit only its gateway
-                cluster.strike(victim, "stop")
+        with other_faults():
+            for strike in range(strikes):
+                trials += [drawn.Trial(len(trials) + at, DAY_S) for at in range(runs // strikes)]
+                tend()
+                if version := {
+                    strikes // 3: "second",
+                    strikes // 2: "misfit",
+                    strikes // 2 + 1: "second",
+                }.get(strike):
+                    (folder / "version").write_text(version)
+                _strike(cluster, chance, is_deploy=bool(version))
                 eventually("the cluster has healed", is_whole, seconds=120)
-                if victim in cluster.names or victim not in _victims(cluster):
-                    break
+            for victim in _victims(cluster):  # none may keep the code that does not fit
+                while True:  # a strike at a remote worker may hit only its gateway
+                    cluster.strike(victim, "stop")
+                    eventually("the cluster has healed", is_whole, seconds=120)
+                    if victim in cluster.names or victim not in _victims(cluster):
+                        break
         with suppress(NotInTime):  # the faults say which runs have not ended
             eventually("all runs have ended", tend, seconds=180)
         faults = [fault for each in trials for fault in each.faults()]
     return faults, Counter(count for each in trials for count in drawn.effects_of(each.name).values())
 
 
-def saga_faults_on_nodes(folder, monkeypatch, log_url, kind, seeds, strikes):
+def saga_faults_on_nodes(folder, monkeypatch, log_url, kind, seeds, strikes, other_faults=nullcontext):
     """Cancels and retries drawn sagas at any time. Returns the faults, and counts the states of the runs."""
     chance = random.Random(seeds[0])
     with _running(sagas, folder, monkeypatch, log_url, kind) as (cluster, is_whole):
@@ -115,18 +117,19 @@ def saga_faults_on_nodes(folder, monkeypatch, log_url, kind, seeds, strikes):
                     trial.tend()
             return all(each.is_over for each in trials)
 
-        for strike in range(strikes):
-            for seed in seeds[strike::strikes]:
-                trials.append(
-                    SagaTrial(seed, f"seed-{seed}-", lambda: sagas.fence.submit().result(30), letters)
-                )
-                acts[trials[-1]] = chance.choice(
-                    ([SagaTrial.cancel], [SagaTrial.cancel] * 2, [SagaTrial.retry])
-                )
-                tend() if len(trials) % 4 == 0 else None
-            (folder / "version").write_text("second" if strike else "first")
-            _strike(cluster, chance, is_deploy=strike == 1)
-            eventually("the cluster has healed", is_whole, seconds=120)
+        with other_faults():
+            for strike in range(strikes):
+                for seed in seeds[strike::strikes]:
+                    trials.append(
+                        SagaTrial(seed, f"seed-{seed}-", lambda: sagas.fence.submit().result(30), letters)
+                    )
+                    acts[trials[-1]] = chance.choice(
+                        ([SagaTrial.cancel], [SagaTrial.cancel] * 2, [SagaTrial.retry])
+                    )
+                    tend() if len(trials) % 4 == 0 else None
+                (folder / "version").write_text("second" if strike else "first")
+                _strike(cluster, chance, is_deploy=strike == 1)
+                eventually("the cluster has healed", is_whole, seconds=120)
         with suppress(NotInTime):  # the faults say which runs have not ended
             eventually("all runs have ended", tend, seconds=90)
             eventually("the letters are told", lambda: not any(each.faults() for each in trials), seconds=20)
