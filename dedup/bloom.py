@@ -38,7 +38,7 @@ _SNAPSHOT = struct.Struct("<QQBQ")  # m, capacity, k, added
 
 
 class Hashes(NamedTuple):
-    """The two 64-bit numbers of each key, in the order of the keys."""
+    """The two 64-bit numbers ``a`` and ``b`` of each key, in the order of the keys."""
 
     a: Sequence[int]
     b: Sequence[int]
@@ -79,7 +79,9 @@ class BloomFilter:
             raise ValueError(f"error_rate={error_rate} must be between 0 and 1, both exclusive")
         size, self._probes = bits_and_probes(capacity, error_rate)
         self._bits = clear_bits(size)
+        """The filter's m bits."""
         self._views: Views[FilterView] = Views()
+        """The snapshots that are still being written. They must hear of each bit before it is set."""
         self.capacity = capacity
         self.added = 0
         """How many keys were added; a key that was added twice counts twice."""
@@ -165,15 +167,18 @@ class BloomFilter:
 
 
 class FilterView:
-    """A view of a filter as it was at one moment (dedup/views.py)."""
+    """A filter as it was at one moment. Another thread may read it while keys are added."""
 
     def __init__(self, header: bytes, bits: bitarray, grows: bool) -> None:
         self.size = len(header) + len(bits) // 8
+        """How many bytes all ``pieces`` have together."""
         self._header = header
         self._source = bits
+        """The filter's own bits, which go on changing."""
         self._bits = None if grows else bits
         """The bits as they were at that moment; None: not copied yet."""
         self._set_since: list[list[int]] = []
+        """The bits that the filter has set since that moment, until they are copied."""
 
     def about_to_set(self, bit_indices: list[int]) -> None:
         """The filter calls this before it changes these bits from 0 to 1."""

@@ -21,6 +21,7 @@ class ByteReader:
         self._size = size
         self._passed = passed
         self._at = 0
+        """How many bytes were taken."""
 
     @classmethod
     def of(cls, data: bytes | memoryview | ByteReader) -> ByteReader:

@@ -1,12 +1,14 @@
-"""The states of a task that is neither new nor executed, and ``Held``, an index of the ids by fence.
+"""The states of a task that is neither new nor executed, and ``IdIndex``, which lists ids by fence.
 
 The ledger has one map from ids to these states (dedup/task_states.py), so an id is in at most one state. States
 are frozen and compared by content: ids that one command moved together share one state and are one entry of the
 map. The fence of a state is that of the last claim (0: never claimed). It stays when the claim is closed. So the
 ledger can tell a repeated settle from a late one, and no entry of the journal can grant an id twice.
 
-``Held`` finds the ids under a fence without a walk over the whole map. So closing a session takes time for its own
-claims only, not for those of the whole cluster. The index may also list ids that have left the fence; the map
+``attempt`` counts a task's attempts from 1, and ``at_ms`` is the ledger time at which the task got its state.
+
+``IdIndex`` finds the ids under a fence without a walk over the whole map. So closing a session takes time for its
+own claims only, not for those of the whole cluster. The index may also list ids that have left the fence; the map
 decides.
 """
 
@@ -27,8 +29,10 @@ class OpenClaim(msgspec.Struct, frozen=True, array_like=True, tag="o", gc=False)
 
     fence: int
     session: int
+    """The session of a node, or the lease of a remote worker."""
     attempt: int
-    grace_ms: int = 0  # as in Claim; snapshots have it from version 7 on
+    grace_ms: int = 0
+    """How long the task may run on after its holder's lease has ended. Snapshots have it from version 7 on."""
 
 
 class Waiting(msgspec.Struct, frozen=True, array_like=True, tag="w", gc=False):
@@ -54,6 +58,7 @@ class Cancelled(msgspec.Struct, frozen=True, array_like=True, tag="x", gc=False)
 
     fence: int
     by: str
+    """Who or what has cancelled it, in words for people."""
     at_ms: int
 
 
@@ -61,6 +66,7 @@ class Closed(Cancelled, frozen=True, array_like=True, tag="z", gc=False):
     """The task was a dead letter, and a person has closed it. It counts as cancelled, and cannot be revived."""
 
     reason: str
+    """Why the person has closed it."""
 
 
 class MergedTask(msgspec.Struct, frozen=True, array_like=True, tag="m", gc=False):
@@ -71,7 +77,7 @@ class MergedTask(msgspec.Struct, frozen=True, array_like=True, tag="m", gc=False
 
 
 class _Listed(msgspec.Struct, eq=False):
-    """The ids under one number of a ``Held``.
+    """The ids under one number of an ``IdIndex``.
 
     ``count`` ids are there now. ``parts`` lists them, and maybe ids that have left. ``listed`` is the number of ids
     in ``parts``."""
@@ -81,7 +87,7 @@ class _Listed(msgspec.Struct, eq=False):
     parts: list[Ids] = []
 
 
-class Held:
+class IdIndex:
     """An index that lists ids under a number.
 
     The ledger has one for the claims of each session and one for the suspects of each node, where the number is the
@@ -92,7 +98,9 @@ class Held:
 
     def __init__(self) -> None:
         self.count = 0
+        """How many ids are there, under all numbers."""
         self._numbers: dict[int, _Listed] = {}
+        """The ids under each number. A number without ids is removed."""
 
     def add(self, number: int, ids: Ids, count: int) -> None:
         """Adds ``ids`` under ``number``. They are ``count`` ids, and none of them is there yet."""

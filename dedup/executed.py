@@ -40,6 +40,7 @@ _VERSION = 1
 _HEADER = struct.Struct("<6sHQQdI")  # magic, version, seed, retention, error rate, generations
 _CHECKSUM = struct.Struct("<I")  # CRC-32 of all before it
 _FREE_PER_CALL = 2000
+"""How many buckets of removed generations one call frees. Freeing all at once would stall the node."""
 
 
 class ExecutedSet:
@@ -61,6 +62,7 @@ class ExecutedSet:
         self.keyed_retention_ms = keyed_retention_ms
         self._error_rate = error_rate
         self._ranges = RangeSet()
+        """The executed range ids."""
         self._generations: list[KeyGeneration] = []  # oldest first
         self._garbage: list[KeyGeneration] = []  # retired; each call frees a few of their buckets
 

@@ -41,12 +41,16 @@ _decoder: msgspec.msgpack.Decoder[Failure] = msgspec.msgpack.Decoder(Failure)
 class FailedMap:
     def __init__(self) -> None:
         self._runs = SortedRecords()
+        """A record for each run of range ids."""
         self._keys = SortedRecords()
+        """A record for each keyed id."""
         self._end = 0  # no range id from here on has an entry
         self.entries = 0
+        """How many records both have."""
 
     @cached_property
     def _prefixes(self) -> bitarray:
+        """One bit for each prefix of a key: whether an entry begins with it."""
         return clear_bits(1 << _PREFIX_BITS)
 
     @property
@@ -76,15 +80,15 @@ class FailedMap:
 
     def add(self, ids: Ids, state: Failure) -> None:
         """Adds ids. None of them may be here already, and none may be in the batch twice."""
-        tail = state.at_ms.to_bytes(TIME_BYTES) + _encode(replace(state, at_ms=0))
+        encoded = state.at_ms.to_bytes(TIME_BYTES) + _encode(replace(state, at_ms=0))
         if ids.keys:
-            self._keys.add([key + tail for key in ids.keys])
+            self._keys.add([key + encoded for key in ids.keys])
             self._prefixes[_prefixes_of(ids.keys)] = 1
         if ids.runs:
-            alike = [record for record in self._touching(ids.runs) if record[NAME_BYTES:] == tail]
+            alike = [record for record in self._touching(ids.runs) if record[NAME_BYTES:] == encoded]
             self._runs.remove(map(name_of, alike))
             runs = joined([*ids.runs, *map(_run_in, alike)])
-            self._runs.add([_RUN.pack(start + count, start) + tail for start, count in runs])
+            self._runs.add([_RUN.pack(start + count, start) + encoded for start, count in runs])
             self._end = max(self._end, sum(runs[-1]))
         self._count()
 
@@ -117,7 +121,9 @@ class FailedMap:
             found.setdefault(record[NAME_BYTES:], ([], []))[0].append(_run_in(record))
         for record in islice(self._keys.older(time), entries_max - len(runs)):
             found.setdefault(record[NAME_BYTES:], ([], []))[1].append(name_of(record))
-        return [(Ids(tuple(some), tuple(keys)), _state_in(tail)) for tail, (some, keys) in found.items()]
+        return [
+            (Ids(tuple(some), tuple(keys)), _state_in(encoded)) for encoded, (some, keys) in found.items()
+        ]
 
     def view(self) -> FailedView:
         return FailedView(self._runs.view(), self._keys.view())
@@ -211,8 +217,8 @@ def _run_in(record: bytes) -> tuple[int, int]:
 
 
 @lru_cache(maxsize=256)  # tasks that ended together are often asked for together
-def _state_in(tail: bytes) -> Failure:
-    return replace(_decoder.decode(tail[TIME_BYTES:]), at_ms=int.from_bytes(tail[:TIME_BYTES]))
+def _state_in(encoded: bytes) -> Failure:
+    return replace(_decoder.decode(encoded[TIME_BYTES:]), at_ms=int.from_bytes(encoded[:TIME_BYTES]))
 
 
 def _kinds(records: Iterable[bytes]) -> list[type[Failure]]:

@@ -35,9 +35,12 @@ class Likeness(Enum):
     """How a record compares with the first submit of its id."""
 
     UNKNOWN = auto()
+    """No fingerprint of the first submit is known."""
     SAME = auto()
     OTHER_OPTIONS = auto()
+    """Handler and arguments are the same, but the options differ."""
     OTHER_ARGUMENTS = auto()
+    """The handler or the arguments differ."""
 
 
 def compared(first: bytes | None, fingerprint: bytes) -> Likeness:
@@ -54,7 +57,9 @@ class RecentArguments(msgspec.Struct, array_like=True):
     """The checksums of the arguments of the tasks that were executed in one period, in 12 bytes each."""
 
     start_ms: int = 0
+    """When the period began (ledger time)."""
     count: int = 0
+    """How many tasks were added."""
     buckets: dict[int, bytes] = {}
     """Each has entries end to end: a hash of the id, and the checksum."""
 
@@ -79,7 +84,9 @@ def _place(task_id: TaskId) -> tuple[int, bytes]:
 
 
 class FirstSubmitsRow(msgspec.Struct, frozen=True, array_like=True):
-    """A snapshot keeps the order of the dictionaries. It depends only on the commands."""
+    """``FirstSubmits`` as it stands in a snapshot, with the same fields.
+
+    A snapshot keeps the order of the dictionaries. That order depends only on the commands."""
 
     unknown_until: int = 0
     bound: dict[TaskId, bytes] = {}
@@ -99,7 +106,8 @@ class FirstSubmits:
         """The fingerprints of the tasks that are neither executed nor forgotten."""
         self.numbers: RunMap[bool] = RunMap()
         """All numbers that were ever bound. Those of Python's clients usually are not."""
-        self._recent = list(row.recent)  # the newest first
+        self._recent = list(row.recent)
+        """The arguments of executed tasks, for at most two periods, the newest first."""
         for ids in row.numbers:
             self.numbers.set(ids, True)
 

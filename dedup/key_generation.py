@@ -54,16 +54,22 @@ class KeyGeneration:
 
     def __init__(self, seed: int, start_ms: int, error_rate: float = FILTER_ERROR_RATE) -> None:
         self.start_ms = start_ms
+        """The ledger time at which the period began."""
         self.newest_ms = start_ms
         """The ledger time at which the last key was added."""
         self.count = 0
+        """How many keys are here."""
         self._seed = seed
         self._error_rate = error_rate
         self._buckets: list[bytes] = untracked([b""])
+        """The table. Each bucket has its keys end to end."""
         self._views: Views[GenerationView] = Views()
+        """The snapshots that are still being written. They must hear of each bucket before it is replaced."""
         self._mask = 1  # 2**(L+1) - 1 for 2**L <= len(buckets) < 2**(L+1)
         self._filter = BloomFilter(FILTER_KEYS_MIN, error_rate)
+        """The Bloom filter in use, which has all keys."""
         self._next: BloomFilter | None = None
+        """The larger filter that is being filled to replace it, if any."""
         self._carried = 0  # the keys of the buckets below this number are in the next filter
 
     def find(self, keys: Sequence[bytes], hashes: Hashes) -> bitarray:
@@ -175,13 +181,13 @@ class KeyGeneration:
     def _split(self) -> None:
         """Splits the next bucket in turn: one more bit of the hash decides which keys move to the new bucket."""
         total = len(self._buckets)
-        bit = (self._mask + 1) >> 1  # 2**L, so the turn is at bucket total - 2**L
-        turn = total - bit
+        bit = (self._mask + 1) >> 1  # 2**L, so bucket total - 2**L is next
+        number = total - bit
         for view in self._views:
-            view.about_to_replace((turn,))
-        keys = _keys_of(self._buckets[turn])
+            view.about_to_replace((number,))
+        keys = _keys_of(self._buckets[number])
         moves = [a & bit for a in hash_keys(keys, self._seed).a]
-        self._buckets[turn] = b"".join([key for key, move in zip(keys, moves, strict=True) if not move])
+        self._buckets[number] = b"".join([key for key, move in zip(keys, moves, strict=True) if not move])
         self._buckets.append(b"".join(compress(keys, moves)))
         if total + 1 == 2 * bit:
             self._mask = 2 * self._mask + 1
@@ -214,10 +220,15 @@ class GenerationView:
         self._header = header
         self._buckets = buckets  # the generation's own list, which goes on changing
         self._total = len(buckets)
+        """How many buckets there were at that moment."""
         self._replaced: dict[int, bytes] = {}
+        """The old content of the buckets that were replaced since, by number."""
         self._is_read = False
+        """Whether the reader has finished, so that no more old buckets need be kept."""
         self._filters = filters
+        """The view of each Bloom filter, and whether it is the one that is still being filled."""
         self.size = len(header) + 4 * self._total + KEY_BYTES * count + _FILTER.size
+        """How many bytes all ``pieces`` have together."""
         self.size += sum(_FILTER.size + view.size for view, _ in filters)
 
     def about_to_replace(self, numbers: Sequence[int]) -> None:

@@ -1,7 +1,7 @@
 """What the ledger remembers of claims that were resolved as "not executed" while their holder was silent.
 
 Such a claim is *overruled*. Its holder may only have been frozen, and may still report that the task has finished
-(raft/ledger/late_words.py). Without this record, that report would look like the repetition of an old settlement.
+(raft/ledger/late_reports.py). Without this record, that report would look like the repetition of an old settlement.
 """
 
 from __future__ import annotations
@@ -21,6 +21,8 @@ OVERRULED_SINCE: Final = 8
 
 
 class Overruled(msgspec.Struct, frozen=True, array_like=True):
+    """One claim that was resolved as "not executed"."""
+
     suspect: Suspect  # as it was when it was resolved
     at_ms: int  # when that was (ledger time)
     may_repeat: bool  # a second run of the task does no harm
@@ -30,11 +32,13 @@ class LateEffect(msgspec.Struct, frozen=True, array_like=True):
     """An overruled attempt has gone on after all, so its task may have taken effect twice."""
 
     fence: int
+    """With ``node`` and ``attempt``: the overruled claim, and who held it."""
     node: str
     attempt: int
     has_finished: bool  # else it has only run on, and nobody knows how far it came
     at_ms: int  # when the ledger heard of it, or when it was dismissed (ledger time)
     dismissed_by: str = ""
+    """The person who has dealt with it. Empty until then."""
     reason: str = ""  # why it was dismissed
 
 
@@ -43,7 +47,9 @@ class OverruledClaims:
 
     def __init__(self, rows: Iterable[tuple[Ids, Overruled]] = ()) -> None:
         self.by_holder: dict[int, RunMap[Overruled]] = {}
+        """The claims of each session or lease, by its number."""
         self._nodes: dict[int, str] = {}
+        """The name of the node or remote worker, by the same number."""
         for ids, claim in rows:
             self.add(ids, claim)
 

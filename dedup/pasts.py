@@ -1,7 +1,8 @@
 """What the ledger remembers of a task's earlier attempts, beyond their number.
 
-Nearly all tasks have no such past. It begins when an attempt is lost with its worker or node, or when a program
-elsewhere gets more time. It ends when the task is executed or forgotten.
+This record is the task's *past*, and nearly all tasks have none. It begins when an attempt is lost with its worker
+or node, or when a program outside of the cluster gets more time for the task. It ends when the task is executed or
+forgotten.
 """
 
 from __future__ import annotations
@@ -25,8 +26,9 @@ class Past(msgspec.Struct, frozen=True, array_like=True, gc=False):
     gave_up: bool = False
     """At that failure the handler said that another try would not help."""
     away_fence: int = 0
+    """With ``away_until_ms``: a program outside of the cluster has the task under this fence."""
     away_until_ms: int = 0
-    """A program elsewhere has the task under this fence, and may run it until then (ledger time)."""
+    """That program may run the task until then (ledger time)."""
 
     def failures(self, attempt: int) -> int:
         """Returns how often the task has failed, if this attempt fails."""

@@ -54,9 +54,12 @@ class Container:
 
     def __init__(self) -> None:
         self.bounds = array("I")
+        """Start and end (exclusive) of each run, ascending, counted from the container's first id."""
         self.bits: bitarray | None = None  # if not None, it holds the ids, and ``bounds`` is empty
         self.count = 0
+        """How many of its ids are in the set."""
         self.run_count = 0
+        """How many runs these ids form."""
 
     def copy(self) -> Container:
         other = Container()
@@ -182,6 +185,7 @@ class RangeSet:
         self._containers: RunMap[Container] = RunMap()  # by container index
         self._own: dict[int, Container] = {}  # those that no copy shares
         self.count = 0
+        """How many ids are in the set."""
 
     def __contains__(self, task_id: int) -> bool:
         container = self._containers.get(task_id >> _SHIFT)

@@ -8,9 +8,9 @@ Range ids are stored in three parallel lists, ascending: the start of each run, 
 Runs never overlap, none is empty, and two runs that touch have unequal values. So equal content has exactly one
 representation, whatever the order of operations, and ``items`` may feed a digest that replicas compare.
 
-A splice moves the tails of three lists. That takes about 14 us at 100,000 runs. Only ids that are scattered one by
-one produce so many runs, so the lists are not divided into chunks. Many runs that lie near each other share one
-such move.
+A splice moves all that follows it in three lists. That takes about 14 us at 100,000 runs. Only ids that are
+scattered one by one produce so many runs, so the lists are not divided into chunks. Many runs that lie near each
+other share one such move.
 """
 
 from __future__ import annotations
@@ -38,10 +38,13 @@ class RunMap(Generic[V]):
 
     def __init__(self) -> None:
         self._starts: list[int] = []
+        """With ``_ends`` and ``_values``: the three parallel lists of the runs."""
         self._ends: list[int] = []
         self._values: list[V] = []
         self._keyed: dict[bytes, V] = {}
+        """The value of each keyed id."""
         self._range_ids = 0
+        """How many ids all runs have."""
 
     def __len__(self) -> int:
         """How many ids have a value."""
@@ -128,7 +131,7 @@ class RunMap(Generic[V]):
 
     @contextmanager
     def _section(self, runs: Runs) -> Iterator[RunMap[V]]:
-        """Lends the entries that lie among these runs as a map of their own. Then the tails move only once."""
+        """Lends the entries that lie among these runs as a map of their own. So the rest moves only once."""
         low = bisect_left(self._ends, min(runs)[0])
         high = bisect_right(self._starts, max(map(sum, runs)))
         if high - low > MANY_RUNS * len(runs):  # the copies would cost more than they save
@@ -163,7 +166,7 @@ class RunMap(Generic[V]):
             if alike and value is not last:
                 extend(spans, alike, last)
                 alike = 0
-            alike = alike + count
+            alike += count
             last = value
         if alike:
             extend(spans, alike, last)

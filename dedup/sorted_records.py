@@ -44,10 +44,12 @@ _decode: Callable[[bytes], list[bytes]] = msgspec.msgpack.Decoder(list[bytes]).d
 class SortedRecords:
     def __init__(self) -> None:
         self.count = 0
+        """How many records there are."""
         self._pages = untracked([_encode([])])  # only the first one may be empty
         self._bounds = untracked([])  # the names from _bounds[n] on are behind page n
         self._oldest = untracked([_NEVER])  # the earliest time in each page
-        self._none_before = _NEVER  # saves looking at each page
+        self._none_before = _NEVER
+        """No record is from before this time. It saves looking at each page."""
 
     @property
     def size(self) -> int:

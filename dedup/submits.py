@@ -11,6 +11,7 @@ class SubmitTimes(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The times are epoch times."""
 
     at_ms: int
+    """When the task was submitted."""
     expires_from_ms: int
     """From when the handler's ``expires`` counts. If the task stands for others, the latest time of all."""
     has_waited: bool = False
@@ -26,8 +27,10 @@ class SubmitOrder(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     id: TaskId
     at_ms: int
+    """When the task was submitted (epoch)."""
     partition: int
-    offset: int | None  # None: the task has moved
+    offset: int | None
+    """With ``partition``: where the task stands in the log. None: it was appended again, so that says nothing."""
 
     def is_before(self, other: SubmitOrder) -> bool:
         """The log decides if it can, because the clocks of two submitters may differ."""

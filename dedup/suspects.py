@@ -25,17 +25,21 @@ class Suspect(msgspec.Struct, frozen=True, array_like=True, tag="s"):
     """A claim that was lost with its holder, and the evidence about it. Times are ledger time."""
 
     fence: int
+    """With ``session`` and ``attempt``: as in the claim that was lost."""
     session: int
     node: str
+    """With ``incarnation``: the node or remote worker that held it, and which of its starts."""
     incarnation: int
     attempt: int
     why: str  # how the session ended: "lapsed", "replaced", "left"; or "doubt": only the worker died
     since_ms: int
+    """When the claim became a suspect."""
     testified: tuple[int, ...] = ()
     """The incarnations of ``node`` that testified "started", in the order in which they did."""
     held_by: str = ""
     """Who ruled that a person must decide about this suspect; empty if nobody did."""
     held_reason: str = ""
+    """Why a person must decide."""
 
     def started_by(self, incarnation: int) -> Suspect:
         """Returns the suspect with this incarnation's testimony "started" added, unless it has TESTIMONIES_MAX."""

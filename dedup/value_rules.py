@@ -30,14 +30,20 @@ class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True, d
     """The fields of the body that make up the value, with commas between them, or ALL_ARGUMENTS. A dot leads into
     an object or a list. "a|b" is the field a, or b if there is no a."""
     concurrency: _Count = 0
-    starts: _Count = 0  # in any ``window_ms``
+    """How many tasks of one value may run at the same time."""
+    starts: _Count = 0
+    """How many tasks of one value may start in any ``window_ms``."""
     window_ms: _Time = 0
     ordered: str = ""
     """The name of the order. The tasks of all handlers with the same name run one at a time for each value."""
     if_dead: Literal["wait", "run"] = "wait"  # what the tasks behind an ordered dead letter do
     unique: Literal["", "waiting", "unfinished"] = ""
+    """A new task is merged into an earlier one of its value while that one has not started ("waiting"), or has not
+    ended ("unfinished")."""
     debounce_ms: _Time = 0
+    """A task waits so long after its submit. A newer task of its value replaces it meanwhile."""
     debounce_max_ms: _Time = 0
+    """The wait ends at the latest so long after the first of these submits."""
     defaults: str = ""
     """A JSON object without spaces. It says for names in ``per`` what counts if the body lacks them. With
     ALL_ARGUMENTS it has only digests of the defaults, because these may be long or secret, and the forms of

@@ -55,6 +55,7 @@ class Views(Generic[V]):
 
     def __init__(self) -> None:
         self._refs: list[weakref.ref[V]] = []
+        """Weak references, so that a view ends when its reader drops it."""
 
     def add(self, view: V) -> None:
         self._refs.append(weakref.ref(view))

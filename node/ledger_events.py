@@ -155,9 +155,9 @@ class LedgerEvents:
             case Freed(ids) | Resolved(ids):
                 self._performer.soon()
                 self._jobs.requeue(ids)
-            case TasksMerged(ids, lead, had_place):
+            case TasksMerged(ids, lead, had_permit):
                 self._value_logger.merged(ids, lead)
-                if had_place:
+                if had_permit:
                     self._jobs.delay_cleaner.replaced(ids)
             case MergeEnded(ids, _, handler):
                 self._jobs.merges.wake()

@@ -135,7 +135,7 @@ class WorkJournals:
 def journal_limits(entries_max: int) -> Limits:
     """Keeps a tenth of the entries below each snapshot, so that a follower
     that is slightly behind needs no snapshot."""
-    return Limits(compact_entries=entries_max, tail_entries=entries_max // 10)
+    return Limits(compact_entries=entries_max, kept_entries=entries_max // 10)
 
 
 def replica_config(config: NodeConfig, secret: bytes, tls: NodeTls | None = None) -> ReplicaConfig:

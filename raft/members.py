@@ -42,9 +42,13 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
     joined: int = 0
     """0: the cluster began with this node. Nodes that were added later have ascending numbers."""
     raft: tuple[str, int] = ("", 0)
+    """Host and port at which it listens to the other replicas."""
     http: tuple[str, int] = ("", 0)
+    """Host and port of its HTTP API."""
     wake: int = 0
+    """The port at which submitters tell it that the log has new tasks."""
     votes: bool = True
+    """False for an observer."""
     wish: str = STAY
     """What the leader shall do with this member next: give it a vote when it has caught up, make it a permanent
     observer, or remove it."""
@@ -63,7 +67,9 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
 
 class Members(msgspec.Struct, frozen=True, array_like=True):
     all: tuple[Member, ...]
+    """The present members, with and without a vote."""
     removed: tuple[str, ...] = ()
+    """The names of all former members. They must never be used again."""
 
     @property
     def voters(self) -> tuple[str, ...]:
@@ -105,6 +111,7 @@ class MembersChange(msgspec.Struct, frozen=True, array_like=True):
     """The index of the list that was changed; 0 is the configured one. If another list has come since, the change
     is refused."""
     members: Members
+    """The whole new list."""
 
 
 _encoder = msgspec.msgpack.Encoder()

@@ -6,8 +6,13 @@ length is checked against its limit before any of the body is stored. Bytes that
 ``Malformed``, and the connection is closed. A message may get new fields at its end, with defaults: older programs
 ignore them.
 
-Terms and indices are those of Raft (Ongaro, dissertation, figure 3.1); ``PreVote`` is in its section 9.6. A token
-is 16 bytes that identify a forwarded command (origin and sequence), so that a refusal need not repeat the command.
+Terms and indices are those of Raft (Ongaro, dissertation, figure 3.1); ``PreVote`` is in its section 9.6. Unless a
+message says otherwise, ``term`` is the sender's term, ``commit_index`` is the leader's, and ``last_index`` and
+``last_term`` are those of the last entry in a candidate's log. A token is 16 bytes that identify a forwarded
+command (origin and sequence), so that a refusal need not repeat the command.
+
+In the handshake, ``node_id`` is the sender's name, and ``nonce`` its random bytes, which make each ``proof`` (an
+HMAC with the cluster's secret) good for one connection only. ``role`` is always "voter", and nobody reads it.
 """
 
 from __future__ import annotations
@@ -65,14 +70,17 @@ class Ping(msgspec.Struct, frozen=True, array_like=True, tag="i"):
 
 
 class AppendEntries(msgspec.Struct, frozen=True, array_like=True, tag="a"):
+    """The leader sends entries, or only a heartbeat or a new commit index."""
+
     term: Index
     commit_index: Index
     prev_index: Index
+    """With ``prev_term``: the entry before the first one. The receiver's log must have it."""
     prev_term: Index
     entries: list[tuple[int, bytes]]  # (term, command), for prev_index + 1, prev_index + 2, ...
     beat: bool  # answer even if there are no entries, or if they are ``stored``
     saves: bool = False
-    """The leader is in economy (raft/consensus/economy.py)."""
+    """The leader is in economy: it holds back messages that nobody waits for (raft/consensus/economy.py)."""
     stored: bool = False
     """The leader has synced these entries, and is a majority together with the receiver."""
     storing: bool = False
@@ -102,16 +110,20 @@ class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag="s"):
     term: Index
     commit_index: Index
     index: Index
+    """With ``index_term``: the last entry that the snapshot covers."""
     index_term: Index
     size: Index
+    """With ``checksum``: the bytes and the CRC32C of the whole snapshot."""
     checksum: Index
     offset: Index
+    """Where ``data`` begins in the snapshot."""
     data: bytes
 
 
 class SnapshotReply(msgspec.Struct, frozen=True, array_like=True, tag="S"):
     term: Index
     index: Index
+    """Names the snapshot, as in SnapshotChunk."""
     offset: Index  # where the next chunk must begin; equal to the snapshot's size: all bytes have arrived
 
 
@@ -233,7 +245,9 @@ class FrameReader:
     def __init__(self, frame_bytes_max: int) -> None:
         self.frame_bytes_max = frame_bytes_max
         self._buffer = bytearray()
+        """The bytes that have arrived."""
         self._at = 0
+        """Where the next frame begins in ``_buffer``."""
 
     def feed(self, data: bytes) -> None:
         if self._at:
@@ -279,6 +293,7 @@ the command, and apply other rules than the rest of the cluster."""
 KINDS: Final = frozenset((PAYLOAD, NO_OP, MEMBERS, VERSION))
 FOR_THE_MACHINE: Final = frozenset((PAYLOAD, VERSION))
 TOKEN_END: Final = 17
+"""Where the payload begins in a command: behind one byte of kind and 16 bytes of token."""
 
 _COMMAND: Final = struct.Struct(">BQQ")
 

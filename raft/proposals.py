@@ -27,12 +27,15 @@ from oncekeeper.raft.messages import ENTRY_BYTES_MAX, INDEX_MAX, NO_OP, TOKEN_EN
 
 DEADLINE_STEP_S: Final = 0.02
 TAKE_BYTES_MAX: Final = 16 * 1024 * 1024
+"""One call of ``take`` stops after about so many bytes."""
 PROBE_MS: Final = 10_000
+"""The timeout of the entries without effect that this module proposes."""
 PAYLOAD_BYTES_MAX: Final = ENTRY_BYTES_MAX - TOKEN_END
 
 
 class Applied(msgspec.Struct, frozen=True):
     index: int
+    """The index of the proposal's entry."""
     result: Any
     """The return value of ``machine.apply`` on this replica."""
 
@@ -52,12 +55,18 @@ class Unknown(msgspec.Struct, frozen=True):
 Outcome = Applied | ProposalRefused | Unknown
 
 Key = tuple[int, int]
+"""Under which a proposal was sent: the term, and the number of the link (``Proposals._links_made``)."""
 
 
 class Pending(msgspec.Struct, eq=False):
+    """A proposal that has no outcome yet."""
+
     sequence: int
+    """Its number among this replica's proposals since the start."""
     command: bytes
+    """The bytes for the log. Empty once it has its outcome."""
     future: asyncio.Future[Outcome]
+    """Gets the outcome."""
     key: Key | None = None  # None: not sent
 
 
@@ -70,24 +79,36 @@ class Proposals:
     _loop: asyncio.AbstractEventLoop
     _wake: Callable[[], None]
     _applied_term: int
+    """The term of the last entry that was applied."""
     _pending_max: int
+    """With ``_pending_bytes_max``: further proposals are refused while so many have no outcome."""
     _pending_bytes_max: int
     origin: int = field(factory=lambda: secrets.randbelow(INDEX_MAX) + 1)
     """Random, and new at each start. If we reused an earlier origin, an old entry in the log could be taken for one
     of our new proposals."""
 
     _sequence = 0
+    """The sequence of the newest proposal."""
     _queue: deque[Pending] = field(factory=deque, init=False)
+    """The proposals that must be sent, the oldest first. It may still list some whose deadline has passed."""
     _pending: dict[int, Pending] = field(factory=dict, init=False)
+    """All proposals without an outcome, sent or not, by sequence."""
     _pending_bytes = 0
+    """The size of their commands."""
     _in_flight: dict[Key, int] = field(factory=dict, init=False)
-    _generation = 0
+    """How many of them were sent under each key."""
+    _links_made = 0
+    """How many links to peers were made since the start."""
     _barrier: Pending | None = field(default=None, init=False)
+    """The newest proposal of ``barrier``."""
     _deadlines: dict[int, list[Pending]] = field(factory=dict, init=False)
+    """The proposals by their deadline, which is counted in steps of DEADLINE_STEP_S."""
     _timer: asyncio.Handle | None = field(default=None, init=False)
+    """Fires at the earliest of these deadlines."""
     # The deadline of _timer. Do not ask the handle for it: uvloop's has no when() if the time had passed already.
     _timer_step = 0
     _closed = False
+    """Whether the replica has stopped."""
 
     def __len__(self) -> int:
         return len(self._pending)
@@ -138,7 +159,7 @@ class Proposals:
         queue = self._queue
         if not queue:
             return []
-        key = (term, self._generation)
+        key = (term, self._links_made)
         commands: list[bytes] = []
         room = min(bytes_max, TAKE_BYTES_MAX)
         while queue and room > 0:
@@ -193,8 +214,8 @@ class Proposals:
     def new_link(self) -> None:
         """Must be called when a link was made anew, because proposals on the old one may be lost.
 
-        Proposes a no-op of the new generation. When it is applied, we know which older proposals were lost."""
-        self._generation += 1
+        Proposes a no-op under the new key. When it is applied, we know which older proposals were lost."""
+        self._links_made += 1
         if self._in_flight and not self._closed:
             self._add(NO_OP, b"", self._loop.create_future(), PROBE_MS)
 

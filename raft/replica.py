@@ -51,48 +51,65 @@ __all__ = [
 log = logging.getLogger(__name__)
 
 SWITCH_S: Final = sys.getswitchinterval()
+"""How often Python usually switches between threads."""
 BUSY_SWITCH_S: Final = 0.001
-MARK_S: Final = 1.0
+"""The same while one of our threads works."""
+SYNC_POINT_S: Final = 1.0
+"""How often the note of how far the journal is synced is itself made durable."""
 THREADS_MAX: Final = 16
 
 
 @define(eq=False, slots=False)
 class Replica:
-    """One replica.
+    """One node's copy of the ledger, kept equal to the others by Raft.
 
-    ``on_applied(index, payload, result)`` is called for every entry that is applied, in order. ``on_members`` gets
-    each list of members that is committed, and the index of its entry. The last four arguments are for simulations:
-    disk, links, clock (that of the loop) and random numbers."""
+    The last four arguments are for simulations: disk, links, clock (that of the loop) and random numbers."""
 
     config: ReplicaConfig
     machine: StateMachine
+    """The ledger, to which the committed entries are applied."""
     on_applied: Callable[[int, bytes, Any], None] | None = None
+    """Gets the index, the payload and the result of each command that is applied, in order."""
     on_status: Callable[[ReplicaStatus], None] | None = None
+    """Gets the status when role, term, leader, readiness or links have changed."""
     on_fatal: Callable[[BaseException], None] | None = None
+    """Gets the error that has stopped the replica."""
     on_restored: Callable[[int], None] | None = None
+    """Gets the index of a leader's snapshot that has replaced the ledger's state."""
     on_members: Callable[[int, Members], None] | None = None
+    """Gets each list of members that is committed, and the index of its entry."""
     _files: Files = OS_FILES
     _make_transport: Callable[..., Transport] = Transport
     _clock: Callable[[], float] = time.monotonic
     _draw: random.Random = field(factory=lambda: random.Random(secrets.randbits(128)))
 
     fatal: BaseException | None = field(default=None, init=False)
-    _is_marked = False
+    """The error that has stopped the replica, if any."""
+    _is_initialised = False
+    """Whether this process has recorded on disk that the store is in use, so that its loss would be noticed."""
     _engine: Engine | None = field(default=None, init=False)
+    """Decides all of Raft. Like ``_transport``, ``_loop`` and ``_proposals``, it is None before the start."""
     _transport: Transport | None = field(default=None, init=False)
     _loop: asyncio.AbstractEventLoop | None = field(default=None, init=False)
     _woken = False
+    """Whether a step of the engine is already scheduled on the loop."""
     _timer: asyncio.TimerHandle | None = field(default=None, init=False)
+    """Fires when the engine may need its next step."""
     _timer_at = float("inf")
-    _seen: tuple[object, ...] = field(default=(), init=False)
+    """When it fires. Infinite if there is no timer."""
+    _reported: tuple[object, ...] = field(default=(), init=False)
+    """The facts with which ``_report`` last called ``on_status``."""
     _linked: tuple[str, ...] | None = field(default=None, init=False)
     """The connected peers. None: not known since a link changed."""
     _background: set[asyncio.Future[Any]] = field(factory=set, init=False)
+    """The work that threads are doing. ``stop`` waits for it."""
     _threads: ThreadPoolExecutor = field(factory=lambda: ThreadPoolExecutor(THREADS_MAX, "raft"), init=False)
     """Not the loop's own threads, because a sync must not wait behind the node's other work."""
     _closing: asyncio.Task[None] | None = field(default=None, init=False)
+    """The task that closes the links, once the replica stops."""
     _proposals: Proposals | None = field(default=None, init=False)
-    _met: tuple[int, Members] = field(default=(0, Members(())), init=False)
+    """This node's proposals that have no outcome yet."""
+    _heard_list: tuple[int, Members] = field(default=(0, Members(())), init=False)
     """A committed list of members that another node has reported, and the index of its entry."""
 
     # --- start and stop -----------------------------------------------------------------------------------------
@@ -150,7 +167,7 @@ class Replica:
             journal._destroy()
             self._engine = None
             raise
-        self._loop.call_later(MARK_S, self._sync_mark, journal)
+        self._loop.call_later(SYNC_POINT_S, self._persist_sync_point, journal)
         self.wake()
 
     async def stop(self) -> None:
@@ -327,13 +344,13 @@ class Replica:
     @property
     def heard_members(self) -> tuple[int, Members]:
         """The newest list that this replica has, or was told about. Nodes that look for a leader ask for it."""
-        return max(self.members, self._met, key=lambda each: each[0])
+        return max(self.members, self._heard_list, key=lambda each: each[0])
 
     def meet(self, index: int, members: Members) -> None:
         """Accepts links from the members of a list that another node has reported, until our own log has that list.
 
         If this node was away while members changed, the leader may be one that it does not know."""
-        self._met = (index, members)
+        self._heard_list = (index, members)
         self._follow_members()
 
     def has_caught_up(self, name: str) -> bool:
@@ -352,8 +369,8 @@ class Replica:
             return
         # A list that is not committed yet may be taken back, so keep the links of the list before it, too.
         lists = engine.lists_from(engine.applied_index)
-        if self._met[0] > self.members[0]:
-            lists.append(self._met[1])
+        if self._heard_list[0] > self.members[0]:
+            lists.append(self._heard_list[1])
         known = {member.name: member for members in lists for member in members.all}
         me = known.pop(config.node_id, None) or Member(config.node_id)
         ways = {member.name: member.raft for member in config.members.all}
@@ -408,24 +425,25 @@ class Replica:
         elif at != float("inf"):
             self._arm(at, loop)
 
-    def _sync_mark(self, journal: RaftJournal) -> None:
-        """Syncs the journal's mark in a thread, again and again until the replica stops."""
+    def _persist_sync_point(self, journal: RaftJournal) -> None:
+        """Makes the note of how far the journal is synced durable, in a thread, again and again until the replica
+        stops."""
 
         def done(_: None, error: BaseException | None) -> None:
             if error is not None:
                 raise error
-            asyncio.get_running_loop().call_later(MARK_S, self._sync_mark, journal)
+            asyncio.get_running_loop().call_later(SYNC_POINT_S, self._persist_sync_point, journal)
 
-        self._guarded(lambda _: self.background(journal.sync_mark, done))
+        self._guarded(lambda _: self.background(journal.persist_sync_point, done))
 
     def _report(self) -> None:
         engine = self._engine
         transport = self._transport
         if engine is None or transport is None:
             return
-        if engine.ready and not self._is_marked:
+        if engine.ready and not self._is_initialised:
             mark_initialised(self.config.data_dir, self._files, self.config.unborn)
-            self._is_marked = True
+            self._is_initialised = True
         if self.on_status is None:
             return
         if self._linked is None:
@@ -439,8 +457,8 @@ class Replica:
             engine.stopped,
             self._linked,
         )
-        if seen != self._seen:
-            self._seen = seen
+        if seen != self._reported:
+            self._reported = seen
             self.on_status(self.status())
 
     # --- reading ------------------------------------------------------------------------------------------------

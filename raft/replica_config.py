@@ -22,11 +22,14 @@ class ReplicaConfig:
     node_id: str
     cluster_id: str
     secret: bytes
+    """Shared by all nodes. Each proves in the handshake of a link that it knows it."""
     listen: Address
+    """Host and port for the other replicas."""
     members: Members
     """All nodes, including this one. This list is in force until the log has another one (raft/members.py). Its
     addresses are used even after that, because they may be other routes to the nodes, such as a proxy."""
     data_dir: Path
+    """The folder of the journal and the snapshot."""
     unborn: Path | None = None
     """A file outside of ``data_dir`` that exists as long as this replica has never stored anything.
 
@@ -36,8 +39,10 @@ class ReplicaConfig:
     links: LinkTimings = field(default_factory=LinkTimings)
     limits: Limits = field(default_factory=Limits)
     server_ssl: SSLContext | None = None
+    """With ``client_ssl``: TLS for the links that others open, and for those that we open. None: no TLS."""
     client_ssl: SSLContext | None = None
     pending_max: int = PENDING_MAX
+    """With ``pending_bytes_max``: further proposals are refused while so many have no outcome."""
     pending_bytes_max: int = PENDING_BYTES_MAX
 
     def __post_init__(self) -> None:
@@ -56,16 +61,25 @@ class ReplicaStatus(msgspec.Struct, frozen=True, kw_only=True):
     """leader, follower, candidate, observer, or stopped."""
     term: int = 0
     leader: str | None = None
+    """The node that leads ``term``, if this replica knows it."""
     applied_index: int = 0
+    """The last entry that was applied to this replica's ledger."""
     commit_index: int = 0
+    """The last entry that this replica knows to be committed."""
     last_index: int = 0
+    """The last entry in its log, committed or not."""
     snapshot_index: int = 0
+    """The last entry that its snapshot covers."""
     has_quorum: bool = False
+    """Whether it leads, or has heard from a leader lately."""
     ready: bool = False
     """Since its start, this replica has applied all that a leader of the present term had committed."""
     pending: int
+    """How many of its proposals have no outcome yet."""
     strangers: int = 0
+    """How many connections to it were closed because the other end did not prove to be a peer."""
     fatal: str | None
+    """The error that has stopped it, if any."""
     links: Mapping[str, bool] = {}
     """The other nodes, and whether there is a connection to each."""
     refused: Mapping[str, int] = {}

@@ -18,7 +18,7 @@ from oncekeeper.raft.ledger import commands as c
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.messages import FOR_THE_MACHINE, TOKEN_END
 from oncekeeper.raft.storage.journal import RaftJournal
-from oncekeeper.raft.storage.recovery import MARK_NAME
+from oncekeeper.raft.storage.recovery import SYNC_POINT_NAME
 
 
 class Incomplete(Exception):
@@ -33,10 +33,10 @@ def entries_of(raft_dir: Path, cluster_id: str, after: int = 0) -> list[tuple[in
     it is opened.
     """
     with tempfile.TemporaryDirectory() as name:
-        # Copy the mark before the segments. The node goes on writing, and a mark that is newer than the copied
+        # Copy the sync point before the segments. The node goes on writing, and one that is newer than the copied
         # segment would look like lost entries.
-        shutil.copyfile(raft_dir / "journal" / MARK_NAME, Path(name, MARK_NAME))
-        others = shutil.ignore_patterns("*.lock", MARK_NAME)
+        shutil.copyfile(raft_dir / "journal" / SYNC_POINT_NAME, Path(name, SYNC_POINT_NAME))
+        others = shutil.ignore_patterns("*.lock", SYNC_POINT_NAME)
         shutil.copytree(raft_dir / "journal", name, ignore=others, dirs_exist_ok=True)
         journal = RaftJournal.open(name, cluster_id=cluster_id)
         try:

@@ -139,7 +139,7 @@ def patched(seed: int, options: RunOptions) -> Iterator[None]:
         (oncekeeper.node.operations.reschedule, "TELL_S", 3.4),
         (oncekeeper.node.operations.reschedule, "ASK_PEER_MS", 700),
         (oncekeeper.node.coordinator.scheduling.limit_gate, "START_WITHIN_MS_MAX", 1_500),
-        (oncekeeper.raft.stored.replica, "WITNESS_WAIT_S", 3.0),
+        (oncekeeper.raft.stored.replica, "CONFIRM_WAIT_S", 3.0),
         (oncekeeper.raft.stored.rows, "RECOVERY_LEAD_MS", 4_000),
         (oncekeeper.node.leader.version_raiser, "LOOK_MS", 200),
         (oncekeeper.node.leader.merge_lister, "PASS_S", 0.05),

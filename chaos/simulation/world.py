@@ -199,7 +199,7 @@ class World:
         self.network = Network(self.scheduler, self.machines, on_wire=seed % 8 == 1)
         self.links = Links(self.scheduler, partial(self.happened, "packet"))
         self.compact_entries = self.random.choice((40, 90, 400))
-        self.tail_entries = self.random.choice((5, 20))
+        self.kept_entries = self.random.choice((5, 20))
         # No run is long enough for a transfer to outlast as many compactions as a real leader allows.
         self.transfer_compactions = 0 if options.fault == LATE_SNAPSHOT else Limits().transfer_compactions
         self.crashy = self.random.choice((0.0, 0.01, 0.05))

@@ -167,7 +167,7 @@ class Claimer:
                         0,
                         *limited,
                         claiming.lease,
-                        claiming.needs_place,
+                        claiming.needs_permit,
                         claiming.grace_ms,
                         claiming.after,
                         self._state.later_submits.fingerprints(claiming.pieces),

@@ -68,7 +68,7 @@ class Claiming(msgspec.Struct):
     turn: tuple[int, int] = (0, 0)
     """The turn of the first piece in the ledger's queue for these limits."""
     lease: int = 0
-    needs_place: bool = False
+    needs_permit: bool = False
     grace_ms: int = 0
     is_at_once: bool = False
     """Whether the same proposal asks for the permits of the tasks."""

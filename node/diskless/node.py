@@ -161,9 +161,9 @@ class DisklessNode(Node):
 
     def recovery_note(self) -> str:
         then = "the cluster is recovered, which puts the tasks that are due in doubt"
-        if (witness_s := self.replica.witness_wait_s) is not None:
+        if (confirm_s := self.replica.confirm_wait_s) is not None:
             return (
-                f"{WENT_BACK}Unless a running container confirms within {witness_s:.0f} s that nothing was lost, "
+                f"{WENT_BACK}Unless a running container confirms within {confirm_s:.0f} s that nothing was lost, "
                 f"no task starts for {self._recovery_wait_ms / 1000:.0f} s more. Then {then}"
             )
         if not self.replica.restored_ms:

@@ -1,4 +1,4 @@
-"""Lists the tasks that may have taken effect twice, and lets people dismiss that (raft/ledger/late_words.py)."""
+"""Lists the tasks that may have taken effect twice, and lets people dismiss that (raft/ledger/late_reports.py)."""
 
 from __future__ import annotations
 

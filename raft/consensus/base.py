@@ -86,6 +86,9 @@ class Host(Protocol):
 
 
 class SnapshotSource(Protocol):
+    """An open snapshot file. ``index`` and ``term`` are those of the last entry that it covers, ``size`` is its
+    number of bytes, and ``checksum`` their CRC32C."""
+
     index: int
     term: int
     size: int
@@ -116,7 +119,10 @@ class Timings:
     On a slow disk, the times for elections and for ``fallback_ms`` grow by a few syncs (``EngineBase.sync_s``)."""
 
     heartbeat_ms: int = 150
+    """How often a leader sends to each peer at least."""
     election_ms_min: int = 500
+    """With ``election_ms_max``: a follower that hears no leader asks for pre-votes after a random time between
+    these."""
     election_ms_max: int = 900
     fallback_ms: int = 1000
     """A leader steps down when it had no answers from a majority for this long."""
@@ -124,12 +130,13 @@ class Timings:
     hurry_ms_max: int = 120
     """When its link to the leader breaks, a follower asks for pre-votes after a random time between these two."""
     steady_entries: int = 8
-    """With this many entries between two heartbeats, the leader may begin its economy
-    (raft/consensus/economy.py)."""
+    """With this many entries between two heartbeats, the leader may begin its *economy*: it holds back messages
+    that nobody waits for (raft/consensus/economy.py)."""
     round_ms: int = 40
     """In economy, the leader holds messages back for this long at most."""
     late_ms: int = 4
-    """In economy, all followers get an entry that the helpers have not acknowledged after at least so long."""
+    """In economy, an entry goes at first only to as many followers as a majority needs. All get it if these have
+    not acknowledged it after at least so long."""
     impatient_ms: int = 1000
     """For this long after ``Engine.want_news``, a replica objects to economy."""
 
@@ -159,12 +166,14 @@ class Limits:
     """When the journal is shortened, and how much may wait."""
 
     compact_entries: int = 100_000
+    """With ``compact_bytes``: a snapshot is written when this much was applied since the last one."""
     compact_bytes: int = 64 * 1024 * 1024
-    tail_entries: int = 10_000
+    kept_entries: int = 10_000
     """How many entries before a snapshot stay in the journal.
 
     So a follower that is a little behind needs no snapshot."""
     uncommitted_entries: int = 200_000
+    """With ``uncommitted_bytes``: a leader appends no more while this much waits for a majority."""
     uncommitted_bytes: int = 128 * 1024 * 1024
     transfer_compactions: int = 8
     """While we send a snapshot to a peer, the journal keeps the entries after it, for up to this many compactions.
@@ -188,6 +197,7 @@ class Ports:
     links: ReplicaLinks
     host: Host
     clock: Callable[[], float]
+    """Monotonic seconds. All times in the engine are by this clock."""
     random: random_module.Random
     timings: Timings = field(default_factory=Timings)
     limits: Limits = field(default_factory=Limits)
@@ -202,6 +212,7 @@ class PeerNode(Node):  # type: ignore[misc]  # the library has no types
     def __init__(self, name: str) -> None:
         super().__init__(name)
         self._hash = zlib.crc32(name.encode())
+        """The same number in every process."""
 
     def __hash__(self) -> int:
         return self._hash
@@ -214,6 +225,7 @@ class EngineBase(LibraryCore):
         self.node_id = ports.node_id
         voters = ports.members.voters
         self.observer = ports.node_id not in voters
+        """Whether this node has no vote in the newest list of members."""
         self.timings = ports.timings
         self.clock = ports.clock
         self.limits = ports.limits
@@ -223,23 +235,34 @@ class EngineBase(LibraryCore):
         self.host = ports.host
         self.random = ports.random
         self.stopped = False
+        """Whether ``stop`` was called. The engine does nothing after that."""
         self.ready = False
         """This replica has applied all that a leader of the present term had committed: its state is up to date."""
         self.sync_s = 0.0
         """How long a sync takes at present, if the disk is slow; otherwise 0."""
         self.election_deadline = float("inf")
         """When this replica asks for pre-votes, unless it hears from a leader before."""
-        self._heard = float("-inf")
+        self._leader_heard_at = float("-inf")
+        """When the leader's last message came. Minus infinity if none has, or its link broke since."""
         self._applied_term = 0
+        """The term of the last entry that was applied."""
         self._prevote_term = 0
+        """The term for which we are collecting pre-votes; 0 if we are not."""
         self._prevoted = False
+        """Whether we may become a candidate in the next step: a majority has agreed, or the leader has asked us to
+        take over."""
         self._hurries = 0
         """How many more times we ask for pre-votes at short intervals, after the link to the leader broke."""
         self._beat_due = False
-        self._forward_hold = False
+        """Whether a leader must send a heartbeat in the next step, before its usual time."""
+        self._forwarding_paused = False
+        """Whether the leader has refused our commands. We forward none until its next heartbeat, or a new
+        leader."""
         self._impatient_until = float("-inf")
+        """Until this time a caller here waits for the entries of other nodes, so we object to economy."""
         others = {name: PeerNode(name) for name in sorted(voters) if name != ports.node_id}
         self._nodes: dict[str, Node] = dict(others)
+        """The library's object for each peer, by name."""
         super().__init__(PeerNode(ports.node_id), list(others.values()), ports.journal)
 
     @property
@@ -263,6 +286,8 @@ class EngineBase(LibraryCore):
         return self.clock() >= self._impatient_until and not self.learns
 
     def reply(self, match: int, next_index: int = 0) -> AppendReply:
+        """Returns our answer to the leader: our log equals its log up to ``match``, or it must send from
+        ``next_index`` on."""
         return AppendReply(self.term, match, next_index, self.learns, self.is_patient)
 
     def restart_election_timer(self) -> None:
@@ -282,7 +307,9 @@ class EngineBase(LibraryCore):
         if term <= self.term:
             return
         if self.log.newborn:
-            self.log.begin_rejoining()  # there were elections without us, so we may have lost votes and entries
+            # We found our directory empty, and now see that there were elections before. So our disk may have been
+            # replaced, and we may have lost votes and entries.
+            self.log.begin_rejoining()
         if self.is_leader:
             self.restart_election_timer()
         self._SyncObj__setCurrentTerm(term, None)
@@ -301,17 +328,19 @@ class EngineBase(LibraryCore):
         if self.leader is not None and self.leader != node:
             raise EngineCorrupt(f"{node.id} leads term {term}, and so does {self.leader.id}")
         if self.leader is None:
-            self._forward_hold = False
+            self._forwarding_paused = False
         self.leader = node
         self._SyncObj__setState(FOLLOWER)
         self._give_up_standing()
         self._hurries = 0
-        self._heard = self.clock()
+        self._leader_heard_at = self.clock()
         self.restart_election_timer()
 
     def _give_up_standing(self) -> None:
+        """Ends our attempt to become a candidate."""
         self._prevote_term = 0
         self._prevoted = False
 
     def _forget_leadership(self) -> None:
+        """Drops all that only a leader keeps. Each part of the engine adds its own fields."""
         raise NotImplementedError

@@ -23,6 +23,7 @@ from oncekeeper.raft.consensus.base import EngineBase, Ports
 from oncekeeper.raft.messages import Message
 
 SLOW_SYNC_S: Final = 0.025
+"""A sync that takes this long is slow."""
 SYNC_S_MAX: Final = 2.0
 """Timeouts follow the disk up to this time. A replica without a leader syncs nothing, so it would not notice that a
 very slow disk has recovered."""
@@ -35,9 +36,13 @@ class Durability(EngineBase):
         self._syncing_index: int | None = None
         """What ``synced_index`` will be after the thread's sync. None: no thread syncs."""
         self._sync_began = 0.0
+        """When the present or the last sync began."""
         self._took_s = deque((0.0, 0.0, 0.0), maxlen=3)
-        self._unsynced_votes = 0  # changes of the term or the vote
+        """How long the last three syncs took."""
+        self._unsynced_votes = 0
+        """How many changes of the term or the vote are not durable yet."""
         self._held: list[tuple[str, Message]] = []
+        """The messages that wait until there are none, each with the name of its receiver."""
         super().__init__(ports)
 
     def _syncs_at_once(self) -> bool:

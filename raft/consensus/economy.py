@@ -40,17 +40,22 @@ class Economy:
     _timings: Timings
 
     is_on = False
+    """Whether messages are held back until the next heartbeat."""
     patient: set[Node] = field(factory=set, init=False)
-    """The followers whose last answer said that they are patient."""
+    """The followers whose last answer said that they can wait for the entries of other nodes."""
     able: set[Node] = field(factory=set, init=False)
-    """Those that have ever said so on their present link. They can commit by themselves."""
+    """The followers that have ever said so on their present link. Their release can commit an entry by itself."""
     needed = 0
     """The index of the last entry whose commit the leader must learn of at once."""
     _index_at_beat = inf
+    """The last index of the log at the last heartbeat. It shows how many entries have come since."""
     _order: list[Node] = field(factory=list, init=False)  # the first ones are the helpers
     _late_at = inf
+    """When the helpers count as late, unless ``_late_index`` is committed by then. Infinite if they are late
+    already, or nothing is awaited."""
     _late_index = 0  # the entry that must be committed by then
     _round_at = inf
+    """When all that was held back is sent. Infinite if no round is planned."""
     _round_index = 0  # the last entry at the last round
     sync_s = 0.0
     """How long the leader's syncs take."""

@@ -61,6 +61,7 @@ from oncekeeper.raft.messages import (
 
 FIRST_TERM: Final = 1
 HURRIES: Final = 3
+"""When the link to the leader breaks, a follower asks so many more times for pre-votes at short intervals."""
 HURRY_STEP_S: Final = 0.05
 PROOF_RETRY_S: Final = 0.5
 
@@ -68,13 +69,20 @@ PROOF_RETRY_S: Final = 0.5
 class Elections(Replication):
     def __init__(self, ports: Ports) -> None:
         self._prevotes: set[Node] = set()
+        """The voters that have granted our present request for pre-votes."""
         self._votes: tuple[int, set[Node]] = (0, set())
-        self._promised = float("inf")
-        """The deadline that was computed at the end of the last step."""
+        """The last term in which we got a vote, and the voters that have given one in it."""
+        self._step_due_at = float("inf")
+        """The deadline that the last step returned. A step that comes much later shows that the process stood
+        still."""
         self._proof = b""
+        """The unique entry that this voter has made up after it lost its journal. Empty until then."""
         self._proof_asked_at = float("-inf")
+        """When we last asked the leader to append it."""
         self._successor: Node | None = None
+        """The voter to which this leader is handing over, if any."""
         self._hands_over_until = 0.0
+        """When the leader gives that up, and appends entries again."""
         self._reads_until = 0.0
         """After a stall, a leader reads its messages until this time before it may resign."""
         self._overtaken_at = float("-inf")
@@ -91,7 +99,7 @@ class Elections(Replication):
     def _guard_against_stall(self) -> None:
         # If this process was stopped for a while, its election deadline has passed, but there may be unread
         # heartbeats of the leader. Wait until we have read them. PySyncObj would start an election at once.
-        if self.clock() - self._promised > 0.3 * self.timings.election_ms_min / 1000:
+        if self.clock() - self._step_due_at > 0.3 * self.timings.election_ms_min / 1000:
             self._reads_until = self.clock() + 0.5 * self.timings.election_ms_min / 1000
             self.election_deadline = max(self.election_deadline, self._reads_until)
 
@@ -132,7 +140,10 @@ class Elections(Replication):
         is_new_here = self.log.newborn and m.term != FIRST_TERM and not m.pair
         if not self.gives_vote(m.term, m.pair) or self.is_leader or is_new_here:
             return
-        if self.leader is not None and self.clock() - self._heard < self.timings.election_ms_min / 1000:
+        if (
+            self.leader is not None
+            and self.clock() - self._leader_heard_at < self.timings.election_ms_min / 1000
+        ):
             return
         if (m.last_term, m.last_index) < (self.last_term, self.last_index):
             return

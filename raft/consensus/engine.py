@@ -61,9 +61,11 @@ from oncekeeper.raft.messages import (
 log = logging.getLogger(__name__)
 
 NO_TERM_OF_THE_SENDER: Final = (PreVoteRequest, PreVote, VoteRequest, ForwardedCommands)
+"""The messages whose term ``receive`` does not adopt. Their own handlers decide what it means."""
 TICK: Final = 1e-6
 """Added to deadlines. Exactly at its deadline, an election is not due yet."""
 APPLY_BATCH: Final = 32
+"""So many entries are applied between two looks at the clock."""
 
 
 class Engine(Elections):
@@ -71,7 +73,9 @@ class Engine(Elections):
 
     def __init__(self, ports: Ports) -> None:
         self._forwarded: list[bytes] = []
+        """As a leader: the commands that peers have forwarded, and that the next step appends."""
         self._uncommitted_bytes = 0
+        """As a leader: the bytes that were appended since all entries were last committed."""
         super().__init__(ports)
         self.align()
         self.synced_index = self.last_index
@@ -116,10 +120,10 @@ class Engine(Elections):
             self._SyncObj__lastResponseTime.pop(node, None)
             del self._nodes[peer]
         self._end_transfer(node)
-        for table in (self._learners, self._is_learning, self._told, self._reset, self._awaited):
+        for table in (self._learners, self._is_learning, self._commit_told, self._rewound, self._awaited):
             table.pop(node, None)
         if node == self.leader:
-            self._heard = float("-inf")
+            self._leader_heard_at = float("-inf")
             self._hurries = HURRIES
             self.election_deadline = min(self.election_deadline, self._hurried_deadline())
         self.host.wake()
@@ -157,8 +161,8 @@ class Engine(Elections):
         elif self._unsynced_votes:
             self._sync()
         self._apply_committed()
-        self._promised = self.deadline()
-        return self._promised
+        self._step_due_at = self.deadline()
+        return self._step_due_at
 
     def _may_commit_alone(self) -> bool:
         """Whether the only voter has synced entries that its next tick will commit."""
@@ -202,7 +206,10 @@ class Engine(Elections):
         """Whether this node leads, or has heard from a leader lately. A leader without a majority steps down."""
         if self.is_leader:
             return True
-        return self.leader is not None and self.clock() - self._heard < self.timings.election_ms_max / 1000
+        return (
+            self.leader is not None
+            and self.clock() - self._leader_heard_at < self.timings.election_ms_max / 1000
+        )
 
     def has_caught_up(self, name: str) -> bool:
         node = self._nodes.get(name)
@@ -225,7 +232,7 @@ class Engine(Elections):
             case ForwardedCommands():
                 self._on_propose(node, m)
             case ProposeRefused():
-                self._forward_hold = True  # until the leader's next heartbeat, or a new leader
+                self._forwarding_paused = True  # until the leader's next heartbeat, or a new leader
                 self.host.refused(m.tokens)
             case SnapshotChunk():
                 self._on_snapshot_chunk(node, m)
@@ -276,7 +283,7 @@ class Engine(Elections):
                 self._economy.needed = self.last_index
             return
         leader = self.leader
-        if leader is None or leader not in self._SyncObj__connectedNodes or self._forward_hold:
+        if leader is None or leader not in self._SyncObj__connectedNodes or self._forwarding_paused:
             return
         while self.links.has_room(leader.id):
             commands = self.host.take(self.term, APPEND_BYTES)

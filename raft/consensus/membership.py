@@ -66,6 +66,7 @@ class Memberships(Durability):
 
     def __init__(self, ports: Ports) -> None:
         self._configured = (0, ports.members)
+        """The list in the node's configuration, with the index 0."""
         self._lists: list[tuple[int, Members]] = [self._configured]
         """The lists that are in force, or may be again, each with the index of its entry. The last one counts."""
         super().__init__(ports)

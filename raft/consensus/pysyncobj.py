@@ -118,7 +118,9 @@ class EntryLog(Protocol):
     """The interface of the library's journal, and our additions to it. Items are (command, index, term)."""
 
     newborn: bool
+    """Whether the node found its directory empty, and cannot tell yet whether it is new or has lost its disk."""
     unsealed_bytes: int
+    """The size of the changes that no sync has begun to write."""
 
     @property
     def rejoining(self) -> bool: ...
@@ -173,6 +175,7 @@ class LibraryCore(SyncObj):  # type: ignore[misc]  # the library has no types
     """A SyncObj without threads, sockets, files or poller. Its properties give names to the private fields."""
 
     synced_index: int
+    """The last entry that is durable on our own disk."""
     _SyncObj__raftCurrentTerm: int
     _SyncObj__raftState: int
     _SyncObj__raftCommitIndex: int
@@ -183,6 +186,7 @@ class LibraryCore(SyncObj):  # type: ignore[misc]  # the library has no types
         own, and an observer may have to vote (raft/consensus/membership.py)."""
         check_library()
         self._stands = False
+        """True only during a tick that shall make this replica a candidate."""
         # Without appendEntriesUseBatch the library would open a pipe to wake its poller.
         settings = SyncObjConf(
             autoTick=False,

@@ -38,17 +38,20 @@ from oncekeeper.raft.consensus.economy import Economy
 from oncekeeper.raft.consensus.snapshot_transfer import SnapshotTransfer
 from oncekeeper.raft.messages import APPEND_BYTES, MEMBERS, AppendEntries, AppendReply, StaleTerm
 
-APPENDS_PER_TURN = 8
+APPENDS_PER_STEP = 8
 """The most messages to one peer in one step. Otherwise a peer that is far behind would block the loop."""
 ENTRIES_PER_APPEND = 2048
 
 
 class Flags(NamedTuple):
-    """What an append says besides its entries: see AppendEntries."""
+    """What an append says besides its entries."""
 
     beat: bool
+    """It is a heartbeat, which the receiver must answer."""
     stored: bool = False
+    """The leader has synced the entries, so the receiver may commit them by itself."""
     storing: bool = False
+    """The leader is syncing the entries, and will say ``stored`` next."""
 
 
 Shared = dict[tuple[int, int, Flags], AppendEntries]
@@ -60,18 +63,25 @@ class Replication(SnapshotTransfer):
         self._ack: tuple[Node, int] | None = None
         """(leader, index): we must acknowledge to this leader that our log equals its log up to this index."""
         self._acked = -1
-        """How much of ``_ack`` is acknowledged; -1 if the leader has asked again since."""
-        self._told: dict[Node, int] = {}  # the commit index that each peer knows from the messages sent to it
-        self._reset: dict[Node, tuple[int, float]] = {}
+        """Up to which index ``_ack`` is acknowledged so far; -1 if the leader has asked again since."""
+        self._commit_told: dict[Node, int] = {}
+        """As a leader: the commit index that each peer knows from the messages sent to it."""
+        self._rewound: dict[Node, tuple[int, float]] = {}
+        """As a leader: to which index we last went back for each peer whose log differs, and when."""
         self._awaited: dict[Node, int] = {}
         """The index of the last entry that each peer has proposed."""
         self._committed_at_beat = 0
+        """The commit index at the last heartbeat. Observers get entries up to there."""
         self._economy = Economy(ports.timings)
+        """As a leader: decides which messages are held back, because nobody waits for them."""
         self._beat_at = 0.0
+        """As a leader: when the next heartbeat is due."""
         self._stored_index = 0
         """As a follower: the entries up to this index are committed as soon as we have synced them."""
         self._leader_saves = False
-        self._objects = False
+        """As a follower: whether the leader has said that it is in economy, and we agree."""
+        self._must_object = False
+        """As a follower: whether the next step must tell the leader that we no longer agree to economy."""
         super().__init__(ports)
 
     @property
@@ -85,7 +95,7 @@ class Replication(SnapshotTransfer):
         The host may call this at any time, also in the middle of a step."""
         self._impatient_until = self.clock() + self.timings.impatient_ms / 1000
         if self.saves:
-            self._objects = self._leader_saves
+            self._must_object = self._leader_saves
             self._leader_saves = False
             self.host.wake()
 
@@ -98,7 +108,7 @@ class Replication(SnapshotTransfer):
             return
         self._follow(node, m.term)
         if m.beat:
-            self._forward_hold = False
+            self._forwarding_paused = False
         self._leader_saves = m.saves and self.is_patient
         self._SyncObj__leaderCommitIndex = m.commit_index
         first = self.first_index
@@ -176,8 +186,8 @@ class Replication(SnapshotTransfer):
         self._sync()
         if self.synced_index >= self._stored_index > self.commit_index:
             self.commit_index = self._stored_index
-        if self._objects and self.leader is not None:
-            self._objects = False
+        if self._must_object and self.leader is not None:
+            self._must_object = False
             self._ack = self._ack or (self.leader, 0)
             self._acked = -1
         if self._ack is None:
@@ -215,7 +225,7 @@ class Replication(SnapshotTransfer):
             and not m.next_index
             and not m.learning
             and node not in self._outgoing
-            and self._told.get(node) == self.commit_index
+            and self._commit_told.get(node) == self.commit_index
             and (m.patient or not self._economy.is_on)
         )
 
@@ -256,9 +266,9 @@ class Replication(SnapshotTransfer):
             wanted = min(max(m.next_index, held + 1), self.last_index + 1)
             # The peer gives the same answer to every append that was already sent. Go back for the first of these
             # answers, and for a further one only after a while.
-            at, when = self._reset.get(node, (0, 0.0))
+            at, when = self._rewound.get(node, (0, 0.0))
             if wanted != at or now - when > self.timings.heartbeat_ms / 1000:
-                self._reset[node] = (wanted, now)
+                self._rewound[node] = (wanted, now)
                 following[node] = wanted
 
     def _SyncObj__sendAppendEntries(self) -> None:
@@ -291,7 +301,7 @@ class Replication(SnapshotTransfer):
         # Without economy, too, a proposer need not wait until we have got its answer.
         if not economy.is_on and self._may_store() and self.synced_index == self.last_index:
             for node in followers & economy.able:
-                if self._awaited.get(node, 0) > self._told.get(node, 0):
+                if self._awaited.get(node, 0) > self._commit_told.get(node, 0):
                     self._feed(node, Flags(False, stored=True), shared)
 
     def _may_store(self) -> bool:
@@ -303,7 +313,7 @@ class Replication(SnapshotTransfer):
         """Sends only what a proposer or a commit waits for, unless it is time for a round."""
         economy = self._economy
         following = self._SyncObj__raftNextIndex
-        told = self._told
+        told = self._commit_told
         commit = self.commit_index
         last = self.last_index
         now = self.clock()
@@ -346,7 +356,7 @@ class Replication(SnapshotTransfer):
             if index <= self.first_index or node in self._outgoing:
                 self._feed_snapshot(node)
                 break
-            if sent == APPENDS_PER_TURN:
+            if sent == APPENDS_PER_STEP:
                 self.host.wake()
                 break
             message = shared.get((index, last, flags)) or self._append_from(index, last, flags)
@@ -354,10 +364,10 @@ class Replication(SnapshotTransfer):
             if not self.send(node, message):
                 break
             following[node] = index + len(message.entries)
-            self._told[node] = last if message.stored else self.commit_index
+            self._commit_told[node] = last if message.stored else self.commit_index
             sent += 1
         known = last if flags.stored else self.commit_index
-        if not sent and (flags.beat or (votes and self._told.get(node, 0) < known)):
+        if not sent and (flags.beat or (votes and self._commit_told.get(node, 0) < known)):
             self._send_empty(node, flags)
 
     def _append_from(self, index: int, last: int, flags: Flags) -> AppendEntries:
@@ -396,12 +406,12 @@ class Replication(SnapshotTransfer):
         if self.send(
             node, AppendEntries(self.term, commit, previous, term, [], flags.beat, self.saves, stored)
         ):
-            self._told[node] = max(previous if stored else commit, self._told.get(node, 0))
+            self._commit_told[node] = max(previous if stored else commit, self._commit_told.get(node, 0))
 
     def _forget_leadership(self) -> None:
         super()._forget_leadership()
-        self._told.clear()
-        self._reset.clear()
+        self._commit_told.clear()
+        self._rewound.clear()
         self._awaited.clear()
         self._economy = Economy(self.timings)
-        self._leader_saves = self._objects = False
+        self._leader_saves = self._must_object = False

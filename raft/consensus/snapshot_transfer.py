@@ -36,7 +36,9 @@ from oncekeeper.raft.messages import MEMBERS, SNAPSHOT_CHUNK_BYTES, SnapshotChun
 log = logging.getLogger(__name__)
 
 RETRY_S = 10.0
+"""The pause after a snapshot could not be written or read."""
 RESEND_S = 1.0
+"""A chunk without an answer is sent again after so long."""
 NO_OP_COMMAND = b"\x01"
 _FREED_BYTES = 4 << 20
 LARGE_BYTES = 256 << 20
@@ -51,15 +53,22 @@ class Outgoing:
 
     snapshot: SnapshotSource | None = None  # None: it is not open yet
     offset: int = 0
+    """Where the next chunk begins."""
     sent_at: float = float("-inf")
+    """When the last chunk was sent."""
     read_not_before: float = float("-inf")
+    """After the file could not be read: when it may be opened again."""
     reading: bool = False
+    """Whether a thread is opening and checking the file."""
     compactions: int = 0
     """How often the journal has kept entries because of this transfer (``Limits.transfer_compactions``)."""
 
 
 class Incoming:
-    """A snapshot that a leader is sending to us. It is collected in memory."""
+    """A snapshot that a leader is sending to us. It is collected in memory.
+
+    ``index`` and ``term`` are those of the last entry that it covers. ``size`` and ``checksum`` are of all its
+    bytes."""
 
     def __init__(self, index: int, term: int, size: int, checksum: int) -> None:
         self.index = index
@@ -67,12 +76,16 @@ class Incoming:
         self.size = size
         self.checksum = checksum
         self.offset = 0
+        """How many bytes have arrived."""
         self.checksum_so_far = 0
+        """The CRC32C of these bytes."""
         self._freed = 0
+        """How many bytes at the start were given back to the system."""
         # The kernel clears these pages one by one, when they are first written. Clearing a gigabyte of heap memory
         # at once would stop all threads.
         self._pages = mmap.mmap(-1, max(1, size), flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
         self.state = memoryview(self._pages)[:size]
+        """The snapshot's bytes, valid up to ``offset``."""
 
     def take(self, data: bytes) -> None:
         end = self.offset + len(data)
@@ -101,17 +114,23 @@ class Incoming:
 class SnapshotTransfer(Memberships):
     def __init__(self, ports: Ports) -> None:
         self.snapshot_index = 1
+        """The last entry that our current snapshot covers; 1 if there is none."""
         self._outgoing: dict[Node, Outgoing] = {}
+        """As a leader: the transfer to each peer that needs a snapshot."""
         self._is_learning: dict[Node, bool] = {}
-        """Whether each peer has last said that it is rejoining. Unlike ``_learners``, also with two voters."""
+        """Whether each peer has last said that it lost its journal. Unlike ``_learners``, also with two voters."""
         self._learners: dict[Node, int] = {}
-        """Match index of each peer that is still rejoining. Its acknowledgements do not count towards a commit."""
+        """How far the log of each such peer equals ours. Its acknowledgements do not count towards a commit."""
         self._incoming: Incoming | None = None
+        """The snapshot that a leader is sending to us, if any."""
         self._arrived: Incoming | None = None  # received completely, but not stored yet
         self._storing = False
+        """Whether a thread is writing a snapshot, our own or a received one."""
         self._compact_not_before = float("-inf")
+        """After a snapshot could not be written: when we may try again."""
         self._applied_bytes = 0  # since the last snapshot
-        self._rarer = 1.0  # follows the size of the last snapshot
+        self._spacing = 1.0
+        """The factor by which snapshots are further apart than the limits say, because the last one was large."""
         super().__init__(ports)
 
     # --- start ------------------------------------------------------------------------------------------------
@@ -122,7 +141,7 @@ class SnapshotTransfer(Memberships):
         index, term = (stored.index, stored.term) if stored else (1, 0)
         members = None
         if stored:
-            self._rarer = _rarer(len(stored.state))
+            self._spacing = _spacing(len(stored.state))
             members = take_list(stored.state)
             self.machine.load(stored.state)()
         journal = self.log
@@ -159,8 +178,8 @@ class SnapshotTransfer(Memberships):
         entries = self.applied_index - self.snapshot_index
         limits = self.limits
         if (
-            entries < self._rarer * limits.compact_entries
-            and self._applied_bytes < self._rarer * limits.compact_bytes
+            entries < self._spacing * limits.compact_entries
+            and self._applied_bytes < self._spacing * limits.compact_bytes
         ):
             return
         if entries > 0 and not self._storing and self.clock() >= self._compact_not_before:
@@ -186,7 +205,7 @@ class SnapshotTransfer(Memberships):
                 raise InterruptedError("the replica stops")
             size += len(piece)
             yield piece
-        self._rarer = _rarer(size)
+        self._spacing = _spacing(size)
 
     def _store(self, index: int, write: Callable[[], Install], then: Callable[[int], None]) -> None:
         """Calls ``write`` in a thread, makes that snapshot the current one, and then calls ``then(index)``."""
@@ -220,7 +239,7 @@ class SnapshotTransfer(Memberships):
             self.host.background(work, lambda result, error: None)
 
     def _compacted(self, index: int) -> None:
-        keep_from = index - self.limits.tail_entries
+        keep_from = index - self.limits.kept_entries
         for transfer in self._outgoing.values():
             if transfer.snapshot is not None and transfer.compactions < self.limits.transfer_compactions:
                 transfer.compactions += 1
@@ -287,7 +306,7 @@ class SnapshotTransfer(Memberships):
             state = arrived.reader()
             kept.append(take_list(state))
             taking_on.append(self.machine.load(state))
-            self._rarer = _rarer(arrived.size)
+            self._spacing = _spacing(arrived.size)
             arrived.free()
             return install
 
@@ -417,7 +436,7 @@ class SnapshotTransfer(Memberships):
         self._learners.clear()
 
 
-def _rarer(snapshot_bytes: int) -> float:
+def _spacing(snapshot_bytes: int) -> float:
     return min(max(1, snapshot_bytes / LARGE_BYTES), RARER_MAX)
 
 

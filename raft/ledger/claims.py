@@ -47,22 +47,23 @@ from oncekeeper.raft.ledger.commands import (
     Testified,
 )
 from oncekeeper.raft.ledger.fingerprints import bind, bind_all_new, check_fingerprints
-from oncekeeper.raft.ledger.late_words import hear_late
+from oncekeeper.raft.ledger.late_reports import hear_late
 from oncekeeper.raft.ledger.leases import LEASES_SINCE
 from oncekeeper.raft.ledger.limit_queue import TICKET_MS, LimitTicket, Waiter
 from oncekeeper.raft.ledger.limits import ANY_REVISION, NO_LIMIT, START_WITHIN_MS_MAX
 from oncekeeper.raft.ledger.standstills import note_work
 from oncekeeper.raft.ledger.state import LedgerCorrupt, LedgerState, TaskValue, check_number, put, reject
-from oncekeeper.raft.ledger.suspects import Word, standing, take_word
+from oncekeeper.raft.ledger.suspects import HolderReport, standing, take_report
 from oncekeeper.raft.ledger.value_table import VALUES_SINCE
 
 AFTER_SINCE = 7
 """From this version on, a claim can depend on the settlements before it in its entry (``Claim.after``)."""
-_WORDS = {
-    Result.DONE: Word(Fact.FINISHED),
-    Result.RELEASED: Word(Fact.NEVER_STARTED),
-    Result.DEAD: Word(Fact.FAILED, dead=True),
+_REPORTS = {
+    Result.DONE: HolderReport(Fact.FINISHED),
+    Result.RELEASED: HolderReport(Fact.NEVER_STARTED),
+    Result.DEAD: HolderReport(Fact.FAILED, dead=True),
 }
+"""What a settlement says about the attempt if it comes after the claim has become a suspect."""
 
 
 def claim(state: LedgerState, command: Claim) -> Answered:
@@ -130,7 +131,9 @@ class _Budget:
     """How many ids the limits allow to grant, and how many were granted and refused."""
 
     left: int
+    """How many more ids the limits allow."""
     wait_ms: int
+    """If they allow none: when the node should ask again. 0: when another task has ended."""
     granted: int = 0
     refused: int = 0
 
@@ -144,11 +147,11 @@ def _grant(
     spans: list[Span],
 ) -> None:
     """Grants as many of the ids as the limits allow. ``part``: the ids and their number."""
-    if not (command.needs_place and state.version >= VALUES_SINCE):
+    if not (command.needs_permit and state.version >= VALUES_SINCE):
         _grant_within(state, command, budget, part, old, spans)
         return
-    for ids, count, has_place in cut(part[0], state.values.may_claim(part[0], state.version)):
-        if has_place:
+    for ids, count, has_permit in cut(part[0], state.values.may_claim(part[0], state.version)):
+        if has_permit:
             _grant_within(state, command, budget, (ids, count), old, spans)
         else:
             put(spans, count, Outcome.LIMITED)
@@ -171,7 +174,7 @@ def _grant_within(
         grace_ms = command.grace_ms if state.version >= GRACES_SINCE else 0
         state.move(ids, granted, old, OpenClaim(state.index, _holder(state, command), attempt, grace_ms))
         put(spans, granted, Outcome.GRANTED, state.index, attempt)
-        if command.needs_place and state.version >= VALUES_SINCE:
+        if command.needs_permit and state.version >= VALUES_SINCE:
             state.values.started(ids, state.index, command.start_within_ms)
         if command.scopes and state.version >= 2:
             state.limits.charge(ids, granted, command.scopes, state.index, command.start_within_ms)
@@ -250,6 +253,8 @@ def extend(state: LedgerState, command: Extend) -> Answered:
 
 
 def _away(state: LedgerState, ids: Ids, fence: int, ms: int) -> None:
+    """Remembers that a program outside of the cluster may run these tasks for ``ms`` from now on."""
+
     def longer(past: Past) -> Past:
         before_ms = past.away_until_ms if past.away_fence == fence else 0
         return replace(past, away_fence=fence, away_until_ms=max(before_ms, state.now_ms + ms))
@@ -275,8 +280,9 @@ def settle(state: LedgerState, command: Settle) -> Answered:
 
 
 def _settle_overruled(state: LedgerState, session: int, settlement: Settlement) -> None:
-    fact = _word_of(state, settlement).fact
-    # A plain DOUBT is no last word: a gateway sends it ahead of its worker's testimony.
+    """Takes a settlement for claims that were already resolved as "not executed"."""
+    fact = _report_of(state, settlement).fact
+    # A plain DOUBT is not the holder's last report: a node sends it ahead of its remote worker's testimony.
     if fact not in (Fact.STARTED, Fact.UNKNOWN):
         hear_late(state, session, settlement.fence, settlement.ids, fact)
 
@@ -352,11 +358,11 @@ def _fact_of_doubt(state: LedgerState, settlement: Settlement) -> Fact:
     return Fact.UNKNOWN if is_unknown else Fact.STARTED
 
 
-def _word_of(state: LedgerState, settlement: Settlement) -> Word:
+def _report_of(state: LedgerState, settlement: Settlement) -> HolderReport:
     """Returns what a settlement says if it comes too late to close its claim."""
     if settlement.result is Result.DOUBT:
-        return Word(_fact_of_doubt(state, settlement))
-    return _WORDS.get(settlement.result) or Word(Fact.FAILED, delay_ms=settlement.delay_ms)
+        return HolderReport(_fact_of_doubt(state, settlement))
+    return _REPORTS.get(settlement.result) or HolderReport(Fact.FAILED, delay_ms=settlement.delay_ms)
 
 
 def _remember_doubt(state: LedgerState, settlement: Settlement, ids: Ids) -> None:
@@ -369,11 +375,12 @@ def _remember_doubt(state: LedgerState, settlement: Settlement, ids: Ids) -> Non
 def _settle_late(
     state: LedgerState, session: int, settlement: Settlement, ids: Ids, count: int, suspect: Suspect
 ) -> Outcome:
+    """Takes a settlement for claims that have become suspects. It counts as their holder's testimony."""
     if suspect.session != session:
         return Outcome.FENCED
     if settlement.result is Result.DOUBT:
         _remember_doubt(state, settlement, ids)
-    taken = take_word(state, ids, count, suspect, suspect.incarnation, _word_of(state, settlement))
+    taken = take_report(state, ids, count, suspect, suspect.incarnation, _report_of(state, settlement))
     if not taken:
         return Outcome.FENCED
     return Outcome.SETTLED if state.holder(session) else Outcome.LAPSED

@@ -90,7 +90,7 @@ def _size_and_checksum(version: int, pieces: Iterable[bytes]) -> tuple[int, int]
     """Returns the size and the CRC32C of the body. From version 2 on the checksum covers the version too."""
     size = checksum = 0
     for piece in pieces:  # in pieces, because no other thread can run during a call
-        size = size + len(piece)
+        size += len(piece)
         checksum = google_crc32c.extend(checksum, piece)
     return size, checksum if version == 1 else google_crc32c.extend(checksum, bytes((version,)))
 

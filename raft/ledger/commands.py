@@ -4,6 +4,17 @@ Everything here is frozen data. A ``Proposal`` holds a batch of commands; the co
 into versioned bytes. Each command gets one answer, in the same order. An answer about many ids is a list of
 ``Span``s: each gives one outcome for a number of neighbouring ids (dedup/ids.py), so that a large batch costs few
 operations.
+
+These fields mean the same wherever they occur:
+
+    ids          the tasks that it is about
+    session      the number of a node's session, or of a remote worker's lease
+    node         the name of that node or worker; ``incarnation`` tells its starts apart
+    fence        the index of the entry that granted a claim; it names that claim
+    by, reason   who has asked for it, and why, in words for people
+    now_ms       in an answer: the ledger's time, which only ``Advance`` moves
+
+"Version N" says from which version of the ledger's rules on a command or field counts.
 """
 
 from __future__ import annotations
@@ -85,7 +96,7 @@ class Verdict(IntEnum):
 
 
 class Span(msgspec.Struct, frozen=True, array_like=True):
-    """The same answer for ``count`` ids in a row."""
+    """The same answer for ``count`` ids in a row. Outcome says what ``fence`` and ``detail`` mean for each."""
 
     count: int
     outcome: Outcome
@@ -109,15 +120,20 @@ class Join(msgspec.Struct, frozen=True, array_like=True, tag="J"):
 
 
 class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag="H"):
+    """Renews a session."""
+
     session: int
     speaks: int = 1  # as in Join; repeated here, because snapshots of version 1 do not hold it
     checked: int = 0  # the index of its ledger when the node computed ``checksum``; 0: none computed yet
     checksum: bytes = b""
+    """A digest of that ledger, by which the nodes notice if their ledgers differ."""
     queues: tuple[str, ...] = ()  # as in Join
     offers: bytes = b""  # its ready tasks that other nodes may run. Only nodes read them
 
 
 class Leave(msgspec.Struct, frozen=True, array_like=True, tag="L"):
+    """Closes a session or lease. Its open claims become suspects."""
+
     session: int  # or a lease
 
 
@@ -128,11 +144,13 @@ class Enlist(msgspec.Struct, frozen=True, array_like=True, tag="EN"):
     incarnation: int  # grows with each lease that the worker loses
     timeout_ms: int  # the lease lapses after this much ledger time without a renewal
     continues: int = 0
+    """The lease that the worker has; 0: it asks for a new one."""
     queues: tuple[str, ...] = ()  # whose tasks the worker takes; empty: those of all queues
     code: bytes = b""  # a digest of ``handlers`` and ``scope``
     handlers: bytes = b""  # only nodes read them; may be empty if the ledger has this code
     scope: tuple[str, ...] = ()  # the queues whose handlers its token may declare; empty: all
     host: str = ""
+    """With ``release``: its machine's name and its release of Oncekeeper, for people."""
     release: str = ""
     source: str = ""  # a digest of its application's source, for people
     resumes: bool = False  # whether it can go on under a lease that was absent. Version 7
@@ -168,7 +186,9 @@ class Advance(msgspec.Struct, frozen=True, array_like=True, tag="A"):
     """
 
     timekeeper: str
+    """The node that has measured the time."""
     elapsed_ms: int
+    """How much time has passed since its last Advance."""
     database_ms: int = 0
     """Version 8, from containers: the time of the database's clock (raft/ledger/standstills.py)."""
     after_ms: int = 0
@@ -193,10 +213,14 @@ class StartIds(msgspec.Struct, frozen=True, array_like=True, tag="B"):
 
 
 class AllocateIds(msgspec.Struct, frozen=True, array_like=True, tag="I"):
+    """Reserves ``count`` consecutive range ids, which nobody else will get."""
+
     count: int
 
 
 class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
+    """Asks for the right to run these tasks."""
+
     session: int
     ids: Ids
     attempt: int = 0  # 0: the next attempt, whatever its number
@@ -204,10 +228,13 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     revision: int = 0  # the last change of the limits that the node knew. Version 2
     start_within_ms: int = 0  # how long after it proposed this the node may start the tasks. Version 2
     lane: int = 0  # for which of the node's pools of workers (raft/ledger/limit_queue.py). Version 6
-    since_ms: int = 0  # with ``rank``: the turn of the oldest task, in the limit queue. Version 6
+    since_ms: int = 0
+    """Since when the oldest task could run. It decides the order in which sessions wait for a limit. Version 6."""
     rank: int = 0
+    """Orders claims with the same ``since_ms``. Version 6."""
     lease: int = 0  # the remote worker that shall hold the claim; 0: the session holds it. Version 6
-    needs_place: bool = False  # whether the tasks have a rule for their values (``Admit``). Version 6
+    needs_permit: bool = False
+    """Whether each task is granted only if it has a permit for its value (``Admit``). Version 6."""
     grace_ms: int = 0  # how long the tasks may run after their holder's lease has ended. Version 7
     after: Ids | None = None  # the claim is rejected unless all of these are executed. Version 7
     fingerprints: tuple[bytes, ...] | None = None
@@ -226,6 +253,7 @@ class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
     keys: bytes  # the key of each task's value, one after the other
     partition: int
     offsets: tuple[int, ...]
+    """With ``partition``: where each task stands in the log."""
     times_ms: tuple[int, ...] = ()  # only with debounce: when each task was submitted (epoch)
     parents: tuple[TaskId, ...] = ()
     """For each task the one whose handler has submitted it, or 0. Empty if none has a parent. Version 7."""
@@ -243,10 +271,11 @@ class Expire(msgspec.Struct, frozen=True, array_like=True, tag="EX"):
 
 
 class NoteStrays(msgspec.Struct, frozen=True, array_like=True, tag="NS"):
-    """Tasks of this order may stand outside of the partitions of their values for ``ms`` from now on; 0: a search
-    has found none. Version 8."""
+    """Records that tasks of this order may be *strays* for ``ms`` from now on: they were submitted without their
+    rule, so they may stand in any partition. ``ms`` 0: a search has found none. Version 8."""
 
     order: str
+    """The name of the order (``ValueRule.ordered``)."""
     ms: int
 
 
@@ -264,6 +293,8 @@ class ChangeRule(msgspec.Struct, frozen=True, array_like=True, tag="CU"):
 
 
 class Settlement(msgspec.Struct, frozen=True, array_like=True):
+    """How the attempts of these tasks, which share one claim, have ended."""
+
     fence: int
     ids: Ids
     result: Result
@@ -279,6 +310,8 @@ class Settle(msgspec.Struct, frozen=True, array_like=True, tag="S"):
 
 
 class Testimony(msgspec.Struct, frozen=True, array_like=True):
+    """What the work journal says about these tasks, under the claim with this fence."""
+
     fence: int
     ids: Ids
     fact: Fact
@@ -310,13 +343,13 @@ class Rule(msgspec.Struct, frozen=True, array_like=True, tag="R"):
     delay_ms: int = 0  # NOT_EXECUTED: until the next attempt. Version 6
     gave_up: bool = False  # NOT_EXECUTED: the handler said that another try would not help. Version 6
     failed: bool = False  # NOT_EXECUTED: the handler has failed, which uses up a retry. Version 6
-    may_repeat: bool = (
-        False  # NOT_EXECUTED: if the lost attempt finishes after all, that does no harm. Version 8
-    )
+    may_repeat: bool = False
+    """NOT_EXECUTED: if the lost attempt finishes after all, that does no harm. Version 8."""
 
 
 class Dismiss(msgspec.Struct, frozen=True, array_like=True, tag="DM"):
-    """Records that a person has dealt with the late effects of these tasks (raft/ledger/late_words.py). Version 8.
+    """Records that a person has dealt with the *late effects* of these tasks: an attempt went on although it was
+    resolved as "not executed" (raft/ledger/late_reports.py). Version 8.
 
     SETTLED means that the effect is dismissed, now or before. NEW: the task has none."""
 
@@ -410,12 +443,14 @@ class KeepKeys(msgspec.Struct, frozen=True, array_like=True, tag="KK"):
 
 
 class ForgetLeads(msgspec.Struct, frozen=True, array_like=True, tag="FL"):
-    """The ledger need no longer know into which tasks these were merged (``ValueTable.ended``)."""
+    """Lets the ledger forget into which tasks (their *leads*) these were merged, because the log knows it now."""
 
     ids: Ids
 
 
 class PutQueue(msgspec.Struct, frozen=True, array_like=True, tag="Q"):
+    """Pauses or resumes a queue."""
+
     queue: str
     paused: bool
     by: str = ""
@@ -476,9 +511,8 @@ class PutSchedule(msgspec.Struct, frozen=True, array_like=True, tag="P"):
     owner: str  # "code": the application's code declares it; "hand": people made it
     by: str
     now_ms: int  # epoch time, by the clock of the node that proposes it
-    overlap: str = (
-        "allow"  # "skip": a firing is left out while the task of the last one has not ended. Version 6
-    )
+    overlap: str = "allow"
+    """"skip": a firing is left out while the task of the last one has not ended. Version 6."""
     seen_index: int = 0
     """Stale if the application's schedules were changed after this entry; 0: no such condition. Version 8."""
     sets_aside: bool = False  # whether the former timetable may come back, and go on where it was. Version 8
@@ -546,7 +580,9 @@ class Launched(msgspec.Struct, frozen=True, array_like=True, tag="N"):
 
     name: str
     at_ms: int
-    era: int = 0  # of the schedule, when the task got its id. Version 8
+    """With ``name``: the time for which the schedule has fired (epoch)."""
+    era: int = 0
+    """How often the schedule had gone back in time when the task got its id. Version 8."""
 
 
 Command = (
@@ -574,11 +610,15 @@ class Proposal(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Joined(msgspec.Struct, frozen=True, array_like=True, tag="j"):
+    """The session or lease is open."""
+
     session: int
     now_ms: int
 
 
 class Renewed(msgspec.Struct, frozen=True, array_like=True, tag="h"):
+    """The session is live, and was renewed."""
+
     now_ms: int
 
 
@@ -593,6 +633,8 @@ class Advanced(msgspec.Struct, frozen=True, array_like=True, tag="a"):
 
 
 class Allocated(msgspec.Struct, frozen=True, array_like=True, tag="i"):
+    """The ``count`` ids from ``start`` on belong to the proposer."""
+
     start: int
     count: int
 
@@ -656,6 +698,8 @@ class ReachChanged(msgspec.Struct, frozen=True, array_like=True, tag="rc"):
 
 
 class Suspected(msgspec.Struct, frozen=True, array_like=True, tag="su"):
+    """The claims of these tasks have become suspects: nobody knows whether the tasks took effect."""
+
     ids: Ids
     fence: int
     node: str  # the node that had the claim
@@ -664,6 +708,8 @@ class Suspected(msgspec.Struct, frozen=True, array_like=True, tag="su"):
 
 
 class Testified(msgspec.Struct, frozen=True, array_like=True, tag="te"):
+    """A holder has reported ``fact`` about these tasks."""
+
     ids: Ids
     fence: int
     node: str
@@ -721,6 +767,7 @@ class ValuesFreed(msgspec.Struct, frozen=True, array_like=True, tag="vf"):
     """These values may have a free permit now."""
 
     keys: tuple[bytes, ...]
+    """The key of each value."""
 
 
 class TasksMerged(msgspec.Struct, frozen=True, array_like=True, tag="tm"):
@@ -728,7 +775,7 @@ class TasksMerged(msgspec.Struct, frozen=True, array_like=True, tag="tm"):
 
     ids: Ids
     into: TaskId
-    had_place: bool = False  # with debounce: they had the permit that ``into`` has now
+    had_permit: bool = False  # with debounce: they had the permit that ``into`` has now
 
 
 class MergeEnded(msgspec.Struct, frozen=True, array_like=True, tag="me"):
@@ -738,6 +785,7 @@ class MergeEnded(msgspec.Struct, frozen=True, array_like=True, tag="me"):
     ids: Ids
     into: TaskId
     handler: str
+    """The handler of ``into``."""
     is_executed: bool
 
 
@@ -758,7 +806,10 @@ class Effects(msgspec.Struct, frozen=True):
     """What ``Ledger.apply`` returns."""
 
     index: int
+    """The index of the entry."""
     proposal: Proposal
     answers: tuple[Answer, ...]
+    """One for each command of ``proposal``, in their order."""
     events: tuple[Event, ...]
+    """What the commands have changed, for the nodes that did not propose them, too."""
     repeated: bool = False  # the token was applied before: these are the first answers, and nothing changed

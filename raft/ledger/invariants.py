@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from itertools import chain
 
-from oncekeeper.dedup.claims import Cancelled, Closed, Dead, Held, MergedTask, OpenClaim, Waiting
+from oncekeeper.dedup.claims import Cancelled, Closed, Dead, IdIndex, MergedTask, OpenClaim, Waiting
 from oncekeeper.dedup.ids import KEY_BYTES, Ids, ids_of
 from oncekeeper.dedup.runmap import batches
 from oncekeeper.dedup.suspects import Suspect
@@ -77,7 +77,7 @@ def _check_value(state: LedgerState, ids: Ids, value: TaskValue) -> None:
 
 
 def _check_indexes(state: LedgerState, by_home: dict[tuple[int, int], int]) -> None:
-    indexes: list[Held] = [*state.open.values(), *state.suspects.values(), state.retiring, state.merged]
+    indexes: list[IdIndex] = [*state.open.values(), *state.suspects.values(), state.retiring, state.merged]
     for held in indexes:
         total = 0
         for key in held.numbers():
@@ -162,16 +162,18 @@ def _check_limits(state: LedgerState) -> None:
 def _check_permits(state: LedgerState) -> None:
     values = state.values
     built = ValueTable(state.values.row())
-    for task_id, place in values.permits.items():
+    for task_id, permit in values.permits.items():
         value = state.states.get(task_id)
         has_ended = isinstance(value, Cancelled | MergedTask) or state.executed.spans(ids_of([task_id]))[0][1]
-        _require(not has_ended, f"{place} belongs to a task that has ended")
-        _require(place.is_running == isinstance(value, OpenClaim), f"{place} belongs to {value}")
+        _require(not has_ended, f"{permit} belongs to a task that has ended")
+        _require(permit.is_running == isinstance(value, OpenClaim), f"{permit} belongs to {value}")
         _require(
-            not place.is_open or values.open_permit(place.key) is place, f"{place} is open beside another"
+            not permit.is_open or values.open_permit(permit.key) is permit, f"{permit} is open beside another"
         )
-        _require(not place.merge or state.merged.count_under(place.merge) > 0, f"{place} stands for nothing")
-        _require(values.wait_ms(place) == built.wait_ms(place), f"the counts for {place} are wrong")
+        _require(
+            not permit.merge or state.merged.count_under(permit.merge) > 0, f"{permit} stands for nothing"
+        )
+        _require(values.wait_ms(permit) == built.wait_ms(permit), f"the counts for {permit} are wrong")
     _require(values.unclaimed == built.unclaimed, f"{values.unclaimed} must be {built.unclaimed}")
     _require(values.submits.keys() <= values.permits.keys(), "the submit of a task without a permit is kept")
     _require(values.leads == built.leads, "the merges are listed wrongly")

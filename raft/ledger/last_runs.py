@@ -22,7 +22,7 @@ RECENT_MAX = 16_384
 
 
 class LastRunsRow(msgspec.Struct, frozen=True, array_like=True):
-    """``LastRuns`` as it stands in a snapshot."""
+    """``LastRuns`` as it stands in a snapshot, with the same fields."""
 
     expected: tuple[tuple[bytes, SubmitOrder | None], ...] = ()
     recent: tuple[tuple[bytes, SubmitOrder], ...] = ()
@@ -30,9 +30,11 @@ class LastRunsRow(msgspec.Struct, frozen=True, array_like=True):
 
 class LastRuns:
     def __init__(self, row: LastRunsRow) -> None:
-        # By the value's key. The value that is forgotten next comes first.
         self._expected = OrderedDict(row.expected)
+        """For the values whose task may ask late: the last executed task, or None if there was none yet. By the
+        value's key. The value that is forgotten next comes first."""
         self._recent = OrderedDict(row.recent)
+        """The same for the other values that have run lately."""
 
     def row(self) -> LastRunsRow:
         return LastRunsRow(tuple(self._expected.items()), tuple(self._recent.items()))

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from oncekeeper.dedup.claims import Held
+from oncekeeper.dedup.claims import IdIndex
 from oncekeeper.raft.ledger.absences import absent_named, close, resume
 from oncekeeper.raft.ledger.code_versions import RANKS_SINCE, rank_of_worker
 from oncekeeper.raft.ledger.commands import Done, Enlist, Gone, Joined, Keep, LeaseOpened
@@ -82,7 +82,7 @@ def enlist(state: LedgerState, command: Enlist) -> Joined | Gone:
         source=command.source,
     )
     state.lease_of[command.name] = number
-    state.open[number] = Held()
+    state.open[number] = IdIndex()
     forget_codes(state)
     state.events.append(LeaseOpened(number, command.name, command.incarnation))
     return Joined(number, state.now_ms)

@@ -37,7 +37,7 @@ from oncekeeper.raft.ledger.codec import CodecError, decode_proposal, open_snaps
 from oncekeeper.raft.ledger.commands import Answer, Effects, Proposal, Rejected
 from oncekeeper.raft.ledger.invariants import check_invariants
 from oncekeeper.raft.ledger.key_keeping import keep_keys
-from oncekeeper.raft.ledger.late_words import dismiss
+from oncekeeper.raft.ledger.late_reports import dismiss
 from oncekeeper.raft.ledger.leaps import move_schedule
 from oncekeeper.raft.ledger.leases import enlist, keep
 from oncekeeper.raft.ledger.reads import TaskState

@@ -35,13 +35,16 @@ class Waiter(msgspec.Struct, frozen=True, array_like=True):
 
     session: int
     lane: int
+    """The number of the pool of workers on the session's node."""
     scopes: Scopes
+    """The limits that the tasks need, such as "queue:mail" and "handler:send"."""
 
 
 class LimitTicket(msgspec.Struct, frozen=True, array_like=True):
     waiter: Waiter
     turn: Turn
     until_ms: int
+    """The ledger time at which the ticket ends, unless the session asks again."""
 
 
 class LimitQueue:

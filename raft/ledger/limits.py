@@ -48,7 +48,8 @@ ANY_REVISION = -1
 class Limit(msgspec.Struct, frozen=True, array_like=True):
     """What was set for a scope. A number 0 means: no limit."""
 
-    starts: int = 0  # at most this many starts in any window
+    starts: int = 0
+    """At most this many tasks start in any ``window_ms``."""
     window_ms: int = 0
     running: int = 0  # at most this many tasks at the same time
     weight: int = 1  # the queue's share of the workers' time
@@ -56,9 +57,11 @@ class Limit(msgspec.Struct, frozen=True, array_like=True):
     owner: str = "hand"  # "code": the application declares it; "hand": a person has set it
     by: str = ""  # the person, or the application whose queue it is
     since_ms: int = 0
+    """When it was set (ledger time)."""
 
     @property
     def counts(self) -> bool:
+        """Whether the ledger must count tasks for this limit. Only nodes read weights and reserved slots."""
         return bool(self.starts or self.running)
 
 
@@ -77,6 +80,7 @@ class Grants(msgspec.Struct, frozen=True, array_like=True):
     fence: int
     count: int
     at_ms: int = 0
+    """The ledger time of the last step that ``steps`` has counted."""
     steps: int = 0  # how many steps of ledger time have passed since the grant, up to 2
     within_ms: int = 0  # how long after asking the tasks may start
 
@@ -88,7 +92,9 @@ class Usage(msgspec.Struct, array_like=True):
     """What is used of a scope's limit now."""
 
     running: int = 0
+    """How many open claims count for the scope."""
     grants: list[Grants] = []
+    """The starts that still count for its rate, the oldest first."""
     line: dict[int, int] = {}
     """Before version 6: the refused sessions in order, and until when each keeps its ticket."""
 
@@ -98,7 +104,7 @@ class Usage(msgspec.Struct, array_like=True):
 
 
 class LimitsRow(msgspec.Struct, frozen=True, array_like=True):
-    """``LimitTable`` as it stands in a snapshot."""
+    """``LimitTable`` as it stands in a snapshot, with the same fields."""
 
     revision: int = 0
     by_scope: tuple[tuple[str, Limit], ...] = ()
@@ -113,10 +119,13 @@ class LimitTable:
         self.revision = 0
         """The log entry that changed a limit last."""
         self.by_scope: dict[str, Limit] = {}
+        """The limit of each scope that has one."""
         self.usage: dict[str, Usage] = {}
+        """What is used of each scope's limit. A scope is missing if nothing is."""
         self.charged: RunMap[Scopes] = RunMap()
         """The ids of open claims that count for a limit."""
         self.queue = LimitQueue()
+        """The sessions that were refused, and wait."""
 
     def put(self, index: int, scope: str, limit: Limit | None) -> None:
         """Sets the limit of a scope; None: removes it."""

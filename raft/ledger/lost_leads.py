@@ -1,8 +1,8 @@
-"""The tasks that may stand for merged ones whose link a recovery has lost (node/recovery/lost_merges.py). A part of
-the ledger's state from version 8 on.
+"""The possible leads of merged tasks, after a recovery. A part of the ledger's state from version 8 on.
 
-Such a merged task counts as executed. So its dependents also wait for each of its possible leads.
-"""
+A *lead* is the task that runs in place of those that were merged into it. A recovery may lose which task that was
+(node/recovery/lost_merges.py). The merged task then counts as executed. So its dependents also wait for each task
+that may be its lead."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class LostMerge(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LostLeadsRow(msgspec.Struct, frozen=True, array_like=True):
-    """``LostLeads`` as it stands in a snapshot."""
+    """``LostLeads`` as it stands in a snapshot, with the same fields."""
 
     merges: tuple[LostMerge, ...] = ()
     noted_ms: int = 0
@@ -31,7 +31,9 @@ class LostLeadsRow(msgspec.Struct, frozen=True, array_like=True):
 class LostLeads:
     def __init__(self, row: LostLeadsRow) -> None:
         self._by_value: dict[bytes, LostMerge] = {}
+        """The merged tasks and the possible leads of each value, by the value's key."""
         self._values: RunMap[bytes] = RunMap()
+        """The key of each merged task's value."""
         self.noted_ms = row.noted_ms  # ledger time of the last recovery that has added something
         for each in row.merges:
             self.add(each)

@@ -51,12 +51,15 @@ class TaskState(msgspec.Struct, frozen=True):
     fence: int = 0
     """The fence of the last claim. The ledger does not remember it for executed ids."""
     session: int = 0
+    """With ``node`` and ``incarnation``: who holds the claim, or held the one that is in doubt."""
     node: str = ""
     incarnation: int = 0
     attempt: int = 0
     """The number of the present or last attempt; for new and waiting ids that of the next one."""
     due_ms: int = 0
+    """From when a waiting task may be claimed."""
     since_ms: int = 0
+    """Since when the task is in this state."""
     why: str = ""
     """Why the id is in this state.
 
@@ -67,6 +70,7 @@ class TaskState(msgspec.Struct, frozen=True):
     testified: tuple[int, ...] = ()
     """The incarnations of ``node`` that testified "started"."""
     held_by: str = ""
+    """With ``held_reason``: who ruled that a person must decide about the suspect, and why."""
     held_reason: str = ""
     reason: str = ""
     """Why a person has closed the dead letter."""
@@ -114,7 +118,7 @@ class LedgerReads:
 
     @property
     def firsts(self) -> FirstSubmits:
-        """Only for reading."""
+        """The fingerprint of each id's first submit. Only ``apply`` may change them."""
         return self._state.firsts
 
     @property
@@ -276,7 +280,7 @@ class LedgerReads:
         return [(count, value if isinstance(value, OpenClaim) else None) for count, value in spans]
 
     def pasts(self, ids: Ids) -> list[tuple[int, Past]]:
-        """Returns (count, past) for the ids in their order; ``count`` neighbours share one answer."""
+        """Returns (count, what is known of their earlier attempts) for the ids in their order."""
         return [(count, past or NO_PAST) for count, past in self._state.pasts.spans(ids)]
 
     def retries(self, ids: Ids) -> list[tuple[int, bool]]:
@@ -326,7 +330,8 @@ class LedgerReads:
         return {fence for held in self._state.suspects.values() for fence in held.numbers()}
 
     def overruled_of(self, node: str) -> tuple[SuspectRun, ...]:
-        """Returns the former suspects of this node about which its word would still count (dedup/overruled.py)."""
+        """Returns the claims of this node that were resolved as "not executed" while it was silent. Its report
+        about them would still count (dedup/overruled.py)."""
         holders = self._state.overruled.holders_named(node)
         return tuple(run for holder in holders for run in self.overruled_under(holder))
 
@@ -422,7 +427,7 @@ class LedgerReads:
 
     @property
     def values(self) -> ValueTable:
-        """The places that tasks hold for their values. Only ``apply`` may change them."""
+        """The permits that tasks hold for their values. Only ``apply`` may change them."""
         return self._state.values
 
     def merged_into(self, lead: TaskId) -> list[TaskId]:

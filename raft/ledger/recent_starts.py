@@ -21,9 +21,11 @@ class StartGroup(msgspec.Struct, array_like=True):
     """The starts under rates of one window that the log entries from ``first`` to ``fence`` have granted."""
 
     window_ms: int
+    """The length of the rate's window."""
     first: int
     fence: int
     keys: bytearray
+    """The key of the value of each start, end to end."""
     within_ms: int = 0  # how long after asking the tasks may start
     steps: int = 0  # how many steps of ledger time have passed since, up to 2
     at_ms: int = 0  # the time of the last of these steps
@@ -35,8 +37,11 @@ class StartGroup(msgspec.Struct, array_like=True):
 class RecentStarts:
     def __init__(self, groups: Iterable[StartGroup]) -> None:
         self._groups: dict[int, deque[StartGroup]] = {}
+        """The groups by the length of their window, the oldest first."""
         self._counts: Counter[bytes] = Counter()
+        """How many starts count for each value, by its key."""
         self.total = 0
+        """How many starts count in all."""
         for group in groups:
             self._groups.setdefault(group.window_ms, deque()).append(group)
             self._counts.update(group.each_key())
@@ -90,7 +95,7 @@ class RecentStarts:
             for group in reversed(groups):
                 if group.steps == 2:
                     break
-                group.steps = group.steps + 1
+                group.steps += 1
                 group.at_ms = now_ms
             if not groups:
                 del self._groups[window_ms]

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from oncekeeper.dedup.claims import Cancelled, Waiting
 from oncekeeper.dedup.ids import Ids, ids_of
 from oncekeeper.raft.ledger.key_keeping import shrink
-from oncekeeper.raft.ledger.late_words import retire_late
+from oncekeeper.raft.ledger.late_reports import retire_late
 from oncekeeper.raft.ledger.lost_leads import LostLeads, LostLeadsRow
 from oncekeeper.raft.ledger.overlaps import note_ends
 from oncekeeper.raft.ledger.state import FAILED_APART_SINCE, LedgerState, TaskValue
@@ -77,6 +77,6 @@ def _forget(state: LedgerState, ids: Ids, value: TaskValue) -> None:
     since = "due_ms" if isinstance(value, Waiting) else "at_ms"
     renewed = replace(value, **{since: state.now_ms})
     others = ids_of(task_id for task_id in ids if task_id not in state.values.permits)
-    for place in list(state.values.of(ids)):
-        state.move(ids_of([place.id]), 1, value, renewed)
+    for permit in list(state.values.of(ids)):
+        state.move(ids_of([permit.id]), 1, value, renewed)
     state.forget(others, len(others), value)

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from oncekeeper.dedup.claims import Held
+from oncekeeper.dedup.claims import IdIndex
 from oncekeeper.raft.ledger.absences import absent_named, close, lose, lose_silent, resume
 from oncekeeper.raft.ledger.commands import (
     Advance,
@@ -92,7 +92,7 @@ def join(state: LedgerState, command: Join) -> Joined:
     if live is None:
         state.last_session = number
         state.session_of[command.node] = number
-        state.open[number] = Held()
+        state.open[number] = IdIndex()
         state.events.append(SessionOpened(number, command.node, command.incarnation))
     return Joined(number, state.now_ms)
 

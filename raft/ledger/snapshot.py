@@ -12,7 +12,7 @@ as they are.
 ``freeze`` runs on the event loop. It takes only views and shallow copies of the tables that grow with the number of
 tasks. Another thread makes their bytes piece by piece, while entries are applied.
 
-    from version 7 on   mark | length | the row (``_Body``, as MessagePack) | failed tasks | executed set
+    from version 7 on   tag | length | the row (``_Body``, as MessagePack) | failed tasks | executed set
     before              the row, with the failed tasks and the executed set in it
 
 The row must be in memory as a whole to be decoded. All that follows it is read piece by piece.
@@ -29,7 +29,7 @@ import msgspec
 from msgspec.structs import astuple
 
 from oncekeeper.dedup.byte_reader import ByteReader
-from oncekeeper.dedup.claims import Held, OpenClaim
+from oncekeeper.dedup.claims import IdIndex, OpenClaim
 from oncekeeper.dedup.executed import ExecutedSet
 from oncekeeper.dedup.failed import FailedMap
 from oncekeeper.dedup.first_submits import FirstSubmits, FirstSubmitsRow
@@ -68,6 +68,10 @@ from oncekeeper.raft.ledger.value_table import AddedRow, ValuesRow, ValueTable
 
 
 class _Body(msgspec.Struct, frozen=True, array_like=True):
+    """The state as it is stored. A field without a comment is the field of LedgerState with the same name.
+
+    Only the order of the fields is stored, not their names. Dictionaries are stored as pairs."""
+
     bloom_seed: int
     settings: LedgerSettings
     index: int
@@ -81,6 +85,7 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     classes: tuple[tuple[str, HandlerClass], ...]
     schedules: tuple[tuple[str, Schedule], ...]
     proposers: tuple[ProposerRow, ...]
+    """The remembered answers to proposals (``LedgerState.tokens``)."""
     values: tuple[TaskValue, ...]
     """The distinct values in the map of states, in the order of their first ids."""
     runs: tuple[tuple[int, int, int], ...]
@@ -88,6 +93,7 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     keyed: tuple[tuple[tuple[bytes, ...], int], ...]
     """The map's keys, ascending: (keys, position in ``values``)."""
     executed: memoryview
+    """The bytes of the executed set. Empty if they follow the row."""
     firings: tuple[Firing, ...] = ()
     """Has a default, because snapshots from before there were schedules do not contain it."""
     version: int = 1
@@ -95,19 +101,24 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     stopped: tuple[tuple[Ids, str], ...] = ()
     access: tuple[tuple[str, Access], ...] = ()
     pasts: tuple[tuple[Ids, Past], ...] = ()
-    places: tuple[LimitTicket, ...] = ()
+    limit_tickets: tuple[LimitTicket, ...] = ()
+    """The sessions that wait for a limit, in their order."""
     leases: tuple[WorkerLease, ...] = ()
     leases_given: int = 0
     codes: tuple[tuple[bytes, WorkerCode], ...] = ()
-    value_places: ValuesRow = ValuesRow()
+    value_permits: ValuesRow = ValuesRow()
+    """The permits of ``LedgerState.values``, and the starts that count for their rates."""
     overlaps: tuple[tuple[str, Overlap], ...] = ()
     absent_sessions: tuple[Session, ...] = ()
+    """With ``absent_leases``: ``LedgerState.absent``."""
     absent_leases: tuple[WorkerLease, ...] = ()
     key_keeping: KeyKeeping = KeyKeeping()
-    queues_of_places: tuple[tuple[TaskId, str], ...] = ()
+    queues_of_permits: tuple[tuple[TaskId, str], ...] = ()
+    """What version 7 has added to ``LedgerState.values``: the queues of some permits."""
     overruled: tuple[tuple[Ids, Overruled], ...] = ()
     late_effects: tuple[tuple[Ids, LateEffect], ...] = ()
     added_to_values: AddedRow = AddedRow()
+    """What version 8 has added to it."""
     steering: SteeringRow = SteeringRow()
     node_codes: tuple[tuple[bytes, NodeCode], ...] = ()
     code_of: tuple[tuple[str, bytes], ...] = ()
@@ -138,7 +149,7 @@ BINARY_BYTES_MAX = 2**32 - 1
 
 Before version 7, only a larger executed set is written behind the row, in which its field is then empty."""
 _APART = struct.Struct(">BQ")
-_APART_MARK = 0xC1  # MessagePack never uses this byte
+_APART_TAG = 0xC1  # MessagePack never uses this byte
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[_Body] = msgspec.msgpack.Decoder(_Body)
@@ -152,11 +163,13 @@ class FrozenState:
         self._version = state.version
         self._fields = fields
         self._unended = state.states.unended.copy()
+        """With the next four: copies or views of the large tables, which are encoded only later."""
         self._pasts = state.pasts.copy()
         self._failed = state.states.failed.view()
         self._executed = state.executed.view()
         self._firsts = state.firsts.row()
         self._row: tuple[list[bytes], list[bytes]] | None = None
+        """The row's bytes before and behind the executed set, once ``pieces`` has made them."""
 
     def pieces(self) -> Iterator[bytes]:
         """Yields the bytes, in pieces of about a MiB."""
@@ -167,7 +180,7 @@ class FrozenState:
             yield from in_pieces(behind)
             return
         row = (*before, _binary_head(0), *behind)
-        yield from in_pieces((_APART.pack(_APART_MARK, sum(map(len, row))), *row))
+        yield from in_pieces((_APART.pack(_APART_TAG, sum(map(len, row))), *row))
         if self._version >= FAILED_APART_SINCE:
             yield from in_pieces(self._failed.pieces())
         yield from self._executed.pieces()
@@ -236,13 +249,13 @@ def freeze(state: LedgerState) -> FrozenState:
         limits=state.limits.row(),
         stopped=tuple(state.stopped.items()),
         access=tuple(sorted(state.access.items())),
-        places=tuple(state.limits.queue.tickets),
+        limit_tickets=tuple(state.limits.queue.tickets),
         leases=tuple(state.leases[number] for number in sorted(state.leases)),
         leases_given=state.leases_given,
         codes=tuple(sorted(state.codes.items())),
-        value_places=state.values.row(),
+        value_permits=state.values.row(),
         added_to_values=state.values.added_row(),
-        queues_of_places=tuple(state.values.queues.items()),
+        queues_of_permits=tuple(state.values.queues.items()),
         overruled=tuple(state.overruled.rows()),
         late_effects=tuple(state.late_effects.items()),
         overlaps=tuple(sorted(state.overlaps.items())),
@@ -291,7 +304,7 @@ def state_from(data: ByteReader, bloom_seed: int, speaks: int) -> LedgerState:
     """Returns the state in these bytes. Raises CodecError if they hold none, or that of another cluster."""
     failed = FailedMap()
     try:
-        is_apart = data.peek(1) == bytes((_APART_MARK,))
+        is_apart = data.peek(1) == bytes((_APART_TAG,))
         body = _decoder.decode(data.take(data.unpack(_APART)[1] if is_apart else len(data)))
         numbers = failed.restore(data).items() if body.version >= FAILED_APART_SINCE else ()
         executed = ExecutedSet.restore(data if is_apart else body.executed)
@@ -335,9 +348,9 @@ def state_from(data: ByteReader, bloom_seed: int, speaks: int) -> LedgerState:
     state.key_keeping = body.key_keeping
     state.states.failed = failed
     state.numbers.update(numbers)
-    state.limits.load(body.limits, body.places)
-    state.values = ValueTable(body.value_places, body.added_to_values)
-    state.values.queues = dict(body.queues_of_places)
+    state.limits.load(body.limits, body.limit_tickets)
+    state.values = ValueTable(body.value_permits, body.added_to_values)
+    state.values.queues = dict(body.queues_of_permits)
     for ids, by in body.stopped:
         state.stopped.set(ids, by)
     state.overruled = OverruledClaims(body.overruled)
@@ -348,16 +361,16 @@ def state_from(data: ByteReader, bloom_seed: int, speaks: int) -> LedgerState:
     for session in body.sessions:
         state.sessions[session.session] = session
         state.session_of[session.node] = session.session
-        state.open[session.session] = Held()
+        state.open[session.session] = IdIndex()
     state.leases_given = body.leases_given
     state.codes = dict(body.codes)
     for lease in body.leases:
         state.leases[lease.session] = lease
         state.lease_of[lease.node] = lease.session
-        state.open[lease.session] = Held()
+        state.open[lease.session] = IdIndex()
     for holder in body.absent_sessions + body.absent_leases:
         state.absent[holder.session] = holder
-        state.open[holder.session] = Held()
+        state.open[holder.session] = IdIndex()
     try:
         _load_states(state, body)
     except (IndexError, KeyError) as error:

@@ -1,5 +1,8 @@
 """The ledger's state, and the functions that change the state of an id.
 
+Here an id's *value* is its entry in ``states``, such as an OpenClaim. Only ``LedgerState.values`` is about the
+values of ``per``.
+
 Every id that is neither new nor executed has one value in ``states``; executed ids are in ``executed``; every
 other id is new. An id changes only by ``move``, ``amend``, ``execute`` and ``forget``. They also update the indexes
 and counters beside that map, and raise ``LedgerCorrupt`` if these contradict it. Then the node must stop, because
@@ -21,7 +24,7 @@ from oncekeeper.dedup.claims import (
     Cancelled,
     Closed,
     Dead,
-    Held,
+    IdIndex,
     MergedTask,
     OpenClaim,
     Waiting,
@@ -87,26 +90,36 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     """
 
     command_ids_max: int = 1_048_576
+    """How many ids one command may name."""
     commands_max: int = 4096  # in one proposal
     session_claims_max: int = 4_194_304  # open claims of one session, in ids
     entries_max: int = 8_388_608  # see LedgerState.entries
     sessions_max: int = 1024
+    """How many sessions may be live."""
     nodes_max: int = 4096  # nodes whose incarnation is remembered; the earliest to join is forgotten first
     range_ids_max: int = 1_048_576  # in one AllocateIds
     queues_max: int = 4096
+    """How many queues may ever have been paused or resumed."""
     classes_max: int = 65_536
+    """How many handlers may have a learned class. It also bounds the numbers of limits and of orders."""
     schedules_max: int = 10_000
     schedule_bytes_max: int = 65_536
+    """The size of the body of a schedule's task."""
     session_timeout_ms_min: int = 50
+    """With ``session_timeout_ms_max``: the timeouts that a session or lease may ask for."""
     session_timeout_ms_max: int = 600_000
     advance_ms_max: int = 1000  # the most that one Advance can add
     retry_delay_ms_max: int = 400 * 86_400_000
+    """The longest delay of a retry. It also bounds graces and other waits."""
     keyed_retention_ms: int = 35 * 86_400_000  # how long executed keyed ids are remembered
     closed_retention_ms: int = 35 * 86_400_000  # the same for dead and cancelled ids
     tokens_per_proposer: int = 256
+    """For how many of each proposer's last proposals the answers are remembered."""
     token_spans_max: int = 1_048_576  # size of the remembered answers to all proposers, in spans
     proposers_max: int = 4096
+    """For how many proposers they are remembered."""
     proposer_idle_ms: int = 3_600_000
+    """A proposer is forgotten after so long without a proposal."""
     firings_max: int = 4096  # decided firings of all schedules that may not be in the task log yet
 
 
@@ -115,6 +128,7 @@ class KeyKeeping(msgspec.Struct, frozen=True, array_like=True):
 
     wishes: tuple[tuple[str, int], ...] = ()  # (node, ms) of the nodes that do not have the default
     wanted_ms: int = LedgerSettings().keyed_retention_ms
+    """The longest time that any node wants."""
     known_from_ms: int = 0  # keys from before this time may have been forgotten under a shorter retention
 
 
@@ -122,12 +136,17 @@ class Session(msgspec.Struct, frozen=True, array_like=True):
     """A live session. It lapses when ledger time reaches ``expires_ms``."""
 
     session: int
+    """Its number."""
     node: str
     incarnation: int
+    """Which start of the node has opened it."""
     timeout_ms: int
+    """How far each heartbeat moves ``expires_ms`` ahead of the ledger's time."""
     expires_ms: int
     consumes: bool
+    """Whether the node owns partitions and takes tasks."""
     http: str
+    """The address of the node's HTTP API."""
 
 
 class WorkerLease(msgspec.Struct, frozen=True, array_like=True):
@@ -140,18 +159,25 @@ class WorkerLease(msgspec.Struct, frozen=True, array_like=True):
     timeout_ms: int
     expires_ms: int
     since_ms: int
+    """When the lease was given (ledger time)."""
     queues: tuple[str, ...]
+    """Whose tasks the worker takes. Empty: those of all queues."""
     code: bytes
+    """The digest of its handlers, which is their key in ``LedgerState.codes``."""
     host: str
+    """With ``release``: its machine's name and its release of Oncekeeper, for people."""
     release: str
     source: str = ""
+    """A digest of its application's source."""
 
 
 class WorkerCode(msgspec.Struct, frozen=True, array_like=True):
     """The handlers that remote workers have declared."""
 
     handlers: bytes
+    """The encoded list. Only nodes read it."""
     scope: tuple[str, ...]
+    """The queues whose handlers the worker's token may declare. Empty: all."""
     rank: int  # higher for a code that came later
 
 
@@ -159,7 +185,9 @@ class NodeCode(msgspec.Struct, frozen=True, array_like=True):
     """A version of an application that nodes have declared. Version 8."""
 
     app: str
+    """The application's name."""
     handlers: bytes
+    """The encoded list of its handlers. Only nodes read it."""
     rank: int  # as in WorkerCode
 
 
@@ -171,6 +199,8 @@ class NodeSeen(msgspec.Struct, frozen=True, array_like=True):
 
 
 class QueueSetting(msgspec.Struct, frozen=True, array_like=True):
+    """Whether a queue is paused, who has set that, and when (ledger time)."""
+
     paused: bool
     by: str
     since_ms: int
@@ -181,15 +211,21 @@ class Access(msgspec.Struct, frozen=True, array_like=True):
 
     role: str
     digest: bytes
+    """The digest of its key, which no node stores."""
     expires_ms: int  # epoch; 0: never
     by: str
+    """With ``since_ms``: who has set it, and when (ledger time)."""
     since_ms: int
     revision: int  # the index of the entry that has set it
 
 
 class HandlerClass(msgspec.Struct, frozen=True, array_like=True):
+    """What the nodes have learned about the tasks of a handler."""
+
     kind: str
+    """"cpu" or "io"."""
     length: str
+    """"short" or "long"."""
 
 
 class Schedule(msgspec.Struct, frozen=True, array_like=True):
@@ -198,7 +234,9 @@ class Schedule(msgspec.Struct, frozen=True, array_like=True):
     Ledger time cannot serve for this, because it has no calendar."""
 
     timetable: Timetable
+    """When it fires, and the task that each firing submits."""
     owner: str
+    """"code": the application declares it. "hand": a person has made it."""
     by: str  # who changed it last
     paused: bool
     revision: int  # grows with every change of the timetable
@@ -254,8 +292,10 @@ class Firing(msgspec.Struct, frozen=True, array_like=True):
     It holds the task as the schedule defined it at that moment."""
 
     name: str
+    """With ``at_ms``: the schedule, and the time for which it fired (epoch)."""
     at_ms: int
     revision: int
+    """The schedule's revision at that moment."""
     timetable: Timetable
 
 
@@ -273,7 +313,9 @@ class Counts(msgspec.Struct, frozen=True):
     cancelled: int
     retrying: int
     allocated: int
+    """How many range ids were given out, whether they were used or not."""
     merged: int = 0
+    """How many tasks wait for the end of another one that runs in their place."""
     spared: int = 0  # those of ``executed`` that were merged, and never ran
 
 
@@ -287,6 +329,7 @@ class LedgerState:
 
     def __init__(self, bloom_seed: int, settings: LedgerSettings, speaks: int) -> None:
         self.bloom_seed = bloom_seed
+        """The seed of the hashes in ``executed``. Each cluster has its own."""
         self.version = 1
         """The version of the rules that the ledger follows (raft/ledger/versions.py)."""
         self.speaks = speaks
@@ -299,52 +342,88 @@ class LedgerState:
         No rule may depend on it, because a replica that started from a snapshot knows fewer heartbeats."""
         self.clocks: dict[int, int] = {}
         """The wall clock of each session's node at its last heartbeat. No rule may depend on it either."""
-        self.wall_ms = 0  # of the proposal that is being applied
+        self.wall_ms = 0
+        """The proposer's wall clock, in the proposal that is being applied."""
         self.settings = settings
         self.index = 0
+        """The index of the entry that is being applied, or was applied last."""
         self.now_ms = 0
+        """The ledger's own clock ("ledger time"). It begins at 0, and only ``Advance`` moves it."""
         self.timekeeper = ""
+        """The node that proposed the last ``Advance``."""
         self.database_ms = 0  # the database's clock at the last Advance; 0 for nodes with disks
         self.worked_ms = 0  # the proposer's wall clock then, or at a later claim or settlement
         self.next_id = 1
+        """The lowest range id that was not allocated yet."""
         self.last_session = 0
+        """The number of the newest session."""
         self.sessions: dict[int, Session] = {}
+        """The live sessions, by number."""
         self.session_of: dict[str, int] = {}
+        """The number of each node's live session, by the node's name."""
         self.nodes: dict[str, NodeSeen] = {}
+        """The nodes that have ever joined, by name, so that an older incarnation cannot join again."""
         self.leases: dict[int, WorkerLease] = {}
+        """The live leases of remote workers, by number."""
         self.lease_of: dict[str, int] = {}
+        """The number of each worker's live lease, by the worker's name."""
         self.absent: dict[int, Session | WorkerLease] = {}
         """The silent sessions and leases that still hold claims (raft/ledger/absences.py)."""
         self.leases_given = 0
+        """How many leases there have ever been."""
         self.codes: dict[bytes, WorkerCode] = {}
+        """The lists of handlers that remote workers have declared, by digest."""
         self.node_codes: dict[bytes, NodeCode] = {}
-        self.code_of: dict[str, bytes] = {}  # by the node's name
-        self.ranks: dict[bytes, int] = {}  # of the versions that nodes and remote workers have run
+        """The versions of applications that nodes have declared, by digest."""
+        self.code_of: dict[str, bytes] = {}
+        """The digest that each node has declared last, by the node's name."""
+        self.ranks: dict[bytes, int] = {}
+        """The order in which nodes and remote workers first ran each version. The highest rank is the newest."""
         self.states = TaskStates()
+        """The state of each task that is neither new nor executed."""
         self.steering = Steering()
+        """What keeps a late command from undoing a person's cancel or reschedule."""
         self.firsts = FirstSubmits()
+        """The fingerprint of each id's first submit, so that a later submit with other arguments cannot run."""
         self.executed = ExecutedSet(bloom_seed, settings.keyed_retention_ms)
+        """The ids of the executed tasks."""
         self.key_keeping = KeyKeeping()
-        self.open: dict[int, Held] = {}
-        self.suspects: dict[str, Held] = {}  # by the node that had the claim
+        """For how long the nodes want executed keys to be remembered."""
+        self.open: dict[int, IdIndex] = {}
+        """The claimed ids of each session or lease, by its number. Each index lists them by fence."""
+        self.suspects: dict[str, IdIndex] = {}  # by the node that had the claim
         self.suspects_version = 0  # grows with every change of a suspect
         self.queues: dict[str, QueueSetting] = {}
+        """The queues that were ever paused or resumed, by name."""
         self.classes: dict[str, HandlerClass] = {}
+        """What the nodes have learned about each handler, by its name."""
         self.limits = LimitTable()
+        """The limits of queues and handlers, and what is used of them."""
         self.values = ValueTable()
-        self.merged = Held()
+        """The permits that tasks hold for their values (``per``), such as one customer."""
+        self.merged = IdIndex()
+        """The merged ids, by the number that leads to the task which runs in their place."""
         self.stopped: RunMap[str] = RunMap()
         """The running and suspect tasks that were cancelled, and by whom. A change that would let such a task run
         again makes it cancelled instead."""
         self.pasts: RunMap[Past] = RunMap()
+        """What is known of a task's earlier attempts, such as how many were lost in crashes. Few tasks have
+        this."""
         self.overruled = OverruledClaims()
+        """The claims that were resolved as "not executed" while their holder was silent. It may still report."""
         self.late_effects: RunMap[LateEffect] = RunMap()
+        """The tasks whose overruled attempt went on after all, so that they may have taken effect twice."""
         self.access: dict[str, Access] = {}
+        """The people and programs that may use the cluster, by name."""
         self.schedules: dict[str, Schedule] = {}
+        """The schedules, by name."""
         self.firings: dict[tuple[str, int], Firing] = {}
+        """The firings whose task may not be in the log yet, by schedule and time."""
         self.overlaps: dict[str, Overlap] = {}  # by the schedule's name
         self.schedule_clocks: dict[str, ScheduleClock] = {}
+        """How each schedule has followed a wall clock that leapt, by the schedule's name."""
         self.set_aside: dict[str, SetAside] = {}
+        """Schedules as they were before their code went away, in case it comes back. By name."""
         self.declared_index = 0  # of the last entry in which the leader changed the application's schedules
         self.tokens = Tokens(
             settings.tokens_per_proposer,
@@ -352,8 +431,9 @@ class LedgerState:
             settings.proposers_max,
             settings.proposer_idle_ms,
         )
+        """The answers to recent proposals, so that a repeated proposal changes nothing."""
         self.events: list[Event] = []  # events of the proposal that is being applied
-        self.retiring = Held()  # waiting ids, by the step in which they expire
+        self.retiring = IdIndex()  # waiting ids, by the step in which they expire
         self.numbers: dict[type[TaskValue], int] = {
             OpenClaim: 0,
             Suspect: 0,
@@ -363,7 +443,9 @@ class LedgerState:
             Closed: 0,
             MergedTask: 0,
         }
+        """How many ids are in each kind of state."""
         self.held = 0
+        """How many suspects wait for a person."""
 
     def set_settings(self, settings: LedgerSettings) -> None:
         """Replaces the settings, and passes them on to the parts of the state that have copies of them."""
@@ -411,7 +493,7 @@ class LedgerState:
             self._follow(ids, new)
 
     def _follow(self, ids: Ids, new: TaskValue | None) -> None:
-        """Updates the places of tasks that have a new value (None: they were executed), and ends the tasks that
+        """Updates the permits of tasks that have a new value (None: they were executed), and ends the tasks that
         were merged into them."""
         for lead in self.values.changed(ids, new):
             self.end_merged(lead, is_executed=new is None)
@@ -467,7 +549,7 @@ class LedgerState:
             self.pasts.remove(ids)
 
     def remember(self, ids: Ids, change: Callable[[Past], Past]) -> None:
-        """Changes the past of ``ids``, which must have a value. Does nothing in older versions of the ledger."""
+        """Changes ``pasts`` for ``ids``, which must have a value. Does nothing in older versions of the ledger."""
         if self.version < PASTS_SINCE:
             return
         for part, _, past in cut(ids, self.pasts.spans(ids)):
@@ -485,7 +567,7 @@ class LedgerState:
             if new.held_by:
                 self.held += count
             if new.node not in self.suspects:
-                self.suspects[new.node] = Held()
+                self.suspects[new.node] = IdIndex()
         if home := self.home(new):
             home[0].add(home[1], ids, count)
 
@@ -507,7 +589,7 @@ class LedgerState:
         if self.limits.charged and type(old) is OpenClaim:
             self.events += map(LimitChanged, self.limits.release(ids))
 
-    def home(self, value: TaskValue) -> tuple[Held, int] | None:
+    def home(self, value: TaskValue) -> tuple[IdIndex, int] | None:
         """Returns the index that lists the ids with this value, and the number under which it does.
 
         No index lists failed tasks."""
@@ -530,7 +612,7 @@ class LedgerState:
             held, key = home
             held.relist(key, [part for part, _, _ in self.under(held, key)])
 
-    def under(self, held: Held, key: int) -> Iterator[tuple[Ids, int, TaskValue]]:
+    def under(self, held: IdIndex, key: int) -> Iterator[tuple[Ids, int, TaskValue]]:
         """Yields the ids that really belong under ``key`` of the index ``held``, each once, with count and value.
 
         The index may list ids that have left; the map of states decides."""

@@ -32,6 +32,8 @@ STEERING_SINCE: Final = 8
 
 
 class SteeringRow(msgspec.Struct, frozen=True, array_like=True):
+    """``Steering`` as it stands in a snapshot, with the same fields."""
+
     revived_ms: int = -1
     cancels: tuple[tuple[Ids, int], ...] = ()
     due_times: tuple[tuple[Ids, int], ...] = ()

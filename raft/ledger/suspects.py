@@ -9,7 +9,7 @@
 Only the node that had the claim can testify, in the same incarnation or a later one. Each incarnation can testify
 once; a different testimony later is refused. A late settle of the lost session counts as the testimony of its
 incarnation. Only testimony and resolutions (``Rule``) free a suspect, so no task runs again merely because of a
-timeout. A word that comes after a resolution still counts (raft/ledger/late_words.py).
+timeout. A report that comes after a resolution still counts (raft/ledger/late_reports.py).
 
 The ledger does not know how many retries a handler allows, and must not call a task dead before its message is
 parked. So a task becomes waiting even after its last allowed failure. The node that claims it next learns of the
@@ -41,7 +41,7 @@ from oncekeeper.raft.ledger.commands import (
     Testimony,
     Verdict,
 )
-from oncekeeper.raft.ledger.late_words import hear_late, overrule
+from oncekeeper.raft.ledger.late_reports import hear_late, overrule
 from oncekeeper.raft.ledger.state import (
     LedgerState,
     Session,
@@ -57,8 +57,10 @@ from oncekeeper.raft.ledger.state import (
 _OPEN = (Fact.STARTED, Fact.UNKNOWN, Fact.RAN_ON)  # the facts that close no suspect
 
 
-class Word(NamedTuple):
-    """What a testimony says. ``delay_ms`` and ``dead`` say what follows if the attempt failed."""
+class HolderReport(NamedTuple):
+    """What the holder of a claim says about its attempt, in a testimony or a late settlement.
+
+    If ``fact`` says that it failed, the next attempt follows after ``delay_ms``, or none does if ``dead``."""
 
     fact: Fact
     delay_ms: int = 0
@@ -114,7 +116,7 @@ def testify(state: LedgerState, command: Testify) -> Answered:
     spans: list[Span] = []
     holders = state.overruled.holders_named(command.node)
     for testimony in command.testimonies:
-        # "Unknown" is no last word: a node says it of tasks that its own workers have yet to report.
+        # "Unknown" is not final: a node says it of tasks that its own workers have yet to report.
         for holder in holders if testimony.fact is not Fact.UNKNOWN else ():
             hear_late(state, holder, testimony.fence, testimony.ids, testimony.fact)
         _testify_of(state, command, testimony, spans)
@@ -135,40 +137,40 @@ def _testify_of(state: LedgerState, command: Testify, testimony: Testimony, span
         ):
             put(spans, count, Outcome.FENCED)
         else:
-            taken = take_word(state, part, count, value, command.incarnation, Word(testimony.fact))
+            taken = take_report(state, part, count, value, command.incarnation, HolderReport(testimony.fact))
             put(spans, count, Outcome.SETTLED if taken else Outcome.FENCED)
 
 
-def take_word(
-    state: LedgerState, ids: Ids, count: int, suspect: Suspect, incarnation: int, word: Word
+def take_report(
+    state: LedgerState, ids: Ids, count: int, suspect: Suspect, incarnation: int, report: HolderReport
 ) -> bool:
     """Records the testimony of this incarnation of the suspect's node, and closes the suspect if it is sufficient.
 
     Returns False if the testimony is refused because it contradicts an earlier one."""
     if incarnation in suspect.testified:
-        return word.fact in _OPEN
-    if word.fact is Fact.NEVER_STARTED and suspect.testified:
+        return report.fact in _OPEN
+    if report.fact is Fact.NEVER_STARTED and suspect.testified:
         # An earlier testimony says that the task was started. If a later incarnation found no record of that, the
         # record was lost; the task was started all the same.
         return False
-    state.events.append(Testified(ids, suspect.fence, suspect.node, word.fact))
-    if word.fact in _OPEN:
+    state.events.append(Testified(ids, suspect.fence, suspect.node, report.fact))
+    if report.fact in _OPEN:
         state.amend(ids, count, suspect, suspect.started_by(incarnation))
         return True
-    reason = f"{suspect.node}: {word.fact.name.lower().replace('_', ' ')}"
-    if word.fact is Fact.FINISHED:
+    reason = f"{suspect.node}: {report.fact.name.lower().replace('_', ' ')}"
+    if report.fact is Fact.FINISHED:
         state.execute(ids, count, suspect)
         state.events.append(Resolved(ids, suspect.fence, Verdict.EXECUTED, TESTIMONY, reason))
         return True
     state.events.append(Resolved(ids, suspect.fence, Verdict.NOT_EXECUTED, TESTIMONY, reason))
-    if word.dead:
+    if report.dead:
         state.move(ids, count, suspect, Dead(suspect.fence, suspect.attempt, state.now_ms))
         return True
     attempt = suspect.attempt
-    if word.fact is not Fact.NEVER_STARTED:
+    if report.fact is not Fact.NEVER_STARTED:
         attempt += 1
-        _failed(state, ids, suspect, gave_up=word.fact is Fact.GAVE_UP)
-    due_ms = state.now_ms + word.delay_ms
+        _failed(state, ids, suspect, gave_up=report.fact is Fact.GAVE_UP)
+    due_ms = state.now_ms + report.delay_ms
     state.move(ids, count, suspect, Waiting(suspect.fence, attempt, due_ms, TESTIMONY, state.now_ms))
     state.events.append(Freed(ids))
     return True

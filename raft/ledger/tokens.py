@@ -28,7 +28,7 @@ def is_forgotten(effects: Effects) -> bool:
 
 
 class ProposerRow(msgspec.Struct, frozen=True, array_like=True):
-    """A proposer as it is stored in a snapshot. The rows are ordered by last use."""
+    """A ``_Proposer`` as it is stored in a snapshot, with its id. The rows are ordered by last use."""
 
     proposer: int
     highest: int
@@ -39,10 +39,14 @@ class ProposerRow(msgspec.Struct, frozen=True, array_like=True):
 
 class _Proposer(msgspec.Struct, eq=False):
     highest: int
+    """The highest sequence that was applied."""
     floor: int  # this sequence and those below it are refused
     used_ms: int = 0
+    """The ledger time of its last proposal."""
     spans: int = 0
-    window: dict[int, tuple[Answer, ...]] = {}  # by sequence, ascending
+    """The size of the answers in ``window``."""
+    window: dict[int, tuple[Answer, ...]] = {}
+    """The answers to its last proposals, by sequence, ascending."""
 
 
 class Tokens:

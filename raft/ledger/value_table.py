@@ -1,7 +1,9 @@
 """The permits that tasks hold for their values (``per``). A part of the ledger's state from version 6 on.
 
-A task with a ``ValueRule`` is granted a claim only while it has a permit (raft/ledger/values.py gives it one). The
-ledger knows nothing of the tasks that wait for a permit, so its memory does not grow with their number.
+A *value* is what ``per`` names, such as one customer. A task with a ``ValueRule`` is granted a claim only while it
+has a permit (raft/ledger/values.py gives it one). The ledger knows nothing of the tasks that wait for a permit, so
+its memory does not grow with their number. A *lead* is a task that runs in place of others, which were merged into
+it.
 
     the rule has       the task keeps its permit until
     only limits        its attempt has ended; a retry needs a new permit
@@ -40,9 +42,12 @@ UNCLAIMED_MAX = 32
 PERMITS_MAX = 1_048_576
 STARTS_MAX = 8_388_608
 RUNNING_LOOK_MS = 50
+"""When a node should look again whether a task may be claimed, if other tasks of its value are in the way."""
 RATE_LOOK_MS_MAX = 600_000
+"""The longest such wait, if the value's rate is used up."""
 CLOCKS_APART_MS = 5_000  # more than a step of ledger time
 FOR_EVER = -1
+"""The key in ``ValueTable.spared`` for range ids, which are never forgotten."""
 LEAD_FAILED = "the failure of task "
 """With an id behind it: who has cancelled a merged task."""
 EXPIRED = "its expiry"  # shown to people in place of the name of who cancelled the task
@@ -50,21 +55,28 @@ _where = attrgetter("partition", "handler")
 
 
 class Permit(msgspec.Struct, array_like=True, gc=False):
+    """Lets one task be claimed under the rule for its value."""
+
     id: TaskId
     key: bytes
+    """The key of the value: a hash of it."""
     handler: str
     rule: ValueRule
     partition: int  # with ``offset``: where the task stood in the log when it got the permit
     offset: int
-    since_ms: int  # ledger time
+    since_ms: int
+    """When the permit was given (ledger time). With debounce, a newer task takes this time over."""
     is_open: bool = False
     """Whether further tasks of the value are merged into this one."""
     is_running: bool = False
+    """Whether the task is claimed now."""
     was_claimed: bool = False
+    """Whether it was claimed at any time. If not, it still waits for its first worker."""
     merge: int = 0
     """The number in the state of the tasks that were merged into this one; 0: there are none."""
     first_ms: int = 0  # debounce: when the first task of the burst was submitted (epoch)
-    last_ms: int = 0  # and this one
+    last_ms: int = 0
+    """Debounce: when the last task of the burst was submitted (epoch)."""
 
     @property
     def due_ms(self) -> int:
@@ -80,13 +92,18 @@ class Permit(msgspec.Struct, array_like=True, gc=False):
 
 
 class _Value(msgspec.Struct, gc=False):
+    """What is known of one value that has permits."""
+
     permits: dict[TaskId, Permit] = {}
+    """Its permits. If its tasks must not overlap, only the first one may be claimed."""
     running: int = 0
+    """How many of these tasks are claimed."""
     open: Permit | None = None
+    """The permit into whose task new ones are merged, if any."""
 
 
 class ValuesRow(msgspec.Struct, frozen=True, array_like=True):
-    """``ValueTable`` as it stands in a snapshot."""
+    """``ValueTable`` as it stands in a snapshot, with the same fields."""
 
     permits: tuple[Permit, ...] = ()
     starts: tuple[StartGroup, ...] = ()
@@ -107,20 +124,26 @@ class AddedRow(msgspec.Struct, frozen=True, array_like=True):
 class ValueTable:
     def __init__(self, row: ValuesRow = ValuesRow(), added: AddedRow = AddedRow()) -> None:  # noqa: B008 - frozen
         self.permits: dict[TaskId, Permit] = {}
+        """All permits, by task."""
         self._values: dict[bytes, _Value] = {}
+        """The same permits, by the key of their value."""
         self.unclaimed: dict[tuple[int, str], int] = {}
         """How many tasks have a permit and were not claimed since, by partition and handler."""
         self.leads: dict[int, Permit] = {}
-        """By ``Permit.merge``."""
+        """The permits into whose tasks others were merged, by ``Permit.merge``."""
         self.queues: dict[TaskId, str] = {}
-        """Of the open permits with ``unique="waiting"``. From version 7 on."""
+        """The queue of each task with ``unique="waiting"`` into which others may be merged. From version 7 on."""
         self.submits = dict(added.submits)
-        """Of the permits whose rule merges. From version 8 on."""
+        """When each task was submitted and when it expires, if its rule merges. From version 8 on."""
         self.last_runs = LastRuns(added.last_runs)
+        """The last executed task of debounced values, so that an older one does not run after it."""
         self.lost_leads = LostLeads(added.lost_leads)
+        """The possible leads of merged tasks, where a recovery has lost the real one."""
         self.strays_until_ms = dict(added.strays_until_ms)
-        """By order: until when its tasks may stand in any partition. An order is missing until the first search."""
+        """By the name of an order: until when its tasks may stand in any partition, because they were submitted
+        without their rule. An order is missing until the first search for such tasks."""
         self.merges_given = row.merges_given
+        """The highest ``Permit.merge`` so far."""
         self.spared = Counter(dict(row.spared))
         """How many ids of the executed set were merged, and never ran. Keys are counted by the start of their
         generation, because the set forgets them with it; range ids under FOR_EVER."""
@@ -129,6 +152,7 @@ class ValueTable:
         for ids, lead in row.ended:
             self.ended.set(ids, lead)
         self.starts = RecentStarts(row.starts)
+        """The starts that still count for the rates of values."""
         self.freed: list[bytes] = []
         """The values for which the proposal that is being applied may have made a permit free."""
         self.add(row.permits)
@@ -232,12 +256,12 @@ class ValueTable:
                 allowed.append(True)
         return in_spans(allowed)
 
-    def have_lined_up(self, ids: Ids, is_marked: bool) -> list[tuple[int, bool]]:
+    def have_lined_up(self, ids: Ids, carries_rule: bool) -> list[tuple[int, bool]]:
         """Returns (count, whether they surely have a permit that they got in their line) for these ids.
-        A recovery gives permits at offset 0, and only to tasks whose message has a rule (``is_marked``)."""
+        A recovery gives permits at offset 0, and only to tasks whose message has a rule (``carries_rule``)."""
         if not self.permits:
             return [(len(ids), False)]
-        first = 1 if is_marked else 0
+        first = 1 if carries_rule else 0
         return in_spans(
             [permit is not None and permit.offset >= first for permit in map(self.permits.get, ids)]
         )

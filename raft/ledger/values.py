@@ -356,7 +356,7 @@ def _merge(state: LedgerState, new: Permit, submit: SubmitTimes | None, old: Per
     new.first_ms = min(old.first_ms, new.first_ms)
     new.last_ms = max(old.last_ms, new.last_ms)
     values.add([new])
-    _merge_into(state, old.id, new, had_place=True)
+    _merge_into(state, old.id, new, had_permit=True)
     return Outcome.SETTLED
 
 
@@ -368,9 +368,9 @@ def _keep_fresh(state: LedgerState, lead: Permit, merged: SubmitTimes | None) ->
         submits[lead.id] = replace(own, expires_from_ms=merged.expires_from_ms)
 
 
-def _merge_into(state: LedgerState, task_id: TaskId, lead: Permit, had_place: bool = False) -> None:
+def _merge_into(state: LedgerState, task_id: TaskId, lead: Permit, had_permit: bool = False) -> None:
     ids = ids_of([task_id])
     value = state.states.get(task_id)
     fence = value.fence if value is not None and state.version >= SUBMITS_SINCE else 0
     state.move(ids, 1, value, MergedTask(fence, state.values.merge_number(lead)))
-    state.events.append(TasksMerged(ids, lead.id, had_place))
+    state.events.append(TasksMerged(ids, lead.id, had_permit))

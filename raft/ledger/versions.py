@@ -74,30 +74,38 @@ from oncekeeper.raft.ledger.state import LedgerState, check_number, reject
 NEWEST: Final = 8
 """The highest version that this program knows.
 
-Version 3 has the same rules as version 2. From version 3 on, the members of the cluster may change: programs that
-know only version 2 would count other majorities (raft/messages.py, MEMBERS). Version 4 knows people and programs
-with a key of their own. From version 5 on, a leader may end the session of a silent node (raft/ledger/sessions.py).
-From version 6 on, the sessions that wait for limits have one order in all scopes (raft/ledger/limits.py), the
-ledger remembers how attempts were lost (dedup/pasts.py), it forgets no task that waits for a retry, dead
-letters can be closed, tasks hold permits for their values (raft/ledger/values.py), remote workers have leases
-(raft/ledger/leases.py), and a schedule can leave out firings that would overlap (raft/ledger/overlaps.py).
-From version 7 on, failed tasks take no room from claims (``FAILED_APART_SINCE``), and the nodes choose for how long
-keys are remembered (raft/ledger/key_keeping.py).
-Claims outlast a pause of their holder (raft/ledger/absences.py), a firing names the time that it follows
-(raft/ledger/schedules.py), the places of an ordered or "unfinished" value take turns (``IN_TURNS_SINCE``), no
-task is merged into one that was stopped, or that has submitted it, and a place can get a new rule
-(raft/ledger/values.py). A late retry does not undo a later cancel (``SEEN_ENDS_SINCE``). A claim can name tasks
-that must be executed (``AFTER_SINCE``).
-From version 8 on, a holder's word counts also after its task was resolved (raft/ledger/late_words.py).
-Also from version 8 on, no task expires with an older one that stands for it, an older debounced task never runs
-last, a recovery can name the leads that it has lost, and nodes tell each other of tasks that lack their
-order (``SUBMITS_SINCE``).
-A late retry or a late copy undoes no cancel and no reschedule (raft/ledger/steering.py). The application's versions
-have ranks (raft/ledger/code_versions.py), and schedules follow a clock that has leapt (raft/ledger/leaps.py).
-An id is bound to the arguments and options of its first submit (dedup/first_submits.py).
-The clock of containers catches up after a standstill (raft/ledger/standstills.py).
-A remote worker may name more queues (``MANY_QUEUES_SINCE``).
-A cancel can let the present attempt end, and a workflow's retry can reopen the closed letter of its step."""
+Version 3 has the same rules as version 2. From version 3 on, the members of the cluster may change, because
+programs that know only version 2 would count other majorities (raft/messages.py, MEMBERS). The later ones add:
+
+4  People and programs with a key of their own (raft/ledger/access.py).
+5  A leader may end the session of a silent node (raft/ledger/sessions.py).
+6  The sessions that wait for limits have one order in all scopes (raft/ledger/limits.py).
+   The ledger remembers how attempts were lost (dedup/pasts.py), and forgets no task that waits for a retry.
+   Dead letters can be closed.
+   Tasks hold permits for their values (raft/ledger/values.py).
+   Remote workers have leases (raft/ledger/leases.py).
+   A schedule can leave out firings that would overlap (raft/ledger/overlaps.py).
+7  Failed tasks take no room from claims (``FAILED_APART_SINCE``).
+   The nodes choose for how long keys are remembered (raft/ledger/key_keeping.py).
+   Claims outlast a pause of their holder (raft/ledger/absences.py).
+   A firing names the time that it follows (raft/ledger/schedules.py).
+   Of the permits of an ordered or "unfinished" value, only the first can be claimed (``IN_TURNS_SINCE``).
+   No task is merged into one that was stopped, or that has submitted it.
+   A permit can get a new rule (raft/ledger/values.py).
+   A late retry does not undo a later cancel (``SEEN_ENDS_SINCE``).
+   A claim can name tasks that must be executed (``AFTER_SINCE``).
+8  A holder's report counts also after its task was resolved (raft/ledger/late_reports.py).
+   No task expires with an older one that stands for it, and an older debounced task never runs last
+   (``SUBMITS_SINCE``).
+   A recovery can name the tasks into which others may have been merged (raft/ledger/lost_leads.py).
+   Nodes tell each other of ordered tasks that were submitted without their rule.
+   A late retry or a late copy undoes no cancel and no reschedule (raft/ledger/steering.py).
+   The application's versions have ranks (raft/ledger/code_versions.py).
+   Schedules follow a clock that has leapt (raft/ledger/leaps.py).
+   An id is bound to the arguments and options of its first submit (dedup/first_submits.py).
+   The clock of containers catches up after a standstill (raft/ledger/standstills.py).
+   A remote worker may name more queues (``MANY_QUEUES_SINCE``).
+   A cancel can let the present attempt end, and a workflow's retry can reopen the closed letter of its step."""
 
 NEW_COMMANDS: Final[Mapping[type, int]] = {
     StartIds: 2,

@@ -10,7 +10,7 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-from oncekeeper.raft.storage.recovery import MARK_NAME
+from oncekeeper.raft.storage.recovery import SYNC_POINT_NAME
 from oncekeeper.raft.storage.snapshot_store import NAME as SNAPSHOT_NAME
 from oncekeeper.raft.storage.snapshot_store import SnapshotGap
 from oncekeeper.raft.storage.store import INITIALISED, open_store
@@ -48,8 +48,8 @@ def _copy(source: Path, target: Path) -> None:
     except FileNotFoundError:
         snapshot = None
     try:
-        # Copy the mark first. It says how much of the segments is synced, so they must be at least as new as it.
-        shutil.copyfile(source / "journal" / MARK_NAME, target / "journal" / MARK_NAME)
+        # Copy the sync point first. It says how much of the segments is synced, so they must be at least as new.
+        shutil.copyfile(source / "journal" / SYNC_POINT_NAME, target / "journal" / SYNC_POINT_NAME)
         for segment in sorted((source / "journal").glob("*.segment")):
             shutil.copyfile(segment, target / "journal" / segment.name)
         if snapshot is not None:

@@ -1,4 +1,4 @@
-"""The journal's byte format: segments, batches, records, and the mark that says how far the journal is synced.
+"""The journal's byte format: segments, batches, records, and the sync point.
 
 All functions here are pure. A segment is a header and then batches, each of which is written once and never
 changed:
@@ -7,7 +7,10 @@ changed:
              | length of the segment before u64 | term u64 | vote length u16 (0xFFFF: none) | vote | CRC32C u32
     batch    magic 4 | CRC32C u32 | segment number u64 | own offset u64 | body length u32 | records u32 | records
     record   CRC32C u32 | payload length u32 | kind u8 | index u64 | term u64 | payload
-    mark     magic 4 | CRC32C u32 | turn u64 | segment number u64 | offset u64 | commit index u64
+
+The *sync point* is a small file of its own, which says how far the journal is synced:
+
+    slot     magic 4 | CRC32C u32 | serial u64 | segment number u64 | offset u64 | commit index u64
 
 A batch holds all that one ``sync`` made durable. A batch that is not whole counts as never written. Its header
 contains the number of its segment and its own offset. So bytes that came here from another place are not taken for
@@ -29,7 +32,7 @@ from google_crc32c import value as crc32c
 FORMAT_VERSION = 1
 SEGMENT_MAGIC = b"OKJSEG\r\n"
 BATCH_MAGIC = b"OKB\x97"
-MARK_MAGIC = b"OKM\x97"
+SYNC_POINT_MAGIC = b"OKM\x97"
 NO_VOTE = 0xFFFF
 VOTE_BYTES_MAX = 1024
 
@@ -37,7 +40,7 @@ _SEGMENT = Struct("<8sIIQ16sQQQQH")
 _BATCH = Struct("<4sIQQII")
 _RECORD = Struct("<IIBQQ")
 _TAIL = Struct("<IBQQ")
-_MARK = Struct("<4sIQQQQ")
+_SYNC_POINT = Struct("<4sIQQQQ")
 _U32 = Struct("<I")
 
 BATCH_HEADER_BYTES = _BATCH.size
@@ -56,6 +59,8 @@ class RecordKind(IntEnum):
 
 
 class JournalRecord(NamedTuple):
+    """One change of the journal. RecordKind says what ``at``, ``term`` and ``payload`` mean for each ``kind``."""
+
     kind: int
     at: int  # the record's index; a tuple has a method ``index`` already
     term: int
@@ -69,12 +74,15 @@ class SegmentHeader:
     It repeats term and vote, so that older segments can be deleted."""
 
     number: int
+    """The segment's position in the sequence, from 1."""
     cluster: bytes
+    """The id of the cluster to which the journal belongs."""
     next_index: int  # index of the next entry; 0: it may have any
     oldest: int  # the oldest segment that was still needed when this one was made
     length_before: int  # length of the segment before when it was closed; 0 for the first
     term: int
     vote: str | None
+    """The node that has our vote in ``term``, if any."""
 
     def encode(self) -> bytes:
         vote = b"" if self.vote is None else self.vote.encode()
@@ -183,31 +191,31 @@ def batch_beyond(data: bytes, segment: int, offset: int) -> int | None:
     return None
 
 
-class SyncMark(NamedTuple):
+class SyncPoint(NamedTuple):
     """Says that segment ``segment`` is synced up to ``offset``. ``commit_index`` is only a hint.
 
-    ``turn`` grows with every mark."""
+    ``serial`` grows with every sync point that is written."""
 
-    turn: int
+    serial: int
     segment: int
     offset: int
     commit_index: int
 
     def encode(self) -> bytes:
-        tail = _MARK.pack(MARK_MAGIC, 0, *self)[8:]
-        return MARK_MAGIC + _U32.pack(crc32c(tail)) + tail
+        tail = _SYNC_POINT.pack(SYNC_POINT_MAGIC, 0, *self)[8:]
+        return SYNC_POINT_MAGIC + _U32.pack(crc32c(tail)) + tail
 
 
-MARK_SLOT_BYTES = 512  # one sector for each slot, so that an interrupted write damages only one of them
+SYNC_POINT_SLOT_BYTES = 512  # one sector for each slot, so that an interrupted write damages only one of them
 
 
-def decode_marks(data: bytes) -> SyncMark:
-    """Returns the newer mark of the two slots. A slot with a wrong checksum is ignored."""
-    best = SyncMark(0, 0, 0, 0)
-    for at in (0, MARK_SLOT_BYTES):
-        if at + _MARK.size > len(data):
+def decode_sync_point(data: bytes) -> SyncPoint:
+    """Returns the newer sync point of the two slots. A slot with a wrong checksum is ignored."""
+    best = SyncPoint(0, 0, 0, 0)
+    for at in (0, SYNC_POINT_SLOT_BYTES):
+        if at + _SYNC_POINT.size > len(data):
             continue
-        magic, crc, *fields = _MARK.unpack_from(data, at)
-        if magic == MARK_MAGIC and crc == crc32c(data[at + 8 : at + _MARK.size]):
-            best = max(best, SyncMark(*fields))
+        magic, crc, *fields = _SYNC_POINT.unpack_from(data, at)
+        if magic == SYNC_POINT_MAGIC and crc == crc32c(data[at + 8 : at + _SYNC_POINT.size]):
+            best = max(best, SyncPoint(*fields))
     return best

@@ -15,7 +15,7 @@ not write, so a later sync could succeed although data is missing. The node must
 
 The interface is that of ``pysyncobj.journal.Journal``, with ``sync`` added. Its positions are list positions, not
 Raft indices. Only one thread may use a journal, but others may wait for the disk in its place: see ``write_sealed``
-and ``sync_mark``. Byte format: raft/storage/format.py; opening: raft/storage/recovery.py.
+and ``persist_sync_point``. Byte format: raft/storage/format.py; opening: raft/storage/recovery.py.
 """
 
 from __future__ import annotations
@@ -87,10 +87,13 @@ class _Sealed(NamedTuple):
     """A batch that waits to be written, and the journal's state at its end."""
 
     body: list[bytes]
+    """The encoded records, in pieces."""
     body_bytes: int
     records: int
+    """How many records these are."""
     commit_index: int
     oldest: int
+    """The oldest segment that is still needed after this batch."""
     next_segment: tuple[int, int, int, str | None] | None
     """If the batch fills its segment: the next index, oldest segment, term and vote, for the next one's header."""
 
@@ -103,22 +106,36 @@ class RaftJournal:
         self._files = files
         self._segment_bytes = segment_bytes
         self._segments = Segments(files, directory, cluster)
+        """The files. They may lag behind the fields here, by the batches that are not written yet."""
         self._segment = 0  # the one that will get the next batch
         self._segment_size = 0  # with the sealed batches
         self._sealed: deque[_Sealed] = deque()
+        """The batches that are complete and wait to be written, the oldest first."""
         self._writing = threading.Lock()
-        self._marking = threading.Lock()
+        """Held while a thread writes these batches."""
+        self._persisting_point = threading.Lock()
+        """Held while a thread syncs the sync point: the file that says how far the journal is synced."""
         self._oldest = 1
+        """The oldest segment that is still needed."""
         self._entries: list[Entry] = []
+        """All entries, durable or not."""
         self._runs: list[tuple[int, int]] = []  # (first index still needed, its segment), ascending
         self._next_index = 0  # 0: it may be any
         self._term = 0
         self._vote: str | None = None
+        """The node that has our vote in ``_term``, if any."""
         self._batch: list[bytes] = []
-        self.unsealed_bytes = self._batch_records = 0
+        """The encoded records that are not sealed yet, in pieces."""
+        self.unsealed_bytes = 0
+        """Their size."""
+        self._batch_records = 0
+        """Their number."""
         self._commit_index = 1
+        """Only a hint for the next start, which can then apply entries before it hears from a leader."""
         self._failed: str | None = None
+        """Why the journal refuses everything: it has failed, or is closed. None while it works."""
         self._rejoining = files.exists(f"{directory}/{REJOINING_NAME}")
+        """Whether the file exists that says that this node has lost a journal, and must not vote."""
         self.newborn = False
         """The node is new, or its whole disk was replaced; it cannot tell which (raft/storage/store.py)."""
         self.torn_bytes = 0
@@ -168,7 +185,7 @@ class RaftJournal:
         self._term = contents.term
         self._vote = contents.vote
         self._oldest = contents.oldest
-        self._commit_index = found.mark.commit_index
+        self._commit_index = found.sync_point.commit_index
         self.torn_bytes = found.torn_bytes
         self._segments.resume(found)
 
@@ -177,9 +194,9 @@ class RaftJournal:
         try:
             if self._failed is None:
                 self.sync()
-                self.sync_mark()
+                self.persist_sync_point()
         finally:
-            with self._writing, self._marking:
+            with self._writing, self._persisting_point:
                 self._segments.close()
             self._refuse_from_now_on(self._failed or f"the journal in {self._directory} is closed")
 
@@ -381,16 +398,17 @@ class RaftJournal:
             self._fail("removing the rejoining marker", error)
         self._rejoining = False
 
-    def sync_mark(self) -> None:
-        """Syncs the mark, so that after a power loss damage in the last batch is not taken for a torn tail.
+    def persist_sync_point(self) -> None:
+        """Makes durable how far the journal is synced. After a power loss, damage in the last batch can then be
+        told from a write that was never finished.
 
         Any thread may call this."""
-        with self._marking:
+        with self._persisting_point:
             self._refuse_if_failed()
             try:
-                self._segments.sync_mark()
+                self._segments.persist_sync_point()
             except OSError as error:
-                self._fail("syncing the mark", error)
+                self._fail("syncing the file 'synced'", error)
 
     # --- failure
 

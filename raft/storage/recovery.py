@@ -11,8 +11,8 @@ The bytes look the same in both cases. It is damage if something proves that the
 
 - a later batch in the same file, because it was written only after the sync of the earlier one had returned;
 - a later segment, because it was made only after the earlier one was closed; it also contains that one's length;
-- the file "synced" (``SyncMark``), which records after each sync how far the journal is synced. It survives any
-  crash of the process, and also a power loss once it is a second old (``RaftJournal.onOneSecondTimer``).
+- the file "synced" (``SyncPoint``), which records after each sync how far the journal is synced. It survives any
+  crash of the process, and also a power loss once it is a second old (``RaftJournal.persist_sync_point``).
 
 One case remains: if a bit of the very last batch is damaged, and the power fails within that second, we take the
 damage for a torn tail.
@@ -31,15 +31,15 @@ from oncekeeper.raft.storage.format import (
     JournalRecord,
     RecordKind,
     SegmentHeader,
-    SyncMark,
+    SyncPoint,
     batch_beyond,
     decode_batches,
-    decode_marks,
     decode_segment_header,
+    decode_sync_point,
     segment_version,
 )
 
-MARK_NAME = "synced"
+SYNC_POINT_NAME = "synced"
 REJOINING_NAME = "rejoining"
 _SEGMENT_NAME = re.compile(r"[0-9]{16}\.segment")
 
@@ -85,7 +85,9 @@ class Contents:
     next_index: int  # index of the next entry; 0: it may have any
     term: int
     vote: str | None
+    """The node that has our vote in ``term``, if any."""
     oldest: int
+    """The oldest segment that is still needed."""
     entries: list[Entry] = field(default_factory=list)
     runs: list[tuple[int, int]] = field(default_factory=list)
 
@@ -153,13 +155,17 @@ class Recovered:
 
     contents: Contents
     segment: int
+    """The number of the last segment."""
     end: int  # where the last good batch of the last segment ends
     proven_end: int
     doubtful: bytes
     file_bytes: int  # size of the last segment's file, with the torn tail
-    mark: SyncMark
+    sync_point: SyncPoint
+    """What the file "synced" says."""
     segment_sizes: dict[int, int]
+    """The good bytes of each segment that is still needed, by its number."""
     obsolete: list[str]
+    """The names of the files that can be deleted."""
 
     @property
     def torn_bytes(self) -> int:
@@ -168,6 +174,9 @@ class Recovered:
 
 @dataclass(slots=True)
 class _Segment:
+    """A segment's file as it was read. ``data`` are all its bytes, ``records`` those of its whole batches, and
+    ``end`` is where the last of these ends."""
+
     path: str
     header: SegmentHeader
     header_bytes: int
@@ -186,18 +195,26 @@ def recover(files: Files, directory: str, cluster: bytes) -> Recovered | None:
             f"{directory}/{REJOINING_NAME}", 0, "moving the damaged store aside was interrupted; do it again"
         )
     numbers = [int(name[:16]) for name in names if _SEGMENT_NAME.fullmatch(name)]
-    mark = decode_marks(files.read(f"{directory}/{MARK_NAME}")) if MARK_NAME in names else None
+    sync_point = (
+        decode_sync_point(files.read(f"{directory}/{SYNC_POINT_NAME}")) if SYNC_POINT_NAME in names else None
+    )
     if not numbers:
-        if mark is not None and mark.segment:
-            raise JournalDamaged(f"{directory}/{segment_name(mark.segment)}", 0, "the segment is missing")
+        if sync_point is not None and sync_point.segment:
+            raise JournalDamaged(
+                f"{directory}/{segment_name(sync_point.segment)}", 0, "the segment is missing"
+            )
         return None
-    if mark is None:
-        raise JournalDamaged(f"{directory}/{MARK_NAME}", 0, "the file is missing beside existing segments")
-    if mark.segment > numbers[-1]:
-        raise JournalDamaged(f"{directory}/{segment_name(mark.segment)}", 0, "the newest segment is missing")
+    if sync_point is None:
+        raise JournalDamaged(
+            f"{directory}/{SYNC_POINT_NAME}", 0, "the file is missing beside existing segments"
+        )
+    if sync_point.segment > numbers[-1]:
+        raise JournalDamaged(
+            f"{directory}/{segment_name(sync_point.segment)}", 0, "the newest segment is missing"
+        )
 
     last = _load(files, directory, numbers[-1], cluster)
-    proven_end = mark.offset if mark.segment == numbers[-1] else last.header_bytes
+    proven_end = sync_point.offset if sync_point.segment == numbers[-1] else last.header_bytes
     _refuse_damaged_tail(last, proven_end)
     oldest = last.header.oldest
     for record in last.records:
@@ -216,7 +233,7 @@ def recover(files: Files, directory: str, cluster: bytes) -> Recovered | None:
         proven_end=proven_end,
         doubtful=last.data[proven_end : last.end],
         file_bytes=len(last.data),
-        mark=mark,
+        sync_point=sync_point,
         segment_sizes={segment.header.number: segment.end for segment in chain},
         obsolete=[segment_name(n) for n in numbers if n < oldest] + [n for n in names if n.endswith(".new")],
     )
@@ -297,7 +314,7 @@ def quarantine(directory: str | os.PathLike[str], files: Files = OS_FILES) -> st
     aside = f"{path}/damaged-{number}"
     files.make_directory(aside)
     for name in files.list(path):
-        if name == MARK_NAME or name.endswith((".segment", ".new")):
+        if name == SYNC_POINT_NAME or name.endswith((".segment", ".new")):
             files.rename(f"{path}/{name}", f"{aside}/{name}")
     files.sync_directory(aside)
     files.sync_directory(path)

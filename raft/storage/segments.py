@@ -1,4 +1,7 @@
-"""The journal's files: the newest segment, which grows, the older ones, and the mark.
+"""The journal's files: the newest segment, which grows, the older ones, and the sync point.
+
+The *sync point* is a small file that says how far the segments are synced. It has two slots, which are written
+alternately, so that an interrupted write leaves the other one whole.
 
 Every method may raise OSError. After that the object must not be used any more; raft/storage/journal.py says why.
 """
@@ -8,12 +11,12 @@ from __future__ import annotations
 from oncekeeper.raft.storage.files import File, Files
 from oncekeeper.raft.storage.format import (
     BATCH_HEADER_BYTES,
-    MARK_SLOT_BYTES,
+    SYNC_POINT_SLOT_BYTES,
     SegmentHeader,
-    SyncMark,
+    SyncPoint,
     encode_batch_header,
 )
-from oncekeeper.raft.storage.recovery import MARK_NAME, Recovered, segment_name
+from oncekeeper.raft.storage.recovery import SYNC_POINT_NAME, Recovered, segment_name
 
 
 class Segments:
@@ -26,25 +29,30 @@ class Segments:
         self._directory = directory
         self._cluster = cluster
         self._file: File | None = None
-        self._mark: File | None = None
-        self._mark_turn = 0
-        self._mark_is_synced = True
+        """The newest segment, open for writing."""
+        self._point_file: File | None = None
+        """The file of the sync point."""
+        self._point_serial = 0
+        """The serial of the last sync point that was written. It also selects the slot."""
+        self._is_point_durable = True
+        """Whether that file was synced since it was last written."""
         self.number = 0
         self.path = directory
+        """The newest segment's path, for error messages."""
         self.sizes: dict[int, int] = {}
 
     def create(self) -> None:
-        """Creates the directory and the mark, but no segment yet."""
+        """Creates the directory and the sync point, but no segment yet."""
         files = self._files
-        mark = f"{self._directory}/{MARK_NAME}"
+        path = f"{self._directory}/{SYNC_POINT_NAME}"
         files.make_directory(self._directory)
         for name in files.list(self._directory):
             if name.endswith(".new"):
                 files.unlink(f"{self._directory}/{name}")
-        self._mark = files.open(mark, create=not files.exists(mark))
-        self._mark.pwrite(bytes(2 * MARK_SLOT_BYTES), 0)
-        self._mark.fsync()
-        # The mark must be durable before any segment, because segments without a mark count as damaged.
+        self._point_file = files.open(path, create=not files.exists(path))
+        self._point_file.pwrite(bytes(2 * SYNC_POINT_SLOT_BYTES), 0)
+        self._point_file.fsync()
+        # The sync point must be durable before any segment, because segments without it count as damaged.
         files.sync_directory(self._directory)
 
     def resume(self, found: Recovered) -> None:
@@ -52,10 +60,10 @@ class Segments:
         files = self._files
         self.number = found.segment
         self.sizes = found.segment_sizes
-        self._mark_turn = found.mark.turn
+        self._point_serial = found.sync_point.serial
         self.path = f"{self._directory}/{segment_name(found.segment)}"
         self._file = files.open(self.path)
-        self._mark = files.open(f"{self._directory}/{MARK_NAME}")
+        self._point_file = files.open(f"{self._directory}/{SYNC_POINT_NAME}")
         if found.torn_bytes:
             self._file.truncate(found.end)
         if found.doubtful:
@@ -67,8 +75,8 @@ class Segments:
         for name in found.obsolete:
             files.unlink(f"{self._directory}/{name}")
         files.sync_directory(self._directory)
-        self._write_mark(found.mark.commit_index)
-        self.sync_mark()
+        self._write_point(found.sync_point.commit_index)
+        self.persist_sync_point()
 
     def append(self, body: list[bytes], body_bytes: int, records: int, commit_index: int) -> None:
         """Writes one batch. It is durable when this returns."""
@@ -78,7 +86,7 @@ class Segments:
         self._file.pwrite(b"".join((header, *body)), end)
         self._file.fdatasync()
         self.sizes[self.number] = end + BATCH_HEADER_BYTES + body_bytes
-        self._write_mark(commit_index)
+        self._write_point(commit_index)
 
     def begin_next(
         self, next_index: int, oldest: int, term: int, vote: str | None, commit_index: int
@@ -101,7 +109,7 @@ class Segments:
         self.path = path
         self.number = number
         self.sizes[number] = len(header)
-        self._write_mark(commit_index)
+        self._write_point(commit_index)
 
     def drop_below(self, oldest: int) -> None:
         """Deletes older segments.
@@ -111,21 +119,21 @@ class Segments:
             self._files.unlink(f"{self._directory}/{segment_name(number)}")
             del self.sizes[number]
 
-    def _write_mark(self, commit_index: int) -> None:
-        """Records in the mark how far the journal is synced."""
-        assert self._mark is not None
-        self._mark_turn += 1
-        mark = SyncMark(self._mark_turn, self.number, self.sizes[self.number], commit_index)
-        self._mark.pwrite(mark.encode(), self._mark_turn % 2 * MARK_SLOT_BYTES)
-        self._mark_is_synced = False
+    def _write_point(self, commit_index: int) -> None:
+        """Records how far the journal is synced. That record itself is not durable yet."""
+        assert self._point_file is not None
+        self._point_serial += 1
+        point = SyncPoint(self._point_serial, self.number, self.sizes[self.number], commit_index)
+        self._point_file.pwrite(point.encode(), self._point_serial % 2 * SYNC_POINT_SLOT_BYTES)
+        self._is_point_durable = False
 
-    def sync_mark(self) -> None:
-        if self._mark is not None and not self._mark_is_synced:
-            self._mark_is_synced = True  # first, because another thread may write the mark during the sync
-            self._mark.fdatasync()
+    def persist_sync_point(self) -> None:
+        if self._point_file is not None and not self._is_point_durable:
+            self._is_point_durable = True  # first, because another thread may write the file during the sync
+            self._point_file.fdatasync()
 
     def close(self) -> None:
-        for file in (self._file, self._mark):
+        for file in (self._file, self._point_file):
             if file is not None:
                 file.close()
-        self._file = self._mark = None
+        self._file = self._point_file = None

@@ -48,7 +48,7 @@ def _with_pauses(pieces: Iterable[bytes | memoryview]) -> Iterator[bytes | memor
     """Yields the pieces, and makes a short pause after each, from the tenth on.
 
     A thread that computes without a pause has the interpreter's lock whenever the event loop comes back from a
-    system call. With dozens of calls in a turn, the loop would stand still for a tenth of a second.
+    system call. With dozens of calls in a row, the loop would stand still for a tenth of a second.
     """
     for number, piece in enumerate(pieces):
         yield piece
@@ -89,6 +89,9 @@ class SnapshotGap(SnapshotError):
 
 
 class SnapshotHeader(NamedTuple):
+    """The start of the file. ``last_index`` and ``last_term`` are those of the last entry that the snapshot
+    covers."""
+
     cluster: bytes
     last_index: int
     last_term: int
@@ -122,6 +125,7 @@ class SnapshotStore:
         self._directory = os.fspath(directory)
         self._files = files
         self._cluster = bytes.fromhex(cluster_id).rjust(16, b"\0")
+        """The cluster's id as 16 bytes. A snapshot with another one is refused."""
         if len(self._cluster) != 16:
             raise ValueError(f"cluster_id has {len(self._cluster)} bytes; it must have 16 (32 hex digits)")
         self.path = f"{self._directory}/{NAME}"
@@ -261,7 +265,8 @@ class SnapshotStore:
 
 
 class SnapshotReader:
-    """Reads the state in a checked snapshot, in pieces.
+    """Reads the state in a checked snapshot, in pieces. ``index`` and ``term`` are those of the last entry that it
+    covers; ``size`` and ``checksum`` are of the state's bytes.
 
     ``close`` may take a while if a newer snapshot was installed, because the file system then frees this file."""
 

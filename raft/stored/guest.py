@@ -1,9 +1,8 @@
-"""The replica of a process that is no container: it reads the stored list when it is asked to, and appends only
-what a person has ordered.
+"""The replica of a process that is no container, such as a person's command.
 
-Its rows name no node, and have no act and no time of an earlier row. So it never leads, begins no recovery, and is
-no witness for a new server (rows.py).
-"""
+It reads the list of rows in the database when it is asked to, and appends only what a person has ordered. Its rows
+name no node and no earlier row. So it never leads, begins no recovery, and cannot confirm that a new database
+server has all rows (rows.py)."""
 
 from __future__ import annotations
 
@@ -26,17 +25,23 @@ NOT_COUNTED: Final = "the database was restored or moved, so a container must lo
 class GuestReplica:
     """A ReplicaPort (raft/port.py). ``on_applied`` gets the result of each command."""
 
-    saves = is_leader = False
+    saves = False
+    """Always False: a guest never holds messages back."""
+    is_leader = False
     members = 0, Members(())
+    """Always empty: a guest does not follow which nodes there are."""
 
     def __init__(self, machine: StateMachine, store: RowStore, on_applied: Callable[[Any], None]) -> None:
         self.standing = ListState()
+        """How far this replica has read the list, and what follows from those rows."""
         self.is_refused = False
-        """Whether a row of ours has not counted. No later one would."""
+        """Whether a row of ours was ignored because the database was restored or moved. Later ones would be,
+        too."""
         self._machine = machine
         self._store = store
         self._on_applied = on_applied
-        self._turn = asyncio.Lock()
+        self._exchanging = asyncio.Lock()
+        """Lets only one caller at a time read and apply rows."""
 
     async def start(self) -> None:
         """Loads the newest snapshot. Raises StoreAway and ListUnusable."""
@@ -63,21 +68,21 @@ class GuestReplica:
     async def propose(self, payload: bytes, *, timeout_ms: int = 5000, kind: int = PAYLOAD) -> Outcome:
         if self.is_refused:
             return ProposalRefused(NOT_COUNTED)
-        mark = secrets.randbelow(INDEX_MAX) + 1
-        body = RowBody(era=self.standing.era, commands=(command(kind, mark, 1, payload),))
+        nonce = secrets.randbelow(INDEX_MAX) + 1
+        body = RowBody(era=self.standing.era, commands=(command(kind, nonce, 1, payload),))
         try:
-            applied = await self._exchange(mark, encode(body))
+            applied = await self._exchange(nonce, encode(body))
         except (StoreAway, RowTrimmed, RowLost) as error:
             return Unknown(str(error) or "the row that was read last is gone")
         self.is_refused = applied is None
         return applied or ProposalRefused(NOT_COUNTED)
 
-    async def _exchange(self, mark: int, own: bytes | None) -> Applied | None:
-        """Returns what came of the command in the row with this mark, if it has counted."""
+    async def _exchange(self, nonce: int, own: bytes | None) -> Applied | None:
+        """Returns what came of the command in the row with this nonce, if it has counted."""
         standing = self.standing
         applied = None
-        async with self._turn:
-            page = await self._store.exchange(standing, mark, own)
+        async with self._exchanging:
+            page = await self._store.exchange(standing, nonce, own)
             last = page.last
             while True:
                 for row in page.rows:
@@ -86,7 +91,7 @@ class GuestReplica:
                         standing.index += 1
                         result = self._machine.apply(standing.index, each[TOKEN_END:])
                         self._on_applied(result)
-                        if row.mark == mark:
+                        if row.nonce == nonce:
                             applied = Applied(standing.index, result)
                 if standing.number >= last:
                     return applied

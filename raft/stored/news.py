@@ -13,8 +13,9 @@ from math import inf
 from typing import Final
 
 NEWS_S: Final = 0.02
-"""Unless the node waits for them, it reads the rows of others no more often than this."""
+"""Unless the node waits for the rows of others, it reads them no more often than this."""
 IMPATIENT_S: Final = 1.0
+"""For how long one call of ``want`` makes the node announce and read at once."""
 MANY: Final = 10
 WINDOW_S_EACH: Final = 0.003  # for each node
 WINDOW_S_MAX: Final = 0.1
@@ -29,12 +30,17 @@ class News:
         self._clock = clock
         self._read = read
         self.nodes = 1
+        """How many nodes are live, this one included."""
         self.read_s = -inf
         """When the replica's last read began."""
         self._impatient_until_s = -inf
-        self._announced_s = -inf  # by any node
+        """Until this time a caller here waits for other nodes, so nothing is delayed."""
+        self._announced_s = -inf
+        """When any node last announced a row."""
         self._is_read_due = False
+        """Whether a timer is set that will call ``read``."""
         self._is_in_window = False
+        """Whether a window is open. A timer will call ``read`` at its end."""
 
     @property
     def _window_s(self) -> float:
@@ -45,6 +51,7 @@ class News:
         return self._clock() < self._impatient_until_s
 
     def want(self) -> None:
+        """Makes the node announce and read without delay for a while, because a caller waits for other nodes."""
         self._impatient_until_s = self._clock() + IMPATIENT_S
 
     @property

@@ -2,6 +2,9 @@
 
 A node sends only statements that commit by themselves, on one connection. So a paused node holds no lock, a pooler
 may stand in between, and a snapshot needs no further connection. It goes in parts, so appends wait only for one.
+
+The column ``mark`` holds a row's nonce: a random number that tells it from another row with the same number, after
+the database was restored. ``standing`` is how far the list was read, and what follows from those rows.
 """
 
 from __future__ import annotations
@@ -42,6 +45,8 @@ ROWS_KEPT_MS: Final = 120_000
 """A node that was paused for less than this needs no snapshot."""
 TRIM_ROWS: Final = 5_000
 _TRIMMED: Final = -1
+"""The number with which the database answers if it has deleted the known row. Any other negative one means
+"lost"."""
 
 # Behind a pooler the session has no limit for locks, and the backend of a killed container would wait for ever.
 _EXCHANGE = (
@@ -73,13 +78,16 @@ Rows = list[tuple[Any, ...]]
 
 
 class PostgresRows:
-    """RowStore (raft/stored/store.py)."""
+    """A RowStore (raft/stored/store.py) in PostgreSQL."""
 
     def __init__(self, address: PostgresAddress) -> None:
         self._address = address
         self._schema = f'"{address.schema}"'
+        """The schema's name, quoted for SQL."""
         self._connection: Connection | None = None
+        """None while there is no connection."""
         self._link: LoopConnection | None = None
+        """Sends statements on ``_connection`` without blocking the event loop."""
         self.last_number = f"(SELECT max(number) FROM {self._schema}.ledger_rows)"
         """An expression for polling, where notifications do not arrive."""
 
@@ -110,10 +118,10 @@ class PostgresRows:
         except LogUnusable as error:
             raise StoreAway(f"{self._address}: {error}") from error
 
-    async def exchange(self, known: ListState | None, mark: int, body: bytes | None) -> NewRows:
-        place = (None, None) if known is None else (known.number, known.mark)
+    async def exchange(self, known: ListState | None, nonce: int, body: bytes | None) -> NewRows:
+        place = (None, None) if known is None else (known.number, known.nonce)
         try:
-            return _page(await self._ask(_EXCHANGE, *place, mark, body), body or b"")
+            return _page(await self._ask(_EXCHANGE, *place, nonce, body), body or b"")
         except RowLost:
             if known is not None:
                 # This only spares later tasks the doubt. It fails if the tables went back to version 1.
@@ -139,13 +147,13 @@ class PostgresRows:
 
     async def write_snapshot(self, standing: ListState, pieces: Iterable[bytes]) -> int:
         parts = _parts(pieces)
-        key = (standing.number, standing.mark)
+        key = (standing.number, standing.nonce)
         count = 0
         size = 0
         while part := await asyncio.to_thread(lambda: next(parts, b"")):
             await self._ask(_PUT_PART, *key, count + 1, count, part)
-            count = count + 1
-            size = size + len(part)
+            count += 1
+            size += len(part)
         await self._ask(_PUT_PART, *key, 0, count, encode(SnapshotHead(standing, size)))
         while await self._ask(_TRIM_SNAPSHOTS) or await self._ask(_TRIM_ROWS, standing.at_ms - ROWS_KEPT_MS):
             pass
@@ -157,7 +165,7 @@ def _page(found: Rows, own: bytes) -> NewRows:
     if (last := found.pop()[0]) < 0:
         raise RowTrimmed if last == _TRIMMED else RowLost
     return NewRows(
-        [Row(number, mark, at_ms, origin, body or own) for number, mark, at_ms, origin, body in found], last
+        [Row(number, nonce, at_ms, origin, body or own) for number, nonce, at_ms, origin, body in found], last
     )
 
 
@@ -172,7 +180,7 @@ def _parts(pieces: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def _keys(head: SnapshotHead) -> list[tuple[int, int, int]]:
-    return [(head.standing.number, head.standing.mark, at + 1) for at in range(-(-head.size // PART_BYTES))]
+    return [(head.standing.number, head.standing.nonce, at + 1) for at in range(-(-head.size // PART_BYTES))]
 
 
 def _reader(head: SnapshotHead, found: Sequence[Rows]) -> ByteReader:
@@ -227,7 +235,7 @@ def read_standing(connection: Connection, machine: StateMachine | None = None) -
         standing = head.standing
         if machine is not None:
             machine.load(_reader(head, [_ask(connection, _PART, *key) for key in _keys(head)]))()
-    while rows := _page(_ask(connection, _EXCHANGE, standing.number, standing.mark, 0, None), b"").rows:
+    while rows := _page(_ask(connection, _EXCHANGE, standing.number, standing.nonce, 0, None), b"").rows:
         for row in rows:
             body = decode(row.body, RowBody)
             for command in body.commands if standing.take(row, body) else ():

@@ -1,7 +1,12 @@
 """A replica whose commands a database orders. It fills the same port as a Raft replica (raft/port.py).
 
-One coroutine does all. In each turn it appends the proposals that have gathered as one row, and applies the rows
-that are new, its own among them. So a busy node pays one round trip and one commit for many proposals.
+One coroutine does all. In each *exchange* with the database it appends the proposals that have gathered as one row,
+and applies the rows that are new, its own among them. So a busy node pays one round trip and one commit for many
+proposals. raft/stored/rows.py decides which rows *count* (their commands are applied), and who leads.
+
+The database stamps each row with its *origin*, a text that changes with a restore or a failover. Rows of a new
+origin count only after a container that was active has confirmed that nothing was lost. If none does in time, the
+ledger is recovered. That begins a new *era* (an epoch), and the containers of the former one stop.
 """
 
 from __future__ import annotations
@@ -13,6 +18,7 @@ import secrets
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from enum import Enum, auto
 from math import inf
 from typing import Any, Final
 
@@ -31,12 +37,16 @@ from oncekeeper.raft.stored.store import NewRows, RowLost, RowStore, RowTrimmed,
 log = logging.getLogger(__name__)
 
 WRITE_S: Final = 1.5
-"""A replica writes a row at least so often: to keep the lead or to take it, and to be a witness."""
+"""A replica writes a row at least so often: to keep or take the lead, and to show that it is active."""
 AGAIN_S: Final = 0.25
+"""The pause before another try, when the database gave no answer or our row did not count."""
 APPLY_S: Final = 0.01
-WITNESS_WAIT_S: Final = 10.0
-"""How long a replica on a new server waits for a witness that nothing was lost."""
+"""Applying rows gives way to the rest of the event loop after so long."""
+CONFIRM_WAIT_S: Final = 10.0
+"""After the origin has changed, a replica waits this long for a container to confirm that nothing was lost. Then it
+begins a recovery."""
 UNASKED: Final = "it has not answered yet"
+"""The replica's trouble before the database has answered for the first time."""
 SEALED: Final = "this cluster was moved to Raft nodes, so `oncekeeper run` cannot use its database any more"
 
 
@@ -50,47 +60,95 @@ class WentBack(Exception):
         )
 
 
+class _Needs(Enum):
+    """What the replica must do with the database next."""
+
+    ROWS = auto()
+    """Go on from the last row that it has read. This is the usual state."""
+    SNAPSHOT = auto()
+    """Load a snapshot first: it has just started, or the rows that it lacks were deleted."""
+    RECOVERY = auto()
+    """Ask for a recovery and stop, because the database has lost a row that this replica has applied."""
+
+
 @define(eq=False, slots=False)
 class StoredReplica:
-    """The callbacks are those of raft/replica.py. ``nodes`` returns the nodes that the machine knows to be live.
-
-    The last two arguments are for simulations."""
+    """One container's copy of the ledger. The last two arguments are for simulations."""
 
     node_id: str
     machine: StateMachine
+    """The ledger, to which the commands are applied."""
     _store: RowStore
     _nodes: Callable[[], Iterable[str]]
+    """Returns the nodes that the ledger knows to be live."""
     on_applied: Callable[[int, bytes, Any], None]
+    """Gets the index, the payload and the result of each command that is applied."""
     on_status: Callable[[ReplicaStatus], None]
+    """Gets the status when the leader, the readiness or the contact with the database has changed."""
     on_fatal: Callable[[BaseException], None]
+    """Gets the error that has stopped the replica."""
     on_restored: Callable[[int], None]
+    """Gets the ledger's index when a snapshot has replaced its state after the replica was ready."""
     on_members: Callable[[int, Members], None]
+    """Gets ``members`` when they have changed."""
     _snapshot_rows: int = 2_000
+    """The leader stores a snapshot after at least so many rows."""
     _clock: Callable[[], float] = time.monotonic
+    """Monotonic seconds. All times here that end in ``_s`` are by this clock."""
     _draw: random.Random = field(factory=lambda: random.Random(secrets.randbits(128)))
+    """The source of the random numbers that identify rows and proposals."""
 
     saves = False
+    """Always False. Only Raft replicas hold messages back to save work."""
     fatal: BaseException | None = field(default=None, init=False)
+    """The error that has stopped the replica, if any."""
     standing: ListState = field(factory=ListState, init=False)
+    """How far this replica has read the list, and what follows from those rows."""
     members: tuple[int, Members] = field(default=(0, Members(())), init=False)
-    """The live nodes, of which none votes."""
+    """The number of the last row that was read when the live nodes changed, and these nodes. None of them votes."""
     _snapshots: SnapshotWriter = field(init=False)
     _proposals: Proposals | None = field(default=None, init=False)
+    """This node's proposals that have no outcome yet. None before the start."""
     _running: asyncio.Task[None] | None = field(default=None, init=False)
+    """The coroutine that does the exchanges. None before the start and after the end."""
     _woken: asyncio.Event = field(factory=asyncio.Event, init=False)
+    """Set when that coroutine may have something to do."""
     _barriers: list[asyncio.Future[None]] = field(factory=list, init=False)
+    """The futures that callers of ``barrier`` wait for. The next exchange completes them."""
     _news: News = field(init=False)
+    """Decides when our rows are announced to the other nodes, and when we read theirs."""
     _era: int | None = field(default=None, init=False)
+    """The only era in which this replica may go on. None until the node has begun to act on its ledger."""
     _reported: tuple[object, ...] = field(default=(), init=False)
+    """The facts with which ``_report`` last called ``on_status``."""
+    _needs = _Needs.SNAPSHOT
     _act = Act.NONE
-    _may_lead = _has_news = _is_ready = _was_passed_over = _is_lost = False
-    _needs_snapshot = True
-    _wrote_ms = _took_ms = _patience_ms = 0
-    _write_at_s = _led_s = -inf
-    _unvouched_s = inf
+    """RECOVERED from the end of our recovery until the list shows that end. Each of our rows says it meanwhile."""
+    _may_lead = False
+    """Whether our rows offer to lead."""
+    _has_news = False
+    """Whether it is time to read the rows that other nodes have written."""
+    _is_ready = False
+    """Whether a row of ours has come back with the trusted origin. Then we have read all rows before it."""
+    _last_row_was_ignored = False
+    """Whether our last row did not count. Then we pause before we write again."""
+    _wrote_ms = 0
+    """The database's time of our last row that counted. It shows later how recently we were active."""
+    _took_ms = 0
+    """How long the last exchange with a write took."""
+    _patience_ms = 0
+    """How much longer than usual a leader may be silent, because writes are slow at present."""
+    _write_at_s = -inf
+    """When we write the next row, even if there are no proposals."""
+    _wrote_s = -inf
+    """When the last exchange with a write began. A leader trusts its lead only for a while after that."""
+    _unconfirmed_since_s = inf
+    """Since when our rows have an origin that nobody has confirmed. Infinite if there is no such doubt."""
     _trouble = UNASKED
+    """Why the database cannot be reached. Empty while it answers."""
     unused_origin = ""
-    """The origin, if it came with or during the present recovery. Then no container has worked in it."""
+    """The database's origin, if it first appeared during the present recovery; otherwise empty. No container has
+    run a task with a database of this origin."""
 
     def __attrs_post_init__(self) -> None:
         self._snapshots = SnapshotWriter(self._store, self.machine, self._snapshot_rows)
@@ -130,12 +188,12 @@ class StoredReplica:
         self._news.want()
 
     def told(self, number: int) -> None:
-        """Somebody says that the list has a row with this number."""
+        """Notes that the list has a row with this number, so that it is read soon."""
         if number > self.standing.number:
             self._news.found()
 
     def announced(self, number: int) -> None:
-        """The same, from the writer of that row."""
+        """Like ``told``, but the row's writer has announced it to all nodes."""
         self._news.announced()
         self.told(number)
 
@@ -158,9 +216,9 @@ class StoredReplica:
         return 0 if self._act is Act.RECOVERED else self.standing.restored_ms
 
     @property
-    def witness_wait_s(self) -> float | None:
-        """How much longer this replica waits for a witness; None if it needs none."""
-        left_s = self._unvouched_s + WITNESS_WAIT_S - self._clock()
+    def confirm_wait_s(self) -> float | None:
+        """How much longer this replica waits for the confirmation that nothing was lost; None if it needs none."""
+        left_s = self._unconfirmed_since_s + CONFIRM_WAIT_S - self._clock()
         return None if left_s == inf else max(0, left_s)
 
     def end_recovery(self) -> None:
@@ -171,14 +229,14 @@ class StoredReplica:
         self._write_at_s = -inf
         self._woken.set()
 
-    # --- turns --------------------------------------------------------------------------------------------------
+    # --- exchanges ----------------------------------------------------------------------------------------------
 
     async def _run(self, proposals: Proposals) -> None:
         try:
             while True:
-                await self._try_turn(proposals)
+                await self._try_exchange(proposals)
                 self._report()
-                if self._trouble or self._was_passed_over:
+                if self._trouble or self._last_row_was_ignored:
                     await asyncio.sleep(AGAIN_S)
                     self._write_now()
                 with suppress(TimeoutError):
@@ -194,23 +252,22 @@ class StoredReplica:
             self._store.close()
             self.on_status(self.status())
 
-    async def _try_turn(self, proposals: Proposals) -> None:
+    async def _try_exchange(self, proposals: Proposals) -> None:
         try:
             await self._store.connect()
-            if self._is_lost:
+            if self._needs is _Needs.RECOVERY:
                 await self._append(None, RowBody(self.node_id, self.standing.era, act=Act.RECOVER))
                 raise WentBack
-            if self._needs_snapshot:
+            if self._needs is _Needs.SNAPSHOT:
                 await self._restore()
-            await self._turn(proposals)
+            await self._exchange(proposals)
         except StoreAway as error:
             if str(error) != self._trouble:
                 log.error("the database cannot be reached: %s; trying again", error)
             self._trouble = str(error)
             proposals.unanswered(self._trouble)
         except (RowTrimmed, RowLost) as error:
-            self._needs_snapshot = True
-            self._is_lost = isinstance(error, RowLost)
+            self._needs = _Needs.RECOVERY if isinstance(error, RowLost) else _Needs.SNAPSHOT
             proposals.unanswered("the row that this node read last is gone")
             self._write_now()
         else:
@@ -218,7 +275,7 @@ class StoredReplica:
                 log.warning("the database can be reached again")
             self._trouble = ""
 
-    async def _turn(self, proposals: Proposals) -> None:
+    async def _exchange(self, proposals: Proposals) -> None:
         self._woken.clear()
         began_s = self._clock()
         commands = proposals.take(0, APPEND_BYTES)
@@ -240,18 +297,20 @@ class StoredReplica:
         if writes:
             self._report()  # after a pause, the leader's jobs may have seen the lead lapse, and stopped
             took_ms = int(1000 * (self._clock() - began_s))
-            self._patience_ms = 2 * min(took_ms, self._took_ms)  # a single slow turn may have been a pause
-            self._led_s = began_s
+            self._patience_ms = 2 * min(took_ms, self._took_ms)  # a single slow write may have been a pause
+            self._wrote_s = began_s
             self._took_ms = took_ms
         for each in barriers:
             each.set_result(None)
         self._follow_nodes()
-        if self.is_leader and not self.standing.restored_ms:  # a snapshot would hide ``unused_origin``
+        # No snapshot during a recovery. A container that loaded it would not see the rows at which the origin
+        # changed, and so could not know ``unused_origin``.
+        if self.is_leader and not self.standing.restored_ms:
             self._snapshots.write_if_due(self.standing)
 
     async def _write(self, commands: list[bytes]) -> NewRows:
         self._write_at_s = self._clock() + WRITE_S
-        act = Act.RECOVER if self._clock() > self._unvouched_s + WITNESS_WAIT_S else self._act
+        act = Act.RECOVER if self._clock() > self._unconfirmed_since_s + CONFIRM_WAIT_S else self._act
         body = RowBody(
             self.node_id,
             self.standing.era,
@@ -281,7 +340,7 @@ class StoredReplica:
                 self.on_restored(self.standing.index)
         elif self._reported:
             await asyncio.sleep(AGAIN_S)
-        self._needs_snapshot = False
+        self._needs = _Needs.ROWS
 
     # --- applying -----------------------------------------------------------------------------------------------
 
@@ -298,9 +357,9 @@ class StoredReplica:
             elif standing.origin != former_origin:
                 self.unused_origin = standing.origin
             if row.origin == standing.origin:
-                self._unvouched_s = inf
+                self._unconfirmed_since_s = inf
             if body.node == self.node_id:
-                self._met_own(row, counts)
+                self._own_row_came_back(row, counts)
                 if not counts:
                     proposals.refused([command[1:TOKEN_END] for command in body.commands])
             for command in body.commands if counts else ():
@@ -328,20 +387,20 @@ class StoredReplica:
         if self._era not in (None, standing.era):
             raise WentBack
 
-    def _met_own(self, row: Row, counts: bool) -> None:
-        self._was_passed_over = not counts
+    def _own_row_came_back(self, row: Row, counts: bool) -> None:
+        self._last_row_was_ignored = not counts
         if counts:
             self._wrote_ms = row.at_ms
         if not self.standing.restored_ms:
             self._act = Act.NONE
         if row.origin == self.standing.origin:
             self._is_ready = True
-        elif self._unvouched_s == inf:
-            self._unvouched_s = self._clock()
+        elif self._unconfirmed_since_s == inf:
+            self._unconfirmed_since_s = self._clock()
             log.warning(
                 "the database was restored, moved or has failed over. Unless a running container confirms within "
                 "%.0f s that nothing was lost, the cluster is recovered",
-                WITNESS_WAIT_S,
+                CONFIRM_WAIT_S,
             )
 
     def _follow_nodes(self) -> None:
@@ -360,7 +419,7 @@ class StoredReplica:
     @property
     def is_leader(self) -> bool:
         """Like a deposed Raft leader, a node may believe this for a moment when another one leads."""
-        is_recent = self._clock() < self._led_s + (LEAD_MS + self._patience_ms) / 1000
+        is_recent = self._clock() < self._wrote_s + (LEAD_MS + self._patience_ms) / 1000
         return self.standing.leader == self.node_id and is_recent and not (self._trouble or self._is_stopped)
 
     def _report(self) -> None:

@@ -1,7 +1,13 @@
 """The rows of the stored list, and what they mean: whose commands count, and who leads (pure).
 
-The database only numbers the rows, and stamps each with its time and its origin. Every replica draws the same
-conclusions from them, so none of this needs a lock or an election. New rules need a new FORMAT.
+Containers without disks append their commands as rows to one list in the database. The database only numbers the
+rows, and stamps each with its time and its origin. Every replica draws the same conclusions from them, so none of
+this needs a lock or an election. A row *counts* if replicas apply its commands; they ignore all others.
+
+The *origin* is a text that changes when the database is restored or fails over. Rows may have been lost then.
+Unless a container confirms that none were, the ledger is recovered, which begins a new *era* (an epoch).
+
+New rules need a new FORMAT.
 """
 
 from __future__ import annotations
@@ -18,9 +24,11 @@ LEAD_MS: Final = 3_000
 """Another node takes the lead when the leader has written nothing for this long."""
 RECOVERY_LEAD_MS: Final = 15_000
 """The same during a recovery, which the new leader must begin anew."""
-WITNESS_MS: Final = 3_000
-"""A node is a witness of the list's end if it wrote a row at most this long before it."""
+ACTIVE_WITHIN_MS: Final = 3_000
+"""After a failover, only a container that wrote at most this long before the last row can confirm that no rows were
+lost. An idle one may never have seen them."""
 ANY_ERA: Final = 2**62
+"""The era of a row whose writer has not read the list. It is above all real eras, so it is never outdated."""
 
 
 class ListUnusable(Exception):
@@ -28,66 +36,89 @@ class ListUnusable(Exception):
 
 
 class Act(IntEnum):
+    """What a row does to the list, besides carrying commands."""
+
     NONE = 0
     RECOVER = 1
     """Rows may be lost, so nothing may start until the ledger is recovered."""
     RECOVERED = 2
+    """The leader has finished the recovery."""
     ACCEPT = 3
     """A person says that this database has all rows of the former one."""
     SEAL = 4
+    """The cluster has moved to Raft nodes, so no later row counts."""
 
 
 class RowBody(msgspec.Struct, frozen=True, array_like=True):
     """What a container or a command writes. The database does not look into it."""
 
     node: str = ""
+    """The writer's name. Empty if it is no container."""
     era: int = ANY_ERA
+    """The era that the writer knew. The row does not count if a recovery has begun a later one."""
     wrote_ms: int = 0
     """The time of this node's last row that counted; 0 if there is none."""
     may_lead: bool = False
+    """Whether the writer is willing to lead. A leader gives up the lead by writing False."""
     act: Act = Act.NONE
     commands: tuple[bytes, ...] = ()
+    """The ledger's commands, each with its kind and token in front (raft/messages.py)."""
     patience_ms: int = 0
     """The writer's appends are slow, and so are the leader's. So the leader may be silent this much longer."""
 
 
 class Row(NamedTuple):
+    """A row as the database returns it."""
+
     number: int
-    mark: int
+    """Its position in the list."""
+    nonce: int
+    """A random number from the writer. After a restore, another row may get the same ``number``, but not this."""
     at_ms: int
+    """When it was appended, by the database's clock."""
     origin: str
+    """The database's origin at that time."""
     body: bytes
+    """An encoded RowBody."""
 
 
 class ListState(msgspec.Struct, array_like=True):
     """What follows from the rows up to one number. It is stored with each snapshot."""
 
     number: int = 0
-    mark: int = 0
+    """The number of the last row that was read, whether it counted or not."""
+    nonce: int = 0
+    """That row's nonce. The database uses both to see whether it still has the row."""
     index: int = 0
     """How many commands have counted. The ledger knows each by its index."""
     at_ms: int = 0
+    """The time of the last row that had a trusted origin and was not outdated."""
     origin: str = ""
+    """The origin that is trusted. Empty before the first row."""
     era: int = 0
     """Grows when a recovery begins. Rows that were written for an earlier era do not count."""
     restored_ms: int = 0
     """When it was noticed that rows may be lost; 0 if the ledger was recovered since."""
     term: int = 0
+    """Grows with each new leader."""
     leader: str = ""
+    """The node that leads. Empty if none does."""
     led_ms: int = 0
+    """The time of the leader's last row."""
     is_sealed: bool = False
+    """Whether a row with the act SEAL has counted."""
 
     def take(self, row: Row, body: RowBody) -> bool:
         """Moves on to the next row. Returns whether its commands count. The caller adds them to ``index``."""
         self.number = row.number
-        self.mark = row.mark
+        self.nonce = row.nonce
         if self.is_sealed or body.era < self.era:
             return False
         if body.act is Act.RECOVER:
             self._begin_era(row)
             self.restored_ms = max(self.restored_ms, row.at_ms)
             self.leader = ""
-        elif self.origin not in ("", row.origin) and not self._vouches(body):
+        elif self.origin not in ("", row.origin) and not self._confirms_no_loss(body):
             return False
         self.origin = row.origin
         self.at_ms = row.at_ms
@@ -99,10 +130,14 @@ class ListState(msgspec.Struct, array_like=True):
         self.is_sealed = body.act is Act.SEAL
         return True
 
-    def _vouches(self, body: RowBody) -> bool:
-        """Whether the writer shows that the new server lacks nothing. A node can append only if the last row that
-        it has read is there. That proves little if it had not been reading."""
-        return body.act is Act.ACCEPT or (body.wrote_ms > 0 and self.at_ms - body.wrote_ms <= WITNESS_MS)
+    def _confirms_no_loss(self, body: RowBody) -> bool:
+        """Whether this row shows that the database has lost nothing, although its origin has changed.
+
+        A node can append only if the last row that it has read is still there. That is good evidence only if the
+        node was active just before the change. A person may also confirm it."""
+        return body.act is Act.ACCEPT or (
+            body.wrote_ms > 0 and self.at_ms - body.wrote_ms <= ACTIVE_WITHIN_MS
+        )
 
     def _begin_era(self, row: Row) -> None:
         self.era = max(self.era + 1, row.at_ms)  # a time, so that it is also above the eras of lost rows
@@ -122,8 +157,12 @@ class ListState(msgspec.Struct, array_like=True):
 
 
 class SnapshotHead(msgspec.Struct, frozen=True, array_like=True):
+    """What is stored beside the bytes of a snapshot."""
+
     standing: ListState
+    """The state of the list after the last row that the snapshot covers."""
     size: int
+    """How many bytes the snapshot has."""
 
 
 def encode(value: RowBody | SnapshotHead) -> bytes:

@@ -21,6 +21,7 @@ ROW_BYTES: Final = 1_000
 SNAPSHOT_BYTES_A_ROW: Final = 4_000
 """A large snapshot is written less often, so that it adds at most this much to the cost of each row."""
 AGAIN_S: Final = 10.0
+"""The pause after a snapshot could not be stored."""
 
 
 @define(eq=False, slots=False)
@@ -28,14 +29,19 @@ class SnapshotWriter:
     _store: RowStore
     _machine: StateMachine
     _rows_min: int
+    """A snapshot is written after at least so many rows."""
 
     index = 0
-    """That of the last command in the newest snapshot which this replica has read or written."""
+    """The index of the last command in the newest snapshot that this replica has read or written."""
     _size = 0
+    """How many bytes that snapshot has."""
     _rows = 0.0
+    """How many rows were applied since that snapshot. Large rows count as several."""
     _writing: asyncio.Task[None] | None = field(default=None, init=False)
+    """The task that writes a snapshot, until ``write_if_due`` has seen its end."""
 
     def covers(self, head: SnapshotHead) -> None:
+        """Notes that the replica has loaded this snapshot."""
         self.index = head.standing.index
         self._size = head.size
         self._rows = 0
@@ -60,7 +66,7 @@ class SnapshotWriter:
             await asyncio.sleep(AGAIN_S)
         else:
             self.index = standing.index
-            self._rows = self._rows - rows
+            self._rows -= rows
 
     def cancel(self) -> None:
         if self._writing is not None:

@@ -9,6 +9,7 @@ from oncekeeper.dedup.byte_reader import ByteReader
 from oncekeeper.raft.stored.rows import ListState, Row, SnapshotHead
 
 Load = Callable[[ByteReader], Callable[[], None]]
+"""Reads a snapshot. Returns a function that replaces the ledger's state by it."""
 
 
 class StoreAway(Exception):
@@ -35,8 +36,9 @@ class RowStore(Protocol):
     async def connect(self) -> None:
         """Connects, unless it is connected."""
 
-    async def exchange(self, known: ListState | None, mark: int, body: bytes | None) -> NewRows:
-        """Appends a row, if ``body`` is given, and returns those after ``known``. Raises RowTrimmed or RowLost.
+    async def exchange(self, known: ListState | None, nonce: int, body: bytes | None) -> NewRows:
+        """Appends a row, if ``body`` is given, and returns the rows after the last one that ``known`` has read.
+        Raises RowTrimmed or RowLost. ``nonce`` is a random number that identifies the new row.
 
         Without ``known`` it appends in any case, and returns no rows."""
 

@@ -54,10 +54,15 @@ class Stranger(Malformed):
 @dataclass(frozen=True)
 class LinkTimings:
     connect_ms: int = 1000
+    """How long a dialler waits for the TCP connection."""
     handshake_ms: int = 2000
+    """How long the handshake may take."""
     ping_ms: int = 1000
+    """How often links are checked, and quiet ones get a ping."""
     idle_ms: int = 4000
+    """A link that has received nothing for so long is closed."""
     retry_ms_min: int = 30
+    """With ``retry_ms_max``: the pause before dialling again doubles from the one to the other."""
     retry_ms_max: int = 1000
     window_bytes: int = 4 * 1024 * 1024
     """When this many bytes to a peer are unsent, the engine stops sending to it."""
@@ -71,9 +76,12 @@ class LinkTimings:
 
 @dataclass
 class PeerLink:
+    """Another replica, and our present connection to it."""
+
     name: str
     address: Address | None  # None: the peer dials us
     connection: PeerConnection | None = None
+    """Only one that has passed the handshake. None if there is none."""
 
     @property
     def connected(self) -> bool:
@@ -119,24 +127,37 @@ class PeerConnection(asyncio.Protocol):
     def __init__(self, owner: ConnectionOwner, dialled: PeerLink | None) -> None:
         self.owner = owner
         self.dialled = dialled is not None
+        """Whether we opened this connection."""
         self.peer = dialled
+        """The other end. If it dialled us, this is None until its Hello, and unproven until ``is_established``."""
         self.is_established = False
         """Whether the handshake has succeeded."""
         self.full = False
         """Whether the socket's buffer has no room for more."""
-        self.opened_at = self.heard_at = self.wrote_at = 0.0
+        self.opened_at = 0.0
+        self.heard_at = 0.0
+        """When bytes last arrived, by the loop's clock."""
+        self.wrote_at = 0.0
+        """When we last sent a frame."""
         loop = asyncio.get_running_loop()
         self.ended: asyncio.Future[None] = loop.create_future()
+        """Done when the socket is closed."""
         self._time: Callable[[], float] = loop.time
         self._transport: asyncio.Transport | None = None
         self._frames = FrameReader(HANDSHAKE_FRAME_BYTES_MAX)
+        """Collects the received bytes. It accepts only small frames until the handshake has succeeded."""
         self._hello: Hello | None = None
+        """The first message of the handshake, once it was sent or accepted."""
         self._answer: Challenge | None = None
+        """Our Challenge, if the other end dialled us."""
         self._tls: Channel | None = None
+        """None if the cluster uses no TLS."""
         self._certified: str | None = None
         """The node id in the peer's certificate."""
         self.refused_for = ""
+        """Why we have refused the other end; empty if we have not."""
         self._from: object = None
+        """The other end's address, for the log."""
 
     def describe(self) -> str:
         return f"{'dialled' if self.dialled else 'from'} {self.peer.name if self.peer else '?'} {self._from}"

@@ -30,9 +30,9 @@ TOO_MANY: Final = "too_many"
 TOO_SLOW: Final = "too_slow"
 
 BACKLOG: Final = 1024
-ACCEPTS_PER_TURN: Final = 32
-SWEEP_S: Final = 0.02
-CLOSED_PER_SWEEP: Final = 16
+ACCEPTS_AT_ONCE: Final = 32
+DEADLINE_CHECK_S: Final = 0.02
+CLOSED_PER_CHECK: Final = 16
 """The most connections that one check of the deadlines closes in each stage.
 
 Strangers that are closed together connect again together, which would stall the loop."""
@@ -42,10 +42,13 @@ FAILED_PAUSE_S: Final = 0.05
 @dataclass(frozen=True)
 class StrangerLimits:
     unheard_max: int = 1024
-    """Connections that are silent or waiting."""
+    """How many connections may be silent or waiting."""
     unheard_ms: int = 2000
+    """For how long a connection may be silent or waiting."""
     heard_ms: int = 2000
+    """How long it then has to authenticate."""
     heard_per_s: float = 200.0
+    """How many connections may begin their protocol in a second."""
     burst: int = 8
     """A TLS handshake blocks the event loop for about a millisecond, so a request may have to wait for this many
     handshakes."""
@@ -68,20 +71,27 @@ class Listener:
         self._refused = refused
         self._limits = limits
         self._tls: dict[str, Any] = {}
+        """The arguments with which asyncio sets up TLS. Empty without TLS."""
         if context is not None:
             seconds = limits.heard_ms / 1000
             self._tls = {"ssl": context, "ssl_handshake_timeout": seconds, "ssl_shutdown_timeout": seconds}
         self._ports: list[socket.socket] = []
+        """The listening sockets, one for each address of the host."""
         # Connections by file descriptor, the oldest first: (socket, time, source address of unheard ones).
         self._unheard: dict[int, tuple[socket.socket, float, str]] = {}
         self._heard: dict[int, tuple[socket.socket, float]] = {}
         self._waiting: dict[str, dict[int, None]] = {}
         """The waiting descriptors of each source address, the newest last. The first address is served next."""
         self._tokens = float(limits.burst)
+        """How many more connections may be heard now."""
         self._counted_at = self._loop.time()
+        """When ``_tokens`` was last refilled."""
         self._timer: asyncio.TimerHandle | None = None
-        self._sweep_timer: asyncio.TimerHandle | None = None
+        """Fires when there is a token for the next waiting connection."""
+        self._deadline_timer: asyncio.TimerHandle | None = None
+        """Fires when it is time to look for overdue connections."""
         self._tasks: set[asyncio.Task[None]] = set()
+        """The tasks that hand a socket to its protocol."""
 
     async def start(self, host: str, port: int) -> int:
         """Listens on all addresses of ``host``, and returns the port. Raises OSError if one is in use."""
@@ -99,7 +109,7 @@ class Listener:
 
     def close(self) -> None:
         """Stops listening, and closes the connections that were not heard yet. The owner must close the others."""
-        for timer in (self._timer, self._sweep_timer):
+        for timer in (self._timer, self._deadline_timer):
             if timer is not None:
                 timer.cancel()
         for each in self._ports:
@@ -123,7 +133,7 @@ class Listener:
     # --- the stages ---------------------------------------------------------------------------------------------
 
     def _accept(self, port: socket.socket) -> None:
-        for _ in range(ACCEPTS_PER_TURN):
+        for _ in range(ACCEPTS_AT_ONCE):
             try:
                 end, source = port.accept()
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
@@ -139,8 +149,8 @@ class Listener:
             fd = end.fileno()
             self._unheard[fd] = (end, self._loop.time(), source[0])
             self._loop.add_reader(fd, self._spoke, fd, source[0])
-            if self._sweep_timer is None:
-                self._sweep_timer = self._loop.call_later(SWEEP_S, self._sweep)
+            if self._deadline_timer is None:
+                self._deadline_timer = self._loop.call_later(DEADLINE_CHECK_S, self._close_overdue)
 
     def _resume(self, port: socket.socket) -> None:
         if port in self._ports:
@@ -183,18 +193,18 @@ class Listener:
 
     # --- deadlines ----------------------------------------------------------------------------------------------
 
-    def _sweep(self) -> None:
-        self._sweep_timer = None
+    def _close_overdue(self) -> None:
+        self._deadline_timer = None
         if self._unheard or self._heard:
-            self._sweep_timer = self._loop.call_later(SWEEP_S, self._sweep)
+            self._deadline_timer = self._loop.call_later(DEADLINE_CHECK_S, self._close_overdue)
         now = self._loop.time()
         limits = self._limits
-        for fd, (_, since, _) in list(islice(self._unheard.items(), CLOSED_PER_SWEEP)):
+        for fd, (_, since, _) in list(islice(self._unheard.items(), CLOSED_PER_CHECK)):
             if now - since < limits.unheard_ms / 1000:
                 break
             self._drop(fd)
             self._refused(TOO_SLOW)
-        for fd, (end, since) in list(islice(self._heard.items(), CLOSED_PER_SWEEP)):
+        for fd, (end, since) in list(islice(self._heard.items(), CLOSED_PER_CHECK)):
             if now - since < limits.heard_ms / 1000:
                 break
             del self._heard[fd]

@@ -159,10 +159,14 @@ class Channel:
 
     def __init__(self, context: ssl.SSLContext, *, server_side: bool) -> None:
         self._in = ssl.MemoryBIO()
+        """The encrypted bytes that have arrived, and were not read yet."""
         self._out = ssl.MemoryBIO()
+        """The encrypted bytes that must be sent."""
         self._tls = context.wrap_bio(self._in, self._out, server_side=server_side)
         self._heard = False
+        """Whether any byte has arrived. The first one shows whether the peer speaks TLS."""
         self.established = False
+        """Whether the TLS handshake has succeeded."""
 
     def start(self) -> None:
         """Begins the TLS handshake. Only the dialler calls it, and must then send ``outgoing``."""

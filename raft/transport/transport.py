@@ -62,10 +62,13 @@ class Transport:
     node_id: str
     cluster_id: str
     secret: bytes
+    """Shared by all nodes. Each proves in the handshake that it knows it."""
     listen: Address
     receiver: Receiver
+    """Gets the messages, and hears when a link is made or lost."""
     timings: LinkTimings = field(factory=LinkTimings)
     server_ssl: ssl.SSLContext | None = None
+    """With ``client_ssl``: TLS for the connections that others open, and for those that we open. None: no TLS."""
     client_ssl: ssl.SSLContext | None = None
 
     strangers = 0
@@ -73,12 +76,18 @@ class Transport:
     refused: Counter[str] = field(factory=Counter, init=False)
     """How many connections were refused, by reason. Includes connections that we had dialled."""
     peers: dict[str, PeerLink] = field(factory=dict, init=False)
+    """The nodes to which we keep links, by name."""
     closed = False
+    """Whether ``stop`` was called."""
     _listener: Listener | None = field(default=None, init=False)
     _tasks: list[asyncio.Task[None]] = field(factory=list, init=False)
+    """One for each peer that we dial. It dials again whenever the link is lost."""
     _open: set[PeerConnection] = field(factory=set, init=False)
+    """All open connections, also those that are still in their handshake."""
     _pinger: asyncio.TimerHandle | None = field(default=None, init=False)
+    """Fires when it is time to ping quiet links and close dead ones. None before the start."""
     _shared: tuple[Message, bytes] | None = field(default=None, init=False)
+    """The last message that was sent, and its frame."""
 
     # --- start and stop ---------------------------------------------------------------------------------------
 

@@ -363,7 +363,7 @@ async def test_tasks_in_the_lines_of_values_wait_and_only_those_with_a_place_are
         (key,) = value_keys(rule, "shop.charge", place.batch.bodies)
         store(node, number, when_admitted(key))
         node.apply(Admit(one(number), "shop.charge", rule, key, place.partition, (place.offset,)))
-        node.apply(Claim(session, one(number), needs_place=True))
+        node.apply(Claim(session, one(number), needs_permit=True))
     node.log.commit(node.log.ends())
     monkeypatch.setattr(search_waiting, "ROWS_LOOKED_AT", 2)
     assert sorted(await listed(call, "state=running")) == ["1", "2", "3"]

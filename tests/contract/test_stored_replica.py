@@ -130,7 +130,7 @@ async def test_a_replica_notices_lost_rows_also_if_others_have_taken_their_numbe
 @pytest.mark.parametrize("who", ["a witness", "a person", "nobody"])
 async def test_a_promoted_server_is_trusted_only_if_somebody_vouches(server, url, monkeypatch, who):
     monkeypatch.setattr(replicas, "WRITE_S", 600)
-    monkeypatch.setattr(replicas, "WITNESS_WAIT_S", 0)
+    monkeypatch.setattr(replicas, "CONFIRM_WAIT_S", 0)
     with ExitStack() as stack:
         async with stored(url) as witness:
             await applied(witness, b"before")
@@ -169,7 +169,7 @@ async def test_a_row_of_a_newer_release_stops_the_replica(url):
 
 
 async def test_a_dump_is_noticed_also_on_a_new_server_that_numbers_its_tables_alike(url, monkeypatch):
-    monkeypatch.setattr(replicas, "WITNESS_WAIT_S", 0)
+    monkeypatch.setattr(replicas, "CONFIRM_WAIT_S", 0)
     programs = Path(tool("get-postgres"))
     source, _, query = url.partition("?")
     async with stored(url) as replica:
@@ -218,7 +218,7 @@ async def test_a_replica_leads_although_each_commit_takes_five_seconds(url, monk
 
 
 async def test_a_dump_from_before_the_first_replica_is_noticed(url, monkeypatch):
-    monkeypatch.setattr(replicas, "WITNESS_WAIT_S", 0)
+    monkeypatch.setattr(replicas, "CONFIRM_WAIT_S", 0)
     with connected(url) as connection:  # as a restore does
         connection.raw.execute(f"UPDATE {connection.schema}.ledger_origins SET name = name")
     async with stored(url) as replica:

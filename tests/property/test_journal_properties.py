@@ -97,7 +97,7 @@ class Run:
         elif word == "sync":
             self._synced(journal.sync)
         elif word == "mark":
-            journal.sync_mark()
+            journal.persist_sync_point()
         elif word == "seal":
             journal.seal()
             self.allowed.append(model.copy())

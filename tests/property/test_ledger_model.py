@@ -141,7 +141,7 @@ def test_a_planted_bug_is_seen(
 
 
 PLANTED_IN_VALUES = [
-    ("a claim needs no place", ledger_claims, "if has_place:", "if True:"),
+    ("a claim needs no place", ledger_claims, "if has_permit:", "if True:"),
     ("a start that never was counts", ledger_claims, "if state.values.permits:", "if False:"),
     ("a retried task is merged", ledger_values, " and _is_untouched(state, task_id)", ""),
     ("debounce keeps the first task", ledger_values, "new.offset > old.offset", "False"),
@@ -152,9 +152,9 @@ PLANTED_IN_VALUES = [
     ("one claim passes the limit", value_table, "granted[permit.key] = before + 1", "pass"),
     ("nobody hears that a rate has room", value_table, "self.freed += self.starts", "self.starts"),
     ("nobody hears that a claim has made room", value_table, ">= UNCLAIMED_MAX", "> UNCLAIMED_MAX"),
-    ("the first step of time counts", recent_starts, "group.steps + 1", "2"),
+    ("the first step of time counts", recent_starts, "group.steps += 1", "group.steps = 2"),
     ("merged tasks count as executed after a failure", ledger_state, "if is_executed:", "if True:"),
-    ("a snapshot forgets the places", ledger_snapshot, "(body.value_places, ", "(ValuesRow(), "),
+    ("a snapshot forgets the places", ledger_snapshot, "(body.value_permits, ", "(ValuesRow(), "),
     ("a snapshot forgets the starts", value_table, "RecentStarts(row.starts)", "RecentStarts(())"),
     ("a snapshot forgets how many merges there were", value_table, "= row.merges_given", "= 0"),
 ]  # fmt: skip

@@ -114,7 +114,7 @@ commands: st.SearchStrategy[Command] = st.one_of(
     st.builds(AllocateIds, numbers),
     st.builds(StartIds, numbers),
     st.builds(Claim, numbers, ids, numbers),
-    st.builds(Claim, st.just(1), few_ids, start_within_ms=numbers, needs_place=st.booleans()),
+    st.builds(Claim, st.just(1), few_ids, start_within_ms=numbers, needs_permit=st.booleans()),
     st.builds(Claim, st.just(1), few_ids, after=few_ids),
     st.builds(
         Admit, ids, texts, rules, keys, numbers, st.tuples(numbers), st.lists(numbers, max_size=1).map(tuple)

@@ -54,7 +54,7 @@ from oncekeeper.raft.ledger.commands import (
 )
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.storage import format as segments
-from oncekeeper.raft.storage.recovery import MARK_NAME, JournalError, recover, segment_name
+from oncekeeper.raft.storage.recovery import SYNC_POINT_NAME, JournalError, recover, segment_name
 from oncekeeper.raft.storage.snapshot_store import SnapshotError, SnapshotHeader, SnapshotStore
 from oncekeeper.raft.transport.tls import TlsRefused, certified_node
 from oncekeeper.worker import frames
@@ -149,12 +149,12 @@ class Directory(dict[str, bytes]):
         )
 
 
-MARK: Final = segments.SyncMark(1, 1, 0, 0).encode().ljust(2 * segments.MARK_SLOT_BYTES, b"\0")
+MARK: Final = segments.SyncPoint(1, 1, 0, 0).encode().ljust(2 * segments.SYNC_POINT_SLOT_BYTES, b"\0")
 """It proves nothing of the segment."""
 
 
 def recover_segment(data: bytes) -> None:
-    recover(cast(Any, Directory({segment_name(1): data, MARK_NAME: MARK})), "/j", CLUSTER)
+    recover(cast(Any, Directory({segment_name(1): data, SYNC_POINT_NAME: MARK})), "/j", CLUSTER)
 
 
 def mend_segment(data: bytes) -> bytes:

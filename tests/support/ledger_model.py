@@ -243,7 +243,7 @@ class ValueDecoder(Decoder):
                 return command
             # A recovery claims tasks that have no place.
             is_recovery = a % 4 == 0 and self.model.places.keys().isdisjoint(command.ids)
-            return replace(command, needs_place=not is_recovery, start_within_ms=90)
+            return replace(command, needs_permit=not is_recovery, start_within_ms=90)
         if not self.model.sessions:
             return super().command((0, a, b, c, d))
         if c == 0:

@@ -139,7 +139,7 @@ class NaiveValues(NaiveLedger):
         place = self.places.get(each)
         _, running, started = self.count(place.key if place else b"")
         said = super().claim(command, each)
-        if self.ids.get(each) == before or not command.needs_place:
+        if self.ids.get(each) == before or not command.needs_permit:
             return said
         if place is None or self.must_wait(each, place.rule, running, started):
             del self.ids[each]

@@ -70,7 +70,7 @@ class MemberStorm:
         self.net = Net(
             voters=self.chance.choice([1, 2, 3, 3, 4]),
             seed=seed,
-            limits=Limits(compact_entries=self.chance.choice([20, 1000]), tail_entries=4),
+            limits=Limits(compact_entries=self.chance.choice([20, 1000]), kept_entries=4),
         )
         self.witness = Witness()
         self.held: list[tuple[str, str, Message]] = []

@@ -49,7 +49,7 @@ SILENT = (
 )  # fmt: skip
 """What no story tells. A proposal is told by the ledger, with its answer."""
 LEFT_OUT = {
-    "needs_place",
+    "needs_permit",
     "ticket", "number", "epoch", "tasks_max", "stored_ms", "ttr_ms", "bodies", "body", "message", "has_attempt",
     "count", "then", "timeout_ms", "speaks", "incarnation", "consumes", "now_ms", "revision", "owner", "catch_up",
     "is_long", "computes", "start_by_ms", "scopes", "ready", "overlap", "sets_aside", "forgotten",

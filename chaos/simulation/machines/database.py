@@ -39,15 +39,15 @@ class SimulatedDatabase:
         self.origin += is_another_server
         self.down_until = max(self.down_until, at)
 
-    def exchange(self, known: tuple[int, int] | None, mark: int, body: bytes | None) -> NewRows:
+    def exchange(self, known: tuple[int, int] | None, nonce: int, body: bytes | None) -> NewRows:
         rows = self._rows
         first = self._rows[0].number
         if known is not None and known[0] < first:
             raise RowTrimmed
-        if known is not None and (known[0] > rows[-1].number or rows[known[0] - first].mark != known[1]):
+        if known is not None and (known[0] > rows[-1].number or rows[known[0] - first].nonce != known[1]):
             raise RowLost
         if body is not None:
-            rows.append(Row(rows[-1].number + 1, mark, self._wall_ms(), str(self.origin), body))
+            rows.append(Row(rows[-1].number + 1, nonce, self._wall_ms(), str(self.origin), body))
         return NewRows([] if known is None else rows[known[0] - first + 1 :][:PAGE_ROWS], rows[-1].number)
 
     def put_snapshot(self, head: SnapshotHead, state: bytes) -> None:
@@ -107,9 +107,9 @@ class DatabaseLink:
     async def connect(self) -> None:
         pass
 
-    async def exchange(self, known: ListState | None, mark: int, body: bytes | None) -> NewRows:
-        place = None if known is None else (known.number, known.mark)
-        return await self._ask(lambda: self._database.exchange(place, mark, body))
+    async def exchange(self, known: ListState | None, nonce: int, body: bytes | None) -> NewRows:
+        place = None if known is None else (known.number, known.nonce)
+        return await self._ask(lambda: self._database.exchange(place, nonce, body))
 
     def announce(self, number: int) -> None:
         for other in self._database.connections:

@@ -418,7 +418,7 @@ def build_parts(process: Process) -> Parts:
         timings=world.raft_timings,
         limits=Limits(
             compact_entries=world.compact_entries,
-            tail_entries=world.tail_entries,
+            kept_entries=world.kept_entries,
             transfer_compactions=world.transfer_compactions,
         ),
     )

@@ -364,7 +364,7 @@ PLANTS = (
         "a node may testify about a task again, and contradict itself",
         edit(
             suspects,
-            "take_word",
+            "take_report",
             "if incarnation in suspect.testified:\n    return word.fact in _OPEN\n"
             "if word.fact is Fact.NEVER_STARTED and suspect.testified:",
             "if False:",
@@ -464,7 +464,7 @@ PLANTS = (
             LibraryCore,
             "tick",
             "self._stands = stands",
-            "self.log.sync_mark()\nself._stands = stands or self.election_deadline < self.clock()",
+            "self.log.persist_sync_point()\nself._stands = stands or self.election_deadline < self.clock()",
         ),
         {"fault": DISK_STALLS},
     ),

@@ -161,7 +161,7 @@ _IN_COORDINATOR = (
     _plant(
         "claim-without-its-place",
         "a claim does not say that its tasks have a rule, so the ledger does not count their starts",
-        edit(Claimer, "_propose", "claiming.needs_place", "False"),
+        edit(Claimer, "_propose", "claiming.needs_permit", "False"),
     ),
     _plant(
         "one-value-for-a-submit",

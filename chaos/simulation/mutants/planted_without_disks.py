@@ -12,7 +12,7 @@ PLANTS_WITHOUT_DISKS = (
     Plant(
         "a-restore-is-not-noticed",
         "a new container takes a restored database for the old one",
-        returns(ListState, "_vouches", True),
+        returns(ListState, "_confirms_no_loss", True),
         {"diskless": True, "fault": "cluster restored"},
     ),
     Plant(

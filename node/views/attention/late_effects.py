@@ -1,4 +1,4 @@
-"""Counts the tasks that may have taken effect twice (raft/ledger/late_words.py)."""
+"""Counts the tasks that may have taken effect twice (raft/ledger/late_reports.py)."""
 
 from __future__ import annotations
 

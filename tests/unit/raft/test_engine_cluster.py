@@ -121,7 +121,7 @@ def test_an_observer_learns_and_proposes_but_never_votes():
 
 def test_a_follower_far_behind_is_brought_up_by_a_snapshot_in_chunks(monkeypatch):
     monkeypatch.setattr("oncekeeper.raft.consensus.snapshot_transfer.SNAPSHOT_CHUNK_BYTES", 100)
-    net = Net(limits=Limits(compact_entries=50, tail_entries=10))
+    net = Net(limits=Limits(compact_entries=50, kept_entries=10))
     leader = net.elect()
     behind = next(name for name in net.voters if name != leader)
     net.crash(behind)
@@ -137,7 +137,7 @@ def test_a_follower_far_behind_is_brought_up_by_a_snapshot_in_chunks(monkeypatch
 
 
 def test_a_state_of_any_size_is_frozen_on_the_loop_and_made_into_bytes_beside_it():
-    net = Net(limits=Limits(compact_entries=10, tail_entries=2))
+    net = Net(limits=Limits(compact_entries=10, kept_entries=2))
     leader = net.elect()
     node = net[leader]
     made: list[int] = []
@@ -160,7 +160,7 @@ def test_a_state_of_any_size_is_frozen_on_the_loop_and_made_into_bytes_beside_it
 
 def test_a_peer_catches_up_though_its_transfer_takes_longer_than_the_next_snapshots(monkeypatch):
     monkeypatch.setattr("oncekeeper.raft.consensus.snapshot_transfer.SNAPSHOT_CHUNK_BYTES", 20)
-    net = Net(limits=Limits(compact_entries=50, tail_entries=5))
+    net = Net(limits=Limits(compact_entries=50, kept_entries=5))
     leader = net.elect()
     behind = next(name for name in net.voters if name != leader)
     net.crash(behind)
@@ -185,7 +185,7 @@ def test_a_peer_catches_up_though_its_transfer_takes_longer_than_the_next_snapsh
 
 
 def test_the_snapshot_is_read_once_for_all_peers_that_need_it():
-    net = Net(observers=10, limits=Limits(compact_entries=50, tail_entries=5))
+    net = Net(observers=10, limits=Limits(compact_entries=50, kept_entries=5))
     leader = net.elect()
     observers = [name for name in net.nodes if name not in net.voters]
     for name in observers:
@@ -203,7 +203,7 @@ def test_the_snapshot_is_read_once_for_all_peers_that_need_it():
 
 
 def test_a_peer_that_never_ends_its_transfer_does_not_keep_the_journal_for_ever():
-    net = Net(limits=Limits(compact_entries=50, tail_entries=5, transfer_compactions=2))
+    net = Net(limits=Limits(compact_entries=50, kept_entries=5, transfer_compactions=2))
     leader = net.elect()
     behind = next(name for name in net.voters if name != leader)
     net.crash(behind)
@@ -218,7 +218,7 @@ def test_a_peer_that_never_ends_its_transfer_does_not_keep_the_journal_for_ever(
 
 
 def test_a_leaders_state_that_cannot_be_read_stops_the_replica_and_leaves_its_own_snapshot():
-    net = Net(limits=Limits(compact_entries=50, tail_entries=5))
+    net = Net(limits=Limits(compact_entries=50, kept_entries=5))
     node = net["n1"]
     state = b"of a newer program"
     node.engine.receive("n2", SnapshotChunk(3, 90, 40, 2, len(state), google_crc32c.value(state), 0, state))
@@ -231,7 +231,7 @@ def test_a_leaders_state_that_cannot_be_read_stops_the_replica_and_leaves_its_ow
 
 
 def test_a_follower_slightly_behind_needs_entries_only():
-    net = Net(limits=Limits(compact_entries=50, tail_entries=40))
+    net = Net(limits=Limits(compact_entries=50, kept_entries=40))
     leader = net.elect()
     behind = next(name for name in net.voters if name != leader)
     net.isolate(behind)
@@ -312,7 +312,7 @@ def test_a_process_that_was_stopped_reads_before_it_stands():
 @pytest.mark.parametrize(("size", "entries"), [(500, 10), (3000, 30), (100_000, 80)])
 def test_a_large_snapshot_is_written_less_often_in_proportion_and_within_a_bound(monkeypatch, size, entries):
     monkeypatch.setattr("oncekeeper.raft.consensus.snapshot_transfer.LARGE_BYTES", 1000)
-    net = Net(limits=Limits(compact_entries=10, tail_entries=2))
+    net = Net(limits=Limits(compact_entries=10, kept_entries=2))
     leader = net.elect()
     net[leader].machine.freeze = lambda: [bytes(size)]
     indexes = set()

@@ -129,7 +129,7 @@ def test_a_list_that_no_majority_stored_is_taken_back():
 
 
 def test_the_list_survives_a_restart_and_comes_with_a_snapshot():
-    net = Net(limits=Limits(compact_entries=50, tail_entries=5))
+    net = Net(limits=Limits(compact_entries=50, kept_entries=5))
     leader = net.elect()
     join(net, leader, "n4")
     assert promote(net, leader, "n4") is True

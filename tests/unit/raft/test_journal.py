@@ -152,7 +152,7 @@ def test_after_a_failed_write_or_sync_the_journal_refuses_everything(operation: 
         lambda: len(journal),
         lambda: journal.setCurrentTerm(9, None),
         lambda: journal.deleteEntriesTo(1),
-        journal.sync_mark,
+        journal.persist_sync_point,
     ):
         with pytest.raises(JournalFailed):
             refused()
@@ -207,7 +207,7 @@ def test_damage_to_the_last_batch_is_no_torn_tail_a_second_later_or_after_a_rest
     for index in (1, 2, 3):
         journal.add(b"", index, 1)
         journal.sync()
-    journal.sync_mark()
+    journal.persist_sync_point()
     refuses_damage_to_its_last_batch(files)
     journal.add(b"", 4, 1)
     journal.sync()

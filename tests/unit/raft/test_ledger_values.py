@@ -62,7 +62,7 @@ class Values(Driver):
         return self.each(Admit(ids_of(ids), "h", self.rule, key * len(ids), 0, ids, times, parents, queue))
 
     def start(self, *ids):
-        return self.each(Claim(self.session, ids_of(ids), needs_place=True))
+        return self.each(Claim(self.session, ids_of(ids), needs_permit=True))
 
     def end(self, task_id, result=Result.DONE):
         self.settle(self.session, self.ledger.describe(task_id).fence, ids_of([task_id]), result)

@@ -406,7 +406,7 @@ def test_12_the_largest_command_arrives_whole():
 
 
 def test_14_a_snapshot_is_the_machines_own_bytes_and_the_living_process_installs_it():
-    net = Net(limits=Limits(compact_entries=10, tail_entries=2))
+    net = Net(limits=Limits(compact_entries=10, kept_entries=2))
     leader = net.elect()
     node = net[leader]
     node.defer_background = True
@@ -425,7 +425,7 @@ def test_14_a_snapshot_is_the_machines_own_bytes_and_the_living_process_installs
 
 
 def test_14_a_snapshot_that_cannot_be_written_costs_nothing_and_is_tried_again():
-    net = Net(limits=Limits(compact_entries=10, tail_entries=2))
+    net = Net(limits=Limits(compact_entries=10, kept_entries=2))
     leader = net.elect()
     node = net[leader]
     node.defer_background = True

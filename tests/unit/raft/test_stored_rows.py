@@ -2,7 +2,15 @@
 
 from __future__ import annotations
 
-from oncekeeper.raft.stored.rows import LEAD_MS, RECOVERY_LEAD_MS, WITNESS_MS, Act, ListState, Row, RowBody
+from oncekeeper.raft.stored.rows import (
+    ACTIVE_WITHIN_MS,
+    LEAD_MS,
+    RECOVERY_LEAD_MS,
+    Act,
+    ListState,
+    Row,
+    RowBody,
+)
 
 
 def write(standing, node, at_ms, origin="first", **fields):
@@ -30,9 +38,9 @@ def test_the_lead_passes_on_when_the_leader_is_silent_or_gives_it_up():
 def test_a_node_that_was_paused_is_no_witness_for_a_new_server():
     standing = ListState()
     write(standing, "paused", 1)
-    write(standing, "awake", WITNESS_MS + 2)
+    write(standing, "awake", ACTIVE_WITHIN_MS + 2)
     assert not write(standing, "paused", 60_000, "second", wrote_ms=1)
-    assert write(standing, "awake", 60_000, "second", wrote_ms=WITNESS_MS + 2)
+    assert write(standing, "awake", 60_000, "second", wrote_ms=ACTIVE_WITHIN_MS + 2)
     assert write(standing, "paused", 60_000, "second", wrote_ms=1)
 
 

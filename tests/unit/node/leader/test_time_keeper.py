@@ -43,7 +43,7 @@ class Leader:
         if self.tasks and self.driver.ledger.values.free(KEY, ONE_A_SECOND):
             ids = ids_of([self.tasks.pop()])
             self.driver.do(Admit(ids, "h", ONE_A_SECOND, KEY, 0, (0,), ()))
-            self.driver.do(Claim(self.session, ids, start_within_ms=100, needs_place=True))
+            self.driver.do(Claim(self.session, ids, start_within_ms=100, needs_permit=True))
             self.starts_ms.append(self.now_ms)
         self.now_ms += round(seconds * 1000)
         if self.now_ms > 20_000:

@@ -144,7 +144,7 @@ def test_debounced_suspects_run_in_the_order_of_the_log_in_whichever_order_they_
             (1, Outcome.SUSPECT)
         ]
     driver.do(Rule(run_of(FIRST, 2), Verdict.NOT_EXECUTED, "check", "no effect"))
-    claim = Claim(driver.join("n2"), run_of(FIRST, 2), needs_place=True)
+    claim = Claim(driver.join("n2"), run_of(FIRST, 2), needs_permit=True)
     assert driver.outcomes(claim) == [(1, Outcome.GRANTED), (1, Outcome.LIMITED)]
 
 

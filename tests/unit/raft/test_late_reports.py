@@ -3,7 +3,7 @@
 import pytest
 
 from oncekeeper.raft.ledger import commands as c
-from oncekeeper.raft.ledger import late_words
+from oncekeeper.raft.ledger import late_reports
 from oncekeeper.raft.ledger.commands import Fact, Lost, Outcome, Result, Verdict
 from oncekeeper.raft.ledger.ledger import Ledger, LedgerSettings
 from tests.support.ledger_driver import Driver, run_of
@@ -132,7 +132,7 @@ def test_a_late_effect_stays_until_a_person_has_dismissed_it():
 
 
 def test_only_so_many_overruled_claims_are_kept(monkeypatch):
-    monkeypatch.setattr(late_words, "ENTRIES_MAX", 2)
+    monkeypatch.setattr(late_reports, "ENTRIES_MAX", 2)
     frozen = Frozen(ids=c.Ids(((1, 1), (3, 1), (5, 1))))
     frozen.pass_ms(60_000)
     assert len(frozen.ledger.overruled_of("n1")) == 2

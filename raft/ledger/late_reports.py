@@ -1,4 +1,5 @@
-"""What follows if the holder of an overruled claim (dedup/overruled.py) reports that its task has gone on.
+"""What follows if the holder of an *overruled* claim reports that its task has gone on. Such a claim was resolved
+as "not executed" while its holder was silent (dedup/overruled.py).
 
 A task is killed before it is in doubt, but not if its whole machine is frozen. Then it goes on for a moment when
 the machine wakes, perhaps long after a check or a person has said "not executed".
@@ -40,13 +41,13 @@ _SILENT = ("lapsed", "replaced")  # the values of ``Suspect.why`` whose holder m
 
 
 def overrule(state: LedgerState, ids: Ids, suspect: Suspect, may_repeat: bool) -> None:
-    """Call it when a suspect is resolved as "not executed" without a word of its holder."""
+    """Call it when a suspect is resolved as "not executed" without a report of its holder."""
     if state.version >= OVERRULED_SINCE and suspect.why in _SILENT:
         state.overruled.add(ids, Overruled(replace(suspect, held_reason=""), state.now_ms, may_repeat))
 
 
 def hear_late(state: LedgerState, holder: int, fence: int, ids: Ids, fact: Fact) -> None:
-    """Takes a holder's last word about those of the ids whose claim was overruled, and ignores all others."""
+    """Takes a holder's last report about those of the ids whose claim was overruled, and ignores all others."""
     for part, claim in state.overruled.find(holder, fence, merged([ids])):
         state.overruled.remove(part, claim)
         if fact in (Fact.FINISHED, Fact.RAN_ON):
