@@ -58,7 +58,7 @@ def up(
     ] = 90.0,
     json: JsonOption = False,
 ) -> int:
-    """Start one or three Kafka brokers. An existing directory keeps its data."""
+    """Start one or three Kafka brokers. An existing directory keeps its data, and its running brokers go on."""
     kafka = _opened(dir, brokers, port)
     if detach:
         kafka.start(attached=False, timeout_s=timeout)
@@ -88,7 +88,8 @@ def _opened(directory: Path, brokers: int | None, port: int | None) -> Kafka:
     if not (directory / FILE).exists():
         return Kafka.create(directory, brokers=brokers or 1, port=PORT if port is None else port)
     kafka = Kafka.open(directory)
-    if running := kafka.running:
+    running = kafka.running
+    if len(running) == len(kafka.brokers) or (running and port and port != kafka.brokers[1].port()):
         pids = ", ".join(f"broker {each.number} is process {each.pid}" for each in running)
         raise Locked(
             f"the brokers of {kafka.dir} are up already ({pids}); stop them with: oncekeeper kafka down"

@@ -74,6 +74,19 @@ def test_what_was_produced_is_there_after_down_and_up_on_another_port_too(folder
 
 
 @pytest.mark.nightly
+def test_up_starts_the_broker_that_was_killed_and_leaves_the_others(folder):
+    before = oncekeeper(folder, "kafka", "up", "--detach", "--port", "0", "--brokers", "3")
+    Kafka.open(Path(before["dir"])).brokers[2].kill()
+    after = oncekeeper(folder, "kafka", "up", "--detach", "--brokers", "3")
+    pairs = zip(before["brokers"], after["brokers"], strict=True)
+    assert [(old["pid"] == new["pid"], new["answers"]) for old, new in pairs] == [
+        (True, True),
+        (False, True),
+        (True, True),
+    ]
+
+
+@pytest.mark.nightly
 @pytest.mark.parametrize("number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.nightly)])
 def test_in_the_foreground_a_signal_stops_the_broker(folder, number):
     with in_foreground(folder) as (process, up):
