@@ -99,10 +99,13 @@ def notices(
     handlers: Mapping[str, HandlerInfo],
     wall_ms: int,
     bytes_max: int = BODY_BYTES_MAX,
+    fence: int = 0,
 ) -> tuple[TaskBatch, ...]:
     """Returns tasks that tell the application of dead letters or held suspects, if it wants to be told.
 
-    There is one notice for each place that a task has in the log. A task gets a new place if a person retries it.
+    A suspect gets one notice for each lost claim, whose ``fence`` is given. Several copies of it may be parked.
+
+    A dead letter gets one for each place that it has in the log. A task gets a new place if a person retries it.
     It also gets one if a node dies between parking and settling it: then the leader appends the task again, and it
     is tried once more.
 
@@ -113,7 +116,7 @@ def notices(
         return ()
     ids = [id_text(task_id) for task_id in piece.ids]
     keys = tuple(
-        f"oncekeeper/{kind}/{task}/{piece.partition}/{at}"
+        f"oncekeeper/{kind}/{task}/{fence}" if fence else f"oncekeeper/{kind}/{task}/{piece.partition}/{at}"
         for at, task in zip(piece.offsets, ids, strict=True)
     )
     bodies = (

@@ -227,11 +227,12 @@ class Dispatcher:
         closing.error = closing.error or reason
         self.park("dead", closing.ended(Result.DEAD), reason)
 
-    def park(self, kind: str, put: Closing | TaskSlice, reason: str) -> None:
+    def park(self, kind: str, put: Closing | TaskSlice, reason: str, fence: int = 0) -> None:
+        """``fence``: as in ``notices``."""
         piece = put.piece if isinstance(put, Closing) else put
         # The notice must be stored in any case, and Kafka's topic for it may not take a large one.
         bytes_max = SMALL_BODY_BYTES if self._partitions.queues else BODY_BYTES_MAX
-        told = notices(kind, piece, reason, self._lanes.handlers, self._state.wall_ms, bytes_max)
+        told = notices(kind, piece, reason, self._lanes.handlers, self._state.wall_ms, bytes_max, fence)
         self._state.effects.append(self._parking.put(kind, put, reason, self._state.wall_ms, told))
 
     def parked(self, ticket: int) -> None:
@@ -243,8 +244,8 @@ class Dispatcher:
             self._intake.settled(stored)
 
     def park_held(self) -> None:
-        for piece, reason in self._suspects.to_park.take():
-            self.park("suspect", piece, reason)
+        for piece, reason, fence in self._suspects.to_park.take():
+            self.park("suspect", piece, reason, fence)
         for piece in self._suspects.held.take():
             self._intake.doubt_our_replica(piece)
 

@@ -109,8 +109,8 @@ class Suspects:
     not do: the log may have a second copy of it, which was submitted after the claim."""
     returned: Mailbox[TaskSlice] = field(factory=Mailbox, init=False)
     """The pieces that are not suspects any more."""
-    to_park: Mailbox[tuple[TaskSlice, str]] = field(factory=Mailbox, init=False)
-    """The pieces that a person must decide about, each with the reason."""
+    to_park: Mailbox[tuple[TaskSlice, str, int]] = field(factory=Mailbox, init=False)
+    """The pieces that a person must decide about, each with the reason and the fence of the lost claim."""
     held: Mailbox[TaskSlice] = field(factory=Mailbox, init=False)
     """The pieces that are held for a person. They were parked before, so the position may pass them."""
     unsure: Mailbox[m.CheckUnsure] = field(factory=Mailbox, init=False)
@@ -255,7 +255,7 @@ class Suspects:
         self._undecided[doubt] = None
         self._parking[doubt.piece] = doubt
         doubt.reason = reason
-        self.to_park.append((doubt.piece, reason))
+        self.to_park.append((doubt.piece, reason, doubt.fence))
 
     # --- answers ----------------------------------------------------------------------------------------------
 
