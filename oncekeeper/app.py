@@ -14,6 +14,7 @@ import warnings
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
+from types import CoroutineType
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
 
 from oncekeeper.client import Client
@@ -193,7 +194,11 @@ class SyncTask(Task[P, R]):
         """Calls the function itself. Inside a workflow, runs the task as a step, and returns its result."""
         if inherited.workflow.get() is not None:
             return self.submit(*args, **kwargs).result()
-        return self.handler.function(*args, **kwargs)  # type: ignore[no-any-return]
+        outer = inherited.in_plain_call.set(True)
+        try:
+            return self.handler.function(*args, **kwargs)  # type: ignore[no-any-return]
+        finally:
+            inherited.in_plain_call.reset(outer)
 
 
 class AsyncTask(Task[P, R]):
@@ -201,7 +206,19 @@ class AsyncTask(Task[P, R]):
         if (call := inherited.workflow.get()) is not None:
             call.check_may_await(self.name)
             return self.submit(*args, **kwargs).result_async()
-        return self.handler.function(*args, **kwargs)  # type: ignore[no-any-return]
+        plain_call = cast("CoroutineType[Any, Any, R]", self._call_plainly(*args, **kwargs))
+        plain_call.__qualname__ = self.name  # for Python's warning that it was never awaited
+        return plain_call
+
+    async def _call_plainly(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        outer = inherited.in_plain_call.get()
+        inherited.in_plain_call.set(True)
+        try:
+            return await self.handler.function(*args, **kwargs)  # type: ignore[no-any-return]
+        finally:
+            inherited.in_plain_call.set(
+                outer
+            )  # ``reset`` would raise if another context closes the coroutine
 
 
 class Decorator(Protocol):

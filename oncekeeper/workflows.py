@@ -252,7 +252,8 @@ def emit(value: object, /) -> None:
     """Appends an item to the stream that programs follow with ``run.stream()``.
 
     A step may call it, too, and readers get the item while the step still runs. There it does not wait, so an async
-    step calls it without ``await``. Outside of any run, it does nothing."""
+    step calls it without ``await``. In a task that is no step, or that is called as a plain function, it does
+    nothing. In all other code it raises OncekeeperError."""
     text = text_of(value, "item")
     call: FunctionCall | None = inherited.workflow.get()
     if call is not None:
@@ -261,3 +262,7 @@ def emit(value: object, /) -> None:
         need_own_task(task)  # a node takes items only from the attempt that has claimed the step
         if (items := attempt_of(task).items) is not None:
             items.emit(text)
+    elif not inherited.in_plain_call.get():
+        raise OncekeeperError(
+            "emit() works only in the function of a workflow that was submitted, or in a task"
+        )

@@ -51,6 +51,8 @@ open_block: ContextVar[Any] = variable("oncekeeper_together", None)
 workflow: ContextVar[Any] = variable("oncekeeper_workflow", None)
 """In the function of a workflow: its FunctionCall (oncekeeper/runs/function_call.py). Threads inherit it, so that a
 task which they call is refused, instead of being run again at each replay."""
+in_plain_call: ContextVar[bool] = variable("oncekeeper_plain_call", False)
+"""True while a task runs as a plain function."""
 
 
 def refuse_in_workflow(what: str) -> None:

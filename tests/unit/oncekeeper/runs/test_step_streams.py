@@ -15,6 +15,7 @@ from oncekeeper import (
     Found,
     GiveUp,
     InvalidTask,
+    OncekeeperError,
     Refused,
     Retry,
     current_task,
@@ -180,8 +181,18 @@ def test_emit_does_nothing_in_a_plain_task_a_plain_call_and_a_check(app, oncekee
     assert (say(), say.submit().result()) == (1, 1)
     oncekeeper_cluster.crash(say, at="return 1")
     assert told(talk.submit()) == [("said", True)]
+
+
+def test_emit_raises_in_code_that_belongs_to_no_task(app):
+    @app.task
+    async def say(item: object) -> None:
+        await asyncio.gather(asyncio.to_thread(emit, item))
+
+    asyncio.run(say("said"))
     with pytest.raises(InvalidTask, match="item"):
-        emit(object())
+        asyncio.run(say(object()))
+    with pytest.raises(OncekeeperError, match="works only in"):
+        emit("lost")
 
 
 @pytest.mark.parametrize("low", [0, 7])
