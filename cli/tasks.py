@@ -93,6 +93,9 @@ def show(task_id: NameArgument, cluster: ClusterOption = None, json: JsonOption 
     """Show a task: its state, arguments, result and attempts."""
     api, path = _located(task_id, cluster)
     answer = api.get(path)
+    if answer.get("body") is None:
+        with suppress(CliError):  # nodes up to release 0.3.0 refuse the parameter
+            answer = api.get(path, ended=1)
     if json:
         print_json(answer)
     else:
@@ -408,6 +411,11 @@ def why(
             with suppress(CliError):  # its history may be deleted
                 answer["summary"] = api.get(f"/v1/runs/{answer['id']}", limit=0)["summary"]
     lines = answer.get("summary") or answer["story"]  # nodes of earlier releases give no summary
+    if letters := answer.get("refused_submits"):
+        refused = (
+            f"{counted(len(letters), 'later submit')} of its key asked for something else, and got refused"
+        )
+        lines = [*lines, f"{refused}: oncekeeper task show {letters[0]}"]
     if verbose and answer.get("summary"):
         lines = [*lines, "", *answer["story"]]
     if answer.get("state") == "suspect":  # the traceback shows how far the handler came

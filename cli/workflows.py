@@ -27,7 +27,7 @@ from oncekeeper.cli.output import (
     printable,
     tell,
 )
-from oncekeeper.dedup.ids import id_text, parse_id
+from oncekeeper.dedup.ids import id_text, keyed_id, parse_id
 from oncekeeper.runs.names import TURN
 from oncekeeper.text.cutting import cut
 from oncekeeper.text.words import counted
@@ -57,8 +57,11 @@ def run_named(api: Api, name: str) -> str:
     try:
         run = id_text(parse_id(rest if kind == "id" and not found else name))
     except ValueError:
+        found = found or _not_begun(api, rest if kind == "key" else name)
         if not found:
-            raise CliError(f"no run has the key {name!r}: it has not begun, or has ended weeks ago") from None
+            raise CliError(
+                f"no run has the key {name!r}: none was started, or it has ended weeks ago"
+            ) from None
         return found[0]
     if found and found[0] != run and _is_run(api, run):
         raise CliError(f"{name} is the id of one run, and the key of another: write id:{name} or key:{name}")
@@ -67,6 +70,24 @@ def run_named(api: Api, name: str) -> str:
 
 def _with_key(api: Api, key: str) -> list[str]:
     return [row["id"] for page in api.pages("/v1/runs", key=key) for row in page["runs"]] if key else []
+
+
+def _not_begun(api: Api, key: str) -> list[str]:
+    """Returns the run with this key that is only a task so far, if there is one. Raises CliError for several."""
+    workflows = _workflows(api)
+    queues = {row["queue"] for row in api.get("/v1/handlers")["handlers"] if row["name"] in workflows}
+    ids = sorted(id_text(keyed_id(queue, key)) for queue in queues)
+    found = [each for each in ids if _workflow_to_begin(api, each)]
+    if len(found) > 1:
+        raise CliError(f"several runs have the key {key!r}: give one of the ids {', '.join(found)}")
+    return found
+
+
+def _workflow_to_begin(api: Api, run: str) -> str:
+    """Returns the workflow of a run whose first task has not ended; "" if there is no such run."""
+    task = _found(api, f"/v1/tasks/{run}")
+    is_open = task.get("state") not in ("executed", "cancelled")
+    return task["handler"] if is_open and task.get("handler") in _workflows(api) else ""
 
 
 def _is_run(api: Api, run: str) -> bool:
@@ -201,8 +222,10 @@ def send(
 ) -> None:
     """Send a message to a run."""
     message, api = _json_in("the message", value), connect(cluster)
-    found = api.get(f"/v1/runs/{run_named(api, run)}", limit=0)
-    if found["is_over"]:
+    run = run_named(api, run)
+    if workflow := _workflow_to_begin(api, run):
+        found = {"id": run, "workflow": workflow}
+    elif (found := api.get(f"/v1/runs/{run}", limit=0))["is_over"]:
         raise CliError(f"nothing was sent: {found['summary'][0]}")
     body = {
         "run": found["id"],

@@ -395,7 +395,7 @@ class Client(TaskQueries):
         if header.tracestate != "":
             check_tracestate(header.tracestate)
         ids = self._ids.take(1) if key is None else Ids((), (keyed_id(header.queue, key),))
-        header = replace(header, submitted_ms=self.wall_ms(), submitted_by=self._by)
+        header = replace(header, submitted_ms=self.wall_ms(), submitted_by=self._by + header.submitted_by)
         return header.with_tasks(ids, (body,), () if key is None else (key,))
 
     def _store(
@@ -467,7 +467,7 @@ class Client(TaskQueries):
         self, header: Header, ids: Ids, bodies: tuple[bytes, ...], keys: tuple[str, ...]
     ) -> list[TaskBatch]:
         """Returns a batch for each run of ids, and one for all keyed ids."""
-        by = submitter(self._by, self.cluster_id)
+        by = submitter(self._by, self.cluster_id) + header.submitted_by
         header = replace(header, submitted_ms=header.submitted_ms or self.wall_ms(), submitted_by=by)
         if len(ids.runs) + bool(ids.keys) == 1:
             return [header.with_tasks(ids, bodies[: len(ids)], keys)]
@@ -551,6 +551,9 @@ class Client(TaskQueries):
     def _has_index(self) -> bool:
         """Whether this client can look up a task in the log without a search. Opens the log."""
         return self.has_marks and self.with_log(lambda log: log.costs.has_index)
+
+    def _missing_for_marks(self) -> str:
+        return "" if self._routes.direct() is None else self.with_log(lambda log: log.missing_for_marks())
 
     def _ask_for_cluster_id(self) -> str:
         if self._told_cluster_id is None:

@@ -72,6 +72,8 @@ class ClusterUnreachable(OncekeeperError):
     """No node of the cluster answers. If ``maybe`` is true, a node may still have carried out the request."""
 
     maybe = False
+    _is_told_by_node = False
+    """Whether a node runs, and has said that it cannot serve the request now, as while its log is away."""
 
 
 class NoContainer(ClusterUnreachable):

@@ -36,6 +36,7 @@ class TaskClient(Protocol):
     """The methods of the client (oncekeeper/client.py) that handles call."""
 
     def task(self, task_id: TaskId) -> dict[str, Any]: ...
+    def _task_with_message(self, task_id: TaskId) -> dict[str, Any] | None: ...
     def why(self, task_id: TaskId) -> dict[str, Any]: ...
     def result(self, task_id: TaskId, timeout_s: float | None = None) -> Any: ...
     async def result_async(self, task_id: TaskId, timeout_s: float | None = None) -> Any: ...
@@ -90,7 +91,10 @@ class Handle(Generic[R_co]):
         """Returns what the cluster knows of the task now: its message, its state and its attempts."""
         from oncekeeper.task_info import info_of
 
-        return info_of(self._asked().task(self.task_id))
+        told = self._asked().task(self.task_id)
+        if told["state"] in ("executed", "cancelled") and told.get("body") is None:
+            told = self._client._task_with_message(self.task_id) or told
+        return info_of(told)
 
     async def info_async(self) -> TaskInfo:
         return await in_thread(self.info)
@@ -106,7 +110,7 @@ class Handle(Generic[R_co]):
         Raises TaskFailed if the task is a dead letter, TaskCancelled, or ResultTimeout. Raises ResultLost if the
         task took effect but its result is not known any more. In that case ``default`` is returned instead if it is
         given, and None if the handler is annotated to return None. Raises ClusterUnreachable if no node answers for
-        ten seconds, or until the timeout.
+        ten seconds, or until the timeout. If nodes answer that they cannot serve now, a timeout is waited out.
         """
         try:
             return self._typed(self._asked().result(self.task_id, seconds_of(timeout)))

@@ -72,6 +72,9 @@ class _WorkerClient(Client):
     def _rule_of(self, handler: str) -> str:
         return ""  # there is no node to ask
 
+    def _missing_for_marks(self) -> str:
+        return ""
+
     def with_log(self, act: Callable[[TaskLog], T]) -> T:
         return act(self._world.log)
 

@@ -138,6 +138,9 @@ class InMemoryClient(Client):
     def _task_unsearched(self, task_id: TaskId) -> dict[str, Any]:
         return self.task(task_id)
 
+    def _task_with_message(self, task_id: TaskId) -> None:
+        return None
+
     def task(self, task_id: TaskId) -> dict[str, Any]:
         facts = facts_of(self._world, task_id)
         run = facts.lead or facts

@@ -15,7 +15,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from oncekeeper.dedup.ids import id_text, parse_id
 from oncekeeper.errors import InvalidTask
-from oncekeeper.log.fingerprints import has_own_number, with_given_id
+from oncekeeper.log.fingerprints import ANY_ARGUMENTS, has_own_number, with_given_id
 from oncekeeper.message.decoding_errors import UNDECODABLE, explain
 from oncekeeper.message.envelope import ENQUEUED, THENS, Message
 from oncekeeper.message.parent_names import names_cluster, parent_text
@@ -131,7 +131,7 @@ async def post_tasks(node: NodeApi, request: web.Request, query: SubmitQuery) ->
     durably before the answer, or none. `duplicates` counts tasks that were submitted before, and do not run again.
     `past` counts tasks whose `due` is past, and which run now. After 503 nothing was stored. After 504 (`unknown:
     true`), send the same tasks again with the `ids` of the answer. 409: a `key` or `id` belongs to a task with
-    another handler or body, or the `id` to one whose body is not known any more.
+    another handler or body.
 
     A single `unique` task without `id`, `key`, `due` and `after` gets the id of the task that stands for it.
     """
@@ -293,6 +293,7 @@ def read_messages(
             # A flow needs the parent (node/operations/submit.py).
             parent = origin.parent or parent_text(message.submitted_by)
             by = f"{parent} on {origin.name()}" if names_cluster(parent) else origin.name()
+            by += ANY_ARGUMENTS if message.submitted_by.endswith(ANY_ARGUMENTS) else ""
             message = msgspec.structs.replace(message, submitted_by=by)
         if has_given_id:  # otherwise the task would count as one that this node has numbered
             message = msgspec.structs.replace(message, submitted_by=with_given_id(message.submitted_by))

@@ -16,7 +16,7 @@ from msgspec import UNSET, Meta, UnsetType
 from oncekeeper.connection.discovery import WORKER
 from oncekeeper.context import TaskProgress
 from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.log.fingerprints import GIVEN_ID
+from oncekeeper.log.fingerprints import shown_submitter
 from oncekeeper.node.api import ApiError, Faults, NodeApi, fresh
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent
 from oncekeeper.node.http.requests import QUEUES, ROLE, ActBody, EpochMs, LocalQuery, Query
@@ -30,7 +30,7 @@ from oncekeeper.node.views.task import results, why
 from oncekeeper.node.views.task.attempts import doubt_of, last_failure
 from oncekeeper.node.views.task.histories import TaskHistory, local_history
 from oncekeeper.node.views.task.limits_of_task import TaskLimit
-from oncekeeper.node.views.task.lookup import gather
+from oncekeeper.node.views.task.lookup import gather, refused_submits
 from oncekeeper.node.views.task.merged_tasks import acting_for
 from oncekeeper.node.views.task.readers import error_for, is_of_queues, is_open_to_submitters, shown_error
 from oncekeeper.node.views.task.state import FINAL, ShownState, ledger_state
@@ -155,6 +155,9 @@ class TaskAnswer(msgspec.Struct, kw_only=True):
         False
     )
     story: list[str] | UnsetType = UNSET
+    refused_submits: Annotated[
+        list[str] | UnsetType, Meta(description="the dead letters of later submits of its key")
+    ] = UNSET
     body_left_out: LeftOut | UnsetType = UNSET
 
 
@@ -166,6 +169,9 @@ class TaskQuery(LocalQuery):
             "that has not started may be unknown"
         ),
     ] = True
+    ended: Annotated[
+        bool, Meta(description="1: such a log is also searched for the message of a task that has ended")
+    ] = False
 
 
 class WhyQuery(Query):
@@ -187,7 +193,7 @@ async def get_task(
         if not sees_all:
             raise ApiError(403, f"the role of this token is {role}; local needs view or admin", "local")
         return await local_history(node, id)
-    facts = await gather(node, id, scan=query.search)
+    facts = await gather(node, id, scan=query.search, ended=query.ended)
     if sees_all or (role == WORKER and is_of_queues(facts, request[QUEUES])):
         return view(facts)
     whole = view(facts)
@@ -228,8 +234,10 @@ async def get_why(node: NodeApi, id: TaskId, query: WhyQuery) -> TaskAnswer:
 
     Answers like `GET /v1/tasks/{id}`, and adds `story`: sentences that say what happened, oldest first.
     """
-    facts = await gather(node, id)
+    facts = await gather(node, id, ended=True)
     answer = msgspec.structs.replace(view(facts), story=why.story(facts))
+    if letters := await node.with_log(partial(refused_submits, id)):
+        answer.refused_submits = [id_text(each) for each in letters]
     if await _run_begun_by(node, id) is not None:
         answer.run = answer.id
     if query.value_bytes:
@@ -280,7 +288,7 @@ def _own_view(facts: Facts) -> TaskAnswer:
         key=refused.keys[0] if refused.keys else None,
         body=msgspec.Raw(refused.bodies[0]),
         submitted=when(refused.submitted_ms),
-        submitted_by=refused.submitted_by.removesuffix(GIVEN_ID) or None,
+        submitted_by=shown_submitter(refused) or None,
     )
 
 

@@ -40,6 +40,7 @@ from oncekeeper.worker.messages import HandlerInfo
 
 CANCELLED_AT_ONCE = 1_000
 NOTES_MAX = 10
+JUST_NOW_MS = 120_000
 BEGIN_TRIES, BEGIN_PAUSE_S = 30, 0.1
 
 
@@ -252,6 +253,8 @@ class RunSteering:
         history = await append_to(self._node, history, self._now_ms, retry)
         if history.cancellation:
             notes.append(f"{history.cancellation}, and a retry does not take that back")
+        if halt is None and result is None:
+            notes += self._recent_retry(history)
         if halt is not None and halt.obstacle:
             notes.append(
                 f"its failed step is not started again, because {halt.obstacle}. It fails again, unless its "
@@ -261,6 +264,17 @@ class RunSteering:
             notes.append(await self._retry_child(child))
         effect = "result" if result is not None else _effect_of_retry(halt)
         return Retried(history.state, notes[:NOTES_MAX], effect)
+
+    def _recent_retry(self, history: RunHistory) -> list[str]:
+        """Returns a note if the run was retried just now. A request whose answer was lost arrives twice."""
+        for at_ms, entry in reversed(history.timeline):
+            if at_ms < self._now_ms - JUST_NOW_MS:
+                break
+            if isinstance(entry, e.Resumed) and entry.by:
+                return [
+                    f"it was retried by {entry.by} a moment ago, and goes on: oncekeeper why {history.run}"
+                ]
+        return []
 
     async def _halted_children(self, history: RunHistory) -> AsyncIterator[RunHistory]:
         """Yields the children, and theirs, that wait for a person while this run waits for them."""

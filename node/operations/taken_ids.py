@@ -6,10 +6,13 @@ here, before that. The errors never quote a stored body, because a submitter may
 
 A number may also belong to a task that is not submitted yet, or that only a search of all waiting tasks would find.
 Then both tasks are stored, and the second one becomes a dead letter (node/coordinator/waiting/later_submits.py).
+So does a task under a number whose first arguments are not known any more. Its submitter is told of a duplicate,
+because it is most likely a late repeat.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping, Sequence
 from functools import partial
 
@@ -28,8 +31,7 @@ from oncekeeper.raft.ledger.commands import Outcome
 from oncekeeper.text.cutting import quoted
 from oncekeeper.text.hints import OWN_NAMES
 
-_TAKEN = "a task with another handler or other arguments has this id"
-_USED = "this id was used before, by a task whose arguments are not known any more. This one may be a repeat of it"
+_log = logging.getLogger("oncekeeper.node")
 
 
 class KeyTaken(ApiError):
@@ -84,26 +86,28 @@ def check_repeats(messages: Sequence[Message]) -> None:
 
 async def stored_before(node: NodeApi, messages: Sequence[Message], bulk: bool) -> set[TaskId]:
     """Returns the ids under which these very tasks were stored already, as far as the node can tell. Raises
-    ApiError if another task has one of the ids, or may have had it."""
+    ApiError if another task has one of the ids."""
     given = {message.id: at for at, message in enumerate(messages) if message.id and not message.key}
     if not given:
         return set()
     stored, taken = await node.read_log(partial(_compare, messages, given))
 
-    def refusal(task_id: TaskId, cause: str) -> ApiError:
+    def refusal(task_id: TaskId) -> ApiError:
         where = f"tasks[{given[task_id]}].id" if bulk else "id"
-        return ApiError(
-            409, f"{where} {id_text(task_id)}: nothing was stored, because {cause}. {OWN_NAMES}", "id"
-        )
+        rule = "nothing was stored, because a task with another handler or other arguments has this id"
+        return ApiError(409, f"{where} {id_text(task_id)}: {rule}. {OWN_NAMES}", "id")
 
     if taken is not None:
-        raise refusal(taken, _TAKEN)
+        raise refusal(taken)
     rest = [task_id for task_id, at in given.items() if task_id not in stored and has_given_id(messages[at])]
     for task_id, firsts in (await _arguments_of_used(node, rest)).items():
         message = messages[given[task_id]]
-        if arguments_of(message, message.body) not in firsts:
-            raise refusal(task_id, _TAKEN if firsts else _USED)
-        stored.add(task_id)
+        if arguments_of(message, message.body) in firsts:
+            stored.add(task_id)
+        elif firsts:
+            raise refusal(task_id)
+        elif node.ledger.version < FIRSTS_SINCE:  # its reader will make no dead letter of it
+            _log.warning("task %s counts as a repeat, but its first arguments are gone", id_text(task_id))
     return stored
 
 

@@ -219,7 +219,8 @@ class LogForWorkers:
 def _describe(cluster_id: str, log: TaskLog) -> LogAnswer:
     """Workers of earlier releases take ``has_marks`` to mean all that a log of tables can do."""
     takes_marks = log.takes_marks()
-    return LogAnswer(cluster_id, has_marks=takes_marks and log.costs.has_index, takes_marks=takes_marks)
+    has_marks = takes_marks and log.costs.has_index
+    return LogAnswer(cluster_id, has_marks, takes_marks, log.missing_for_marks())
 
 
 def _check(batches: Sequence[TaskBatch], log: TaskLog) -> set[TaskId]:

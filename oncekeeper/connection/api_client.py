@@ -177,7 +177,9 @@ class ApiClient:
         refuses its size.
         """
         failures: list[str] = []
-        maybe, refusals = False, 0
+        maybe = False
+        refusals = 0
+        is_told_by_node = False
         # Read it once: if another thread changed it between two turns, a node would be skipped.
         first, count = self._first, len(self.addresses)
         at_first_s = min(connect_s, SILENT_S) if count > 1 else connect_s
@@ -236,6 +238,7 @@ class ApiClient:
                 return answer
             text = str(answer.get("error") or answer)
             if reply.status >= 500:
+                is_told_by_node |= is_of_node(answer)
                 if not was_not_carried_out(reply.status, answer):
                     maybe = True
                     on_lost(node)
@@ -256,6 +259,7 @@ class ApiClient:
             )
         unreachable = ClusterUnreachable(text)
         unreachable.maybe = maybe
+        unreachable._is_told_by_node = is_told_by_node
         raise unreachable
 
     def ask_one(

@@ -86,6 +86,16 @@ class TaskQueries:
                 raise
         return self.task(task_id)  # nodes up to release 0.3.0 refuse the parameter
 
+    def _task_with_message(self, task_id: TaskId) -> dict[str, Any] | None:
+        """Does ``task``, and lets the node search for the message of a task that has ended. Returns None if the
+        node cannot do that, as those up to release 0.3.0."""
+        try:
+            return self.request("GET", f"/v1/tasks/{_existing(task_id)}", params={"ended": 1})
+        except Refused as error:
+            if error.status != 400:
+                raise
+            return None
+
     def tasks(self, state: str = "", **filters: str) -> Iterator[dict[str, Any]]:
         """Yields the tasks in this state, such as "dead". Each has an ``id``, ``handler``, ``state`` and ``error``.
 
@@ -202,7 +212,8 @@ class TaskQueries:
             except ClusterUnreachable as error:
                 if isinstance(error, NoContainer) or (self._outwaits_nodes and error.maybe):
                     silent_until = float("inf")
-                if time.monotonic() >= min(deadline, silent_until):
+                may_pass = error._is_told_by_node and timeout_s is not None
+                if time.monotonic() >= (deadline if may_pass else min(deadline, silent_until)):
                     raise
                 if silent_until == float("inf") and time.monotonic() >= warn_at:
                     _log.warning("still waiting for task %s: %s", text, error)

@@ -11,7 +11,7 @@ from typing import cast
 
 from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.log.fingerprints import has_own_number
-from oncekeeper.log.port import Appended, Costs, Fetched, Located, ReturnMark, TaskLog, Unsent
+from oncekeeper.log.port import Appended, Costs, EndedTask, Fetched, Located, ReturnMark, TaskLog, Unsent
 from oncekeeper.message.envelope import SMALL_BODY_BYTES, TaskBatch
 
 _SEARCH_TASKS = 1_000  # beginning a search takes as long as reading so many tasks
@@ -41,6 +41,9 @@ class LogDefaults:
     def takes_marks(self) -> bool:
         """A log takes marks if it has an ``append_once`` of its own."""
         return getattr(self.append_once, "__func__", None) is not LogDefaults.append_once
+
+    def missing_for_marks(self) -> str:
+        return ""
 
     def finish_writes(self) -> None:
         """Does nothing, because a log with transactions is never left half way."""
@@ -82,6 +85,9 @@ class LogDefaults:
     def find_passed(self, ids: Sequence[TaskId]) -> dict[TaskId, TaskBatch]:
         log = cast(TaskLog, self)
         return {task_id: found[-1].batch for task_id in ids if (found := log.find(task_id))}
+
+    def ended_task(self, task: EndedTask) -> TaskBatch | None:
+        return None
 
     def earlier_submits(self, read: Sequence[Fetched], read_s: float) -> dict[TaskId, TaskBatch]:
         return {}

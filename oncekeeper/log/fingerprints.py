@@ -20,6 +20,8 @@ SORTED_BYTES_MAX = 64 << 10
 """Larger bodies are compared as they are written, because a node decodes them on its event loop."""
 GIVEN_ID = "\tid=given"
 """Stands at the end of ``submitted_by``, where every release keeps it. It is a stored format."""
+ANY_ARGUMENTS = "\targuments=any"
+"""Stands in the same place, if the submitter of a key is content with a first submit that has other arguments."""
 
 _decode = msgspec.json.Decoder(float_hook=Decimal).decode
 _encode = msgspec.json.Encoder(order="sorted", decimal_format="number").encode
@@ -39,6 +41,15 @@ def has_given_id(header: Header) -> bool:
 
 def with_given_id(submitted_by: str) -> str:
     return submitted_by[: SUBMITTED_BY_CHARS_MAX - len(GIVEN_ID)] + GIVEN_ID
+
+
+def accepts_any_arguments(batch: TaskBatch) -> bool:
+    return bool(batch.keys) and batch.submitted_by.endswith(ANY_ARGUMENTS)
+
+
+def shown_submitter(header: Header) -> str:
+    """Returns ``submitted_by`` without the ends that only nodes need."""
+    return header.submitted_by.removesuffix(GIVEN_ID).removesuffix(ANY_ARGUMENTS)
 
 
 def may_be_anywhere(batch: TaskBatch) -> bool:

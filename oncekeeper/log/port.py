@@ -58,6 +58,18 @@ class Located(msgspec.Struct, frozen=True):
     batch: TaskBatch  # of length 1
 
 
+class EndedTask(msgspec.Struct, frozen=True):
+    """What helps a log without an index to find the message of a task that has ended."""
+
+    id: TaskId
+    queue: str
+    """Empty if it is not known."""
+    stored_by_ms: int
+    """An epoch time at which it was in the log already."""
+    arguments: bytes | None
+    """The checksum of those with which it has run (fingerprints.py), if it is known."""
+
+
 class TaskResult(msgspec.Struct, frozen=True):
     """What the handler of a task returned, kept for the tasks after it."""
 
@@ -205,6 +217,10 @@ class TaskLog(Protocol):
         look for them in this log, or if the log has no place for results."""
         ...
 
+    def missing_for_marks(self) -> str:
+        """Names what a person must create, if the log takes no marks only for the lack of that; otherwise ""."""
+        ...
+
     def finish_writes(self) -> None:
         """Stores the rest of the appends whose writers have died half way."""
         ...
@@ -284,14 +300,18 @@ class TaskLog(Protocol):
         """Returns the messages of tasks that have ended. A search may take seconds, and then give up."""
         ...
 
+    def ended_task(self, task: EndedTask) -> TaskBatch | None:
+        """Searches briefly for the message of one task that ``find`` does not return any more."""
+        ...
+
     def earlier_submits(self, read: Sequence[Fetched], read_s: float) -> dict[TaskId, TaskBatch]:
         """Takes tasks of one partition, and returns the first submits of those keys that stand earlier in another
         partition, above its committed position. ``read_s``: when they were read, by ``time.monotonic``."""
         ...
 
     def has_scattered_keys(self, queue: str) -> bool:
-        """Whether the log finds tasks of this queue above the committed positions for which ``may_be_anywhere``
-        (fingerprints.py) holds. It may give up, and go on from there at the next call."""
+        """Whether this queue has tasks for which ``may_be_anywhere`` (fingerprints.py) holds. It may leave out
+        those that the committed positions have passed, and that ``delays`` shows if they still wait."""
         ...
 
     def find_cost(self) -> int:

@@ -34,7 +34,8 @@ class _Call(msgspec.Struct, tag_field="call", forbid_unknown_fields=True):
 
 
 class DescribeLog(_Call, tag="describe"):
-    """Asks for `cluster_id`, `has_marks` (whether the log is one of tables) and `takes_marks`."""
+    """Asks for `cluster_id`, `has_marks` (whether the log is one of tables), `takes_marks` and
+    `missing_for_marks`."""
 
 
 class AppendTasks(_Call, tag="append"):
@@ -167,6 +168,7 @@ class LogAnswer(msgspec.Struct, omit_defaults=True):
     cluster_id: str = ""
     has_marks: bool = False
     takes_marks: bool = False
+    missing_for_marks: str = ""
     known: tuple[CheckedId, ...] = ()
     is_stored: bool = False
     results: tuple[tuple[CheckedId, str, bytes], ...] = ()

@@ -6,6 +6,8 @@ import functools
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import Any, Generic, NoReturn, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
 
+from msgspec.structs import replace
+
 from oncekeeper.dedup.ids import keyed_id, parse_id
 from oncekeeper.errors import InvalidHandler, InvalidTask, KeyConflict
 from oncekeeper.handle import Handle
@@ -103,15 +105,20 @@ class Workflow(RunStarter[P, R]):
         """Returns the run with this key, and starts it if there is none. Unlike ``submit``, it accepts a run that
         was started with other arguments. So ``run_or_start(…).send(…)`` needs to know nothing of earlier calls."""
         try:
-            return self.options(key=key).submit(*args, **kwargs)
+            return self._starter_of(key).submit(*args, **kwargs)
         except KeyConflict:
             return self.run(key=key)
 
     async def run_or_start_async(self, key: str, /, *args: P.args, **kwargs: P.kwargs) -> WorkflowRun[R]:
         try:
-            return await self.options(key=key).submit_async(*args, **kwargs)
+            return await self._starter_of(key).submit_async(*args, **kwargs)
         except KeyConflict:
             return self.run(key=key)
+
+    def _starter_of(self, key: str) -> RunStarter[P, R]:
+        """A log that raises no KeyConflict would otherwise report the other arguments by a dead letter."""
+        checked = cast("_StartTask[P, R]", self._submitter).options(key=key)._options
+        return RunStarter(Submitter(self.app, self.handler, replace(checked, accepts_any_arguments=True)))
 
     def restart(self, /, *args: P.args, **kwargs: P.kwargs) -> NoReturn:
         """Inside this workflow: begins the same run again with these arguments, and with an empty history. The run

@@ -179,7 +179,8 @@ class WorkflowRun(Generic[R]):
 
     def _patiently(self, what: str, deadline: float, may_wait: bool = True, **params: str) -> dict[str, Any]:
         """Asks, and lets the node wait for news. Outlasts an election. Waits for the run to begin first."""
-        silent_until, has_task = time.monotonic() + _UNREACHABLE_S, False
+        silent_until = math.inf
+        has_task = False
         while True:
             left_s = max(0.0, deadline - time.monotonic())
             try:
@@ -187,8 +188,10 @@ class WorkflowRun(Generic[R]):
                 return self._request(
                     "GET", what, wait_ms=math.ceil(1000 * min(most_s, left_s)) * may_wait, **params
                 )
-            except ClusterUnreachable:
-                outwaits = self._messages.app.client._outwaits_nodes
+            except ClusterUnreachable as error:
+                silent_until = min(silent_until, time.monotonic() + _UNREACHABLE_S)
+                may_pass = error._is_told_by_node and deadline < math.inf
+                outwaits = may_pass or self._messages.app.client._outwaits_nodes
                 if time.monotonic() >= (deadline if outwaits else min(deadline, silent_until)):
                     raise
                 time.sleep(_PAUSE_S)

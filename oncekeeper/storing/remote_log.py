@@ -175,6 +175,9 @@ class WorkersLog(_NodesLog):
         self._takes_marks = self._takes_marks or self.describe().takes_marks
         return self._takes_marks
 
+    def missing_for_marks(self) -> str:
+        return self.describe().missing_for_marks
+
     def check_large(self, batches: Sequence[TaskBatch]) -> None:
         self._read(calls.CheckTasks(_rows(batches)))
 

@@ -14,6 +14,7 @@ from oncekeeper.dedup.ids import NO_IDS, Ids
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.errors import InvalidTask, NoCluster
 from oncekeeper.handle import Before, cluster_id_of, ids_before
+from oncekeeper.log.fingerprints import ANY_ARGUMENTS
 from oncekeeper.message.envelope import Header
 from oncekeeper.message.times import Delay, Duration, check_chosen, delay_ms, due_ms, duration_ms, wall_ms
 from oncekeeper.message.validation import check_after, check_priority
@@ -53,6 +54,8 @@ class Options(msgspec.Struct, frozen=True):
     if_fails: str = ""
     submit_now: bool = False
     priority: int | None = None
+    accepts_any_arguments: bool = False
+    """Whether it is no mistake if the first submit of the key had other arguments."""
 
     def header(
         self,
@@ -63,7 +66,8 @@ class Options(msgspec.Struct, frozen=True):
         trace: tuple[str, str] = ("", ""),
     ) -> Header:
         """Returns the header of tasks that are submitted now. Every submit builds its header here. The
-        client adds ``submitted_ms`` and ``submitted_by`` when it stores them. ``trace``: as ``trace_context``."""
+        client adds ``submitted_ms``, and its name at the start of ``submitted_by``, when it stores them.
+        ``trace``: as ``trace_context``."""
         if self.due_ms and self.due_ms <= clock_ms():
             warnings.warn("due lies in the past: the task runs now", stacklevel=users_level())
         return Header(
@@ -73,6 +77,7 @@ class Options(msgspec.Struct, frozen=True):
             self.due_ms if self.delay_ms is None else clock_ms() + self.delay_ms,
             self.then,
             traceparent=trace[0],
+            submitted_by=ANY_ARGUMENTS if self.accepts_any_arguments else "",
             after=self.after,
             if_fails=self.if_fails,
             tracestate=trace[1],

@@ -22,10 +22,10 @@ another attempt from storing the same tasks again.
 
 A client that has only addresses asks once which cluster they belong to. If it is ours, the worker's own client
 stores its submits. Notes cannot help with tasks for another cluster, because the node that resolves a doubt cannot
-reach it. Nor can they while a log takes no marks, as during an upgrade. A submit that would need a note is then
-stored at once, unless an outbox takes it. With ``strict``, one for our own cluster is refused instead. Without
-marks, tasks get keys made of the running task's id and of their arguments. Another attempt submits the same keys
-again, and the cluster runs each key once.
+reach it. Nor can they during an upgrade, while a log takes no marks. A submit that would need a note is then
+stored at once, unless an outbox takes it. With ``strict`` it is refused instead. If our log only lacks its place
+for marks, such a submit waits as in an outage. Without marks, tasks get keys made of the running task's id and of
+their arguments. Another attempt submits the same keys again, and the cluster runs each key once.
 
 Otherwise the ids are not derived from the parent's id: another attempt could submit different tasks under the same
 ids, and these would be lost.
@@ -57,14 +57,14 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from enum import Enum
-from functools import partial
+from functools import cache, partial
 from heapq import heappop, heappush
 from itertools import count
 from typing import Any, NamedTuple, cast
 
 from oncekeeper.context import CurrentTask, Holding, Phase, attempt_of, need_own_task, running_task
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of, keyed_id
-from oncekeeper.errors import AlreadyExecuted, LogUnusable, SubmitFailed, UnknownSubmit
+from oncekeeper.errors import AlreadyExecuted, InvalidHandler, LogUnusable, SubmitFailed, UnknownSubmit
 from oncekeeper.host import fork_safety
 from oncekeeper.log.children import keyed_children
 from oncekeeper.log.keys import known_keys
@@ -84,7 +84,11 @@ _THREADS_END_S = 1.0  # how long the threads of a handler or block that has rais
 _NAMES_MAX = 3
 _NOT_HELD = (
     "nothing was stored, because the task log cannot hold back what a handler submits, and strict=True forbids to "
-    "store it at once. Finish the cluster's upgrade, or do what `oncekeeper attention` says"
+    "store it at once. Finish the cluster's upgrade"
+)
+_ELSEWHERE = (
+    "A task for another cluster cannot be held back until its handler has taken effect. Let a task with "
+    'on_doubt="rerun" submit it, or ask for that with options(submit_now=True)'
 )
 
 _log = logging.getLogger("oncekeeper.client")
@@ -246,14 +250,37 @@ class OwnedTasks:
 
     def route(self, client: OwnedStore) -> SubmitRoute:
         keeper = self.keeper_of(client)
-        has_marks = patiently(self.task, lambda: keeper.has_marks)
+        has_marks = patiently(self.task, partial(self._has_marks, keeper))
         is_elsewhere = keeper.cluster_id not in ("", self._home)
         is_noted = (has_marks and keeper.cluster_id == self._home) or (self.needs_keys and not is_elsewhere)
         is_held = is_noted or self._attempt.holding is not Holding.NOTED
-        if not is_held and self.task.strict and keeper.cluster_id == self._home:
-            raise SubmitFailed(_NOT_HELD)
+        if not is_held:
+            self._object_to_storing(is_home=keeper.cluster_id == self._home)
         needs_keys = self.needs_keys or not (has_marks and is_held)
         return SubmitRoute(self, is_held, needs_keys, keeper=keeper if is_held else None)
+
+    def _has_marks(self, keeper: OwnedStore) -> bool:
+        """Raises SubmitFailed if the submit needs a note, and our log will take none until a person acts."""
+        if keeper.has_marks:
+            return True
+        needs_note = self._attempt.holding is Holding.NOTED and not self.needs_keys
+        if not (needs_note and keeper.cluster_id == self._home):
+            return False
+        if missing := keeper._missing_for_marks():
+            raise SubmitFailed(
+                f"nothing was stored, because {missing} is missing: see `oncekeeper attention`"
+            )
+        return keeper.has_marks  # a person may have created it just now
+
+    def _object_to_storing(self, is_home: bool) -> None:
+        """Refuses or warns of a submit that is stored although its handler may still raise."""
+        is_elsewhere = bool(self._home) and not is_home
+        if self.task.strict and is_home:
+            raise SubmitFailed(_NOT_HELD)
+        if self.task.strict and is_elsewhere:
+            raise InvalidHandler(f"nothing was stored, because of strict=True. {_ELSEWHERE}")
+        if is_elsewhere:
+            _warn_of_other_cluster(self.task.handler)
 
     def keeper_of(self, client: OwnedStore) -> OwnedStore:
         """Returns the client that stores the held submits of ``client``."""
@@ -705,6 +732,11 @@ def end_owning(task: CurrentTask) -> None:
     if (attempt := attempt_of(task)).phase is Phase.RUNNING:
         attempt.phase = Phase.RAISED
         attempt.has_raised = attempt.owned is None or not attempt.owned.took_effect
+
+
+@cache  # so that a process tells it once for each handler
+def _warn_of_other_cluster(handler: str) -> None:
+    _log.warning("%s has submitted a task that will run even if the handler raises. %s", handler, _ELSEWHERE)
 
 
 def drop_late(submits: Sequence[Submit]) -> None:

@@ -51,6 +51,10 @@ class OwnedStore(Protocol):
         """Whether the client can store tasks together with a mark."""
         ...
 
+    def _missing_for_marks(self) -> str:
+        """As ``TaskLog.missing_for_marks``."""
+        ...
+
     def _ask_for_cluster_id(self) -> str:
         """Returns the id that a node tells, for a client that has only addresses. Raises SubmitFailed."""
         ...

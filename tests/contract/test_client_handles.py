@@ -12,6 +12,7 @@ import pytest
 from oncekeeper import (
     App,
     Client,
+    ClusterUnreachable,
     CurrentTask,
     Handle,
     InDoubt,
@@ -84,6 +85,37 @@ def test_a_result_is_waited_for(start: Start, token: None) -> None:
     )
     assert Client(start(route).url).handle(7).result(timeout=30) == {"a": [1]}
     assert len(seen) == 2
+
+
+@pytest.mark.parametrize("of_run", [False, True])
+def test_a_wait_with_a_timeout_outlasts_an_outage_of_which_the_nodes_tell(
+    start: Start, token: None, monkeypatch: pytest.MonkeyPatch, of_run: bool
+) -> None:
+    monkeypatch.setattr("oncekeeper.connection.queries._UNREACHABLE_S", 0.0)
+    monkeypatch.setattr("oncekeeper.runs.workflow_run._UNREACHABLE_S", 0.0)
+    away = 503, {"error": "the log is out of reach", "field": None}
+    route, _ = answering(
+        away, away, away, (200, {"state": "succeeded" if of_run else "executed", "result": 5})
+    )
+    app = App("shop")
+    app.use(Client(start(route).url))
+
+    @app.workflow
+    def flow() -> int:
+        return 5
+
+    handle = flow.run("7") if of_run else app.handle("7")
+    with pytest.raises(ClusterUnreachable):
+        handle.result()
+    assert handle.result(timeout=30) == 5
+
+
+def test_only_the_info_of_an_ended_task_lets_a_node_search_for_its_message(start: Start, token: None) -> None:
+    bare = {"id": "7", "state": "executed", "body": None, "attempts": []}
+    old_node = 400, {"error": "ended: is unknown", "field": "ended"}
+    route, _ = answering((200, bare), (200, bare), (200, bare | {"body": {"n": 1}}), (200, bare), old_node)
+    handle = Client(start(route).url).handle(7)
+    assert (handle.status(), handle.info().arguments, handle.info().arguments) == ("executed", {"n": 1}, None)
 
 
 def test_a_handler_that_waits_long_for_another_task_without_a_timeout_is_warned(

@@ -10,15 +10,18 @@ import pytest
 from msgspec import Raw
 
 from oncekeeper import GiveUp
+from oncekeeper.cli import tasks as task_commands
 from oncekeeper.cli import workflows as commands
+from oncekeeper.cli.api import Api
+from oncekeeper.cli.output import CliError
 from oncekeeper.connection.discovery import role_token
-from oncekeeper.dedup.ids import Ids, id_text
+from oncekeeper.dedup.ids import Ids, id_text, keyed_id
 from oncekeeper.log.port import ParkedTask
 from oncekeeper.log.remote_calls import PATH, AppendTasks
 from oncekeeper.message.envelope import Header
 from oncekeeper.message.rows import encode_batch
 from oncekeeper.message.times import wall_ms
-from oncekeeper.message.wire import encode_task
+from oncekeeper.message.wire import encode_refused, encode_task
 from oncekeeper.node.history.model import Attempt, Ending
 from oncekeeper.raft.ledger.commands import RaiseVersion, Result
 from oncekeeper.raft.ledger.versions import NEWEST
@@ -146,6 +149,59 @@ def test_a_retry_says_what_it_tries_again(node, call, loop, monkeypatch, capsys,
     monkeypatch.setattr(commands, "connect", lambda _: api)
     monkeypatch.setattr(commands, "run_named", lambda _, run: run)
     assert (commands.retry("1"), said in capsys.readouterr().out) == (code, True)
+
+
+@pytest.fixture
+def command(call, loop, monkeypatch, capsys):
+    """Calls a command's function, and returns what it has printed."""
+
+    def ask(method, path, body=b"", *_, **__):
+        answer = loop.run(call.ask(method, path, data=body, headers={"Content-Type": "application/json"}))
+        if answer.status >= 400:
+            raise CliError(answer.body["error"], field=answer.body["field"], status=answer.status)
+        return answer.body
+
+    def run(function, *arguments):
+        function(*arguments)
+        return capsys.readouterr().out
+
+    api = object.__new__(Api)
+    api.ask = ask
+    for module in (commands, task_commands):
+        monkeypatch.setattr(module, "connect", lambda _: api)
+    monkeypatch.setattr(task_commands, "note_changed_code", lambda _: None)
+    return run
+
+
+def test_a_retry_that_arrives_twice_says_that_the_run_was_retried(node, command):
+    step = e.Called(1, "step", "shop.charge", "default", Raw(b"{}"))
+    halt = e.Halted(2, "declined", is_failure=True, position=1, redo=(1,))
+    store(node, "1", step, e.Finished(1, e.Conclusion("failed")), halt)
+    command(commands.retry, "1")
+    said = command(commands.retry, "1")
+    assert ("it was retried" in said, "has not failed" in said) == (True, False)
+
+
+@pytest.mark.parametrize("name", ["order-7", "key:order-7", id_text(keyed_id("default", "order-7"))])
+def test_a_message_is_sent_to_a_run_that_has_not_begun(node, call, loop, command, name):
+    with pytest.raises(CliError, match="no run"):
+        command(commands.send, name, "go")
+    (run,) = loop.run(call.post("/v1/tasks", {"handler": "shop.flow", "key": "order-7", "body": {}})).body[
+        "ids"
+    ]
+    assert command(commands.send, name, "go") == f"the message 'go' was sent to run {run}\n"
+
+
+def test_why_names_the_refused_submits_of_a_key(node, command):
+    run, letter = keyed_id("default", "order-7"), keyed_id("+refused", "1")
+    first = Header("shop.flow").with_tasks(Ids((), (run,)), (b"{}",), ("order-7",))
+    node.log.append([first])
+    store(node, id_text(run))
+    node.settle(node.join(), first.ids, Result.DONE)
+    assert "refused" not in command(task_commands.why, id_text(run))
+    node.log.park([ParkedTask("dead", letter, encode_refused(first), "it was refused", 5)])
+    last = command(task_commands.why, id_text(run)).splitlines()[-1]
+    assert ("refused" in last, id_text(letter) in last) == (True, True)
 
 
 def test_a_run_whose_workflow_is_gone_is_shown_as_stopped(node, call, loop):

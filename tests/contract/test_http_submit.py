@@ -10,16 +10,17 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from oncekeeper.connection.discovery import role_token
 from oncekeeper.dedup.first_submits import FIRSTS_SINCE
 from oncekeeper.dedup.ids import id_text, ids_of, keyed_id, parse_id
 from oncekeeper.log.children import children_of
-from oncekeeper.log.fingerprints import fingerprint_of, has_own_number
+from oncekeeper.log.fingerprints import ANY_ARGUMENTS, accepts_any_arguments, fingerprint_of, has_own_number
 from oncekeeper.log.port import ParkedTask, UnknownAppend, Unsent
 from oncekeeper.message.wire import WireMessage
 from oncekeeper.node.http.requests import BODY_BYTES_MAX, PLAIN_BYTES_MAX
 from oncekeeper.node.http.submit import TASKS_MAX
 from oncekeeper.raft.ledger.commands import Cancel, Claim, RaiseVersion, Result, Settle, Settlement
-from tests.support.http_node import Caller, FakeNode, handler, one
+from tests.support.http_node import TOKEN, Caller, FakeNode, handler, one
 
 TASK = {"handler": "shop.charge", "body": {"order_id": 1}}
 
@@ -101,7 +102,7 @@ async def test_an_id_takes_the_same_task_again_and_no_other(
 
 
 @pytest.mark.parametrize("has_fingerprint", [True, False])
-async def test_an_id_whose_task_has_left_the_log_is_a_duplicate_only_if_the_ledger_proves_it(
+async def test_a_repeat_whose_task_has_left_the_log_is_a_duplicate_and_is_dropped_only_with_proof(
     node: FakeNode, call: Caller, has_fingerprint: bool
 ) -> None:
     await call.post("/v1/ids", {"count": 1})
@@ -115,12 +116,10 @@ async def test_an_id_whose_task_has_left_the_log_is_a_duplicate_only_if_the_ledg
     node.apply(Settle(session, (Settlement(answer.spans[0].fence, one(1), Result.DONE),)))
     node.log.commit(node.log.ends())
     assert node.log.retain(0, 2**60) == 1
-    again, other = [await call.post("/v1/tasks", each) for each in (first, first | {"body": {}})]
-    assert (other.status, other.body["field"], node.log.find(1)) == (409, "id", [])
-    if has_fingerprint:
-        assert again.body == {"ids": ["1"], "duplicates": 1}
-    else:
-        assert (again.status, "may be a repeat" in again.body["error"]) == (409, True)
+    assert (await call.post("/v1/tasks", first)).body == {"ids": ["1"], "duplicates": 1}
+    assert len(node.log.find(1)) == (0 if has_fingerprint else 1), "its reader makes a dead letter of it"
+    other = await call.post("/v1/tasks", first | {"body": {}})
+    assert (other.status, other.body["field"]) == (409, "id")
 
 
 @pytest.mark.parametrize(("fields", "is_given"), [
@@ -136,6 +135,15 @@ async def test_the_log_tells_whether_another_program_has_named_a_number(
     await call.post("/v1/ids", {"count": 1})
     (text,) = (await call.post("/v1/tasks", TASK | fields)).body["ids"]
     assert has_own_number(node.log.find(int(text))[0].batch) is not is_given
+
+
+async def test_a_node_that_names_the_submitter_keeps_that_it_accepts_any_arguments(
+    node: FakeNode, call: Caller
+) -> None:
+    task = TASK | {"key": "cart", "submitted_by": "web1:17 shop" + ANY_ARGUMENTS}
+    (text,) = (await call.post("/v1/tasks", task, token=role_token(TOKEN, "submit"))).body["ids"]
+    assert accepts_any_arguments(node.log.find(parse_id(text))[0].batch)
+    assert "\t" not in (await call.get(f"/v1/tasks/{text}")).body["submitted_by"]
 
 
 async def test_two_different_tasks_of_a_request_cannot_share_an_id(node: FakeNode, call: Caller) -> None:

@@ -11,8 +11,11 @@ from msgspec.structs import replace
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import Ids, id_text, keyed_id
 from oncekeeper.dedup.value_rules import ValueRule
-from oncekeeper.log.kafka import number_search
+from oncekeeper.log.fingerprints import arguments_of
+from oncekeeper.log.kafka import number_search, scattered_keys
 from oncekeeper.log.partitioning import partition_of_key
+from oncekeeper.log.port import EndedTask
+from oncekeeper.message.envelope import Header
 from tests.support.kafka_broker import produce, stored
 from tests.support.kafka_delayed import opened
 from tests.support.log_suite import keyed
@@ -65,7 +68,28 @@ def test_a_number_is_compared_only_with_records_that_may_have_run_without_a_fing
         assert {(*each.ids, json.loads(each.bodies[0])["n"]) for each in found} == {(1, 1), (2, 2), (3, 3)}
 
 
-def test_only_keys_that_may_stand_in_any_partition_count_as_scattered(kafka, prefix, tmp_path):
+def test_the_message_of_an_ended_task_is_that_of_the_submit_which_ran(kafka, prefix, tmp_path, monkeypatch):
+    monkeypatch.setattr(number_search, "ENDED_WINDOW", 1)
+    topic, key = f"{prefix}.q.default", keyed_id("default", "a")
+
+    def found(task_id, n=None):
+        arguments = None if n is None else arguments_of(Header("pay"), b'{"n":%d}' % n)
+        task = log.ended_task(EndedTask(task_id, "default", claimed_ms, arguments))
+        return task and json.loads(task.bodies[0])["n"]
+
+    others = [{"handler": "pay", "body": {"n": 0}}] * 20
+    with opened(f"kafka://{kafka.bootstrap()}/{prefix}", tmp_path / "delays.db", 3) as log:
+        send(kafka, topic, 0, {"handler": "pay", "id": "7", "body": {"n": 7}})
+        send(kafka, topic, 1, {"handler": "pay", "key": "a", "body": {"n": 1}}, *others)
+        send(kafka, topic, 0, *others, {"handler": "pay", "key": "a", "body": {"n": 2}})
+        claimed_ms = int(time.time() * 1000)
+        send(kafka, topic, 2, *others, {"handler": "pay", "key": "a", "body": {"n": 3}})
+        log.commit(log.ends())
+        assert [found(7), found(key, 1), found(key), found(8)] == [7, 1, 1, None]
+
+
+def test_only_keys_that_may_stand_in_any_partition_count_as_scattered(kafka, prefix, tmp_path, monkeypatch):
+    monkeypatch.setattr(scattered_keys, "BEHIND_MAX", 0)
     topic = f"{prefix}.q.default"
     ours = replace(keyed("a", "b"), submitted_ms=5, submitted_by="shop")
     with opened(f"kafka://{kafka.bootstrap()}/{prefix}", tmp_path / "delays.db", 3) as log:
@@ -139,3 +163,12 @@ def test_later_submits_and_invented_ids_never_run_and_attention_shows_them(kafka
         assert "task retry" in json.dumps(cluster.cli("why", letter["id"]))
         cluster.cli("task", "retry", letter["id"])
         eventually("the refused task has run", lambda: runs() == sorted([*firsts, (0, 77)]))
+        letters = cluster.api().get(f"/v1/tasks/{id_text(keyed_id('default', 'k1'))}/why")["refused_submits"]
+        assert len(letters) == 2
+        eventually("the positions have passed all", lambda: not cluster.client.task(own.task_id)["body"])
+        info = cluster.client.handle(keyed_id("default", "k1")).info()
+        assert (info.arguments, info.key, info.submitted is None) == (
+            {"number": 1, "account": 1},
+            "k1",
+            False,
+        )

@@ -12,6 +12,7 @@ from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.children import child_of, children_of
+from oncekeeper.log.generation import Generation
 from oncekeeper.log.kafka.admin import Admin
 from oncekeeper.log.kafka.log import KafkaLog, open_kafka
 from oncekeeper.log.kafka.names import parse_url
@@ -104,7 +105,7 @@ def test_a_cluster_that_may_not_delete_says_so_and_works(account: Account, tmp_p
         assert cluster.effects_of(ids) == [1] * 20
 
 
-def test_handlers_submit_without_the_right_to_create_the_topic_of_results(
+def test_a_log_that_may_not_create_the_topic_of_results_takes_tasks_and_names_the_topic(
     account: Account, log: KafkaLog
 ) -> None:
     assert log.risks() == []
@@ -114,3 +115,7 @@ def test_handlers_submit_without_the_right_to_create_the_topic_of_results(
     assert [each.count for each in log.append([child_of(7, TASK)])] == [1]
     with pytest.raises(LogUnusable, match="no permission"):
         children_of([7], log)
+    log.put_generation(Generation(ledger_version=7))
+    assert log.missing_for_marks() == "", "until the upgrade is finished, handlers submit as they did before"
+    log.put_generation(Generation(ledger_version=8))
+    assert (log.takes_marks(), log.missing_for_marks()) == (False, f"topic {account.prefix}.result")

@@ -22,7 +22,13 @@ from attrs import define, field
 from oncekeeper.dedup.first_submits import FIRSTS_SINCE, RECENT_MS, Likeness, compared
 from oncekeeper.dedup.ids import TaskId, ids_of, united
 from oncekeeper.dedup.runmap import in_spans
-from oncekeeper.log.fingerprints import arguments_of, fingerprints_of, has_given_id, has_own_number
+from oncekeeper.log.fingerprints import (
+    accepts_any_arguments,
+    arguments_of,
+    fingerprints_of,
+    has_given_id,
+    has_own_number,
+)
 from oncekeeper.message.envelope import Header
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.pasts import divided
@@ -42,7 +48,7 @@ class Fate(Enum):
 
 def fate_of(piece: TaskSlice, task_id: TaskId, likeness: Likeness) -> Fate:
     """Returns what becomes of a task that is known to be a later submit."""
-    if likeness is not Likeness.OTHER_ARGUMENTS:
+    if likeness is not Likeness.OTHER_ARGUMENTS or accepts_any_arguments(piece.batch):
         return Fate.SKIPPED
     # The cluster's notices and the adapter for Celery make their own keys, and ignore a conflict on every log.
     is_expected = piece.batch.submitted_by == "the cluster" or piece.batch.handler.startswith("celery.")
@@ -126,7 +132,8 @@ class LaterSubmits:
             return Fate.GOES_ON
         if standing.state == "cancelled" and not standing.fence:
             has_waited = task.is_delayed or bool(task.batch.after)
-            is_later = not has_waited and age_ms < self._ledger.now_ms - standing.since_ms
+            stored_ms = task.batch.submitted_ms if has_waited else task.ready_ms
+            is_later = wall_ms - stored_ms < self._ledger.now_ms - standing.since_ms
         elif standing.state in ("executed", "merged"):
             # A claim or a merge of this task would have left its fingerprint, unless the task is too old for that.
             is_later = not 0 < task.ready_ms <= firsts.unknown_until_ms

@@ -11,10 +11,13 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from oncekeeper.dedup.first_submits import ARGUMENTS_BYTES
 from oncekeeper.dedup.ids import TaskId, id_text, ids_of
-from oncekeeper.log.fingerprints import GIVEN_ID
+from oncekeeper.errors import LogUnusable
+from oncekeeper.log.fingerprints import shown_submitter
 from oncekeeper.log.locating import Whereabouts, locate_one, parked_messages
-from oncekeeper.log.port import TaskLog
+from oncekeeper.log.port import EndedTask, TaskLog
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.flows import after_texts
 from oncekeeper.message.times import wall_ms
 from oncekeeper.message.wire import decode_refused
@@ -33,6 +36,7 @@ from oncekeeper.node.views.task.histories import (
 from oncekeeper.node.views.task.limits_of_task import limit_in_the_way, limits_of
 from oncekeeper.node.views.task.served_queues import unserved_queues
 from oncekeeper.node.views.task.state import (
+    FINAL,
     PENDING,
     ShownState,
     circumstances_of,
@@ -47,18 +51,65 @@ from oncekeeper.node.views.task.value_of_task import value_of
 from oncekeeper.raft.ledger.absences import deadline_ms
 from oncekeeper.worker.messages import HandlerInfo
 
+LETTERS_SEARCHED = 200
 
-async def gather(node: NodeApi, task_id: TaskId, *, scan: bool = True) -> Facts:
+
+async def gather(node: NodeApi, task_id: TaskId, *, scan: bool = True, ended: bool = False) -> Facts:
     """Collects what all nodes know of a task. Raises ApiError 404 if no node knows the id.
 
-    ``scan``: whether a log without an index is searched for the task's message."""
+    ``scan``: whether a log without an index is searched for the task's message. ``ended``: whether it is also
+    searched if the task has ended."""
     facts = await _own_facts(node, task_id, scan)
+    if ended and facts.batch is None and facts.refused is None and facts.state in FINAL:
+        facts = await _with_ended_message(node, facts)
     if (lead := lead_of(facts)) is None:
         return facts
     try:
         return with_lead(facts, await _own_facts(node, lead, scan))
     except ApiError:  # nothing is left of the lead, so only the task's own story can be told
         return facts
+
+
+async def _with_ended_message(node: NodeApi, facts: Facts) -> Facts:
+    firsts = node.ledger.firsts
+    first = firsts.bound.get(facts.id) or firsts.of_executed(facts.id)
+    times_ms = [each.claimed_ms for each in facts.attempts] + [each.at_ms for each in facts.events]
+    task = EndedTask(
+        facts.id,
+        queue=facts.attempts[0].queue if facts.attempts else "",
+        stored_by_ms=min(filter(None, times_ms), default=facts.now_ms),
+        arguments=first and first[:ARGUMENTS_BYTES],
+    )
+    try:
+        batch = await node.with_log(lambda log: log.ended_task(task))
+    except LogUnusable:
+        return facts  # the rest is still worth an answer
+    return facts if batch is None else _with_message(facts, batch)
+
+
+def _with_message(facts: Facts, batch: TaskBatch) -> Facts:
+    return replace(
+        facts,
+        batch=batch,
+        handler=batch.handler,
+        queue=batch.queue,
+        queues=facts.queues | {batch.queue},
+        key=batch.keys[0] if batch.keys else "",
+        submitted_ms=batch.submitted_ms,
+        submitted_by=shown_submitter(batch),
+        due_ms=facts.due_ms or batch.due_ms,
+        after=tuple(after_texts(batch.after)),
+    )
+
+
+def refused_submits(task_id: TaskId, log: TaskLog) -> list[TaskId]:
+    """Returns those of the newest dead letters that stand for later submits of this task's key."""
+    newest = log.parked_before("dead", 2**62, LETTERS_SEARCHED) if isinstance(task_id, bytes) else []
+    return [
+        letter.id
+        for _, letter in newest
+        if (refused := decode_refused(letter.message)) is not None and task_id in refused.ids.keys
+    ]
 
 
 async def _own_facts(node: NodeApi, task_id: TaskId, scan: bool) -> Facts:
@@ -158,15 +209,7 @@ async def basic_facts(
         return facts
     info, is_waiting = handlers.get(batch.handler), status.state is ShownState.WAITING
     return replace(
-        facts,
-        batch=batch,
-        handler=batch.handler,
-        queue=batch.queue,
-        key=batch.keys[0] if batch.keys else "",
-        submitted_ms=batch.submitted_ms,
-        submitted_by=batch.submitted_by.removesuffix(GIVEN_ID),
-        due_ms=status.due_ms or batch.due_ms,
-        after=tuple(after_texts(batch.after)),
+        _with_message(facts, batch),
         before=before if status.state in PENDING else None,
         on_doubt=info.on_doubt if info is not None else "",
         lacks_handler=info is None and bool(handlers),

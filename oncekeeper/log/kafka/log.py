@@ -66,6 +66,7 @@ from oncekeeper.log.other_writers import OtherWriters
 from oncekeeper.log.port import (
     MARKS_SINCE,
     Appended,
+    EndedTask,
     Fetched,
     Gap,
     Item,
@@ -160,7 +161,6 @@ class KafkaLog(LogDefaults):
         )
         self._partitions = QueuePartitions(self.names, self._topics, self._admin, self._reader)
         self._numbers = NumberSearch(self.names, self._partitions, self._admin, self._reader, self.ring)
-        self._scattered = ScatteredKeys(self.names, self._partitions, self._admin, self._reader, self.ring)
         self._search = TaskSearch(
             self.address,
             self.names,
@@ -169,6 +169,9 @@ class KafkaLog(LogDefaults):
             self._reader,
             lambda: self.delays,
             self.ring,
+        )
+        self._scattered = ScatteredKeys(
+            self.names, self._partitions, self._admin, self._reader, self._search.passed, self.ring
         )
         self._generation = GenerationRecords(self._admin, self._sender)
         self._topics.may_spread = self._may_spread
@@ -241,9 +244,15 @@ class KafkaLog(LogDefaults):
 
     def takes_marks(self) -> bool:
         if not self._takes_marks and self._has_results():
-            record = self.generation()
-            self._takes_marks = record is None or not 0 < record.ledger_version < MARKS_SINCE
+            self._takes_marks = self._all_look_for_marks()
         return self._takes_marks
+
+    def missing_for_marks(self) -> str:
+        return f"topic {self.names.result}" if not self._has_results() and self._all_look_for_marks() else ""
+
+    def _all_look_for_marks(self) -> bool:
+        record = self.generation()
+        return record is None or not 0 < record.ledger_version < MARKS_SINCE
 
     def finish_writes(self) -> None:
         self._whole.finish_overdue()
@@ -337,6 +346,9 @@ class KafkaLog(LogDefaults):
     def find_passed(self, ids: Sequence[TaskId]) -> dict[TaskId, TaskBatch]:
         return self._search.find_passed(ids)
 
+    def ended_task(self, task: EndedTask) -> TaskBatch | None:
+        return self._numbers.ended_task(task)
+
     def has_scattered_keys(self, queue: str) -> bool:
         return self._scattered.are_in(queue)
 
@@ -409,7 +421,7 @@ class KafkaLog(LogDefaults):
     def keep_lists(self, lists: Sequence[TaskResult]) -> None:
         """Stores lists of children, before the children. Raises Unsent or LogUnusable.
 
-        Handlers must be able to submit, and tasks to be merged, without the topic of results. Nodes cannot read
+        Tasks must be stored and merged even without the topic of results. Nodes cannot read
         lists then, so tasks after flows wait."""
         try:
             if self._has_results():

@@ -22,48 +22,64 @@ from oncekeeper.log.kafka.reader import Passed, Reader
 from oncekeeper.log.kafka.records import items
 from oncekeeper.log.port import Fetched
 
-LOOK_S = 2.0
-"""How long one look may read. Tasks wait for it, and the next look goes on from there."""
+BEHIND_MAX = 2_000
+"""With more new records than this, it pays to ask first which of them the committed positions have passed."""
+STALE_S = 60.0
+"""After so long, the records behind the last look may be deleted."""
 
 
 @define(eq=False)
 class ScatteredKeys:
+    """``starts`` returns for each partition of a topic the offset below which all tasks are passed."""
+
     _names: Names
     _partitions: QueuePartitions
     _admin: Admin
     _reader: Callable[[], Reader]
+    _starts: Callable[[str], dict[Place, int]]
     _ring: KeyRing
 
     _read_to: dict[Place, int] = field(factory=dict, init=False)
+    _read_s: dict[str, float] = field(factory=dict, init=False)
+    """When each queue was read last."""
 
     def are_in(self, queue: str) -> bool:
         """See ``TaskLog.has_scattered_keys``."""
         places = [place for place in self._partitions.places() if self._names.queue(place[0]) == queue]
-        standing, lows = self._partitions.standing(places), self._admin.lows(places)
         ends = self._admin.ends(places)
-        starts = {}
-        for place in places:
+        new = [end - self._read_to[place] for place, end in ends.items() if place in self._read_to]
+        if len(new) < len(ends) or sum(new) > BEHIND_MAX or min(new, default=0) < 0 or self._is_stale(queue):
+            self._skip_passed(ends)
+        starts = {place: self._read_to[place] for place, end in ends.items() if self._read_to[place] < end}
+        try:
+            if starts and self._finds_one(starts, ends):
+                return True
+        except Passed as error:
+            self._read_to.clear()
+            raise LogUnusable(f"old tasks were deleted during a search: {error}") from error
+        self._read_to |= ends
+        self._read_s[queue] = time.monotonic()
+        return False
+
+    def _is_stale(self, queue: str) -> bool:
+        return time.monotonic() > self._read_s.get(queue, 0) + STALE_S
+
+    def _skip_passed(self, ends: dict[Place, int]) -> None:
+        if not ends:
+            return
+        passed = self._starts(next(iter(ends))[0])
+        for place, end in ends.items():
             read_to = self._read_to.get(place, 0)
             # A topic that was created again has lower ends.
-            start = max(standing.get(place, 0), lows[place], read_to if read_to <= ends[place] else 0)
-            if start < ends[place]:
-                starts[place] = start
-        try:
-            return bool(starts) and self._finds_one(starts, ends)
-        except Passed as error:
-            raise LogUnusable(f"old tasks were deleted during a search: {error}") from error
+            self._read_to[place] = max(passed.get(place, 0), read_to if read_to <= end else 0)
 
     def _finds_one(self, starts: dict[Place, int], ends: dict[Place, int]) -> bool:
-        until_s = time.monotonic() + LOOK_S
-        for records in self._reader().scan(starts, ends):
-            if any(self._is_scattered(record) for record in records if _may_be_scattered(record.value())):
-                return True
-            topic = next(iter(starts))[0]
-            for partition, last in {record.partition(): record for record in records}.items():
-                self._read_to[topic, partition or 0] = (last.offset() or 0) + 1
-            if time.monotonic() > until_s:
-                break
-        return False
+        return any(
+            self._is_scattered(record)
+            for records in self._reader().scan(starts, ends)
+            for record in records
+            if _may_be_scattered(record.value())
+        )
 
     def _is_scattered(self, record: Message) -> bool:
         topic, partition = record.topic() or "", record.partition() or 0

@@ -123,13 +123,13 @@ class TaskSearch:
             return {}
         if topic not in self._keys:
             self._keys[topic] = UnpassedKeys(
-                topic, self._names, self._admin, self._reader, self._passed, self._ring
+                topic, self._names, self._admin, self._reader, self.passed, self._ring
             )
         return self._keys[topic].earlier(
             partition, [key for item in read for key in item.batch.ids.keys], read_s
         )
 
-    def _passed(self, topic: str) -> dict[Place, int]:
+    def passed(self, topic: str) -> dict[Place, int]:
         """Returns the committed positions of a topic, once our index has the tasks that were stored below them."""
         places = [place for place in self._partitions.places() if place[0] == topic]
         standing, lows = self._partitions.standing(places), self._admin.lows(places)

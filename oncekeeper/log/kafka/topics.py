@@ -45,8 +45,8 @@ _FORMAT_KEY = b"format"
 _KEY = b"cluster_id"
 _ASK_AGAIN_S = 10.0  # how often a process asks for a topic that it may not create
 _NO_RESULTS = (
-    "it is missing, so what a handler submits is stored even if the handler then fails: create it, or grant the "
-    "right CREATE"
+    "it is missing, and after the upgrade to release 0.4.0 handlers cannot submit without it: create it, or grant "
+    "the right CREATE"
 )
 _NOT_KNOWN = "topic {}: was created, and is not known yet: try again"
 

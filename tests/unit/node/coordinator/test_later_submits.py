@@ -11,7 +11,7 @@ from oncekeeper.dedup.first_submits import FIRSTS_SINCE, RECENT_MS
 from oncekeeper.dedup.ids import Ids, ids_of, keyed_id
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.errors import InvalidTask
-from oncekeeper.log.fingerprints import fingerprint_of, with_given_id
+from oncekeeper.log.fingerprints import ANY_ARGUMENTS, fingerprint_of, with_given_id
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.flows import with_flows
 from oncekeeper.message.wire import decode_task, encode_task
@@ -188,6 +188,41 @@ def test_all_attempts_of_a_key_are_alike_whatever_nodes_die(seed):
     assert len(letters) >= len(submitted) - len(world.effects)
 
 
+@pytest.mark.parametrize("moments", [0, 2])
+def test_a_later_submit_that_accepts_any_arguments_leaves_no_dead_letter(moments):
+    world = AllSubmits()
+    world.keyed(FIRST)
+    world.work(moments)
+    by = "shop" + ANY_ARGUMENTS
+    world.put(0, ids=ids_of([KEY]), keys=("k",), bodies=(LATER,), submitted_ms=world.wall_ms, submitted_by=by)
+    assert (world.letters(), world.runs) == ([], [(KEY, FIRST)])
+
+
+class Crashing(Node):
+    def _run(self, work, task_id):
+        return Ended.CRASHED if work.handler == "app.pay" else super()._run(work, task_id)
+
+
+def test_one_doubt_is_told_once_however_many_copies_of_its_task_are_read():
+    world = World(1, {"app.pay": handler("app.pay", "hold"), "app.on_held": handler("app.on_held")})
+    world.runs, world.failures = [], 0
+    world.new_node = lambda name, incarnation: Crashing(world, name, incarnation)
+    world.start("n1")
+    world.propose((AllocateIds(9),))
+    task = TaskBatch("app.pay", ids=ids_of([7]), bodies=(FIRST,))
+    world.log.append_to([(0, task)])
+    world.read()
+    world.nodes["n1"].answer_all()
+    world.nodes["n1"].work_one(die_before_report=True)
+    world.nodes["n1"].kill()
+    world.log.append_to([(1, task)])
+    world.start("n1")
+    for _ in range(200):
+        world.work_for_a_moment()
+    assert world.ledger.describe(7).held_by
+    assert len(world.runs) == 1
+
+
 # --- numbers that another producer has invented -----------------------------------------------------------------
 
 
@@ -241,13 +276,20 @@ def test_a_plain_repeat_of_a_task_that_oncekeeper_has_numbered_is_a_duplicate(lo
 
 
 @on_each_log
-def test_a_task_that_cannot_be_compared_is_shown_and_no_retry_runs_it(log):
+@pytest.mark.parametrize("first", ["ran", "ran under a given number", "was cancelled"])
+@pytest.mark.parametrize("delay_ms", [0, 5_000])
+def test_a_task_that_cannot_be_compared_is_shown_and_no_retry_runs_it(log, first, delay_ms):
     world = log()
     world.propose((AllocateIds(9),))
-    world.numbered(7, FIRST, **world.signed)
+    world.numbered(7, FIRST, **(world.unsigned if "given" in first else world.signed))
+    if first == "was cancelled":
+        world.propose((Cancel(ids_of([7]), "ann"),))
     world.letters()
+    world.work()
     assert world.log.retain(0, world.wall_ms + 1) == 1
-    world.numbered(7, FIRST, **world.unsigned)
+    world.ledger.firsts.retire(world.ledger.now_ms + 2 * RECENT_MS)
+    by_http = {"submitted_ms": world.wall_ms, "submitted_by": with_given_id("HTTP from 127.0.0.1")}
+    world.numbered(7, FIRST, due_ms=delay_ms and world.wall_ms + delay_ms, **by_http)
     (letter,) = world.letters()
     assert "may be a repeat" in letter.reason
     with pytest.raises(InvalidTask):

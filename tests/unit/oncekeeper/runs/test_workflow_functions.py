@@ -18,6 +18,8 @@ from oncekeeper import (
     TaskFailed,
     workflows,
 )
+from oncekeeper.dedup.ids import parse_id
+from oncekeeper.log.fingerprints import accepts_any_arguments
 from oncekeeper.runs import history_reader, run_job
 from oncekeeper.workflows import MessageKind, receive, receive_async, sleep
 
@@ -408,6 +410,10 @@ def test_a_send_may_start_its_run_whatever_the_arguments_of_the_first_start_were
     run = asyncio.run(cart.run_or_start_async("ann", 2))
     cart.run_or_start("ann", 3).send("add", "milk")
     assert run.result() == [1, "tea", "milk"]
+    stored = app.client.with_log(lambda log: log.find(parse_id(run.id)))
+    assert accepts_any_arguments(stored[0].batch), (
+        "a log that raises no KeyConflict must not report it either"
+    )
 
 
 def test_messages_reach_a_child_by_its_handle_and_by_its_published_id(app, oncekeeper_cluster):

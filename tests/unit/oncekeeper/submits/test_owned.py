@@ -24,6 +24,7 @@ from oncekeeper import (
     App,
     CurrentTask,
     Found,
+    InvalidHandler,
     KeyConflict,
     LogUnusable,
     SubmitFailed,
@@ -32,7 +33,7 @@ from oncekeeper import (
 from oncekeeper.chaos.testing import InMemoryCluster, memory_node
 from oncekeeper.chaos.testing.memory_client import InMemoryClient
 from oncekeeper.chaos.testing.world import WorldAsNode
-from oncekeeper.context import Phase, TaskHost, attempt_of, running_task
+from oncekeeper.context import CALL, Holding, Phase, TaskHost, attempt_of, running_task
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.port import Unsent
 from oncekeeper.message.envelope import TaskBatch
@@ -310,6 +311,45 @@ def test_with_strict_a_submit_that_cannot_be_held_back_is_refused(
     fails_closed.submit().result()
     oncekeeper_cluster.run_until_idle()
     assert runs == {"asked for": 1}
+
+
+def test_no_submit_gets_out_while_the_log_lacks_its_place_for_marks(
+    oncekeeper_cluster: InMemoryCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(InMemoryClient, "has_marks", False)
+    monkeypatch.setattr(InMemoryClient, "_missing_for_marks", lambda _: "topic shop.result")
+
+    @app.task(name="lacks_topic")
+    def lacks_topic() -> None:
+        with pytest.raises(SubmitFailed, match=r"topic shop\.result"):
+            pack.submit("receipt")
+
+    lacks_topic.submit().result()
+    oncekeeper_cluster.run_until_idle()
+    assert runs == {}
+
+
+@pytest.mark.parametrize("cluster_id", ["theirs", ""])
+def test_a_submit_for_another_cluster_that_is_not_held_back_is_refused_or_warned_of(
+    cluster_id: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    ours: Any = SimpleNamespace(cluster_id="ours")
+    theirs: Any = SimpleNamespace(
+        cluster_id=cluster_id, has_marks=bool(cluster_id), _ask_for_cluster_id=lambda: "theirs"
+    )
+
+    def is_held(holding: Holding, strict: bool) -> bool:
+        task = CurrentTask(1, f"shop.order{cluster_id}", fence=9)
+        vars(task)[CALL] = (SimpleNamespace(strict=strict),)
+        attempt_of(task).host = TaskHost(KeptResults(lambda: ours, {}))
+        attempt_of(task).holding = holding
+        return owned_by(task).route(theirs).is_held
+
+    assert (is_held(Holding.HELD, strict=True), caplog.messages) == (True, [])
+    with pytest.raises(InvalidHandler, match="another cluster"):
+        is_held(Holding.NOTED, strict=True)
+    assert [is_held(Holding.NOTED, strict=False) for _ in range(2)] == [False, False]
+    assert ["another cluster" in each for each in caplog.messages] == [True]
 
 
 def test_a_thread_that_outlives_a_failed_handler_loses_nothing(oncekeeper_cluster: InMemoryCluster) -> None:
