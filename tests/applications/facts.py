@@ -89,6 +89,8 @@ class Facts:
         self.dead: set[int] = set()
         self.kills: list[float] = []
         """When nodes or remote workers were killed or stopped, or lost their connections to the database."""
+        self.broker_kills: list[float] = []
+        """When brokers of the task log were killed."""
         self.lost_workers: dict[str, float] = {}
         """When each remote worker was killed, or frozen before that. Its journal is lost with it."""
         self.is_cut = False

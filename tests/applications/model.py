@@ -33,6 +33,8 @@ NOTED_S = {"returned": 4.0, "raised": 1.0, "gave up": 1.0}
 # longer if a node was down.
 SETTLED_S = 4.0
 SETTLED_AFTER_KILL_S = 30.0
+# After a broker's kill, its partitions take no writes until they have new leaders, and clients have found these.
+LEADERLESS_S = 15.0
 
 
 @dataclass(frozen=True)
@@ -151,12 +153,23 @@ class _Model:
             return True
         if run.how == "raised" and raising.shares_thread_writes(job, run, self.facts):
             return True
+        since = self._can_be_noted_from(run)
         if (lost := self.facts.lost_workers.get(run.on)) is not None:
             was_down = any(run.last - SETTLED_AFTER_KILL_S < at < lost for at in self.facts.kills)
-            if lost < run.last + (SETTLED_AFTER_KILL_S if was_down else SETTLED_S):
+            if lost < since + (SETTLED_AFTER_KILL_S if was_down else SETTLED_S):
                 return True
         noted_s = NOTED_S.get(run.how, math.inf)
-        return run.pid in self.facts.dead and self.facts.lived_s(run.pid, run.last) < noted_s
+        return run.pid in self.facts.dead and self.facts.lived_s(run.pid, since) < noted_s
+
+    def _can_be_noted_from(self, run: Run) -> float:
+        """A run that has returned ends only when its result and the tasks that it has submitted are in the log."""
+        job = self.jobs[run.token]
+        since = run.last
+        if run.how == "returned" and (job.keeps_result or job.steps or job.is_chain):
+            for killed in self.facts.broker_kills:
+                if killed < since + NOTED_S["returned"]:
+                    since = max(since, killed + LEADERLESS_S)
+        return since
 
     def _may_count_as_failed(self, task: Task, run: Run) -> bool:
         """Whether the author has allowed that the effect of this run is overlooked, and so perhaps repeated."""

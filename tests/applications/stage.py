@@ -173,7 +173,6 @@ class _Stage:
         self.losses_before_extras = 0
         self.wrongly_shown: list[str] = []
         self.audited = Counter[str]()
-        self.broker_kills = 0
         self.repeated_submits: list[str] = []
         self.has_all_brokers = True
 
@@ -253,7 +252,7 @@ class _Stage:
             errors=sum(run.how == "raised" for task in tasks for run in task.runs),
             rulings=sum(any(each["act"] == "rule" for each in task.acts) for task in tasks),
             node_faults=len(self.facts.kills),
-            broker_kills=self.broker_kills,
+            broker_kills=len(self.facts.broker_kills),
             repeated_submits=len(self.repeated_submits),
             crashes=len(self.facts.crashes),
             wrongly_shown=self.wrongly_shown,
@@ -261,10 +260,10 @@ class _Stage:
         )
 
     def _kill_brokers(self, brokers: BrokerKills) -> None:
-        """The model is not told of these kills, so they excuse nothing."""
-        while self.broker_kills < len(brokers.kafka.brokers) and not self.over.wait(random.uniform(1, 5)):
+        kills = self.facts.broker_kills
+        while len(kills) < len(brokers.kafka.brokers) and not self.over.wait(random.uniform(1, 5)):
+            kills.append(time.time())
             brokers.strike()
-            self.broker_kills += 1
         self.has_all_brokers = True
 
     def _deploy(self) -> None:
