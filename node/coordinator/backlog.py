@@ -64,12 +64,14 @@ class Backlog:
     _partitions: Partitions
     _bodies: BodyRoom
     _copies: SecondCopies
+    """Looks for second submits of a key. The tasks that it has will soon need room."""
 
     store: Delays | None = field(default=None, init=False)
     """None if the store cannot keep tasks that have no due time."""
     _old_ms: int = field(default=0, init=False)
     """Tasks that have been ready to run since before this time (epoch) go to the store."""
     _old_look_ms: int | None = field(default=None, init=False)
+    """When to look for such tasks again. None before the first call of ``take_old``."""
     _stored_bytes: dict[StreamName, int] = field(factory=dict, init=False)
     """The size of a task of each stream that has left heavy tasks in the store."""
 
@@ -92,15 +94,15 @@ class Backlog:
         half = self._settings.ready_max // 2
         if free > half or (self.store is not None and not self._may_store):
             return free
-        slow = sum(self._lanes.counts.of(stream) for stream in self._lanes.counts if self._overflows(stream))
+        slow = sum(self._lanes.counts.of(stream) for stream in self._lanes.counts if self._is_slow(stream))
         return min(self._settings.ready_max, free + max(0, slow - half))
 
     def _unused(self) -> int:
         still = self._partitions.paused if self._partitions.queues else frozenset()
         return self._settings.ready_max - self._lanes.ready_tasks(still)
 
-    def _overflows(self, stream: StreamName) -> bool:
-        """Whether the stream is slow, so that most of its tasks wait elsewhere."""
+    def _is_slow(self, stream: StreamName) -> bool:
+        """Whether the stream has a limit or slow tasks, so that most of its tasks wait elsewhere."""
         return self._gate.is_limited(stream[0], stream[1]) or self._lanes.is_slow(stream[1])
 
     def _share(self, stream: StreamName, partition: int) -> tuple[int, int]:
@@ -108,7 +110,7 @@ class Backlog:
         unused = self._unused()
         counts = self._lanes.counts
         coming = self._copies.looked_up_of(stream, partition)
-        if self._overflows(stream):
+        if self._is_slow(stream):
             share = unused // SLOW_PART // max(1, len(self._partitions))
             return max(SLOW_TASKS_MIN, share), counts.in_partition(stream, partition) + coming
         part = SLOW_PART if stream[2] is None else PRIORITY_PART
@@ -175,7 +177,7 @@ class Backlog:
         # The read was no larger than the free room. A stream that is not slow takes all its tasks, so that none is
         # read a third time.
         # A slow one gets the room that it had when it asked, even if tasks from the store have come meanwhile.
-        room = max(share - waiting, share // 2) if self._overflows(stream) else self._settings.ready_max
+        room = max(share - waiting, share // 2) if self._is_slow(stream) else self._settings.ready_max
         since_ms = left.since_ms
         first = left.first
         last = left.ranges[-1][1]
@@ -216,17 +218,17 @@ class Backlog:
 
     def divide(self, piece: TaskSlice) -> tuple[TaskSlice | None, TaskSlice | None]:
         """Divides tasks that may be claimed into those that wait in memory, and those that wait in the store.
-        Retries among the former get the turn AS_NEW."""
+        Retries among the former wait like new tasks."""
         if self._must_go(piece):
             return None, piece
-        if piece.turn is not None:  # it comes back from a claim that a limit has refused
+        if piece.sort_key is not None:  # it comes back from a claim that a limit has refused
             return piece, None
         is_retry = any(is_retry for _, is_retry in self._ledger.retries(piece.ids))
         if (is_retry or is_delayed(piece.batch)) and self._would_pass_left(piece):
             return None, piece
         here, stored = self._by_room(piece)
         if is_retry and here is not None:
-            here.turn = AS_NEW
+            here.sort_key = AS_NEW
         return here, stored
 
     def _would_pass_left(self, piece: TaskSlice) -> bool:
@@ -246,7 +248,7 @@ class Backlog:
 
     def _by_room(self, piece: TaskSlice) -> tuple[TaskSlice | None, TaskSlice | None]:
         stream = stream_name(piece.batch)
-        if not self._overflows(stream) or not self._may_store:
+        if not self._is_slow(stream) or not self._may_store:
             return piece, None
         share, waiting = self._share(stream, piece.partition)
         # Twice the share, so that tasks which were just admitted from the log or fetched again are not sent away.

@@ -2,6 +2,9 @@
 
 One proposal carries all settlements, rulings and claims that have gathered, and at most ``proposals_max``
 proposals are unanswered. So batches are small when the node is idle, and grow under load.
+
+A *ruling* resolves tasks in doubt. An *admit* asks for permits, for tasks with a rule for their value. A *guest* is
+a task that this node has borrowed from another one.
 """
 
 from __future__ import annotations
@@ -44,6 +47,7 @@ from oncekeeper.raft.ledger.value_table import EXPIRED, SUBMITS_SINCE
 CLAIMS_MAX = 1_000  # in one proposal; there is one for each remote worker
 EXPIRED_MAX = 256  # about so many in one proposal; a whole backlog at once would stall every node
 _Claims = dict[tuple[int, Scopes, bool, int, int | None, int, bool, bool], Claiming]
+"""The claims of one proposal, by all that their tasks must have in common (``alike`` in ``_add_to``)."""
 
 
 class Claimer:
@@ -65,10 +69,14 @@ class Claimer:
         self.tickets: dict[int, Ticket] = {}
         """The proposals without an answer, by number. Numbers grow from one proposal to the next."""
         self._learned: list[PutClass] = []
+        """The handlers' classes that this node has measured, for the next proposal."""
         self._stuck_look_ms = 0
+        """When to look again for handlers whose tasks do not end."""
         self.saves = False
-        """Whether the cluster is in economy (raft/consensus/economy.py)."""
+        """Whether entries come steadily, and nobody waits for a task's end. Then settlements wait for the next
+        claim."""
         self._next_claim_ms = 0
+        """Until when they wait for it."""
 
     def pieces(self) -> Iterator[TaskSlice]:
         return (piece for ticket in self.tickets.values() for piece in ticket.pieces())
@@ -159,7 +167,13 @@ class Claimer:
             commands += [self._admit(each) for each in admits if each.goes_first]
             for claiming in claims:
                 ids = gather_ids(claiming.pieces)
-                limited = claiming.scopes, revision, claiming.start_within_ms, claiming.lane, *claiming.turn
+                limited = (
+                    claiming.scopes,
+                    revision,
+                    claiming.start_within_ms,
+                    claiming.lane,
+                    *claiming.sort_key,
+                )
                 commands.append(
                     Claim(
                         self._state.session,
@@ -291,10 +305,10 @@ class Claimer:
             alike = lane, scopes, is_keyed(part), lease, window_ms, grace_ms, is_compared, has_fingerprints
             claiming = claims.get(alike)
             if claiming is None:
-                turn = self._gate.shared_turn(part.turn) if scopes and part.turn else (0, 0)
+                sort_key = self._gate.shared_sort_key(part.sort_key) if scopes and part.sort_key else (0, 0)
                 within_ms = self._gate.start_within_ms(scopes, window_ms or 0)
                 claiming = claims[alike] = Claiming(
-                    scopes, self._state.now_ms, within_ms, lane, turn, lease, rule is not None, grace_ms
+                    scopes, self._state.now_ms, within_ms, lane, sort_key, lease, rule is not None, grace_ms
                 )
             claiming.pieces.append(part)
 

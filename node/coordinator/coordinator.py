@@ -69,12 +69,16 @@ class Coordinator:
         self._lender = Lender(self._state, self._intake)
         state = self._state
         self._queued: tuple[TaskHolder, ...] = state.lanes, state.forwarding, state.dependents, state.copies
+        """The parts whose tasks people see as "waiting"."""
         waiting = state.partitions, *self._queued, state.suspects, state.delays, self._lender
         # The running slices come last, because they list their finished tasks until all of them have ended.
         self._holders: tuple[TaskHolder, ...] = (
             *waiting, state.closings, self._claimer, state.parking, self._intake, state.working
         )  # fmt: skip
-        self._owes_poll = self._tells_load = False
+        self._owes_poll = False
+        """Whether an event was handled without a ``_poll`` after it, because more events were to follow."""
+        self._tells_load = False
+        """Whether a TellLoad was returned, and ``take_load`` was not called since."""
         self._is_routine = True  # whether all events since the last poll were in _ROUTINE
 
     # --- events -------------------------------------------------------------------------------------------------
@@ -367,10 +371,13 @@ class Coordinator:
         return found
 
     def value_lines(self) -> list[ValueLine]:
-        """Returns the lines in memory. They may be too many to go through in one turn of the event loop."""
+        """Returns the lines of values in memory. They may be too many to go through without giving way to the event
+        loop."""
         return self._state.lines.all()
 
     def absent_from_lines(self) -> Iterator[tuple[int, int]]:
+        """Yields partition and offset of the earliest task for which a line waits, while it is elsewhere in this
+        node."""
         return self._state.line_loads.longest_absent()
 
     def outside_of_lines(self) -> Iterator[TaskSlice]:

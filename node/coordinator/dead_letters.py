@@ -46,7 +46,9 @@ class UndecodableBatch(TaskBatch, frozen=True, kw_only=True):
     """
 
     raw: bytes
+    """The bytes that are parked."""
     reason: str
+    """Why they are no task, or why the task was refused."""
 
 
 def batch_of(item: Fetched | Undecodable) -> TaskBatch:
@@ -160,6 +162,7 @@ class Parking:
     def __init__(self, numbers: Iterator[int]) -> None:
         self._numbers = numbers
         self._storing: dict[int, Closing | TaskSlice] = {}
+        """What is being written, by ticket."""
 
     def __bool__(self) -> bool:
         return bool(self._storing)

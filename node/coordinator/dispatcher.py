@@ -53,6 +53,7 @@ class Dispatcher:
         self._gate = state.gate
         self._intake = intake
         self.settled_tasks = 0
+        """How many tasks this node has settled as executed or dead."""
 
     def granted(
         self, piece: TaskSlice, span: Span, past: Past, session: int, claiming: Claiming, asked_ms: int
@@ -88,15 +89,18 @@ class Dispatcher:
         elif self._stops.holds(piece):  # the cancel has come before the answer to the claim
             self._closings.append(closing.ended(Result.RELEASED))
         else:
-            closing.start_by_ms, closing.grace_ms = claiming.start_by_ms, claiming.grace_ms
+            closing.start_by_ms = claiming.start_by_ms
+            closing.grace_ms = claiming.grace_ms
             self._dispatch(closing, info, asked_ms)
 
     def _may_start(self, session: int, fence: int) -> bool:
         return session == self._state.session and fence > self._state.leased_at and not self._state.draining
 
     def _dispatch(self, claim: Closing, info: HandlerInfo, asked_ms: int = 0) -> None:
-        piece, holder = claim.piece, claim.session
-        s, lane = self._settings, self._lanes.of(piece)
+        piece = claim.piece
+        holder = claim.session
+        s = self._settings
+        lane = self._lanes.of(piece)
         chunk = lane.chunk(info.name, s.work_ms, s.work_tasks_max, self._state.now_ms)
         runs_apart = info.kind != "pulled" and past_of(self._ledger, piece).runs_apart
         if runs_apart:
@@ -130,7 +134,8 @@ class Dispatcher:
         state = self._state
         for orphan in state.orphans.take():
             for piece, claim in divided(orphan, self._ledger.claims(orphan.ids)):
-                worker, info = claim and state.fleet.workers.get(claim.session), self._lanes.info(piece)
+                worker = claim and state.fleet.workers.get(claim.session)
+                info = self._lanes.info(piece)
                 may_ask = state.session and not state.draining and self._partitions.is_ours(piece)
                 if not (claim and worker and info and may_ask):
                     self._intake.wait(piece, self._settings.held_look_ms, Outcome.HELD)
@@ -166,7 +171,7 @@ class Dispatcher:
             self._not_started(closing)
             return
         info = self._lanes.last_info(closing.piece)
-        closing.piece.turn = None  # a further attempt waits like a new task
+        closing.piece.sort_key = None  # a further attempt waits like a new task
         # Free the slots now, before the settlement: the ledger may be slow, and the workers can take more tasks.
         self._lanes.left(closing.piece)
         if is_unfit(closing, ended, info) and (
@@ -191,7 +196,8 @@ class Dispatcher:
 
     def _fits_others(self, piece: TaskSlice) -> bool:
         """Whether tasks whose arguments were refused may fit the code of another worker that this node reaches."""
-        fleet, own = self._state.fleet, self._lanes.own_takes(piece)
+        fleet = self._state.fleet
+        own = self._lanes.own_takes(piece)
         if piece.seat is None:
             return fleet.refused(piece, own, own)
         worker = fleet.workers.get(piece.seat.lease)

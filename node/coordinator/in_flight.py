@@ -27,6 +27,7 @@ class ClaimedIds:
 
     def __init__(self) -> None:
         self._open: RunMap[int] = RunMap()
+        """The ids. Only their presence counts."""
 
     def __len__(self) -> int:
         return len(self._open)
@@ -62,19 +63,25 @@ class Claiming(msgspec.Struct):
 
     scopes: Scopes
     asked_ms: int
+    """When the claim was proposed (monotonic clock)."""
     start_within_ms: int
     """How long after ``asked_ms`` the tasks may start; 0: at any time."""
     lane: int = 0
-    turn: tuple[int, int] = (0, 0)
-    """The turn of the first piece in the ledger's queue for these limits."""
+    """The number of the pool of workers for which they wait in the ledger's queue for limits; 0 without limits."""
+    sort_key: tuple[int, int] = (0, 0)
+    """The first piece's place in the order of that queue."""
     lease: int = 0
+    """The remote worker that shall hold the claim; 0: this node's session."""
     needs_permit: bool = False
+    """Whether the tasks have a rule for their value, so that each needs a permit."""
     grace_ms: int = 0
+    """How long the tasks may run on after their holder's lease has ended."""
     is_at_once: bool = False
     """Whether the same proposal asks for the permits of the tasks."""
     after: Ids | None = None
     """The tasks before these, if the same proposal settles them."""
     pieces: list[TaskSlice] = msgspec.field(default_factory=list)
+    """The tasks, in the order of the command's ids."""
 
     @property
     def start_by_ms(self) -> int:
@@ -86,10 +93,14 @@ class Ticket(msgspec.Struct):
     tasks that it claims at once, claims, other permits."""
 
     session: int
+    """This node's session when it made the proposal."""
     settles: list[list[Closing]] = msgspec.field(default_factory=list)
+    """The tasks of each Settle."""
     rulings: list[list[TaskSlice]] = msgspec.field(default_factory=list)
+    """The tasks of each Rule, Expire or Cancel. They are sorted anew, whatever the answer is."""
     claims: list[Claiming] = msgspec.field(default_factory=list)
     admits: list[Admitting] = msgspec.field(default_factory=list)
+    """The tasks of each request for permits."""
     declares: int = 0
     """How many limits it declares."""
 

@@ -2,7 +2,11 @@
 
 ``sort`` routes each slice by what our replica of the ledger says of it: it has ended, it is in doubt, it waits for
 a time or in the store, or it is queued for a claim (``line_up``). A slice that has waited, or that the ledger has
-refused, comes ``back`` and is sorted again. A guest is forgotten instead, because its owner has it, too.
+refused, comes ``back`` and is sorted again. A *guest* (a task that another node has lent) is forgotten instead,
+because its owner has it, too.
+
+The *store* is the log's store of waiting tasks; ``piece.row`` is set for tasks that came from there. The *line* of
+a value of ``per`` has its tasks that wait for a permit. A *Confirm* waits until our replica is up to date.
 """
 
 from __future__ import annotations
@@ -34,6 +38,7 @@ from oncekeeper.raft.ledger.value_table import RATE_LOOK_MS_MAX, Permit
 from oncekeeper.runs.names import MESSAGE
 
 DUE_LOOK_MS = 10_000
+"""A task that waits in memory for a time of the wall clock is looked at again after at most so long."""
 RETRY_LOOK_MS = 20_000
 """A retry that waits in the store for a limit of its value comes back so often, because the rule may change. Nobody
 can fetch it earlier: its row looks like one that a person has rescheduled."""
@@ -75,8 +80,11 @@ class Intake:
         self._gate = state.gate
         self._backlog = state.backlog
         self._stores_paused = False
+        """Whether the ledger's version lets the tasks of paused queues go to the store."""
         self._unsure: list[TaskSlice] = []
+        """The pieces that wait for the next Confirm."""
         self._confirming: dict[int, list[TaskSlice]] = {}
+        """The pieces of the Confirm that is under way, by its ticket."""
 
     def poll(self) -> None:
         """Sorts pieces again if their time has come, if they were cancelled, or if they have waited for too
@@ -429,18 +437,17 @@ class Intake:
             self._delays.hand_on(piece, due_ms)
         else:
             if due_ms:
-                # It takes the turn of the tasks that it has replaced. Otherwise a steady stream of submits would
+                # It takes the place of the tasks that it has replaced. Otherwise a steady stream of submits would
                 # keep it from ever getting a busy worker.
                 piece.ready_ms = due_ms
-                piece.turn = self._gate.own_ms(due_ms), -piece.offset
+                piece.sort_key = self._gate.own_ms(due_ms), -piece.offset
             self._line_up_free(piece)
 
     def _line_up_free(self, piece: TaskSlice) -> None:
         """Goes on with tasks that wait neither for other tasks nor for their value."""
-        if isinstance(piece, JoinedSlice) and not self.may_join(
-            piece
-        ):  # the handler or its limits have changed
-            piece.turn = None  # each task gets a turn of its own
+        if isinstance(piece, JoinedSlice) and not self.may_join(piece):
+            # The handler or its limits have changed since the tasks were joined. Each gets its own place now.
+            piece.sort_key = None
             for part in piece.unjoined():
                 self.line_up(part)
             return

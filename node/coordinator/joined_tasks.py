@@ -49,9 +49,12 @@ class _Group(msgspec.Struct):
     """The tasks that become one slice."""
 
     members: dict[TaskId, TaskSlice]
+    """Each task as a piece of its own, by id."""
     from_ms: int
+    """With ``until_ms``: a further task may join if it was stored between these times."""
     until_ms: int
     weight: int = 0
+    """The bytes of the members that are large."""
 
 
 def join(
@@ -101,7 +104,7 @@ def join(
                 found.append(piece)
                 continue
             window_ms = max(WINDOW_MS, (wall_ms - stored_ms) // AGE_PART)
-            # A writer reads the clock before it gets its turn, so the times in a partition may go back a little.
+            # A writer reads the clock before it may write, so the times in a partition may go back a little.
             group = groups[alike] = _Group({}, stored_ms - WINDOW_MS, stored_ms + window_ms)
             found.append(group)
         group.members[task_id] = piece

@@ -33,9 +33,10 @@ class Lender:
         self._ledger = state.ledger
         self._lanes = state.lanes
         self._intake = intake
-        self._turns = itertools.count()
+        self._serials = itertools.count()
+        """Orders the pieces that are due for a look at the same time."""
         self._lent: list[tuple[int, int, int, TaskSlice]] = []
-        """A heap of (when to look at it, turn, when it was lent, piece)."""
+        """A heap of (when to look at it, serial, when it was lent, piece)."""
 
     def pieces(self) -> list[TaskSlice]:
         return [piece for _, _, _, piece in self._lent if self._state.partitions.is_ours(piece)]
@@ -52,8 +53,8 @@ class Lender:
         tasks = []
         if is_ours and info is not None and code_of(info) == wish.code:
             for piece in self._take(wish):
-                assert piece.turn is not None
-                waited_ms = state.now_ms - piece.turn[0]
+                assert piece.sort_key is not None
+                waited_ms = state.now_ms - piece.sort_key[0]
                 piece.enter(SliceState.LENT)
                 self._follow(piece, state.now_ms)
                 tasks += [LentTasks.of(part, waited_ms) for part in piece.unjoined()]
@@ -70,7 +71,7 @@ class Lender:
             if (found := self._lanes.first_stream(wish.queue, wish.handler)) is None:
                 break
             lane, stream = found
-            if wish.waited_ms is not None and now_ms - stream.turn[0] < wish.waited_ms:
+            if wish.waited_ms is not None and now_ms - stream.sort_key[0] < wish.waited_ms:
                 break
             taken = lane.waiting.give_away(stream, _fitting(stream.pieces[0], count, room))
             for piece, span in share_out((taken,), self._ledger.classify(taken.ids)):
@@ -100,7 +101,7 @@ class Lender:
         now_ms = self._state.now_ms
         wait_ms = min(max((now_ms - lent_ms) // 4, LOOK_MS_MIN), LOOK_MS_MAX)
         look_ms = (now_ms + wait_ms) // LOOK_MS_MIN * LOOK_MS_MIN  # so that many share a look
-        heapq.heappush(self._lent, (look_ms, next(self._turns), lent_ms, piece))
+        heapq.heappush(self._lent, (look_ms, next(self._serials), lent_ms, piece))
 
     def poll(self) -> None:
         while self._lent and self._lent[0][0] <= self._state.now_ms:
@@ -122,7 +123,7 @@ class Lender:
         else:
             # A task that has run loses its place, as it does when it runs here.
             if span.outcome is not Outcome.NEW or any(each for _, each in self._ledger.retries(piece.ids)):
-                piece.turn = None
+                piece.sort_key = None
             self._intake.back(piece)
 
 

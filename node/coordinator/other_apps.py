@@ -30,17 +30,26 @@ UNSURE_MS_MAX = 60_000
 
 @dataclass(frozen=True, slots=True)
 class _Answer:
+    """What the other nodes have said about one handler."""
+
     known: bool | None
+    """Whether one of them has it. None: none that answered has it, and some did not answer."""
     trusted_until_ms: int
+    """From this time on, they must be asked again."""
     unsure_since_ms: int
+    """Since when ``known`` has been None without a break."""
 
 
 class OtherApps:
     def __init__(self) -> None:
         self._answers: dict[str, _Answer] = {}
+        """The last answer about each handler."""
         self._to_ask: set[str] = set()
+        """The handlers for the next question."""
         self._asking: frozenset[str] = frozenset()
+        """The handlers of the question that is under way."""
         self._last_look_us: dict[str, int] = {}
+        """For each handler, the latest time for which a look at one of its tasks is planned."""
         self.unfit: RunMap[bool] = RunMap()
         """Tasks whose arguments were refused here. True: they wait. False: no other node could take them."""
 
@@ -79,7 +88,7 @@ class OtherApps:
         return 0
 
     def _next_look_ms(self, handler: str, wait_ms: int, now_ms: int) -> int:
-        """Returns how long to wait, at least ``wait_ms``, so that each task has its turn."""
+        """Returns how long to wait, at least ``wait_ms``, so that the looks at the tasks are LOOK_US apart."""
         look_us = max(1000 * (now_ms + wait_ms), self._last_look_us.get(handler, 0) + LOOK_US)
         self._last_look_us[handler] = look_us
         return look_us // 1000 - now_ms

@@ -1,5 +1,9 @@
 """Reads tasks from the log and from the store of delayed tasks, as far as there is room, and gives them to the
-intake (intake.py) (pure)."""
+intake (intake.py) (pure).
+
+A *second read* gets back the tasks of one stream (queue, handler and priority) that were left in the log for lack
+of room. A *line* has the tasks of one value of ``per`` that wait for a permit, and a *shelf* is the part of the
+store that has the lines of one handler."""
 
 from __future__ import annotations
 
@@ -35,7 +39,7 @@ class Reading:
         self._delays = state.delays
         self._partitions = state.partitions
         self.unconfirmed: dict[int, m.LinesLoaded] = {}
-        """Loads that wait for a Confirm, by its ticket."""
+        """Loaded lines that wait until our replica of the ledger is up to date, by the ticket of that Confirm."""
 
     def was_read(self, event: m.WasRead) -> None:
         if not self._partitions.was_read(event):

@@ -53,33 +53,47 @@ class CoordinatorState:
         self.ledger = ledger
         self.settings = settings
         self.now_ms = 0
+        """The machine's monotonic clock at the present event."""
         self.wall_ms = 0
+        """The wall clock at that event (epoch)."""
         self.session = 0
         """The session that is open; 0: none."""
         self.leased_at = 0
         """The ledger's last entry when the present lease began. Older claims may have become suspects."""
         self.draining = False
+        """Whether the node is about to stop, and so claims nothing more."""
         self.paused: frozenset[str] = frozenset()
         """The queues that are paused, or that no live node serves."""
         self.effects: list[m.Effect] = []
         """What was decided since the coordinator last returned effects."""
         self.numbers = itertools.count(1)
-        """For tickets and for work."""
+        """Gives out the numbers by which answers name their effect, and reports their Work."""
 
         self.partitions = Partitions(settings)
+        """The partitions that this node owns, and how far each is read and settled."""
         self.fleet = Fleet(ledger, settings.node)
+        """The remote workers, and which of them has room."""
         self.lanes = Lanes(settings, self.fleet)
+        """The pools of workers, each with the tasks that are ready for it."""
         self.gate = LimitGate(ledger)
+        """How much the limits of queues and handlers let this node claim."""
         self.bodies = BodyRoom(settings.bodies_bytes_max)
+        """Bounds the memory of large tasks."""
         self.copies = SecondCopies(ledger, self.partitions, self.numbers)
+        """Finds second submits of a waiting task's key, in logs that store every submit."""
         self.backlog = Backlog(
             settings, ledger, self.lanes, self.gate, self.partitions, self.bodies, self.copies
         )
+        """Decides which waiting tasks stay in memory."""
         self.later_submits = LaterSubmits(ledger)
+        """Keeps a later submit of an id from running in place of the first."""
         self.dependents = Dependents(ledger, self.partitions)
+        """The tasks that wait for other tasks (``after``)."""
         due = DueQueue(DueSettings(), 0)
         self.delays = Delays(self.partitions, self.numbers, due, self.dependents, ledger)
+        """Puts waiting tasks into the log's store, and gets them back."""
         self.strays = Strays(ledger, self.partitions, self.numbers, self.dependents.flows)
+        """Keeps the order of a value whose tasks stand in several partitions."""
         self.lines = ValueLines(
             settings.values,
             ledger,
@@ -89,25 +103,41 @@ class CoordinatorState:
             self.lanes.rule_of,
             self.strays,
         )
+        """For each value of ``per``: the line of its tasks that wait for a permit."""
         self.line_tails = ValueTails(settings.values, self.partitions, self.lines, self.delays)
+        """Moves the ends of very long lines to the store."""
         self.line_cache = ValueCache(settings.values, ledger, self.bodies, self.lines)
+        """Decides which lines stay in memory, and what each does next."""
         self.line_loads = ValueLoads(
             settings.values, ledger, self.partitions, self.delays, self.lines, self.line_cache
         )
+        """Loads lines from the store."""
         self.permit_watch = ValueHolders(settings.values, ledger, self.lanes, self.lines, self.delays)
+        """Looks for tasks that hold a permit and do not go on."""
         self.admissions = Admissions(settings.values, ledger, self.lines, self.line_cache)
+        """Asks the ledger for permits."""
         self.forwarding = Forwarder(settings.served, self.numbers, self.fleet.serves)
+        """Moves the tasks of queues that this node does not serve to nodes that do."""
         self.offering = Offering(ledger, self.lanes)
+        """Offers other nodes the ready tasks that find no slot here."""
         self.borrower = Borrower(ledger, self.lanes, self.gate, self.numbers, self.forwarding.serves)
+        """Borrows the ready tasks of other nodes."""
         self.other_apps = OtherApps()
+        """Knows whether another node has a handler that this one lacks."""
         self.claimed_ids = ClaimedIds()
+        """The ids that this node has claimed or is claiming."""
         self.working = Working(self.numbers)
+        """The tasks that workers have got, and not reported on yet."""
         self.orphans: Mailbox[TaskSlice] = Mailbox()
-        """Tasks that a remote worker holds, and that perhaps no node follows."""
+        """Tasks that a remote worker holds, and for whose end perhaps no node waits."""
         self.stops = Stops(ledger)
+        """The tasks that somebody has cancelled while this node runs them."""
         self.closings = Closings()
+        """The settlements for the next proposal."""
         self.suspects = Suspects(ledger, settings, self.numbers, self.other_apps)
+        """The tasks in doubt."""
         self.parking = Parking(self.numbers)
+        """The dead letters and tasks in doubt that the log is storing for a person."""
 
     def set_clocks(self, now_ms: int, wall_ms: int) -> None:
         self.now_ms = now_ms

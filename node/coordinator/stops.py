@@ -17,6 +17,7 @@ class Stops:
     def __init__(self, ledger: LedgerReads) -> None:
         self._ledger = ledger
         self._stopped: set[TaskId] = set()
+        """The cancelled tasks whose claim is still open."""
 
     def __bool__(self) -> bool:
         return bool(self._stopped)

@@ -3,9 +3,8 @@
 A task is in doubt if the node or worker that had claimed it was lost before it settled the claim: the task may
 have run. Evidence decides. It is gathered in this order:
 
-1. *The crash report* (``Testify``): the lost node starts again, reads its work journals and tells the ledger
-"never started" or
-   "finished", which closes the suspect in the ledger, or "started". We wait ``testimony_wait_ms`` for that, or less
+1. *The crash report* (``Testify``): the lost node starts again, reads its work journals and tells the ledger "never
+   started" or "finished", which closes the suspect, or "started". We wait ``testimony_wait_ms`` for that, or less
    if the node has testified. The task is surely not running any more: it was killed before the grace of its
    claim was over, or the node's next incarnation holds the locks of the workers' journals.
    Only a program that has pulled the task runs on without its node. So such a task waits until the program's time
@@ -52,16 +51,25 @@ from oncekeeper.worker.messages import Culprit, Ended, HandlerInfo, Mode, Part, 
 
 @dataclass(slots=True, eq=False)
 class _Doubt:
+    """Tasks in doubt about which one decision can be made. Times are by the monotonic clock, unless they say so."""
+
     piece: TaskSlice
     fence: int
+    """With ``attempt``: the claim that was lost."""
     attempt: int
     since_ms: int
+    """When this node learned of the doubt."""
     look_ms: int
+    """When it looks at the evidence next."""
     tries: int = 0
-    unsure_until_ms: int = 0  # then a person is asked
+    """How often the check could not tell."""
+    unsure_until_ms: int = 0
+    """Until when such a check is asked again. Then a person is asked."""
     began_ms: int = 0  # when the doubt began (ledger time)
     reason: str = ""
+    """Why a person must decide, once that is clear."""
     past: Past = NO_PAST
+    """What the ledger remembers of the tasks' earlier attempts."""
     is_stopped: bool = False  # somebody has cancelled it while it ran
     is_apart: bool = False  # its check must not share a process
 
@@ -72,18 +80,24 @@ class _Doubt:
 
 @dataclass(slots=True)
 class _Ruling:
+    """A decision for the next proposal. Beside ``piece``, its fields are those of the ledger's command ``Rule``."""
+
     piece: TaskSlice
     fence: int
     verdict: Verdict
     by: str
     reason: str
     delay_ms: int = 0
+    """How long the next attempt waits."""
     may_repeat: bool = False
+    """Whether it does no harm if the lost attempt finishes after all."""
 
 
 LOOK_MS = 50
 AWAY_LOOK_MS = 500  # for a late answer of the program that has pulled the task
-CHECK_AGAIN_MS, CHECK_AGAIN_MS_MAX = 500, 30_000  # the delay doubles
+# The delay doubles.
+CHECK_AGAIN_MS = 500
+CHECK_AGAIN_MS_MAX = 30_000
 LOOKS_MAX = 500  # of one poll; a bug may put thousands of tasks in doubt, and heartbeats must go on
 RULINGS_MAX = 1_000  # of one proposal, which has room for 4,096 commands
 
@@ -96,14 +110,19 @@ class Suspects:
     _other_apps: OtherApps
 
     handlers: Mapping[str, HandlerInfo] = field(factory=dict, init=False)
+    """What the application registers, by name."""
     _undecided: dict[_Doubt, None] = field(factory=dict, init=False)
-    """Each of them is in one of the next three."""
+    """The doubts without a ruling. Each of them is in one of the next three."""
     _waiting: list[tuple[int, int, _Doubt]] = field(factory=list, init=False)
-    """A heap of those that wait for testimony, or for the next check: by ``look_ms``, and then in turn."""
+    """A heap of those that wait for testimony, or for the next check: by ``look_ms``, and then by serial."""
     _parking: dict[TaskSlice, _Doubt] = field(factory=dict, init=False)
+    """Those that the log is storing for a person, by their piece."""
     _checking: dict[int, tuple[_Doubt, int]] = field(factory=dict, init=False)
-    _turns: Iterator[int] = field(factory=itertools.count, init=False)
+    """Those whose check runs, by the number of its Work. Each with how many tasks have no answer yet."""
+    _serials: Iterator[int] = field(factory=itertools.count, init=False)
+    """Orders the doubts that have the same ``look_ms``."""
     _rulings: deque[_Ruling] = field(factory=deque, init=False)
+    """The decisions that were not proposed yet."""
     _submitted_ms: dict[int, int] = field(factory=dict, init=False)
     """For each fence in doubt, the earliest submit of its tasks. The claim came after that. A task's own time will
     not do: the log may have a second copy of it, which was submitted after the claim."""
@@ -127,7 +146,7 @@ class Suspects:
     def _wait(self, doubt: _Doubt, look_ms: int) -> None:
         doubt.look_ms = look_ms
         self._undecided[doubt] = None
-        heappush(self._waiting, (look_ms, next(self._turns), doubt))
+        heappush(self._waiting, (look_ms, next(self._serials), doubt))
 
     def drop(self, partitions: frozenset[int]) -> None:
         """These partitions are another node's now, and so are their suspects."""
@@ -180,7 +199,8 @@ class Suspects:
                 known = replace(
                     doubt, piece=part, attempt=suspect.attempt, past=past, began_ms=suspect.since_ms
                 )
-                known.is_stopped, known.is_apart = by is not None, is_apart
+                known.is_stopped = by is not None
+                known.is_apart = is_apart
                 yield known
 
     def _decide(self, doubt: _Doubt, suspect: Suspect, now_ms: int, effects: list[m.Effect]) -> None:
@@ -242,7 +262,8 @@ class Suspects:
         effects.append(m.Dispatch(work))
 
     def _rule(self, doubt: _Doubt, verdict: Verdict, by: str, reason: str) -> None:
-        past, info = doubt.past, self.handlers.get(doubt.piece.batch.handler)
+        past = doubt.past
+        info = self.handlers.get(doubt.piece.batch.handler)
         delay_ms = 0
         if verdict is Verdict.NOT_EXECUTED and info is not None and (past.lost or past.runs_apart):
             # The jitter is computed from the fence and not from the task, so that the tasks of one claim share a

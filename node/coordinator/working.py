@@ -19,12 +19,18 @@ STUCK_MS: Final = 250
 
 
 class _Running(msgspec.Struct):
+    """One Work: tasks that were handed to a worker together."""
+
     piece: TaskSlice
     work: Work
     session: int
+    """The holder of their claim: this node's session, or the lease of a remote worker."""
     claimed_ms: int
+    """When they were handed over, by the wall clock."""
     handed_ms: int
+    """The same by the monotonic clock."""
     remaining: int
+    """How many of the tasks were not reported on yet."""
     is_overtaken: bool = False
     """Whether ``stuck`` has found this work unfinished after later work of its handler had come back."""
 
@@ -40,9 +46,11 @@ class Working:
     def __init__(self, numbers: Iterator[int]) -> None:
         self._numbers = numbers
         self._running: dict[int, _Running] = {}
+        """By the Work's number, in the order in which they were handed over."""
         self._fronts: dict[tuple[str, int], int] = {}
         """For each ``_Running.stream``: the highest number of a Work that was reported on."""
-        self._reported_ms: dict[str, int] = {}  # by handler
+        self._reported_ms: dict[str, int] = {}
+        """When the last report about each handler came."""
 
     def __bool__(self) -> bool:
         return bool(self._running)

@@ -112,12 +112,12 @@ def _claim_limited(state: LedgerState, command: Claim, spans: list[Span]) -> Non
     if any(scope not in limits.by_scope for scope in command.scopes):
         reject("scopes must have a limit each")
     waiter = Waiter(command.session, command.lane, command.scopes)
-    turn = (command.since_ms, command.rank)
-    budget = _Budget(*limits.room(waiter, turn, state.now_ms, state.version))
+    sort_key = (command.since_ms, command.rank)
+    budget = _Budget(*limits.room(waiter, sort_key, state.now_ms, state.version))
     _claim_parts(state, command, budget, spans)
     if budget.refused:
         until_ms = state.now_ms + budget.wait_ms + TICKET_MS
-        limits.refused(LimitTicket(waiter, turn, until_ms), budget.granted, state.version)
+        limits.refused(LimitTicket(waiter, sort_key, until_ms), budget.granted, state.version)
     else:
         limits.satisfied(waiter)
 

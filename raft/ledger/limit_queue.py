@@ -1,8 +1,8 @@
 """The queue in which sessions wait for limits, oldest task first. It exists from ledger version 6 on.
 
 A session whose claim a limit refuses gets a ``LimitTicket``. It names all limited queues and handlers that
-the tasks need (``scopes``), and since when the oldest of these tasks could run (``turn``). Tickets are sorted by
-that time, and all scopes share this one order. With an order for each scope, two sessions could each be first in
+the tasks need (``scopes``), and since when the oldest of these tasks could run (``sort_key``). Tickets are sorted
+by that time, and all scopes share this one order. With an order for each scope, two sessions could each be first in
 one scope, and wait for each other for ever.
 
 A ticket counts only while all of its scopes have something free. So tasks that wait a day for their handler's rate
@@ -25,7 +25,7 @@ TICKET_MS: Final = 2_000
 """How long a session keeps its ticket after it could have asked again."""
 
 Scopes = tuple[str, ...]
-Turn = tuple[int, int]
+SortKey = tuple[int, int]
 """The time from which a task could run (epoch, by the log's clock), and a number that orders tasks of the same
 millisecond."""
 
@@ -42,7 +42,7 @@ class Waiter(msgspec.Struct, frozen=True, array_like=True):
 
 class LimitTicket(msgspec.Struct, frozen=True, array_like=True):
     waiter: Waiter
-    turn: Turn
+    sort_key: SortKey
     until_ms: int
     """The ledger time at which the ticket ends, unless the session asks again."""
 
@@ -50,7 +50,7 @@ class LimitTicket(msgspec.Struct, frozen=True, array_like=True):
 class LimitQueue:
     def __init__(self, tickets: Iterable[LimitTicket] = ()) -> None:
         self.tickets = list(tickets)
-        """Sorted by turn. Of equal turns, the one that came first is in front."""
+        """In the order of their sort keys. Of equal keys, the one that came first is in front."""
 
     def ticket_of(self, waiter: Waiter) -> LimitTicket | None:
         return next((ticket for ticket in self.tickets if ticket.waiter == waiter), None)
@@ -58,14 +58,14 @@ class LimitQueue:
     def awaits(self, scope: str) -> bool:
         return any(scope in ticket.waiter.scopes for ticket in self.tickets)
 
-    def share(self, waiter: Waiter, turn: Turn, free: Callable[[str], int]) -> int:
+    def share(self, waiter: Waiter, sort_key: SortKey, free: Callable[[str], int]) -> int:
         """Returns how many tasks the waiter may start now. ``free``: how many a scope allows in total."""
         if not all(map(free, waiter.scopes)):
             return 0
         known: dict[str, int] = {}
         rivals: dict[str, int] = {}
         for ticket in self.tickets:
-            if ticket.turn > turn or ticket.waiter == waiter:
+            if ticket.sort_key > sort_key or ticket.waiter == waiter:
                 break
             scopes = ticket.waiter.scopes
             known.update((scope, free(scope)) for scope in scopes if scope not in known)
@@ -77,11 +77,11 @@ class LimitQueue:
     def enter(self, new: LimitTicket) -> None:
         """Gives the waiter this ticket instead of the one that it had."""
         for at, ticket in enumerate(self.tickets):
-            if ticket.waiter == new.waiter and ticket.turn == new.turn:
+            if ticket.waiter == new.waiter and ticket.sort_key == new.sort_key:
                 self.tickets[at] = new
                 return
         self.leave(new.waiter)
-        bisect.insort(self.tickets, new, key=lambda ticket: ticket.turn)
+        bisect.insort(self.tickets, new, key=lambda ticket: ticket.sort_key)
 
     def leave(self, waiter: Waiter) -> None:
         self.tickets = [ticket for ticket in self.tickets if ticket.waiter != waiter]
@@ -95,7 +95,7 @@ class LimitQueue:
         self.tickets = [
             LimitTicket(
                 ticket.waiter,
-                ticket.turn,
+                ticket.sort_key,
                 min(ticket.until_ms, now_ms + wait_ms(ticket.waiter.scopes) + TICKET_MS),
             )
             for ticket in self.tickets

@@ -34,7 +34,7 @@ import msgspec
 
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.runmap import RunMap
-from oncekeeper.raft.ledger.limit_queue import LimitQueue, LimitTicket, Turn, Waiter
+from oncekeeper.raft.ledger.limit_queue import LimitQueue, LimitTicket, SortKey, Waiter
 from oncekeeper.raft.ledger.limit_queue import Scopes as Scopes
 
 LIMIT_QUEUE_SINCE = 6
@@ -183,7 +183,7 @@ class LimitTable:
         """Returns how long it takes until the rates of all these scopes allow a start."""
         return max((self.free(scope, now_ms)[1] for scope in scopes), default=0)
 
-    def room(self, waiter: Waiter, turn: Turn, now_ms: int, version: int) -> tuple[int, int]:
+    def room(self, waiter: Waiter, sort_key: SortKey, now_ms: int, version: int) -> tuple[int, int]:
         """Returns (count, wait_ms): how many tasks the waiter may start now, and if it is none, when to ask again.
 
         ``wait_ms`` 0: when another task has ended.
@@ -191,7 +191,7 @@ class LimitTable:
         if not waiter.scopes:
             return NO_LIMIT, 0
         if version >= LIMIT_QUEUE_SINCE:
-            room = self.queue.share(waiter, turn, lambda scope: self.free(scope, now_ms)[0])
+            room = self.queue.share(waiter, sort_key, lambda scope: self.free(scope, now_ms)[0])
         else:
             room = min(self._share_in_scope(scope, waiter.session, now_ms) for scope in waiter.scopes)
         return room, 0 if room else self.wait_ms(waiter.scopes, now_ms)
@@ -201,11 +201,11 @@ class LimitTable:
         usage = self.usage.get(scope)
         return free if usage is None or free >= NO_LIMIT // 2 else free // (_ahead(usage.line, session) + 1)
 
-    def ticket_until_ms(self, waiter: Waiter, turn: Turn, version: int) -> int:
-        """Returns until when the waiter keeps its ticket; 0: it has none, or one for a later turn."""
+    def ticket_until_ms(self, waiter: Waiter, sort_key: SortKey, version: int) -> int:
+        """Returns until when the waiter keeps its ticket; 0: it has none, or one with a later sort key."""
         if version >= LIMIT_QUEUE_SINCE:
             ticket = self.queue.ticket_of(waiter)
-            return ticket.until_ms if ticket is not None and ticket.turn <= turn else 0
+            return ticket.until_ms if ticket is not None and ticket.sort_key <= sort_key else 0
         lines = [usage.line for scope in waiter.scopes if (usage := self.usage.get(scope)) is not None]
         return min((line.get(waiter.session, 0) for line in lines), default=0)
 

@@ -69,7 +69,7 @@ def test_tasks_run_once_while_the_class_of_their_handler_changes(seed: int) -> N
 
 PLANTS = {
     "waiting tasks are forgotten": edit(Lanes, "_move", "self.push(piece, now_ms)", "pass"),
-    "running ones are counted twice": edit(Lane, "give", "self.by_queue -= flow.by_queue", "pass"),
+    "running ones are counted twice": edit(Lane, "give", "self.by_queue -= stats.by_queue", "pass"),
     "or not at all": edit(
         Lane, "give", "other._handlers[handler] = self.handler(handler)", "self.handler(handler)"
     ),

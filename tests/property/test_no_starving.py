@@ -154,7 +154,7 @@ def test_under_a_limit_urgent_tasks_of_one_node_do_not_starve_those_of_another()
 
 PLANTS = {
     "no task is lifted": edit(Overtaking, "passed", "self.credit >= 0", "False"),
-    "a retry keeps its turn": edit(Backlog, "divide", "here.turn = AS_NEW", "pass"),
+    "a retry keeps its turn": edit(Backlog, "divide", "here.sort_key = AS_NEW", "pass"),
     "retries keep their room": edit(Backlog, "divide", "self._would_pass_left(piece)", "False"),
     "the first rows stay first": edit(LeftRows, "take", "self._round += 1", "pass"),
 }

@@ -207,7 +207,7 @@ def test_stored_tasks_beyond_the_end_of_a_topic_that_was_made_anew_run(monkeypat
     world = KafkaWorld(1, {"app.book": ORDERED}, nodes=1)
     world.nodes["n1"].kill()
     store = world.log.delays
-    (_, task_id) = world.put("app.book", [7, 7])
+    _, task_id = world.put("app.book", [7, 7])
     store_in_line(world, task_id)
     monkeypatch.setattr(world.log, "read", lambda *_: [])
     answer_loads(monkeypatch, lambda load: msgspec.structs.replace(load_lines(store, load), log_end=0))

@@ -251,7 +251,7 @@ PLANTS = (
     Plant(
         "never-loaded",
         "a new owner does not load the delayed tasks that the former one had stored",
-        edit(DueQueue, "_loads", "if known.loading or len(known.rows) > s.rows_max // 2:", "if True:"),
+        edit(DueQueue, "_loads", "len(known.rows) > s.rows_max // 2", "True"),
     ),
     Plant(
         "changed-fires-again",
@@ -435,7 +435,7 @@ PLANTS = (
     Plant(
         "resumed-and-not-found",
         "when a queue is resumed, nobody looks for its tasks in the store",
-        edit(ResumedTasks, "loads", "if not scan.loading:", "if False:"),
+        edit(ResumedTasks, "loads", "scan.page is PageLoad.NONE", "False"),
         {"long_lives": True, "fault": LONG_PAUSE},
     ),
     Plant(
@@ -578,7 +578,7 @@ PLANTS = (
         "slow-line-takes-all-room",
         "tasks that wait for a rate fill a node's memory, and it reads no others",
         several(
-            functools.partial(replaced, Backlog, "_overflows", lambda self, line: False),
+            functools.partial(replaced, Backlog, "_is_slow", lambda self, line: False),
             functools.partial(replaced, Backlog, "_share", lambda self, line, partition: (1 << 20, 0)),
         ),
         LIMITS,

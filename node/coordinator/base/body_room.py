@@ -4,8 +4,9 @@ All other limits of the coordinator count tasks, which is enough while they are 
 tasks have more than LIGHT_BYTES on average. The bytes of heavy batches are counted here, in whatever state their
 tasks are: ready, running, waiting for a retry, or in doubt.
 
-As with the number of tasks (node/coordinator/backlog.py), a stream may take only as many bytes as are still unused.
-Its further tasks stay in the log or the store, and the node goes on to the tasks of other streams behind them.
+As with the number of tasks (node/coordinator/backlog.py), a stream (the tasks of one queue and handler) may take
+only as many bytes as are still unused. Its further tasks stay in the log or the store, and the node goes on to the
+tasks of other streams behind them.
 
 Tasks are added when they come, but not subtracted when they go: tasks leave in many ways, and if the code missed
 one, the sum would grow until the node stops for ever. Instead the node counts again what it has, when the sum is
@@ -36,10 +37,13 @@ class BodyRoom:
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
         self.total = 0
+        """The bytes of all heavy batches. Between two counts it may be too high."""
         self._streams: Counter[StreamName] = Counter()
+        """The same for each stream."""
         self._places: set[tuple[StreamName, int]] = set()
         """The partitions of which each stream has heavy tasks here."""
         self._count_ms = 0
+        """No count is made before this time."""
         self.look_ms: int | None = None
         """When ``poll`` must be called, because it has put off a count."""
 

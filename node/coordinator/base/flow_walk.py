@@ -1,5 +1,8 @@
 """Finds the task that keeps a flow from being over (``after=parent.with_children``; pure).
 
+A *flow* is a task with all that it has submitted, and that those have submitted in turn. A *walk* follows these
+links, in rounds:
+
     open --it has ended--> its lists are read (oncekeeper/log/children.py) --> its children are open
 
 All children of a task are listed by the time it ends, or are rows of the outbox. So the caller first sees the end
@@ -42,7 +45,9 @@ class Flow(NamedTuple):
     """What some dependents wait for."""
 
     after: Ids
+    """The tasks that they name. Only for those that were named ``with_children`` do the children count."""
     if_fails: str
+    """What the dependents do if one of the tasks fails: "wait" (or ""), "cancel" or "run"."""
 
 
 class FlowState(NamedTuple):
@@ -51,12 +56,15 @@ class FlowState(NamedTuple):
     unended: TaskId | None = None
     """A task that has neither been executed nor failed, and is no inner one."""
     failed: Ids = NO_IDS
+    """The dead and cancelled tasks, except inner ones."""
     unlisted: TaskId | None = None
     """A task whose children nobody knows."""
     inner: Ids = NO_IDS
     """The inner tasks that have not ended."""
     inner_failed: Ids = NO_IDS
+    """The inner tasks that are dead or cancelled."""
     executed: int = 0
+    """How many tasks of the flow are executed."""
     tasks: int = 0
     """How many tasks of the flow are known so far."""
 
@@ -68,15 +76,27 @@ Round = Generator[Ids, Children, FlowState]
 class FlowWalk:
     def __init__(self, flow: Flow) -> None:
         self._reads_failed = flow.if_fails == "run"
+        """Whether the children of failed tasks count, too."""
         self._parents = _IdSet(parents_in(flow.after))
-        self._seen = _IdSet(NO_IDS)  # keys can make a task its own descendant
+        """The tasks with which the flow begins."""
+        self._seen = _IdSet(NO_IDS)
+        """All tasks that were found so far. Keys can make a task its own descendant, so each is added only once."""
         self._inner = _IdSet(NO_IDS)
+        """Those of them that wait for this flow themselves."""
         self._open: list[Ids] = []
+        """A stack of the tasks whose end was not seen yet, except inner ones."""
         self._inner_open: list[Ids] = []
+        """The inner tasks whose end was not seen yet."""
         self._inner_failed: list[Ids] = []
+        """The inner tasks that were dead or cancelled at the last look."""
         self._failed: list[Ids] = []
+        """The other tasks that were dead or cancelled at the last look."""
         self._unlisted: TaskId | None = None
-        self._tasks = self._executed = 0
+        """A task whose children nobody knows, if one was met."""
+        self._tasks = 0
+        """How many tasks were found so far."""
+        self._executed = 0
+        """How many of them were seen to be executed."""
         self._add(parents_in(flow.after), self._open)
         self._plain = self._parents.others(flow.after)
         """The tasks before the dependent whose children do not count."""
@@ -106,11 +126,11 @@ class FlowWalk:
                 self._failed += filter(None, (failed,))
                 unended += filter(None, (rest,))
                 wanted = ended
-                found = found + len(rest)
+                found += len(rest)
             elif self._reads_failed and not unended and read < len(self._failed):
                 ended = NO_IDS
                 wanted = self._failed[read]
-                read = read + 1
+                read += 1
             else:
                 break
             self._executed += len(ended)
@@ -160,7 +180,9 @@ class FlowTasks:
 
     def __init__(self, parents: Ids) -> None:
         self._seen = _IdSet(parents)
+        """All tasks that were added so far."""
         self._rest = list(_in_steps(parents))
+        """Those of them that were not given out yet."""
 
     def take(self) -> Ids:
         return _take(self._rest)
@@ -277,6 +299,8 @@ def _union(parts: Iterable[Ids]) -> Ids:
 
 
 class _IdSet:
+    """A set of task ids, in which a run of range ids takes one entry."""
+
     def __init__(self, ids: Ids) -> None:
         self._runs: RunMap[bool] = RunMap()
         self._keys: set[bytes] = set()

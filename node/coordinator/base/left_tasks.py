@@ -1,7 +1,8 @@
 """Where the tasks stand that this node has seen, but does not keep in memory (pure).
 
-They stay in the log (``LeftTasks``) or in the store of delayed tasks (``LeftRows``), until their stream needs them.
-node/coordinator/backlog.py decides which tasks these are.
+They stay in the log (``LeftTasks``) or in the store of delayed tasks (``LeftRows``), until their stream (the
+tasks of one queue, handler and priority) has room for them. node/coordinator/backlog.py decides which tasks are
+left there.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ class LeftStream:
     since_ms: int
     """Since when the first of them could run (epoch), or an earlier time; 0: unknown."""
     tasks: int = 0
+    """How many tasks were left."""
     ranges: deque[tuple[int, int]] = field(default_factory=deque)
     """Ranges of offsets that contain all of these tasks. So a read can skip what lies between them."""
 
@@ -41,7 +43,9 @@ class LeftTasks:
 
     def __init__(self) -> None:
         self.streams: dict[StreamName, LeftStream] = {}
+        """The streams that have left tasks here. The first one is read again next."""
         self._size = 0
+        """How many ranges all streams have."""
 
     @property
     def tasks(self) -> int:
@@ -83,10 +87,14 @@ class LeftRows:
     """
 
     def __init__(self) -> None:
-        self._rows: dict[tuple[StreamName, int], list[tuple[int, WaitRow]]] = {}  # each with its round
+        self._rows: dict[tuple[StreamName, int], list[tuple[int, WaitRow]]] = {}
+        """A heap for each stream and partition. Each row comes after the ``_round`` in which it was left."""
         self._round = 1
+        """Grows with each row that is taken out."""
         self._epochs: Mapping[int, int] = {}
+        """The partitions that this node owns and reads, each with the number of that ownership."""
         self._size = 0
+        """How many rows there are."""
         self.tasks: Counter[int] = Counter()
         """How many tasks there are, by partition."""
 

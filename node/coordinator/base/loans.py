@@ -44,10 +44,12 @@ class Offer(msgspec.Struct, frozen=True, array_like=True):
     queue: str
     handler: str
     code: str
+    """What ``code_of`` returns on the offering node. Only a node with the same text may borrow the tasks."""
     count: int
+    """How many such tasks wait."""
     waited_ms: int
-    """How urgent the first of them is: the present time less its turn (node/coordinator/scheduling/urgency.py). For
-    an ordinary task that is how long it has waited. So the nodes' clocks need not agree."""
+    """How urgent the first of them is. For an ordinary task that is how long it has waited; a priority adds to it
+    (node/coordinator/scheduling/urgency.py). It is a duration, so the nodes' clocks need not agree."""
 
     @property
     def kind(self) -> Kind:
@@ -76,10 +78,14 @@ class LentTasks(msgspec.Struct, frozen=True):
 
     partition: int
     offset: int
+    """With ``partition``: where the first of them stands in the log."""
     batch: TaskBatch
     row: WaitRow | None
+    """Their row in the store of delayed tasks, if they came from there."""
     ready_ms: int
+    """Since when they could run (epoch); 0: unknown."""
     waited_ms: int
+    """As in Offer."""
     key_places: tuple[int, ...] = ()
     parents: Ids = NO_IDS
     """These two belong to ``batch.after``, which loses them when it is decoded as plain ``Ids``."""
@@ -111,3 +117,4 @@ class Loan(msgspec.Struct, frozen=True):
 
     tasks: tuple[LentTasks, ...]
     left: Offers
+    """What the node still offers after this loan."""

@@ -1,8 +1,16 @@
-"""Everything that passes between the coordinator (node/coordinator/coordinator.py)
-and its caller, as plain data (pure).
+"""Everything that passes between the coordinator (coordinator.py) and its caller, as plain data (pure).
 
 The caller gives it settings and reads of the ledger, then events. The coordinator answers each event with effects,
 which the caller performs. For people it shows a view of each partition.
+
+These fields and words mean the same wherever they occur:
+
+    ticket   a number that the coordinator gives to an effect. The event that answers the effect repeats it
+    epoch    the number of this node's ownership of ``partition``. An answer for an earlier epoch is ignored
+    number   names a Work: some tasks that were handed to a worker together
+    lane     a pool of workers, such as "io" or "cpu"
+    lease    the number of a remote worker's lease in the ledger
+    store    the log's store of waiting tasks, in which tasks have *rows*
 """
 
 from __future__ import annotations
@@ -86,9 +94,12 @@ class RemoteWorker(msgspec.Struct, frozen=True):
     name: str
     queues: frozenset[str]  # empty: all
     code: bytes
-    takes: Mapping[str, str]  # ``HandlerInfo.takes`` of each of its handlers
+    """A digest of its handlers. Workers with equal digests and queues take the same tasks."""
+    takes: Mapping[str, str]
+    """For each of its handlers: a text that stands for the types of its arguments."""
     rooms: Mapping[str, int]  # how many tasks of each lane it runs at once; empty: it takes no more
-    is_near: bool = False  # whether this node is its gateway
+    is_near: bool = False
+    """Whether the worker is connected to this node, and not to another one."""
 
 
 class WorkerReached(msgspec.Struct, frozen=True):
@@ -106,10 +117,14 @@ class NodeLoad(msgspec.Struct, frozen=True, array_like=True):
     """What one node uses and wants of the remote workers (node/coordinator/scheduling/fleet.py)."""
 
     parts: dict[LoadKey, int] = {}
-    hungry: frozenset[tuple[str, str]] = frozenset()  # lanes and queues
+    """How much of each worker's slots the node's tasks take, in 40ths of a slot."""
+    hungry: frozenset[tuple[str, str]] = frozenset()
+    """The pairs of lane and queue for whose tasks the node finds no room."""
 
 
 class OthersUse(msgspec.Struct, frozen=True):
+    """Another node has told what it uses and wants of the remote workers."""
+
     node: str
     load: NodeLoad
 
@@ -186,7 +201,7 @@ class TasksEnded(msgspec.Struct, frozen=True):
 
 
 class PermitsFreed(msgspec.Struct, frozen=True):
-    """The values with these keys may have a free place."""
+    """The values with these keys may have a free permit."""
 
     keys: tuple[bytes, ...]
 
@@ -199,6 +214,8 @@ class Answers(msgspec.Struct, frozen=True):
 
 
 class Reported(msgspec.Struct, frozen=True):
+    """Workers have told how tasks have ended."""
+
     reports: tuple[Report, ...]
 
 
@@ -227,11 +244,15 @@ class DelayedMoved(msgspec.Struct, frozen=True):
 
 
 class DueLoaded(msgspec.Struct, frozen=True):
+    """The answer to LoadDue: the next rows that are due, without their messages."""
+
     load: LoadDue
     rows: tuple[WaitRow, ...]
 
 
 class DueFetched(msgspec.Struct, frozen=True):
+    """The answer to FetchDue. ``found`` has the rows that still wait for the same time, each with its message."""
+
     fetch: FetchDue
     found: tuple[tuple[WaitRow, Fetched | Undecodable], ...]
     rest: tuple[WaitRow, ...] = ()
@@ -304,6 +325,8 @@ Event = (
 
 
 class Read(msgspec.Struct, frozen=True):
+    """Read about ``tasks_max`` tasks of a partition, from ``offset`` on. The answer is WasRead."""
+
     partition: int
     epoch: int
     offset: int
@@ -327,6 +350,8 @@ class Ready(NamedTuple):
 
 
 class Dispatch(msgspec.Struct, frozen=True):
+    """Hand these tasks to a worker, to run or to check them."""
+
     work: Work
     ready: Ready | None = None
     """None: it is unknown, or the tasks ran before, or this only checks them."""
@@ -359,6 +384,8 @@ class Borrow(msgspec.Struct, frozen=True):
 
 
 class Park(msgspec.Struct, frozen=True):
+    """Store these dead letters or tasks in doubt outside of the partitions. The answer is WasParked."""
+
     ticket: int
     tasks: tuple[ParkedTask, ...]
     handler: str
@@ -394,6 +421,7 @@ class LookUp(msgspec.Struct, frozen=True):
 
     ticket: int
     read: tuple[Fetched, ...]
+    """The tasks, each with its place in the log."""
     by_id: bool = False
     """Ask instead whether these tasks of one partition have an earlier copy there (second_copies.py)."""
     is_wide: bool = False
@@ -405,6 +433,7 @@ class FindArguments(msgspec.Struct, frozen=True):
 
     numbers: Ids
     unknown_until_ms: int
+    """Tasks that were claimed before this time (epoch) may have no fingerprint in the ledger."""
 
 
 class WalkFlows(msgspec.Struct, frozen=True):
@@ -446,6 +475,7 @@ class Release(msgspec.Struct, frozen=True):
 
     number: int
     at: int
+    """With ``count``: the positions of the tasks in that Work."""
     count: int
 
 
@@ -465,10 +495,15 @@ class PartitionView(msgspec.Struct, frozen=True):
 
     partition: int
     position: int
+    """All tasks below this offset are settled, parked or in the store."""
     frontier: int
+    """The offset up to which the partition was read."""
     waiting: int = 0
+    """With the next three: how many of the tasks that were read or fetched are in each state."""
     delayed: int = 0
     running: int = 0
     suspect: int = 0
     in_hand: int = 0
+    """How many tasks the node has taken from the store, and the store still counts."""
     in_hand_untimed: int = 0
+    """Those of them that did not wait for a time, but for their queue, their value or other tasks."""

@@ -2,7 +2,8 @@
 
 Tasks settle out of order, but a log keeps only one committed position for each partition. A position moves over a
 task only after ``settled`` was called for that task: committing a position above an unsettled task would lose the
-task in a crash. Nor does it move over a task that was left in the log (left_tasks.py).
+task in a crash. Nor does it move over a task that was *left* in the log, because the node had no room for it
+(left_tasks.py). A *second read* gets such tasks back, for one stream (queue, handler and priority) at a time.
 
 Each ownership of a partition is an *epoch*. Tasks that were read under an earlier epoch may still be settled in the
 ledger, but they neither wait here nor move the position, because the partition's next owner reads them again.
@@ -41,6 +42,7 @@ class Offsets:
         self.settled_above = 0
         """How many offsets above the position are settled."""
         self._starts: list[int] = []
+        """With ``_ends`` (exclusive): the settled intervals above the position, ascending."""
         self._ends: list[int] = []
 
     def settle(self, start: int, count: int) -> bool:
@@ -99,21 +101,29 @@ class Offsets:
 class _Partition:
     epoch: int
     offsets: Offsets
-    """Tasks that were left count as settled here, so that the gaps between them take no memory."""
+    """Which offsets are settled. Tasks that were left count as settled here, so that the gaps between them take no
+    memory."""
     next_offset: int
+    """Where reading goes on."""
     committed: int
+    """The position that ``moved`` has returned last."""
     reading: bool = False
+    """Whether a read is under way."""
     reads_little: bool = False
-    """Whether the last read had many tasks with a rule for their value."""
+    """Whether the next read is small, because the last one had many tasks with a rule for their value. Each of
+    these costs more time."""
     exhausted: bool = False
+    """Whether the partition was read to its end, and nobody has told of new tasks since."""
     has_grown: bool = False
     """Whether tasks were appended while the partition was being read. The read may have missed them."""
     left: LeftTasks = field(default_factory=LeftTasks)
+    """The tasks that were read, and left in the log for lack of room."""
     reads_again: StreamName | None = None
     """During a second read: the stream whose left tasks are being read. None if the read continues at
     ``next_offset``."""
     left_hidden: bool = False
-    """Whether the log did not return tasks that had been left there."""
+    """Whether a second read did not return the tasks that were left. None is tried again until the log has
+    changed."""
     old_end: int = 0
     """Tasks below this offset were stored so long ago that the ledger may have forgotten a run of them."""
 
@@ -131,8 +141,11 @@ class Partitions:
     def __init__(self, settings: CoordinatorSettings) -> None:
         self._settings = settings
         self._epochs = itertools.count(1)
+        """Gives out the number of each new ownership."""
         self._owned: dict[int, _Partition] = {}
+        """The partitions that this node owns, by number."""
         self._waiting = TimedWaits()
+        """Their pieces that wait in memory for a time."""
         self.queues: Mapping[int, str] = {}
         """The queue of each partition. Empty if the log mixes the queues in its partitions."""
         self.paused: frozenset[str] = frozenset()
@@ -308,8 +321,8 @@ class Partitions:
         """Returns what to read next, for at most about ``room`` tasks.
 
         ``may_read_on``: whether further tasks of a partition may be read. ``wanted``: how many tasks a stream
-        wants back, of those that it has left in a partition. ``in_tails``: how many tasks of a partition have a
-        bound of their own (node/coordinator/waiting/value_tails.py).
+        wants back, of those that it has left in a partition. ``in_tails``: how many tasks of a partition do not
+        count for its window, because their memory has its own bound (node/coordinator/waiting/value_tails.py).
         """
         reads = []
         for number, partition in self._owned.items():

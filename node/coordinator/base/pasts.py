@@ -1,4 +1,5 @@
-"""Divides slices by what the ledger remembers of their tasks' earlier attempts (dedup/pasts.py) (pure)."""
+"""Divides slices by their tasks' *past*: what the ledger remembers of their earlier attempts (dedup/pasts.py;
+pure)."""
 
 from __future__ import annotations
 

@@ -98,9 +98,12 @@ class Seat(NamedTuple):
     (node/coordinator/scheduling/fleet.py)."""
 
     lease: int
+    """With ``name``: the worker's lease in the ledger, and its name."""
     name: str
     lane: str
+    """The worker's pool in which the tasks run."""
     parts: int
+    """How much of a slot each task takes, in 40ths."""
 
 
 class TaskSlice(msgspec.Struct, eq=False):
@@ -123,22 +126,28 @@ class TaskSlice(msgspec.Struct, eq=False):
     count: int
     row: WaitRow | None = None
     state: SliceState = SliceState.SORTING
+    """What this node does with the tasks now. Only ``enter`` changes it."""
     ready_ms: int = 0
     """Since when they could run (epoch), for people; 0: unknown."""
     weight: int = 0
-    """The bytes of the whole batch if its tasks are large, else 0 (body_room.py)."""
-    turn: tuple[int, int] | None = None
-    """Its place among the tasks that wait for a claim (fair_queues.py). It keeps the place until it runs."""
+    """The bytes of the whole batch if its tasks are large, else 0. Only large ones count for the node's memory."""
+    sort_key: tuple[int, int] | None = None
+    """Orders the tasks that wait for a claim: the lowest is next (scheduling/urgency.py). The piece keeps it until
+    it runs. None: it has not waited for a claim yet."""
     is_sure: bool = False
-    """Whether our replica was confirmed to be up to date since this node last began to sort the piece."""
+    """Whether our replica of the ledger was confirmed to be up to date since this node last began to sort the
+    piece."""
     is_apart: bool = False
-    """Whether it waits and is counted in the lane APART. It is set before the piece waits for a claim."""
+    """Whether each task needs a process of its own, because it may have killed a shared one. It is set before the
+    piece waits for a claim."""
     seat: Seat | None = None
     """None: this node's own workers run it. It is set before each claim."""
     _ids: Ids | None = None
+    """A cache of ``ids``."""
     is_chained: bool = False
-    """Whether it waits only for the row before it in its partition."""
+    """Whether its ``after`` names exactly the tasks that stand before it in its partition, as in a chain."""
     _fingerprints: Sequence[bytes] = ()
+    """A cache of ``fingerprints``."""
 
     def enter(self, state: SliceState) -> None:
         if self.checks_moves and state not in MOVES[self.state]:
@@ -234,7 +243,7 @@ class TaskSlice(msgspec.Struct, eq=False):
             self.ready_ms,
             self.weight,
         )
-        part.turn = self.turn
+        part.sort_key = self.sort_key
         part.is_sure = self.is_sure
         part.is_apart = self.is_apart
         part.seat = self.seat
@@ -301,7 +310,7 @@ class JoinedSlice(TaskSlice, kw_only=True):
             return msgspec.structs.replace(
                 self.members[at],
                 state=self.state,
-                turn=self.turn,
+                sort_key=self.sort_key,
                 is_sure=self.is_sure,
                 is_apart=self.is_apart,
                 seat=self.seat,
@@ -334,8 +343,11 @@ class SpanReader:
 
     def __init__(self, spans: Iterable[Span]) -> None:
         self._rest = iter(spans)
+        """The spans that were not begun yet."""
         self._span: Span | None = None
+        """The span that is being read."""
         self._left = 0
+        """For how many more ids it holds."""
 
     def take(self, piece: TaskSlice) -> list[tuple[TaskSlice, Span]]:
         """Splits the piece where its answers differ, and returns each part with its answer."""

@@ -1,7 +1,16 @@
-"""The messages with which the coordinator gets waiting tasks back from the log's store (pure)."""
+"""The messages with which the coordinator gets waiting tasks back from the log's store (pure).
+
+The store has *rows*, sorted by their due time. The tasks that wait for one value of ``per`` are its *line*. Their
+rows have a *number* in place of a due time, which is a hash of the value. A *sweep* goes through a range of
+numbers, to find the lines that are not in memory. A *reservation* keeps the place of an ordered task in its line,
+while the task waits for a time or for other tasks.
+
+``epoch`` is the number of this node's ownership of the partition. An answer for an earlier one is ignored.
+"""
 
 from __future__ import annotations
 
+from enum import Enum, auto
 from typing import Final
 
 import msgspec
@@ -14,8 +23,21 @@ ALL: Final = 1 << 62
 """An offset behind all tasks."""
 
 
+class PageLoad(Enum):
+    """Whether a page of rows is on its way from the store."""
+
+    NONE = auto()
+    UNDER_WAY = auto()
+    OUTDATED = auto()
+    """A page is on its way, but the store may have changed after it was read. So it will be ignored."""
+
+    def after_change(self) -> PageLoad:
+        return PageLoad.NONE if self is PageLoad.NONE else PageLoad.OUTDATED
+
+
 class LoadDue(msgspec.Struct, frozen=True):
-    """``store.due((partition,), until_ms, after, limit)``. The answer is DueLoaded."""
+    """Load up to ``limit`` rows of a partition that follow the row ``after``, and are due up to ``until_ms``. The
+    answer is DueLoaded."""
 
     partition: int
     epoch: int
@@ -25,22 +47,25 @@ class LoadDue(msgspec.Struct, frozen=True):
 
 
 class FetchDue(msgspec.Struct, frozen=True):
-    """``store.fetch(rows)``. The answer is DueFetched."""
+    """Fetch the messages of these rows. The answer is DueFetched."""
 
     rows: tuple[WaitRow, ...]
 
 
 class EnqueueDue(msgspec.Struct, frozen=True):
-    """``store.enqueue(rows)``. The answer is DueEnqueued."""
+    """Append the tasks of these rows to the end of their queues. The answer is DueEnqueued."""
 
     rows: tuple[WaitRow, ...]
 
 
 class LineWanted(msgspec.Struct, frozen=True, gc=False):
+    """Asks for up to ``tasks_max`` tasks of the line with this ``number``."""
+
     number: int
     offset: int  # of the first task that is wanted
     tasks_max: int
-    end: int = 0  # of the tasks in memory
+    end: int = 0
+    """The offset above all tasks that the line has in memory. Reservations are wanted up to there."""
 
 
 class LoadLines(msgspec.Struct, frozen=True):
@@ -55,26 +80,33 @@ class LoadLines(msgspec.Struct, frozen=True):
     read_to: int = ALL  # how far the node has read the partition
     until_ms: int = 0  # of the reservations for a later time, only the soonest is wanted
     holders: tuple[tuple[TaskId, int], ...] = ()
-    """Tasks that are wanted if they wait in any line, for other tasks, or for a time up to this one."""
+    """Tasks that have a permit, and that the node misses, each with a time. Each is wanted if it waits in any line,
+    for other tasks, or for a time up to that one."""
 
 
 class LinesLoaded(msgspec.Struct, frozen=True):
+    """The answer to LoadLines."""
+
     load: LoadLines
     found: tuple[tuple[WaitRow, Fetched | Undecodable], ...]
+    """The rows of the lines and of the sweep, each with its message."""
     ends: dict[int, int]
     """For each wanted number: ``found`` has all of its tasks from the wanted offset up to this one."""
     swept: dict[int, int]
     """The same for each number of the sweep, from offset 0."""
-    sweep_from: int | None = None  # None: the sweep is over
+    sweep_from: int | None = None
+    """The number with which the sweep goes on. None: it is over."""
     reserved: dict[int, tuple[int, list[Reservation]]] = {}
     """For each number that has reservations: an offset, and those below it. A sweep loads none."""
     is_bare: bool = False
+    """Whether the store has nothing for any line of this partition."""
     locked: tuple[WaitRow, ...] = ()
     """For each line that has one: the first row whose encryption key is missing. ``found`` lacks it, and the rest
     of its line."""
     log_end: int = ALL
     """Where the partition ended after the rows were found. Only Kafka's store can have rows beyond that."""
     holders: tuple[tuple[WaitRow, Fetched | Undecodable], ...] = ()
+    """The rows of those ``load.holders`` that were found."""
 
     @property
     def has_dependents(self) -> bool:

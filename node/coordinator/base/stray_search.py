@@ -1,4 +1,7 @@
-"""Reads the waiting tasks of some handlers from all partitions, page by page (pure)."""
+"""Reads the waiting tasks of some handlers from all partitions, page by page (pure).
+
+This finds *strays*: ordered tasks that may stand in any partition, because they were submitted without their
+rule."""
 
 from __future__ import annotations
 
@@ -23,6 +26,7 @@ class StraySearch(msgspec.Struct, frozen=True):
     ends: Mapping[int, int]
     """How far earlier searches have read the partitions. After the first step: how far this one reads."""
     with_store: bool
+    """Whether the store of waiting tasks is read, too."""
     cursors: tuple[PageCursor[list[Entry]], ...] | None = None
     """What is left to read; None before the first step."""
 
@@ -65,6 +69,7 @@ class StraySearch(msgspec.Struct, frozen=True):
 class StraysSearched(msgspec.Struct, frozen=True):
     rest: StraySearch  # it is over if it has no cursors
     found: tuple[Entry, ...] = ()
+    """The tasks of the wanted handlers that this step has read."""
 
 
 def _timed(item: Fetched, log: TaskLog) -> Iterator[Fetched]:

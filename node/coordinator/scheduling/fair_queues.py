@@ -6,8 +6,9 @@ next. So queues that have tasks waiting share the workers' time by their weights
 has. A queue that was empty begins at the start of the queue that was served last. So it neither saves up time nor
 owes any.
 
-Within a queue: the task with the lowest turn is next (urgency.py). If Celery's workers ask for it, levels also
-count between queues, and only queues whose first tasks have the same level share the workers.
+Within a queue: the task with the lowest sort key is next. That key holds its *level*, which comes mainly from its
+priority, and since when it is ready (urgency.py). If Celery's workers ask for it, levels also count between queues,
+and only queues whose first tasks have the same level share the workers.
 
 Usually a task has waited since this node has read it. Under a limit, it has waited since it could have run, because
 the nodes compare their tasks with each other (raft/ledger/limit_queue.py).
@@ -40,7 +41,7 @@ from oncekeeper.node.coordinator.scheduling.urgency import (
     level_of,
     ready_ms_of,
 )
-from oncekeeper.raft.ledger.limit_queue import Turn
+from oncekeeper.raft.ledger.limit_queue import SortKey
 
 
 class Stream(msgspec.Struct, eq=False):
@@ -51,21 +52,22 @@ class Stream(msgspec.Struct, eq=False):
     level: int
     pieces: deque[TaskSlice] = msgspec.field(default_factory=deque)
     overtaking: Overtaking | None = None
-    """None unless tasks of higher levels have passed the first task."""
+    """Counts the tasks of higher levels that have passed the first task, so that it does not starve. None if none
+    has."""
 
     @property
-    def turn(self) -> Turn:
-        """How urgent the first task is. Nodes can compare this after ``LimitGate.shared_turn``."""
-        return _turn_of(self.pieces[0])
+    def sort_key(self) -> SortKey:
+        """How urgent the first task is. Nodes can compare this after ``LimitGate.shared_sort_key``."""
+        return _sort_key_of(self.pieces[0])
 
-    def passed(self, by: Turn, slot_time: float, tasks: object = None) -> None:
-        """Tasks with this turn go before the stream. ``slot_time``: how long they run. ``tasks``: any value that
-        tells them from other tasks with the same turn."""
-        if level_of(by) > level_of(self.turn):
+    def passed(self, by: SortKey, slot_time: float, tasks: object = None) -> None:
+        """Tasks with the sort key ``by`` go before the stream. ``slot_time``: how long they run. ``tasks``: any
+        value that tells them from other tasks with the same key."""
+        if level_of(by) > level_of(self.sort_key):
             if self.overtaking is None:
                 self.overtaking = Overtaking(ready_ms_of(by), -PASSES * slot_time)
             if self.overtaking.passed(self.level, by, slot_time, (by, tasks)):
-                self.pieces[0].turn = at_level(self.turn, level_of(by))
+                self.pieces[0].sort_key = at_level(self.sort_key, level_of(by))
 
 
 class _Taken(msgspec.Struct):
@@ -73,15 +75,19 @@ class _Taken(msgspec.Struct):
 
     place: tuple[int, int]  # partition and offset
     level: int
+    """The level of their stream."""
     overtaking: Overtaking
+    """How much they had been passed."""
 
 
 class _Queue(msgspec.Struct, eq=False):
     name: str
     start: float
+    """Its virtual start time. The queue with the lowest one is next."""
     tasks: int = 0
+    """How many of its tasks wait."""
     streams: dict[tuple[str, int], Stream] = {}
-    """None of them is empty."""
+    """By handler and level. None of them is empty."""
 
 
 class StreamCounts:
@@ -117,12 +123,18 @@ class StreamCounts:
 class FairQueues:
     def __init__(self, counts: StreamCounts | None = None, order: QueueOrder | None = None) -> None:
         self._counts = StreamCounts() if counts is None else counts
+        """How many tasks wait, in this pool and the node's others."""
         self._order = QueueOrder() if order is None else order
+        """Whether levels count between queues, and the ranks of the queues."""
         self._taken: dict[StreamName, _Taken] = {}
+        """For each stream: the last piece that had been passed before it was taken."""
         self._queues: dict[str, _Queue] = {}
+        """The queues with waiting tasks, and empty ones whose start is still ahead of the others."""
         self._served = 0.0  # the start of the queue that was served last
-        self._last_cost = 1.0  # stands in for that of tasks which are given away
+        self._last_cost = 1.0
+        """The slot time of the last task that was taken. It stands in for that of tasks which are given away."""
         self._numbers = itertools.count()
+        """Orders the pieces that come in the same millisecond."""
 
     def __bool__(self) -> bool:
         """False if no task waits. A queue that has just become empty may still count."""
@@ -141,12 +153,15 @@ class FairQueues:
         level = level_for(
             priority, self._order.ranks.get(piece.batch.queue, 0), _goes_ahead(piece, taken, since_ms)
         )
-        if piece.turn is None and since_ms is not None:
-            piece.turn = since_ms - level * LEVEL_MS, piece.ids.runs[0][0] if piece.ids.runs else piece.offset
-        elif piece.turn is None or piece.turn is AS_NEW:
-            piece.turn = now_ms - level * LEVEL_MS, next(self._numbers)
+        if piece.sort_key is None and since_ms is not None:
+            piece.sort_key = (
+                since_ms - level * LEVEL_MS,
+                piece.ids.runs[0][0] if piece.ids.runs else piece.offset,
+            )
+        elif piece.sort_key is None or piece.sort_key is AS_NEW:
+            piece.sort_key = now_ms - level * LEVEL_MS, next(self._numbers)
         elif taken is None or taken.level != level:  # else it keeps the level to which it was lifted
-            piece.turn = at_level(piece.turn, level)
+            piece.sort_key = at_level(piece.sort_key, level)
         queue = self._queues.get(piece.batch.queue)
         if queue is None:
             queue = self._queues[piece.batch.queue] = _Queue(piece.batch.queue, self._served)
@@ -157,15 +172,15 @@ class FairQueues:
             stream = queue.streams[handler, level] = Stream(queue, handler, level)
         if taken is not None:
             stream.overtaking = taken.overtaking
-        if not stream.pieces or piece.turn > _turn_of(stream.pieces[-1]):
+        if not stream.pieces or piece.sort_key > _sort_key_of(stream.pieces[-1]):
             stream.pieces.append(piece)
-        else:  # a piece with an equal turn is the rest of this piece, and stays behind it
-            bisect.insort_left(stream.pieces, piece, key=_turn_of)
+        else:  # a piece with an equal key is the rest of this piece, and stays behind it
+            bisect.insort_left(stream.pieces, piece, key=_sort_key_of)
         self._counts.add(piece, piece.count)
         queue.tasks += piece.count
 
     def _taken_before(self, piece: TaskSlice) -> _Taken | None:
-        if not self._taken or piece.turn is None or piece.turn is AS_NEW:
+        if not self._taken or piece.sort_key is None or piece.sort_key is AS_NEW:
             return None
         taken = self._taken.get(name := stream_name(piece.batch))
         is_same = taken is not None and taken.place == (piece.partition, piece.offset)
@@ -186,7 +201,7 @@ class FairQueues:
             ]
             if not open_streams:
                 continue
-            first = open_streams[0] if len(open_streams) == 1 else min(open_streams, key=_first_turn)
+            first = open_streams[0] if len(open_streams) == 1 else min(open_streams, key=_first_sort_key)
             if best is None or not is_strict or _among_queues(first) < _among_queues(best):
                 best = first
         return best
@@ -208,43 +223,45 @@ class FairQueues:
         self._served = max(self._served, queue.start)
         queue.start += cost
 
-    def place_of(self, name: str, turn: Turn) -> tuple[int, float]:
-        """Returns where a queue stands among the queues, if its first task has this turn. The lowest is served
+    def place_of(self, name: str, sort_key: SortKey) -> tuple[int, float]:
+        """Returns where a queue stands among the queues, if its first task has this sort key. The lowest is served
         next. The task need not wait here."""
         queue = self._queues.get(name)
         start = self._served
         if queue is not None:
             start = queue.start if queue.tasks else max(queue.start, start)
-        return -between_queues(level_of(turn)) if self._order.is_strict else 0, start
+        return -between_queues(level_of(sort_key)) if self._order.is_strict else 0, start
 
     def give_away(self, stream: Stream, count: int) -> TaskSlice:
         """Like ``take``, for tasks that use no slot of this pool."""
         queue = stream.queue
-        turn = stream.turn
+        sort_key = stream.sort_key
         piece = stream.pieces.popleft()
         if count < piece.count:
             stream.pieces.appendleft(piece.part(count, piece.count - count))
-            stream.pieces[0].turn = at_level(turn, stream.level)
+            stream.pieces[0].sort_key = at_level(sort_key, stream.level)
             piece = piece.part(0, count)
         slot_time = piece.count * self._last_cost
         if stream.overtaking is not None:
             place = piece.partition, piece.offset
             self._taken[stream_name(piece.batch)] = _Taken(place, stream.level, stream.overtaking)
             # If the piece was not lifted, the urgent tasks have left a gap. So the next one is patient again.
-            stream.overtaking = stream.overtaking.after(slot_time) if level_of(turn) > stream.level else None
+            stream.overtaking = (
+                stream.overtaking.after(slot_time) if level_of(sort_key) > stream.level else None
+            )
         queue.tasks -= piece.count
         self._counts.add(piece, -piece.count)
         if len(queue.streams) > 1 or self._order.is_strict:
-            self.passed(queue.name, turn, slot_time, piece.offset, but=stream)
+            self.passed(queue.name, sort_key, slot_time, piece.offset, but=stream)
         if not stream.pieces:
             self._ended(stream)
         return piece
 
     def passed(
-        self, name: str, by: Turn, slot_time: float, tasks: object = None, but: Stream | None = None
+        self, name: str, by: SortKey, slot_time: float, tasks: object = None, but: Stream | None = None
     ) -> None:
-        """Tasks of this queue have gone first, with the turn ``by``. They need not have waited here. The streams
-        that they pass because of their level share the credit."""
+        """Tasks of this queue have gone first, with the sort key ``by``. They need not have waited here. The
+        streams that they pass because of their level share the credit."""
         level = level_of(by)
         below = [
             stream
@@ -300,22 +317,22 @@ class FairQueues:
         return dropped
 
 
-def _turn_of(piece: TaskSlice) -> Turn:
-    assert piece.turn is not None
-    return piece.turn
+def _sort_key_of(piece: TaskSlice) -> SortKey:
+    assert piece.sort_key is not None
+    return piece.sort_key
 
 
-def _first_turn(stream: Stream) -> Turn:
-    return stream.turn
+def _first_sort_key(stream: Stream) -> SortKey:
+    return stream.sort_key
 
 
 def _among_queues(stream: Stream) -> tuple[int, float]:
-    return -between_queues(level_of(stream.turn)), stream.queue.start
+    return -between_queues(level_of(stream.sort_key)), stream.queue.start
 
 
 def _goes_ahead(piece: TaskSlice, taken: _Taken | None, since_ms: int | None) -> bool:
-    if piece.turn is not None:
-        return goes_ahead(level_of(piece.turn) if taken is None else taken.level)
+    if piece.sort_key is not None:
+        return goes_ahead(level_of(piece.sort_key) if taken is None else taken.level)
     return _is_due(piece) or (since_ms is None and _has_waited_for_queue(piece))
 
 

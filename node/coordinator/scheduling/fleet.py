@@ -6,7 +6,7 @@ slots they use, and for which queues they find no room: for those they are *hung
 - A node takes any slot that it knows to be free. Two nodes may take the same one, because their news is a moment
   old. Then the worker refuses the second task, and that node leaves the worker alone for REST_MS.
 - While several nodes are hungry, each takes only its share of a worker's slots. Otherwise the node whose task has
-  just ended would always be first, and the tasks of the other partitions would wait. The shares turn with the
+  just ended would always be first, and the tasks of the other partitions would wait. The shares rotate with the
   ledger's clock, so that a worker with one slot serves all nodes, too.
 
 A long task takes a whole slot. A short one takes a part, so that some wait at the worker while the ledger answers
@@ -33,7 +33,8 @@ SHORT_PARTS_MAX: Final = 32
 AHEAD_US: Final = 20_000
 """A slot gets short tasks for about this much running time."""
 REST_MS: Final = 200
-TURN_MS: Final = 1_000
+ROTATE_MS: Final = 1_000
+"""The slots that cannot be shared equally go to other nodes after so long."""
 HUNGRY_LOOK_MS: Final = 250
 WORKERS_A_LOOK: Final = 64
 """In one lane. A claim for thousands of workers would keep every node busy for longer than its session lasts. And
@@ -44,10 +45,14 @@ class _Group(msgspec.Struct, eq=False):
     """The workers that take the same tasks."""
 
     queues: frozenset[str]
+    """The queues that they serve. Empty: all."""
     takes: Mapping[str, str]
+    """For each of their handlers: a text that stands for the types of its arguments."""
     size: int = 0
+    """How many workers there are."""
     open: dict[str, OrderedDict[int, RemoteWorker]] = {}
-    """For each lane: the workers whose slots are not all taken by long tasks. The first one is next."""
+    """For each lane (a pool, such as "io"): the workers whose slots are not all taken by long tasks. The first one
+    is next."""
     near: OrderedDict[int, None] = msgspec.field(default_factory=OrderedDict)
     """The leases of those that are connected to this node."""
 
@@ -71,16 +76,25 @@ class Fleet:
         self.has_news = False
         """Whether ``load`` has changed. Whoever tells the other nodes resets it."""
         self._groups: dict[tuple[frozenset[str], bytes], _Group] = {}
+        """The same workers, grouped by their queues and the digest of their handlers. The first group is next."""
         self._own: dict[LoadKey, int] = {}
+        """How many parts of slots this node's tasks take: by lease, lane, and whether the tasks are long."""
         self._others: dict[str, NodeLoad] = {}
-        self._used: Counter[LoadKey] = Counter()  # by all nodes
+        """What each other node has last told of its use."""
+        self._used: Counter[LoadKey] = Counter()
+        """The sum of ``_own`` and ``_others``."""
         self._hungry: set[tuple[str, str]] = set()
+        """The pairs of lane and queue for which the last look has found no room."""
         self._was_hungry: set[tuple[str, str]] = set()
-        self._seated: defaultdict[str, set[int]] = defaultdict(set)  # in this look, by lane
+        """The same for the look before."""
+        self._seated: defaultdict[str, set[int]] = defaultdict(set)
+        """The workers that have got tasks in this look, by lane."""
         self._rests_until_ms: dict[int, int] = {}
+        """Until when each worker that has returned tasks gets no more, by lease."""
         self._refused: RunMap[frozenset[str]] = RunMap()
         """Tasks, and the handlers' types that they do not fit."""
         self._now_ms = 0
+        """When the last look began."""
 
     # --- workers and other nodes --------------------------------------------------------------------------------
 
@@ -177,7 +191,7 @@ class Fleet:
 
     @property
     def look_ms(self) -> int | None:
-        """When to look again, because a rest may be over or the shares may have turned."""
+        """When to look again, because a rest may be over or the shares may have rotated."""
         return self._now_ms + HUNGRY_LOOK_MS if self._hungry else None
 
     def seat(
@@ -240,7 +254,7 @@ class Fleet:
         slots = worker.rooms[lane]
         share, larger = divmod(slots, len(rivals))
         if larger:
-            place = rivals.index(self._node) + worker.lease + self._ledger.now_ms // TURN_MS
+            place = rivals.index(self._node) + worker.lease + self._ledger.now_ms // ROTATE_MS
             share += place % len(rivals) < larger
         long = (worker.lease, lane, True)
         short = (worker.lease, lane, False)

@@ -45,20 +45,23 @@ HELD_UP_MS = 1_000
 SHARED_SLOTS_MIN = 8  # a smaller pool cannot afford a slot that stays idle for a handler under a limit
 
 
-class HandlerFlow:
+class LaneHandlerStats:
     """How fast the tasks of one handler run, and how many of them this node has claimed."""
 
     __slots__ = ("_rate", "_rate_ms", "_run_us", "by_queue", "length", "outstanding", "run_us", "stuck")
 
     def __init__(self) -> None:
         self.run_us = RUN_US_UNKNOWN
+        """How long one of its recent tasks has run, on average."""
         self._run_us = RecentMean()
+        """Computes that mean."""
         self.outstanding = 0  # claimed, or being claimed, and not back from the workers
         self.by_queue: Counter[str] = Counter()  # the same, for each queue
         self.length: str | None = None  # as ``Lane.length`` found it last; None: to be found anew
         self.stuck = False  # whether some of its tasks have been at the workers for longer than STUCK_MS
         self._rate = 0.0  # tasks a millisecond, at _rate_ms
         self._rate_ms = 0
+        """When ``_rate`` was last updated."""
 
     def measured(self, count: int, busy_us: int) -> None:
         """Handlers took ``busy_us`` in all for ``count`` tasks."""
@@ -82,34 +85,40 @@ class Lane:
     """One pool of workers: the handlers that run in it, and the tasks that wait for it."""
 
     slots: int
+    """How many tasks the pool can hold at once."""
     _settings: CoordinatorSettings
     _learned: LearnedClasses
     _ahead: int = 0  # how many of the slots only hold tasks that are claimed ahead, and run nothing
     number: int = 0  # its name in the ledger's queue for limits
 
     name: str = field(default="", kw_only=True)
+    """The kind of the pool, such as "io" or "cpu"."""
     waiting: FairQueues = field(factory=FairQueues, kw_only=True)
-    by_queue: Counter[str] = field(factory=Counter, init=False)  # outstanding tasks
-    _handlers: dict[str, HandlerFlow] = field(factory=dict, init=False)
+    """The tasks that are ready for this pool, and not claimed yet."""
+    by_queue: Counter[str] = field(factory=Counter, init=False)
+    """How many tasks of each queue are claimed, or being claimed, and not back from the workers."""
+    _handlers: dict[str, LaneHandlerStats] = field(factory=dict, init=False)
+    """What is known of each handler, by its name."""
     keeps_spare: bool = field(default=True, init=False)
     """Whether its last slots are kept for short tasks."""
     held_up_until_ms: int = field(default=0, init=False)
+    """Until this time nothing is claimed while tasks run, because the workers have given tasks back."""
 
     def held_up(self, now_ms: int) -> None:
         self.held_up_until_ms = now_ms + HELD_UP_MS
 
-    def handler(self, name: str) -> HandlerFlow:
-        flow = self._handlers.get(name)
-        if flow is None:
-            flow = self._handlers[name] = HandlerFlow()
-        return flow
+    def handler(self, name: str) -> LaneHandlerStats:
+        stats = self._handlers.get(name)
+        if stats is None:
+            stats = self._handlers[name] = LaneHandlerStats()
+        return stats
 
     def length(self, name: str) -> str:
         """Returns how tasks of the handler are claimed now: as SHORT, LONG or UNKNOWN."""
-        flow = self.handler(name)
-        if flow.length is None:
-            flow.length = LONG if flow.stuck else self._learned.length(name)
-        return flow.length
+        stats = self.handler(name)
+        if stats.length is None:
+            stats.length = LONG if stats.stuck else self._learned.length(name)
+        return stats.length
 
     def room(self, name: str, rerun: bool, now_ms: int, reserved: int = 0) -> int:
         """How many tasks of a handler may be claimed now. ``reserved``: slots that long tasks must not take."""
@@ -120,14 +129,14 @@ class Lane:
         long = total = 0
         short = 0.0
         horizon_us = 1_000 * self._settings.horizon_ms
-        for other, flow in self._handlers.items():
-            count = flow.outstanding
+        for other, stats in self._handlers.items():
+            count = stats.outstanding
             if not count:
                 continue
             total += count
-            if (flow.length or self.length(other)) == SHORT:
+            if (stats.length or self.length(other)) == SHORT:
                 # For tasks of other handlers: the slots that are needed to finish them within the horizon.
-                short += count * (1.0 if other == name else min(1.0, flow.run_us / horizon_us))
+                short += count * (1.0 if other == name else min(1.0, stats.run_us / horizon_us))
             else:
                 long += count
         length = self.length(name)
@@ -146,17 +155,17 @@ class Lane:
             return min(self._settings.claim_max - total, free)
         if long >= self.slots and not self.keeps_spare:
             return 0
-        flow = self.handler(name)
+        stats = self.handler(name)
         horizon_ms = self._settings.rerun_horizon_ms if rerun else self._settings.horizon_ms
-        target = int(GROWTH * flow.rate(now_ms) * horizon_ms)
-        by_time = target - flow.outstanding
+        target = int(GROWTH * stats.rate(now_ms) * horizon_ms)
+        by_time = target - stats.outstanding
         if by_time < target // 4:
             by_time = 0  # a small claim costs as many disk writes as a large one: wait for more room
         slots = max(1, self.slots - long)
         by_slots = slots + max(1, slots // 4) - math.ceil(short)
         # Other handlers may have claimed much work ahead. A task of this one need not wait for that, because the
         # workers take turns (node/pools/waiting_work.py).
-        at_least = 0 if flow.outstanding else 1
+        at_least = 0 if stats.outstanding else 1
         return min(self._settings.claim_max - total, max(by_time, by_slots, at_least))
 
     def idle_slots(self, name: str, ready: int, is_claimed_ahead: Callable[[str], bool]) -> int:
@@ -165,19 +174,18 @@ class Lane:
         Short tasks that are claimed ahead do not count. They would never leave a slot, and the workers take turns.
         """
         long = short = 0
-        for other, flow in self._handlers.items():
-            if flow.outstanding and self.length(other) != SHORT:
-                long += flow.outstanding
-            elif flow.outstanding and not is_claimed_ahead(other):
-                short += flow.outstanding
+        for other, stats in self._handlers.items():
+            if stats.outstanding and self.length(other) != SHORT:
+                long += stats.outstanding
+            elif stats.outstanding and not is_claimed_ahead(other):
+                short += stats.outstanding
         if self.name == IO and long > ready > 0 and self.length(name) == SHORT:
             return 1 - short  # the room has shrunk, but a short task still gets a thread (worker/threads.py)
         idle = ready - long - short
         is_its_only_slot = idle == 1 and not self.handler(name).outstanding
         if ready >= SHARED_SLOTS_MIN and not is_its_only_slot and self._starves_another(name):
-            return (
-                idle - 1
-            )  # else the oldest tasks would take each idle slot, until their whole backlog has run
+            # Otherwise the oldest tasks would take each idle slot, until their whole backlog has run.
+            return idle - 1
         return idle
 
     def _starves_another(self, name: str) -> bool:
@@ -187,18 +195,18 @@ class Lane:
     def _would_wait(self, name: str) -> bool:
         """Whether a task that is claimed ahead may wait for long. Under ``concurrency``, it would meanwhile take up
         a place in which another node could start a task."""
-        running = (flow for other, flow in self._handlers.items() if flow.outstanding or other == name)
-        return any(flow.run_us > AHEAD_US or flow.run_us == RUN_US_UNKNOWN for flow in running)
+        running = (stats for other, stats in self._handlers.items() if stats.outstanding or other == name)
+        return any(stats.run_us > AHEAD_US or stats.run_us == RUN_US_UNKNOWN for stats in running)
 
     def note_stuck(self, handlers: frozenset[str]) -> None:
-        for name, flow in self._handlers.items():
-            flow.stuck = name in handlers
-            flow.length = None
+        for name, stats in self._handlers.items():
+            stats.stuck = name in handlers
+            stats.length = None
 
     def look_at_lengths(self) -> None:
         """Forgets the cached lengths of the handlers, because they may have changed."""
-        for flow in self._handlers.values():
-            flow.length = None
+        for stats in self._handlers.values():
+            stats.length = None
 
     def chunk(self, name: str, work_ms: int, tasks_max: int, now_ms: int) -> int:
         """How many tasks one Work holds: about ``work_ms`` of running.
@@ -206,11 +214,11 @@ class Lane:
         Tasks that wait for I/O run side by side. So a Work may also hold as many tasks as the pool finishes in this
         time, but no more than an eighth of the slots, so that all workers get some.
         """
-        flow = self.handler(name)
-        alone = int(work_ms * 1000.0 / flow.run_us)
-        if flow.run_us == RUN_US_UNKNOWN and self.length(name) == LONG:
+        stats = self.handler(name)
+        alone = int(work_ms * 1000.0 / stats.run_us)
+        if stats.run_us == RUN_US_UNKNOWN and self.length(name) == LONG:
             alone = 1  # measured by another node, or before this one was restarted
-        beside = min(int(work_ms * flow.rate(now_ms)), self.slots // 8)
+        beside = min(int(work_ms * stats.rate(now_ms)), self.slots // 8)
         return max(1, min(tasks_max, max(alone, beside)))
 
     def isolated_chunk(self, info: HandlerInfo) -> int:
@@ -229,19 +237,19 @@ class Lane:
 
     def claimed(self, queue: str, handler: str, count: int) -> None:
         """This node has claimed this many tasks. ``count`` is negative if they have left the workers."""
-        flow = self.handler(handler)
-        flow.outstanding += count
-        for by_queue in (flow.by_queue, self.by_queue):
+        stats = self.handler(handler)
+        stats.outstanding += count
+        for by_queue in (stats.by_queue, self.by_queue):
             by_queue[queue] += count
             if not by_queue[queue]:
                 del by_queue[queue]
 
     def give(self, handler: str, other: Lane) -> None:
         """Gives the handler's tasks that are outstanding to another lane."""
-        flow = other._handlers[handler] = self.handler(handler)
+        stats = other._handlers[handler] = self.handler(handler)
         del self._handlers[handler]
-        self.by_queue -= flow.by_queue
-        other.by_queue += flow.by_queue
+        self.by_queue -= stats.by_queue
+        other.by_queue += stats.by_queue
 
 
 def slots_for_short(slots: int) -> int:

@@ -11,6 +11,7 @@ processes. Otherwise they would take the slots of other tasks while they wait fo
 Tasks for which the node's own pool has no room go to remote workers, if there are any (fleet.py). The rest
 are *crowded*, and are offered to the other nodes (node/coordinator/sharing/offering.py).
 
+A *guest* is a task that this node has borrowed from another one. A *seat* names the remote worker that gets a task.
 Which of the waiting tasks is next: see fair_queues.py.
 """
 
@@ -30,7 +31,7 @@ from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.coordinator.base.slices import GUEST, Seat, TaskSlice
 from oncekeeper.node.coordinator.scheduling.fair_queues import FairQueues, Stream, StreamCounts
 from oncekeeper.node.coordinator.scheduling.fleet import Fleet, parts_of
-from oncekeeper.node.coordinator.scheduling.lane import HandlerFlow, Lane
+from oncekeeper.node.coordinator.scheduling.lane import Lane, LaneHandlerStats
 from oncekeeper.node.coordinator.scheduling.learned_classes import IO, LONG, SHORT, UNKNOWN, LearnedClasses
 from oncekeeper.node.coordinator.scheduling.limit_gate import LimitGate
 from oncekeeper.node.coordinator.scheduling.urgency import QueueOrder
@@ -74,31 +75,41 @@ class Lanes:
         self._settings = settings
         self._fleet = fleet
         self.handlers: Mapping[str, HandlerInfo] = {}
+        """What the application registers, by name."""
         self.remote: frozenset[str] = frozenset()
         """The handlers that this node's own workers lack."""
         self._ever: dict[str, HandlerInfo] = {}
         """The present handlers, and those that the application had before it was changed. Some of their tasks may
         still run."""
-        self._strays: Counter[tuple[str, str]] = Counter()
+        self._unknown_claims: Counter[tuple[str, str]] = Counter()
         """Claimed tasks of handlers that no worker knows, by handler and queue."""
         self.learned = LearnedClasses()
+        """Which handlers are short or long, and which compute."""
         self._learned_look_ms = 0
+        """When ``learn`` next reads that from the ledger."""
         self._computing: set[str] = set()
         """The handlers that were moved to the lane COMPUTING."""
         self.ready: dict[str, int] = {}
-        """As in ``WorkersReady``."""
+        """In a container: how many slots of each lane are in processes that have started. Empty on other nodes."""
         self.lack_workers: dict[str, None] = {}
         """The lanes that would claim more if another process had started."""
         self.crowded: dict[Kind, int] = {}
         """The tasks for which the last look at what may be claimed has found no slot, each with the time since
         which this node has claimed none of them."""
-        self._was_crowded: dict[Kind, int] = {}  # at the look before, and not served since
+        self._was_crowded: dict[Kind, int] = {}
+        """The same at the look before, without those of which a task was claimed since."""
         self.counts = StreamCounts()
+        """How many tasks wait in all lanes, by stream and partition."""
         self._order = QueueOrder()
+        """Whether priorities count between queues."""
         self._numbers = itertools.count()
+        """Gives each lane its number in the ledger's queue for limits."""
         self._lanes = {UNKNOWN_KIND: self._lane(UNKNOWN_KIND, UNKNOWN_SLOTS)}
+        """The lanes, by name."""
         self._cancelled: list[Ids | None] = []
+        """The tasks that were cancelled since the last look for them. None: perhaps any."""
         self._cancelled_look_ms = 0
+        """No such look is made before this time."""
 
     def __iter__(self) -> Iterator[Lane]:
         return iter(self._lanes.values())
@@ -131,9 +142,9 @@ class Lanes:
         self.handlers = self.learned.handlers = dict(handlers)  # its owner may change it
         self._ever.update(handlers)
         self._order.follow({order for info in handlers.values() for order in info.queue_orders})
-        for stray in [stray for stray in self._strays if stray[0] in handlers]:
-            (name, queue) = stray
-            count = self._strays.pop(stray)
+        for unknown in [unknown for unknown in self._unknown_claims if unknown[0] in handlers]:
+            name, queue = unknown
+            count = self._unknown_claims.pop(unknown)
             self._lanes[UNKNOWN_KIND].claimed(queue, UNKNOWN_KIND, -count)
             self._lane_of(name).claimed(queue, name, count)
         return waiting
@@ -168,7 +179,7 @@ class Lanes:
         """Whether its tasks go to the processes for handlers that compute."""
         return handler in self._computing
 
-    def flow(self, piece: TaskSlice) -> HandlerFlow:
+    def stats(self, piece: TaskSlice) -> LaneHandlerStats:
         return self.of(piece).handler(self._stream(piece))
 
     def _stream(self, piece: TaskSlice) -> str:
@@ -182,10 +193,12 @@ class Lanes:
 
     def wait_only_below(self, run_us: int) -> bool:
         """Whether tasks wait here, and all their handlers are measured to run for less than that."""
-        flows = (
+        each_stats = (
             self._lane_of(name[1]).handler(name[1]) if name[1] in self._ever else None for name in self.counts
         )
-        return bool(self.counts) and all(flow and flow.is_measured and flow.run_us < run_us for flow in flows)
+        return bool(self.counts) and all(
+            stats and stats.is_measured and stats.run_us < run_us for stats in each_stats
+        )
 
     def open_tasks(self, handler: str, paused: Container[str]) -> int:
         """Returns how many tasks are claimed or may be, in the lane that a pulled handler has to itself."""
@@ -205,7 +218,7 @@ class Lanes:
         """Takes out and yields what may be claimed now. The caller must call ``claimed`` for it at once.
 
         It may add handlers to ``enough``. After a piece of such a handler, its lane yields no more. So the handler
-        keeps its turn and the free slots for the next call."""
+        keeps its place and the free slots for the next call."""
         self._was_crowded = self.crowded
         self.crowded = {}
         for lane in self:
@@ -222,9 +235,8 @@ class Lanes:
         while (stream := lane.waiting.next_stream(paused, blocked)) is not None:
             queue = stream.queue.name
             handler = stream.handler
-            if (
-                stream is not before or room <= 0 or self._fleet.workers
-            ):  # else ``room`` is what the stream has left
+            # While the same stream goes on, ``room`` is what it has left.
+            if stream is not before or room <= 0 or self._fleet.workers:
                 seat, room = self._room(lane, stream.handler, stream.pieces[0], gate, now_ms)
                 if room <= 0:
                     if (rival := gate.rival(queue, handler, lane.number)) is not None:
@@ -248,7 +260,7 @@ class Lanes:
         self, lane: Lane, handler: str, first: TaskSlice, gate: LimitGate, now_ms: int, only_own: bool = False
     ) -> tuple[Seat | None, int]:
         """Returns who runs ``first`` and the tasks behind it (None: this node's own pool), and how many of them."""
-        assert first.turn is not None
+        assert first.sort_key is not None
         queue = first.batch.queue
         is_guest = first.epoch == GUEST
         allows = gate.free if is_guest else gate.room
@@ -259,9 +271,9 @@ class Lanes:
             count, unfit = self._fleet.unfit(first)
             room = 0 if takes in unfit else min(room, count)
         if room > 0:
-            return None, min(room, allows(queue, handler, lane.number, first.turn))
+            return None, min(room, allows(queue, handler, lane.number, first.sort_key))
         if self._fleet.workers and lane.name != UNKNOWN_KIND and not only_own:
-            if (allowed := allows(queue, handler, lane.number, first.turn)) <= 0:
+            if (allowed := allows(queue, handler, lane.number, first.sort_key)) <= 0:
                 return None, 0
             if found := self._fleet.seat(first, lane.name, self._parts(lane, handler), gate.reserved):
                 return found[0], min(found[1], allowed)
@@ -295,13 +307,13 @@ class Lanes:
         streams = [
             each for each in lane.waiting.streams() if (each.queue.name, each.handler) == (queue, handler)
         ]
-        return (lane, min(streams, key=lambda stream: stream.turn)) if streams else None
+        return (lane, min(streams, key=lambda stream: stream.sort_key)) if streams else None
 
     def crowded_firsts(self, paused: frozenset[str]) -> dict[Kind, tuple[Lane, TaskSlice]]:
         """Returns the next piece of each kind that is crowded, with its lane."""
         found: dict[Kind, tuple[Lane, TaskSlice]] = {}
         for lane in self:
-            for stream in sorted(lane.waiting.streams(), key=lambda stream: stream.turn):
+            for stream in sorted(lane.waiting.streams(), key=lambda stream: stream.sort_key):
                 kind = stream.queue.name, stream.handler
                 if kind in self.crowded and kind[0] not in paused and self.for_guests(kind[1]) is lane:
                     found.setdefault(kind, (lane, stream.pieces[0]))
@@ -363,26 +375,26 @@ class Lanes:
             return
         self.of(piece).claimed(queue, stream, count)
         if stream == UNKNOWN_KIND:
-            stray = piece.batch.handler, queue
-            self._strays[stray] += count
-            if not self._strays[stray]:
-                del self._strays[stray]
+            unknown = piece.batch.handler, queue
+            self._unknown_claims[unknown] += count
+            if not self._unknown_claims[unknown]:
+                del self._unknown_claims[unknown]
 
     def ended(self, piece: TaskSlice, report: Report, now_ms: int) -> None:
         """Tasks of the piece have left the workers."""
-        flow = self.flow(piece)
+        stats = self.stats(piece)
         handler = piece.batch.handler
-        flow.finished(sum(part.count for part in report.parts), now_ms)
+        stats.finished(sum(part.count for part in report.parts), now_ms)
         ran = sum(part.count for part in report.parts if part.ended is not Ended.NOT_STARTED)
         if ran and piece.seat is None:
             self.of(piece).held_up_until_ms = 0
         elif ran and piece.seat is not None:
             self._fleet.has_run(piece.seat)
         if ran and report.busy_us:
-            flow.measured(ran, report.busy_us)
+            stats.measured(ran, report.busy_us)
             self.learned.ran(handler, ran, report.busy_us)
-            if flow.length == UNKNOWN:
-                flow.length = None
+            if stats.length == UNKNOWN:
+                stats.length = None
         if report.sampled:
             self.learned.computed(handler, report.sampled, report.computed_us)
         if report.memory_bytes >= 0:

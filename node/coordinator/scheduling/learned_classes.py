@@ -49,7 +49,9 @@ class Average:
 
     def __init__(self) -> None:
         self.us = 0.0
+        """The average, in microseconds."""
         self.tasks = 0
+        """How many tasks were ever measured."""
         self.changed_ms = -AGAIN_MS
         """When this node last proposed another class because of this time."""
 
@@ -69,8 +71,11 @@ class TaskTimes:
 
     def __init__(self) -> None:
         self.run = Average()
+        """From a task's start to its end."""
         self.computed = Average()
-        self.memory_bytes = -1  # not measured
+        """The processor time of a task."""
+        self.memory_bytes = -1
+        """The most memory that one task has needed; -1: not measured."""
 
     def length(self, before: str) -> str:
         """Returns what the measured times say. ``before``: what the handler is now."""
@@ -92,9 +97,11 @@ class TaskTimes:
 class LearnedClasses:
     def __init__(self) -> None:
         self.handlers: Mapping[str, HandlerInfo] = {}
+        """What the application declares, by the handler's name."""
         self.known: Mapping[str, HandlerClass] = {}
-        """What the ledger says."""
+        """The class of each handler in the ledger."""
         self._times: dict[str, TaskTimes] = {}
+        """What this node has measured of each handler."""
 
     def ran(self, handler: str, count: int, busy_us: int) -> None:
         self.times(handler).run.add(count, busy_us)

@@ -1,8 +1,11 @@
 """How much the cluster's limits let this node claim now (pure).
 
 The ledger enforces the limits (raft/ledger/limits.py). This node reads its own replica first, so that it rarely
-asks in vain. If nothing is free, it asks once for one task, to get a rank in the ledger's queue, and then waits for
-its turn. Each lane asks for itself, so that none of them can starve another.
+asks in vain. If nothing is free, it asks once for one task, to get a ticket in the ledger's queue, and then waits
+for its turn. Each lane (a pool of workers) asks for itself, so that none of them can starve another.
+
+A *scope* names a limit, such as "queue:mail". A task's *sort key* says since when it is ready, and how urgent it
+is. The tickets are in that order.
 
 The application's code may declare limits. They are proposed when the node has a session. Until the ledger has
 answered, the node claims no task that they concern.
@@ -15,7 +18,7 @@ from collections.abc import Mapping
 from oncekeeper.node.coordinator.base.messages import LedgerReads
 from oncekeeper.node.coordinator.base.slices import TaskSlice
 from oncekeeper.raft.ledger.commands import PutLimit
-from oncekeeper.raft.ledger.limit_queue import TICKET_MS, Scopes, Turn, Waiter
+from oncekeeper.raft.ledger.limit_queue import TICKET_MS, Scopes, SortKey, Waiter
 from oncekeeper.raft.ledger.limits import (
     NO_LIMIT,
     START_WITHIN_MS_MAX,
@@ -34,6 +37,7 @@ slowly."""
 FADING = 0.9
 """The remembered longest answer time shrinks by this factor with each new answer."""
 CLOCKS_DIFFER_MS = 1_000
+"""Clocks that differ by less than this count as equal."""
 
 
 def declared_limits(handlers: Mapping[str, HandlerInfo]) -> dict[str, Limit]:
@@ -66,14 +70,22 @@ def too_many_reserved(reserved: int, slots: Mapping[str, int]) -> str:
 class LimitGate:
     def __init__(self, ledger: LedgerReads) -> None:
         self._ledger = ledger
-        self._asked: dict[tuple[int, Scopes], int] = {}  # by lane: tasks in claims without an answer
+        self._asked: dict[tuple[int, Scopes], int] = {}
+        """How many tasks are in claims without an answer, by lane and scopes."""
         self._wall_ahead_ms = 0
+        """How far the wall clock is ahead of the monotonic one."""
         self._undeclared: dict[str, PutLimit] = {}
+        """The application's limits that the ledger has not confirmed yet, by scope."""
         self._declaring: dict[str, PutLimit] = {}  # in a proposal that the ledger has not answered
-        self._session = self._now_ms = 0
+        self._session = 0
+        """This node's session at the last ``begin``."""
+        self._now_ms = 0
+        """The time of that call."""
         self._revision = -1
+        """The revision of the ledger's limits from which ``_weights`` and ``reserved`` were read."""
         self.answer_ms = 0.0  # how long the ledger's slowest recent answers took
         self._weights: dict[str, int] = {}
+        """The share of the workers' time of each queue that has a limit."""
         self.reserved: dict[str, int] = {}
         """For each queue that has some: how many slots long tasks of other queues do not take."""
         self.look_ms: int | None = None
@@ -125,7 +137,7 @@ class LimitGate:
         limit = self._ledger.limits.by_scope.get(scope) or (declared.limit if declared else None)
         return limit is not None and limit.counts
 
-    # --- turns ------------------------------------------------------------------------------------------------
+    # --- sort keys --------------------------------------------------------------------------------------------
 
     def set_clocks(self, now_ms: int, wall_ms: int) -> None:
         """Notes how the wall clock relates to the monotonic one. Small changes are ignored, because they would mix
@@ -146,9 +158,9 @@ class LimitGate:
         """Returns a time of the wall clock by the monotonic one."""
         return wall_ms - self._wall_ahead_ms
 
-    def shared_turn(self, turn: Turn) -> Turn:
-        """Returns a turn of this node by the wall clock, which all nodes can compare."""
-        return turn[0] + self._wall_ahead_ms, turn[1]
+    def shared_sort_key(self, sort_key: SortKey) -> SortKey:
+        """Returns a sort key of this node by the wall clock, which all nodes can compare."""
+        return sort_key[0] + self._wall_ahead_ms, sort_key[1]
 
     # --- claims -----------------------------------------------------------------------------------------------
 
@@ -174,16 +186,16 @@ class LimitGate:
     def scopes(self, queue: str, handler: str) -> Scopes:
         return self._ledger.limits.of(queue, handler)
 
-    def room(self, queue: str, handler: str, lane: int, turn: Turn) -> int:
-        """How many tasks of the handler and queue may be claimed now. ``turn``: that of the first one."""
-        return self._room(queue, handler, lane, turn, queues_up=True)
+    def room(self, queue: str, handler: str, lane: int, sort_key: SortKey) -> int:
+        """How many tasks of the handler and queue may be claimed now. ``sort_key``: that of the first one."""
+        return self._room(queue, handler, lane, sort_key, queues_up=True)
 
-    def free(self, queue: str, handler: str, lane: int, turn: Turn) -> int:
-        """Like ``room``, but never asks for a rank in the ledger's queue. That is for tasks that do not wait here:
-        their rank would hold up other nodes after they have left."""
-        return self._room(queue, handler, lane, turn, queues_up=False)
+    def free(self, queue: str, handler: str, lane: int, sort_key: SortKey) -> int:
+        """Like ``room``, but never asks for a ticket in the ledger's queue. That is for tasks that do not wait
+        here: their ticket would hold up other nodes after they have left."""
+        return self._room(queue, handler, lane, sort_key, queues_up=False)
 
-    def _room(self, queue: str, handler: str, lane: int, turn: Turn, queues_up: bool) -> int:
+    def _room(self, queue: str, handler: str, lane: int, sort_key: SortKey, queues_up: bool) -> int:
         if self._undeclared and not self._undeclared.keys().isdisjoint(
             (f"queue:{queue}", f"handler:{handler}")
         ):
@@ -194,27 +206,29 @@ class LimitGate:
             return NO_LIMIT
         asked = sum(count for (_, others), count in self._asked.items() if not set(scopes).isdisjoint(others))
         waiter = Waiter(self._session, lane, scopes)
-        turn = self.shared_turn(turn)
+        sort_key = self.shared_sort_key(sort_key)
         ledger = self._ledger
-        room, wait_ms = limits.room(waiter, turn, ledger.now_ms, ledger.version)
+        room, wait_ms = limits.room(waiter, sort_key, ledger.now_ms, ledger.version)
         if room > asked:
             return room - asked
-        has_place = limits.ticket_until_ms(waiter, turn, ledger.version) >= ledger.now_ms + TICKET_MS // 2
-        if queues_up and not has_place and (lane, scopes) not in self._asked:
+        has_ticket = (
+            limits.ticket_until_ms(waiter, sort_key, ledger.version) >= ledger.now_ms + TICKET_MS // 2
+        )
+        if queues_up and not has_ticket and (lane, scopes) not in self._asked:
             return 1
         look_ms = self._now_ms + min(max(wait_ms, LOOK_MS_MIN), LOOK_MS_MAX)
         self.look_ms = look_ms if self.look_ms is None else min(self.look_ms, look_ms)
         return 0
 
-    def rival(self, queue: str, handler: str, lane: int) -> Turn | None:
-        """Returns the turn of the first tasks that wait for the same limits in another node or lane."""
+    def rival(self, queue: str, handler: str, lane: int) -> SortKey | None:
+        """Returns the sort key of the first tasks that wait for the same limits in another node or lane."""
         limits = self._ledger.limits
         if not limits.queue.tickets or not (scopes := limits.of(queue, handler)):
             return None
         own = Waiter(self._session, lane, scopes)
         for ticket in limits.queue.tickets:
             if ticket.waiter != own and not set(scopes).isdisjoint(ticket.waiter.scopes):
-                return self.own_ms(ticket.turn[0]), ticket.turn[1]
+                return self.own_ms(ticket.sort_key[0]), ticket.sort_key[1]
         return None
 
     def start_within_ms(self, scopes: Scopes, value_window_ms: int = 0) -> int:

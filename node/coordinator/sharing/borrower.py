@@ -35,7 +35,7 @@ from oncekeeper.node.coordinator.scheduling.lanes import Lanes
 from oncekeeper.node.coordinator.scheduling.limit_gate import ANSWERS, LimitGate
 from oncekeeper.node.coordinator.scheduling.urgency import ready_ms_of
 from oncekeeper.node.coordinator.sharing.heard_offers import HeardOffers
-from oncekeeper.raft.ledger.limit_queue import Turn
+from oncekeeper.raft.ledger.limit_queue import SortKey
 
 _NEVER: Final = 2**62
 TINY_US: Final = 1_000
@@ -46,12 +46,15 @@ cost more than the tasks."""
 
 @dataclass(slots=True)
 class _Asking:
+    """A wish that has no answer yet."""
+
     wish: Wish
     session: int
-    """This node's, when it asked."""
+    """This node's session when it asked."""
     asked_ms: int
+    """When it asked."""
     slots: list[TaskSlice]
-    """These pieces stand for the tasks in the counts of the lanes. None is left if the answer is late."""
+    """Made-up pieces that keep slots free for the wanted tasks. None is left if the answer is late."""
 
 
 @define(eq=False, slots=False)
@@ -64,11 +67,13 @@ class Borrower:
     """Whether this node runs tasks of a queue."""
 
     heard: HeardOffers = field(init=False)
+    """What the other nodes offer."""
     _asking: dict[int, _Asking] = field(factory=dict, init=False)  # by ticket, the oldest first
     _guests: list[tuple[TaskSlice, int]] = field(factory=list, init=False)
     """Those that have come and are not claimed yet, each with the time at which it is too late for that."""
 
     _looked_ms: int = field(default=-TINY_LOOK_MS, init=False)
+    """When ``wishes`` last looked at all offers."""
 
     def __attrs_post_init__(self) -> None:
         self.heard = HeardOffers(self._ledger)
@@ -109,8 +114,8 @@ class Borrower:
         lanes = {kind: lane for kind in kinds if (lane := self._lane_for(*kind, paused)) is not None}
         places = {}
         for kind, lane in lanes.items():
-            turn = _turn_of(kinds[kind][0][1], now_ms)
-            places[kind] = lane.waiting.place_of(kind[0], turn), turn
+            sort_key = _sort_key_of(kinds[kind][0][1], now_ms)
+            places[kind] = lane.waiting.place_of(kind[0], sort_key), sort_key
         for kind in sorted(places, key=places.__getitem__):
             code = code_of(self._lanes.handlers[kind[1]])
             for owner, offer in kinds[kind]:
@@ -148,17 +153,17 @@ class Borrower:
     def _least_ms(self, lane: Lane, offer: Offer, paused: frozenset[str], now_ms: int) -> int | None:
         """Returns the ``waited_ms`` with which tasks like the offered ones go ahead of those that wait here; None
         if none waits."""
-        turn = _turn_of(offer, now_ms)
-        place = lane.waiting.place_of(offer.queue, turn)
-        just_ready_ms = offer.waited_ms - (now_ms - ready_ms_of(turn))
+        sort_key = _sort_key_of(offer, now_ms)
+        place = lane.waiting.place_of(offer.queue, sort_key)
+        just_ready_ms = offer.waited_ms - (now_ms - ready_ms_of(sort_key))
         needed = []
         for stream in lane.waiting.streams():
             name = stream.queue.name
-            if name in paused or not self._gate.free(name, stream.handler, lane.number, stream.turn):
+            if name in paused or not self._gate.free(name, stream.handler, lane.number, stream.sort_key):
                 continue
             if name == offer.queue:
-                needed.append(now_ms - stream.turn[0] + OLDER_MS)
-            elif (own := lane.waiting.place_of(name, stream.turn)) < place:
+                needed.append(now_ms - stream.sort_key[0] + OLDER_MS)
+            elif (own := lane.waiting.place_of(name, stream.sort_key)) < place:
                 return _NEVER  # it is that queue's turn
             else:
                 needed.append(just_ready_ms + (OLDER_MS if own[0] == place[0] else 0))
@@ -204,14 +209,14 @@ class Borrower:
 
     def _account_for(self, lane: Lane, guest: TaskSlice) -> None:
         """A guest counts for the weight of its queue, and against the patience of the tasks that it passes."""
-        assert guest.turn is not None
+        assert guest.sort_key is not None
         queue = guest.batch.queue
         slot_us = guest.count * lane.handler(guest.batch.handler).run_us
         lane.waiting.charge(queue, slot_us / self._gate.weight(queue))
-        lane.waiting.passed(queue, guest.turn, slot_us, (guest.partition, guest.offset))
+        lane.waiting.passed(queue, guest.sort_key, slot_us, (guest.partition, guest.offset))
 
 
-def _turn_of(offer: Offer, now_ms: int) -> Turn:
+def _sort_key_of(offer: Offer, now_ms: int) -> SortKey:
     return now_ms - offer.waited_ms, 0
 
 
@@ -219,7 +224,7 @@ def _guest(lent: LentTasks, now_ms: int) -> TaskSlice:
     piece = TaskSlice(lent.partition, GUEST, lent.offset, lent.whole_batch, 0, len(lent.batch), lent.row)
     piece.enter(SliceState.READY)
     piece.ready_ms = lent.ready_ms
-    piece.turn = now_ms - lent.waited_ms, 0
+    piece.sort_key = now_ms - lent.waited_ms, 0
     return piece
 
 

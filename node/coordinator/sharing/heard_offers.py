@@ -13,25 +13,32 @@ WAVE_MS: Final = 20
 """All idle nodes hear of a new offer at the same moment. As many as it has tasks may ask at once, and twice as many
 after each WAVE_MS. By then the offer has usually ended."""
 REST_MS: Final = 250
+"""After a node has not answered, it is not asked for so long. The time doubles up to REST_MS_MAX."""
 REST_MS_MAX: Final = 10_000
 
 
 @dataclass(slots=True)
 class _Owner:
+    """What is known of one other node that offers tasks."""
+
     number: int = 0
     """Of the newest ``Offers`` that this node has got."""
     offers: dict[Kind, tuple[Offer, int]] = field(default_factory=dict)
     """Each with the time from which this node may ask for it."""
-    failures: int = 0  # in a row
+    failures: int = 0
+    """How many wishes in a row it has not answered."""
     rests_until_ms: int = 0
+    """Because of these, it is not asked before this time."""
 
 
 class HeardOffers:
     def __init__(self, ledger: LedgerReads) -> None:
         self._ledger = ledger
         self._owners: dict[int, _Owner] = {}  # by session
-        self._turn = 0
+        self._rotation = 0
+        """Grows with each answer, so that the next wish goes to another one of equally urgent offers."""
         self.has_any = False
+        """Whether any node offers anything."""
         self.look_ms: int | None = None
         """When a further offer may be asked for, as of the last ``by_kind``."""
 
@@ -60,7 +67,7 @@ class HeardOffers:
         self.has_any = any(owner.offers for owner in self._owners.values())
 
     def answered(self, session: int) -> None:
-        self._turn += 1
+        self._rotation += 1
         if (owner := self._owners.get(session)) is not None:
             owner.failures = 0
 
@@ -86,10 +93,10 @@ class HeardOffers:
             found.setdefault(offer.kind, []).append((session, offer))
         for offers in found.values():
             if len(offers) > 1:
-                turn = (own_session + self._turn) % len(offers)
+                first = (own_session + self._rotation) % len(offers)
                 most_ms = max(offer.waited_ms for _, offer in offers)
-                turned = offers[turn:] + offers[:turn]
-                offers[:] = sorted(turned, key=lambda each: (most_ms - each[1].waited_ms) // OLDER_MS)
+                rotated = offers[first:] + offers[:first]
+                offers[:] = sorted(rotated, key=lambda each: (most_ms - each[1].waited_ms) // OLDER_MS)
         return found
 
     def _open(self, own_session: int, now_ms: int) -> Iterator[tuple[int, Offer]]:

@@ -18,6 +18,7 @@ from oncekeeper.node.coordinator.scheduling.lanes import Lanes
 from oncekeeper.node.coordinator.scheduling.learned_classes import LONG, SHORT
 
 LOOK_MS: Final = 20
+"""The offers are computed no more often than this."""
 SHORT_WAIT_MS: Final = 150
 """Short tasks are offered only if they wait so long. Else their own node runs them sooner than a loan takes."""
 LENT_US_MIN: Final = 100
@@ -32,11 +33,14 @@ class Offering:
         self._ledger = ledger
         self._lanes = lanes
         self._numbers = itertools.count(1)
+        """Numbers the offers, so that other nodes can tell which are newer."""
         self._told: dict[Kind, int] = {}
-        """What the last heartbeat has offered, each with the turn of its first task."""
+        """What the last heartbeat has offered, each with the time in the sort key of its first task. Lower is more
+        urgent."""
         self._is_outdated = False
         """Whether a node has asked for tasks that the last heartbeat has offered, and that are gone."""
         self._looked_ms = -LOOK_MS
+        """When ``has_news`` last computed the offers."""
         self.look_ms: int | None = None
         """When ``has_news`` must be called again, even if nothing happens until then."""
 
@@ -72,9 +76,9 @@ class Offering:
 
     def for_loan(self, paused: frozenset[str], now_ms: int) -> Offers:
         offers = self._offers(paused, now_ms)
-        turns = {offer.kind: now_ms - offer.waited_ms for offer in offers}
+        firsts_ms = {offer.kind: now_ms - offer.waited_ms for offer in offers}
         for kind, told_ms in self._told.items():
-            self._is_outdated |= kind not in turns or turns[kind] > told_ms + LESS_URGENT_MS
+            self._is_outdated |= kind not in firsts_ms or firsts_ms[kind] > told_ms + LESS_URGENT_MS
         return Offers(next(self._numbers), offers)
 
     def _offers(self, paused: frozenset[str], now_ms: int) -> tuple[Offer, ...]:
@@ -89,9 +93,9 @@ class Offering:
             if now_ms < from_ms:
                 self.look_ms = from_ms if self.look_ms is None else min(self.look_ms, from_ms)
                 continue
-            assert first.turn is not None
+            assert first.sort_key is not None
             code = code_of(self._lanes.handlers[kind[1]])
-            offers.append(Offer(*kind, code, counts[kind], now_ms - first.turn[0]))
+            offers.append(Offer(*kind, code, counts[kind], now_ms - first.sort_key[0]))
         return _most_urgent(offers)
 
 

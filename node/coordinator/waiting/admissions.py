@@ -1,8 +1,9 @@
 """Asks the ledger for permits for the first tasks of the lines that may go on (value_lines.py) (pure).
 
-The request for a task goes into the same proposal as the settlement of the task before it. If a worker is free, its
-claim goes there, too (node/coordinator/claimer.py). So the next task of an account starts one entry of the ledger
-after that one has ended.
+A *line* has the waiting tasks of one value of ``per``, such as one account. The request for a task goes into the
+same proposal as the settlement of the task before it. If a worker is free, its claim goes there, too
+(node/coordinator/claimer.py). So the next task of an account starts one entry of the ledger after that one has
+ended.
 """
 
 from __future__ import annotations
@@ -26,8 +27,8 @@ from oncekeeper.node.coordinator.base.settlements import Closing
 from oncekeeper.node.coordinator.base.slices import TaskSlice, gather_ids, is_keyed
 from oncekeeper.node.coordinator.waiting.delays import expires_from_ms
 from oncekeeper.node.coordinator.waiting.value_cache import ValueCache
-from oncekeeper.node.coordinator.waiting.value_line import InLine, ValueLine, slices_of
-from oncekeeper.node.coordinator.waiting.value_lines import Turns, ValueLines
+from oncekeeper.node.coordinator.waiting.value_line import OPEN, InLine, ValueLine, slices_of
+from oncekeeper.node.coordinator.waiting.value_lines import LineGroup, ValueLines
 from oncekeeper.raft.ledger.commands import Admit, Answered, Outcome, Result, Span
 from oncekeeper.raft.ledger.value_table import VALUES_SINCE
 
@@ -44,9 +45,12 @@ class Admitting(msgspec.Struct):
     handler: str
     rule: ValueRule
     queue: str  # "" unless the ledger needs it
-    tasks: list[tuple[int, InLine]] = []  # by offset
-    lines: dict[int, ValueLine] = {}  # by offset
+    tasks: list[tuple[int, InLine]] = []
+    """Each task's offset, and its entry in its line."""
+    lines: dict[int, ValueLine] = {}
+    """The line of each task, by its offset."""
     pieces: list[TaskSlice] = []
+    """The same tasks as slices, in the order of the command's ids."""
     counted: int = 0
     """How many of them will probably add to the permits."""
     is_claimed: bool = False
@@ -111,6 +115,7 @@ class Admissions:
     rest_ms: int | None = None
     """Until when no request is made."""
     _asked: Counter[tuple[int, str]] = field(factory=Counter, init=False)
+    """How many permits the unanswered requests will probably add, by partition and handler."""
 
     @property
     def has_business(self) -> bool:
@@ -130,12 +135,12 @@ class Admissions:
         left = TASKS_MAX
         for _ in range(2):  # a line may have changed while it waited for its turn, and then needs a new one
             self._cache.examine()
-            for turns in list(lines.ready):
+            for group in list(lines.ready):
                 if left <= 0 or len(found) >= COMMANDS_MAX:
                     break
-                left -= self._take(turns, left, found)
-                if waiting := lines.ready.pop(turns):
-                    lines.ready[turns] = waiting  # at the end, so that the others go first next time
+                left -= self._take(group, left, found)
+                if waiting := lines.ready.pop(group):
+                    lines.ready[group] = waiting  # at the end, so that the others go first next time
             if not lines.changed:
                 break
         lines.ending = {}
@@ -149,11 +154,11 @@ class Admissions:
             if closing.result is Result.DONE:
                 yield from [permit.key for permit in self._ledger.values.of(closing.piece.ids)]
 
-    def _take(self, turns: Turns, most: int, found: _Found) -> int:
+    def _take(self, group: LineGroup, most: int, found: _Found) -> int:
         """Lets the lines of one handler and partition take turns. Returns how many tasks they have given."""
         lines = self._lines
-        waiting = self._lines.ready[turns]
-        (partition, handler, adds) = turns
+        waiting = self._lines.ready[group]
+        partition, handler, adds = group
         where = (partition, handler)
         total = 0
         paused = self._ledger.paused_queues()
@@ -173,8 +178,8 @@ class Admissions:
                     break
                 count = count if head.rule.merges or count < room else room
             waiting.popleft()
-            if head is None or lines.turns_of(line, head) != turns or not (free := lines.free(line, head)):
-                line.has_turn = False
+            if head is None or lines.group_of(line, head) != group or not (free := lines.free(line, head)):
+                line.state = OPEN
                 lines.wake(line)
                 continue
             rule = head.rule
@@ -191,14 +196,14 @@ class Admissions:
                 admitting.tasks.append(task)
                 admitting.lines[task[0]] = line
             admitting.counted += (added := adds if rule.merges else len(tasks))
-            used = used + added
-            total = total + len(tasks)
+            used += added
+            total += len(tasks)
         self._asked[where] = used - self._ledger.values.unclaimed.get(where, 0)
         return total
 
     def answered(self, admitting: Admitting, answer: object, now_ms: int) -> Sequence[Span]:
         """Lets the lines ask again, and returns the answer for the tasks. Those that are LIMITED keep their
-        positions as absent tasks. Returns nothing if the partition is not ours any more."""
+        places in their lines. Returns nothing if the partition is not ours any more."""
         self._asked -= Counter({(admitting.partition, admitting.handler): admitting.counted})
         if not isinstance(answer, Answered):
             answer = Answered((Span(len(admitting.tasks), Outcome.LIMITED),))
@@ -211,7 +216,7 @@ class Admissions:
             is_refused = span.outcome is Outcome.LIMITED
             for offset, _ in islice(tasks, span.count):
                 line = admitting.lines[offset]
-                line.has_turn = False
+                line.state = OPEN
                 if not is_refused:
                     line.active_ms = now_ms
                     line.finish(offset)

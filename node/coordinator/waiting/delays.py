@@ -79,7 +79,7 @@ DEFERRING_MAX = 32_768
 """How many tasks may be on their way to the store. Above this, reading pauses."""
 DEFERRING_SLICES_MAX = 4_096
 DEFER_ROWS_MAX = 512
-"""Rows of one write to the store. They are made on the event loop, and a long turn of the loop would delay Raft."""
+"""Rows of one write to the store. They are made on the event loop, and holding it for long would delay Raft."""
 RELOAD_MS = 15_000
 """How often the rows are loaded anew, in case we were not told that somebody rescheduled tasks."""
 RELOAD_ROWS = 4_000
@@ -90,6 +90,8 @@ MOVE_STEP_MS = 100  # due times of retries are rounded up to this, so that many 
 _LATEST_MS = WHEN_RESUMED_MS - MOVE_STEP_MS
 """Other producers may name any year. In the store, later times mean that a task waits for something else."""
 _Kept = tuple[TaskSlice, int]
+"""A piece, and the due time that its row shall have. Times from WHEN_RESUMED_MS on stand for other waits: for a
+queue, for other tasks, or for a value."""
 
 
 def is_kept(batch: TaskBatch) -> bool:
@@ -129,6 +131,7 @@ class DueEntry:
 
     row: WaitRow
     epoch: int
+    """The number of this node's ownership of the row's partition."""
     item: Fetched | Undecodable
 
 
@@ -137,12 +140,14 @@ class Delays:
     _partitions: Partitions
     _numbers: Iterator[int]
     _due_queue: DueQueue
+    """The rows that this node has loaded, until they are due."""
     _dependents: Dependents
     _ledger: m.LedgerReads
 
     tasks = 0
     """How many tasks are on their way to the store, or being looked up there."""
     left: LeftRows = field(factory=LeftRows, init=False)
+    """Due rows that stay in the store, because their stream has no room in memory."""
     lines_written: Mailbox[TaskSlice] = field(factory=Mailbox, init=False)
     """Pieces from ``until_admitted`` that the store has now."""
     _wanted: set[WaitRow] = field(factory=set, init=False)
@@ -150,18 +155,31 @@ class Delays:
     _arrived: set[WaitRow] = field(factory=set, init=False)
     """Those of them that the last fetch has brought."""
     _resumed: ResumedTasks = field(factory=ResumedTasks, init=False)
+    """Scans the store for the rows that have no due time, such as those of a queue that was resumed."""
     _paused: frozenset[str] = frozenset()
+    """The queues that are paused now."""
     _to_defer: list[_Kept] = field(factory=list, init=False)
+    """The pieces that get a row with the next write."""
     _to_move: list[_Kept] = field(factory=list, init=False)
+    """The pieces whose row gets another due time with the next write."""
     _deferring: dict[int, list[_Kept]] = field(factory=dict, init=False)
+    """Those of ``_to_defer`` that are being written, by ticket."""
     _moving: dict[int, list[_Kept]] = field(factory=dict, init=False)
+    """Those of ``_to_move`` that are being written, by ticket."""
     _unconfirmed: dict[TaskSlice, None] = field(factory=dict, init=False)
+    """Pieces that have their row. The position passes them when our replica of the ledger is surely up to date."""
     _to_look: deque[TaskSlice] = field(factory=deque, init=False)
+    """The pieces for which the store is asked next whether somebody has rescheduled them."""
     _looking: dict[int, list[TaskSlice]] = field(factory=dict, init=False)
+    """Those for which it is being asked, by ticket."""
     _fetching = 0
+    """How many tasks are being fetched."""
     _reload_ms = 0
+    """When the last periodic reload began."""
     _to_reload: list[int] = field(factory=list, init=False)
+    """The partitions that it has not reached yet."""
     _is_open = False
+    """Whether the node could take tasks at the last ``poll``."""
 
     # --- partitions -------------------------------------------------------------------------------------------
 
@@ -356,7 +374,7 @@ class Delays:
     @property
     def keeps_up(self) -> bool:
         """Whether reading may go on. Slices count, too, because each status and each garbage collection walks
-        through all of them in one turn of the event loop."""
+        through all of them without giving way to the event loop."""
         return self.tasks < DEFERRING_MAX and len(self._to_defer) < DEFERRING_SLICES_MAX
 
     def _writes(self) -> Iterator[m.Effect]:
@@ -436,6 +454,8 @@ class Delays:
             self._due_queue.loaded(event.load, event.rows)
 
     def found_shelves(self) -> Sequence[tuple[int, int]]:
+        """Returns where the scans have met rows that wait for values: each partition, and the first number of that
+        range of rows."""
         return self._resumed.shelves.take()
 
     def hurry(self, row: WaitRow) -> None:
@@ -626,7 +646,6 @@ def _way(batch: TaskBatch) -> str:
 
 
 def _deferral(piece: TaskSlice, due_ms: int) -> Deferral:
-    way = (
-        RUN if waits_for(due_ms) is not WaitsFor.TIME else _way(piece.batch)
-    )  # the task has waited in its queue already
+    # A task that waits for anything but a time has waited in its queue already, so it is not enqueued again.
+    way = RUN if waits_for(due_ms) is not WaitsFor.TIME else _way(piece.batch)
     return Deferral(piece.partition, piece.offset, due_ms, way, piece.own_batch)

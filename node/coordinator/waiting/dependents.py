@@ -60,7 +60,8 @@ Tasks with an order are always indexed, because later tasks of their value pass 
 _STARTED = frozenset({"retry", "released", "testimony"})
 """The ledger's reasons for waiting that show an earlier claim of the task. At that claim, the tasks before it had
 been executed. A ruling shows no such claim: a recovery also puts dependents in doubt that could not start yet."""
-_NOT_WALKED = Before(0, None)  # no task has this id
+_NOT_WALKED = Before(0, None)
+"""Stands for the awaited task while a flow was not walked yet. No task has this id."""
 
 
 def look_before(ledger: LedgerReads, batch: TaskBatch) -> Before:
@@ -132,7 +133,8 @@ class _Awaited(NamedTuple):
     """The task for which a row of the store waits."""
 
     id: TaskId
-    end: Outcome | None  # when the row was stored
+    end: Outcome | None
+    """Whether it was executed, dead or cancelled when the row was stored; None: it had not ended."""
     is_only: bool
     """Whether only the end of this task lets the row's tasks go on."""
 
@@ -141,20 +143,29 @@ class Dependents:
     def __init__(self, ledger: LedgerReads, partitions: Partitions) -> None:
         self._ledger = ledger
         self._partitions = partitions
-        self._here: dict[int, tuple[int, int, TaskSlice]] = {}  # number -> until when, awaited key, piece
+        self._here: dict[int, tuple[int, int, TaskSlice]] = {}
+        """The pieces that wait in memory, by number, the oldest first: until when, the key of the awaited task, and
+        the piece. A *key* is 40 bits of a task's id."""
         self.flows = Flows(ledger)
+        """Keeps the dependents of whole flows while it is found out which task they wait for."""
         self._number = 0
+        """The number of the newest entry of ``_here``."""
         self._by_key: dict[int, set[int]] = {}
+        """The numbers in ``_here``, by the key of the awaited task."""
         self._rows: dict[int, dict[WaitRow, _Awaited]] = {}
-        """By awaited key."""
+        """The rows in the store that this node has indexed, by the key of the awaited task."""
         self._known = 0
+        """How many rows these are."""
         self.due: Mailbox[WaitRow] = Mailbox()
         """The rows of the store whose tasks have to be looked at again."""
         self.freed: Mailbox[TaskSlice] = Mailbox()
         """The pieces from memory that have to be looked at again."""
         self._cancels: dict[tuple[str, bool], list[TaskSlice]] = {}
+        """The pieces that the next proposal cancels: by the reason, and whether their ids are keyed."""
         self._epochs: dict[int, int] = {}
-        self._chained = 0  # pieces in memory
+        """The partitions that this node owns and reads, each with the number of that ownership."""
+        self._chained = 0
+        """How many pieces in memory wait only for the tasks just before them in their partition."""
         self.tasks = 0
         """How many tasks wait in memory."""
 

@@ -32,7 +32,7 @@ import msgspec
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.runmap import RunMap
 from oncekeeper.log.delay_port import ENQUEUE, LogPosition, WaitRow, WaitsFor, gathered, waits_for
-from oncekeeper.node.coordinator.base.store_requests import ALL, EnqueueDue, FetchDue, LoadDue
+from oncekeeper.node.coordinator.base.store_requests import ALL, EnqueueDue, FetchDue, LoadDue, PageLoad
 from oncekeeper.node.coordinator.waiting.timing_wheel import TimingWheel
 
 T = TypeVar("T")
@@ -44,6 +44,7 @@ LOOK_MS_MAX = 1_000
 
 class DueSettings(msgspec.Struct, frozen=True):
     horizon_ms: int = 60_000
+    """How far ahead rows are loaded."""
     rows_max: int = 5_000  # of one partition in the wheel; more are loaded when half of them are gone
     fetch_max: int = 4_096  # tasks of one FetchDue or EnqueueDue
     fetch_rows_max: int = 256  # of one FetchDue; the event loop reads them, and must not delay heartbeats
@@ -56,10 +57,11 @@ class _Known(msgspec.Struct):
     """How far a partition was loaded: up to the row ``after``, its cursor."""
 
     epoch: int
+    """The number of this node's ownership of the partition."""
     after: WaitRow | None = None
     cut: bool = True  # more rows may follow soon after the cursor: the last page was full, or none came yet
-    loading: bool = False
-    stale: bool = False  # somebody moved rows while a page was being loaded
+    page: PageLoad = PageLoad.NONE
+    """Whether the next page is being loaded. It is outdated if somebody has moved rows meanwhile."""
     rows: set[WaitRow] = msgspec.field(default_factory=set)  # in the wheel
     late: list[WaitRow] = msgspec.field(default_factory=list)
     """Rows that were stored while a page was being loaded. The page may have been read before they were stored, and
@@ -75,6 +77,7 @@ class _Busy:
 
     def __init__(self) -> None:
         self.by_partition: dict[int, RunMap[int]] = {}
+        """For each partition, a map from offsets to the due time."""
 
     def __len__(self) -> int:
         return sum(map(len, self.by_partition.values()))
@@ -130,14 +133,17 @@ class DueQueue:
     def __init__(self, settings: DueSettings, wall_ms: int) -> None:
         self._settings = settings
         self._wheel: TimingWheel[WaitRow] = TimingWheel(wall_ms)
+        """The loaded rows that are not due yet."""
         self._known: dict[int, _Known] = {}
-        # The key says whether the rows are to be enqueued.
+        """How far each of our partitions was loaded."""
         self._due: dict[bool, deque[WaitRow]] = {False: deque(), True: deque()}
+        """The due rows that wait to be fetched and run (key False), or to be appended to their queue (key True)."""
         self._busy = _Busy()
-        self._settled: list[
-            WaitRow
-        ] = []  # still busy, so that they are not fetched again before they are dropped
+        """The tasks that are due, and that this node has not finished with."""
+        self._settled: list[WaitRow] = []
+        """The tasks that have ended. They stay busy, so that they are not fetched again before their rows go."""
         self._drops: list[LogPosition] = []
+        """The places whose rows the store may delete."""
 
     # --- partitions -----------------------------------------------------------------------------------------
 
@@ -166,7 +172,7 @@ class DueQueue:
         for row in known.rows:
             self._wheel.cancel(row)
         # A page that is being loaded now may have been read before the change, so it will be ignored.
-        self._known[partition] = _Known(known.epoch, loading=known.loading, stale=known.loading)
+        self._known[partition] = _Known(known.epoch, page=known.page.after_change())
         return len(known.rows)
 
     # --- loading --------------------------------------------------------------------------------------------
@@ -174,12 +180,12 @@ class DueQueue:
     def _loads(self, wall_ms: int) -> Iterator[LoadDue]:
         s = self._settings
         for number, known in self._known.items():
-            if known.loading or len(known.rows) > s.rows_max // 2:
+            if known.page is not PageLoad.NONE or len(known.rows) > s.rows_max // 2:
                 continue
             cursor_ms = known.after.due_ms if known.after is not None else 0
             if not known.cut and cursor_ms >= wall_ms + s.horizon_ms // 2:
                 continue
-            known.loading = True
+            known.page = PageLoad.UNDER_WAY
             until_ms = max(cursor_ms, wall_ms + s.horizon_ms)
             yield LoadDue(number, known.epoch, until_ms, known.after, s.rows_max - len(known.rows))
 
@@ -187,11 +193,11 @@ class DueQueue:
         known = self._known.get(load.partition)
         if known is None or known.epoch != load.epoch:
             return
-        known.loading = False
+        is_outdated = known.page is PageLoad.OUTDATED
+        known.page = PageLoad.NONE
         late = known.late
         known.late = []
-        if known.stale:
-            known.stale = False
+        if is_outdated:
             return
         known.cut = len(rows) >= load.limit
         # If the page was not full, it holds all rows up to ``until_ms``:
@@ -211,7 +217,7 @@ class DueQueue:
                 self._insert(known, row)
                 if len(known.rows) > 2 * self._settings.rows_max:
                     self.reload(row.partition)  # too many in the wheel: keep only the soonest
-            elif known.loading:
+            elif known.page is not PageLoad.NONE:
                 known.late.append(row)
 
     def _insert(self, known: _Known, row: WaitRow) -> None:

@@ -1,5 +1,8 @@
 """Keeps the dependents of flows while their flows are walked, and remembers what the walks have found (pure).
 
+A *flow* is a task with all that it has submitted, and that those have submitted in turn. A *walk* follows these
+links through the log, to find a task that has not ended.
+
     claimable --state unknown or out of date--> WalkFlows --> FlowsWalked --> sorted again: it runs, or waits
 
 Once the state is known, such a dependent waits for one task of the flow, as other dependents do (dependents.py).
@@ -47,7 +50,9 @@ class Flows:
         self._ledger = ledger
         self._states: dict[Flow, tuple[int, FlowState]] = {}  # with the time of the walk; the oldest first
         self._to_walk: dict[Flow, list[TaskSlice]] = {}
+        """The flows for the next walk, each with the pieces that wait for it."""
         self._walking: dict[Flow, list[TaskSlice]] = {}
+        """The same for the walk that is under way."""
 
     def state(self, flow: Flow) -> FlowState | None:
         """Returns what the last walk has found."""
@@ -96,9 +101,13 @@ class Flows:
 
 
 class _Kept(msgspec.Struct):
+    """A walk that is not over."""
+
     walk: FlowWalk
-    full_ms: int  # when its last full round began
+    full_ms: int
+    """When its last full round began. Only a full round looks at every open task."""
     used_ms: int
+    """When its last round began."""
 
 
 class FlowWalks:

@@ -32,10 +32,14 @@ class Forwarder:
         self._has_remote = has_remote
         self._served = served
         self._numbers = numbers
-        self._turns = itertools.count()
+        self._rotation = itertools.count()
+        """Spreads the pieces over the partitions that may take them."""
         self._owners: Mapping[int, frozenset[str]] = {}
+        """The queues that the owner of each partition serves; an empty set: all."""
         self._waiting: list[tuple[int, TaskSlice]] = []
+        """The pieces for the next write, each with its new partition."""
         self._moving: dict[int, list[TaskSlice]] = {}
+        """The pieces of the write that is under way, by its ticket."""
         self.tasks = 0
         """How many tasks are on their way."""
         self.unserved: frozenset[str] = frozenset()
@@ -62,7 +66,7 @@ class Forwarder:
             return False
         piece.enter(SliceState.FORWARDING)
         self.tasks += piece.count
-        place = places[next(self._turns) % len(places)]
+        place = places[next(self._rotation) % len(places)]
         self._waiting += [(place, part) for part in piece.unjoined()]
         return True
 

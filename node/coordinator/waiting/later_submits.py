@@ -37,9 +37,14 @@ from oncekeeper.raft.ledger.commands import Outcome
 
 
 class Fate(Enum):
+    """What becomes of a task that may be a later submit of its id."""
+
     GOES_ON = auto()
+    """It is the first submit, or equal to it."""
     SKIPPED = auto()
+    """It is a repeat, and the position passes it."""
     REFUSED = auto()
+    """It asks for something else than the first, and becomes a dead letter."""
     TO_COMPARE = auto()
     """Only the log can tell whether it repeats the first task with its number."""
     INCOMPARABLE = auto()
@@ -64,7 +69,9 @@ class LaterSubmits:
     tasks = 0
     """How many tasks wait for a search."""
     _to_search: list[TaskSlice] = field(factory=list, init=False)
+    """The pieces for the next search."""
     _searched: list[TaskSlice] = field(factory=list, init=False)
+    """The pieces of the search that is under way."""
 
     def is_compared(self, piece: TaskSlice) -> bool:
         """Entries that cannot be decoded have no handler, and each has an id of its own."""
@@ -120,7 +127,8 @@ class LaterSubmits:
 
     def _without_fingerprint(self, task: TaskSlice, number: int, wall_ms: int) -> Fate:
         """Returns the fate of a task for whose number the ledger has no fingerprint."""
-        standing, firsts = self._ledger.describe(number), self._ledger.firsts
+        standing = self._ledger.describe(number)
+        firsts = self._ledger.firsts
         age_ms = wall_ms - task.ready_ms
         is_foreign = self._is_foreign(task.batch)
         if firsts.numbers.get(number):
@@ -156,12 +164,14 @@ class LaterSubmits:
         """A search may read much of the log, so all tasks that have come since the last one share the next."""
         if self._searched or not self._to_search:
             return []
-        self._searched, self._to_search = self._to_search, []
+        self._searched = self._to_search
+        self._to_search = []
         numbers = united(ids_of(task_id for piece in self._searched for task_id in piece.ids))
         return [m.FindArguments(numbers, self._ledger.firsts.unknown_until_ms)]
 
     def compared(self, event: m.ArgumentsFound) -> list[tuple[TaskSlice, Fate]]:
-        searched, self._searched = self._searched, []
+        searched = self._searched
+        self._searched = []
         self.tasks -= sum(piece.count for piece in searched)
         return [each for piece in searched for each in divided(piece, in_spans(_by_log(piece, event)))]
 

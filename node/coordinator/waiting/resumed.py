@@ -7,7 +7,8 @@ page, and leaves out the queues that are paused: their rows are not even read, h
 A partition is scanned when this node gets it, when a queue was paused or resumed, and again at intervals,
 because a write of the partition's former owner may reach the store late. A scan also finds the tasks that wait for
 other tasks (node/coordinator/waiting/dependents.py): their rows come after those of the queues. The rows of values
-come last. There may be millions, so a scan only finds out which shelves have some (value_shelf.py).
+come last. There may be millions, so a scan only finds out which *shelves* have some. A shelf is the range of these
+due times that belongs to one handler (value_shelf.py).
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from oncekeeper.log.delay_port import (
     when_resumed,
 )
 from oncekeeper.node.coordinator.base.slices import Mailbox
-from oncekeeper.node.coordinator.base.store_requests import ALL, LoadDue
+from oncekeeper.node.coordinator.base.store_requests import ALL, LoadDue, PageLoad
 
 PAGE_ROWS = 1_024
 _END_MS = 2 * WHEN_RESUMED_MS
@@ -33,16 +34,17 @@ _END_MS = 2 * WHEN_RESUMED_MS
 @dataclass(slots=True)
 class _Scan:
     epoch: int
+    """The number of this node's ownership of the partition."""
     after: WaitRow
-    loading: bool = False
-    anew: bool = False
-    """Whether to ignore the page that is being loaded, and begin again:
-    something changed after it was asked for."""
+    """The scan goes on behind this row."""
+    page: PageLoad = PageLoad.NONE
+    """Whether the next page is being loaded. It is outdated if the scan must begin again."""
 
 
 class ResumedTasks:
     def __init__(self) -> None:
         self._scans: dict[int, _Scan] = {}
+        """The scans that are under way, by partition."""
         self._epochs: dict[int, int] = {}  # of the partitions that this node owns
         self._paused: list[int] = []  # the due times of paused queues, ascending
         self.shelves: Mailbox[tuple[int, int]] = Mailbox()
@@ -57,7 +59,7 @@ class ResumedTasks:
         """Scans these partitions from the beginning. A scan that is under way begins again."""
         for number in epochs.keys() & self._scans.keys():
             scan = self._scans[number]
-            scan.anew = scan.loading
+            scan.page = scan.page.after_change()
             scan.after = _before(number, WHEN_RESUMED_MS)
         self.scan(epochs)
 
@@ -81,8 +83,8 @@ class ResumedTasks:
 
     def loads(self) -> Iterator[LoadDue]:
         for number, scan in self._scans.items():
-            if not scan.loading:
-                scan.loading = True
+            if scan.page is PageLoad.NONE:
+                scan.page = PageLoad.UNDER_WAY
                 paused_ms = next((due_ms for due_ms in self._paused if due_ms > scan.after.due_ms), _END_MS)
                 yield LoadDue(number, scan.epoch, paused_ms - 1, scan.after, PAGE_ROWS)
 
@@ -91,9 +93,9 @@ class ResumedTasks:
         scan = self._scans.get(load.partition)
         if scan is None or scan.epoch != load.epoch:
             return ()
-        scan.loading = False
-        if scan.anew:
-            scan.anew = False
+        is_outdated = scan.page is PageLoad.OUTDATED
+        scan.page = PageLoad.NONE
+        if is_outdated:
             return ()
         if len(rows) == load.limit:
             last = rows[-1]

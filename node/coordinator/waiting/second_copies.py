@@ -45,6 +45,7 @@ class _Read:
     """The tasks that were read of one partition."""
 
     epoch: int
+    """The number of this node's ownership of the partition."""
     first_offsets: dict[TaskId, int] = field(factory=dict)
     """Where the first copy of each task stands."""
     fingerprints: dict[TaskId, bytes] = field(factory=dict)
@@ -76,8 +77,11 @@ class _Read:
 
 @define(slots=False)
 class _Look:
+    """A question to the store, whether it has earlier copies of these ``pieces``."""
+
     pieces: list[TaskSlice]
     firsts: set[TaskId]
+    """Their ids that have no earlier copy among the tasks that this node has read."""
     fingerprints: dict[TaskId, bytes | None]
     """Of the first copies, for the tasks that have a later one here."""
 
@@ -97,7 +101,9 @@ class SecondCopies:
     tasks = 0
     """How many tasks are being looked up."""
     _read: dict[int, _Read] = field(factory=dict, init=False)
+    """What is noted of each partition, by its number."""
     _looks: dict[int, _Look] = field(factory=dict, init=False)
+    """The questions that the store has not answered yet, by ticket."""
     _looking: Counter[tuple[StreamName, int]] = field(factory=Counter, init=False)
     """The tasks of ``_looks``, by stream and partition."""
     _suspected: dict[TaskSlice, Mapping[TaskId, bytes | None]] = field(factory=dict, init=False)

@@ -1,6 +1,8 @@
 """Lists for each value the tasks that wait for a permit, in all partitions (strays.py; pure).
 
-A task that waits for a time or for other tasks is kept aside, and takes its place when that wait is over.
+It is needed while there are *strays*: ordered tasks that may stand in any partition, because they were submitted
+without their rule. A task that waits for a time or for other tasks is kept aside, and takes its place when that
+wait is over.
 """
 
 from __future__ import annotations
@@ -28,6 +30,7 @@ class _Neighbours(msgspec.Struct, frozen=True, gc=False):
 
     partition: int
     offset: int
+    """With ``partition``: where the first of them stands."""
     submitted_ms: int
     ids: Ids
     strayed_from: str  # their order if they lack its rule, else ""
@@ -48,9 +51,12 @@ class FirstOfValue(NamedTuple):
 
 
 class _Value(msgspec.Struct, gc=False):
-    ready: dict[int, list[_Neighbours]] = {}  # a heap for each partition
-    timed: list[tuple[int, _Neighbours]] = []  # a heap by their due times
+    ready: dict[int, list[_Neighbours]] = {}
+    """The tasks that wait only for a permit: for each partition, a heap by offset."""
+    timed: list[tuple[int, _Neighbours]] = []
+    """The tasks that may be waiting for a time: a heap by their due times. New tasks begin here."""
     dependents: list[_Neighbours] = []
+    """The tasks whose time has come, and that wait for other tasks."""
     confirmed: dict[int, TaskId] = {}
     """For each partition, the first task of the line when our replica was last confirmed for it."""
 
@@ -82,6 +88,7 @@ class StrayIndex:
         """How many entries of each order are strays."""
         self.has_times = False  # whether it has taken in a due time, which a reschedule may change
         self._values: OrderedDict[bytes, _Value] = OrderedDict()
+        """The tasks of each value, by its key. ``tidy`` goes on with the first."""
 
     def add(self, entry: Entry, keys: list[bytes], strayed_from: str) -> None:
         """``keys``: the value of each task."""

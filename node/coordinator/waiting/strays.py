@@ -44,12 +44,14 @@ from oncekeeper.worker.messages import HandlerInfo
 NOTED_MS = 120_000
 """How long nodes go on searching after the last stray. More may come: a client asks for new rules once a minute."""
 NOTE_AGAIN_MS = 1_000
+"""How often a node considers telling the ledger of its strays."""
 RETIME_MS = 2_000
+"""After an index was made, reschedules do not drop it for so long."""
 LOOK_MS = 50
-LOOK_VALUES = 256  # in one turn of the event loop
+LOOK_VALUES = 256  # in one look, during which the event loop does nothing else
 
 # If a line has waited so long for a task that does not move, the index is made anew. That task may have left the
-# Partition in which it was found.
+# partition in which it was found.
 RENEW_MS_MIN = 10_000
 RENEW_MS_MAX = 600_000
 
@@ -58,12 +60,17 @@ _Wake = Callable[[int, bytes], None]
 
 
 class _Order(NamedTuple):
+    """What a handler declares that keeps an order: the order's ``name``, the text of its ``rule``, and its
+    ``queue``."""
+
     name: str
     rule: str
     queue: str
 
 
 class _HeldLine(NamedTuple):
+    """The task of another line for which a line waits, and since when nothing has moved for their value."""
+
     awaited: TaskId
     since_ms: int
 
@@ -83,8 +90,10 @@ class Strays:
     notes: Mailbox[NoteStrays] = field(factory=Mailbox, init=False)
     """For the next proposal. If they are lost, they are made again."""
     _orders: dict[str, _Order] = field(factory=dict, init=False)  # by handler
-    _started_ms = 0  # epoch
+    _started_ms = 0
+    """When this node first knew its handlers (epoch). Nobody may have read the tasks from before."""
     _has_searched = False
+    """Whether any search has ended since then."""
     _met_ms: dict[str, int] = field(factory=dict, init=False)
     """For each order whose strays have entered a line lately: when the last one did."""
     _held: OrderedDict[tuple[int, bytes], _HeldLine] = field(factory=OrderedDict, init=False)
@@ -98,24 +107,34 @@ class Strays:
     _retimed: dict[tuple[int, bytes], _Passing] = field(factory=dict, init=False)
     """Those that have waited for the present one. Their turn came before any reschedule that it lacks."""
     _unsure: dict[tuple[int, bytes], TaskId] = field(factory=dict, init=False)
-    """Those that need a Confirm, each with its first task."""
-    confirming: dict[int, dict[tuple[int, bytes], TaskId]] = field(factory=dict, init=False)  # by ticket
+    """Those that wait until our replica of the ledger is surely up to date, each with its first task."""
+    confirming: dict[int, dict[tuple[int, bytes], TaskId]] = field(factory=dict, init=False)
+    """Those for which that Confirm is under way, by its ticket."""
     _index: StrayIndex | None = None
+    """The waiting tasks of all partitions, by value. None while no order may have strays."""
     _ends: Mapping[int, int] = field(factory=dict, init=False)  # up to which the index has the partitions
     _has_store = False  # whether the index has the store, too
     _covered: dict[int, int] = field(factory=dict, init=False)
     """The tasks below these offsets were in the log when the last search began that has ended."""
     _covering: dict[int, int] | None = None  # the same for the search that is under way
     _next_step: StraySearch | None = None
+    """The step of the search that was not given to the caller yet, if any."""
     _wanted: dict[int, int] = field(factory=dict, init=False)
     """How far the next search must cover each partition. A line may have a row that the reads have not come to."""
     _is_outdated = False  # whether the index must be dropped when its search has ended
-    _now_ms = _look_ms = _note_ms = 0
+    _now_ms = 0
+    """The monotonic clock at the last ``poll``."""
+    _look_ms = 0
+    """When the held lines are next looked at."""
+    _note_ms = 0
+    """When ``notes`` are next made."""
     _wall_ms = 0
+    """The wall clock at the last ``poll``."""
     _has_old_times = False  # whether a task of the index may have been rescheduled
     _retimed_ms = 0
     """Before this, no reschedule drops the index again. Otherwise a stream of them would hold back all lines."""
     _renew_ms = RENEW_MS_MIN
+    """How long a line waits for a task that does not move before the index is made anew. It doubles each time."""
 
     def know(self, handlers: Mapping[str, HandlerInfo], wall_ms: int) -> None:
         orders = {

@@ -33,17 +33,20 @@ DUE_MS_MAX = (1 << _BITS * _LEVELS) - 1
 class TimingWheel(Generic[T]):
     """Items by due time. An item is in the wheel once: inserting it again moves it."""
 
-    __slots__ = ("_at", "_behind", "_due", "_occupied", "_slots", "_turns")
+    __slots__ = ("_at", "_behind", "_due", "_occupied", "_serials", "_slots")
 
     def __init__(self, now_ms: int) -> None:
         self._at = _checked(now_ms)
+        """The wheel's time: the latest that it was advanced to."""
         self._due: dict[T, int] = {}
+        """The due time of each item."""
         # A slot is an ordered set. All that is in a slot is due after ``_at``.
         self._slots: list[dict[T, None] | None] = [None] * (_LEVELS * _SLOTS)
         self._occupied = [0] * _LEVELS  # a bit a slot
         # A heap of the items that are due at or before ``_at``. It may still have entries of cancelled items.
         self._behind: list[tuple[int, int, T]] = []
-        self._turns = itertools.count()
+        self._serials = itertools.count()
+        """Keeps the items of one millisecond in ``_behind`` in the order of their insertion."""
 
     def __len__(self) -> int:
         return len(self._due)
@@ -80,7 +83,7 @@ class TimingWheel(Generic[T]):
 
     def _place(self, due_ms: int, item: T) -> None:
         if due_ms <= self._at:
-            heapq.heappush(self._behind, (due_ms, next(self._turns), item))
+            heapq.heappush(self._behind, (due_ms, next(self._serials), item))
             return
         level, index = self._slot_of(due_ms)
         slot = self._slots[index]

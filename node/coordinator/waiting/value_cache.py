@@ -3,15 +3,18 @@
 A line may ask the ledger to let its first task run, load more tasks from the store, or be evicted.
 
 Every task is read, however many wait before it, so a flood of one value hides no other value. What does not fit
-into memory goes to the store: the tail of a long line, lines that are blocked for long, and further lines of a
-handler that has many already. The order depends on none of this.
+into memory goes to the store: the later tasks of a long line, lines that are *blocked* for long (their value has no
+free permit), and further lines of a handler that has many already. The order depends on none of this.
+
+A *sweep* finds the lines that are only in the store. It goes through a *shelf*: the rows of all lines of one
+handler. A line's *tail* has whole rows of the log that hold only its value, and are not listed task by task yet.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator
-from itertools import filterfalse, islice
+from itertools import islice
 from operator import attrgetter
 
 from attrs import define
@@ -22,13 +25,20 @@ from oncekeeper.node.coordinator.base.messages import LedgerReads
 from oncekeeper.node.coordinator.base.settings import ValueSettings
 from oncekeeper.node.coordinator.base.slices import stream_name
 from oncekeeper.node.coordinator.base.store_requests import ALL
-from oncekeeper.node.coordinator.waiting.value_line import InLine, ValueLine, slices_of
-from oncekeeper.node.coordinator.waiting.value_lines import OwnedLines, Turns, ValueLines
+from oncekeeper.node.coordinator.waiting.value_line import (
+    ASKING,
+    OPEN,
+    InLine,
+    LineState,
+    ValueLine,
+    slices_of,
+)
+from oncekeeper.node.coordinator.waiting.value_lines import LineGroup, OwnedLines, ValueLines
 from oncekeeper.node.coordinator.waiting.value_shelf import ValueShelf
 
 READY_IDLE = 120
 """A line that is not blocked stays in memory this many times as long as a blocked one."""
-LEAVING_MAX = 1_024  # idle lines in one turn of the event loop
+LEAVING_MAX = 1_024  # idle lines that are evicted without giving way to the event loop
 
 
 @define(eq=False, slots=False)
@@ -39,8 +49,10 @@ class ValueCache:
     _lines: ValueLines
 
     _idle_check_ms = 0
+    """When to look for idle lines again."""
 
     def examine(self) -> None:
+        """Decides for each line that has changed what it does next, and how much of it stays in memory."""
         lines = self._lines
         changed = lines.changed
         lines.changed = {}
@@ -48,11 +60,11 @@ class ValueCache:
         surely_kept = 1 if is_tight else self._settings.line_tasks // 16
         for line in changed:
             owned = lines.owned[line.partition]
-            if not (line.has_turn or line.is_leaving):
+            if line.state is OPEN:
                 self._go_on(owned, line)
             if line.count > surely_kept:
                 self._cut(line, self.kept_tasks(line))
-            if line.has_turn:
+            if line.state is ASKING:
                 continue
             if len(line.tasks) > line.count:
                 owned.incomplete[line.key] = line
@@ -68,28 +80,28 @@ class ValueCache:
             if lines.tasks > self._settings.tasks_max or (head.piece.weight and self._lacks_bytes(head)):
                 self.evict(line, needs_sweep=False)
         elif (first := head or _first(line)) and self._is_crowded(
-            line, first, turns := lines.turns_of(line, first)
+            line, first, group := lines.group_of(line, first)
         ):
             self.evict(line, needs_sweep=True)
         elif head is not None:
-            line.has_turn = True
-            (lines.ready.get(turns) or lines.ready.setdefault(turns, deque())).append(line)
+            line.state = ASKING
+            (lines.ready.get(group) or lines.ready.setdefault(group, deque())).append(line)
         elif line.needs_load():
             owned.wanted[line.key] = line
 
-    def _is_crowded(self, line: ValueLine, first: InLine, turns: Turns) -> bool:
-        is_heavy = first.piece.weight > 0 and turns[2] and self._lacks_bytes(first)
-        if self.has_room(turns, is_heavy) or not self._lines.may_store:
+    def _is_crowded(self, line: ValueLine, first: InLine, group: LineGroup) -> bool:
+        is_heavy = first.piece.weight > 0 and group[2] and self._lacks_bytes(first)
+        if self.has_room(group, is_heavy) or not self._lines.may_store:
             return False
-        self.shelf(line.partition, line.number).crowded[turns[1]] = is_heavy
+        self.shelf(line.partition, line.number).crowded[group[1]] = is_heavy
         # Lines from a sweep have waited, so they get some more room.
-        return not (line.is_swept and self.has_room(turns, is_heavy, 2 * self._settings.sweep_rows))
+        return not (line.is_swept and self.has_room(group, is_heavy, 2 * self._settings.sweep_rows))
 
-    def has_room(self, turns: Turns, is_heavy: bool, more: int = 0) -> bool:
+    def has_room(self, group: LineGroup, is_heavy: bool, more: int = 0) -> bool:
         """Whether a further line may wait for its turn. One with large tasks may if nothing else waits."""
-        waiting = len(self._lines.ready.get(turns, ()))
+        waiting = len(self._lines.ready.get(group, ()))
         if is_heavy:
-            return not (waiting or turns[:2] in self._ledger.values.unclaimed)
+            return not (waiting or group[:2] in self._ledger.values.unclaimed)
         return waiting < self._settings.ready_max + more
 
     def _lacks_bytes(self, entry: InLine | None) -> bool:
@@ -107,7 +119,7 @@ class ValueCache:
         if bodies.total and bodies.free < bodies.total and (first := _first(line)) and first.piece.weight:
             return 1
         kept = settings.line_tasks if 2 * tasks < settings.tasks_max else settings.line_tasks // 16
-        if line.count > kept and line.has_turn and (first := _first(line)) and first.rule.merges:
+        if line.count > kept and line.state is ASKING and (first := _first(line)) and first.rule.merges:
             kept = settings.tasks_max // 4  # they all go at once
         return kept or 1
 
@@ -118,8 +130,8 @@ class ValueCache:
     def evict(self, line: ValueLine, needs_sweep: bool) -> None:
         if self._lines.may_store:
             self._cut(line, 0)
-            line.is_leaving = True
-            line.needs_sweep = needs_sweep
+            if line.state is not ASKING:  # such a line is examined again when it has asked
+                line.state = LineState.LEAVING_FOR_SWEEP if needs_sweep else LineState.LEAVING
             self._lines.owned[line.partition].wanted.pop(line.key, None)
             self._lines.changed[line] = None
 
@@ -133,7 +145,8 @@ class ValueCache:
             shelf = self.shelf(line.partition, line.number)
             if self._ledger.values.is_in_use(line.key):
                 owned.blocked.add(line.key)
-            if line.needs_sweep:  # only now: a sweep during the write could miss the line
+            # The sweep is asked for only now. During the write it could have missed the line.
+            if line.state is LineState.LEAVING_FOR_SWEEP:
                 shelf.is_due = True
             if line.number in shelf.long:
                 shelf.long[line.number][line.key] = None
@@ -152,12 +165,13 @@ class ValueCache:
             return
         idle = [*islice(self._idle(), LEAVING_MAX)]
         for line, needs_sweep in idle:
-            line.has_turn = False
+            line.state = OPEN
             self.evict(line, needs_sweep)
         self._idle_check_ms = lines.now_ms + (idle_ms if len(idle) < LEAVING_MAX else idle_ms // 20)
         self.examine()
 
     def _idle(self) -> Iterator[tuple[ValueLine, bool]]:
+        """Yields the lines to evict, each with whether only a sweep would find it again."""
         lines = self._lines
         idle_ms = self._settings.idle_ms
         for waiting in filter(None, lines.ready.values()):
@@ -165,7 +179,9 @@ class ValueCache:
             since_ms = lines.now_ms - (1 if self._lacks_bytes(_first(waiting[0])) else READY_IDLE) * idle_ms
             while waiting and waiting[0].active_ms < since_ms:
                 yield waiting.popleft(), True
-        for line in filter(attrgetter("count"), filterfalse(attrgetter("has_turn"), lines.all())):
+        for line in filter(attrgetter("count"), lines.all()):
+            if line.state is ASKING:
+                continue
             if line.key in lines.owned[line.partition].wanted:
                 if self._bodies.free <= 0:  # nothing is loaded now, and these lines may take the room
                     yield line, True

@@ -2,9 +2,10 @@
 
 A permit may have an older rule than the handler's code, and then gets the new one.
 
-The task that holds a permit is usually in the node's hands, or the first of its line. But a former owner may have
-asked for it, and an earlier task may have joined the line since. Or its debounce is over, but its row has the time
-of an older rule or a wrong clock. So the node looks by id for each holder that it does not have.
+The task that holds a permit is usually in the node's hands, or the first of its line (the waiting tasks of its
+value). But a former owner may have asked for it, and an earlier task may have joined the line since. Or its
+debounce is over, but its row has the time of an older rule or a wrong clock. So the node looks by id for each
+holder that it does not have.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from oncekeeper.node.coordinator.waiting.value_lines import OwnedLines, ValueLin
 from oncekeeper.raft.ledger.commands import ChangeRule, Outcome
 from oncekeeper.raft.ledger.value_table import IN_TURNS_SINCE, Permit
 
-STEP_PERMITS = 256  # in one turn of the event loop
+STEP_PERMITS = 256  # in one step, during which the event loop does nothing else
 STEP_MS = 10
 
 
@@ -41,10 +42,13 @@ class ValueHolders:
     changes: Mailbox[ChangeRule] = field(factory=Mailbox, init=False)
     """For the next proposal. If they are lost, the next round finds them again."""
     _look_ms = 0
+    """When the next step is due."""
     _rest: list[Permit] = field(factory=list, init=False)
+    """The permits that this round has not reached yet."""
     _sought: dict[TaskId, tuple[int, int]] = field(factory=dict, init=False)
     """When each holder was looked for first, and last. The pauses double, because most holders are not lost."""
     _sought_before: dict[TaskId, tuple[int, int]] = field(factory=dict, init=False)
+    """The same in the round before. A holder that is not sought again is forgotten with it."""
 
     def next_look_ms(self) -> int | None:
         return self._look_ms if self._rest else None

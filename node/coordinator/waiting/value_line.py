@@ -1,16 +1,21 @@
 """The tasks of one value that wait for a permit. This file alone decides which of them is next (pure).
 
-A line lists the offsets of its tasks, wherever in the node the tasks themselves are. Only the first offset may
-ask for a permit. An offset leaves the list in two ways: the ledger has dealt with its task (``finish``), or the
-store must be asked about it again (``release``). So if any other part of the node delays, misplaces or loses a
-task, the later ones wait for it. They cannot overtake it (docs/internals/order.md).
+These tasks are the value's *line*. A line lists the offsets of its tasks, wherever in the node the tasks themselves
+are. Only the first offset may ask for a permit. An offset leaves the list in two ways: the ledger has dealt with
+its task (``finish``), or the store must be asked about it again (``release``). So if any other part of the node
+delays, misplaces or loses a task, the later ones wait for it. They cannot overtake it (docs/internals/order.md).
 
-The rows of a flood are kept whole, as the line's *tail*. Nothing behind the tail's first offset may ask.
+A long line goes on in the log's store of waiting tasks, from which it is *loaded* again. An ordered task that waits
+there for a time or for other tasks has a *reservation*, which keeps its place in the line.
+
+If very many tasks of one value come, listing each would take too long. So rows of the log that have only this value
+are kept whole, as the line's *tail*. Nothing behind the tail's first offset may ask.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from enum import Enum, auto
 from itertools import filterfalse, islice
 from operator import itemgetter
 from typing import Final
@@ -26,10 +31,30 @@ from oncekeeper.raft.ledger.value_table import Permit
 UNKNOWN: Final = -1
 
 
+class LineState(Enum):
+    OPEN = auto()
+    """The line waits for a free permit, for a load, or for an absent task."""
+    ASKING = auto()
+    """It is queued to ask the ledger for a permit, or has asked and has no answer yet."""
+    LEAVING = auto()
+    """It is forgotten when the store has all its tasks. A freed permit or a periodic sweep of the store opens it
+    again."""
+    LEAVING_FOR_SWEEP = auto()
+    """The same, but it could go on. No freed permit will open it again, so the store must be swept soon."""
+
+
+# These are read for each task, and Python finds a global faster than a member of an enum.
+OPEN: Final = LineState.OPEN
+ASKING: Final = LineState.ASKING
+
+
 class InLine(msgspec.Struct, eq=False, gc=False):
+    """A task that is present in its line."""
+
     piece: TaskSlice
     """Contains the task, and usually tasks of other lines, too. ``slices_of`` cuts it."""
     rule: ValueRule
+    """The rule for its value, such as its limit."""
 
 
 def slices_of(tasks: Iterable[tuple[int, InLine]]) -> Iterator[TaskSlice]:
@@ -62,10 +87,12 @@ def may_be_stale(permit: Permit, piece: TaskSlice, offset: int) -> bool:
 class ValueLine(msgspec.Struct, eq=False, gc=False):
     partition: int
     key: bytes
+    """The value's key: a hash of it, by which the ledger gives permits."""
     number: int
-    """Finds the value's rows in the store. Rarely, rows of another value have the same number."""
+    """A shorter hash, by which the store finds the value's rows. Rarely, another value has the same number."""
     known_to: int
-    """The store has no row of this line below this offset that ``tasks`` lacks. UNKNOWN: it was not asked yet."""
+    """The store has no row of this line below this offset that ``tasks`` lacks. UNKNOWN: it was not asked yet. ALL:
+    it has none at all."""
     cleared_to: int
     """Each reservation below this offset is in ``tasks`` or in ``passed``."""
     active_ms: int
@@ -77,12 +104,17 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
     count: int = 0  # of the tasks that are present
     end: int = 0  # above all offsets, also those of the tail
     is_sorted: bool = True
+    """Whether ``tasks`` is in the order of the offsets. It is sorted only when that is needed."""
     passed: tuple[Reservation, ...] = ()
     """Earlier tasks that were found to be still waiting. Of those that wait for a time, only the soonest."""
-    has_turn: bool = False  # it is queued to ask the ledger, or is asking
-    is_leaving: bool = False  # it is forgotten when the store has all its tasks
-    needs_sweep: bool = False  # it leaves although it is not blocked, so no freed permit will open it again
+    state: LineState = OPEN
     is_swept: bool = False
+    """Whether a sweep (a search through the store for lines that are not in memory) has opened it. Such a line has
+    waited already, so it gets room in memory more easily."""
+
+    @property
+    def is_leaving(self) -> bool:
+        return self.state is not OPEN and self.state is not ASKING
 
     def in_order(self) -> Iterable[tuple[int, InLine | None]]:
         if not self.is_sorted:
@@ -114,6 +146,7 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
         return self.known_to >= self.tail[0].piece.offset
 
     def needs_load(self) -> bool:
+        """Whether the store must be asked before the line can know its next task."""
         for offset, entry in self.in_order():
             return offset > self.known_to if entry is None else self.head() is None
         return self.known_to != ALL
@@ -182,6 +215,7 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
         return first
 
     def forget_passed(self) -> None:
+        """Makes the next load check all reservations again, because one of their waits may be over."""
         if self.passed:
             self.cleared_to = 0
             self.passed = ()

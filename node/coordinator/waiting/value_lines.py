@@ -7,6 +7,11 @@
 
 The ledger gives the permits (raft/ledger/values.py). This node reads its own replica first, so that it rarely asks
 in vain. A line whose value has no free permit is blocked, and costs nothing until the ledger names that value.
+
+A task that a line lists is *present* if the line has it, and *absent* while it is anywhere else in the node. A
+line's *tail* has whole rows of the log that hold only its value, and are not listed task by task yet. In the store,
+the rows of a line have a *number*, which is a short hash of its value. A *sweep* finds the lines that are only
+there. It goes through a *shelf*: the range of numbers of one handler.
 """
 
 from __future__ import annotations
@@ -31,13 +36,22 @@ from oncekeeper.node.coordinator.base.store_requests import ALL
 from oncekeeper.node.coordinator.waiting.delays import Delays
 from oncekeeper.node.coordinator.waiting.dependents import Dependents
 from oncekeeper.node.coordinator.waiting.strays import Strays
-from oncekeeper.node.coordinator.waiting.value_line import UNKNOWN, InLine, ValueLine, may_be_stale, slices_of
+from oncekeeper.node.coordinator.waiting.value_line import (
+    ASKING,
+    OPEN,
+    UNKNOWN,
+    InLine,
+    ValueLine,
+    may_be_stale,
+    slices_of,
+)
 from oncekeeper.node.coordinator.waiting.value_shelf import ValueShelf
 from oncekeeper.raft.ledger.commands import Outcome
 from oncekeeper.raft.ledger.value_table import VALUES_SINCE, Permit
 
-Turns = tuple[int, str, bool]
-"""Names the lines that take turns: a partition, a handler, and whether their tasks add to the permits."""
+LineGroup = tuple[int, str, bool]
+"""Names the lines that queue together to ask the ledger: a partition, a handler, and whether their tasks add to the
+permits. Tasks that will be merged into another one do not."""
 
 # About what a task in a tail takes in memory beside its body.
 TASK_BYTES = 64
@@ -51,25 +65,36 @@ class OwnedLines(msgspec.Struct, eq=False):
 
     partition: int
     epoch: int
+    """The number of this node's ownership of the partition."""
     lines: dict[bytes, ValueLine] = {}
+    """The lines in memory, by the key of their value."""
     blocked: set[bytes] = set()
     """Values whose lines are only in the store, and which the ledger will name when a permit is free."""
     shelves: dict[int, ValueShelf] = {}
+    """The shelves that may have lines which are not in memory, by their first number."""
     is_bare: bool = False
     """Whether the store has nothing for any line, so that a new line need not ask."""
     wanted: dict[bytes, ValueLine] = {}  # they need a load
-    loading: dict[int, ValueLine] | None = None  # by number; None: no load is under way
+    loading: dict[int, ValueLine] | None = None
+    """The lines of the load that is under way, by number. None: there is no such load."""
     missed: dict[bytes, int] = {}
     """For each value, the lowest offset that this load may miss, because it was written at the same time."""
     writing: dict[TaskSlice, bytes] = {}
+    """The pieces that are on their way to the store, each with the key of its value."""
     incomplete: dict[bytes, ValueLine] = {}  # they have absent tasks
     log_end: int = 0  # the log has tasks up to here, as loads have shown
-    finds_rows: bool = True  # for many lines of the last load
-    sought: dict[TaskId, int] = {}  # see ``LoadLines.holders``
+    finds_rows: bool = True
+    """Whether the last load found rows for many lines. If not, the next one may ask for more lines."""
+    sought: dict[TaskId, int] = {}
+    """Tasks that have a permit, and that the next load must look for by id. Each with the latest due time at which
+    its row is wanted."""
     unread: deque[int] = msgspec.field(default_factory=deque)
-    """Long numbers (value_shelf.py) whose rows must be read once. The first is being read."""
+    """Numbers of which a sweep has seen only the first rows. Another value may have the same number, so all their
+    rows are read once. The first is being read."""
     tail_tasks: int = 0
+    """How many tasks the tails of all lines have."""
     tail_bytes: int = 0
+    """About how much memory these take."""
 
 
 @define(eq=False, slots=False)
@@ -80,18 +105,25 @@ class ValueLines:
     _dependents: Dependents
     _store: Delays
     _rule_of: Callable[[TaskSlice], ValueRule | None]
+    """Returns the rule for the value of a piece's tasks, if they have one."""
     strays: Strays
+    """Holds a line back if an earlier task of its value stands in another partition."""
 
     is_used = False  # whether this node has met a task with a rule
     tasks = 0  # that are present in the lines
-    entered = 0  # one by one, ever
-    now_ms = wall_ms = 0
+    entered = 0
+    """How many tasks have ever entered a line one by one, and not as a row of a tail."""
+    now_ms = 0
+    """With ``wall_ms``: the monotonic clock and the wall clock at the present event."""
+    wall_ms = 0
     owned: dict[int, OwnedLines] = field(factory=dict, init=False)
-    ready: dict[Turns, deque[ValueLine]] = field(factory=dict, init=False)
+    """The lines of each partition that this node owns."""
+    ready: dict[LineGroup, deque[ValueLine]] = field(factory=dict, init=False)
+    """The lines that are queued to ask the ledger, in their order."""
     changed: dict[ValueLine, None] = field(factory=dict, init=False)
     """The lines that value_cache.py must examine."""
     tails: dict[ValueLine, None] = field(factory=dict, init=False)
-    """The lines that have a tail, in the order of their turns for the store (value_tails.py)."""
+    """The lines that have a tail. The first one is next to move it to the store (value_tails.py)."""
     ending: Mapping[bytes, int] = field(factory=dict, init=False)
     """While a proposal is made: how many permits of each value its settlements give up."""
 
@@ -100,7 +132,7 @@ class ValueLines:
         epochs = self._partitions.all_epochs()
         kept = {at: owned for at, owned in self.owned.items() if epochs.get(at) == owned.epoch}
         self.owned = {at: kept.get(at) or OwnedLines(at, epoch) for at, epoch in epochs.items()}
-        self.ready = {turns: lines for turns, lines in self.ready.items() if turns[0] in kept}
+        self.ready = {group: lines for group, lines in self.ready.items() if group[0] in kept}
         self.changed = {line: None for line in self.changed if line.partition in kept}
         self.tails = {line: None for line in self.tails if line.partition in kept}
         self.tasks = sum(map(_count_of, self.all()))
@@ -114,7 +146,8 @@ class ValueLines:
             line = ValueLine(owned.partition, key, when_admitted(key), known_to, known_to, self.now_ms)
             owned.lines[key] = line
             owned.blocked.discard(key)
-        line.is_leaving = False
+        elif line.state is not ASKING:
+            line.state = OPEN
         self.changed[line] = None
         return line
 
@@ -123,7 +156,9 @@ class ValueLines:
             self.open(self.owned[partition], key)
 
     def wake(self, line: ValueLine) -> None:
-        line.is_leaving = False
+        """Has the line examined again. If it was leaving, it stays."""
+        if line.state is not ASKING:
+            line.state = OPEN
         self.changed[line] = None
 
     # --- tasks come and go ------------------------------------------------------------------------------------
@@ -178,9 +213,8 @@ class ValueLines:
             for part, span in share_out((piece,), self._ledger.classify(piece.ids)):
                 for offset, key, task_id in self.each(part) if span.outcome is not Outcome.EXECUTED else ():
                     permit = self._ledger.values.permits.get(task_id)
-                    if permit is None or may_be_stale(
-                        permit, part, offset
-                    ):  # else its permit holds them back
+                    # A task that surely has a permit need not be listed: the permit holds the later ones back.
+                    if permit is None or may_be_stale(permit, part, offset):
                         self.open(self.owned[part.partition], key).put(offset, None)
 
     def ended(self, piece: TaskSlice) -> None:
@@ -280,10 +314,10 @@ class ValueLines:
     # --- permits become free ----------------------------------------------------------------------------------
 
     def _blocked(self, keys: Collection[bytes]) -> Iterator[tuple[OwnedLines, bytes]]:
-        """Yields the lines of these values, in memory or in the store, unless they have a turn anyway."""
+        """Yields the lines of these values, in memory or in the store, unless they are asking anyway."""
         for owned in self.owned.values():
             for key in filter(owned.lines.__contains__, keys) if owned.lines else ():
-                if not owned.lines[key].has_turn:
+                if owned.lines[key].state is not ASKING:
                     yield owned, key
             for key in filter(owned.blocked.__contains__, keys) if owned.blocked else ():
                 yield owned, key
@@ -334,10 +368,10 @@ class ValueLines:
             return False
         line = self.owned[permit.partition].lines.get(permit.key) if permit.partition in self.owned else None
         return line is not None and bool(
-            line.count or line.has_turn or line.tail or UNKNOWN < line.known_to < ALL
+            line.count or line.state is ASKING or line.tail or UNKNOWN < line.known_to < ALL
         )
 
-    def turns_of(self, line: ValueLine, head: InLine) -> Turns:
+    def group_of(self, line: ValueLine, head: InLine) -> LineGroup:
         is_merged = head.rule.merges and self._ledger.values.open_permit(line.key) is not None
         return head.piece.partition, head.piece.batch.handler, not is_merged
 

@@ -1,8 +1,13 @@
 """Loads the lines of values (value_lines.py) from the store, and sweeps for those that are only there (pure).
 
+A *line* lists the waiting tasks of one value. A listed task is *absent* while it is elsewhere in the node. In the
+store, a line's rows have a *number*, which is a short hash of the value. A *sweep* goes through a *shelf*, the
+range of numbers of one handler, and loads the first tasks of each number.
+
 A line does not pass a row that this node has not read from the log yet. The partition's former owner may have
-stored the tail of a line, and lost its head with its memory. That head is only in the log. This does not apply to
-a row beyond the end of the log, which no read will reach. Such rows are left when Kafka's topic is created again.
+stored the later tasks of a line, and lost the first ones with its memory. Those are only in the log. This does not
+apply to a row beyond the end of the log, which no read will reach. Such rows are left when Kafka's topic is created
+again.
 
 Nor does it pass a row whose encryption key is missing. That row holds back only its own line.
 """
@@ -37,12 +42,12 @@ from oncekeeper.node.coordinator.waiting.value_store import FIRST_TASKS
 
 LINES_MAX = 64  # of one load; the event loop may have to decode a batch for each
 EMPTY_LINES_MAX = 512  # while few lines have rows
-HOLDERS_MAX = 16
-# So often, so many lines of a partition are checked for their absent tasks.
-ABSENT_MS = 10
-ABSENT_LINES = 128
+HOLDERS_MAX = 16  # of one load: tasks with a permit that are looked for by id
+ABSENT_MS = 10  # how often lines are checked for absent tasks that have left the node
+ABSENT_LINES = 128  # of a partition in one such check
 CROWDED_SWEEP_MS = 1_000
-"""A sweep that waits for a crowded handler still makes a step in this time, because of the other handlers."""
+"""A sweep waits while a handler has too many lines in memory. It still makes a step in this time, because its shelf
+may have other handlers' lines."""
 
 
 @define(eq=False, slots=False)
@@ -54,7 +59,10 @@ class ValueLoads:
     _lines: ValueLines
     _cache: ValueCache
 
-    _crowded_sweep_ms = _absent_ms = 0
+    _crowded_sweep_ms = 0
+    """When such a sweep may make its next step."""
+    _absent_ms = 0
+    """When the absent tasks are next checked."""
 
     def _running(self) -> list[OwnedLines]:
         used = (
@@ -235,5 +243,9 @@ class ValueLoads:
             del owned.shelves[shelf.first]
 
     def _read_whole(self, owned: OwnedLines) -> None:
-        """A line of no value loads all rows of its number, and so brings each task to its own line."""
+        """Reads all rows of the first unread number.
+
+        Two values may have the same number, and a sweep reads only a number's first tasks. If their value is stuck,
+        the other one would never be found. So a line that belongs to no value loads all rows, and each task goes to
+        its own line."""
         self._lines.release(self._lines.open(owned, key_of_no_value(owned.unread[0])), [0])

@@ -1,7 +1,11 @@
 """Reads the lines of values (value_lines.py) from the store of delayed tasks (pure).
 
 The rows of a line have a number that stands for its value in place of a due time (``when_admitted`` in
-oncekeeper/log/delay_port.py). So the store returns them by their offsets, which is the order of the line.
+oncekeeper/log/delay_port.py). So the store returns them by their offsets, which is the order of the line. That
+number is even. Tasks that may have run long ago have the odd number after it.
+
+A *sweep* goes through a range of numbers, and reads the first tasks of each, to find lines that are not in memory.
+A *reservation* keeps the place of an ordered task in its line, while it waits for a time or for other tasks.
 """
 
 from __future__ import annotations
@@ -64,9 +68,9 @@ def _sweep(
 ) -> tuple[FetchedRows, dict[int, int], int | None]:
     """Returns the first tasks of the next numbers, the offsets up to which these are all, and where to go on."""
     page = _rows(store, load.partition, (first, 0), last, load.rows_max + 1)
-    cut = (
-        page[-1].line if len(page) > load.rows_max else None
-    )  # it may have earlier rows under its odd number
+    # A full page may end within a line. That line is not known at all then, because it may have earlier rows under
+    # its odd number.
+    cut = page[-1].line if len(page) > load.rows_max else None
     rows = []
     ends = {}
     for number, same in groupby(page, attrgetter("line")):

@@ -1,8 +1,9 @@
 """Moves the tails of long lines (value_line.py) to the store, in the background (pure).
 
-A flood of one value comes as rows that have no other value. They wait in their line as they were read, so the node
-soon reaches the other values behind them. A line takes tasks from its tail when it needs them. The rest must go to
-the store, or the position of the partition could not move.
+A *line* has the waiting tasks of one value. If very many of them come, they fill whole rows of the log. These rows
+wait in the line as they were read, as its *tail*, so the node soon reaches the other values behind them. A line
+takes tasks from its tail when it needs them. The rest must go to the store, or the position of the partition could
+not move.
 
 On Kafka the store needs a copy of each task, which every node indexes. That is much slower than reading, so only a
 few tasks go at a time, unless the tails take too much memory.
@@ -19,7 +20,7 @@ from oncekeeper.node.coordinator.waiting.delays import DEFERRING_MAX, Delays
 from oncekeeper.node.coordinator.waiting.value_lines import ValueLines
 
 STEP_MS = 100
-"""A write for each row would keep the submits of all other values from the log."""
+"""The time between two writes. A write for each row would keep the submits of all other values from the log."""
 WITHOUT_COPIES = 32
 """``tails_bytes_max`` is divided by this on the other logs, whose stores are quick because they copy no task."""
 
@@ -32,7 +33,9 @@ class ValueTails:
     _store: Delays
 
     _step_ms = 0
+    """When the next write may begin."""
     _writing: TaskSlice | None = None
+    """The piece that was sent to the store last. The next step waits until it is written."""
 
     def next_look_ms(self) -> int | None:
         return self._step_ms if self._lines.tails else None

@@ -10,7 +10,7 @@ from oncekeeper.dedup.ids import Ids
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.base.messages import NodeLoad, RemoteWorker
 from oncekeeper.node.coordinator.base.slices import TaskSlice
-from oncekeeper.node.coordinator.scheduling.fleet import REST_MS, SLOT, TURN_MS, Fleet, parts_of
+from oncekeeper.node.coordinator.scheduling.fleet import REST_MS, ROTATE_MS, SLOT, Fleet, parts_of
 
 NODES = "n1", "n2", "n3"
 HUNGRY = NodeLoad({}, frozenset({("io", "mail")}))
@@ -83,7 +83,7 @@ def test_hungry_nodes_together_fill_a_worker_exactly_and_each_gets_the_same_over
     for turn in range(3):
         shares = {}
         for node in NODES:
-            fleet = fleet_of(worker(1, slots), node=node, ledger_ms=turn * TURN_MS)
+            fleet = fleet_of(worker(1, slots), node=node, ledger_ms=turn * ROTATE_MS)
             for other in set(NODES) - {node}:
                 fleet.others_use(other, HUNGRY)
             shares[node] = fill(fleet, tasks())[1]

@@ -122,7 +122,7 @@ def test_in_a_container_a_queue_is_charged_for_the_time_in_which_its_claims_keep
     gate.answered(0, (), 1, after_ms=19)
     for queue, info, run_us in (("bulk", quick, 1_000), ("mail", slow, 181_000)):
         lanes.push(each := piece(queue, 1_000, info.name), now_ms=0)
-        lanes.flow(each).measured(100, 100 * run_us)
+        lanes.stats(each).measured(100, 100 * run_us)
     taken = Counter[str]()
     for _ in range(110):
         taken[next(lanes.claims(frozenset(), gate, now_ms=0, enough=set())).batch.queue] += 1

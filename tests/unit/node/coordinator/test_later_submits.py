@@ -24,7 +24,8 @@ from tests.support.coordinated import PARTITIONS, FakeNode, World, handler, run_
 DAY_MS = 86_400_000
 ORDERED = ValueRule("account", ordered="account").text
 KEY = keyed_id("default", "k")
-FIRST, LATER = b'{"account":1,"n":1}', b'{"account":2,"n":1}'
+FIRST = b'{"account":1,"n":1}'
+LATER = b'{"account":2,"n":1}'
 
 
 class Node(FakeNode):
@@ -173,7 +174,8 @@ def test_a_later_submit_does_not_start_in_place_of_a_task_that_a_person_has_retr
 
 @pytest.mark.parametrize("seed", range(10))
 def test_all_attempts_of_a_key_are_alike_whatever_nodes_die(seed):
-    world, draw = AllSubmits(failures=9, per=["", ORDERED][seed % 2], seed=seed), random.Random(seed)
+    world = AllSubmits(failures=9, per=["", ORDERED][seed % 2], seed=seed)
+    draw = random.Random(seed)
     world.start("n2")
     submitted = set()
     for _ in range(24):
@@ -205,7 +207,8 @@ class Crashing(Node):
 
 def test_one_doubt_is_told_once_however_many_copies_of_its_task_are_read():
     world = World(1, {"app.pay": handler("app.pay", "hold"), "app.on_held": handler("app.on_held")})
-    world.runs, world.failures = [], 0
+    world.runs = []
+    world.failures = 0
     world.new_node = lambda name, incarnation: Crashing(world, name, incarnation)
     world.start("n1")
     world.propose((AllocateIds(9),))

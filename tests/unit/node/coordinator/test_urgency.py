@@ -87,9 +87,9 @@ def test_a_task_that_a_limit_refuses_stays_lifted_to_the_tasks_of_another_node()
     put(ours, "old", 0)
     for now_ms in range(0, 2 * PATIENCE_MS, 100):
         put(theirs, "urgent", now_ms, 1)
-        ours.next_stream((), ()).passed(rival := take(theirs).turn, 1.0)
+        ours.next_stream((), ()).passed(rival := take(theirs).sort_key, 1.0)
         ours.push(take(ours), "old", now_ms)
-    assert ours.next_stream((), ()).turn < rival
+    assert ours.next_stream((), ()).sort_key < rival
 
 
 def test_priorities_count_between_queues_only_with_an_order_and_then_before_it():
