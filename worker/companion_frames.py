@@ -52,6 +52,7 @@ class Enlisted(_Frame, frozen=True):
     """The worker has its first lease."""
 
     journal: str
+    """The path of the work journal."""
     gate: NodeGate | None = None
 
 

@@ -40,6 +40,7 @@ class PeakMemory:
 
     def __init__(self) -> None:
         self._next_ns = 0
+        """Measuring costs time, so no measurement begins before this time."""
         self._before = 0  # 0: not measured now
 
     def begin(self, now_ns: int) -> None:
@@ -75,15 +76,20 @@ class Tally:
         self._send = send
         self._pid = os.getpid()
         self._parts: list[Part] = []
+        """What the next report will say, in the order of the tasks."""
         self._at = 0  # the first position that no part names yet
         self._results: list[bytes] | None = None
+        """The results of the done tasks from position ``_at`` on. None while none of them has a result."""
         self._result_bytes = 0
+        """The size of all results since the last report."""
         # The wall clock is read only once for each Work. All later times are computed from it
         # and the lease's clock.
         self._boot_ns = time.clock_gettime_ns(BOOT_CLOCK)
         self._epoch_ms = time.time_ns() // 1_000_000
         self._sent_ns = self._boot_ns
+        """When the last report was sent, or the Work began."""
         self._computed_ns = time.thread_time_ns()
+        """This thread's processor time at that moment."""
         memory.begin(self._boot_ns)
 
     def result(self, position: int, text: bytes | None) -> bool:
@@ -180,7 +186,9 @@ class CpuRunner:
         self._journal = journal
         self._send = send
         self._ttr_ms = 0
+        """The time limit of the tasks in the present Work; 0: none."""
         self._running: CurrentTask | None = None
+        """The task that began last. None between two Works."""
         self._memory = PeakMemory()
         self._stored: list[HeldResult] = []  # results that were held, and are not in the tally yet
 

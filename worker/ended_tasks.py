@@ -46,8 +46,11 @@ class EndedTasks:
     def __init__(self, send: Callable[[HandlerEnded], object]) -> None:
         self._send = send
         self._new: deque[tuple[CurrentTask, PendingWrites | None]] = deque()
+        """Tasks whose handlers have ended, and which the thread has not looked at yet."""
         self._has_news = threading.Event()
+        """Wakes the thread."""
         self._starts = threading.Lock()
+        """Whoever acquires it starts the thread, and keeps it. So only one thread is started."""
 
     def add(self, task: CurrentTask, storing: PendingWrites | None) -> None:
         """As ``TaskHost.on_code_ended``."""

@@ -22,7 +22,9 @@ class Failures(msgspec.Struct):
     usual: float = 0.0  # the share of its tasks that fail, however few run at once
     is_suspect: bool = False  # then its window does not end, because few tasks run under a low limit
     tasks: int = 0
+    """How many have ended."""
     failed: int = 0
+    """How many of these have failed."""
 
     @property
     def are_unusual(self) -> bool:
@@ -37,6 +39,7 @@ class FailureWatch:
     def __init__(self) -> None:
         self._handlers: dict[str, Failures] = {}
         self._since_s = -math.inf
+        """Tasks that began before this time are not counted."""
 
     def ended(self, handler: str, began_s: float, tasks: int, failed: int) -> None:
         if began_s >= self._since_s:
@@ -67,12 +70,13 @@ class FailureWatch:
             each.is_suspect |= each.are_unusual
 
     def excuse(self) -> None:
-        """The handlers that fail now do so under any load."""
+        """Takes the present share of failures as the usual one, because less load has not lowered it."""
         for each in self._handlers.values():
             if each.are_unusual:
                 each.usual = each.failed / each.tasks
 
     def acquit(self) -> None:
+        """Watches all handlers in the usual way again."""
         for each in self._handlers.values():
             each.is_suspect = False
 

@@ -29,6 +29,7 @@ class Spec(msgspec.Struct, frozen=True):
     """The settings that a worker gets on its command line."""
 
     app_ref: str
+    """The application to load, as ``module:attribute``."""
     app_dir: str
     """The worker runs in this directory, and imports from it."""
     threads: int
@@ -54,7 +55,9 @@ class Job(msgspec.Struct, frozen=True, array_like=True, tag="job"):
     """A Work, and where the journal keeps its state bytes."""
 
     entry: int
+    """The number of its record in the work journal."""
     states_at: int
+    """The offset in the journal of its first task's state byte."""
     work: Work
 
 

@@ -4,7 +4,8 @@ A write takes as long as a hundred quick tasks. So a thread buffers the results 
 and stores all results together after a few milliseconds. Until then the state bytes of these tasks stay "started",
 and they are not reported. If the worker dies in these milliseconds, they are in doubt.
 
-Coroutines hold nothing. Each waits for its result, and those that end in one turn of the event loop share a write.
+Coroutines hold nothing. Each waits for its result, and those that end in one iteration of the event loop share a
+write.
 
 A task that is in doubt for this reason uses up no retry. Only results of first attempts are held. If one result
 cannot be stored, the others are written without it.
@@ -46,6 +47,7 @@ class HeldResult(Unstored):
     job: Any = None
     """An object whose ``states`` are the state bytes of this task's Work in the work journal."""
     position: int = 0
+    """Of its task in that Work."""
     started_ns: int = 0
     ended_ns: int = 0
 
@@ -72,19 +74,30 @@ def not_stored(error: Exception) -> InDoubt:
 
 
 class HeldResults:
-    """The results that one thread holds. ``on_over`` gets them in order, after they are stored and their tasks are
-    marked. It may be called on another thread."""
+    """The results that one thread holds. ``on_over`` gets them in order, after they are stored and the journal
+    shows their tasks as finished. It may be called on another thread."""
 
     _watched: ClassVar[set[HeldResults]] = set()
+    """Those of all threads that hold results now. The watcher, a thread of its own, stores the results of one that
+    stays here for long."""
     _has_news = threading.Event()
+    """Wakes the watcher."""
     _watcher_starts = threading.Lock()
+    """Whoever acquires it starts the watcher, and keeps it. So only one is started."""
 
     def __init__(self, writer: ResultWriter, on_over: Callable[[Sequence[HeldResult]], object]) -> None:
         self._writer = writer
         self._on_over = on_over
         self._held: deque[HeldResult] = deque()
+        """The results that are not stored yet, oldest first."""
         self._storing = threading.Lock()
-        self._room = self._bytes = self._until_ns = 0
+        """Held during a write, because both the thread and the watcher may write."""
+        self._room = 0
+        """How many more results may be held before the next write."""
+        self._bytes = 0
+        """The size of the results that were held since ``store`` last returned."""
+        self._until_ns = 0
+        """When the thread must stop holding, and store them."""
         self.last: HeldResult | None = None
         """The result that was held last. None after ``store`` has returned."""
         self.may_go_on = False
@@ -119,7 +132,7 @@ class HeldResults:
             if not (some := [self._held.popleft() for _ in range(len(self._held))]):
                 return
             self._writer.store(some, lambda: None)
-            # Mark the tasks only after the write: the node takes "finished" to mean that the result is stored.
+            # Set the state bytes only after the write: the node takes "finished" to mean that the result is stored.
             finished = int(State.FINISHED)
             for each in some:
                 if each.error is None:
@@ -161,29 +174,30 @@ class AwaitedResults:
 
     def __init__(self, threads: Callable[[], Executor]) -> None:
         self._threads = threads
-        self._turn: list[tuple[Unstored, asyncio.Future[None]]] = []
+        self._waiting: list[tuple[Unstored, asyncio.Future[None]]] = []
+        """The results for the next write, each with the future that its coroutine awaits."""
 
     def store(self, writer: ResultWriter, one: Unstored) -> asyncio.Future[None]:
         """Returns a future that is done when ``one`` is stored or has failed."""
         loop = asyncio.get_running_loop()
-        if not self._turn:
+        if not self._waiting:
             loop.call_soon(self._write, writer, context=Context())
-        self._turn.append((one, over := loop.create_future()))
+        self._waiting.append((one, over := loop.create_future()))
         return over
 
     def _write(self, writer: ResultWriter) -> None:
         loop = asyncio.get_running_loop()
-        turn = self._turn
-        self._turn = []
+        waiting = self._waiting
+        self._waiting = []
 
         def end(error: BaseException | None) -> None:
-            for one, over in turn:
+            for one, over in waiting:
                 if not one.is_over:
                     one.error = RuntimeError(one_line(error) if error else "no write was made")
                 if not over.done():  # otherwise its task was cancelled
                     over.set_result(None)
 
-        work = partial(writer.store, [one for one, _ in turn], lambda: None)
+        work = partial(writer.store, [one for one, _ in waiting], lambda: None)
         try:
             loop.run_in_executor(self._threads(), work).add_done_callback(lambda done: end(done.exception()))
         except RuntimeError as error:  # no thread can be started

@@ -25,7 +25,9 @@ Started = threading.Thread | Future[Any] | asyncio.Future[Any]
 class LeftBehind:
     def __init__(self) -> None:
         self._owners: WeakKeyDictionary[Started, tuple[int, TaskId]] = WeakKeyDictionary()
+        """For each thread or future that a handler has started, the fence and the id of the handler's task."""
         self._in_pool = threading.local()
+        """Has ``is_submitting`` set while this thread is inside ``ThreadPoolExecutor.submit``."""
 
     def watch(self, loop: asyncio.AbstractEventLoop) -> None:
         """From now on, notes what handlers start."""

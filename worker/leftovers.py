@@ -1,7 +1,7 @@
 """What a handler that has returned has left to store, in a form that another process can store.
 
-Storing it again does no harm: the result is the same, and the mark lets the submits be stored only once
-(oncekeeper/submits/owned.py).
+Storing it again does no harm: the result is the same, and the submits are stored only once, together with a row
+that says that the handler has returned (oncekeeper/submits/owned.py).
 """
 
 from __future__ import annotations

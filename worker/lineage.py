@@ -28,6 +28,8 @@ class Lineage(NamedTuple):
 
     pid: int
     mark: int
+    """A random number that the process and all its programs carry. It is odd if it is also their limit on file
+    locks."""
 
     @property
     def is_exact(self) -> bool:
@@ -73,7 +75,9 @@ class TaskMarks:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._lineage: Lineage | None = None
+        """This process with its present mark. None before the first task."""
         self._running = 0
+        """How many tasks run now."""
         self._reaped: object = None  # changes when a child has ended, which may have left children of its own
 
     @contextmanager

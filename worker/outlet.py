@@ -21,6 +21,7 @@ class Outlet:
         self._lock = threading.Lock()
         self._rest: list[bytes | bytearray] = []  # on the way to the transport
         self._is_direct = True
+        """Whether no bytes wait, here or in the transport, so that the next ones may go straight to the socket."""
 
     def write(self, data: bytes | bytearray) -> None:
         with self._lock:

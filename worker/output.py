@@ -40,6 +40,7 @@ class PrintedLine(msgspec.Struct, frozen=True, omit_defaults=True):
     logger: str = ""  # "": it was printed
     level: int = logging.INFO
     exception: str = ""
+    """The traceback of a log record that has one."""
     fence: _Stored = 0
 
 
@@ -67,6 +68,7 @@ class TaggedOutput(io.TextIOWrapper):
     """Standard output and error: each line that a task prints has a header."""
 
     _at_line_start = True
+    """Whether the last text ended with a line break."""
 
     def write(self, text: str) -> int:
         if not text:

@@ -22,14 +22,20 @@ QUIET_SAMPLES = 200  # after so many measurements in a row with few tasks, the r
 
 class Room:
     def __init__(self, threads_max: int, memory_bytes_max: int, least: int = ROOM_MIN) -> None:
-        self.tasks = self._least = min(least, threads_max)
+        self._least = min(least, threads_max)
+        """The room shrinks below this only if the throttle demands that."""
+        self.tasks = self._least
+        """The room: how many tasks may run at once now."""
         self.most = threads_max
         """The throttle's limit (worker/throttle.py)."""
         self.allowed = threads_max
         """This process's share of ``App(threads=...)``, as the node has told it last."""
         self._memory_bytes = int(MEMORY_SHARE * memory_bytes_max)
+        """How much memory the running tasks may need together; 0: any amount."""
         self._quiet = 0
+        """How many measurements in a row found less than a quarter of the room in use."""
         self._shares = deque[float](maxlen=SHARES)
+        """The last few measurements of how much of the interpreter's time was used."""
 
     @property
     def is_least(self) -> bool:

@@ -63,9 +63,12 @@ class Pace(msgspec.Struct):
     """
 
     threads: int = THREAD_CELLS
+    """How many threads may be awake for this handler's tasks."""
     share: float = 0.0  # of a thread's time that it computes; 0: unknown
     next_ns: int = 0
+    """When its tasks are measured next; 0: they have never been."""
     next_lone_ns: int = 0
+    """Until this time, a single task that is alone in the queue is not measured."""
     short: tuple[int, int] = (0, 0)
     """The sums of measurements that were too short by themselves. Otherwise small batches of quick tasks would for
     ever wake a thread for each task."""
@@ -126,12 +129,14 @@ class HandlerThreads:
         self._on_doubt = on_doubt
         self._on_stop = on_stop
         self._paces: dict[tuple[str, Mode], Pace] = {}
+        """By handler and mode, because a handler's check may wait longer than the handler."""
         self.samples: dict[str, tuple[int, int]] = {}
         """For some handlers, how many tasks were measured last, and their processor time in µs. The event loop
         takes them out. It does not matter if a sample is lost."""
         # The lock guards the rest.
         self._lock = threading.Lock()
         self._queue: deque[tuple[Batch, Pace]] = deque()
+        """The batches in the order in which threads take tasks from them, each with its handler's pace."""
         self._free = list(range(THREAD_CELLS - 1, -1, -1))  # numbers for new threads
         self._threads = 0  # how many exist
         self._started = 0  # every thread's number is below this
@@ -143,12 +148,14 @@ class HandlerThreads:
         self._long = Counter[str]()  # threads in long tasks, by handler
         self._coming = 0  # threads that were woken or started, and have not looked at the queue yet
         self._thread_ids: dict[int, int] = {}
+        """Python's id of each thread, by our number for it. That number is also its cell in the work journal."""
         self._batches: dict[int, Batch] = {}  # what each thread works on
         self._began: dict[int, int] = {}  # since when; its present task began at most TELL_NS later
         # Has a thread's number while TimeIsUp may be raised in its task. Only one of two can take the number out:
         # the thread itself, when its task has ended, or the event loop, to interrupt the task.
         self._interruptible: dict[int, int] = {}
         self._interrupted: set[int] = set()
+        """The threads that the event loop has finished interrupting, until they have noticed that."""
         self._slow = bytearray(THREAD_CELLS)  # 1: this thread's task is slow, so it does not count as awake
         # Threads that store results, and since when. They are slow, but count as awake for tasks that keep results:
         # more threads would only wait for the same write, and slow it down by using the interpreter.

@@ -44,7 +44,7 @@ SURE_TASKS = 64  # so many tasks at least give a sure measurement
 MUCH_SLOWER = 3.0
 
 # Bounds for x, if durations change with the x-th power of the limit. At 0 tasks do not slow each other down, and
-# At 1 more of them finish no more.
+# at 1 more of them finish no more.
 HARMLESS = 0.2
 USELESS = 0.8
 
@@ -62,6 +62,7 @@ class TriedLimit(msgspec.Struct, frozen=True):
     limit: int
     took_s: Mapping[str, float]
     is_sure: bool
+    """Whether enough tasks were measured, after those of the former limit had ended."""
 
 
 class Throttle:
@@ -69,9 +70,13 @@ class Throttle:
 
     def __init__(self, most: int) -> None:
         self._most = most
-        self.limit = self._start = min(ROOM_MIN, most)
+        self._start = min(ROOM_MIN, most)
+        """The limit with which a burst of tasks begins."""
+        self.limit = self._start
+        """How many tasks may run at once now."""
         self._proven = self.limit  # the limit before the last growth
-        self._changed_s = self._full_s = -math.inf
+        self._changed_s = -math.inf  # when the limit last changed
+        self._full_s = -math.inf  # when the pool was last full
         self._moved_s = -math.inf  # when a slow task last ended, or the pool had room
         self._times: dict[str, Times] = {}  # of tasks that began under the present limit
         self._was_full = False  # while these tasks ran
@@ -79,19 +84,24 @@ class Throttle:
         # So they give only a rough measurement. It is enough for growing, until growth seems to do harm.
         self._is_settled = False
         self._is_careful = False
+        """Set after a change had to be taken back. Then a rough measurement is not enough for growing."""
         self._before: TriedLimit | None = None  # with which the present limit is still to be compared
         self._quickest_s: dict[str, float] = {}
+        """By handler: how long a task takes when nothing slows it down, as far as that was measured."""
         self._was_slower = False  # whether the last measurement found the tasks much slower than that
         self._is_guessed = False  # whether the limit has grown without evidence
         self._needs_all = False  # whether half the limit was tried in this burst, and finished fewer tasks
         self._patience_s = SLOW_S  # for how long slow tasks may fill the pool before it grows
         self._pause_s = 0.0  # how long the last pause was
         self._paused_until_s = -math.inf
+        """No trial of another limit begins before this time."""
         self._failures = FailureWatch()
         self._failed_at = 0  # the limit at which tasks failed; 0: none is known
         self._uncut = 0  # the limit before the present series of cuts; 0: there is no such series
         self._ceiling = most
+        """Trials do not go beyond this limit. It is below ``_most`` after tasks have failed under load."""
         self._ceiling_until_s = math.inf
+        """When the ceiling goes back to ``_most``."""
 
     def ended(self, handler: str, began_s: float, done: int, failed: int, busy_s: float) -> None:
         """Tasks have ended, which took ``busy_s`` together. The first of them began at ``began_s``."""

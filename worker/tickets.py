@@ -2,7 +2,8 @@
 
 Nobody knows beforehand which process of such a pool gets a task, or when. So all share one work journal, and each
 task that was handed over has a row in its cells. The companion (node/companion/) writes the ticket's number and
-deadlines there. A process enters its name before it starts the task, and removes it after the task's last mark.
+deadlines there. A process enters its name before it starts the task, and removes it after it has set the task's
+state byte for the last time.
 
 Entering and withdrawing both hold a lock on the row. So a ticket is either withdrawn, and its task never starts, or
 the companion knows whom to kill.
@@ -29,7 +30,9 @@ NEVER = 2**64 - 1
 
 class TaskTicket(msgspec.Struct, frozen=True, array_like=True):
     number: int
+    """Tells it from other tickets that have used the same row."""
     row: int
+    """The index of the first of its words in the journal's cells."""
     state_at: int  # of the task's state byte in the journal
 
 
@@ -52,7 +55,9 @@ class TicketTable:
     def __init__(self, journal: str | os.PathLike[str]) -> None:
         self.fd = os.open(journal, os.O_RDWR | os.O_CLOEXEC)
         self._bytes = memoryview(mmap.mmap(self.fd, 0))
+        """The whole work journal, mapped into memory."""
         self._words = self._bytes[-CELLS_BYTES:].cast("Q")
+        """The journal's cells, as 64-bit words. Each row has ``_WORDS`` of them."""
 
     def close(self) -> None:
         os.close(self.fd)

@@ -34,6 +34,9 @@ _log = logging.getLogger("oncekeeper.node")
 
 @define(eq=False)
 class _Left:
+    """One task of a dead process: its Work (``handed``), its ``position`` there, and the result and submits that
+    are not stored yet (``leftover``)."""
+
     handed: Handed
     position: int
     leftover: Leftover
@@ -42,9 +45,12 @@ class _Left:
 @define(eq=False)
 class AdoptedTasks:
     _is_remote: bool
+    """Whether this process is a remote worker, and no node."""
     _doubts: KeptDoubts
     _tell: Callable[[list[Report]], None]
+    """Gets the report of each task, once it is stored or given up."""
     _waiting: dict[_Left, None] = field(factory=dict, init=False)
+    """The tasks that were not reported yet."""
 
     def __len__(self) -> int:
         return len(self._waiting)

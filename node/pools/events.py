@@ -1,4 +1,8 @@
-"""The settings of the worker pools, the events that they report to the node, and their statistics."""
+"""The settings of the worker pools, the events that they report to the node, and their statistics.
+
+``kind`` is the kind of a worker process, such as "io", "cpu" or "isolated". A ``lane`` is a group of slots for
+which tasks are claimed; most have the name of a kind.
+"""
 
 from __future__ import annotations
 
@@ -32,9 +36,12 @@ class PoolSettings(msgspec.Struct, frozen=True):
     async_tasks_max: int = 1024  # coroutines at a time in each I/O process
     memory_bytes_max: int = 1 << 30  # resident, of one worker process; 0: unlimited
     worker_start_ms_max: int = 600_000
-    restart_delay_s: float = 0.2  # after a failed start; doubled up to:
+    """How long a process may take to load the application."""
+    restart_delay_s: float = 0.2
+    """The pause after a failed start. It doubles each time, up to ``restart_delay_s_max``."""
     restart_delay_s_max: float = 10.0
     journal_bytes: int = 4 * 1024 * 1024
+    """The size of the work journal of an I/O or CPU process."""
     umask: int = -1  # of the processes; -1: the node's own
     program: str = ""  # runs in place of the worker in Python; relative to the application's folder
     node: str = ""  # the node's name, which workers tell the application
@@ -89,6 +96,8 @@ class WorkerFailed(msgspec.Struct, frozen=True):
 
 
 class Printed(msgspec.Struct, frozen=True):
+    """A worker has printed or logged this line."""
+
     pid: int
     kind: str
     line: PrintedLine
@@ -158,6 +167,7 @@ class Histogram:
     def __init__(self) -> None:
         self.counts = [0] * (len(self.LIMITS_S) + 1)  # the last one: longer than all limits
         self.sum_s = 0.0
+        """The sum of all durations."""
 
     def add(self, duration_s: float, times: int = 1) -> None:
         self.counts[bisect_left(self.LIMITS_S, duration_s)] += times
@@ -166,11 +176,14 @@ class Histogram:
 
 class HandlerStats(msgspec.Struct):
     tasks: int = 0
+    """How many of the handler's tasks have run here."""
     errors: int = 0
+    """How many of them have failed, crashed or timed out."""
     run_us: float = 0.0  # of a task, on average
     killed: int = 0  # at their time limit
     durations: Histogram = msgspec.field(default_factory=Histogram)
     _run_us: RecentMean = msgspec.field(default_factory=RecentMean)
+    """Computes ``run_us`` from the recent tasks."""
 
     def add_parts(self, parts: Sequence[Part], busy_us: int) -> None:
         """Counts the tasks of one report."""
@@ -191,8 +204,10 @@ class WorkerStats(msgspec.Struct, frozen=True):
     pid: int
     kind: str
     ready: bool
+    """Whether it takes work."""
     tasks: int  # handed over and not reported
     rss_bytes: int
+    """Its resident memory."""
 
 
 class Lengthy(msgspec.Struct, frozen=True):
@@ -203,6 +218,7 @@ class Lengthy(msgspec.Struct, frozen=True):
     running_ms: int
     longest_us: int | None  # of the handler's tasks that have succeeded on this node; None: there are none
     progress: TaskProgress | None = None
+    """What the task has last reported of its progress, if anything."""
 
 
 class OftenStopped(msgspec.Struct, frozen=True):
@@ -211,8 +227,11 @@ class OftenStopped(msgspec.Struct, frozen=True):
     handler: str
     task: TaskId  # the last of them
     tasks: int
+    """How many different tasks were stopped."""
     times: int
+    """How often that happened in all."""
     ttr_ms: int
+    """The time limit of the last one."""
 
 
 class Frozen(msgspec.Struct, frozen=True):
@@ -220,6 +239,7 @@ class Frozen(msgspec.Struct, frozen=True):
 
     pid: int
     how: str
+    """How it does so, in words for people."""
     turn_ns: int  # when its event loop last ran
     tasks: frozenset[TaskId]  # all that it has got, and not reported
     suspects: tuple[tuple[str, TaskId], ...]  # the handlers and ids of those that may be the cause
@@ -227,6 +247,8 @@ class Frozen(msgspec.Struct, frozen=True):
 
 
 class AtWork(msgspec.Struct, frozen=True):
+    """What the workers are doing, for the warnings about stuck tasks."""
+
     handlers: frozenset[str] = frozenset()
     """The handlers with tasks that a worker or a program has got, and that are within their time limit. Also the
     handlers whose tasks wait for a worker that is busy with such tasks."""
@@ -242,4 +264,5 @@ class PoolStats(msgspec.Struct, frozen=True):
     workers: tuple[WorkerStats, ...]
     queued: dict[str, int]  # tasks, by lane
     restarts: int
+    """How many processes have ended without being told to, or were replaced."""
     doubts_dropped: bool  # there was no room for more evidence of tasks in doubt

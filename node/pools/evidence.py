@@ -62,10 +62,14 @@ _GRAVITY = {Fact.NEVER_STARTED: 0, Fact.FAILED: 1, Fact.GAVE_UP: 2, Fact.STARTED
 
 class Manifest(msgspec.Struct, frozen=True):
     format: int
+    """The version of this file's format, which is 1."""
     incarnation: int
     boot_id: str
+    """Changes with each start of the machine."""
     files: tuple[str, ...]
-    births: tuple[int, ...] = ()  # when each file was made; unknown if 0 or missing
+    """The names of all journals."""
+    births: tuple[int, ...] = ()
+    """When each of these files was created, which a copy cannot imitate. Unknown if 0 or missing."""
     mount: str = ""  # see mount_identity; "": unknown
 
 
@@ -75,6 +79,7 @@ class Evidence:
 
     complete: bool
     facts: tuple[Testimony, ...]
+    """What the journals prove about the tasks that they name."""
     why: str = ""  # what is missing, if not complete
 
 
@@ -180,7 +185,7 @@ def weigh(
     manifest: Manifest, boot_id: str, read: Callable[[str], bytes], birth: Callable[[str], int] = lambda _: 0
 ) -> Evidence:
     """Reads the journals that the manifest names, and returns what they prove. ``read`` may raise OSError or
-    Unsound, ``birth`` may raise OSError."""
+    Unsound. ``birth`` returns when a file was created, and may raise OSError."""
     if manifest.boot_id != boot_id:
         if boot_id.startswith(UNKNOWN_BOOT):
             return Evidence(False, (), "this system does not tell whether it was restarted since")

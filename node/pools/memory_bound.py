@@ -22,6 +22,7 @@ class Size(Enum):
     NEAR = 2  # it should be replaced
     OVER = 3  # no more tasks may start in it
     KILL = 4
+    """It has been above its bound for too long, or is far above it."""
 
 
 class MemoryBound:
@@ -29,9 +30,12 @@ class MemoryBound:
 
     def __init__(self, memory_bytes_max: int, loaded_bytes: int, kills: bool = True) -> None:
         self.kills = kills
+        """Whether a process above its bound is killed. Otherwise it only gets no more tasks."""
         # Leave room for tasks in any case: the next process would be as large as this one.
         self._bytes = max(memory_bytes_max, loaded_bytes + memory_bytes_max // 2)
+        """The bound."""
         self._over_since_s: float | None = None
+        """Since when the process has been above it; None if it is not."""
 
     def judge(self, resident_bytes: int, declared_bytes: int, now_s: float) -> Size:
         """``declared_bytes``: what the handler of a running task may allocate by its option ``memory``."""

@@ -18,6 +18,7 @@ class OutboxQuestions(Generic[W]):
         self._ready = ready
         self._send = send
         self._asked: tuple[W, asyncio.Future[OutboxLook | None]] | None = None
+        """The worker that got the last question, and the future of its answer."""
         self._has_none: W | None = None  # a worker whose application has no outbox
         self._has_outbox: bool | None = None  # by the last answer
 

@@ -75,6 +75,7 @@ class WorkerPools:
         on_event: Callable[[PoolEvent], None],
     ) -> None:
         self.handlers: dict[str, HandlerInfo] = {}
+        """What the application registers, by name. Empty until the first worker has started."""
         self._app_ref = app_ref
         self._settings = settings
         self._on_reports = on_reports
@@ -101,9 +102,13 @@ class WorkerPools:
             on_event,
         )
         self._stopping = False
+        """Whether ``stop`` was called. Further work is reported as not started."""
         self.questions = Questions(self.submit)
+        """What the node itself asks its workers: validations and checks."""
         self.outbox = OutboxQuestions(self._outbox_process, lambda process: process.send(LookAtOutbox()))
+        """Asks a worker what waits in the application's outbox."""
         self._run_times = RunTimes()
+        """Finds handlers whose time limit does not fit."""
         self._dispatcher = dispatcher = WorkDispatcher(
             self._supervisor,
             settings,
@@ -112,7 +117,9 @@ class WorkerPools:
         )
         self.handler_stats = dispatcher.handler_stats
         self.slots = dispatcher.slots
+        """Returns how many tasks can run at once in the ready processes of a kind."""
         self._adopted = AdoptedTasks(settings.is_remote, self._supervisor.doubts, self._tell)
+        """Stores the results of finished tasks whose process has died."""
         self._receiver: ReportReceiver = ReportReceiver(
             self._supervisor,
             dispatcher,
@@ -126,6 +133,7 @@ class WorkerPools:
         self.pulled = PulledTasks(
             dispatcher.hand_to_programs, self._receiver.take_pulled, dispatcher.has_lease, on_event
         )
+        """The tasks that programs elsewhere fetch over HTTP."""
 
     # --- start and stop ----------------------------------------------------------------------------------------
 
@@ -358,7 +366,7 @@ class WorkerPools:
         self._dispatcher.wake()
 
     def _return(self, work: Work, ended: Ended, error: str) -> None:
-        """Reports a whole Work that no worker has got, in a later turn of the event loop."""
+        """Reports a whole Work that no worker has got. The report comes after the caller has returned."""
         now_ms = time.time_ns() // 1_000_000
         report = Report(work.number, (Part(0, len(work.bodies), ended, None, error),), 0, now_ms, 0, 0)
         asyncio.get_running_loop().call_soon(self._tell, [report])

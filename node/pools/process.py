@@ -38,7 +38,7 @@ from oncekeeper.worker.start import START
 LINE_BYTES_MAX = 16 * 1024
 LINES_PER_S_MAX = 500
 PIPE_BYTES = 1 << 18  # of one read
-LAST_WORDS_S = 1.0  # how long to wait for the last messages in a dead process's socket
+LAST_MESSAGES_S = 1.0  # how long to wait for the last messages in a dead process's socket
 
 
 class Lines:
@@ -48,9 +48,13 @@ class Lines:
     def __init__(self, on_line: Callable[[PrintedLine], None]) -> None:
         self._on_line = on_line
         self._rest = b""
+        """The start of a line whose end has not come yet."""
         self._second = 0
+        """The second of the loop's clock in which the last line came."""
         self._left = LINES_PER_S_MAX
+        """How many more lines may be logged in that second."""
         self._dropped = 0
+        """How many lines were dropped since that was last logged."""
 
     def data_received(self, data: bytes) -> None:
         *lines, self._rest = (self._rest + data).split(b"\n")
@@ -114,7 +118,10 @@ class OutputPipe:
 
 
 class WorkerProcess(asyncio.Protocol):
-    """``on_end`` is called once, after the last messages of the process were delivered."""
+    """``on_end`` is called once, after the last messages of the process were delivered.
+
+    The node starts a *reaper*, whose child is the worker. The reaper kills the worker at its deadline, and then the
+    programs that the worker has started. *Strays* are such programs that have outlived the reaper."""
 
     def __init__(
         self,
@@ -125,23 +132,33 @@ class WorkerProcess(asyncio.Protocol):
     ) -> None:
         self.pid = 0  # the worker's pid; until it says hello, that of its reaper (worker/reaper.py)
         self._group = 0
+        """The process group of the reaper, the worker and their programs."""
         self.killed_why = ""
+        """Why the node has killed it, in words for people; "" if it has not."""
         self.killed_for = ""  # one of KILLED_FOR (node/pools/events.py)
         self._on_hello = on_hello
         self._on_reports = on_reports
         self._on_line = on_line
         self._on_end = on_end
         self._frames = Frames()
+        """Divides the bytes from the socket into messages."""
         self._decode = msgspec.msgpack.Decoder(Up).decode
         self._out: list[bytearray] = []
+        """The encoded messages for the next write."""
         self._transport: asyncio.Transport | None = None
+        """The socket to the worker. None until it is connected."""
         self._output: OutputPipe | None = None
+        """Reads what the worker prints."""
         self._process: subprocess.Popen[bytes] | None = None
+        """The reaper. None before ``spawn``."""
         self._until_end = -1  # a descriptor that is readable when the reaper has ended
         self._stray_variable = ""
+        """A value in the environment of all these processes, by which strays are found."""
         self._has_strays = False  # whether programs of the worker may have outlived the reaper
         self._hung_up = False
-        self._buried = False
+        """Whether the socket has ended, so that no more messages can come."""
+        self._has_ended = False
+        """Whether ``on_end`` was called."""
         self._loop = asyncio.get_running_loop()
 
     def spawn(self, spec: Spec) -> None:
@@ -197,15 +214,15 @@ class WorkerProcess(asyncio.Protocol):
     # --- the socket --------------------------------------------------------------------------------------------
 
     def send(self, message: Down) -> None:
-        """Sends a message. All messages of one turn of the event loop are sent in one write."""
+        """Sends a message. All messages that come before the event loop runs again are sent in one write."""
         if not self._out:
             self._loop.call_soon(self._write)
         self._out.append(encode(message))
 
     def _write(self) -> None:
         if self._transport is None:
-            if not self._buried:
-                self._loop.call_later(0.005, self._write)  # the connection will be there after a turn or two
+            if not self._has_ended:
+                self._loop.call_later(0.005, self._write)  # the connection will be there in a moment
             return
         if not self._transport.is_closing():
             self._transport.write(b"".join(self._out) if len(self._out) > 1 else self._out[0])
@@ -252,9 +269,9 @@ class WorkerProcess(asyncio.Protocol):
         if self._process is not None and self._process.returncode is None:
             # The process is ending, or a handler has closed our socket.
             # In both cases we get no more messages from it.
-            self._loop.call_later(LAST_WORDS_S, self.kill, "it closed its connection")
+            self._loop.call_later(LAST_MESSAGES_S, self.kill, "it closed its connection")
         else:
-            self._bury()
+            self._end()
 
     # --- the end -----------------------------------------------------------------------------------------------
 
@@ -285,30 +302,30 @@ class WorkerProcess(asyncio.Protocol):
         if self._has_strays:
             threading.Thread(target=self._kill_strays, name="strays", daemon=True).start()
         else:
-            self._await_last_words()
+            self._await_last_messages()
 
     def _kill_strays(self) -> None:
         """Runs in a thread, because reading /proc may block."""
-        while not strays.kill_strays(self._stray_variable, LAST_WORDS_S):
+        while not strays.kill_strays(self._stray_variable, LAST_MESSAGES_S):
             pass  # one of them hangs in the kernel: wait, as the reaper would
         with contextlib.suppress(RuntimeError):  # the event loop is closed, because the node has ended
-            self._loop.call_soon_threadsafe(self._await_last_words)
+            self._loop.call_soon_threadsafe(self._await_last_messages)
 
-    def _await_last_words(self) -> None:
+    def _await_last_messages(self) -> None:
         self._has_strays = False
         if self._hung_up:
-            self._bury()
+            self._end()
         else:
             # Its last messages may still be in the socket. Wait for the end of the stream, but not for ever.
-            self._loop.call_later(LAST_WORDS_S, self._bury)
+            self._loop.call_later(LAST_MESSAGES_S, self._end)
 
-    def _bury(self) -> None:
-        if self._buried or self._has_strays:
+    def _end(self) -> None:
+        if self._has_ended or self._has_strays:
             return
-        self._buried = True
+        self._has_ended = True
         if self._transport is not None:
             self._transport.abort()
         if self._output is not None:
-            self._loop.call_later(LAST_WORDS_S, self._output.close)
+            self._loop.call_later(LAST_MESSAGES_S, self._output.close)
         assert self._process is not None
         self._on_end(self._process.returncode or 0)

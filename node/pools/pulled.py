@@ -59,11 +59,16 @@ class PulledTask(msgspec.Struct, eq=False):
     work: Work
     info: HandlerInfo
     at: int
+    """Its position in the Work."""
     task_id: TaskId
     request: str = ""
-    sent_ns: int = 0  # CLOCK_BOOTTIME
+    """The name of the request that has fetched it; "" while it waits."""
+    sent_ns: int = 0
+    """When it was fetched (CLOCK_BOOTTIME)."""
     until_ns: int = 0
-    sent_ms: int = 0  # epoch
+    """When its time limit is over, by the same clock; 0: it has none."""
+    sent_ms: int = 0
+    """When it was fetched (epoch)."""
 
     @property
     def key(self) -> tuple[int, TaskId]:
@@ -82,11 +87,14 @@ class PulledEnd(msgspec.Struct, frozen=True):
     the program that had the lost task also answers the check."""
 
     fence: int
+    """With ``task``: names the attempt."""
     task: TaskId
     ended: str  # a key of ENDS
     result: bytes | None = None
+    """What the task has returned, as JSON."""
     error: str = ""
     again_ms: int = 0
+    """After a failure: how long the retry shall wait; 0: as the handler declares."""
 
 
 NO_ERROR = "the program that pulled the task gave no reason"
@@ -108,15 +116,21 @@ class PulledTasks:
     _on_event: Callable[[PoolEvent], None]
 
     _waiting: dict[str, deque[PulledTask]] = field(factory=dict, init=False)
+    """The tasks that no program has fetched yet, by handler."""
     _handed: dict[int, Handed] = field(factory=dict, init=False)
     """By Work number, while a program has some of its tasks, or some still wait."""
     _out: dict[tuple[int, TaskId], PulledTask] = field(factory=dict, init=False)
-    # Tasks by handler: how many the open requests want, and how many may be claimed.
+    """The tasks that programs have now, by fence and id."""
     _wanted: Counter[str] = field(factory=Counter, init=False)
+    """How many tasks of each handler the open requests want."""
     _room: Counter[str] = field(factory=Counter, init=False)
+    """How many the node was last told that it may hold claims for."""
     _news: asyncio.Event = field(factory=asyncio.Event, init=False)
+    """Set, and replaced by a new event, when the open requests should look again."""
     _overdue_timer: asyncio.TimerHandle | None = field(default=None, init=False)
+    """Fires when it is time to look for tasks that have passed their time limit."""
     _stopping = False
+    """Whether ``stop`` was called. No more tasks are given out."""
 
     @property
     def waiting(self) -> int:

@@ -24,7 +24,9 @@ class Question:
 
     def __init__(self, tasks: int) -> None:
         self.left = tasks
+        """How many of its tasks have no answer yet."""
         self.answer: asyncio.Future[Part] = asyncio.get_running_loop().create_future()
+        """Gets the first part that did not end DONE, or else a part that did, once all have."""
 
     def take(self, parts: Sequence[Part]) -> None:
         self.left -= sum(part.count for part in parts)
@@ -38,6 +40,7 @@ class Questions:
         self._submit = submit
         self._number = 0  # of the last question; negative, so that it differs from the coordinator's numbers
         self._open: dict[int, Question] = {}
+        """The questions with such tasks, by the number of their Work."""
 
     async def validate(
         self, handler: str, bodies: Sequence[bytes], queue: str = "", compares: bool = False

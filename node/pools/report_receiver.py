@@ -48,10 +48,12 @@ from oncekeeper.worker.messages import (
 
 GATHER_US_MAX = 10_000  # how long the reports of isolated tasks may wait for more
 REFUSED_MAX = 100
+"""A worker in another language is replaced after so many reports in a row in which no task has started."""
 
 
 def _with_overdue(slot: Slot, report: Report) -> Report:
-    """Marks the tasks that have raised themselves into doubt after a freeze, before their process was killed."""
+    """Sets ``ran_on`` for tasks that ended in doubt after their process had passed its deadline. That happens if
+    the whole machine was frozen, and the task raises before its process is killed."""
     if not any(part.ended is Ended.CRASHED for part in report.parts):
         return report
     ran_on = slot.journal.is_overdue(time.clock_gettime_ns(BOOT_CLOCK))

@@ -25,6 +25,7 @@ class RunTimes:
 
     def __init__(self) -> None:
         self._longest_us: dict[str, int] = {}
+        """For each handler, the longest time that one of its successful tasks has taken."""
         self._stops: dict[str, deque[tuple[int, TaskId, int]]] = {}  # when, which task, and its ttr_ms
 
     def succeeded(self, handler: str, took_us: int) -> None:

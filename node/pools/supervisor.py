@@ -57,6 +57,7 @@ class WorkerSupervisor:
     from a dead worker's state bytes."""
 
     _spec: Spec
+    """What each new process is told at its start."""
     _settings: PoolSettings
     _work_dir: Path
     _incarnation: int
@@ -67,15 +68,22 @@ class WorkerSupervisor:
     _on_event: Callable[[PoolEvent], None]
 
     slots: dict[str, list[Slot]] = field(init=False)
+    """The slots of each kind. A slot is a work journal, with or without a process."""
     restarts = 0
+    """How many processes have ended without being told to, or were replaced."""
     processes = 0  # App(processes=...); 0: isolated_workers counts
     doubts: KeptDoubts = field(factory=KeptDoubts, init=False)
+    """Copies of the journals' records of tasks in doubt."""
     _is_started = False
+    """Whether the journals were made."""
     _stopping = False
+    """Whether ``stop`` was called. No further process is started."""
     _hello_came = False
+    """Whether any process has ever started. Only then is a failed start tried again."""
     application = ""
+    """The application's name, as the workers have last told it."""
     source = ""
-    """Both as in the last WorkerHello that had one."""
+    """A digest of its source, as the workers have last told it."""
     _handlers: frozenset[str] = field(default=frozenset(), init=False)
     """The names of the handlers that the first process with the present code has reported."""
     _changing: tuple[Slot, Spec, asyncio.Future[None]] | None = field(default=None, init=False)
@@ -83,9 +91,13 @@ class WorkerSupervisor:
     _first: Slot | None = field(default=None, init=False)
     """The slot whose process does what the application wants once in each node (``CurrentWorker.is_first``)."""
     _shrinking: asyncio.TimerHandle | None = field(default=None, init=False)
+    """Fires when it is time to end idle processes that were started on demand."""
     _lease_ns = 0
+    """Until when tasks may start (CLOCK_BOOTTIME). Each new process gets it."""
     _warm: dict[str, int] = field(factory=WARM.copy, init=False)
+    """For each kind that is started on demand: how many processes stay although they are idle."""
     _awaited: set[WorkerProcess] = field(factory=set, init=False)
+    """The processes that must have started before any isolated task may (``ProcessRules.start_together``)."""
 
     def __attrs_post_init__(self) -> None:
         self.slots = {"io": [], "cpu": [], ISOLATED: [], COMPUTING: [], APART: [], PULLED: []}
@@ -461,22 +473,22 @@ class WorkerSupervisor:
             self._take_failure(slot, process.killed_why or why)
             return
         is_by_node = self._is_by_node(process, status)
-        words = list(slot.last_words(process.pid, why, is_by_node))
+        reports = list(slot.last_words(process.pid, why, is_by_node))
         in_doubt = sum(
             part.count
-            for _, report in words
+            for _, report in reports
             for part in report.parts
             if part.ended in (Ended.CRASHED, Ended.TIMED_OUT)
         )
         if not slot.is_spare or in_doubt:
             killed_for = process.killed_for or ("crashed" if status and not process.killed_why else "")
             self._on_event(WorkerEnded(process.pid, slot.kind, why, in_doubt, killed_for))
-        self._on_dead(slot, words)
+        self._on_dead(slot, reports)
         if self._stopping:
             return
         self.restarts += not slot.is_spare
         is_needed = not (slot.is_spare or slot.retiring)
-        if (words or slot.refused) and not slot.has_run and is_needed and not is_by_node:
+        if (reports or slot.refused) and not slot.has_run and is_needed and not is_by_node:
             # The next process gets the same tasks, and may end like this one.
             self._try_again(slot, f"no task could start in it: {why}")
         if is_by_node:
@@ -499,7 +511,7 @@ class WorkerSupervisor:
 
     def _take_failure(self, slot: Slot, error: str) -> None:
         if self._changing is not None and slot is self._changing[0]:
-            (_, _, done) = self._changing
+            _, _, done = self._changing
             self._changing = None
             if not done.done():
                 done.set_exception(WorkerStartError(error))

@@ -20,7 +20,9 @@ class WorkStream(msgspec.Struct, eq=False):
     """The work of one handler in one queue."""
 
     start: float
+    """Its virtual start time, which grows with the time that its tasks take. The lowest is next."""
     works: deque[tuple[Work, HandlerInfo]] = msgspec.field(default_factory=deque)
+    """The oldest first."""
 
 
 class WaitingWork:
@@ -29,10 +31,13 @@ class WaitingWork:
     def __init__(self, kind: str, needs_lease: bool) -> None:
         self.kind = kind
         self.needs_lease = needs_lease
+        """Whether its work may be handed over only while the node has a lease. Validations need none."""
         self.tasks = 0
+        """How many tasks all its Works have."""
         self.popped = 0
         """How many Works have left. While it stands still, all workers of this kind are busy."""
         self._streams: dict[tuple[str, str], WorkStream] = {}
+        """By queue and handler."""
         self._served = 0.0  # the start of the stream that was served last
 
     def __bool__(self) -> bool:

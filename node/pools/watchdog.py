@@ -13,7 +13,7 @@ from attrs import define, field
 
 from oncekeeper.host.systems import BOOT_CLOCK, rss_bytes
 from oncekeeper.node.pools.memory_bound import SCAN_S, Size
-from oncekeeper.node.pools.process import LAST_WORDS_S, WorkerProcess
+from oncekeeper.node.pools.process import LAST_MESSAGES_S, WorkerProcess
 from oncekeeper.node.pools.slot import ISOLATED, Handed, Slot
 from oncekeeper.worker.frames import CancelTask
 from oncekeeper.worker.messages import Report
@@ -36,9 +36,11 @@ class WorkerWatchdog:
     _on_dead: Callable[[Slot, list[tuple[Handed, Report]]], None]
 
     _timer: asyncio.TimerHandle | None = field(default=None, init=False)
+    """Fires at the next scan of the running tasks. None if none is planned."""
     _is_slow: bool = field(default=False, init=False)  # whether the next scan may be far off
     _due_ns: int = field(default=0, init=False)  # of the next scan
     _weighing: asyncio.TimerHandle | None = field(default=None, init=False)
+    """Fires at the next look at the processes' memory. None if none is planned."""
 
     def stop(self) -> None:
         for timer in (self._timer, self._weighing):
@@ -53,7 +55,7 @@ class WorkerWatchdog:
             self._weighing = asyncio.get_running_loop().call_later(SCAN_S, self._weigh)
 
     def scan_soon(self) -> None:
-        """Looks in the next turn of the event loop, because a task must be stopped."""
+        """Looks as soon as the event loop runs again, because a task must be stopped."""
         self._scan_in(0)
 
     def _scan_in(self, wait_s: float) -> None:
@@ -128,8 +130,8 @@ class WorkerWatchdog:
         if slot.held_up_by and (slot.tasks > 1 or any(slot.without_limit())):
             slot.ailing = slot.ailing or slot.held_up_by
         if found.is_blocked and slot.kind == ISOLATED:
-            if words := slot.recall(process.pid):
-                self._on_dead(slot, words)
+            if reports := slot.recall(process.pid):
+                self._on_dead(slot, reports)
         elif found.is_blocked:
             slot.ailing = slot.ailing or "other tasks wait behind a slow one"
         hung = sum(handed.hung() for handed in slot.handed.values())
@@ -145,7 +147,7 @@ class WorkerWatchdog:
             # Give ended tasks some time to be reported, because their results would be lost, and give interrupted
             # tasks some time to clean up.
             if slot.quiet_scans and (
-                nothing_else or (hung and slot.is_single) or slot.quiet_scans * SCAN_S_MIN > LAST_WORDS_S
+                nothing_else or (hung and slot.is_single) or slot.quiet_scans * SCAN_S_MIN > LAST_MESSAGES_S
             ):
                 process.kill(slot.ailing, "ttr" if hung else "")
         elif slot.ailing:

@@ -70,11 +70,14 @@ class WorkDispatcher:
         }
         self._handed: dict[int, Handed] = {}  # by Work number, until released
         self.handler_stats: dict[str, HandlerStats] = {}
+        """How many tasks of each handler have run here, and for how long."""
         self._moved: set[str] = set()  # handlers whose last tasks were sent to the lane COMPUTING
         self._starved: WaitingWork | None = None  # gets the next free thread of App(threads=...)
         self._is_limited = False  # whether a process has ever told of such a limit
         self.lease_ns = 0
+        """Until when tasks may start (CLOCK_BOOTTIME)."""
         self._dispatching = False
+        """Whether a call of ``_dispatch`` is already scheduled on the loop."""
 
     def put(self, work: Work, info: HandlerInfo) -> None:
         self._lane(work, info).put(work, info)

@@ -49,10 +49,14 @@ class Assignment:
     _ledger: Ledger
     _session: SessionKeeper
     _notes: dict[str, str]
+    """What this node shows to people about its troubles, by topic."""
     _feed: Callable[[m.Assigned], None]
+    """Gives an event to the coordinator."""
 
     _seen: object = field(default=None, init=False)
-    _turn = 0
+    """The ledger's version and the nodes' queues for which the owners were last computed."""
+    _assignments = 0
+    """How often they were computed. An answer of the log counts only for the latest time."""
 
     def refresh(self) -> None:
         """Assigns again if the ledger's version changed, or a node said with a heartbeat which queues it serves.
@@ -78,8 +82,8 @@ class Assignment:
             return
         nodes = self._ledger.served_queues()
         self._seen = self._ledger.version, nodes
-        self._turn += 1
-        turn = self._turn
+        self._assignments += 1
+        own_number = self._assignments
         self._notes.pop("queues", None)
         if not takes_part:
             self._feed(m.Assigned({}))
@@ -93,11 +97,11 @@ class Assignment:
             self._note_stranded(_all_of(served.values()))
 
         def answer(committed: Mapping[int, int]) -> None:
-            if turn == self._turn:  # else the owners have changed while we waited for the log
+            if own_number == self._assignments:  # else the owners have changed while we waited for the log
                 self._feed(m.Assigned({number: committed.get(number, 0) for number in owned}, served=served))
 
         def failed(error: LogUnusable) -> None:
-            if turn == self._turn:
+            if own_number == self._assignments:
                 self._notes["read"] = f"the task log cannot be read: {error}"
                 _log.error("%s; trying again", self._notes["read"])
                 asyncio.get_running_loop().call_later(DISK_RETRY_MS / 1000, self.assign)

@@ -32,7 +32,7 @@ CHECKS: Final = 8
 """How many checks there are in one ``session_timeout_ms``."""
 
 # The node is unfit after so many checks in a row that find an error, or no answer of the log. Checks are counted,
-# And not seconds: if this process was suspended, the log has not been silent.
+# and not seconds: if this process was suspended, the log has not been silent.
 FAILED_CHECKS = 4
 SILENT_CHECKS = 6
 
@@ -50,18 +50,26 @@ class Fitness:
     _ledger: Ledger
     _session: SessionKeeper
     _notes: dict[str, str]
+    """What this node shows to people about its troubles, by topic."""
     _assign: Callable[[], None]
+    """Computes anew which partitions are this node's."""
 
     lacks = ""
     """Why this node cannot work: "log" or "workers"; "" if it can."""
     quiet_checks = 0
     """After an answer of the log, so many checks do not ask it."""
     _unasked_checks = 0
+    """How many checks have passed since the log was last asked."""
     _failed_checks = 0
+    """How many checks in a row have found an error."""
     _silent_checks = 0
+    """How many checks in a row have found the last question to the log unanswered."""
     _log_error = ""
+    """The error of the last question that has ended; "" if the log answered it."""
     _asked: asyncio.Future[None] | None = field(default=None, init=False)
+    """The last question to the log."""
     _worker_errors: dict[str, str] = field(factory=dict, init=False)
+    """For each kind of worker that has failed to start, and not started since: the error."""
 
     @property
     def is_log_silent(self) -> bool:

@@ -9,8 +9,8 @@ generation: it skips a large range of ids (node/recovery/recovery.py), so all fo
   does not move the ledger's clock. So a ledger that is behind stays behind. A node that cannot reach the log is
   admitted by the heartbeat of another node, because that one has compared.
 - **The lease.** If the log is on another machine, a node claims, reads and writes only for LEASE_MS after it last
-  compared. A recovery first marks the record, and then waits for LEASE_MS. Tasks that run already are not killed:
-  an outage of the log must put no task in doubt.
+  compared. A recovery first notes itself in the record, and then waits for LEASE_MS. Tasks that run already are not
+  killed: an outage of the log must put no task in doubt.
 - **The horizon.** Before a node claims a task, the record must name a time after the task's submit, and after the
   present. So a recovery knows that later tasks have never started. The horizon counts only if the log can prove
   that it was not restored from a backup itself. PostgreSQL can.
@@ -91,7 +91,9 @@ class LogState(NamedTuple):
     """What a look at the log has found."""
 
     record: Generation | None
+    """What the nodes have written into the log about their ledger. None if they have written nothing."""
     life: str
+    """Changes with each start of the database server. Empty for a log that cannot tell."""
     progress: Progress
     """The progress that a ledger must have reached to belong to this log."""
     bases: Mapping[int, int] = {}
@@ -135,7 +137,7 @@ def _has_passed_tasks(log: TaskLog) -> bool:
 
 def read_restored_ids(log: TaskLog) -> int:
     """Returns how many ids were given out as of the last recovery; 0 if there was no recovery. Releases that know
-    no generations use this mark in PostgreSQL instead."""
+    no generations use this entry in PostgreSQL instead."""
     return next((int(each.text) for each in log.kept_results(ids_of([RESTORE_MARK]))), 0)
 
 
@@ -157,22 +159,35 @@ class GenerationGuard:
     _ledger: Ledger
     _clock: Clock
     _note: RestoreNotePart
+    """Tells whether this node's data were put back from a backup, so that it must recover first."""
     _barrier: Callable[[], Awaitable[bool]]
     _notes: dict[str, str]
+    """What this node shows to people about its troubles, by topic."""
     _address: str
+    """How this node names itself when it tells a recovery that it still runs."""
 
     is_admitted = False
+    """Whether the ledger is known to belong to the log, so that the node may take part in the cluster."""
     seen: LogState | None = field(default=None, init=False)
     """The last look at which the ledger belonged to the log."""
     _sure_until_ms = -inf
-    _knows_until_ms = -inf  # by the ledger's clock
+    """Until this time (the lease's clock) the last comparison lets the node use the log."""
+    _knows_until_ms = -inf
+    """Until this ledger time the node may trust the reach that it saw at that comparison."""
     _is_refused = False
+    """Whether the last comparison showed that this ledger must not be used now."""
     _newest_ms = 0
+    """The latest submit of all tasks that this node has read. The horizon must be after it."""
     _took_ms = 0
+    """How long the last write of the record took."""
     _has_claimed = False
+    """Whether the node has wanted to claim since that write."""
     _wants_horizon = False
+    """Whether the next write must move the horizon ahead, because the node is claiming."""
     _hurry: asyncio.Event = field(factory=asyncio.Event, init=False)
+    """Set to make the next comparison begin at once."""
     _refreshed: asyncio.Event = field(factory=asyncio.Event, init=False)
+    """Set, and replaced by a new event, each time that ``record`` may have changed."""
 
     # --- what the node asks -------------------------------------------------------------------------------------
 

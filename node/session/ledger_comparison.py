@@ -29,6 +29,7 @@ class LedgerComparison:
         self._node = node
         self._nodes = nodes
         self._index = 0
+        """The entry after which we took our last checksum; 0: we have none."""
         self._ours = b""
         """Our checksum after the entry ``_index``."""
         self._said: dict[str, bytes] = {}

@@ -1,10 +1,11 @@
 """Records in the log how far tasks may have started, before this node starts them (oncekeeper/log/reach.py).
 
-The tasks of one handler in one queue form a stream, and each stream has a high-water mark: its ``Front``. The node
-writes the front after the ledger has granted the tasks, so tasks that a limit holds back stay beyond it. A stream
-with few claims costs one write for each claim, and its front is exact. A busy stream sets its front ahead by as
-many offsets as it has advanced in the last second, and writes the next front before it reaches this one. So it does
-not wait for the log. One such write moves the front in all partitions in which the stream is busy.
+The tasks of one handler in one queue form a stream, and each stream has a ``Front``: the offsets below which its
+tasks may have started. All fronts together are the *reach*. The node writes the front after the ledger has granted
+the tasks, so tasks that a limit holds back stay beyond it. A stream with few claims costs one write for each claim,
+and its front is exact. A busy stream sets its front ahead by as many offsets as it has advanced in the last second,
+and writes the next front before it reaches this one. So it does not wait for the log. One such write moves the
+front in all partitions in which the stream is busy.
 """
 
 from __future__ import annotations
@@ -34,11 +35,15 @@ class _Span:
     """The tasks of one stream in one claim."""
 
     newest_ms: int = 0
+    """The latest submit of the tasks."""
     moved_ms: int = 0
     """For tasks that the log may have moved since this node read them: a time after their latest submit."""
     count: int = 0
+    """How many tasks there are, without those that may have moved."""
     first: dict[int, int] = field(default_factory=dict)
+    """For each partition, the offset of the first task."""
     ends: dict[int, int] = field(default_factory=dict)
+    """For each partition, the offset behind the last task."""
 
 
 @dataclass(slots=True)
@@ -47,19 +52,28 @@ class _Pace:
 
     began_ms: int
     began: dict[int, int] = field(default_factory=dict)
+    """For each partition, the first offset that was claimed since ``began_ms``."""
     ends: dict[int, int] = field(default_factory=dict)
+    """For each partition, the offset behind the last one."""
     ends_before: dict[int, int] = field(default_factory=dict)
+    """The same in the period before."""
     claims: int = 0
+    """How many claims there were since ``began_ms``."""
     tasks: int = 0
+    """How many tasks these had."""
     offsets: int = 0
+    """The most offsets by which the stream has advanced in one partition."""
     before: int = 0
+    """What ``own`` was in the period before."""
 
     @property
     def ahead(self) -> int:
+        """By how many offsets the front is set ahead of the claimed tasks."""
         return max(self.before, self.own)
 
     @property
     def own(self) -> int:
+        """The advance in this period that counts for ``ahead``; 0 if the stream is not busy."""
         return min(self.offsets, OFFSETS_A_TASK_MAX * self.tasks) if self.claims >= BUSY_CLAIMS else 0
 
     def add(self, span: _Span) -> None:
@@ -75,8 +89,11 @@ class ReachKeeper:
         self._guard = guard
         self._clock = clock
         self._paces: dict[str, _Pace] = {}
+        """The streams that were claimed lately, the oldest period first."""
         self._wanted: dict[str, Front] = {}
+        """The fronts for the next write, by stream."""
         self._is_wanted = asyncio.Event()
+        """Set when there are such fronts."""
 
     async def may_start(self, granted: Iterable[TaskSlice]) -> bool:
         """Whether the node may start these tasks. Waits a little for the log."""

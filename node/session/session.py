@@ -27,7 +27,9 @@ from oncekeeper.raft.ledger.state import LedgerSettings, Session
 _log = logging.getLogger("oncekeeper.session")
 
 HAND_ON_MS = 500
+"""How long a node waits for the ledger to note that it takes no more tasks, or takes them again."""
 LATE_BEATS = 1.1
+"""A heartbeat is late if the last confirmed one was sent more than so many intervals ago."""
 LEAVE_MS = 2_000
 LEAVE_POLL_S = 0.05
 
@@ -49,6 +51,7 @@ class Lease:
                 "work must stop before its session can lapse"
             )
         self._span_ms = timeout_ms - margin_ms
+        """How long the lease lasts after a heartbeat was sent."""
         self.deadline_ms = 0
         """No task may start after this time. The graces of running tasks count from it."""
 
@@ -77,6 +80,7 @@ class SessionKeeper:
     _proposer: Proposer
     _clock: Clock
     _next_incarnation: Callable[[int], int]
+    """Returns the number under which the node joins next. It is at least the given one."""
     _heartbeat: Callable[[int], Heartbeat]
     _on_joined: Callable[[int, int], None]
     _on_lease: Callable[[int], None]
@@ -86,15 +90,23 @@ class SessionKeeper:
 
     lease: Lease = field(init=False)
     session = 0
+    """The number of this node's session in the ledger; 0 while it has none."""
     incarnation = 0
+    """The number under which the node has joined, or is joining."""
     fenced = True
+    """Whether the node has no valid lease, so that no task may start. Its session may still exist."""
     _fence_timer: asyncio.TimerHandle | None = field(default=None, init=False)
+    """Fires when the lease runs out."""
     _is_closed: asyncio.Event = field(factory=asyncio.Event, init=False)
+    """Set when the ledger has said that the session is gone, so that ``run`` joins again at once."""
     is_aside = False
     """Whether this node cannot work, and leaves its partitions to the others (node/session/fitness.py)."""
     _trouble = ""
+    """Why the last heartbeat got no answer; "" if it got one. Each reason is logged once."""
     _hands_on = False
+    """Whether the node is stopping, and leaves its partitions to the others while its last tasks end."""
     _stopping = False
+    """Whether ``leave`` was called."""
 
     def __attrs_post_init__(self) -> None:
         self.lease = Lease(self._config.session_timeout_ms, self._config.fence_margin_ms)

@@ -210,7 +210,7 @@ def run_in_pool(
         sides[journal] = DeclaredTasks(current_app._get_current_object(), hostname), TicketTable(journal)
         sides[journal][0].install(gate)
         _use_gates()
-    (declared, table) = sides[journal]
+    declared, table = sides[journal]
     handed = _decode(packed)
     job = _Job(table, handed.ticket, fields)
     ended = TaskEnded(handed.ticket.number)
@@ -232,9 +232,12 @@ def run_in_pool(
 def _name_task(record: logging.LogRecord) -> bool:
     """A node's log names the task of each line. Celery's log does not."""
     with suppress(OncekeeperError):  # no task runs here
-        task, fields = current_task(), job.fields if (job := _job.get(None)) else {}
+        task = current_task()
+        fields = job.fields if (job := _job.get(None)) else {}
         name = f"{fields.get('task', task.handler)}[{fields.get('id', task.id_text)}]"
-        record.msg, record.args = "Task %s: %s", (name, record.getMessage())
+        text = record.getMessage()
+        record.msg = "Task %s: %s"
+        record.args = name, text
     return True
 
 
