@@ -1,5 +1,27 @@
 """Oncekeeper: tasks that take effect exactly once.
 
+Public are the names in ``__all__`` below, and the documented names of these modules:
+
+- ``oncekeeper.checks``: strategies that find out whether a task took effect
+- ``oncekeeper.workflows``: what the function of a workflow can call
+- ``oncekeeper.tables``: our tables in your database, for SQLAlchemy and Alembic
+- ``oncekeeper.tracing``: OpenTelemetry
+- ``oncekeeper.django``, ``oncekeeper.django.backend``, ``oncekeeper.django.testing``: Django
+- ``oncekeeper.chaos.testing``: the test kit
+- ``oncekeeper.chaos.recording.file``, ``oncekeeper.chaos.invariants.check``: read and judge the history of a test
+- ``oncekeeper.examples.traps``: pause a handler, so that a test can kill it there
+- ``oncekeeper.cli.program``: run the command line from Python
+
+All other modules and folders are private, and may change in any release. The first line of each module in this
+folder says which kind it is. Some private names are easy to confuse:
+
+- ``handle`` is what a submit returns, and ``handlers`` are the users' functions.
+- A submit goes through ``submitter`` (arguments), ``submits`` (ids and options) and ``storing`` (the way to the
+log).
+- ``runs`` is the engine behind ``workflows``.
+- ``errors`` are raised by us, ``retries`` are raised by handlers, and ``raised`` decides what a handler's error
+means.
+
 A public name is imported when the program first uses it. Otherwise ``import oncekeeper`` would import every module,
 and programs that need only a few names would start more slowly. The imports below are for type checkers and
 editors; at run time Python uses ``__all__`` and ``_MODULES``.

@@ -1,3 +1,4 @@
+# A private module that defines public names. Programs import those from `oncekeeper`.
 """``App`` and its decorator ``task``, which turn a user's functions into handlers.
 
 A decorated function can still be called directly. It also has ``submit`` (oncekeeper/submitter.py), which takes
@@ -418,7 +419,8 @@ class App:
                 raise InvalidHandler(f"{name}: {error}") from None
             for each in (handler, *handler.own):
                 self._register(each)
-                each.middleware, each.owns_tasks = (), False
+                each.middleware = ()
+                each.owns_tasks = False
             return (AsyncWorkflow if is_async(function) else SyncWorkflow)(Task(self, handler))
 
         return decorate if function is None else decorate(function)

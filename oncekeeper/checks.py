@@ -1,3 +1,4 @@
+# Public: programs import this module by its name.
 """Ready-made check strategies. They find out whether a task took effect although its process died.
 
 ``sql`` is for handlers that write to a database, and the most reliable one. It inserts the task's id as a *mark* in

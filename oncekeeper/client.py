@@ -1,3 +1,4 @@
+# A private module that defines public names. Programs import those from `oncekeeper`.
 """The client, which submits tasks and asks nodes about them.
 
 The ids of the tasks are chosen before the first attempt to store them. So the client can store them again when it
@@ -408,7 +409,9 @@ class Client(TaskQueries):
     ) -> Stored:
         fork_safety.check()
         inherited.refuse_in_workflow("submit by a handler's name")
-        handler, queue, per = header.handler, header.queue, header.per
+        handler = header.handler
+        queue = header.queue
+        per = header.per
         check_options(handler, queue, header.ttr_ms, None)
         has_large = check_bodies(bodies)
         if keys and len(keys) != len(bodies):
@@ -423,10 +426,12 @@ class Client(TaskQueries):
         gets_numbers = not keys and (ids is None or (not ids.keys and len(ids) == len(bodies)))
         if per and len(bodies) > 1 and gets_numbers:
             order = ValueOrder(per, handler, bodies)
-            bodies, ids = order.sorted(bodies), None if ids is None else ids_of(order.sorted([*ids]))
+            bodies = order.sorted(bodies)
+            ids = None if ids is None else ids_of(order.sorted([*ids]))
         block = block_of(self)
         route = route_outside(self, submit_now) if block is None else block.route
-        owned, has_keys = route.owned, bool(keys)
+        owned = route.owned
+        has_keys = bool(keys)
         keeper = cast(Client, route.keeper or self)
         numbers: Numbers = []
         # Larger groups get no keys, because ``after`` could not name so many.
@@ -595,10 +600,8 @@ class Client(TaskQueries):
 
     def _ask_about_run(self, method: str, run: str, what: str, given: Mapping[str, Any]) -> dict[str, Any]:
         """``what``: the end of the path. ``given``: the query, or the body."""
-        path, timeout_s = (
-            f"/v1/runs/{run}/{what}".rstrip("/"),
-            self._timeout_s + given.get("wait_ms", 0) / 1000,
-        )
+        path = f"/v1/runs/{run}/{what}".rstrip("/")
+        timeout_s = self._timeout_s + given.get("wait_ms", 0) / 1000
         if method == "GET":
             return self.request(method, path, params=given, timeout_s=timeout_s)
         return self.request(method, path, json={"by": self._by, **given})

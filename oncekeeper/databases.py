@@ -1,3 +1,4 @@
+# Private: programs import nothing from here.
 """What an adapter for another database library builds on, as ``oncekeeper.django`` does.
 
 It implements ``UserDatabase`` with the library's own connections, and ``DatabaseOutbox.put`` for its transactions.

@@ -1,3 +1,4 @@
+# A private module that defines public names. Programs import those from `oncekeeper`.
 """Handlers in any language: the worker sends each task to an HTTP endpoint, which runs it and answers how it ended.
 
 docs/reference/other-languages.md says what an endpoint gets and what its answers mean. A request that got no answer

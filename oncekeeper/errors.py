@@ -1,3 +1,4 @@
+# A private module that defines public names. Programs import those from `oncekeeper`.
 """The errors that Oncekeeper raises in users' programs.
 
 ``except OncekeeperError`` catches all of them. A message names the wrong field and its rule, or the file and what

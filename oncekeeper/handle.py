@@ -1,3 +1,4 @@
+# A private module that defines public names. Programs import those from `oncekeeper`.
 """Handles: through them a program asks about the tasks that it submitted, and controls them."""
 
 from __future__ import annotations

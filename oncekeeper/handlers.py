@@ -1,3 +1,4 @@
+# A private module that defines public names. Programs import those from `oncekeeper`.
 """A handler: a user's function, with the options that the user declared for it."""
 
 from __future__ import annotations

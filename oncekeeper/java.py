@@ -1,3 +1,4 @@
+# A private module that defines public names. Programs import those from `oncekeeper`.
 """Handlers in Java, run by a JVM in each worker process. ``Handler.java`` defines the interface of such a class.
 
 JPype (the extra ``oncekeeper[java]``) starts the JVM and calls it. A process can have only one JVM, so it gets the

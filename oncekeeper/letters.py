@@ -1,3 +1,4 @@
+# A private module that defines public names. Programs import those from `oncekeeper`.
 """The ``Letter`` that tells an application about a dead letter, a cancelled task, or a task in doubt."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# A private module that defines public names. Programs import those from `oncekeeper`.
 """Imports the application that a node or a command names."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# A private module that defines public names. Programs import those from `oncekeeper`.
 """Handlers in C, C++, Rust and other languages that make shared libraries, as ``oncekeeper.h`` describes them."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# A private module that defines public names. Programs import those from `oncekeeper`.
 """The errors that a handler raises to say whether its task is tried again, and when."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# A private module that defines public names. Programs import those from `oncekeeper`.
 """Computes when schedules fire: cron lines in a time zone, and intervals. No clock is read here.
 
 A cron line has five fields: minute, hour, day of month, month, day of week. They mean the same as in Debian's cron,

@@ -1,3 +1,4 @@
+# Private: programs import nothing from here.
 """Submits the tasks of one handler: encodes the arguments, and hands them to the client or to the outbox."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# Public: programs import this module by its name.
 """The tables that Oncekeeper keeps in your database, for SQLAlchemy and Alembic.
 
 Alembic's autogenerate drops every table that it does not know. So name ours in its environment script:

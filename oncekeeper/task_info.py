@@ -1,3 +1,4 @@
+# A private module that defines public names. Programs import those from `oncekeeper`.
 """What ``Handle.info`` returns, and how it is made of a node's answer."""
 
 from __future__ import annotations

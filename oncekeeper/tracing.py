@@ -1,3 +1,4 @@
+# Public: programs import this module by its name.
 """Continues OpenTelemetry traces from the program that submits a task to the handler that runs it.
 
 ``submit`` stores the current span with the task. ``traced`` is a middleware that makes a span for each

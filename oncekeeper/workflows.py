@@ -1,3 +1,4 @@
+# Public: programs import this module by its name.
 """What the function of a workflow can call, besides tasks and other workflows (docs/guides/workflows.md).
 
 The function is called again and again, and must then do the same. So it gets the time, chance and messages only
@@ -131,8 +132,10 @@ def _receive(
     name: str | MessageKind[Any], kind: Any, timeout: Duration | None
 ) -> tuple[FunctionCall, Receiving, Any]:
     if isinstance(name, MessageKind):
-        kind, name = name.kind, name.name
-    call, timeout_ms = _call("receive"), None if timeout is None else _wait_ms("timeout", timeout)
+        kind = name.kind
+        name = name.name
+    call = _call("receive")
+    timeout_ms = None if timeout is None else _wait_ms("timeout", timeout)
     return call, call.awaiting(check_name(name), timeout_ms), type_of(kind)
 
 
@@ -190,7 +193,8 @@ def first(steps: Sequence[H], /, *, timeout: Duration | None) -> H | None: ...
 def first(steps: Sequence[H], /, *, timeout: Duration | None = None) -> H | None:
     """Waits until one of these steps or children has ended, well or not, and returns its handle; None if the
     timeout comes first. The others go on."""
-    call, handles = _call("first"), [*steps]
+    call = _call("first")
+    handles = [*steps]
     if not handles:
         raise InvalidTask("steps", "must not be empty", "first")
     ids = [(each._task if isinstance(each, WorkflowRun) else each).task_id for each in handles]
