@@ -146,10 +146,10 @@ class _Reader:
             at = (_IN_STRING if is_in_string else _TO_BRACE).match(text, at).end()  # type: ignore[union-attr]
             mark = bytes(text[at : at + 1])
             if mark == b'"':
-                at = at + 1
+                at += 1
                 is_in_string = not is_in_string
             elif not is_in_string and mark in (b"{", b"}"):
-                at = at + 1
+                at += 1
                 depth = depth + (1 if mark == b"{" else -1)
                 if not depth:
                     return at

@@ -210,7 +210,8 @@ def _change_by_cause(
 
 def change_many(api: Api, path: str, ids: list[str], did: str, json: bool, **more: object) -> int:
     """Posts the tasks in pieces, tells what came of it, and returns the exit code."""
-    done, refused = 0, []
+    done = 0
+    refused = []
     for at in range(0, len(ids), MANY):
         answer = api.act(path, MANY_S, ids=ids[at : at + MANY], **more)
         done += answer["done"]
@@ -338,7 +339,8 @@ def list_tasks(
         more["due_before"] = due_text(delay, at, "due-before")
     words = text or []
     if key is None and (named := next((word for word in words if word.startswith("key:")), None)):
-        key, words = named.removeprefix("key:"), [word for word in words if word != named]
+        key = named.removeprefix("key:")
+        words = [word for word in words if word != named]
     if key == "" or not all(map(str.strip, words)):
         raise BadUsage("the text or key to search for is empty")
     more |= {"text": search_text(words) or None, "key": key, "arguments": 1}

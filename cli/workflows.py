@@ -138,7 +138,8 @@ def list_runs(
     json: JsonOption = False,
 ) -> None:
     """List the runs of workflows, or find some by key or argument."""
-    words, api = " ".join(map(_quoted, text or ())), connect(cluster)
+    words = " ".join(map(_quoted, text or ()))
+    api = connect(cluster)
     if workflow is not None:
         _check_workflow(api, workflow)
     wanted = {"workflow": workflow, "state": state and state.value, "text": words or None}
@@ -221,7 +222,8 @@ def send(
     json: JsonOption = False,
 ) -> None:
     """Send a message to a run."""
-    message, api = _json_in("the message", value), connect(cluster)
+    message = _json_in("the message", value)
+    api = connect(cluster)
     run = run_named(api, run)
     if workflow := _workflow_to_begin(api, run):
         found = {"id": run, "workflow": workflow}
@@ -311,7 +313,8 @@ def replay(
     if workflow is not None and not (workflow in handlers and handlers[workflow].starts_runs):
         known = ", ".join(sorted(name for name, each in handlers.items() if each.starts_runs)) or "none"
         raise BadUsage(f"--workflow: {app} has no workflow {workflow}; it has: {known}")
-    count, misfits = 0, []
+    count = 0
+    misfits = []
     for page in api.pages("/v1/runs", state="open", workflow=workflow, any_order=1, limit=1000):
         for row in page["runs"]:
             count += 1

@@ -197,7 +197,7 @@ def cut(ids: Ids, spans: Sequence[tuple[int, V]]) -> Iterator[tuple[Ids, int, V]
             want -= take
             used += take
             if used == length:
-                at_run = at_run + 1
+                at_run += 1
                 used = 0
         yield Ids(tuple(part), keys[at_key : at_key + want]), count, value
         at_key += want

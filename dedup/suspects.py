@@ -72,8 +72,8 @@ def ordered(found: Iterator[tuple[Ids, Suspect]]) -> list[SuspectRun]:
     listing: list[SuspectRun] = []
     for part, suspect in entries:
         if listing and part.runs and listing[-1].ids.runs and listing[-1].suspect == suspect:
-            (start, count) = listing[-1].ids.runs[0]
-            (next_start, next_count) = part.runs[0]
+            start, count = listing[-1].ids.runs[0]
+            next_start, next_count = part.runs[0]
             if start + count == next_start:
                 listing[-1] = SuspectRun(Ids(((start, count + next_count),)), suspect)
                 continue

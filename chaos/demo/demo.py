@@ -69,7 +69,7 @@ FAILOVER_POLL_S = 0.005
 FAILOVER_S_MAX = 30.0
 
 # The surviving nodes may have finished their tasks before the leader is killed. So some orders are kept back, one
-# For each partition. Until a task is settled under the next leader, the demo submits one of these orders every.
+# for each partition. Until a task is settled under the next leader, the demo submits one of these orders every
 # SPARE_S seconds.
 SPARE_ORDERS = 12
 SPARE_S = 0.5

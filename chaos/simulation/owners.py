@@ -145,8 +145,11 @@ class Owners:
     def _submit_successor(self, task_id: TaskId) -> Ids:
         """Submits a task with the handler and the value of the running one."""
         own = self._world.values.tasks[task_id]
-        name, queue, bodies = own.batch.handler, own.batch.queue, (own.batch.bodies[own.position],)
-        per, now_ms = self._world.declared_rule(name), EPOCH_MS + int(1000 * self._world.scheduler.now)
+        name = own.batch.handler
+        queue = own.batch.queue
+        bodies = (own.batch.bodies[own.position],)
+        per = self._world.declared_rule(name)
+        now_ms = EPOCH_MS + int(1000 * self._world.scheduler.now)
         ids = self._client.send(name, bodies, queue=queue, per=per, submitted_ms=now_ms)
         batch = TaskBatch(queue=queue, handler=name, ids=ids, bodies=bodies, per=per, submitted_ms=now_ms)
         self._world.values.submitting(batch, own.rule, [own.value])[0].parent = task_id

@@ -49,7 +49,8 @@ class _FirstIds(FirstIds):
         self._stored_ms: dict[bytes, int] = {}  # when the last task of each value was stored
 
     def find(self, handler: str, body: bytes, own: TaskId | None = None) -> TaskId | None:
-        info, ledger = self._world.infos.get(handler), self._world.ledger
+        info = self._world.infos.get(handler)
+        ledger = self._world.ledger
         if info is None or (rule := parse_rule(info.per)) is None or not rule.unique:
             return None
         (value,) = value_keys(rule, handler, [body])

@@ -155,7 +155,7 @@ def unpack(wheels: Mapping[str, bytes], target: Path) -> None:
             with zipfile.ZipFile(io.BytesIO(content)) as archive:
                 for entry in archive.infolist():
                     size = size + entry.file_size
-                    files = files + 1
+                    files += 1
                     if size > UNPACKED_BYTES_MAX or files > FILES_MAX:
                         raise RefusedCode(
                             f"{name}: unpacked, the wheels have more than {UNPACKED_BYTES_MAX} bytes "

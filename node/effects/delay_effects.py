@@ -63,8 +63,10 @@ class OpenRows:
         self._store = store
         self._has_lines = has_lines
         self._tell = tell
-        self.due, self.standing = store.due, store.standing
-        self.lines, self.reservations = store.lines, store.reservations
+        self.due = store.due
+        self.standing = store.standing
+        self.lines = store.lines
+        self.reservations = store.reservations
         self.locked: dict[int, WaitRow] = {}
         """By the number of its line."""
 
@@ -179,7 +181,8 @@ class DelayEffects:
 
     def _load_together(self) -> None:
         """All partitions are loaded anew at intervals. One query shows for which of them that finds nothing."""
-        loads, self._due_loads = self._due_loads, []
+        loads = self._due_loads
+        self._due_loads = []
 
         def go_on(ranges: DueRanges | None) -> None:
             for each in loads:
@@ -306,7 +309,8 @@ class DelayEffects:
 
     def _feed_looked_up(self) -> None:
         """On Kafka each read of tasks with keys needs a look-up. Those of one turn must still share a claim."""
-        events, self._looked_up = self._looked_up, []
+        events = self._looked_up
+        self._looked_up = []
         self._feed(*events)
 
     async def _feed_with_log_end(self, event: m.LinesLoaded) -> None:
@@ -337,7 +341,8 @@ class DelayEffects:
         if self._log.delay_index is not None:
             await self._log.delay_index.see(timeout_ms / 2000)
         self._feed(m.DelaysChanged(partitions))
-        ticket, writing = self._coordinator.newest_ticket, frozenset(self._writing)
+        ticket = self._coordinator.newest_ticket
+        writing = frozenset(self._writing)
         until_ms = self._clock.monotonic_ms() + timeout_ms
         moving = self._coordinator.forwarding()
         while (

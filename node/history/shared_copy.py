@@ -56,7 +56,7 @@ class SharedCopy:
         self._has_failed = True
         if after <= self._written:
             self._write(db, rows, after)
-        self._written = self._written + 1
+        self._written += 1
         self._has_failed = False
 
     def _write(self, db: HistoryConnection, rows: Shipment, after: int) -> None:

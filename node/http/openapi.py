@@ -99,7 +99,7 @@ def _parameters(signature: HandlerSignature) -> list[dict[str, Any]]:
         }
         for name in signature.path
     ]
-    (_, components) = msgspec.json.schema_components([signature.query], schema_hook=_special)
+    _, components = msgspec.json.schema_components([signature.query], schema_hook=_special)
     for name, schema in components[signature.query.__name__]["properties"].items():
         found.append({"name": name, "in": "query", "required": False, "schema": schema})
     return found

@@ -236,7 +236,8 @@ async def post_first(node: NodeApi, request: web.Request, body: FirstBody) -> Fi
     own = None if body.id is None else read_id(body.id, "id")
     if not is_unique(node.handlers.get(body.handler)):
         return FirstAnswer(None)
-    firsts, info = request.app[FIRSTS], node.handlers[body.handler]
+    firsts = request.app[FIRSTS]
+    info = node.handlers[body.handler]
     first = await (
         firsts.before_storing(info, bytes(body.body)) if own is None else firsts.after_storing(info, own)
     )

@@ -293,11 +293,13 @@ def _own_view(facts: Facts) -> TaskAnswer:
 
 
 def _view_of_facts(facts: Facts) -> TaskAnswer:
-    batch, standing = facts.batch, facts.standing
+    batch = facts.batch
+    standing = facts.standing
     # The history remembers the handler for longer than the log has the message.
     handler = facts.handler or next((attempt.handler for attempt in facts.attempts), None)
     failure = last_failure(facts.attempts) if facts.state != ShownState.EXECUTED else None
-    running, closed = None, closing(facts)
+    running = None
+    closed = closing(facts)
     if facts.state == ShownState.RUNNING:
         running = RunningRow(standing.attempt, standing.fence, standing.node, when(facts.claimed_ms))
     waits_until_ms = {"waiting": facts.now_ms, "running": facts.claimed_ms}.get(facts.state, 0)
@@ -413,7 +415,8 @@ async def get_result(node: NodeApi, id: TaskId, query: ResultQuery, request: web
     state = await results.wait_until_ended(node, id, query.wait_ms)
     if state == ShownState.CANCELLED and (lead := await results.failed_lead(node, id)) is not None:
         with suppress(ApiError):  # if the lead is forgotten, the task's own state is all that is known
-            state, id = await results.wait_until_ended(node, lead, query.wait_ms), lead
+            state = await results.wait_until_ended(node, lead, query.wait_ms)
+            id = lead
     answer = ResultAnswer(asked, state, done=state in FINAL)
     if state == ShownState.IN_DOUBT and node.ledger.describe(acting_for(node.ledger, id)).held_by:
         answer.held = True
@@ -423,7 +426,8 @@ async def get_result(node: NodeApi, id: TaskId, query: ResultQuery, request: web
         found = await results.find_result(node, id)
         answer.known = found.known
         if not found.known:
-            answer.note, answer.unreachable = found.note, found.unreachable
+            answer.note = found.note
+            answer.unreachable = found.unreachable
             if found.error:
                 answer.note = f"it took effect, and {await shown(found.error)}"
         elif found.body is not None:

@@ -41,7 +41,8 @@ from oncekeeper.worker.messages import HandlerInfo
 CANCELLED_AT_ONCE = 1_000
 NOTES_MAX = 10
 JUST_NOW_MS = 120_000
-BEGIN_TRIES, BEGIN_PAUSE_S = 30, 0.1
+BEGIN_TRIES = 30
+BEGIN_PAUSE_S = 0.1
 
 
 class RunsNode(LedgerAndLog, PageWriter, Protocol):
@@ -86,7 +87,8 @@ class RunSteering:
 
     def _cancel(self, draft: Draft, asked: e.CancelAsked, force: bool) -> None:
         """``asked``: without its rule."""
-        history, halt = draft.history, draft.history.halt
+        history = draft.history
+        halt = draft.history.halt
         cancelled = e.Conclusion("cancelled", error=f"it was cancelled by {asked.by}")
         if history.end is not None:
             draft.repair(with_steps=True)
@@ -152,15 +154,18 @@ class RunSteering:
             )
 
     async def _stop(self, history: RunHistory, steps: list[RunStep]) -> None:
-        node, by = self._node, history.cancel.by if history.cancel else self._by
+        node = self._node
+        by = history.cancel.by if history.cancel else self._by
         for at in range(0, len(steps), CANCELLED_AT_ONCE):
             ids = [history.id_of(step) for step in steps[at : at + CANCELLED_AT_ONCE]]
             await cancel_all(node, ids, by, after_attempt=True, handlers=node.handlers)
 
     async def _cancel_child(self, parent: RunHistory, step: RunStep) -> RunHistory | None:
         """Returns the child's history; None if it will never begin."""
-        node, task_id = self._node, parent.id_of(step)
-        run, ends_at_once = id_text(task_id), parent.end is not None
+        node = self._node
+        task_id = parent.id_of(step)
+        run = id_text(task_id)
+        ends_at_once = parent.end is not None
         child = await find_history(node, run)
         if child is None or child.began is None:
             if ends_at_once:
@@ -196,7 +201,8 @@ class RunSteering:
 
     async def _unless_cancelled_before(self, run: str, must_exist: bool) -> RunHistory | None:
         """Cancels the task that would begin the run. Returns the history, if there is one."""
-        node, task_id = self._node, parse_id(run)
+        node = self._node
+        task_id = parse_id(run)
         for _ in range(BEGIN_TRIES):
             if (history := await find_history(node, run)) is not None and history.state != "pending":
                 return history
@@ -232,7 +238,8 @@ class RunSteering:
             obstacle = await self._node.with_log(partial(obstacle_in_parents, history.parent))
 
         def retry(draft: Draft) -> None:
-            history, halt = draft.history, draft.history.halt
+            history = draft.history
+            halt = draft.history.halt
             if history.end is not None:
                 raise ApiError(
                     409, f"nothing to retry: the run is over, and {_ended(history)}", state=history.state
@@ -290,7 +297,8 @@ class RunSteering:
 
     async def _retry_child(self, child: RunHistory) -> str:
         """Tries its failed undo again. Returns a note."""
-        halt, name = child.halt, f"its child, run {child.run} ({child.opened.workflow})"
+        halt = child.halt
+        name = f"its child, run {child.run} ({child.opened.workflow})"
         assert halt is not None
         if not halt.undo:
             return f"it waits for {name}, which has {child.state}: oncekeeper why {child.run}"

@@ -68,7 +68,8 @@ class IdBlocks:
                 if block.start == self._end:
                     self._end += block.count
                 else:
-                    self._next, self._end = block.start, block.start + block.count
+                    self._next = block.start
+                    self._end = block.start + block.count
             start = self._next
             self._next += count
             return start
@@ -171,7 +172,8 @@ async def _check_against_others(
 
 def _with_rules(node: NodeApi, messages: Sequence[Message], bulk: bool) -> list[Message]:
     """Gives each message the rule of its handler, unless it has a stricter one. Raises ApiError."""
-    result, handlers = list(messages), node.handlers
+    result = list(messages)
+    handlers = node.handlers
     for at, message in enumerate(messages):
         if (info := handlers.get(message.handler)) is None or not (info.per or message.per):
             continue
@@ -259,7 +261,8 @@ async def _check_bodies(node: NodeApi, messages: Sequence[Message], bulk: bool) 
         if message.handler in node.handlers:
             alike.setdefault((message.handler, message.queue), []).append(at)
     for (handler, queue), ats in alike.items():
-        bodies, info = [messages[at].body for at in ats], node.handlers.get(handler)
+        bodies = [messages[at].body for at in ats]
+        info = node.handlers.get(handler)
         if info is not None and is_small(bodies) and surely_fit(info.plain_types, bodies):
             continue
         if (wrong := await node.validate(handler, queue, bodies)) is not None:
@@ -352,7 +355,8 @@ async def _with_ids(node: NodeApi, blocks: IdBlocks, messages: Sequence[Message]
     for message in messages:
         task_id = message.id
         if task_id is None:
-            task_id, next_id = next_id, next_id + 1
+            task_id = next_id
+            next_id += 1
         ready.append(
             msgspec.structs.replace(message, id=task_id, submitted_ms=message.submitted_ms or now_ms)
         )

@@ -47,7 +47,8 @@ async def as_first(node: NodeApi, conflict: KeyTaken, messages: Sequence[Message
 
     Only a worker knows whether two texts mean the same arguments, such as a default that is written out. Then the
     message gets the text of the first task with its key."""
-    first, again = conflict.standing, list(messages)
+    first = conflict.standing
+    again = list(messages)
     queues: dict[str, str] = {}
     alike: dict[tuple[str, str], list[int]] = {}
     for at, message in enumerate(messages):
@@ -114,7 +115,8 @@ async def stored_before(node: NodeApi, messages: Sequence[Message], bulk: bool) 
 async def _arguments_of_used(node: NodeApi, numbers: Sequence[TaskId]) -> dict[TaskId, set[bytes]]:
     """Returns the numbers under which a task has started or ended, each with the checksums of the arguments that
     this task may have had. The set is empty if they are not known any more."""
-    ledger, firsts = node.ledger, node.ledger.firsts
+    ledger = node.ledger
+    firsts = node.ledger.firsts
     used: dict[TaskId, set[bytes]] = {}
     for part, outcome in by_outcome(ledger, ids_of(numbers)):
         for number in part if outcome is not Outcome.NEW else ():

@@ -35,8 +35,11 @@ IDLE_MAX = 20  # connections to each node that are kept
 SILENT_S = 1.0
 """If a node takes longer to accept a connection, the others are asked first. Its machine may be gone.
 The same holds if it is silent for so long after a submit, and as long again after a question about its health."""
-BALANCED_TRIES, BALANCED_PAUSE_S = 40, 0.01
-"""A load balancer may choose a dead node many times in a row, until its own checks notice."""
+
+# A load balancer may choose a dead node many times in a row, until its own checks notice.
+BALANCED_TRIES = 40
+BALANCED_PAUSE_S = 0.01
+
 SOCKET_AFTER = 16
 """After this many small submits to a node, they go through WebSockets."""
 SOCKET_AGAIN_AFTER = 10_000
@@ -181,7 +184,8 @@ class ApiClient:
         refusals = 0
         is_told_by_node = False
         # Read it once: if another thread changed it between two turns, a node would be skipped.
-        first, count = self._first, len(self.addresses)
+        first = self._first
+        count = len(self.addresses)
         at_first_s = min(connect_s, SILENT_S) if count > 1 else connect_s
         turns = [((first + turn) % count, at_first_s) for turn in range(count)]
         spare_tries = BALANCED_TRIES - 1 if self.is_balanced else 0
@@ -193,12 +197,14 @@ class ApiClient:
         while turns or (fails_at_once and spare_tries):
             if not turns:
                 time.sleep(BALANCED_PAUSE_S)
-                spare_tries, refusals = spare_tries - 1, 0
+                spare_tries -= 1
+                refusals = 0
                 failures.clear()
                 turns.append((first, connect_s))
             number, wait_s = turns.pop(0)
             node = self.addresses[number]
-            is_watched, watched_turns = watched_turns > 0, watched_turns - 1
+            is_watched = watched_turns > 0
+            watched_turns -= 1
             handshake_s = wait_s if node in hurried else timeout_s
             hurried.discard(node)
             try:
@@ -296,13 +302,16 @@ class ApiClient:
         is_watched: bool,
     ) -> Reply:
         is_submit = body and (method, path, kind) == _SUBMIT and len(body) <= submit_socket.MESSAGE_BYTES_MAX
-        idle, request = self._idle_sockets.setdefault(node, []), b""
+        idle = self._idle_sockets.setdefault(node, [])
+        request = b""
         if not (is_submit and (connection := _open_one(idle) or self._new_socket(node, connect_s))):
-            idle, request = self._idle.setdefault(node, []), self._request(node, method, path, body, kind)
+            idle = self._idle.setdefault(node, [])
+            request = self._request(node, method, path, body, kind)
             connection = _open_one(idle) or self._connect(node, connect_s, handshake_s)
         sock = connection.sock
         if is_watched and timeout_s > SILENT_S:
-            sock, timeout_s = WatchedSocket(sock, timeout_s, lambda: self._is_alive(node)), SILENT_S
+            sock = WatchedSocket(sock, timeout_s, lambda: self._is_alive(node))
+            timeout_s = SILENT_S
         try:
             if connection.sock.gettimeout() != timeout_s:
                 connection.sock.settimeout(timeout_s)
@@ -408,7 +417,8 @@ def _read_reply(sock: socket.socket, method: str) -> tuple[Reply, bool]:
     """Returns the answer, and whether the connection can be used again."""
     first = sock.recv(_FIRST_BYTES)
     if head := _HEAD.match(first):
-        headers, content = head[0].lower(), first[head.end() :]
+        headers = head[0].lower()
+        content = first[head.end() :]
         length = _LENGTH.search(headers)
         if length and int(length[1]) == len(content) and not _NOT_PLAIN.search(headers):
             return Reply(int(head[1]), content), True

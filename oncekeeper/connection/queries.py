@@ -195,7 +195,8 @@ class TaskQueries:
         text = _existing(task_id)
         now = time.monotonic()
         deadline = float("inf") if timeout_s is None else now + timeout_s
-        silent_until, state = now + _UNREACHABLE_S, "unknown"
+        silent_until = now + _UNREACHABLE_S
+        state = "unknown"
         warn_at = quiet_until = now + _QUIET_S
         recorded_until = deadline
         doubt = ""  # why the task waits for a person

@@ -519,5 +519,5 @@ def users_level() -> int:
     ours = os.path.dirname(os.path.dirname(__file__)) + os.sep
     while frame.f_back is not None and frame.f_code.co_filename.startswith(ours):
         frame = frame.f_back
-        level = level + 1
+        level += 1
     return level

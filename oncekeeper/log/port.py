@@ -403,5 +403,6 @@ def page_length(sizes: Iterable[int]) -> int:
     for size in sizes:
         if total >= PAGE_BYTES:
             break
-        count, total = count + 1, total + size
+        count += 1
+        total = total + size
     return count

@@ -184,7 +184,7 @@ class OutboxTable:
             app = app.removesuffix(FLOW).removesuffix(DEPENDENT).removesuffix(GROUP)
             alike.setdefault((app, refused is not None), []).append((number, handler, key, refused))
         for (app, is_refused), some in alike.items():
-            (number, handler, key, refused) = some[0]
+            number, handler, key, refused = some[0]
             is_ours = app == self._app
             if is_ours or not is_refused:  # another application's cluster reports its own refused rows
                 why = first_line(f"{handler}: {refused}") if is_refused else ""

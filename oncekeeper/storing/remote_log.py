@@ -140,7 +140,8 @@ class _NodesLog(LogDefaults):
 
     def _ask(self, call: calls.LogCall, lost: list[str]) -> calls.LogAnswer:
         """Adds to ``lost`` each node that may have carried out the call without saying so."""
-        body, nodes = _encode(call), self._connection()
+        body = _encode(call)
+        nodes = self._connection()
         if len(body) > calls.CALL_BYTES_MAX:
             rule = f"a remote worker stores at most {calls.CALL_BYTES_MAX} bytes at once, not {len(body)}"
             raise InvalidTask("body", rule)

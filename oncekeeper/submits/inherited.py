@@ -69,7 +69,8 @@ class PoolCall:
     __slots__ = ("block", "task")
 
     def __init__(self, task: CurrentTask | None) -> None:
-        outer, block = pool_call.get(), open_block.get()
+        outer = pool_call.get()
+        block = open_block.get()
         is_part = started_thread.get() is None
         self.task: CurrentTask | None = None if outer is None else outer.task
         self.block: Any = None if outer is None else outer.block
@@ -110,7 +111,8 @@ def _change(kind: type, name: str, instead: Callable[..., Any]) -> None:
 
 
 def _start(start: Callable[[threading.Thread], None], thread: threading.Thread) -> None:
-    task, block = running_task(), open_block.get()
+    task = running_task()
+    block = open_block.get()
     if task is not None and attempt_of(task).phase is Phase.ENDED:
         task = None
     if task is not None and not thread.name.startswith(

@@ -292,7 +292,8 @@ class OwnedTasks:
 
     def keys_of(self, client: OwnedStore, handler: str, bodies: Sequence[bytes]) -> tuple[list[str], Numbers]:
         """Returns keys that are the same in each attempt, if the arguments are the same."""
-        keys, numbered = [], []
+        keys = []
+        numbered = []
         # Handlers of several clusters may submit to the cluster of ``client``, and their task ids may be equal.
         ours = self.task.id_text if client.cluster_id == self._home else f"{self._home}/{self.task.id_text}"
         with fork_safety.none_meanwhile():
@@ -362,7 +363,8 @@ class OwnedTasks:
     def known(self, submits: Sequence[Submit]) -> int | None:
         """Returns how many of these tasks had been submitted before with the same keys; None if the log cannot
         tell. Raises KeyConflict now, because the handler can no longer get an error when the tasks are stored."""
-        client, batches = submits[0].client, [batch for batch in batches_of(submits) if batch.keys]
+        client = submits[0].client
+        batches = [batch for batch in batches_of(submits) if batch.keys]
         if not batches:
             return 0
         here = known_keys(batches, self._with_key)
@@ -389,7 +391,8 @@ class OwnedTasks:
     def hold(self, submits: Sequence[Submit]) -> bool:
         """Holds submits of one client, all or none. Returns False if the handler has ended meanwhile: then the
         caller must store them. Raises SubmitFailed or UnknownSubmit."""
-        tasks, size = sum(each.tasks for each in submits), sum(each.size for each in submits)
+        tasks = sum(each.tasks for each in submits)
+        size = sum(each.size for each in submits)
         with self._writing:
             if not self.is_open:
                 return False
@@ -403,7 +406,8 @@ class OwnedTasks:
                 if self._attempt.phase is not Phase.RUNNING:
                     return False
                 self._waiting.update(dict.fromkeys(submits))
-                self._tasks, self._size = self._tasks + tasks, self._size + size
+                self._tasks = self._tasks + tasks
+                self._size = self._size + size
                 self._index(submits)
         self._warn_if_late()
         return True
@@ -445,7 +449,8 @@ class OwnedTasks:
 
     def _write_notes(self, submits: Iterable[Submit]) -> None:
         """Notes those of ``submits`` that need it, and erases stale notes, all or none."""
-        new, stale = self._lacking_notes(submits), list(self._stale_notes)
+        new = self._lacking_notes(submits)
+        stale = list(self._stale_notes)
         if not new and not stale:
             return
         notes = [note_of(self.task, number, ()) for number in stale]
@@ -542,7 +547,8 @@ class OwnedTasks:
     def release(self, transaction: Transaction) -> None:
         """The transaction has ended without an effect, and without a rollback. Its submits stay."""
         with fork_safety.none_meanwhile():
-            transaction.submits, transaction.has_written = [], False
+            transaction.submits = []
+            transaction.has_written = False
 
     def roll_back(self, transaction: Transaction, savepoint: int | None = None) -> None:
         """Drops the submits of a transaction, or those since a savepoint."""
@@ -563,7 +569,8 @@ class OwnedTasks:
     def _undo(self, submits: Sequence[Submit]) -> None:
         if not submits:
             return
-        undone, first = set(submits), min(each.order for each in submits)
+        undone = set(submits)
+        first = min(each.order for each in submits)
         # Look only at the ends of the lists, because there may be a savepoint for each row.
         for each in self.transactions:
             each.submits += [submit for submit in _pop_after(each.submits, first - 1) if submit not in undone]
@@ -645,7 +652,8 @@ class OwnedTasks:
             self._keep_order(submits)
             # Our own log comes last, because only its mark keeps the handler from running again.
             for some in sorted(_by_cluster(submits), key=lambda some: self._is_home(some[0].client)):
-                client, batches = some[0].client, batches_of(some)
+                client = some[0].client
+                batches = batches_of(some)
                 is_home = self._is_home(client)
                 if (early := self._early.get(_cluster_of(client))) is not None:
                     batches = early.not_stored(batches)
@@ -668,7 +676,8 @@ class OwnedTasks:
             return None
         if not submits:
             return [], 0
-        batches, early = batches_of(submits), self._early.get(_cluster_of(submits[0].client))
+        batches = batches_of(submits)
+        early = self._early.get(_cluster_of(submits[0].client))
         if ahead_of(batches, batches_of(self._in_outbox)):
             return None
         return batches if early is None else early.not_stored(batches), self._notes

@@ -243,7 +243,7 @@ class RaftJournal:
         self._segment_size += BATCH_HEADER_BYTES + size
         if self._segment_size >= self._segment_bytes:
             next_segment = (self._next_index, self._oldest, self._term, self._vote)
-            self._segment = self._segment + 1
+            self._segment += 1
             self._segment_size = 0
         self._sealed.append(
             _Sealed(self._batch, size, self._batch_records, self._commit_index, self._oldest, next_segment)

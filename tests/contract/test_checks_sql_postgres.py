@@ -406,7 +406,7 @@ def test_what_the_database_refuses_at_the_commit_is_a_failure_and_no_doubt(
             connection.exec_driver_sql("INSERT INTO debts VALUES ('nobody')")
 
     task = CurrentTask(next(NUMBERS), "shop.charge", 100)
-    (handler, _) = charging(proxy, owe)
+    handler, _ = charging(proxy, owe)
     with pytest.raises(sa.exc.IntegrityError, match="debts_owner_fkey"):
         run(handler, task, 0)
     assert (payments(engine, 0), check(handler, task, 0)) == (0, False)
@@ -499,7 +499,7 @@ def test_marks_that_stand_in_a_later_schema_of_the_search_path_are_found(
 ) -> None:
     number = next(NUMBERS)
     task = CurrentTask(number, "shop.charge", 100)
-    (handler, _) = charging(proxy, with_core)
+    handler, _ = charging(proxy, with_core)
     assert run(handler, task, number) is Ended.DONE
     tenant_first = engine_of(proxy, connect_args={"options": "-c search_path=tenant,public"})
     assert checks.sql(tenant_first).took_effect(task, {}) is True

@@ -122,7 +122,8 @@ def test_a_handler_that_waits_long_for_another_task_without_a_timeout_is_warned(
     start: Start, token: None, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("oncekeeper.connection.queries._QUIET_S", 0.0)
-    waiting, done = (200, {"state": "waiting"}), (200, {"state": "executed", "result": 5})
+    waiting = (200, {"state": "waiting"})
+    done = (200, {"state": "executed", "result": 5})
     route, _ = answering(waiting, waiting, done, waiting, done, waiting, done)
     handle = Client(start(route).url).handle(7)
     mine = context.enter(CurrentTask(1, "shop.order", 1))

@@ -193,7 +193,8 @@ def test_a_message_is_sent_to_a_run_that_has_not_begun(node, call, loop, command
 
 
 def test_why_names_the_refused_submits_of_a_key(node, command):
-    run, letter = keyed_id("default", "order-7"), keyed_id("+refused", "1")
+    run = keyed_id("default", "order-7")
+    letter = keyed_id("+refused", "1")
     first = Header("shop.flow").with_tasks(Ids((), (run,)), (b"{}",), ("order-7",))
     node.log.append([first])
     store(node, id_text(run))

@@ -362,7 +362,8 @@ async def test_without_a_quorum_a_submission_is_surely_not_stored(node: FakeNode
     node.quorum = False
     answer = await call.post("/v1/tasks", TASK)
     assert (answer.status, answer.body["unknown"]) == (503, False)
-    node.quorum, node.unknown = True, True
+    node.quorum = True
+    node.unknown = True
     answer = await call.post("/v1/tasks", TASK)
     assert (answer.status, answer.body["unknown"]) == (503, False), "ids may be lost; the task is not stored"
     assert sum(node.log.ends().values()) == 0

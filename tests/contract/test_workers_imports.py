@@ -107,7 +107,7 @@ def shop_of_flask(folder: Path) -> tuple[flask.Flask, SQLAlchemy, type]:
 
 def test_a_teardown_that_raises_leaves_no_session_open(tmp_path: Path) -> None:
     app = App("shop")
-    (web, db, order) = shop_of_flask(tmp_path)
+    web, db, order = shop_of_flask(tmp_path)
 
     @app.task
     def forgets_to_commit(id: int) -> int:
@@ -129,7 +129,7 @@ def test_a_teardown_that_raises_leaves_no_session_open(tmp_path: Path) -> None:
 
 def test_a_session_that_was_opened_after_its_task_goes_to_no_other_task(tmp_path: Path) -> None:
     app = App("shop")
-    (web, db, order) = shop_of_flask(tmp_path)
+    web, db, order = shop_of_flask(tmp_path)
     pending = app.task(name="pending")(lambda: len(db.session.new))
 
     def write_late(sender: object, **_: object) -> None:

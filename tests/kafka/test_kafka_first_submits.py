@@ -70,7 +70,8 @@ def test_a_number_is_compared_only_with_records_that_may_have_run_without_a_fing
 
 def test_the_message_of_an_ended_task_is_that_of_the_submit_which_ran(kafka, prefix, tmp_path, monkeypatch):
     monkeypatch.setattr(number_search, "ENDED_WINDOW", 1)
-    topic, key = f"{prefix}.q.default", keyed_id("default", "a")
+    topic = f"{prefix}.q.default"
+    key = keyed_id("default", "a")
 
     def found(task_id, n=None):
         arguments = None if n is None else arguments_of(Header("pay"), b'{"n":%d}' % n)

@@ -29,7 +29,9 @@ from tests.support.real_kafka import working
 pytestmark = pytest.mark.nightly
 
 TASK = TaskBatch(queue="default", handler="h", ids=Ids(((1, 1),)), bodies=(b"{}",))
-DELETE, GROUP, WRITE = ("TOPIC", ".q", "DELETE"), ("GROUP", "", "READ"), ("TOPIC", ".", "WRITE")
+DELETE = ("TOPIC", ".q", "DELETE")
+GROUP = ("GROUP", "", "READ")
+WRITE = ("TOPIC", ".", "WRITE")
 
 
 @pytest.fixture

@@ -74,8 +74,8 @@ async def running(*transports: Transport) -> AsyncIterator[None]:
 async def linked(**changes: Any) -> AsyncIterator[tuple[Transport, Ear, Transport, Ear]]:
     """Two nodes with a link, and what each hears."""
     ports = two()
-    (one, ear_one) = make("n1", ports, **changes)
-    (other, ear_other) = make("n2", ports, **changes)
+    one, ear_one = make("n1", ports, **changes)
+    other, ear_other = make("n2", ports, **changes)
     async with running(one, other):
         await eventually_async("the link is up", lambda: one.has_room("n2") and other.has_room("n1"))
         yield one, ear_one, other, ear_other

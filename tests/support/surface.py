@@ -253,8 +253,8 @@ def _holds(subject, old, new):
     if subject.endswith(" needs"):
         return set(new.split()) <= set(old.split())
     if subject.endswith(" bounds"):
-        (old_low, old_high) = map(int, old.split())
-        (low, high) = map(int, new.split())
+        old_low, old_high = map(int, old.split())
+        low, high = map(int, new.split())
         return low <= old_low and old_high <= high
     return old == new
 

@@ -18,7 +18,7 @@ MODULE = "oncekeeper.chaos.bench.live.app"
 APP = f"{MODULE}:app"
 
 # How long traffic runs before the first case, as a share of a case's time. A new broker is slow until Java has
-# Compiled its code.
+# compiled its code.
 WARM_SHARE = 0.2
 KAFKA_WARM_SHARE = 10.0
 

@@ -37,7 +37,7 @@ from oncekeeper.worker.remote_messages import SECRET_BYTES
 READY = "all stand-ins have a lease"
 
 # So many start together. During the TLS handshakes of a large group, this one process would miss the deadlines of
-# Those that are connected.
+# those that are connected.
 AT_ONCE = 100
 LATER_AT_ONCE = 20
 

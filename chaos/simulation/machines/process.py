@@ -271,7 +271,7 @@ class WatchedReplica(Replica):
             return  # its start has failed
         term = engine.term
         votes = engine.votes
-        (_, members) = engine.members
+        _, members = engine.members
         super()._step()
         if engine.term > term and not (votes and (len(members.voters) == 1 or engine.term in self._invited)):
             text = f"{self.config.node_id} stands in term {engine.term} without a {'pre-' * votes}vote"
@@ -294,7 +294,8 @@ class WatchedReplica(Replica):
             while sealed:
                 self._process.world.judge.synced(self.config.node_id, *sealed.pop())
 
-        journal.seal, journal.write_sealed = watched_seal, watched_write  # type: ignore[method-assign]
+        journal.seal = watched_seal  # type: ignore[method-assign]
+        journal.write_sealed = watched_write  # type: ignore[method-assign]
         journal.sync()
 
     def applied(self, index: int, term: int, command: bytes, result: object) -> None:

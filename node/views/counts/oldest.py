@@ -44,7 +44,8 @@ async def oldest_waiting(node: NodeApi, now_ms: int) -> dict[str, int]:
             first += heads
         except LogUnusable:
             first = []  # the node says elsewhere what is wrong with its log
-        kept.at_ms, kept.by_queue = now_ms, by_queue(node.ledger, first, now_ms)
+        kept.by_queue = by_queue(node.ledger, first, now_ms)
+        kept.at_ms = now_ms
     return kept.by_queue
 
 

@@ -126,17 +126,21 @@ async def _own_facts(node: NodeApi, task_id: TaskId, scan: bool) -> Facts:
     (found, is_fresh, own), (others, silent), (old, away) = await asyncio.gather(
         ours(), peer_histories(node, task_id), database_history(node, task_id)
     )
-    live, history = [own, *others], joined_histories([own, *others, old])
+    live = [own, *others]
+    history = joined_histories([own, *others, old])
     progress = next((each.progress for each in live if each.progress), None)
     claimed_ms = max(each.claimed_ms for each in live)
     # The worker knows more than the node that follows the task, which may have changed or be down.
     if (told := await node.remote_progress(task_id)) is not None and told.held_ms is not None:
-        progress, claimed_ms = told.progress, max(1, wall_ms() - told.held_ms)
+        progress = told.progress
+        claimed_ms = max(1, wall_ms() - told.held_ms)
     # This reads the ledger last. So its state is never older than what the nodes have answered.
     facts = await basic_facts(node, task_id, found, history, node.handlers, wall_ms(), is_stale=not is_fresh)
     if facts is None:
         raise ApiError(404, f"no task {id_text(task_id)} is known{_perhaps_in_outbox(node, task_id)}", "id")
-    queue, handler, info = facts.queue, facts.handler, node.handlers.get(facts.handler)
+    queue = facts.queue
+    handler = facts.handler
+    info = node.handlers.get(facts.handler)
     was_in_doubt = any(event.kind is EventKind.SUSPECTED for event in facts.events)
     return replace(
         facts,
@@ -171,7 +175,9 @@ async def basic_facts(
     is_stale: bool = False,
 ) -> Facts | None:
     """Returns None if nothing is known of the task. ``is_stale``: the ledger may be behind."""
-    ledger, batch, dependencies = node.ledger, found.message, Dependencies(node)
+    ledger = node.ledger
+    batch = found.message
+    dependencies = Dependencies(node)
     before = None
     if batch is not None and batch.after and ledger_state(ledger, task_id) in PENDING:
         await dependencies.load([batch])
@@ -179,7 +185,8 @@ async def basic_facts(
     known = circumstances_of(found)._replace(
         dependency=dependencies.reason(batch), if_new=_state_if_new(found, history, is_stale)
     )
-    status, standing = status_of(ledger, task_id, known, now_ms), ledger.describe(task_id)
+    status = status_of(ledger, task_id, known, now_ms)
+    standing = ledger.describe(task_id)
     if status.state is ShownState.UNKNOWN and batch is None and not history.events:
         return None
     copies = [*parked_messages(found.parked), *(entry.batch for entry in found.entries)]
@@ -207,7 +214,8 @@ async def basic_facts(
     )
     if batch is None:
         return facts
-    info, is_waiting = handlers.get(batch.handler), status.state is ShownState.WAITING
+    info = handlers.get(batch.handler)
+    is_waiting = status.state is ShownState.WAITING
     return replace(
         _with_message(facts, batch),
         before=before if status.state in PENDING else None,

@@ -90,7 +90,8 @@ class LastError:
             self._last = error.str()
 
     def forget(self) -> None:
-        self.denied, self.down = "", False
+        self.denied = ""
+        self.down = False
         self._last = ""
 
     def why(self, error: Exception | None = None) -> str:

@@ -17,9 +17,11 @@ from oncekeeper.log.port import READ_ITEMS_MAX, Fetched, Gap, Item, bytes_of
 
 # The limits for one partition's tasks that were fetched and not read yet. Above this the partition is paused, until
 # only a quarter of it is left.
-TASKS_HIGH, BYTES_HIGH = 32_768, 8 << 20
+TASKS_HIGH = 32_768
+BYTES_HIGH = 8 << 20
 # the same for all partitions together; one round of fetching may exceed it
-TASKS_TOTAL, BYTES_TOTAL = 262_144, 64 << 20
+TASKS_TOTAL = 262_144
+BYTES_TOTAL = 64 << 20
 
 
 class MustRejoin(Exception):
@@ -159,12 +161,14 @@ class Buffers:
         """Returns the commits that were asked for, but only for partitions that are still ours. The others are
         committed by their new owner."""
         with self._lock:
-            positions, self._commits = self._commits, {}
+            positions = self._commits
+            self._commits = {}
             return {number: at for number, at in positions.items() if number in self._partitions}
 
     def take_skips(self) -> list[int]:
         with self._lock:
-            skips, self._skips = self._skips, set()
+            skips = self._skips
+            self._skips = set()
         return sorted(skips)
 
 

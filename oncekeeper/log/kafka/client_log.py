@@ -45,7 +45,8 @@ class ClientLog(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         """The client calls this in threads of its own. ``logging`` holds the handler's lock meanwhile."""
         if (found := _FAILED.match(record.getMessage())) is not None:
-            now, why = self._clock(), _DETAILS.sub("", found["why"])
+            now = self._clock()
+            why = _DETAILS.sub("", found["why"])
             outage = self._outages.setdefault(found["broker"], _Outage(now))
             outage.last = now
             outage.errors += 1

@@ -11,7 +11,8 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, Message
 from oncekeeper.log.kafka.buffers import MustRejoin
 from oncekeeper.log.kafka.versions import telling_versions
 
-NEW, CLASSIC = "consumer", "classic"
+NEW = "consumer"
+CLASSIC = "classic"
 NO_NEW_GROUPS = f"kafka_protocol={NEW!r} needs Kafka 4.0 or newer, and a broker is older: set it to 'auto'"
 _GENERATION = struct.Struct("=7si")  # how the client's description of its membership begins
 _CLASSIC = {"partition.assignment.strategy": "cooperative-sticky", "session.timeout.ms": "6000"}
@@ -54,7 +55,8 @@ def by_partition(records: list[Message]) -> dict[tuple[str, int], list[Message]]
     """Returns the records by topic and partition. Raises KafkaException or MustRejoin for an error among them."""
     found: dict[tuple[str, int], list[Message]] = {}
     for record in records:
-        topic, partition = record.topic(), record.partition()
+        topic = record.topic()
+        partition = record.partition()
         if topic is None or partition is None:
             error = record.error()
             raise KafkaException(error) if error is not None else MustRejoin("a record of no partition")

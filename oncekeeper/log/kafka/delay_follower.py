@@ -191,12 +191,14 @@ class DelayFollower:
 
     def _say(self, trouble: str) -> None:
         with self._turn:
-            said, self._trouble = self._trouble, trouble
+            said = self._trouble
+            self._trouble = trouble
         if trouble and trouble != said:
             _log.warning("delayed tasks: %s", trouble)
 
     def _end_consumer(self) -> None:
-        consumer, self._consumer = self._consumer, None
+        consumer = self._consumer
+        self._consumer = None
         if consumer is not None:
             with contextlib.suppress(KafkaException, RuntimeError):
                 consumer.close()
@@ -214,7 +216,8 @@ class DelayFollower:
         self._assign(topic)
 
     def _open_index(self, topic: Topic) -> None:
-        index, generation = self._index, f"{topic.id}/{topic.partitions}"
+        index = self._index
+        generation = f"{topic.id}/{topic.partitions}"
         if index is None or not index.is_of(generation):
             if index is not None:
                 index.close()
@@ -233,7 +236,9 @@ class DelayFollower:
             self.life = 0
             index.reset(self._damage)
         positions = dict.fromkeys(range(topic.partitions), 0) | index.positions()
-        self._epochs, self._marks = index.epochs(), index.marks()
+        epochs = index.epochs()
+        self._marks = index.marks()
+        self._epochs = epochs
         with self._turn:
             # Readers use the deleted file until this number changes.
             if self.life == 0:
@@ -259,7 +264,8 @@ class DelayFollower:
         assert self._consumer is not None
         self._ask_for_ends(len(self._positions))
         places = [(self._names.delay, source) for source in self._positions]
-        lows, ends = self._admin.lows(places), self._asked[1]
+        lows = self._admin.lows(places)
+        ends = self._asked[1]
         starts = []
         for place in places:
             source = place[1]
@@ -328,7 +334,9 @@ class DelayFollower:
         others: set[int] = set()
         newest: dict[int, Message] = {}
         for record in records:
-            error, source, offset = record.error(), record.partition() or 0, record.offset() or 0
+            error = record.error()
+            source = record.partition() or 0
+            offset = record.offset() or 0
             if error is not None:
                 if error.code() == KafkaError._PARTITION_EOF:
                     if offset > self._positions[source]:
@@ -338,7 +346,8 @@ class DelayFollower:
                 elif error.code() not in PASSING:
                     raise KafkaException(error)
                 continue
-            epoch, known = epoch_of(record.leader_epoch()), self._epochs.get(source, -1)
+            epoch = epoch_of(record.leader_epoch())
+            known = self._epochs.get(source, -1)
             if offset < self._positions[source]:
                 if epoch > known >= 0 or (source in self._marks and self._marks[source] != mark_of(record)):
                     # There is another record now at an offset that was read before.

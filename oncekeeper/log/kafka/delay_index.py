@@ -70,7 +70,9 @@ READ_CACHE_BYTES = 8 << 20
 BUSY_S = 5.0
 _IDS = 500  # how many ids one statement looks up
 
-PUT, MOVE, END = "put", "move", "end"
+PUT = "put"
+MOVE = "move"
+END = "end"
 
 _SCHEMA = """
 CREATE TABLE meta (name TEXT PRIMARY KEY, value) WITHOUT ROWID;
@@ -223,7 +225,8 @@ class DelayIndex(IndexFile):
                 self._make()
             found = dict(self._rows("SELECT name, value FROM meta"))
             if found != self._meta:
-                here, wanted = _named(found), _named(self._meta)
+                here = _named(found)
+                wanted = _named(self._meta)
                 kept = self._keep() if found | {"generation": ""} == self._meta | {"generation": ""} else ""
                 raise IndexDamaged(f"{self.file}: it belongs to {here}, not to {wanted}{kept}")
             self._rows(_MARKS)
@@ -300,7 +303,8 @@ class DelayIndex(IndexFile):
 
         ``seen_ms``: the present time, if all sources were read to their ends. ``epochs``: the epochs of the leaders
         that sent the records. ``marks``: the marks of the last records (marks.py)."""
-        slots, now_ms = dict(self._slots), wall_ms()
+        slots = dict(self._slots)
+        now_ms = wall_ms()
         with self._write() as database:
             for source, (changes, position) in found.items():
                 for kind, some in groupby(changes, key=lambda change: change.kind):
@@ -382,7 +386,8 @@ def _gather(placed: Sequence[tuple[tuple[int, int], DelayChange]]) -> list[Row]:
         else:
             rows.append((place, 1, slot, change.due_ms, change.way))
             size = len(change.message)
-        end, head = place + 1, change.head
+        end = place + 1
+        head = change.head
     return rows
 
 

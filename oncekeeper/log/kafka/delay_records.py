@@ -89,9 +89,12 @@ def _key(task_id: TaskId, partition: int, offset: int) -> bytes:
 def change_of(record: Message) -> tuple[DelayChange, str]:
     """Decodes a record. Returns the change, and the name of the process that wrote it. Raises ValueError for other
     records."""
-    key, value = record.key(), record.value()
+    key = record.key()
+    value = record.value()
     text, partition, offset = (key or b"").decode().split("/")
-    task_id, number, at = parse_id(text), int(partition), int(offset)
+    task_id = parse_id(text)
+    number = int(partition)
+    at = int(offset)
     if value is None:
         return DelayChange(END, number, at, task_id), ""
     headers: Any = record.headers()

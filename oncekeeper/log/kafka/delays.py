@@ -70,7 +70,8 @@ class KafkaDelays(FollowedReads):
             raise UnknownAppend(f"stored, but not indexed: {error}") from error
 
     def _waiting(self, kind: str, row: WaitRow, batch: TaskBatch) -> Records:
-        sources, by = self._topic.partitions, self._follower.name
+        sources = self._topic.partitions
+        by = self._follower.name
         place = row.partition, row.offset, row.due_ms, row.then
         return waiting(self._topic.name, sources, kind, *place, batch, by, self._follower.ring)
 
@@ -123,7 +124,8 @@ class KafkaDelays(FollowedReads):
             row = WaitRow(task.due_ms, task.partition, start, count, task.then)
             return row, task.batch.part(start - task.offset, count)
 
-        at, end = task.offset, task.offset + len(task.batch)
+        at = task.offset
+        end = task.offset + len(task.batch)
         for row in self._rows_at(LogPosition(task.partition, at, end - at)):
             if row.offset > at:
                 yield *part(at, row.offset - at), []

@@ -30,7 +30,8 @@ class GenerationRecords:
         place = (topic.name, 0)
         end = self._admin.ends([place])[place]
         if self._offset and reader.has_lost(topic.name, self._offset, self._last, end):
-            self._offset, self._merged = 0, None
+            self._offset = 0
+            self._merged = None
         if not self._offset:
             self._last = None
             self._offset = self._admin.lows([place])[place]
@@ -38,7 +39,8 @@ class GenerationRecords:
             try:
                 records, after = reader.read(topic.name, 0, self._offset, 1000, 1 << 20)
             except Passed as error:
-                self._offset, self._merged = 0, None
+                self._offset = 0
+                self._merged = None
                 raise LogUnusable(f"topic {topic.name}: records were deleted while they were read") from error
             for record in records:
                 if (record.key() or b"").startswith(_KEY) and (value := record.value()):

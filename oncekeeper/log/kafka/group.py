@@ -123,7 +123,8 @@ class Group:
         """Starts the thread. It calls ``on_change`` after ``positions`` has changed, and ``on_more`` with the
         partitions for which it has fetched more tasks."""
         self._loop = asyncio.get_running_loop()
-        self._on_change, self._on_more = on_change, on_more
+        self._on_change = on_change
+        self._on_more = on_more
         self._thread.start()
 
     def pause(self) -> None:
@@ -146,7 +147,8 @@ class Group:
     def serve_also(self, wanted: frozenset[str], left_out: frozenset[str]) -> None:
         """Takes the tasks of the queues ``wanted``, too, except those ``left_out``. "*" stands for all queues."""
         if self._also != (wanted, left_out):
-            self._also, self._topics_at = (wanted, left_out), 0.0
+            self._also = (wanted, left_out)
+            self._topics_at = 0.0
 
     @property
     def queues(self) -> Mapping[int, str]:
@@ -252,7 +254,8 @@ class Group:
             with self._turn:
                 while self._consumer is None and self._membership % 2 == 0 and not self._closing:
                     self._turn.wait()
-                membership, closing = self._membership, self._closing
+                membership = self._membership
+                closing = self._closing
             if self._consumer is not None and membership != self._served:
                 self._leave()
             if closing:
@@ -277,13 +280,15 @@ class Group:
         settings["on_commit"] = self._committed
         settings["error_cb"] = self._error
         self._served = membership
-        self._subscribed, self._topics_at = frozenset(), 0.0
+        self._subscribed = frozenset()
+        self._topics_at = 0.0
         self._broken = None
         self._versions.forget()
         self._consumer = Consumer(settings, logger=self._client_log.logger)
 
     def _leave(self) -> None:
-        consumer, self._consumer = self._client, None
+        consumer = self._client
+        self._consumer = None
         try:
             self._last_commit(consumer)
             consumer.close()
@@ -343,7 +348,8 @@ class Group:
         self._check_membership(self._client, is_needed=bool(topics))
         # A topic that the broker has not named this time stays.
         topics = topics.union(filter(self._is_served, self._subscribed))
-        is_changed, self._subscribed = topics != self._subscribed, topics
+        is_changed = topics != self._subscribed
+        self._subscribed = topics
         if is_changed and not topics:
             self._client.unsubscribe()
         elif is_changed:
@@ -371,7 +377,8 @@ class Group:
             )
 
     def _is_served(self, topic: str) -> bool:
-        queue, (wanted, left_out) = self._names.queue(topic), self._also
+        queue = self._names.queue(topic)
+        wanted, left_out = self._also
         is_added = not wanted.isdisjoint((queue, "*")) and left_out.isdisjoint((queue, "*"))
         return not self._serves or queue in self._serves or is_added
 
@@ -487,7 +494,8 @@ class Group:
         if error.code() == KafkaError._AUTO_OFFSET_RESET:
             if number not in self._assigned:
                 return
-            position, low = self._buffers.fetched_up_to(number), self._low(number)
+            position = self._buffers.fetched_up_to(number)
+            low = self._low(number)
             marks = self._marks[number]
             if marks.is_below_position(low):
                 # Retention has deleted the records below the position, which were to be read again. None is lost.
@@ -506,7 +514,9 @@ class Group:
         committed = consumer.committed(
             [TopicPartition(place.topic, place.partition) for place in places], timeout=ASK_S
         )
-        starts, blocked, new = [], [], []
+        starts = []
+        blocked = []
+        new = []
         positions: dict[int, int] = {}
         for place in committed:
             if place.error is not None:

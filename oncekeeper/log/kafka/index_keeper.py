@@ -133,7 +133,8 @@ class IndexKeeper:
             if (topic := admin.describe([name]).get(name)) is None:
                 raise LogUnusable("it was deleted")
             self._indexes[name] = RecordIndex.to_write(topic, file)
-        index, now_ms = self._indexes[name], wall_ms()
+        index = self._indexes[name]
+        now_ms = wall_ms()
         places = [(name, partition) for partition in range(index.topic.partitions)]
         spans = index.spans(now_ms)
         for _, partition in places:

@@ -202,7 +202,8 @@ class KeptTopic:
         self, tail: RecordIndex, indexed: dict[int, CopiedSpan | None], now_ms: int
     ) -> dict[int, CopiedSpan]:
         """Makes the tail of these partitions reach from the index to their ends. Returns its spans."""
-        whole, known = CopiedSpan(seen_ms=now_ms), tail.spans(now_ms)
+        whole = CopiedSpan(seen_ms=now_ms)
+        known = tail.spans(now_ms)
         bases = {partition: span or whole for partition, span in indexed.items()}
         spans = {
             partition: span

@@ -224,7 +224,8 @@ class KafkaLog(LogDefaults):
     def append(self, batches: Sequence[TaskBatch]) -> list[Appended]:
         """Stores batches, and returns when the brokers have confirmed them. Runs of ids are spread over a queue's
         partitions."""
-        pieces, lists = self._tasks.pieces(batches), lists_of(batches)
+        pieces = self._tasks.pieces(batches)
+        lists = lists_of(batches)
         if not lists and sum(len(batch.bodies) for batch in batches) <= 1:
             return self._append_submit(pieces)
         self._tasks.check_sizes(pieces)
@@ -363,7 +364,8 @@ class KafkaLog(LogDefaults):
             *self._partitions.places(),
             *((topic.name, at) for topic in topics for at in range(topic.partitions)),
         ]
-        ends, lows = self._admin.ends(places), self._admin.lows(places)
+        ends = self._admin.ends(places)
+        lows = self._admin.lows(places)
         for records in self._reader().scan(
             {place: lows[place] for place in places if lows[place] < ends[place]}
         ):

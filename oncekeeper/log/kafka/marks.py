@@ -64,7 +64,8 @@ class QueueMarks:
         self._low = max(self._low, low)
         if self._marks and self._marks[-1].offset < self._low:
             self._marks.clear()  # retention has deleted their records
-        self._position, self._epoch_before = position, self.epoch
+        self._position = position
+        self._epoch_before = self.epoch
         self._last = self._awaited = self._marks[-1] if self._marks else None
         self._is_checking = True
         self.start = min(self._last.offset, position) if self._last else max(position - LOOK_BACK, self._low)

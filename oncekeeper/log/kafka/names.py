@@ -71,7 +71,8 @@ def parse_url(url: str) -> KafkaAddress:
 def _server(text: str, url: str) -> str:
     host, colon, port = text.rpartition(":")
     if not colon or text.endswith("]"):  # [::1] has colons, but no port
-        host, port = text, str(PORT_DEFAULT)
+        host = text
+        port = str(PORT_DEFAULT)
     if not _HOST.fullmatch(host):
         raise LogUnusable(f"log={url!r}: {text!r} must be HOST:PORT; the whole is {_WAYS}")
     if not (port.isascii() and port.isdigit() and 1 <= int(port) <= 65535):
@@ -103,7 +104,8 @@ class Names:
         self.cluster = f"{prefix}.cluster"
         self.delay = f"{prefix}.delay"
         self.default = f"{prefix}.q.{QUEUE_DEFAULT}"
-        self._plain, self._escaped = f"{prefix}.q.", f"{prefix}.qe."
+        self._plain = f"{prefix}.q."
+        self._escaped = f"{prefix}.qe."
         self._bases = {self.default: 0}
         self._topics = {0: self.default}
 

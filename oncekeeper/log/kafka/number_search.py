@@ -114,8 +114,10 @@ class NumberSearch:
 
     def _tasks(self, records: Iterable[Message]) -> Iterator[Fetched]:
         for record in records:
-            topic, partition = record.topic() or "", record.partition() or 0
-            number, queue = self._names.number(topic, partition), self._names.queue(topic)
+            topic = record.topic() or ""
+            partition = record.partition() or 0
+            number = self._names.number(topic, partition)
+            queue = self._names.queue(topic)
             for item in items(number, topic, partition, [record], queue, self._ring, keep_locked=True):
                 if isinstance(item, Fetched):
                     yield item

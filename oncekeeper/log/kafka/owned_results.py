@@ -86,7 +86,8 @@ class OwnedResults:
 
     def keep(self, results: Sequence[TaskResult]) -> None:
         """Raises Unsent, UnknownAppend or LogUnusable."""
-        topic, now_ms = self._topic(), wall_ms()
+        topic = self._topic()
+        now_ms = wall_ms()
         notes = [each for each in results if isinstance(each, SubmitNote | FirstResult)]
         last = [_part(b"", notes)] if len(notes) > 1 else []
         parts: list[TaskResult] = []

@@ -142,7 +142,8 @@ class ParkedTopics:
                 f" WHERE kind = ? AND {which}{_YOUNGEST} ORDER BY offset {order} LIMIT ?",
                 (kind, after, limit),
             )
-            page, size = [], 0
+            page = []
+            size = 0
             for row in rows:
                 page.append((row[0], show_parked(self._ring, ParkedTask(*row[1:]))))
                 if (size := size + len(row[3])) >= PAGE_BYTES:
@@ -187,7 +188,8 @@ class ParkedTopics:
             raise LogUnusable(f"the index of parked tasks: {error}") from error
 
     def _has_lost(self, kind: str, end: int) -> bool:
-        read, last = self._next.get(kind, 0), self._marks.get(kind)
+        read = self._next.get(kind, 0)
+        last = self._marks.get(kind)
         return read not in (0, end) and self._reader().has_lost(self._topics[kind].name, read, last, end)
 
     def _open(self) -> sqlite3.Connection:
@@ -256,7 +258,8 @@ def parked_of(kind: str, record: Message) -> ParkedTask | None:
     headers: Any = record.headers() or []
     found = {name: value for name, value in headers if isinstance(value, bytes)}
     try:
-        task_id, reason = parse_id(found["id"].decode()), found["reason"].decode()
+        task_id = parse_id(found["id"].decode())
+        reason = found["reason"].decode()
         return ParkedTask(kind, task_id, bytes(record.value() or b""), reason, int(found["at_ms"]))
     except (KeyError, ValueError):
         return None

@@ -172,7 +172,8 @@ class PendingTopic:
         return batches
 
     def _read(self, write: PendingWrite) -> list[TaskBatch]:
-        head, texts = b"%b " % write.name.encode(), []
+        head = b"%b " % write.name.encode()
+        texts = []
         try:
             for number, offset in sorted(write.offsets.items()):
                 records, _ = self._reader().read(write.topic.name, 0, offset, 1, 1)

@@ -52,7 +52,8 @@ class QueuePartitions:
 
     def standing(self, places: Iterable[Place]) -> dict[Place, int]:
         """Returns the positions that the group has committed."""
-        reader, wanted = self._reader(), list(places)
+        reader = self._reader()
+        wanted = list(places)
         return self._admin.ask(
             f"positions of group {self._names.group}", lambda within_s: reader.committed(wanted, within_s)
         )

@@ -80,7 +80,8 @@ class Reader:
     _ends: Callable[[list[Place]], dict[Place, int]]
 
     def __attrs_post_init__(self) -> None:
-        address, settings = self._address, self._settings
+        address = self._address
+        settings = self._settings
         self.words = LastError(settings)
         try:
             self._consumer = consumer_alone(address, settings, self._group, self.words.note, fetch_wait_ms=10)

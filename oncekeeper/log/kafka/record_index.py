@@ -213,7 +213,8 @@ class RecordIndex:
         newest: dict[int, Message] = {}
         rows = []
         for record in records:
-            partition, offset = record.partition() or 0, record.offset() or 0
+            partition = record.partition() or 0
+            offset = record.offset() or 0
             if offset < spans[partition].next:
                 if mark_of(record) != spans[partition].mark:
                     lost.add(partition)

@@ -162,12 +162,15 @@ class _Reading:
 
     def read(self, records: Sequence[TaskRecord]) -> list[Item]:
         expected = -1
-        prefix, next_id = b"", 0  # for the fast way; without a prefix it is not used
+        # For the fast way; without a prefix it is not used.
+        prefix = b""
+        next_id = 0
         keyed = b""  # the prefix for keyed records
         bodies = self._bodies
         is_encrypted = False
         for record in records:
-            offset, value = record.offset(), record.value()
+            offset = record.offset()
+            value = record.value()
             if offset is None:
                 raise ValueError("a record without an offset is an error's, and is no task")
             if expected not in (-1, offset):
@@ -199,7 +202,8 @@ class _Reading:
             if message is None or value is None:
                 continue
             if isinstance(message.id, int):
-                prefix, next_id = _prefix_of(value, message), message.id + 1
+                prefix = _prefix_of(value, message)
+                next_id = message.id + 1
             elif message.key:
                 keyed = _keyed_prefix_of(value, message)
         self._flush()
@@ -250,7 +254,8 @@ class _Reading:
         if not self._joins(message):
             self._flush()
             self._first = message
-            self._base, self._stored_ms = offset, max(0, record.timestamp()[1])
+            self._base = offset
+            self._stored_ms = max(0, record.timestamp()[1])
         self._bodies.append(message.body)
         self._bytes += len(message.body)
         if isinstance(message.id, bytes):
@@ -260,7 +265,8 @@ class _Reading:
 
     def _joins(self, message: Message) -> bool:
         """Whether the message fits into the present batch."""
-        first, count = self._first, len(self._bodies)
+        first = self._first
+        count = len(self._bodies)
         if first is None or count >= BATCH_TASKS_MAX or self._bytes >= ROW_BYTES_MAX:
             return False
         if isinstance(first.id, int):

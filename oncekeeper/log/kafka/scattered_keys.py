@@ -82,8 +82,10 @@ class ScatteredKeys:
         )
 
     def _is_scattered(self, record: Message) -> bool:
-        topic, partition = record.topic() or "", record.partition() or 0
-        number, queue = self._names.number(topic, partition), self._names.queue(topic)
+        topic = record.topic() or ""
+        partition = record.partition() or 0
+        number = self._names.number(topic, partition)
+        queue = self._names.queue(topic)
         (item,) = items(number, topic, partition, [record], queue, self._ring, keep_locked=True)
         # Only the tasks that move a workflow on have a colon in their names, and no others may have their keys.
         return isinstance(item, Fetched) and may_be_anywhere(item.batch) and ":" not in item.batch.handler

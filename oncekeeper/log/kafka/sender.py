@@ -140,7 +140,8 @@ class Sender:
         with self._call(message_bytes_max) as (producer, call):
             for row in rows:
                 row.offsets, note = call.noting()
-                left, row.messages = list(row.messages), ()
+                left = list(row.messages)
+                row.messages = ()
                 if not self._hand_over(producer, call, row, left, note, self._wait_for_room):
                     break
 
@@ -182,7 +183,8 @@ class Sender:
 
     @contextlib.contextmanager
     def _call(self, message_bytes_max: int) -> Iterator[tuple[Producer, _Call]]:
-        call, trouble = _Call(), self.words.count
+        call = _Call()
+        trouble = self.words.count
         producer = self._ready(message_bytes_max)
         whole = False
         try:
@@ -203,11 +205,13 @@ class Sender:
 
     def _wait(self, producer: Producer, call: _Call, done: Callable[[], bool]) -> None:
         """Waits until ``done``, or until nothing has happened for longer than a record may take."""
-        seen, until = -1, 0.0
+        seen = -1
+        until = 0.0
         while not done():
             moved = call.confirmed + call.failed
             if moved != seen:
-                seen, until = moved, time.monotonic() + self._timeout_ms / 1000 + GRACE_S
+                seen = moved
+                until = time.monotonic() + self._timeout_ms / 1000 + GRACE_S
             elif time.monotonic() >= until:
                 return
             producer.flush(_TURN_S)  # sends at once, without waiting for linger.ms
@@ -279,7 +283,8 @@ class Sender:
             # This also saves time: a producer that is used before it is connected waits half a second for its
             # producer id.
             self._probe(producer)
-            self._producer, self._limit = producer, message_bytes_max
+            self._producer = producer
+            self._limit = message_bytes_max
         elif self.words.down:
             self._probe(self._producer)
         return self._producer
@@ -333,7 +338,8 @@ class Sender:
         self.words.forget()
 
     def close(self) -> None:
-        producer, self._producer = self._producer, None
+        producer = self._producer
+        self._producer = None
         if producer is not None:
             with contextlib.suppress(KafkaException):  # a fatal error; the next call makes a new producer
                 producer.purge(in_queue=True, in_flight=True)
@@ -369,7 +375,8 @@ def _in_batches(
         more = len(message["value"]) + len(message.get("key") or b"") + _RECORD_SPARE_BYTES
         if batch and (size + more > bytes_max or len(batch) >= records_max):
             yield batch
-            batch, size = [], _BATCH_SPARE_BYTES
+            batch = []
+            size = _BATCH_SPARE_BYTES
         batch.append(message)
         size += more
     yield batch

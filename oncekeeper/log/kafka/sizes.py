@@ -26,7 +26,8 @@ SMALL_BODY_BYTES as a broken record, and keep only its beginning."""
 
 def options_bytes(batch: TaskBatch) -> int:
     """Returns the most that a record of this batch has beside its body."""
-    after, named = batch.after, 0
+    after = batch.after
+    named = 0
     if after.runs or after.keys:
         parents = parents_in(after)
         named = 42 * (len(after.runs) + len(after.keys)) + 56 * (len(parents.runs) + len(parents.keys))

@@ -70,7 +70,8 @@ class Spreading:
         return 0
 
     def _propose(self, topic: Topic, count: int, sender: Sender) -> None:
-        cluster, key = self._topics.cluster, self._key(topic) + os.urandom(8).hex().encode()
+        cluster = self._topics.cluster
+        key = self._key(topic) + os.urandom(8).hex().encode()
         record = {"topic": cluster.name, "partition": 0, "key": key, "value": b"%d" % count}
         try:
             sender.send_each([record], cluster.message_bytes_max)

@@ -57,7 +57,8 @@ class TaskSearch:
         """
         here = self._partitions.places()
         standing = self._partitions.standing(here)
-        lows, ends = self._admin.lows(here), self._admin.ends(here)
+        lows = self._admin.lows(here)
+        ends = self._admin.ends(here)
         starts = {place: max(standing.get(place, 0), lows[place]) for place in here}
         open_places = {place: at for place, at in starts.items() if at < ends[place]}
         until = time.monotonic() + FIND_S
@@ -103,7 +104,8 @@ class TaskSearch:
         found: dict[TaskId, TaskBatch] = {}
         if not starts:
             return found
-        wanted, until = set(ids), time.monotonic() + FIND_S
+        wanted = set(ids)
+        until = time.monotonic() + FIND_S
         for some, _ in self._search(wanted, starts):
             for each in some:
                 (task_id,) = each.batch.ids
@@ -132,7 +134,8 @@ class TaskSearch:
     def passed(self, topic: str) -> dict[Place, int]:
         """Returns the committed positions of a topic, once our index has the tasks that were stored below them."""
         places = [place for place in self._partitions.places() if place[0] == topic]
-        standing, lows = self._partitions.standing(places), self._admin.lows(places)
+        standing = self._partitions.standing(places)
+        lows = self._admin.lows(places)
         self._delays().catch_up()
         return {place: max(standing.get(place, 0), lows[place]) for place in places}
 
@@ -149,7 +152,8 @@ class TaskSearch:
                 # may be missing.
                 if value is None or (not names_one(value) and (not has_keys or b'"id":"k' in value)):
                     continue
-                topic, partition = record.topic() or "", record.partition() or 0
+                topic = record.topic() or ""
+                partition = record.partition() or 0
                 number = self._names.number(topic, partition)
                 for item in items(number, topic, partition, [record], self._names.queue(topic), self._ring):
                     if isinstance(item, Fetched) and next(iter(item.batch.ids)) in ids:

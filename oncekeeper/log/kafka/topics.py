@@ -138,7 +138,8 @@ class Topics:
         return topic
 
     def _made_for(self, queue: str) -> Topic:
-        name, spare = self._names.topic(queue), ""
+        name = self._names.topic(queue)
+        spare = ""
         if {".", "_"} & set(queue):
             with contextlib.suppress(LogUnusable):  # it would be too long, so there is no such topic
                 spare = self._names.topic(queue, spare=True)
@@ -258,7 +259,8 @@ class Topics:
 
 def cluster_records(admin: Admin, reader: Reader, topic: str) -> Iterator[Message]:
     place = (topic, 0)
-    offset, end = admin.lows([place])[place], admin.ends([place])[place]
+    offset = admin.lows([place])[place]
+    end = admin.ends([place])[place]
     while offset < end:
         records, offset = reader.read(topic, 0, offset, 1000, 1 << 20)
         yield from records
@@ -270,7 +272,8 @@ def owner(admin: Admin, reader: Reader, topic: str) -> tuple[str, bool]:
     """Returns the id of the cluster to which the log belongs, and whether all records say the same. Raises
     LogUnusable if the topics have a newer format."""
     records = list(cluster_records(admin, reader, topic))
-    found, formats = _values(records, _KEY), ["", *_values(records, _FORMAT_KEY)]
+    found = _values(records, _KEY)
+    formats = ["", *_values(records, _FORMAT_KEY)]
     last = formats[-1] or "1"  # a tombstone has taken the number away
     if why := too_new(int(last), FORMAT) if last.isdecimal() else "its record 'format' is no whole number":
         raise LogUnusable(f"topic {topic}: {why}")

@@ -34,7 +34,8 @@ from oncekeeper.message.envelope import ENQUEUED, TaskBatch
 PASSED_S = 2.0
 """How often the keys below the committed positions are deleted."""
 _IDS = 500  # how many ids one statement looks up
-_READ_RECORDS, _READ_BYTES = 500, 1 << 20
+_READ_RECORDS = 500
+_READ_BYTES = 1 << 20
 _SCHEMA = """
 CREATE TABLE keys (
     place INTEGER PRIMARY KEY,      -- Kafka's partition << 44 | offset
@@ -117,7 +118,8 @@ class UnpassedKeys:
                 yield partition << SHIFT | offset, task_id, stored_ms
 
     def _tasks(self, partition: int, records: list[Message]) -> list[Fetched]:
-        number, queue = self._names.number(self._topic, partition), self._names.queue(self._topic)
+        number = self._names.number(self._topic, partition)
+        queue = self._names.queue(self._topic)
         found = items(number, self._topic, partition, records, queue, self._ring, keep_locked=True)
         return [item for item in found if isinstance(item, Fetched)]
 
@@ -127,7 +129,8 @@ class UnpassedKeys:
         tasks: dict[int, tuple[TaskBatch, int]] = {}
         for place, task_id in firsts:
             if place not in tasks:
-                partition, offset = place >> SHIFT, place & OFFSETS
+                partition = place >> SHIFT
+                offset = place & OFFSETS
                 records, _ = self._reader().read(self._topic, partition, offset, _READ_RECORDS, _READ_BYTES)
                 tasks = {
                     partition << SHIFT | item.base + at: (item.batch, at)

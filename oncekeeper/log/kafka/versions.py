@@ -55,8 +55,10 @@ class BrokerVersions(logging.Handler):
     def has_connected(self) -> bool:
         """Whether the client has made a connection since the last call. The client logs a connection before it
         returns any record that came over that connection."""
-        told, self._told = self._told, self._connections
+        told = self._told
+        self._told = self._connections
         return told != self._told
 
     def forget(self) -> None:
-        self._coming, self._newest = {}, {}
+        self._coming = {}
+        self._newest = {}

@@ -227,7 +227,7 @@ class Connection:
         sent: Sequence[Buffer | None]
         formats: Sequence[int] | None
         if is_frequent:
-            (sent, types) = encode_parameters(values)
+            sent, types = encode_parameters(values)
             formats = _BINARY * len(values)
         else:
             sent = self._writer.dump_sequence(values, [PyFormat.AUTO] * len(values))

@@ -68,8 +68,8 @@ async def test_a_write_to_a_socket_that_is_closed_already_ends_the_link_and_not_
                 "unable to perform operation on <TCPTransport closed=True>; the handler is closed"
             )
 
-    (one, ear_one) = make("n1", ports := two())
-    (other, _) = make("n2", ports)
+    one, ear_one = make("n1", ports := two())
+    other, _ = make("n2", ports)
     async with running(one, other):
         await eventually_async("the link is up", lambda: one.has_room("n2"))
         connection: Any = one.peers["n2"].connection
@@ -91,8 +91,8 @@ async def test_a_write_to_a_socket_that_is_closed_already_ends_the_link_and_not_
 )
 async def test_who_is_not_a_peer_gets_no_link(changes: dict[str, Any]):
     ports = two()
-    (one, ear_one) = make("n1", ports)
-    (other, ear_other) = make("n2", ports, **changes)
+    one, ear_one = make("n1", ports)
+    other, ear_other = make("n2", ports, **changes)
     async with running(one, other):
         await eventually_async("it is refused three times", lambda: one.strangers >= 3)
         assert (ear_one.events, ear_other.events) == ([], [])

@@ -13,7 +13,7 @@ def test_what_a_thread_writes_arrives_whole_and_in_order_also_if_the_socket_is_f
 
     async def exchange():
         loop = asyncio.get_running_loop()
-        (ours, theirs) = socket.socketpair()
+        ours, theirs = socket.socketpair()
         transport, _ = await loop.create_unix_connection(asyncio.Protocol, sock=ours)
         outlet = Outlet(loop, ours, transport)
         with theirs, theirs.makefile("rb") as stream:

@@ -80,8 +80,8 @@ def test_a_lost_authority_is_replaced_at_once(tmp_path):
 
 
 def test_files_for_another_node_or_cluster_are_not_installed(tmp_path):
-    (first, second) = machines(tmp_path / "a")
-    (stranger, _) = machines(tmp_path / "b")
+    first, second = machines(tmp_path / "a")
+    stranger, _ = machines(tmp_path / "b")
     assert [certs(first, "renew"), certs(stranger, "renew")] == ["", ""]
     before = {path: path.read_bytes() for path in second.certs_dir.iterdir()}
     assert "this machine has n1" in certs(first, "install", parcel(first))

@@ -14,9 +14,12 @@ class Keys:
     """Looks up keys in a log in which another partition has had each key first."""
 
     def __init__(self):
-        self.now_ms, self.probes, self.is_scattered = 0, 0, False
+        self.now_ms = 0
+        self.probes = 0
+        self.is_scattered = False
         self.failing = set()
-        self.fed, memory = [], MemoryLog(3, lambda: 0)
+        self.fed = []
+        memory = MemoryLog(3, lambda: 0)
         log = SimpleNamespace(
             group=object(), ask=lambda work, answer, _: answer(work(memory)), search_keys=self._search
         )
@@ -53,7 +56,8 @@ class Keys:
 
 
 async def test_a_key_is_looked_up_in_other_partitions_once_a_probe_has_found_scattered_keys():
-    keys, seen = Keys(), []
+    keys = Keys()
+    seen = []
     for is_scattered, pause_ms in ((None, 0), (False, 10), (False, 500), (True, 500), (False, 500)):
         keys.is_scattered = is_scattered
         keys.now_ms += pause_ms

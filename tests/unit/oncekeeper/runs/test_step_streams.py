@@ -93,7 +93,8 @@ def test_each_attempt_marks_its_first_item_after_an_error_a_crash_and_a_retry(ap
         say()
 
     oncekeeper_cluster.crash(say, at='emit("b")')
-    run, whole = talk.submit(), [("a", True), ("b", False)]
+    run = talk.submit()
+    whole = [("a", True), ("b", False)]
     assert told(run) == [("a", True), *whole, *whole]
     run.retry()
     assert told(run) == [("a", True), *whole, *whole, *whole]
@@ -102,7 +103,8 @@ def test_each_attempt_marks_its_first_item_after_an_error_a_crash_and_a_retry(ap
 
 @pytest.mark.parametrize("ledger_lags", [False, True])
 def test_late_items_of_an_earlier_attempt_are_refused(app, oncekeeper_cluster, monkeypatch, ledger_lags):
-    node, late = WorldAsNode(oncekeeper_cluster._world), []
+    node = WorldAsNode(oncekeeper_cluster._world)
+    late = []
 
     def store(sent):
         return at_once(store_items.store_items(node, [sent], 1))[0]
@@ -132,7 +134,8 @@ def test_late_items_of_an_earlier_attempt_are_refused(app, oncekeeper_cluster, m
 def test_items_leave_no_gap_behind_chunks_that_the_log_has_lost(app, oncekeeper_cluster):
     @app.task(on_doubt="rerun")
     def say() -> list:
-        task, node = current_task(), WorldAsNode(oncekeeper_cluster._world)
+        task = current_task()
+        node = WorldAsNode(oncekeeper_cluster._world)
         sent = SentItems(task.run_key, task.queue, task.fence, StreamPosition(1, 1), 1, [Raw(b"0")])
         return at_once(store_items.store_items(node, [sent], 1))
 
@@ -219,7 +222,8 @@ def steps_of(send, count):
 def test_steps_share_requests_and_wait_if_too_much_is_unsent(monkeypatch):
     monkeypatch.setattr(item_sender, "UNSENT_BYTES_MAX", 2_000)
     monkeypatch.setattr(item_sender, "_AGAIN_S", 0)
-    stored, requests = {str(number): [] for number in range(4)}, []
+    stored = {str(number): [] for number in range(4)}
+    requests = []
 
     def send(sent):
         requests.append(sum(len(each) for part in sent for each in part.values))

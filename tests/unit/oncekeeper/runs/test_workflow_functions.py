@@ -170,7 +170,8 @@ def test_a_failed_step_raises_and_leaves_no_dead_letter(oncekeeper_cluster, app,
 def test_steps_side_by_side_and_the_first_of_them(app, note):
     @app.workflow
     def fan() -> list[str]:
-        slow, quick = note.options(delay="1h").submit("slow"), note.submit("quick")
+        slow = note.options(delay="1h").submit("slow")
+        quick = note.submit("quick")
         many = note.submit_many([("a",), ("b",)])
         first = workflows.first([slow, quick]).result()
         return [
@@ -188,7 +189,8 @@ def test_a_long_history_is_not_read_again_for_each_step(oncekeeper_cluster, app,
     def fan() -> int:
         return len([each.result() for each in note.submit_many([(str(number),) for number in range(120)])])
 
-    read, decode = [], history_reader.entries_in
+    read = []
+    decode = history_reader.entries_in
     monkeypatch.setattr(history_reader, "entries_in", lambda text: read.append(text) or decode(text))
     assert fan.submit().result() == 120
     oncekeeper_cluster.run_until_idle()
@@ -223,7 +225,8 @@ def test_children_return_and_fail_like_steps(app, note):
 
     @app.workflow
     def parent() -> list[str]:
-        one, other = child.submit("a"), child.submit("fail b")
+        one = child.submit("a")
+        other = child.submit("fail b")
         try:
             other.result()
         except StepFailed as failure:

@@ -47,7 +47,8 @@ from tests.support.log_suite import run
 app = App("shop")
 early = App("early", submit_now=True)
 runs: Counter[object] = Counter()
-POOL, THREADS = ThreadPoolExecutor(2), ThreadPool(2)
+POOL = ThreadPoolExecutor(2)
+THREADS = ThreadPool(2)
 atexit.register(THREADS.terminate)
 
 
@@ -213,10 +214,13 @@ def test_a_mark_in_another_cluster_does_not_keep_tasks_from_our_own() -> None:
 
         return SimpleNamespace(cluster_id=cluster_id, has_marks=True, put_owned=put_owned)
 
-    ours, theirs = client("ours", True), client("theirs", False)
-    some, more = [run(1, 1)], [run(2, 1)]
+    ours = client("ours", True)
+    theirs = client("theirs", False)
+    some = [run(1, 1)]
+    more = [run(2, 1)]
     task = CurrentTask(1, "shop.order", fence=9, attempt=2)
-    attempt_of(task).host, attempt_of(task).phase = TaskHost(KeptResults(lambda: ours, {})), Phase.RUNNING
+    attempt_of(task).host = TaskHost(KeptResults(lambda: ours, {}))
+    attempt_of(task).phase = Phase.RUNNING
     assert owned_by(task).hold([Submit(ours, some, [])])
     assert owned_by(task).hold([Submit(theirs, more, [])])
     owned_by(task).store()
@@ -241,7 +245,8 @@ def spread(how: str) -> None:
     elif how == "shared threads":
         THREADS.apply(func=pack.submit, args=(how,))
     elif how == "callback":
-        may_end, done = threading.Event(), threading.Event()
+        may_end = threading.Event()
+        done = threading.Event()
         future = POOL.submit(may_end.wait, 30)
         future.add_done_callback(lambda _: pack.submit(how))
         future.add_done_callback(lambda _: done.set())
@@ -354,7 +359,8 @@ def test_a_submit_for_another_cluster_that_is_not_held_back_is_refused_or_warned
 
 def test_a_thread_that_outlives_a_failed_handler_loses_nothing(oncekeeper_cluster: InMemoryCluster) -> None:
     """It may send what all handlers give it."""
-    submitted, may_end = threading.Event(), threading.Event()
+    submitted = threading.Event()
+    may_end = threading.Event()
 
     def send() -> None:
         pack.submit("sent")
@@ -385,7 +391,8 @@ def test_a_call_in_a_pool_that_ends_after_its_handler_has_raised_submits_nothing
     oncekeeper_cluster: InMemoryCluster,
 ) -> None:
     """So it is when ``pool.map`` raises the error of one call, while the others go on."""
-    has_raised, calls = threading.Event(), []
+    has_raised = threading.Event()
+    calls = []
 
     def slow() -> None:
         assert has_raised.wait(30)
@@ -482,7 +489,8 @@ def test_a_handler_can_ask_about_its_own_tasks_and_no_later_attempt_doubles_them
     def asks() -> None:
         runs["asks"] += 1
         parts = pack.submit_many([("same",), (f"new {runs['asks']}",), ("same",)])
-        last, never = pack.options(after=parts).submit("last"), pack.options(delay="1h").submit("never")
+        last = pack.options(after=parts).submit("last")
+        never = pack.options(delay="1h").submit("never")
         ids.append([parts[0].id, parts[2].id, last.id, never.id])
         if runs["asks"] == 1:
             assert (last.status(), never.cancel()) == ("waiting", "cancelled")
@@ -803,7 +811,8 @@ def test_a_thread_that_serves_all_handlers_does_not_take_them_for_the_one_that_s
     oncekeeper_cluster: InMemoryCluster,
 ) -> None:
     """``id_text`` may be the key of a payment. So no answer is better than that of another task."""
-    asked, told = SimpleQueue[bool](), SimpleQueue[CurrentTask | None]()
+    asked = SimpleQueue[bool]()
+    told = SimpleQueue[CurrentTask | None]()
 
     def serve() -> None:
         while asked.get():
@@ -917,7 +926,8 @@ async def settle_async() -> None:
 def test_async_tasks_have_time_while_others_keep_all_threads_that_store(
     oncekeeper_cluster: InMemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    steward, may_end = mock.Mock(), threading.Event()
+    steward = mock.Mock()
+    may_end = threading.Event()
     steward.extend.side_effect = lambda *_: may_end.set()
     attempt_runner.hosts[-1].steward = steward
     monkeypatch.setattr(attempt_runner, "_POLL_S", 0.01)
