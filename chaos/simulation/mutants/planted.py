@@ -365,8 +365,8 @@ PLANTS = (
         edit(
             suspects,
             "take_report",
-            "if incarnation in suspect.testified:\n    return word.fact in _OPEN\n"
-            "if word.fact is Fact.NEVER_STARTED and suspect.testified:",
+            "if incarnation in suspect.testified:\n    return report.fact in _OPEN\n"
+            "if report.fact is Fact.NEVER_STARTED and suspect.testified:",
             "if False:",
         ),
         {"fault": "witness comes back"},
