@@ -60,7 +60,9 @@ _STATUS = re.compile(r"\b(?:HTTP(?: Error)?|status(?:[ _]code)?)[ :=]{1,3}([1-5]
 
 class Cause(msgspec.Struct, frozen=True, array_like=True):
     id: str
+    """A digest that is equal for all failures with this cause."""
     title: str
+    """The error's text for people, without what differs from task to task."""
     place: str = ""  # the function of the application that raised; "" if there was no exception
 
 

@@ -67,12 +67,22 @@ class Delivery:
     ) -> None:
         self.handed = handed
         self.call = CeleryCall()
+        """The task's body, decoded. It is empty until the message is made."""
         self.request: Any = None
-        self.is_in_pool = self.is_requeued = self.is_sent_again = False
+        """Celery's ``Request`` for the task, once Celery has read the message."""
+        self.is_in_pool = False
+        """Whether the task was given to the pool."""
+        self.is_requeued = False
+        """Whether Celery has asked to put the message back into its queue."""
+        self.is_sent_again = False
+        """Whether Celery has sent a new message, because the task's process was lost."""
         self._is_hidden = False  # whether Celery must not record an end
         self.job: Any = None  # the pool's handle of the task
         self._has_failed = False
+        """Whether the pool has reported a failure, for example a lost process."""
         self._spared_until_s = 0.0
+        """Until this time, a task whose code has returned is not killed at its hard time limit. 0: nobody has asked
+        yet."""
         self._put_off: list[Callable[[], None]] | None = None  # not None while Celery terminates the task
         self._declared = declared
         self._table = table

@@ -53,18 +53,33 @@ class TaskFeed:
         self.declared = DeclaredTasks(worker.app, worker.hostname)
         self._link = CompanionLink(worker.app.conf.broker_write_url, worker.hostname.replace("@", "."))
         self._queues = {fit(name) for name in worker.app.amqp.queues.consume_from}
+        """The queues that this worker serves, by their names in the cluster."""
         self._reserved: set[str] = set()  # queues that Celery has agreed to add, and has not added yet
         self._consumers: dict[str, tuple[str, Callable[[Message], None]]] = {}  # with their tags, by queue
         self._waiting: deque[f.TaskHanded] = deque()
+        """Tasks that the companion has handed over, and that Celery's consumer has not got yet."""
         self._delivered: dict[int, Delivery] = {}  # by ticket
         self._prefetch: int = worker.consumer.initial_prefetch_count
+        """Celery's prefetch count; 0: no limit."""
         self._capacity = f.Capacity(0, 0)
-        self._journal = self._trouble = ""
+        """What the companion was last told of the pool's size."""
+        self._journal = ""
+        """The path of the work journal. Empty until the worker has its first lease."""
+        self._trouble = ""
+        """Why this worker must stop; empty while all is well."""
         self._gate: f.NodeGate | None = None
         self._pid = os.getpid()
-        self._is_waking = self._is_stopped = self._is_lost = False
+        """Of Celery's main process. Its forks inherit this object, and must not stop the companion."""
+        self._is_waking = False
+        """Whether Celery's loop has been asked to call ``_woken``, and has not yet."""
+        self._is_stopped = False
+        """Whether ``stop`` was called."""
+        self._is_lost = False
+        """Whether the companion has ended."""
         self._apply = worker.pool.apply_async
+        """The pool's own ``apply_async``, which ``start`` replaces with ours."""
         self._limit_keeper: object = None
+        """The pool's object that enforces time limits, once we have wrapped its ``on_hard_timeout``."""
 
     # --- start and stop -----------------------------------------------------------------------------------------
 

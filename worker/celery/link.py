@@ -39,7 +39,9 @@ class CompanionLink:
             )
         self._frames = Frames()
         self._out: deque[bytearray] = deque()
+        """Encoded frames that wait to be sent."""
         self._sending = threading.Lock()
+        """Whoever holds it sends all of ``_out``, also the frames of others."""
 
     def fileno(self) -> int:
         return self._socket.fileno()

@@ -57,7 +57,8 @@ class _Job:
     outcome: Any = None
     """For the main process: what the tracer has returned, or REVOKED."""
     is_in_tracer: bool = False
-    is_overdue: bool = False  # its soft time limit came while it was not
+    """Whether Celery's tracer, which calls the task and records its end, is running."""
+    is_overdue: bool = False  # its soft time limit came while the tracer was not running
 
 
 _job: ContextVar[_Job] = ContextVar("oncekeeper_celery_job")
