@@ -17,8 +17,8 @@ from oncekeeper.log.unbound_numbers import unbound_arguments
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.coordinator.coordinator import Coordinator
-from oncekeeper.node.coordinator.waiting.delays import answer_of_store
 from oncekeeper.node.coordinator.waiting.flows import FlowWalks
+from oncekeeper.node.coordinator.waiting.store_answers import answer_of_store
 from oncekeeper.node.effects.stray_searcher import search_step
 from oncekeeper.node.history.model import Attempt
 from oncekeeper.raft.ledger.commands import Answer, Command, Fact

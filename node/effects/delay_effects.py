@@ -28,13 +28,13 @@ from oncekeeper.node.chaos_hooks import CrashPoint
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.store_requests import ALL
 from oncekeeper.node.coordinator.coordinator import Coordinator
-from oncekeeper.node.coordinator.waiting.delays import (
+from oncekeeper.node.coordinator.waiting.delays import RELOAD_MS
+from oncekeeper.node.coordinator.waiting.resumed import is_scan
+from oncekeeper.node.coordinator.waiting.store_answers import (
     FETCHED_BY_ID_MAX,
-    RELOAD_MS,
     answer_of_store,
     fingerprints_in,
 )
-from oncekeeper.node.coordinator.waiting.resumed import is_scan
 from oncekeeper.node.coordinator.waiting.value_store import load_lines
 from oncekeeper.node.effects.bulk_turns import BulkTurns
 from oncekeeper.node.effects.key_probes import KeyProbes

@@ -8,7 +8,8 @@ has applied the entry, and people can still sign in while there is no majority.
 from __future__ import annotations
 
 from oncekeeper.raft.ledger.commands import Done, PutAccess
-from oncekeeper.raft.ledger.state import Access, LedgerState, check_name, check_number, check_text, reject
+from oncekeeper.raft.ledger.input_checks import check_name, check_number, check_text, reject
+from oncekeeper.raft.ledger.state import Access, LedgerState
 
 ACCESS_MAX = 1000
 ROLE_CHARS_MAX = 40

@@ -47,12 +47,13 @@ from oncekeeper.raft.ledger.commands import (
     Testified,
 )
 from oncekeeper.raft.ledger.fingerprints import bind, bind_all_new, check_fingerprints
+from oncekeeper.raft.ledger.input_checks import check_number, reject
 from oncekeeper.raft.ledger.late_reports import hear_late
 from oncekeeper.raft.ledger.leases import LEASES_SINCE
 from oncekeeper.raft.ledger.limit_queue import TICKET_MS, LimitTicket, Waiter
 from oncekeeper.raft.ledger.limits import ANY_REVISION, NO_LIMIT, START_WITHIN_MS_MAX
 from oncekeeper.raft.ledger.standstills import note_work
-from oncekeeper.raft.ledger.state import LedgerCorrupt, LedgerState, TaskValue, check_number, put, reject
+from oncekeeper.raft.ledger.state import LedgerCorrupt, LedgerState, TaskValue, put
 from oncekeeper.raft.ledger.suspects import HolderReport, standing, take_report
 from oncekeeper.raft.ledger.value_table import VALUES_SINCE
 

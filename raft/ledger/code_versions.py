@@ -10,7 +10,8 @@ from __future__ import annotations
 from typing import Final
 
 from oncekeeper.raft.ledger.commands import Declare, Done
-from oncekeeper.raft.ledger.state import LedgerState, NodeCode, WorkerLease, check_name, check_number
+from oncekeeper.raft.ledger.input_checks import check_name, check_number
+from oncekeeper.raft.ledger.state import LedgerState, NodeCode, WorkerLease
 
 RANKS_SINCE: Final = 8
 RANKS_MAX: Final = 256

@@ -9,7 +9,8 @@ from oncekeeper.dedup.first_submits import FINGERPRINT_BYTES, FIRSTS_SINCE
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of
 from oncekeeper.dedup.runmap import in_spans
 from oncekeeper.raft.ledger.commands import Outcome, Revive
-from oncekeeper.raft.ledger.state import LedgerState, reject
+from oncekeeper.raft.ledger.input_checks import reject
+from oncekeeper.raft.ledger.state import LedgerState
 
 
 def check_fingerprints(state: LedgerState, fingerprints: tuple[bytes, ...] | None, count: int) -> None:

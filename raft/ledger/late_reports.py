@@ -33,7 +33,8 @@ from oncekeeper.raft.ledger.commands import (
     Testified,
     Verdict,
 )
-from oncekeeper.raft.ledger.state import LedgerState, check_name, check_text, put
+from oncekeeper.raft.ledger.input_checks import check_name, check_text
+from oncekeeper.raft.ledger.state import LedgerState, put
 
 ENTRIES_MAX: Final = 65_536
 """How many runs and keys of overruled claims are kept. The holders of most are dead, and never report."""

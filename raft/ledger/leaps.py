@@ -16,7 +16,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from oncekeeper.raft.ledger.commands import Done, MoveSchedule, ScheduleChanged, Stale
-from oncekeeper.raft.ledger.state import Leap, LedgerState, ScheduleClock, check_name, check_number
+from oncekeeper.raft.ledger.input_checks import check_name, check_number
+from oncekeeper.raft.ledger.state import Leap, LedgerState, ScheduleClock
 
 LEAPS_SINCE: Final = 8
 STEP_MS_MAX: Final = 5 * 60_000

@@ -35,6 +35,7 @@ from oncekeeper.raft.ledger.access import put_access
 from oncekeeper.raft.ledger.code_versions import declare
 from oncekeeper.raft.ledger.codec import CodecError, decode_proposal, open_snapshot
 from oncekeeper.raft.ledger.commands import Answer, Effects, Proposal, Rejected
+from oncekeeper.raft.ledger.input_checks import BadInput
 from oncekeeper.raft.ledger.invariants import check_invariants
 from oncekeeper.raft.ledger.key_keeping import keep_keys
 from oncekeeper.raft.ledger.late_reports import dismiss
@@ -46,7 +47,6 @@ from oncekeeper.raft.ledger.schedule_reads import ScheduleReads
 from oncekeeper.raft.ledger.snapshot import freeze, state_from
 from oncekeeper.raft.ledger.state import (
     FAILED_APART_SINCE,
-    BadInput,
     Counts,
     LedgerCorrupt,
     LedgerSettings,

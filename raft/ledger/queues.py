@@ -36,6 +36,7 @@ from oncekeeper.raft.ledger.commands import (
     StartIds,
 )
 from oncekeeper.raft.ledger.fingerprints import bind_revived, parked_submits
+from oncekeeper.raft.ledger.input_checks import check_name, check_number, check_text, reject
 from oncekeeper.raft.ledger.leaps import TIME_MS_MAX
 from oncekeeper.raft.ledger.limits import Limit
 from oncekeeper.raft.ledger.standstills import time_at
@@ -45,11 +46,7 @@ from oncekeeper.raft.ledger.state import (
     HandlerClass,
     LedgerState,
     QueueSetting,
-    check_name,
-    check_number,
-    check_text,
     put,
-    reject,
 )
 from oncekeeper.raft.ledger.steering import STEERING_SINCE
 from oncekeeper.raft.ledger.value_table import IN_TURNS_SINCE

@@ -36,6 +36,7 @@ from oncekeeper.raft.ledger.commands import (
     Stale,
     Timetable,
 )
+from oncekeeper.raft.ledger.input_checks import check_name, check_number, check_text, reject
 from oncekeeper.raft.ledger.leaps import LEAPS_SINCE, TIME_MS_MAX, clock_of, note_gap
 from oncekeeper.raft.ledger.overlaps import (
     OVERLAPS,
@@ -45,16 +46,7 @@ from oncekeeper.raft.ledger.overlaps import (
     note_task,
     overlap_of,
 )
-from oncekeeper.raft.ledger.state import (
-    Firing,
-    LedgerState,
-    Schedule,
-    SetAside,
-    check_name,
-    check_number,
-    check_text,
-    reject,
-)
+from oncekeeper.raft.ledger.state import Firing, LedgerState, Schedule, SetAside
 
 CATCH_UPS: Final = ("none", "latest", "all")
 OWNERS: Final = ("code", "hand")

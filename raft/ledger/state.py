@@ -15,7 +15,6 @@ replicas. The rules that decide which change to make are in the modules beside t
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import NoReturn
 
 import msgspec
 
@@ -51,6 +50,9 @@ from oncekeeper.raft.ledger.commands import (
     Span,
     Timetable,
 )
+from oncekeeper.raft.ledger.input_checks import (
+    reject,
+)
 from oncekeeper.raft.ledger.limits import LimitTable
 from oncekeeper.raft.ledger.steering import Steering
 from oncekeeper.raft.ledger.tokens import Tokens
@@ -67,16 +69,10 @@ FAILED_APART_SINCE = 7
 forgotten a few at a time, and have their own part of a snapshot."""
 LEASES_FROM = 1 << 48
 """The numbers of sessions are below this, and those of leases above it."""
-NAME_CHARS_MAX = 256
-TEXT_BYTES_MAX = 4096
 
 
 class LedgerCorrupt(Exception):
     """An invariant is broken: this replica can no longer be trusted, and its node must stop."""
-
-
-class BadInput(Exception):
-    """A command breaks a rule, and will be answered ``Rejected``. Raised before anything was changed."""
 
 
 class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
@@ -719,25 +715,3 @@ def put(spans: list[Span], count: int, outcome: Outcome, fence: int = 0, detail:
             spans[-1] = Span(last.count + count, outcome, fence, detail)
             return
     spans.append(Span(count, outcome, fence, detail))
-
-
-def reject(reason: str) -> NoReturn:
-    raise BadInput(reason)
-
-
-def check_number(field: str, number: int, low: int, high: int) -> None:
-    if not low <= number <= high:
-        reject(f"{field}={number} must be from {low} to {high}")
-
-
-def check_name(field: str, name: str) -> None:
-    if not 1 <= len(name) <= NAME_CHARS_MAX or not name.isprintable():
-        reject(f"{field} must be 1 to {NAME_CHARS_MAX} printable characters")
-
-
-def check_text(field: str, text: str, bytes_max: int = TEXT_BYTES_MAX) -> None:
-    """Raises BadInput if a free text is too long, or cannot be encoded: then no snapshot could be made."""
-    if len(text) > bytes_max or len(text.encode(errors="replace")) > bytes_max:
-        reject(f"{field} has {len(text)} characters: at most {bytes_max} bytes are allowed")
-    if not text.isascii() and any("\ud800" <= char <= "\udfff" for char in text):
-        reject(f"{field} holds a surrogate, which is no character")

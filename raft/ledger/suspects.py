@@ -41,18 +41,9 @@ from oncekeeper.raft.ledger.commands import (
     Testimony,
     Verdict,
 )
+from oncekeeper.raft.ledger.input_checks import check_name, check_number, check_text, reject
 from oncekeeper.raft.ledger.late_reports import hear_late, overrule
-from oncekeeper.raft.ledger.state import (
-    LedgerState,
-    Session,
-    TaskValue,
-    WorkerLease,
-    check_name,
-    check_number,
-    check_text,
-    put,
-    reject,
-)
+from oncekeeper.raft.ledger.state import LedgerState, Session, TaskValue, WorkerLease, put
 
 _OPEN = (Fact.STARTED, Fact.UNKNOWN, Fact.RAN_ON)  # the facts that close no suspect
 

@@ -54,8 +54,9 @@ from oncekeeper.raft.ledger.commands import (
     TasksMerged,
 )
 from oncekeeper.raft.ledger.fingerprints import bind, check_fingerprints
+from oncekeeper.raft.ledger.input_checks import check_name, check_number, check_text, reject
 from oncekeeper.raft.ledger.queues import cancel
-from oncekeeper.raft.ledger.state import LedgerState, check_name, check_number, check_text, put, reject
+from oncekeeper.raft.ledger.state import LedgerState, put
 from oncekeeper.raft.ledger.suspects import standing
 from oncekeeper.raft.ledger.value_table import (
     CLOCKS_APART_MS,

@@ -69,7 +69,8 @@ from oncekeeper.raft.ledger.commands import (
     StartIds,
     Testify,
 )
-from oncekeeper.raft.ledger.state import LedgerState, check_number, reject
+from oncekeeper.raft.ledger.input_checks import check_number, reject
+from oncekeeper.raft.ledger.state import LedgerState
 
 NEWEST: Final = 8
 """The highest version that this program knows.

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from oncekeeper.raft.ledger.code_versions import CODE_BYTES_MAX
 from oncekeeper.raft.ledger.commands import Enlist
-from oncekeeper.raft.ledger.state import LedgerState, WorkerCode, check_number, reject
+from oncekeeper.raft.ledger.input_checks import check_number, reject
+from oncekeeper.raft.ledger.state import LedgerState, WorkerCode
 
 CODES_MAX = 64
 

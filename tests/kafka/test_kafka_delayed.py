@@ -29,7 +29,7 @@ from oncekeeper.log.kafka.log import KafkaLog
 from oncekeeper.log.port import Fetched, ParkedTask, UnknownAppend, Unsent
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.base.messages import LookedUp, LookUp
-from oncekeeper.node.coordinator.waiting.delays import answer_of_store
+from oncekeeper.node.coordinator.waiting.store_answers import answer_of_store
 from tests.support.delayed_suite import joined
 from tests.support.kafka_broker import ANSWER_S, admin, cut_tail, delete_topics, lose_tail, stored
 from tests.support.kafka_delayed import follower, opened

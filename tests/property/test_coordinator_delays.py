@@ -10,7 +10,8 @@ from oncekeeper.message.wire import decode_task
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.slices import TaskSlice
 from oncekeeper.node.coordinator.waiting import delays
-from oncekeeper.node.coordinator.waiting.delays import answer_of_store, due_by_message, is_kept
+from oncekeeper.node.coordinator.waiting.delays import due_by_message, is_kept
+from oncekeeper.node.coordinator.waiting.store_answers import answer_of_store
 from oncekeeper.node.operations.reschedule import (
     NoSuchTask,
     NotDelayed,

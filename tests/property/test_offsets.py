@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from oncekeeper.node.coordinator.base.partitions import Offsets
+from oncekeeper.node.coordinator.base.offsets import Offsets
 
 RUNS = st.lists(st.tuples(st.integers(0, 60), st.integers(1, 12)), max_size=40)
 

@@ -17,7 +17,7 @@ from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.settings import ValueSettings
-from oncekeeper.node.coordinator.waiting.delays import answer_of_store
+from oncekeeper.node.coordinator.waiting.store_answers import answer_of_store
 from oncekeeper.node.coordinator.waiting.value_line import ValueLine
 from oncekeeper.node.coordinator.waiting.value_tails import STEP_MS, ValueTails
 from oncekeeper.raft.ledger.commands import (

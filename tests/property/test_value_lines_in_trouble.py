@@ -19,7 +19,7 @@ from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.settings import ValueSettings
 from oncekeeper.node.coordinator.base.store_requests import ALL, LineWanted
 from oncekeeper.node.coordinator.waiting import value_lines
-from oncekeeper.node.coordinator.waiting.delays import answer_of_store
+from oncekeeper.node.coordinator.waiting.store_answers import answer_of_store
 from oncekeeper.node.coordinator.waiting.value_store import load_lines
 from oncekeeper.node.effects.delay_effects import DelayEffects, load_open_lines
 from oncekeeper.raft.ledger.commands import Admit, AllocateIds, Cancel, PutQueue

@@ -28,6 +28,7 @@ from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
 from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.coordinator.waiting import delays, dependents
 from oncekeeper.node.coordinator.waiting.resumed import is_scan
+from oncekeeper.node.coordinator.waiting.store_answers import answer_of_store
 from oncekeeper.node.coordinator.waiting.value_line import slices_of
 from oncekeeper.raft.ledger import commands as c
 from oncekeeper.raft.ledger.ledger import Ledger
@@ -200,7 +201,7 @@ class StormNode(FakeNode):
         if self.world.is_kafka and must_be_current and effect.epoch > self.current_epoch:
             self.catch_up()
             self.current_epoch = effect.epoch
-        event = delays.answer_of_store(self.index.delays, effect)
+        event = answer_of_store(self.index.delays, effect)
         if self.world.is_kafka and is_load and event.needs_log_end:
             return replace(event, log_end=self.world.log.ends()[effect.partition])
         return event
@@ -208,7 +209,7 @@ class StormNode(FakeNode):
     def write(self, effect):
         places = [each for move in getattr(effect, "moves", ()) for each in move[0]]
         partitions = frozenset(each.partition for each in (*places, *getattr(effect, "tasks", ())))
-        return self.change(lambda store: delays.answer_of_store(store, effect), partitions)
+        return self.change(lambda store: answer_of_store(store, effect), partitions)
 
     def change(self, write, partitions=frozenset()):
         for name, changes in self.world.changes.items():

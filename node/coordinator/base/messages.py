@@ -1,4 +1,5 @@
-"""Everything that passes between the coordinator (coordinator.py) and its caller, as plain data (pure).
+"""Everything that passes between the coordinator (node/coordinator/coordinator.py) and its caller, as plain data
+(pure).
 
 The caller gives it settings and reads of the ledger, then events. The coordinator answers each event with effects,
 which the caller performs. For people it shows a view of each partition.

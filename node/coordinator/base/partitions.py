@@ -12,7 +12,6 @@ ledger, but they neither wait here nor move the position, because the partition'
 from __future__ import annotations
 
 import itertools
-from bisect import bisect_left
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
@@ -20,6 +19,7 @@ from oncekeeper.log.port import Fetched, Gap
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.left_tasks import LeftStream, LeftTasks
 from oncekeeper.node.coordinator.base.messages import PartitionView
+from oncekeeper.node.coordinator.base.offsets import Offsets
 from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.coordinator.base.slices import SliceState, StreamName, TaskSlice, stream_name
 from oncekeeper.node.coordinator.base.timed_waits import TimedWaits
@@ -28,73 +28,6 @@ from oncekeeper.raft.ledger.commands import Outcome
 _WAITING = {Outcome.HELD: SliceState.HELD, None: SliceState.ELSEWHERE}
 READ_AGAIN_MIN = 256
 """A second read asks for at least this many tasks, because most of them may belong to other streams."""
-
-
-class Offsets:
-    """The settled offsets of one partition, counted from the position at which this node took it over.
-
-    It keeps the settled intervals above the position, merged: its size grows with the gaps, not with the tasks.
-    """
-
-    def __init__(self, position: int) -> None:
-        self.position = position
-        """All offsets below this one are settled; this one is not."""
-        self.settled_above = 0
-        """How many offsets above the position are settled."""
-        self._starts: list[int] = []
-        """With ``_ends`` (exclusive): the settled intervals above the position, ascending."""
-        self._ends: list[int] = []
-
-    def settle(self, start: int, count: int) -> bool:
-        """Marks ``count`` offsets from ``start`` on as settled. Returns whether the position moved."""
-        end = start + count
-        if end <= self.position:
-            return False
-        start = max(start, self.position)
-        # All intervals that touch [start, end] become one.
-        low = bisect_left(self._ends, start)
-        high = low
-        while high < len(self._starts) and self._starts[high] <= end:
-            self.settled_above -= self._ends[high] - self._starts[high]
-            start = min(start, self._starts[high])
-            end = max(end, self._ends[high])
-            high += 1
-        if start == self.position:
-            del self._starts[:high], self._ends[:high]
-            self.position = end
-            return True
-        self._starts[low:high] = [start]
-        self._ends[low:high] = [end]
-        self.settled_above += end - start
-        return False
-
-    def has(self, offset: int) -> bool:
-        return self.has_all(offset, offset + 1)
-
-    def has_all(self, start: int, end: int) -> bool:
-        at = bisect_left(self._ends, end)
-        return end <= self.position or (at < len(self._starts) and self._starts[at] <= start)
-
-    def reopen(self, start: int, count: int) -> None:
-        """Takes ``settle`` back for ``count`` offsets from ``start`` on, which must all be settled."""
-        end = start + count
-        if start < self.position:
-            at = 0
-            until = self.position
-            self.position = start
-            self.settled_above += until - end
-        else:
-            at = bisect_left(self._ends, end)
-            until = self._ends[at]
-            self.settled_above -= count
-            if self._starts[at] < start:
-                self._ends[at] = start
-                at += 1
-            else:
-                del self._starts[at], self._ends[at]
-        if end < until:
-            self._starts.insert(at, end)
-            self._ends.insert(at, until)
 
 
 @dataclass(slots=True)

@@ -21,12 +21,11 @@ The same holds for tasks that wait long for a limit or a worker (``until_needed`
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from attrs import define, field
 
-from oncekeeper.dedup.ids import TaskId
 from oncekeeper.log.delay_port import (
     ENQUEUE,
     RUN,
@@ -35,15 +34,11 @@ from oncekeeper.log.delay_port import (
     LogPosition,
     WaitRow,
     WaitsFor,
-    WaitStore,
-    fetch_page,
-    gathered,
     has_order,
     waits_for,
     when_executed,
     when_resumed,
 )
-from oncekeeper.log.fingerprints import fingerprints_of
 from oncekeeper.log.port import Fetched, Undecodable
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.base import messages as m
@@ -63,7 +58,6 @@ from oncekeeper.node.coordinator.base.store_requests import EnqueueDue, FetchDue
 from oncekeeper.node.coordinator.waiting.dependents import Dependents
 from oncekeeper.node.coordinator.waiting.due_queue import DueQueue, part_of
 from oncekeeper.node.coordinator.waiting.resumed import ResumedTasks, is_scan
-from oncekeeper.node.coordinator.waiting.value_store import load_lines
 from oncekeeper.raft.ledger.commands import Outcome
 
 HAND_ON_MS = 2_000
@@ -85,7 +79,6 @@ RELOAD_MS = 15_000
 RELOAD_ROWS = 4_000
 """Reloading pauses when this many rows were dropped: a node may have hundreds of partitions."""
 LOOK_UP_MAX = 256  # pieces of one LookUp: a few milliseconds of the loop
-FETCHED_BY_ID_MAX = 128  # the same
 MOVE_STEP_MS = 100  # due times of retries are rounded up to this, so that many share one write
 _LATEST_MS = WHEN_RESUMED_MS - MOVE_STEP_MS
 """Other producers may name any year. In the store, later times mean that a task waits for something else."""
@@ -576,64 +569,6 @@ class Delays:
 
     def in_hand_untimed(self) -> dict[int, int]:
         return self._due_queue.untimed_by_partition()
-
-
-def answer_of_store(
-    store: WaitStore, effect: m.Defer | m.MoveDelayed | m.EnqueueDue | m.StoreRead
-) -> m.Event:
-    """Performs an effect on the store, and returns the event that answers it."""
-    match effect:
-        case m.Defer(ticket, tasks):
-            store.defer(tasks)
-            return m.Deferred(ticket)
-        case m.MoveDelayed(ticket, moves):
-            for places, due_ms, was_ms in moves:
-                store.move(places, due_ms, was_ms)
-            return m.DelayedMoved(ticket)
-        case m.EnqueueDue(rows):
-            appended = store.enqueue(rows)
-            partitions = frozenset(place.partition for place in appended)
-            return m.DueEnqueued(effect, partitions, tuple(store.fetch(rows)))
-        case m.LoadDue(partition, _, until_ms, after, limit):
-            return m.DueLoaded(effect, tuple(store.due((partition,), until_ms, after, limit)))
-        case m.FetchDue(rows):
-            found, count = fetch_page(store, rows)
-            return m.DueFetched(FetchDue(rows[:count]), tuple(found), rows[count:])
-        case m.LoadLines():
-            return load_lines(store, effect)
-        case m.LookUp(ticket, read, by_id=True):
-            whole = LogPosition(read[0].partition, read[0].base, read[-1].end - read[0].base)
-            stored = store.having_rows([task_id for tasks in read for task_id in tasks.batch.ids])
-            return m.LookedUp(ticket, tuple(store.standing(whole)), fingerprints_in(store, stored))
-        case m.LookUp(ticket, read):
-            return m.LookedUp(ticket, tuple(row for tasks in read for row in _standing(store, tasks)))
-
-
-def fingerprints_in(store: WaitStore, ids: Collection[TaskId]) -> dict[TaskId, bytes | None]:
-    """Returns the fingerprints of tasks that have rows; None if a row cannot be decoded. For more than
-    FETCHED_BY_ID_MAX tasks all are None, and the caller asks for them in parts."""
-    found: dict[TaskId, bytes | None] = dict.fromkeys(ids)
-    if not ids or len(ids) > FETCHED_BY_ID_MAX:
-        return found
-    places = gathered(LogPosition(row.partition, row.offset) for each in ids for row in store.find(each))
-    for _, item in store.fetch([row for place in places for row in store.standing(place)]):
-        if isinstance(item, Fetched):
-            found.update(zip(item.batch.ids, fingerprints_of(item.batch, item.batch.bodies), strict=True))
-    return found
-
-
-def _standing(store: WaitStore, read: Fetched) -> Iterator[WaitRow]:
-    """Yields the rows of exactly these tasks.
-
-    Rows of other tasks may have the same offsets, if a topic was deleted and made anew:
-    it begins at offset 0 again.
-    """
-    for row, item in store.fetch(store.standing(LogPosition(read.partition, read.base, len(read.batch)))):
-        if (
-            isinstance(item, Undecodable)
-            or item.batch.ids == read.batch.part(row.offset - read.base, row.count).ids
-        ):
-            yield row
 
 
 def _rows_of(piece: TaskSlice) -> list[WaitRow]:

@@ -1,0 +1,84 @@
+"""Performs the coordinator's effects on the store of waiting tasks, and makes the events that answer them.
+
+The coordinator never calls these functions, because they wait for the store. Whoever drives it does: a node in a
+thread, and the tests in memory.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+
+from oncekeeper.dedup.ids import TaskId
+from oncekeeper.log.delay_port import (
+    LogPosition,
+    WaitRow,
+    WaitStore,
+    fetch_page,
+    gathered,
+)
+from oncekeeper.log.fingerprints import fingerprints_of
+from oncekeeper.log.port import Fetched, Undecodable
+from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.store_requests import FetchDue
+from oncekeeper.node.coordinator.waiting.value_store import load_lines
+
+FETCHED_BY_ID_MAX = 128
+"""The most tasks that one look-up fetches by their ids, so that it stays short."""
+
+
+def answer_of_store(
+    store: WaitStore, effect: m.Defer | m.MoveDelayed | m.EnqueueDue | m.StoreRead
+) -> m.Event:
+    """Performs an effect on the store, and returns the event that answers it."""
+    match effect:
+        case m.Defer(ticket, tasks):
+            store.defer(tasks)
+            return m.Deferred(ticket)
+        case m.MoveDelayed(ticket, moves):
+            for places, due_ms, was_ms in moves:
+                store.move(places, due_ms, was_ms)
+            return m.DelayedMoved(ticket)
+        case m.EnqueueDue(rows):
+            appended = store.enqueue(rows)
+            partitions = frozenset(place.partition for place in appended)
+            return m.DueEnqueued(effect, partitions, tuple(store.fetch(rows)))
+        case m.LoadDue(partition, _, until_ms, after, limit):
+            return m.DueLoaded(effect, tuple(store.due((partition,), until_ms, after, limit)))
+        case m.FetchDue(rows):
+            found, count = fetch_page(store, rows)
+            return m.DueFetched(FetchDue(rows[:count]), tuple(found), rows[count:])
+        case m.LoadLines():
+            return load_lines(store, effect)
+        case m.LookUp(ticket, read, by_id=True):
+            whole = LogPosition(read[0].partition, read[0].base, read[-1].end - read[0].base)
+            stored = store.having_rows([task_id for tasks in read for task_id in tasks.batch.ids])
+            return m.LookedUp(ticket, tuple(store.standing(whole)), fingerprints_in(store, stored))
+        case m.LookUp(ticket, read):
+            return m.LookedUp(ticket, tuple(row for tasks in read for row in _standing(store, tasks)))
+
+
+def fingerprints_in(store: WaitStore, ids: Collection[TaskId]) -> dict[TaskId, bytes | None]:
+    """Returns the fingerprints of tasks that have rows; None if a row cannot be decoded. For more than
+    FETCHED_BY_ID_MAX tasks all are None, and the caller asks for them in parts."""
+    found: dict[TaskId, bytes | None] = dict.fromkeys(ids)
+    if not ids or len(ids) > FETCHED_BY_ID_MAX:
+        return found
+    places = gathered(LogPosition(row.partition, row.offset) for each in ids for row in store.find(each))
+    for _, item in store.fetch([row for place in places for row in store.standing(place)]):
+        if isinstance(item, Fetched):
+            found.update(zip(item.batch.ids, fingerprints_of(item.batch, item.batch.bodies), strict=True))
+    return found
+
+
+def _standing(store: WaitStore, read: Fetched) -> Iterator[WaitRow]:
+    """Yields the rows of exactly these tasks.
+
+    Rows of other tasks may have the same offsets, if a topic was deleted and made anew:
+    it begins at offset 0 again.
+    """
+    for row, item in store.fetch(store.standing(LogPosition(read.partition, read.base, len(read.batch)))):
+        if (
+            isinstance(item, Undecodable)
+            or item.batch.ids == read.batch.part(row.offset - read.base, row.count).ids
+        ):
+            yield row
