@@ -26,7 +26,7 @@ export UV_CACHE_DIR ?= $(CACHE)/uv
 PROGRAMS := $(addprefix get-,toxiproxy chromium kafka promtool postgres pgbouncer redis axe)
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test lint unit property contract cluster kafka-tests smoke simulate chaos nightly bench \
+.PHONY: help demo test lint unit property contract cluster kafka-tests smoke simulate chaos nightly search bench \
   kafka console docs fuzz venv lock test-newest clean
 
 help: ## lists these commands
@@ -117,7 +117,7 @@ get-%:
 get-oldest-kafka:
 	@PYTHON=$(PYTHON) tools/get-kafka oldest >/dev/null
 
-# So many fit into the time that the tests leave. `make nightly` runs 10,000 others.
+# So many fit into the time that the tests leave. `make nightly` and `make search` run others.
 SEEDS ?= 30
 simulate: $(STAMP) ## 30 clusters under virtual time and random faults (SEEDS=n)
 	$(BIN)/oncekeeper simulate --seeds $(SEEDS) --quiet
@@ -128,10 +128,16 @@ chaos: $(STAMP) get-toxiproxy ## the whole fault suite on three real nodes, with
 	$(BIN)/oncekeeper chaos run all --report $(CHAOS_REPORT)
 
 # tests/nightly/parts.py lists the parts. What has passed is remembered for the commit, in build/nightly.
-nightly: ## hours of long tests and searches; goes on where it stopped (PARTS='tests/kafka fuzz', PARTS=--list)
+nightly: ## hours of long tests, with fixed seeds; goes on where it stopped (PARTS='tests/kafka simulate', PARTS=--list)
 	@tools/check-machine $(PYTHON)
 	@$(MAKE) -s -j 4 $(STAMP) $(PROGRAMS) get-compose get-haproxy get-oldest-kafka get-lowest get-sqlite get-pretalx get-mariadb
 	@$(BIN)/python -m tests.nightly $(PARTS)
+
+MINUTES ?= 60
+search: ## searches for faults with new seeds, and adds each failure to `make nightly` (MINUTES=60, PARTS=simulate)
+	@tools/check-machine $(PYTHON)
+	@$(MAKE) -s -j 4 $(STAMP) $(PROGRAMS)
+	@$(BIN)/python -m tests.nightly.search --minutes $(MINUTES) $(PARTS)
 
 bench: $(STAMP) ## measures speed; run it when nothing else runs
 	$(BIN)/oncekeeper bench

@@ -31,7 +31,7 @@ TaskSlice.checks_moves = True
 gc.set_threshold(50_000, 20, 20)
 
 # A machine that is slow, or has other work, is no fault of what is tested.
-# `make test` draws its examples from a fixed seed, as the simulation does, and `make nightly` draws new ones.
+# `make test` draws its examples from a fixed seed, as the simulation does, and `make search` from new ones.
 settings.register_profile(
     "any machine",
     deadline=None,

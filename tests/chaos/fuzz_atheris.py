@@ -2,11 +2,13 @@
 
 ``python tests/chaos/fuzz_atheris.py [SECONDS] [TARGET …]`` gives each target that many seconds (30), one process
 each. A finding leaves the input in ``.fuzz/TARGET/crash-…`` and ends with 1; what was learnt stays in
-``.fuzz/TARGET/corpus`` for the next run. Atheris is not needed for anything else: ``pip install atheris``.
+``.fuzz/TARGET/corpus`` for the next run. ``--input TARGET HEX`` reads one input, as the report of a finding
+suggests. Atheris is not needed for anything else: ``pip install atheris``.
 """
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -75,6 +77,10 @@ def main(arguments: list[str]) -> int:
         if tried.returncode:
             failed.append(name)
             print("\n".join(line for line in tried.stdout.splitlines() + lines[-12:]), flush=True)
+            for path in re.findall(r"Test unit written to (.+)", tried.stderr):
+                print(
+                    f"again: python tests/chaos/fuzz_atheris.py --input {name} '{Path(path).read_bytes().hex()}'"
+                )
     return 1 if failed else 0
 
 
@@ -82,5 +88,9 @@ if __name__ == "__main__":
     sys.path.insert(0, str(ROOT))
     if sys.argv[1:2] == ["--one"]:
         fuzz(sys.argv[2], int(sys.argv[3]))
+    elif sys.argv[1:2] == ["--input"]:
+        from tests.support.fuzz_targets import TARGETS
+
+        TARGETS[sys.argv[2]](bytes.fromhex(sys.argv[3]))
     else:
         sys.exit(main(sys.argv[1:]))

@@ -1,13 +1,15 @@
-"""The tools around the tests: what a new machine is told, and how `make nightly` goes on."""
+"""The tools around the tests: what a new machine is told, `make nightly` and `make search`."""
 
 from __future__ import annotations
 
 import shutil
 import subprocess
 import sys
+from itertools import islice
 
-from tests.nightly.parts import ROOT
-from tests.nightly.runner import run_parts, state_of
+from tests.nightly.parts import ROOT, all_parts
+from tests.nightly.runner import Runner, run_parts, state_of
+from tests.nightly.search import rounds, search
 
 
 def test_a_bare_machine_hears_at_once_of_all_that_it_lacks_and_the_readme_names_it(tmp_path):
@@ -40,6 +42,25 @@ def test_nightly_goes_on_after_a_failure_and_later_runs_only_what_has_not_passed
     (tmp_path / "mended").touch()
     assert run_parts(parts, tmp_path / "results", tmp_path, jobs=2) == []
     assert (tmp_path / "ran").read_text().split() == ["first", "second", "third", "second"]
+
+
+def test_each_failure_of_a_search_becomes_a_part_of_nightly_once(tmp_path, monkeypatch):
+    kept = tmp_path / "failed_before.txt"
+    kept.write_text("# A comment\nknown\n")
+    searches = {
+        "sound": "echo {seed} >> seeds",
+        "telling": "echo '  again: known'; echo '  again: only {seed}'; false",
+        "silent": "test {seed} = 0",
+    }
+    runner = Runner(tmp_path / "logs", tmp_path, jobs=1)
+
+    found = search(islice(rounds(searches, 7), 4), 600, runner, kept)
+
+    assert found == ["known", "only 100007", "test 200007 = 0"]
+    assert (tmp_path / "seeds").read_text().split() == ["7", "300007"]
+    monkeypatch.setattr("tests.nightly.parts.FAILED_BEFORE", kept)
+    assert [command for name, command in all_parts([]).items() if name.startswith("failed-before/")] == found
+    assert search(rounds(searches, 7), 0, runner, kept) == []
 
 
 def test_what_has_passed_does_not_count_for_changed_code(tmp_path):

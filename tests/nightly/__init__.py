@@ -1,2 +1,5 @@
-"""`make nightly`: the long searches and tests, in parts. parts.py lists them, and runner.py runs those that have
-not passed for this commit."""
+"""`make nightly` and `make search`: the long tests, and the searches for faults.
+
+parts.py lists the parts of `make nightly`, and runner.py runs those that have not passed for this commit.
+searches.py lists the searches. search.py runs them with new seeds, and adds each failure to the parts.
+"""

@@ -3,33 +3,27 @@
 from __future__ import annotations
 
 import argparse
-import datetime
 import json
-import os
 import sys
 
 from tests.nightly.parts import ROOT, all_parts, files_with_nightly_tests
-from tests.nightly.runner import has_passed, run_parts, state_of
+from tests.nightly.runner import JOBS, chosen, has_passed, run_parts, state_of
 
 
 def main() -> int:
     parser = argparse.ArgumentParser("python -m tests.nightly", description=__doc__)
     parser.add_argument("parts", nargs="*", help="only the parts whose names begin so, such as tests/kafka")
     parser.add_argument("--list", action="store_true", help="only print the parts, and which have passed")
-    parser.add_argument("--jobs", type=int, choices=range(1, 9), default=min(os.cpu_count() or 1, 4))
+    parser.add_argument("--jobs", type=int, choices=range(1, 9), default=JOBS)
     given = parser.parse_args()
 
     folder = ROOT / "build" / "nightly" / state_of(ROOT)
-    plan = folder / "plan.json"  # so a run that goes on the next day has the same seeds
+    plan = folder / "plan.json"  # finding the files with nightly tests takes a while
     if not plan.exists():
-        first_seed = int(f"{datetime.date.today():%Y%m%d}") * 100_000
-        made = json.dumps(all_parts(files_with_nightly_tests(), first_seed), indent=2)
+        made = json.dumps(all_parts(files_with_nightly_tests()), indent=2)
         folder.mkdir(parents=True, exist_ok=True)
         plan.write_text(made)
-    parts = json.loads(plan.read_text())
-    if unknown := [start for start in given.parts if not any(name.startswith(start) for name in parts)]:
-        parser.error(f"no part begins with {' or '.join(unknown)}; --list shows all")
-    parts = {name: command for name, command in parts.items() if name.startswith(tuple(given.parts or [""]))}
+    parts = chosen(json.loads(plan.read_text()), given.parts)
 
     if given.list:
         for name, command in parts.items():

@@ -15,6 +15,7 @@ from pathlib import Path
 from oncekeeper.node.cluster.free_ports import PORTS_VARIABLE, port_range
 
 LINES_OF_A_FAILURE = 30
+JOBS = min(os.cpu_count() or 1, 4)
 
 
 def state_of(tree: Path) -> str:
@@ -30,41 +31,67 @@ def state_of(tree: Path) -> str:
     return f"{commit}-{hashlib.sha256(changes).hexdigest()[:8]}" if changes else commit
 
 
+def chosen(commands: dict[str, str], starts: list[str]) -> dict[str, str]:
+    """Returns the commands whose names begin with one of these texts; all, if there is none."""
+    if unknown := [start for start in starts if not any(name.startswith(start) for name in commands)]:
+        groups = sorted({name.partition("/")[0] for name in commands})
+        sys.exit(f"no name begins with {' or '.join(unknown)}; there are {', '.join(groups)}")
+    return {name: command for name, command in commands.items() if name.startswith(tuple(starts or [""]))}
+
+
+class Runner:
+    """Runs commands in ``tree``, up to ``jobs`` at a time, and keeps their output in ``folder``."""
+
+    def __init__(self, folder: Path, tree: Path, jobs: int) -> None:
+        self.jobs = jobs
+        self._folder = folder
+        self._tree = tree
+        self._printing = threading.Lock()
+        self._ports: queue.SimpleQueue[str] = queue.SimpleQueue()
+        """A range for each job, because two clusters must not choose the same port at once."""
+        first, after = port_range()
+        share = (after - first) // jobs
+        for start in range(first, first + jobs * share, share):
+            self._ports.put(f"{start}-{start + share - 1}")
+
+    def output_of(self, name: str) -> str:
+        return (self._folder / f"{name}.log").read_text(errors="replace")
+
+    def passes(self, name: str, command: str) -> bool:
+        """Runs a command, and prints how it went."""
+        log = self._folder / f"{name}.log"
+        log.parent.mkdir(parents=True, exist_ok=True)
+        ports = self._ports.get()
+        path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+        variables = os.environ | {"PATH": path, "NIGHTLY": str(self._folder), PORTS_VARIABLE: ports}
+        began = time.monotonic()
+        with log.open("wb") as output:
+            streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
+            code = subprocess.call(["sh", "-c", command], cwd=self._tree, env=variables, **streams)
+        self._ports.put(ports)
+        lines = [f"{'FAILED' if code else 'passed'} {name} in {time.monotonic() - began:.0f} s"]
+        if code:
+            lines += [*self.output_of(name).splitlines()[-LINES_OF_A_FAILURE:], f"all is in {log}"]
+        with self._printing:
+            print("\n    ".join(lines), flush=True)
+        return code == 0
+
+
 def has_passed(folder: Path, name: str) -> bool:
     return (folder / f"{name}.passed").exists()
 
 
 def run_parts(parts: dict[str, str], folder: Path, tree: Path, jobs: int) -> list[str]:
     """Runs the parts that have not passed, also after one has failed. Returns the names of those that failed."""
-    first, after = port_range()
-    share = (after - first) // jobs
-    ports: queue.SimpleQueue[str] = queue.SimpleQueue()  # two clusters must not choose the same port at once
-    for start in range(first, first + jobs * share, share):
-        ports.put(f"{start}-{start + share - 1}")
-    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-    printing = threading.Lock()
+    runner = Runner(folder, tree, jobs)
 
-    def fails(name: str) -> bool:
-        log = folder / f"{name}.log"
-        own_ports = ports.get()
-        began = time.monotonic()
-        log.parent.mkdir(parents=True, exist_ok=True)
-        variables = os.environ | {"PATH": path, "NIGHTLY": str(folder), PORTS_VARIABLE: own_ports}
-        with log.open("wb") as output:
-            streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
-            code = subprocess.call(["sh", "-c", parts[name]], cwd=tree, env=variables, **streams)
-        ports.put(own_ports)
-        lines = [f"{'FAILED' if code else 'passed'} {name} in {time.monotonic() - began:.0f} s"]
-        if code:
-            lines += [*log.read_text(errors="replace").splitlines()[-LINES_OF_A_FAILURE:], f"all is in {log}"]
-        else:
+    def run(name: str) -> None:
+        if runner.passes(name, parts[name]):
             (folder / f"{name}.passed").touch()
-        with printing:
-            print("\n    ".join(lines), flush=True)
-        return code != 0
 
     left = [name for name in parts if not has_passed(folder, name)]
     print(f"{len(parts) - len(left)} of {len(parts)} parts have passed before", flush=True)
     # Ctrl-C reaches the running parts by itself, and ``map`` then cancels those that wait.
     with ThreadPoolExecutor(jobs) as pool:
-        return [name for name, failed in zip(left, pool.map(fails, left), strict=True) if failed]
+        list(pool.map(run, left))
+    return [name for name in left if not has_passed(folder, name)]

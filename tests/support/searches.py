@@ -1,4 +1,4 @@
-"""How long the searches on generated input are. `make nightly` runs them whole, and with new examples."""
+"""How long the searches on generated input are. `make nightly` and `make search` run them whole."""
 
 import os
 
