@@ -141,7 +141,7 @@ class DelayEffects:
     _writing: set[int] = field(factory=set, init=False)
 
     def __attrs_post_init__(self) -> None:
-        self._probes = KeyProbes(self._log, self._clock)
+        self._probes = KeyProbes(self._log, self._clock, self._spawn, self._patiently)
 
     def watch(self) -> None:
         """From now on, tells the coordinator when other nodes have changed delayed tasks of our partitions."""
@@ -199,14 +199,10 @@ class DelayEffects:
     def read(self, effect: m.StoreRead) -> None:
         if not isinstance(effect, m.LookUp) or (queue := _queue_of_keys(effect)) is None:
             self._read_store(effect)
-        elif not effect.is_wide and self._probes.is_due(queue):
-            self._spawn(self._look_up_after_probe(effect, queue))
-        else:
+        elif effect.is_wide:
             self._look_up(effect, queue)
-
-    async def _look_up_after_probe(self, effect: m.LookUp, queue: str) -> None:
-        await self._probes.probe(queue)
-        self._look_up(effect, queue)
+        else:
+            self._probes.after_probe(queue, effect.read, partial(self._look_up, effect, queue))
 
     def _look_up(self, effect: m.LookUp, queue: str) -> None:
         if effect.is_wide or queue in self._probes.scattered:

@@ -6,6 +6,7 @@ from oncekeeper.errors import LogUnusable
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.port import Fetched
 from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.effects import delay_effects
 from oncekeeper.node.effects.delay_effects import DelayEffects
 from tests.support.log_suite import keyed
 
@@ -47,23 +48,41 @@ class Keys:
             raise LogUnusable("its topic has no leader")
         return {task_id: item.batch for item in read for task_id in item.batch.ids}
 
-    async def look_up(self, partitions=1):
+    async def look_up(self, partitions=1, prefix="k"):
         self.fed.clear()
         for number in range(partitions):
-            self.effects.read(m.LookUp(number, (Fetched(number, 0, keyed(f"k{number}")),), by_id=True))
+            self.effects.read(m.LookUp(number, (Fetched(number, 0, keyed(f"{prefix}{number}")),), by_id=True))
         await eventually_async("the answer comes", lambda: self.fed)
         return self.fed
 
 
-async def test_a_key_is_looked_up_in_other_partitions_once_a_probe_has_found_scattered_keys():
+async def test_the_first_scattered_key_of_a_queue_is_found_however_soon_a_later_submit_follows():
     keys = Keys()
     seen = []
-    for is_scattered, pause_ms in ((None, 0), (False, 10), (False, 500), (True, 500), (False, 500)):
+    for is_scattered in (False, False, True, False):
         keys.is_scattered = is_scattered
-        keys.now_ms += pause_ms
         ((event,),) = await keys.look_up()
         seen.append((keys.probes, len(event.elsewhere)))
-    assert seen == [(1, 0), (1, 0), (2, 0), (3, 1), (3, 1)]
+    assert seen == [(1, 0), (2, 0), (3, 1), (3, 1)]
+
+
+async def test_a_key_waits_while_a_partition_cannot_be_probed(monkeypatch):
+    monkeypatch.setattr(delay_effects, "DISK_RETRY_MS", 1)
+    keys = Keys()
+    keys.is_scattered = None
+    looking = asyncio.ensure_future(keys.look_up())
+    await eventually_async("it tries again", lambda: keys.probes > 1)
+    keys.is_scattered = True
+    ((event,),) = await looking
+    assert len(event.elsewhere) == 1
+
+
+async def test_the_look_ups_of_one_round_share_a_probe_and_those_of_runs_need_none():
+    keys = Keys()
+    await keys.look_up(3, "workflow-step:")
+    assert keys.probes == 0
+    await keys.look_up(3)
+    assert keys.probes == 1
 
 
 async def test_a_look_up_that_fails_holds_up_no_other_partition():
