@@ -113,15 +113,15 @@ class User:
             return
 
 
-def repeat_failed_submits(client: Client, over: threading.Event, repeated: list[str]) -> None:
-    """Lets the programs send the same ids again, as the errors advise. It may take longer to replace a dead broker
-    than a submit waits. ``repeated`` gets the errors."""
+def repeat_failed_submits(client: Client | type[Client], over: threading.Event, repeated: list[str]) -> None:
+    """Lets a client, or all of this process, send the same ids again, as the errors advise. It may take longer to
+    replace a dead broker than a submit waits. ``repeated`` gets the errors."""
     put = client._put
 
-    def put_again(*arguments: Any) -> int | None:
+    def put_again(*arguments: Any, **named: Any) -> int | None:
         for _ in turns(over):
             try:
-                return put(*arguments)
+                return put(*arguments, **named)
             except (ClusterUnreachable, SubmitFailed, UnknownSubmit) as error:
                 repeated.append(str(error))
         raise Over

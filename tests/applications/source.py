@@ -22,7 +22,7 @@ from sqlalchemy.orm import sessionmaker
 
 from oncekeeper import App, GiveUp, InDoubt, Retry, checks
 from tests.applications.witness import FAILS_AT_COMMIT, WORKER_VARIABLE, Undo, Witness, deployed, in_pool, in_thread
-from tests.applications.witness import Busy, Declined, Unsure, addresses_of
+from tests.applications.witness import NODE_VARIABLE, Busy, Declined, Unsure, addresses_of
 from tests.support.clients import by_botocore, by_httpx, by_openai, by_requests, by_stripe, by_urllib
 
 outside = Witness(Path(__file__).parent, *{partner_urls!r})
@@ -32,6 +32,14 @@ sessions, async_sessions = sessionmaker(engine), async_sessionmaker(async_engine
 marks, async_marks = checks.sql(engine), checks.sql(async_engine)
 cluster = {cluster}
 app = App("drawn", cluster=cluster, outbox={outbox}, strict={strict}, ttr="5m", retry_delay="50ms")
+"""
+# For handlers that submit with ``submit_now``. The stage does the same for the programs, and counts their repeats.
+REPEATING = """\
+if NODE_VARIABLE in os.environ or WORKER_VARIABLE in os.environ:
+    import threading
+    from oncekeeper import Client
+    from tests.applications.people import repeat_failed_submits
+    repeat_failed_submits(Client, threading.Event(), [])
 """
 
 MISHAPS = {
@@ -81,6 +89,8 @@ def module_text(
         cluster=_cluster(world, url),
         outbox="engine" if world.has_outbox else None,
     )
+    if world.log == "kafka" and world.kills:
+        head += REPEATING
     if world.plant:
         head += f"from tests.applications.plants import plant\nplant({world.plant!r})\n"
     return "\n\n".join([head, extras.SOURCE, *map(text_of, apps)])
