@@ -51,6 +51,8 @@ class Results(Protocol):
 
     def keep(self, task: CurrentTask, text: bytes) -> str: ...
 
+    def keep_mark(self, task: CurrentTask, mark: Any) -> bool: ...
+
     def before(self, tasks: TasksBefore, task: Any, default: Any) -> list[Any]: ...
 
     @property
@@ -97,6 +99,19 @@ class InlineCaller(Protocol):
         ...
 
 
+class StepReporter(Protocol):
+    """Tells runs of the ends of their steps (worker/step_reports.py)."""
+
+    def mark_for(self, task: CurrentTask) -> Any:
+        """Returns the TaskResult that must be stored before the result of this step is reported. None: there will
+        be no such report."""
+        ...
+
+    def marked(self, task: CurrentTask) -> None:
+        """Says that the mark is stored if the task ends as done, and without a note."""
+        ...
+
+
 class TaskHost:
     """The parts of the worker that its running tasks use."""
 
@@ -124,6 +139,8 @@ class TaskHost:
         """The ItemSender (oncekeeper/runs/item_sender.py), from the first item of a step on."""
         self.inline: InlineCaller | None = None
         """None: all steps run as tasks."""
+        self.step_reports: StepReporter | None = None
+        """None: only turns tell runs of their steps."""
         self.stoppers: dict[int, Callable[[], None]] = {}
         """By thread id: the function that stops a task which runs outside of Python. Other threads get a
         TimeIsUp."""

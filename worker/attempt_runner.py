@@ -169,12 +169,13 @@ class AttemptRunner:
                     raise
                 return noted
             attempt.phase = ended
-            if attempt.owned is None and not keeps:
+            mark = _mark_for(task) if task.run_key else None
+            if attempt.owned is None and not keeps and mark is None:
                 return value
-            if (held := self._to_hold(task, attempt, value)) is not None:
+            if (held := self._to_hold(task, attempt, value, mark)) is not None:
                 return held
             with _Storing(task, partial(self._leftover, task, attempt.owned, value)):
-                return self._returned(task, attempt, value)
+                return self._returned(task, attempt, value, mark)
 
         return run_attempt
 
@@ -209,18 +210,21 @@ class AttemptRunner:
                 raise
             return noted
         attempt.phase = Phase.ENDED
-        if forked or (not keeps and (attempt.owned is None or attempt.owned.is_idle)):
+        mark = _mark_for(task) if task.run_key else None
+        if forked or (not keeps and mark is None and (attempt.owned is None or attempt.owned.is_idle)):
             attempt.owned = None
             return value
-        if self._writer is None or (held := self._to_hold(task, attempt, value)) is None:
+        if self._writer is None or (held := self._to_hold(task, attempt, value, mark)) is None:
             with _Storing(task, partial(self._leftover, task, attempt.owned, value)):
-                return await _in_keeper(task, self._returned, task, attempt, value)
+                return await _in_keeper(task, self._returned, task, attempt, value, mark)
         await _awaited.store(self._writer, held)
         if held.error is not None:
             raise not_stored(held.error)
         return Noted(value, held.note) if held.note else value
 
-    def _to_hold(self, task: CurrentTask, attempt: RunningAttempt, value: Any) -> HeldResult | None:
+    def _to_hold(
+        self, task: CurrentTask, attempt: RunningAttempt, value: Any, mark: TaskResult | None
+    ) -> HeldResult | None:
         """Returns a HeldResult if only the result is left to store, and it may wait for a shared write.
 
         Only the result of a first attempt may wait. Otherwise a task that crashes its worker could put the same
@@ -231,10 +235,12 @@ class AttemptRunner:
         if type(value) is Noted:
             return None
         try:
-            held = HeldResult(TaskResult(task.id, task.handler, self._handler.encode_result(value)))
+            held = HeldResult(TaskResult(task.id, task.handler, self._handler.encode_result(value)), mark)
         except (Exception, SystemExit):  # noqa: BLE001 - ``_returned`` gets the same error, and knows what it means
             return None
         hosts[-1].on_code_ended(task, held)
+        if mark is not None:
+            _marked(task)
         return held
 
     def _leftover(self, task: CurrentTask, owned: OwnedTasks | None, value: Any) -> Leftover | None:
@@ -320,7 +326,9 @@ class AttemptRunner:
         finally:
             attempt.phase, attempt.owned = Phase.ENDED, None
 
-    def _returned(self, task: CurrentTask, attempt: RunningAttempt, value: Any) -> Any:
+    def _returned(
+        self, task: CurrentTask, attempt: RunningAttempt, value: Any, mark: TaskResult | None
+    ) -> Any:
         owned = _take_owned(attempt)
         if forked:  # a child that the handler has forked may return, too
             return value
@@ -334,10 +342,11 @@ class AttemptRunner:
             raise not_stored(error) from error
         if refusal:
             value = _with_note(value, refusal)
-        if owned is None:
-            return value
-        _store(task, owned)
-        if not owned.undone:
+        if owned is not None:
+            _store(task, owned)
+        if mark is not None and hosts[-1].results.keep_mark(task, mark):
+            _marked(task)
+        if owned is None or not owned.undone:
             return value
         note = f"rollbacks dropped {named(owned.undone)} that it had submitted"
         _log.info("%s", note)
@@ -423,6 +432,16 @@ async def _run_async_step(run: Run, task: CurrentTask, arguments: Any) -> Any:
     finally:
         if items.close():
             await _in_keeper(task, items.wait, task)
+
+
+def _mark_for(step: CurrentTask) -> TaskResult | None:
+    reports = hosts[-1].step_reports
+    return None if reports is None or forked else reports.mark_for(step)
+
+
+def _marked(step: CurrentTask) -> None:
+    if (reports := hosts[-1].step_reports) is not None:
+        reports.marked(step)
 
 
 def _after_error(task: CurrentTask, error: BaseException) -> AbstractContextManager[None]:

@@ -21,14 +21,15 @@ from oncekeeper.worker.messages import Ended, Mode, Part, Report, Work
 class Batch:
     """A job that this worker is running."""
 
-    __slots__ = ("calls", "entry", "ids", "left", "positions", "states", "work")
+    __slots__ = ("calls", "entry", "ids", "leased_until_ns", "left", "positions", "states", "work")
 
-    def __init__(self, job: Job, calls: Calls, states: memoryview) -> None:
+    def __init__(self, job: Job, calls: Calls, states: memoryview, leased_until_ns: int = 0) -> None:
         self.work = job.work
         self.entry = job.entry
         self.calls = calls
         self.ids = list(job.work.ids)
         self.states = states
+        self.leased_until_ns = leased_until_ns  # until then, its tasks cannot be in doubt elsewhere
         self.left = len(job.work.bodies)  # not reported yet
         # Several threads may take positions at the same time. ``popleft`` gives each position to one of them.
         self.positions = deque(range(self.left))

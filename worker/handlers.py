@@ -91,7 +91,7 @@ def calls_of(
     if handler.middleware:
         run = _around_async(handler, run) if handler.is_async else _around(handler, run)
     # A task that exceeds its bound of memory must not put others in doubt.
-    may_keep = handler.keep_result or (has_steps and handler.keeps_for_runs)
+    may_keep = handler.keep_result or (has_steps and not handler.starts_runs)
     writer = writer if may_keep and not info.memory_bytes else None
     attempts = AttemptRunner(handler, run, check, writer)
     run, check = attempts.run_async if handler.is_async else attempts.for_plain(), attempts.check

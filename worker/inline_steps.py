@@ -12,7 +12,6 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Mapping
-from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
@@ -23,6 +22,7 @@ from msgspec.structs import replace
 
 from oncekeeper.app import App
 from oncekeeper.context import ATTEMPT, CurrentTask, Holding, InlineEnd, Phase, RunningAttempt, TaskHost
+from oncekeeper.host.loop_signal import LoopSignal
 from oncekeeper.raised.reading import one_line
 from oncekeeper.runs.attempts import without_effect
 from oncekeeper.runs.history import VALUE_BYTES_MAX
@@ -78,21 +78,20 @@ class InlineSteps:
         calls, loop = self._calls[step.handler], asyncio.get_running_loop()
         step = replace(step, ttr_ms=step.ttr_ms or calls.info.ttr_ms)
         began_s = time.monotonic()
-        queued: Future[InlineEnd] | None = None
-        running: asyncio.Future[InlineEnd]
+        call = _Call()
         if calls.info.is_async:
-            running = own = HandlerTask(
-                self._await(calls, step, body), loop=loop, context=self._context.copy()
-            )
+            call.begin()
+            own = HandlerTask(self._await(calls, step, body), loop=loop, context=self._context.copy())
             own.its = step
+            own.add_done_callback(lambda _: call.finish(InlineEnd(None) if own.cancelled() else own.result()))
         else:
-            queued = self._threads.submit(partial(self._context.copy().run, self._call, calls, step, body))
-            running = asyncio.wrap_future(queued)
+            self._threads.submit(call, partial(self._context.copy().run, self._call, calls, step, body))
         timer: asyncio.TimerHandle
 
         def watch() -> None:
             nonlocal timer
-            if queued is not None and queued.cancel():
+            if call.begin():  # no thread has taken it, and now none will
+                call.finish(_NOT_BEGUN)
                 return
             self._rest(step.handler)
             if 0 < step.ttr_ms < 1000 * (time.monotonic() - began_s):
@@ -104,12 +103,9 @@ class InlineSteps:
 
         timer = loop.call_later(SLOW_S, watch)
         try:
-            await _end_of(running)
+            return await call.wait()
         finally:
             timer.cancel()
-        if running.cancelled():
-            return InlineEnd(None) if queued is None else _NOT_BEGUN
-        return running.result()
 
     def _rest(self, handler: str) -> None:
         self._resting_until_s[handler] = time.monotonic() + REST_S
@@ -156,17 +152,37 @@ class InlineSteps:
         return InlineEnd(None, not issubclass(type(error), without_effect(self._handlers[step.handler])))
 
 
-async def _end_of(running: asyncio.Future[InlineEnd]) -> None:
-    """Puts off a cancel of the turn until the call has ended. So the turn's next attempt comes after the call, or
-    after the node has killed this process."""
-    cancel: asyncio.CancelledError | None = None
-    while not running.done():
-        try:
-            await asyncio.wait((running,))
-        except asyncio.CancelledError as error:
-            cancel = error
-    if cancel is not None:
-        raise cancel
+class _Call:
+    """One call of a step. Any thread may begin and finish it."""
+
+    def __init__(self) -> None:
+        self._is_begun = threading.Lock()
+        self._over = LoopSignal()
+        self._end = _NOT_BEGUN
+
+    def begin(self) -> bool:
+        """Returns True for the first caller, which must ``finish`` it."""
+        return self._is_begun.acquire(blocking=False)
+
+    def finish(self, end: InlineEnd) -> None:
+        self._end = end
+        self._over.set()
+
+    async def wait(self) -> InlineEnd:
+        """Puts off a cancel of the turn until the call has ended. So the turn's next attempt comes after the call,
+        or after the node has killed this process."""
+        cancel: asyncio.CancelledError | None = None
+        while not self._over.is_set:
+            try:
+                await self._over.wait()
+            except asyncio.CancelledError as error:
+                cancel = error
+        if cancel is not None:
+            raise cancel
+        return self._end
+
+
+_Queued = tuple[_Call, Callable[[], InlineEnd]]
 
 
 class _Threads:
@@ -174,13 +190,13 @@ class _Threads:
 
     def __init__(self, at_stop: Callable[[], None]) -> None:
         self._at_stop = at_stop
-        self._work: SimpleQueue[tuple[Future[InlineEnd], Callable[[], InlineEnd]]] = SimpleQueue()
+        self._work: SimpleQueue[_Queued] = SimpleQueue()
         self._lock = threading.Lock()  # guards the two counts
         self._threads = 0
         self._unfinished = 0
 
-    def submit(self, function: Callable[[], InlineEnd]) -> Future[InlineEnd]:
-        self._work.put((future := Future[InlineEnd](), function))
+    def submit(self, call: _Call, function: Callable[[], InlineEnd]) -> None:
+        self._work.put((call, function))
         with self._lock:
             self._unfinished += 1
             if self._threads < min(self._unfinished, INLINE_THREADS):
@@ -188,19 +204,18 @@ class _Threads:
                 with suppress(RuntimeError):  # the machine lacks threads, so the step will get a task
                     Context().run(thread.start)  # it must inherit nothing of the turn
                     self._threads += 1
-        return future
 
     def _serve(self) -> None:
         while (work := self._next()) is not None:
-            future, function = work
-            end = function() if future.set_running_or_notify_cancel() else None
+            call, function = work
+            end = function() if call.begin() else None
             with self._lock:
                 self._unfinished -= 1
             if end is not None:
-                future.set_result(end)
+                call.finish(end)
         self._at_stop()
 
-    def _next(self) -> tuple[Future[InlineEnd], Callable[[], InlineEnd]] | None:
+    def _next(self) -> _Queued | None:
         while True:
             with suppress(Empty):
                 return self._work.get(timeout=_IDLE_S)

@@ -41,10 +41,12 @@ from oncekeeper.worker.handlers import Calls, encode_result, task_fields
 from oncekeeper.worker.left_behind import LeftBehind
 from oncekeeper.worker.messages import PAIRED, TOO_LATE, WITHHELD, Ended, Mode, Part, Report, ttr_text
 from oncekeeper.worker.room import Room, SharedMemory
+from oncekeeper.worker.step_reports import StepReports
 from oncekeeper.worker.threads import HandlerThreads
 from oncekeeper.worker.throttle import CROWD, SLOW_S, Throttle
 from oncekeeper.worker.work_journal import (
     CELL_COUNT,
+    RUN_OUT,
     THREAD_CELLS,
     State,
     WorkerJournal,
@@ -94,6 +96,7 @@ class IoRunner:
         memory_bytes_max: int,
         room_min: int,
         at_thread_stop: Callable[[], None],
+        step_reports: StepReports,
     ) -> None:
         self._handlers = handlers
         self._context = context
@@ -118,6 +121,7 @@ class IoRunner:
             self._on_thread_stop,
         )
         self._at_thread_stop = at_thread_stop
+        self._step_reports = step_reports
         self._collecting = False
         self._left_behind = LeftBehind()
         self._left_behind.watch(loop)
@@ -155,7 +159,9 @@ class IoRunner:
             part = Part(0, count, Ended.INVALID, None, error)
             self._send((Report(work.number, (part,), now_ms, now_ms, 0, os.getpid()),), 0)
             return
-        batch = Batch(job, calls, states)
+        batch = Batch(job, calls, states, self._journal.lease[0])
+        if work.run_keys:
+            self._step_reports.begin(work)
         with self._reporting:
             if not self._batches:
                 self._journal.beat()
@@ -357,10 +363,10 @@ class IoRunner:
                 extend_cell(self._journal.cells, cell, running.ttr_ms, until_ns)
 
     def run_out(self, task: CurrentTask) -> None:
-        """Lets the node find that this coroutine has exceeded its time limit, by storing the earliest start."""
+        """Lets the node find that this coroutine has exceeded its time limit."""
         for cell, running in self._coroutines.items():
             if isinstance(running, HandlerTask) and running.its is task and cell not in self._cancelled:
-                self._journal.cells[2 * cell] = 1
+                self._journal.cells[2 * cell] = RUN_OUT
 
     # --- tasks that were interrupted ---------------------------------------------------------------------------
 
@@ -456,6 +462,10 @@ class IoRunner:
             with contextlib.suppress(RuntimeError):  # the event loop is closed, because the process is ending
                 self._loop.call_soon_threadsafe(self.flush)
 
+    @staticmethod
+    def _is_still_ours(batch: Batch) -> bool:
+        return time.clock_gettime_ns(BOOT_CLOCK) < batch.leased_until_ns
+
     def flush(self) -> None:
         """Reports the tasks that have ended. An extra call does no harm."""
         try:
@@ -479,6 +489,10 @@ class IoRunner:
                 if report.number in on_threads:
                     self._tell_throttle(on_threads[report.number], report)
         for batch, ends in ended.items():
+            for end in ends if batch.work.run_keys else ():
+                is_sure = end.ended is Ended.DONE and not end.error and self._is_still_ours(batch)
+                result = (end.text or b"null") if is_sure else None
+                self._step_reports.ended(batch.work, end.position, batch.ids[end.position], result)
             batch.left -= len(ends)
             if batch.left == 0:
                 self._batches.discard(batch)

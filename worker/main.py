@@ -83,6 +83,7 @@ from oncekeeper.worker.setup import (
     task_context,
 )
 from oncekeeper.worker.source_digest import source_digest
+from oncekeeper.worker.step_reports import StepReports
 from oncekeeper.worker.suspension import suspend
 from oncekeeper.worker.work_journal import WorkerJournal
 
@@ -268,6 +269,7 @@ def serve_inout(
     when a handler stops the loop or raises out of it."""
     loop.set_default_executor(Threads())
     loop.call_soon(end_children_of_steps)
+    step_reports = hosts[-1].step_reports = StepReports(hosts[-1])
     worker = IoWorker(
         loop,
         lambda send: IoRunner(
@@ -281,6 +283,7 @@ def serve_inout(
             spec.memory_bytes_max,
             spec.room,
             partial(call_thread_stop_hooks, app.thread_stop_hooks),
+            step_reports,
         ),
         look_at_outbox,
     )
@@ -482,5 +485,7 @@ def end(hooks: Sequence[Hook], loop: asyncio.AbstractEventLoop) -> NoReturn:
         atexit._run_exitfuncs()
     with contextlib.suppress(Exception):  # a handler may have closed or replaced stdout
         sys.stdout.flush()
+    if hosts[-1].runs is not None:
+        hosts[-1].runs.close()  # it may still have reports of steps
     # Do not end by returning: Python would wait for a handler's thread that does not end.
     os._exit(0)

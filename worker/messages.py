@@ -174,6 +174,12 @@ class Work(msgspec.Struct, frozen=True):
         False  # with CHECK: whether the handler's ``absent_after`` has passed, so that a "no" counts
     )
     submitted_ms: int = 0  # epoch, by the submitter's clock; 0: unknown
+    near: int | None = None  # with ``run_keys``: the partition of its tasks, unless they are borrowed
+    may_report: bool = False  # with ``run_keys``: whether all nodes know of worker/step_reports.py
+
+
+STEP_REPORTS_SINCE = 8
+"""The ledger's version from which ``Work.may_report`` is set."""
 
 
 def run_keys_of(keys: Sequence[str], starts_runs: bool) -> tuple[str, ...]:

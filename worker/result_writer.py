@@ -26,6 +26,8 @@ class Unstored(msgspec.Struct, eq=False):
     """A result on its way to the log. The writer fills in the outcome, and then sets ``is_over``."""
 
     result: TaskResult
+    mark: TaskResult | None = None
+    """Stored in the same write (worker/step_reports.py)."""
     is_over: bool = False
     note: str = ""
     """Why the log has refused the result. Its task is done nevertheless."""
@@ -81,7 +83,9 @@ class ResultWriter:
         """Returns False if the log cannot be reached."""
         # Keep one result for each task. That of an abandoned attempt may still be waiting, and PostgreSQL refuses
         # two rows of one task in a statement.
-        results = list({each.result.id: each.result for each in some}.values())
+        by_id = {each.result.id: each.result for each in some}
+        by_id |= {each.mark.id: each.mark for each in some if each.mark is not None}
+        results = list(by_id.values())
         try:
             self._client().with_log(lambda log: log.keep_results(results))
         except Exception as error:  # noqa: BLE001 - it goes to the task whose result has caused it

@@ -86,6 +86,12 @@ class KeptResults:
             raise mine.error
         return mine.note
 
+    def keep_mark(self, task: CurrentTask, mark: TaskResult) -> bool:
+        """Stores a mark as ``keep`` stores a result. Returns False if the log has refused it."""
+        mine = Unstored(mark)
+        self.writer.store([mine], lambda: task.extend(OUTAGE_S))
+        return mine.error is None and not mine.note
+
     # --- tasks that belong to this one ------------------------------------------------------------------------
 
     def has_returned(self, task: CurrentTask) -> bool:

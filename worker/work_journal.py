@@ -116,9 +116,13 @@ def entry_crc(fence: int, mode: int, data_at: int, runs: int, keys: int, count: 
     return zlib.crc32(ENTRY.pack(fence, mode, data_at, runs, keys, count, 0), zlib.crc32(packed))
 
 
+RUN_OUT = 1
+"""In a cell, in place of the start: the task has exceeded a limit that only its worker knows."""
+
+
 def extend_cell(cells: memoryview, cell: int, ttr_ms: int, until_ns: int) -> None:
     """Lets the task in this cell run until ``until_ns``, by storing a later start time. Never shortens its time."""
-    if ttr_ms:
+    if ttr_ms and cells[2 * cell] != RUN_OUT:
         cells[2 * cell] = max(cells[2 * cell], until_ns - ttr_ms * 1_000_000)
 
 

@@ -49,6 +49,7 @@ from oncekeeper.submitter import Submitter
 from oncekeeper.worker.handlers import calls_of_app
 from oncekeeper.worker.results import KeptResults
 from oncekeeper.worker.setup import as_a_worker, call_hook, call_stop_hooks
+from oncekeeper.worker.step_reports import StepReports
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -157,6 +158,7 @@ class InMemoryCluster:
         host = self._setup.enter_context(as_a_worker(self._results))
         host.cluster_of_marks = self._cluster_of_marks
         host.item_sender = item_sender(self._world)
+        host.step_reports = self._world.step_reports = StepReports(host)
         engine = self._setup.enter_context(closing(engine_of(host)))
         engine.short_max = 0  # so functions are replayed, as they are after a long sleep or a deploy
         engine.new_birth = map(str, count(1)).__next__

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Iterator
 from functools import partial
 
@@ -34,6 +35,7 @@ from oncekeeper.worker.error_checks import after_error, wait_ms
 from oncekeeper.worker.failures import failure_of, short_trace
 from oncekeeper.worker.handlers import Calls, encode_result, task_fields
 from oncekeeper.worker.messages import WITHHELD, Ended, Mode, Part, Report, Work
+from oncekeeper.worker.step_reports import StepReports
 
 SESSION_TIMEOUT_MS = 4_000
 LIVE_TIMEOUT_MS = 2 * STEP_MS_MAX
@@ -50,6 +52,17 @@ _FACTS = {
 _FAILURES = (Exception, SystemExit, GeneratorExit, asyncio.CancelledError, TimeIsUp)
 """The exceptions that count as a handler's failure. In a real worker every exception does. Here all other
 exceptions, such as Ctrl-C and pytest.fail(), end the test."""
+
+
+def _report_step(reports: StepReports, work: Work, part: Part) -> None:
+    """Waits for the report, because only one thing happens at a time. It also reports a crash, which no real worker
+    can. So a test need not move the clock to the run's guard."""
+    result = None
+    if part.ended is Ended.DONE and not part.error:
+        result = part.results[0] if part.results else b"null"
+    done = threading.Event()
+    reports.ended(work, part.at, next(iter(work.ids.part(part.at, 1))), result, done.set)
+    done.wait()
 
 
 class MemoryNode(CoordinatorDriver[MemoryWorld]):
@@ -152,6 +165,9 @@ class MemoryNode(CoordinatorDriver[MemoryWorld]):
         if at + 1 < len(work.bodies):
             self.works.appendleft((work, at + 1))
         started_ms = self.world.wall_ms
+        reports = self.world.step_reports if work.run_keys else None
+        if reports is not None and at == 0:
+            reports.begin(work)
         try:
             part = self._run(work, at)
         except NodeDied:
@@ -163,6 +179,8 @@ class MemoryNode(CoordinatorDriver[MemoryWorld]):
             part = Part(at, 1, Ended.CRASHED, None, "the worker was killed by the test")
             started_ms = 0
         self.feed(m.Reported((Report(work.number, (part,), started_ms, self.world.wall_ms, 1, 0),)))
+        if reports is not None:
+            _report_step(reports, work, part)
 
     def _run(self, work: Work, at: int) -> Part:
         calls = self.world.calls[work.handler]

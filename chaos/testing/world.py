@@ -39,6 +39,7 @@ from oncekeeper.raft.ledger.ledger import Ledger, LedgerSettings
 from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.worker.handlers import Calls
 from oncekeeper.worker.messages import HandlerInfo
+from oncekeeper.worker.step_reports import StepReports
 
 T = TypeVar("T")
 
@@ -67,6 +68,7 @@ class MemoryWorld:
         self._epoch_ms = epoch_ms
         self.nodes = nodes
         self.now_ms = 1_000
+        self.step_reports: StepReports | None = None
         self.ledger = Ledger(1, LedgerSettings(advance_ms_max=STEP_MS_MAX))
         self.log = MemoryLog(partitions, clock_ms=lambda: self.wall_ms)
         self.calls: dict[str, Calls] = {}

@@ -3,6 +3,7 @@
 
 .venv/bin/python examples/compare/compare_flows.py --dbos VENV/bin/python     # a Python that has DBOS
 .venv/bin/python examples/compare/compare_flows.py --asleep 1000000           # the memory of sleeping runs
+.venv/bin/python examples/compare/compare_flows.py --listed 1000000           # the first page of a list of runs
 """
 
 from __future__ import annotations
@@ -15,11 +16,13 @@ import subprocess
 import sys
 import tempfile
 import time
+import timeit
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 
+import psycopg
 from servers import POSTGRES, running_server
 
 from oncekeeper import Client
@@ -29,6 +32,12 @@ HERE = Path(__file__).resolve().parent
 COMMAND = str(Path(sys.executable).with_name("oncekeeper"))
 SYSTEMS = "DBOS", "three nodes, inline", "one container, inline", "three nodes", "one container"
 AT_ONCE = 10_000
+COPY_RUN = """
+INSERT INTO {0}.aside (id, kind, message, reason, at_ms)
+SELECT substr(id, 1, 2) || substr(sha256(id || number::text::bytea), 1, 14), kind, message, reason, at_ms - number
+FROM {0}.first_run, generate_series({1}, {2}) AS number
+"""
+"""Copies the summary and the pages of one run. The first two bytes of an id say which of these it is."""
 
 
 @contextmanager
@@ -92,6 +101,27 @@ def sleep(url: str, place: Path, count: int) -> None:
                 )
 
 
+def list_runs(url: str, place: Path, count: int) -> None:
+    """Prints the time for the first page of a list, among 1,000 runs and among ``count``."""
+    with (
+        running("three nodes", url, place) as env,
+        closing(Client(env["ONCEKEEPER_CLUSTER"])) as client,
+        psycopg.connect(url, autocommit=True) as database,
+    ):
+        client.submit("flows._flow", {"count": 1})
+        while not client.request("GET", "/v1/runs?state=succeeded")["runs"]:
+            time.sleep(0.2)
+        ((schema,),) = database.execute("SELECT nspname FROM pg_namespace WHERE nspname LIKE 'flows%'")
+        database.execute(
+            f"CREATE TABLE {schema}.first_run AS SELECT * FROM {schema}.aside WHERE kind = 'run'"
+        )
+        for first, last in ((2, 1_000), (1_001, count)):
+            database.execute(COPY_RUN.format(schema, first, last))
+            database.execute(f"VACUUM ANALYZE {schema}.aside")
+            times = timeit.repeat(lambda: client.request("GET", "/v1/runs"), number=1, repeat=200)
+            print(f"{last:>9,} runs: {1000 * statistics.median(times):.2f} ms", flush=True)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
@@ -99,12 +129,15 @@ def main() -> None:
     wanted = parser.add_mutually_exclusive_group(required=True)
     wanted.add_argument("--dbos", help="a Python that has DBOS")
     wanted.add_argument("--asleep", type=int, help="how many runs; a multiple of 50,000")
+    wanted.add_argument("--listed", type=int, help="how many runs")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--long", action="store_true", help="time one run of 10,000 steps instead")
     given = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder, running_server(POSTGRES, place := Path(folder)) as server:
         if given.dbos:
             compare(server.url, place, given.dbos, ["long"] if given.long else ["short"] * given.rounds)
+        elif given.listed:
+            list_runs(server.url, place, given.listed)
         else:
             sleep(server.url, place, given.asleep)
 

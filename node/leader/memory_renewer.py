@@ -6,6 +6,7 @@ queue, or for a person. When it goes on, it needs
 - from the ledger: how the tasks before it have ended (``after``). An id that it does not know proves nothing,
   so the task would wait for ever;
 - from the log: their results;
+- if it is the guard of a workflow's run: the same of the step that it guards (oncekeeper/runs/draft.py);
 - if it waits for flows: the ends of all their tasks, and the lists of these (oncekeeper/log/children.py). Without a
   list it would start too early;
 - from the log, if it has run before: the records of what its handler has submitted
@@ -24,6 +25,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import partial
+from typing import TypeVar
 
 from attrs import define, field
 
@@ -46,10 +48,15 @@ from oncekeeper.node.api import OutcomeUnknown, Unavailable
 from oncekeeper.node.coordinator.base.flow_walk import FlowTasks
 from oncekeeper.node.leader.key_keeper import results_kept_ms
 from oncekeeper.node.ports import LogPart
+from oncekeeper.node.views.runs.loading import find_history
 from oncekeeper.raft.ledger.commands import Command, Outcome, Renew
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.versions import NEW_COMMANDS
+from oncekeeper.runs.draft import GUARD_MS
+from oncekeeper.runs.names import TURN, run_in
 from oncekeeper.submits.owned_records import record_ids
+
+T = TypeVar("T")
 
 _log = logging.getLogger("oncekeeper.node")
 
@@ -141,9 +148,8 @@ class MemoryRenewer:
             await self._renew_ends(ids)
         if len(self._seen) > SEEN_MAX:
             self._seen.clear()
-        before = [
-            after for after in dict.fromkeys(batch.after for batch in batches) if after not in self._seen
-        ]
+        awaited = [*(batch.after for batch in batches), *await self._guarded_steps(batches)]
+        before = [after for after in dict.fromkeys(awaited) if after not in self._seen]
         self._seen.update(before)
         all_before = united(Ids(
             tuple(run for ids in before for run in ids.runs), tuple(key for ids in before for key in ids.keys)
@@ -161,6 +167,20 @@ class MemoryRenewer:
         started = [each for batch in batches for each in self._started(batch.ids, has_run)]
         if started:
             await self._write(partial(self._renew_records, started))
+
+    async def _guarded_steps(self, batches: Sequence[TaskBatch]) -> list[Ids]:
+        """A guard is due within seconds, so only one in a queue that stands still matters."""
+        steps = []
+        for batch in batches:
+            is_guard = batch.handler.endswith(TURN) and batch.due_ms - batch.submitted_ms == GUARD_MS
+            if is_guard and batch.due_ms < self._wall_ms() - IN_LOG_MS:
+                history = await find_history(self, run_in("", batch.submitted_by))
+                if history is not None and history.entrusted is not None:
+                    steps.append(ids_of([history.id_of(history.entrusted)]))
+        return steps
+
+    async def with_log(self, work: Callable[[TaskLog], T]) -> T:
+        return await self._log.query(work)
 
     async def _renew_ends(self, ids: Ids) -> None:
         if self._ledger.version >= NEW_COMMANDS[Renew] and self._ledger.is_fading(ids):

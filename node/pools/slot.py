@@ -39,7 +39,7 @@ from oncekeeper.worker.messages import (
     ttr_text,
 )
 from oncekeeper.worker.room import ROOM_MIN
-from oncekeeper.worker.work_journal import SOME_POSITION, Journal, Record, State
+from oncekeeper.worker.work_journal import RUN_OUT, SOME_POSITION, Journal, Record, State
 
 SILENT_NS = 5_000_000_000
 SILENT_COMPUTED_NS = 2_000_000_000
@@ -276,7 +276,7 @@ class Slot:
             ttr_ms = (
                 0 if handed.storing and handed.running_at(position) in handed.storing else handed.work.ttr_ms
             )
-            in_time = not ttr_ms or ran_ns <= ttr_ms * 1_000_000
+            in_time = started_ns != RUN_OUT and (not ttr_ms or ran_ns <= ttr_ms * 1_000_000)
             if in_time and not is_stopped:
                 found.in_time += 1
                 on_loop += handed.is_on_loop

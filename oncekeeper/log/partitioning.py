@@ -90,11 +90,16 @@ class Turns:
         self._moves_keys = moves_keys
         self._streams: dict[tuple[str, str], _Stream] = {}
 
-    def rows(self, batches: Sequence[TaskBatch], now_ms: int) -> list[tuple[int, TaskBatch]]:
-        """Returns (partition, row) in order."""
+    def rows(
+        self, batches: Sequence[TaskBatch], now_ms: int, near: int | None = None
+    ) -> list[tuple[int, TaskBatch]]:
+        """Returns (partition, row) in order. ``near``: the partition for single tasks."""
         rows: list[tuple[int, TaskBatch]] = []
         for batch in batches:
             is_single = len(batch.bodies) == 1 == len(batch.ids) and (self._moves_keys or not batch.ids.keys)
+            if is_single and not batch.per and near is not None:
+                rows.append((near % self.partitions, batch))
+                continue
             if is_single and not batch.per and rows and batch.after.is_same(rows[-1][1].ids):
                 rows.append((rows[-1][0], batch))
                 continue

@@ -51,6 +51,8 @@ class PageWrite(msgspec.Struct, frozen=True):
     follows: bytes = b""
     """The id of the page before, if the writer only remembers that. A log that can lose its last commits refuses
     the page without it, because readers would stop at the gap."""
+    near: int | None = None
+    """A partition of the node whose worker has the run in memory. A log may put the tasks there."""
 
 
 class SummaryCursor(msgspec.Struct, frozen=True):
@@ -76,7 +78,7 @@ class RunLog(Protocol):
 
     def summaries(self, after: SummaryCursor, limit: int, newest_first: bool) -> list[HistoryRecord]:
         """Returns the next summaries. With ``newest_first`` a call may sort all of them, on Kafka and in tables
-        that release 0.3.0 has made. So go through all runs in the order of the ids."""
+        that lack their index. So go through all runs in the order of the ids."""
         ...
 
     def drop_run_records(self, ids: Sequence[bytes]) -> None: ...

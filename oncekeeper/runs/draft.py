@@ -6,6 +6,7 @@ history away, unless ``may_swap`` allows otherwise.
 Whatever a run waits for has a task that will tell the run:
 
     a step       a turn that waits for it with ``after``. That also makes the leader renew the step's key and result
+    quick step   the step's own task, whose worker reports its end. One delayed turn, the *guard*, backs up many
     inline step  the turn that calls it. That turn ends only after the step, and is tried again if it is lost
     a child run  the child's last page submits a turn. Another one waits for the child's task, which may never start
     a time       a delayed turn, the *alarm*
@@ -43,6 +44,10 @@ LETTER_DELAY_MS: Final = 60_000
 RECHECK_MS_MIN, RECHECK_MS_MAX = 3_000, 600_000
 RESUBMIT_MS: Final = 28 * DAY_MS
 """A step or letter that is older is not submitted again, because the ledger may have forgotten that it ran."""
+GUARD_MS: Final = 5_000
+"""How long a run may wait if the report of a step is lost."""
+GUARD_MS_MIN: Final = 1_500
+"""A step gets a new guard if the present one is due sooner. So a busy run is never interrupted by its guard."""
 _FLAG_CHARS_MAX = 1_000
 
 _CHANGE_THE_STATE = (e.Opened, e.Began, e.Halted, e.Resumed, e.Restarted, e.RunEnded)
@@ -126,10 +131,34 @@ class Draft:
         return None if step is None or len(self.history.pending) != 1 or step.is_stopped else step
 
     def inline(self, caller: str) -> None:
-        """Leaves ``lone_step`` to the turn whose task has this id."""
-        assert self._last_step is not None
-        self.add(e.Inlined(self._last_step.called.serial, caller))
+        """Leaves ``lone_step`` to the turn whose task has this id. "": to a new turn."""
+        serial = self._take_lone_step().called.serial
+        if not caller:
+            self._tasks.append(turn := self._turn(events.WakeUp(calls=serial)))
+            caller = id_text(next(iter(turn.ids)))
+        self.add(e.Inlined(serial, caller))
+
+    def entrust(self) -> None:
+        """Gives ``lone_step`` its task, and no turn."""
+        step = self._take_lone_step()
+        guard_ms = self.history.guard_ms
+        if not GUARD_MS_MIN <= guard_ms - self.now_ms <= GUARD_MS:
+            guard_ms = self.now_ms + GUARD_MS
+            self.tell(events.WakeUp(guard_ms=guard_ms), delay_ms=GUARD_MS)
+        self.add(e.Entrusted(step.called.serial, guard_ms))
+        self._tasks.append(self.task_of(step))
+
+    def _take_lone_step(self) -> RunStep:
+        step = self._last_step
+        assert step is not None
         self._last_step = None
+        return step
+
+    def watch(self) -> None:
+        """Ends the guard, and lets a turn wait for the entrusted step."""
+        if (step := self.history.entrusted) is not None:
+            self._tasks += self._of_step(step, with_task=False)
+        self.add(e.GuardEnded())
 
     def recheck(self) -> None:
         """Lets a stopped run try its function again. The longer it has been stopped, the later that is."""
@@ -168,6 +197,8 @@ class Draft:
         """Returns what there is to store. Call ``stored`` if the log takes it."""
         history, page, summary = self.history, None, None
         self._tasks += self._of_last_step()
+        if history.end is None and history.entrusted is not None and history.entrusted.is_stopped:
+            self.watch()  # it may end without a worker
         if self.entries:
             self._notes = history.new_notes.for_one_page()
             text = e.page_text(self._texts, self._notes, max(map(e.format_of, self.entries)))

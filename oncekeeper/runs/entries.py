@@ -251,6 +251,21 @@ class HandedOver(_Entry, frozen=True):
     may_have_run: bool = True
 
 
+# --- steps without a turn ---------------------------------------------------------------------------------------
+
+
+class Entrusted(_Entry, frozen=True):
+    """No turn waits for this step, because its worker will report its end. If that fails, the run still has its
+    *guard*: a turn that is due at ``guard_ms``, and that takes the place of each earlier guard."""
+
+    serial: int
+    guard_ms: int
+
+
+class GuardEnded(_Entry, frozen=True):
+    """If the entrusted step is still open, a turn waits for it from now on."""
+
+
 # --- undos and retries ------------------------------------------------------------------------------------------
 
 
@@ -476,7 +491,7 @@ AboutUndos = UndosDeclared | Undoable | Repays | MayRepayParent | Inherited | Un
 Entry = (
     Arrival | Decision | Opened | Began | Armed | Blocked | CancelAsked | Halted | FailureTold
     | Resumed | Restarted | RunEnded | AboutUndos | Flagged | CodeFits | Reopening | Reopened | ChildFreed
-    | Inlined | HandedOver
+    | Inlined | HandedOver | Entrusted | GuardEnded
 )  # fmt: skip
 
 
@@ -495,7 +510,7 @@ def format_of(entry: Entry) -> int:
             is_new = entry.keeps_ids
         case Restarted():
             is_new = entry.is_declared or (entry.cancel is not None and format_of(entry.cancel) > 1)
-        case Inlined() | HandedOver():
+        case Inlined() | HandedOver() | Entrusted() | GuardEnded():
             is_new = True
         case _:
             is_new = isinstance(

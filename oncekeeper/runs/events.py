@@ -35,12 +35,16 @@ class WakeUp(_Event, frozen=True):
     """The function may be able to go on. ``repairs``: the run's own tasks are submitted again, too.
     ``steers``: a node must first stop or reopen steps, as the history says.
     ``gives_up``: the parent will never retry the Halted with this serial.
-    ``hands_over``: the turn that called this step has ended, so the step needs a task, unless it has ended, too."""
+    ``hands_over``: the turn that called this step has ended, so the step needs a task, unless it has ended, too.
+    ``calls``: this turn is the caller of the inline step with this serial.
+    ``guard_ms``: this turn is the guard with this time."""
 
     repairs: bool = False
     steers: bool = False
     gives_up: int = 0
     hands_over: int = 0
+    calls: int = 0
+    guard_ms: int = 0
 
 
 class Recheck(_Event, frozen=True):

@@ -31,7 +31,7 @@ from oncekeeper.runs.inline_calls import carry_out
 from oncekeeper.runs.names import HALTED, MESSAGE, TURN, letter_key, parent_in
 from oncekeeper.runs.overtaking import obstacle_in_parents
 from oncekeeper.runs.run_engine import RunEngine
-from oncekeeper.runs.run_job import LetterRan, OutcomeNeeded, ParentsNeeded, RunTurn
+from oncekeeper.runs.run_turn import LetterRan, OutcomeNeeded, ParentsNeeded, RunTurn
 from oncekeeper.runs.step_errors import data_in
 from oncekeeper.runs.steps import check_size
 from oncekeeper.task_info import info_of
@@ -156,7 +156,7 @@ class WorkflowHandler(Handler):
         outcome: e.Conclusion | None = None,
     ) -> e.RunState:
         task = current_task()
-        turn = RunTurn(self, self.messages.per, run, birth, event, task.attempt, step, outcome)
+        turn = RunTurn(self.name, run, birth, event, task.attempt, step, outcome)
         turn.submitted_ms = task.submitted_ms
         turn.handlers = _host_of(task).results.handlers
         turn.task = task.id_text

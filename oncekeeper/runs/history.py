@@ -91,6 +91,10 @@ class RunHistory:
         """Also those that were cancelled. The one that has ended last is the last."""
         self.inline: RunStep | None = None
         """The open step that has no task. There is one at most."""
+        self.entrusted: RunStep | None = None
+        """The open step for which no turn waits. There is one at most."""
+        self.guard_ms = 0
+        """When the run's guard is due. 0: it has none."""
         self.awaiting_code = frozenset[int]()
         """The steps of a retry that must not start yet, because a deploy may have removed them."""
         self.debts = RunDebts(self.steps)
@@ -124,6 +128,7 @@ class RunHistory:
         other.pending = {serial: other.steps[serial] for serial in self.pending}
         other.failed = {serial: other.steps[serial] for serial in self.failed}
         other.inline = self.inline and other.steps[self.inline.called.serial]
+        other.entrusted = self.entrusted and other.steps[self.entrusted.called.serial]
         other.debts = self.debts.copy_for(other.steps)
         other.cancels = dict(self.cancels)
         other.flags = dict(self.flags)
@@ -260,6 +265,12 @@ class RunHistory:
                     self.steps[entry.serial].caller = ""
                     self.steps[entry.serial].may_have_run |= entry.may_have_run
                     self.inline = None
+                case e.Entrusted():
+                    self.entrusted = self.steps[entry.serial]
+                    self.guard_ms = entry.guard_ms
+                case e.GuardEnded():
+                    self.entrusted = None
+                    self.guard_ms = 0
                 case e.Halted():
                     self.halt, self.halted_ms, self.is_reported = entry, at_ms, False
                     self.serial, self.blocked = entry.serial, ()
@@ -352,6 +363,8 @@ class RunHistory:
         step.may_have_run |= finished.outcome.may_have_run
         if step is self.inline:
             self.inline = None
+        if step is self.entrusted:
+            self.entrusted = None
         self.pending.pop(finished.serial, None)
         self.failed.pop(finished.serial, None)
         if step.has_failed:

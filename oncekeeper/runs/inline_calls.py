@@ -7,18 +7,17 @@ finds the step open, and submits a task for it.
 
 from __future__ import annotations
 
-import asyncio
 import time
-from concurrent.futures import Future
 from typing import Final
 
 from msgspec.structs import replace
 
 from oncekeeper.context import CurrentTask, InlineCaller
 from oncekeeper.dedup.ids import keyed_id
+from oncekeeper.host.loop_signal import LoopSignal
 from oncekeeper.runs import entries as e
 from oncekeeper.runs.run_engine import RunEngine
-from oncekeeper.runs.run_job import CallEnded, InlineCall, RunTurn
+from oncekeeper.runs.run_turn import CallEnded, InlineCall, RunTurn
 
 TURN_S: Final = 1.0
 """A turn that is older gives the next step a task. So a paused queue and a worker that stops get their say."""
@@ -42,14 +41,19 @@ async def carry_out(
 
     turn.may_call = may_call
     while True:
+        done = LoopSignal()
+        turn.on_done = done.set
         engine.take(turn)
-        state = await asyncio.wrap_future(turn.done)
+        await done.wait()
+        if turn.error is not None:
+            raise turn.error
         if caller is None or (call := turn.to_call) is None:
-            return state
+            assert turn.state is not None
+            return turn.state
         calls += 1
         end = await caller.call(task, _as_task(call, task), bytes(call.called.body))
         event = CallEnded(call.called.serial, end)
-        turn = replace(turn, birth=call.birth, event=event, attempt=1, step=None, done=Future(), to_call=None)
+        turn = replace(turn, birth=call.birth, event=event, attempt=1, step=None, to_call=None)
 
 
 def _as_task(call: InlineCall, turn: CurrentTask) -> CurrentTask:

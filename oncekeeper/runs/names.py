@@ -24,6 +24,7 @@ LETTER_KEY: Final = "workflow-halted:"
 MESSAGE_KEY: Final = "workflow-message:"
 SUBMITTER: Final = "run "
 """With the run's id, this is ``submitted_by`` of all tasks that a run submits."""
+_SERIAL: Final = re.compile("[^/]*/[^/]*/([0-9]+)/")
 _BY_RUN: Final = re.compile(SUBMITTER + "([0-9]+|k[0-9a-f]{32})")
 
 
@@ -58,6 +59,12 @@ def run_of_step(key: str) -> str:
 
 def birth_of_step(key: str) -> str:
     return key.partition("/")[2].partition("/")[0]
+
+
+def serial_of_step(key: str) -> int:
+    """Returns 0 for a key that no run has made."""
+    found = _SERIAL.match(key)
+    return int(found[1]) if found else 0
 
 
 def run_in(key: str, submitted_by: str) -> str:

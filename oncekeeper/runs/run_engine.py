@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
@@ -24,7 +24,8 @@ from oncekeeper.log.run_port import HistoryRecord, runs_of
 from oncekeeper.retries import GiveUp
 from oncekeeper.runs import entries as e
 from oncekeeper.runs.function_call import Watch
-from oncekeeper.runs.run_job import LetterRan, LiveRun, RunJob, RunSetting, RunTurn
+from oncekeeper.runs.run_job import LiveRun, RunJob, RunSetting
+from oncekeeper.runs.run_turn import LetterRan, RunTurn
 from oncekeeper.runs.supplied import letter_of_halt
 
 TURNS_MAX: Final = 256
@@ -45,18 +46,24 @@ class RunEngine:
         self.on_stop: Callable[[str, e.Halted], None] = lambda run, halt: None
         self.new_birth = lambda: os.urandom(6).hex()
         """These four are for the cluster in memory."""
+        self.is_atomic: bool | None = None
+        """Whether the log stores a page and its tasks all or none. None: no turn has asked it yet."""
+        self.has_marks = False
+        """Whether this worker has read a history, and its log takes marks."""
         self._client = client
+        self._starting = threading.Lock()
         self._turns: SimpleQueue[RunTurn | None] = SimpleQueue()
         self._short: dict[str, LiveRun] = {}  # the run that was used last is the last one
         self._long: dict[str, LiveRun] = {}
         self._thread: threading.Thread | None = None
+        self._answered: set[RunTurn] = set()  # of those that are being served
 
     def take(self, turn: RunTurn) -> None:
-        """Only for the thread of the worker's event loop."""
-        if self._thread is None:
-            thread = threading.Thread(target=self._run, name="oncekeeper-runs", daemon=True)
-            Context().run(thread.start)  # it must inherit nothing of this task
-            self._thread = thread
+        with self._starting:
+            if self._thread is None:
+                thread = threading.Thread(target=self._run, name="oncekeeper-runs", daemon=True)
+                Context().run(thread.start)  # it must inherit nothing of this task
+                self._thread = thread
         self._turns.put(turn)
 
     def close(self) -> None:
@@ -74,11 +81,12 @@ class RunEngine:
                     turns.append(self._turns.get_nowait())
             by_run: dict[tuple[str, str], list[RunTurn]] = {}
             for turn in turns:
-                if turn is not None and turn.done.set_running_or_notify_cancel():
-                    by_run.setdefault((turn.run, turn.workflow.name), []).append(turn)
-            # Turns of another workflow for the same run are mistakes, but must not share its page.
+                if turn is not None:
+                    by_run.setdefault((turn.run, turn.workflow), []).append(turn)
+            # Turns of another workflow for the same run are mistakes, but must not share its page. Nor do reports,
+            # which name no workflow. What has come first is served first.
             while by_run:
-                some = {run: (run, name) for run, name in by_run}
+                some = {run: (run, name) for run, name in reversed(by_run)}
                 self._serve([by_run.pop(each) for each in some.values()])
             self._evict(everything=None in turns)
             if None in turns:
@@ -88,7 +96,7 @@ class RunEngine:
         jobs: list[RunJob] = []
         try:
             client = self._client()
-            is_atomic = not client.with_log(lambda log: log.costs.writes_pages_apart)
+            is_atomic = self.is_atomic = not client.with_log(lambda log: log.costs.writes_pages_apart)
             setting = RunSetting(
                 client.wall_ms, partial(client._ids.take, 1), is_atomic, self.watch, self.new_birth
             )
@@ -96,6 +104,7 @@ class RunEngine:
             steps = [turn.step for some in turns for turn in some if turn.step and turn.outcome is None]
             results = client.with_log(partial(_results, steps)) if steps else {}
             while jobs := self._read(client, jobs):
+                self.has_marks = self.has_marks or client.has_marks
                 self._write(client, jobs, results)
                 for job in jobs:
                     if job.is_done:
@@ -103,10 +112,12 @@ class RunEngine:
                 jobs = [job for job in jobs if not job.is_done]
         except Exception as error:  # noqa: BLE001 - the turns are tried again, each at a time of its own
             for job in jobs:
-                if not job.turns[0].done.done():
+                if job.turns[0] not in self._answered:
                     job.live.abandon_call()
             is_final = isinstance(error, TooLarge) and len(turns) == 1
-            _fail((turn for some in turns for turn in some), GiveUp(str(error)) if is_final else error)
+            for turn in (turn for some in turns for turn in some if turn not in self._answered):
+                self._answer(turn, GiveUp(str(error)) if is_final else error)
+        self._answered.clear()
 
     def _read(self, client: Client, jobs: list[RunJob]) -> list[RunJob]:
         """Returns the jobs whose histories could be read."""
@@ -122,7 +133,8 @@ class RunEngine:
                 except LogUnusable as error:
                     job.live.abandon_call()
                     jobs.remove(job)
-                    _fail(job.turns, error)
+                    for turn in job.turns:
+                        self._answer(turn, error)
         return jobs
 
     @staticmethod
@@ -149,9 +161,13 @@ class RunEngine:
                 turn.error = turn.error or GiveUp(letter_of_halt(history))
             if turn.error is None:
                 turn.to_call = job.to_call_for(turn)
-                turn.done.set_result(history.state)
-            else:
-                turn.done.set_exception(turn.error)
+                turn.state = history.state
+            self._answer(turn, turn.error)
+
+    def _answer(self, turn: RunTurn, error: Exception | None) -> None:
+        turn.error = error
+        self._answered.add(turn)
+        turn.on_done()
 
     # --- the runs in memory -------------------------------------------------------------------------------------
 
@@ -185,9 +201,3 @@ def _results(steps: list[TaskId], log: TaskLog) -> dict[TaskId, bytes]:
 
 def _records(ids: list[bytes], log: TaskLog) -> dict[bytes, HistoryRecord]:
     return {each.id: each for each in runs_of(log).run_records(ids)}
-
-
-def _fail(turns: Iterable[RunTurn], error: Exception) -> None:
-    for turn in turns:
-        if not turn.done.done():
-            turn.done.set_exception(error)

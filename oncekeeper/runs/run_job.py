@@ -7,19 +7,16 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping
-from concurrent.futures import Future
 from typing import Final, NamedTuple
 
 import msgspec
 
-from oncekeeper.context import InlineEnd
 from oncekeeper.dedup.ids import Ids, TaskId
-from oncekeeper.handlers import Handler
 from oncekeeper.log.run_port import PageWrite
 from oncekeeper.retries import GiveUp
 from oncekeeper.runs import entries as e
 from oncekeeper.runs import events
-from oncekeeper.runs.draft import DAY_MS, Draft
+from oncekeeper.runs.draft import DAY_MS, GUARD_MS, Draft
 from oncekeeper.runs.function_call import FunctionCall, Watch
 from oncekeeper.runs.function_end import Ending
 from oncekeeper.runs.function_thread import STUCK_S
@@ -33,66 +30,22 @@ from oncekeeper.runs.history import (
     page_id,
 )
 from oncekeeper.runs.history_reader import HistoryReader
+from oncekeeper.runs.names import MESSAGE
 from oncekeeper.runs.restores import birth_of
+from oncekeeper.runs.run_turn import (
+    CallEnded,
+    InlineCall,
+    LetterRan,
+    OutcomeNeeded,
+    ParentsNeeded,
+    RunTurn,
+    StepReport,
+)
 from oncekeeper.runs.undo_notes import note_added_undos
 from oncekeeper.runs.undoing import undo_next
 
 ALARM_MS_MAX: Final = 360 * DAY_MS
 """A task cannot be delayed by much more, so a longer sleep takes several alarms."""
-
-
-class OutcomeNeeded(Exception):
-    """The log has no result of a step that was executed, so the turn must ask a node."""
-
-
-class ParentsNeeded(Exception):
-    """A person has retried the letter of a child, so the turn must read what its parents have done meanwhile."""
-
-
-class LetterRan(NamedTuple):
-    """The task that reports the Halted with this serial runs."""
-
-    halt: int
-    obstacle: str | None = None
-    """What ``obstacle_in_parents`` says; None if it was not asked."""
-
-
-class CallEnded(NamedTuple):
-    """The turn has called this inline step."""
-
-    serial: int
-    end: InlineEnd
-
-
-class InlineCall(NamedTuple):
-    """A step that a turn must call, and all that it needs of the history for that."""
-
-    called: e.Called
-    key: str
-    birth: str
-    traceparent: str
-
-
-class RunTurn(msgspec.Struct, eq=False):
-    """A task that tells a run something. ``done`` gets the run's state when that is stored."""
-
-    workflow: Handler
-    per: str  # the rule of the workflow's handler for messages
-    run: str
-    birth: str
-    event: events.RunEvent | e.Began | e.Arrived | LetterRan | CallEnded
-    attempt: int
-    step: TaskId | None = None  # for which it has waited
-    outcome: e.Conclusion | None = None  # of that step, if a node has told it
-    done: Future[e.RunState] = msgspec.field(default_factory=Future)
-    error: Exception | None = None
-    submitted_ms: int = 0  # of its task
-    handlers: Mapping[str, Handler] = {}  # of its worker
-    task: str = ""  # the id of its task
-    may_call: Callable[[e.Called], bool] | None = None
-    """Whether it is willing to call this step by itself."""
-    to_call: InlineCall | None = None
-    """Set with ``done``. The turn must not end before another one with a CallEnded is done."""
 
 
 class LiveRun(msgspec.Struct):
@@ -124,10 +77,8 @@ class RunJob:
         self.live = live or LiveRun(RunHistory(self.run))
         self.reader: HistoryReader | None = HistoryReader(self.run, self.live.history)
         """Must be done before ``next_write``."""
-        if live is not None and all(isinstance(turn.event, CallEnded) for turn in turns):
-            self.reader = (
-                None  # we have just written a page. If another has followed, the log refuses our next
-            )
+        if live is not None and all(_ends_last_step(turn, live.history) for turn in turns):
+            self.reader = None  # if another page has followed after all, the log refuses ours
         self.is_done = False
         self._setting = setting
         self._waiting = deque(turns)
@@ -140,9 +91,13 @@ class RunJob:
         if not self._catch_up():
             return None
         history, setting = self.live.history, self._setting
-        draft = self._draft = self._draft or Draft(
-            history, setting.now_ms(), setting.take_id, self.turns[0].per
-        )
+        first = self.turns[0]
+        name = first.workflow or history.opened.workflow
+        if not first.workflow and name + MESSAGE not in first.handlers:
+            self.is_done = True  # these are reports, and the run is deleted, or this worker has only its step
+            return None
+        per = first.handlers[name + MESSAGE].per
+        draft = self._draft = self._draft or Draft(history, setting.now_ms(), setting.take_id, per)
         while self._waiting and not draft.is_full:
             self._taken.append(turn := self._waiting.popleft())
             self._take(turn, draft, results)
@@ -160,23 +115,32 @@ class RunJob:
             draft.tell(events.WakeUp(), in_order=True)
         if self._has_recheck():
             draft.recheck()
-        self._inline(draft)
+        if draft.is_full and not first.workflow:
+            draft.tell(events.WakeUp())  # nothing would repeat these reports if their next page failed
+        near = self._spare_a_task(draft)
         if (write := draft.write()) is None:
             self.written(True)
             return None
         if write.page is None or not history.pages:
             return write
         return msgspec.structs.replace(
-            write, follows=page_id(self.run, history.opened.birth, history.pages - 1)
+            write, follows=page_id(self.run, history.opened.birth, history.pages - 1), near=near
         )
 
-    def _inline(self, draft: Draft) -> None:
-        if (step := draft.lone_step) is None:
-            return
+    def _spare_a_task(self, draft: Draft) -> int | None:
+        """A step that is the only open one may do without its own task, or without a turn. Returns the partition in
+        which the run should stay then."""
+        if (step := draft.lone_step) is None or step.called.queue != draft.history.opened.queue:
+            return None
         for turn in self._taken:
+            near = turn.event.partition if isinstance(turn.event, StepReport) else None
             if turn.error is None and turn.may_call is not None and turn.may_call(step.called):
                 draft.inline(turn.task)
-                return
+                return near
+            if turn.may_entrust is not None and _is_quick_end(turn, draft) and turn.may_entrust(step.called):
+                draft.entrust()
+                return near
+        return None
 
     def to_call_for(self, turn: RunTurn) -> InlineCall | None:
         history, step = self.live.history, self.live.history.inline
@@ -225,7 +189,7 @@ class RunJob:
         history, event, count = draft.history, turn.event, len(draft.entries)
         turn.error = None
         if not history.is_opened and isinstance(event, e.Began | e.Arrived):
-            workflow = turn.workflow
+            workflow = turn.handlers[turn.workflow]
             key = event.key if isinstance(event, e.Began) else ""
             birth = birth_of(key, turn.submitted_ms or draft.now_ms, self._setting.new_birth())
             draft.add(e.Opened(self.run, birth, workflow.name, workflow.queue, draft.now_ms))
@@ -239,7 +203,7 @@ class RunJob:
         is_from_outside = isinstance(event, e.Began | e.Arrived) or (is_child and is_of_parent)
         if not history.is_opened or not (is_from_outside or turn.birth == history.opened.birth):
             return  # its run was deleted, or has not submitted it
-        if history.opened.workflow != turn.workflow.name:
+        if turn.workflow not in ("", history.opened.workflow):
             turn.error = GiveUp(f"run {self.run} belongs to the workflow {history.opened.workflow}")
             return
         if history.end is None:
@@ -258,7 +222,7 @@ class RunJob:
         self._must_repair |= event == events.WakeUp(repairs=True) or (
             is_repeated and not self._setting.is_atomic
         )
-        self._must_call |= is_repeated or not isinstance(event, events.StepEnded | events.ChildEnded)
+        self._must_call |= is_repeated or not _is_about_step(event)
 
     def _tell(self, turn: RunTurn, draft: Draft, results: Mapping[TaskId, bytes]) -> None:
         history, halt = draft.history, draft.history.halt
@@ -282,6 +246,10 @@ class RunJob:
                 serial in history.pending and history.steps[serial].tries == tries
             ):
                 self._step_ended(turn, serial, draft, results)
+            case StepReport() as report:
+                _take_report(report, draft)
+            case events.WakeUp(guard_ms=guard_ms) if 0 < guard_ms == history.guard_ms:
+                draft.watch()
             case events.ChildEnded(serial, mark, outcome) if serial in history.pending:
                 if mark > history.steps[serial].mark:
                     draft.add(_finished(history, serial, outcome, mark))
@@ -360,7 +328,8 @@ class RunJob:
                     break
             if live.call is None or live.call.rewinds != history.rewinds:
                 live.abandon_call()
-                live.call = FunctionCall(self.turns[0].workflow, history, self._setting.watch)
+                workflow = self.turns[0].handlers[history.opened.workflow]
+                live.call = FunctionCall(workflow, history, self._setting.watch)
             replay = live.call.replay
             if not replay.go_on(draft):
                 self._has_overrun = True
@@ -403,8 +372,48 @@ def _end_call(turn: RunTurn, draft: Draft) -> None:
             draft.add(e.HandedOver(serial, event.end.may_have_run))
         else:
             draft.add(e.Finished(serial, e.Conclusion("succeeded", msgspec.Raw(event.end.result))))
+    elif event == events.WakeUp(calls=serial) and turn.attempt == 1:
+        if step.is_stopped or turn.may_call is None or not turn.may_call(step.called):
+            draft.add(e.HandedOver(serial, may_have_run=False))
     elif step.caller == turn.task or event == events.WakeUp(hands_over=serial):
         draft.add(e.HandedOver(serial))  # an earlier attempt of that turn was lost, perhaps during the call
+
+
+def _take_report(report: StepReport, draft: Draft) -> None:
+    history = draft.history
+    step = history.pending.get(report.serial)
+    if step is None or history.id_of(step) != report.task:
+        return
+    if step.called.queue != history.opened.queue:
+        return  # the function may run only in the workers of its own queue
+    if report.result is not None:
+        draft.add(e.Finished(report.serial, e.Conclusion("succeeded", msgspec.Raw(report.result))))
+    elif step is history.entrusted:
+        draft.watch()
+
+
+def _ends_last_step(turn: RunTurn, history: RunHistory) -> bool:
+    """Whether the turn has the result for which this history waits. Then the history most likely lacks no page."""
+    event = turn.event
+    if isinstance(event, StepReport) and event.result is not None and len(history.pending) == 1:
+        step = history.pending.get(event.serial)
+        return step is not None and step is history.entrusted and history.id_of(step) == event.task
+    return isinstance(event, CallEnded)
+
+
+def _is_quick_end(turn: RunTurn, draft: Draft) -> bool:
+    """Whether the turn reports the result of a step, and one guard would last for several such steps."""
+    if not isinstance(event := turn.event, StepReport) or event.result is None:
+        return False
+    step = draft.history.steps.get(event.serial)
+    return step is not None and draft.now_ms - step.at_ms < GUARD_MS // 2
+
+
+def _is_about_step(event: object) -> bool:
+    """After such an event, the function can go on only if a step has ended."""
+    if isinstance(event, events.WakeUp):
+        return bool(event.calls or event.guard_ms)
+    return isinstance(event, events.StepEnded | events.ChildEnded | StepReport)
 
 
 def _goes_on(history: RunHistory) -> bool:

@@ -336,7 +336,6 @@ def test_claimed_steps_that_wait_for_a_worker_do_not_start_after_a_cancel(place)
 
 
 @pytest.mark.parametrize("name", ["dies", pytest.param("hangs", marks=pytest.mark.nightly)])
-@pytest.mark.timeout(900)  # in the first ten minutes after a boot, a turn cannot be made to run out of time
 def test_an_inline_step_whose_call_is_lost_goes_on_as_a_task(place, name):
     folder, flows = place
     run = flows.counter.submit(name)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import errno
 import os
@@ -22,6 +23,7 @@ from oncekeeper.chaos.simulation.machines.disk import Loss
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.embedded import file as log_file
+from oncekeeper.log.embedded import run_index
 from oncekeeper.log.embedded.file import log_path
 from oncekeeper.log.embedded.log import EmbeddedLog, open_log
 from oncekeeper.log.port import (
@@ -34,6 +36,8 @@ from oncekeeper.log.port import (
     Unsent,
 )
 from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.node.effects.log_access import LogThread
+from oncekeeper.node.leader import run_indexer
 from tests.support.powerloss import PowerLossRecorder
 
 ROOT = Path(__file__).parents[2]
@@ -444,3 +448,26 @@ def test_the_size_of_the_log_is_that_of_its_file(tmp_path: Path, log: EmbeddedLo
     log.append([run(1, 1000)])
     sql(tmp_path, "PRAGMA wal_checkpoint(TRUNCATE)")
     assert log.stored_bytes() == log.file.stat().st_size
+
+
+def test_the_index_of_runs_is_added_unless_that_holds_up_writers_for_long(tmp_path, log, monkeypatch) -> None:
+    sql(tmp_path, "DROP INDEX runs_by_age")
+    log.keep_results([TaskResult(number, "h", b"1") for number in range(1, 5_000)])
+    build = log.run_index_builder()
+    monkeypatch.setattr(run_index, "HOLD_S_MAX", 0)
+    with pytest.raises(LogUnusable, match="would hold up submits"):
+        build()
+    monkeypatch.undo()
+    log.append([run(1, 1)])
+    assert log.run_index_builder() is not None
+    build()
+    assert (log.run_index_builder(), ids_in(log)) == (None, [1])
+
+
+def test_the_leader_adds_the_index_of_runs(tmp_path, log, monkeypatch) -> None:
+    monkeypatch.setattr(run_indexer, "LOOK_MS", 1)
+    monkeypatch.setattr(run_indexer, "AGAIN_MS", 10)
+    sql(tmp_path, "DROP INDEX runs_by_age")
+    with contextlib.closing(LogThread(lambda: open_log(tmp_path))) as part:
+        asyncio.run(run_indexer.RunIndexer(part, lambda: True).run())
+    assert log.run_index_builder() is None

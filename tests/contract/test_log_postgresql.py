@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import psycopg
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.encryption.keyring import KeyRing
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log import reservations
@@ -95,3 +97,23 @@ def test_a_page_is_refused_if_the_one_before_is_lost(log: PostgresLog, batches) 
     log.append_pages([PageWrite(page_of(0, b"first"))])
     write = PageWrite(page_of(2, b"third"), None, batches, follows=page_of(1, b"").id)
     assert (log.append_pages([write]), log.run_records([write.page.id])) == (([False], []), [])
+
+
+def test_the_index_of_runs_is_added_beside_writers_and_after_a_build_was_cut_off(url, log) -> None:
+    assert log.run_index_builder() is None
+    schema, server = parse_url(url).schema, url.partition("?")[0]
+    builders = "SELECT pid FROM pg_stat_progress_create_index"
+    with psycopg.connect(server, autocommit=True) as admin, ThreadPoolExecutor() as pool:
+        admin.execute(f"DROP INDEX {schema}.runs_by_age")
+        build = log.run_index_builder()
+        with psycopg.connect(server) as slow:  # a build waits for its transaction
+            slow.execute(f"LOCK TABLE {schema}.aside IN ROW EXCLUSIVE MODE")
+            first = pool.submit(build)
+            eventually("it has begun", lambda: admin.execute(f"{builders} WHERE index_relid > 0").fetchall())
+            build()  # a second one leaves it alone
+            assert log.append_pages([PageWrite(page_of(0, b"meanwhile"))])[0] == [True]
+            admin.execute(f"SELECT pg_cancel_backend(pid) FROM ({builders}) AS ours")
+            assert isinstance(first.exception(), LogUnusable)
+    assert log.run_index_builder() is not None
+    build()
+    assert log.run_index_builder() is None

@@ -18,7 +18,7 @@ from oncekeeper.node.pools.process import WorkerProcess
 from oncekeeper.node.pools.slot import Handed, Slot
 from oncekeeper.worker.frames import ReportFrame, WorkerHello
 from oncekeeper.worker.messages import Ended, HandlerInfo, Mode, Part, Report, Work, readable
-from oncekeeper.worker.work_journal import Journal
+from oncekeeper.worker.work_journal import RUN_OUT, Journal
 from tests.support.worker_pool import Bench, bench, body, ended_workers, is_running
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "worker"
@@ -102,6 +102,20 @@ def test_results_that_nobody_could_read_are_dropped() -> None:
     assert (first.results, second.results, third) == ((b"null", b"1"), None, parts[2])
     assert "a result was dropped" in first.error
     assert "a result was dropped" in second.error
+
+
+async def test_a_task_that_has_run_out_is_stopped_also_right_after_a_boot(tmp_path: Path) -> None:
+    slot = Slot("io", Journal(tmp_path / "io0.journal", 1, "boot", 512 * 1024))
+    work = Work(1, Mode.RUN, "letters.send", Ids(((1, 1),)), 5, 1, 600_000, (b"{}",))
+    record = slot.journal.put(Mode.RUN, 5, work.ids, 1)
+    assert record is not None
+    slot.handed[1] = Handed(work, INFO, record, slot.journal)
+    slot.process = WorkerProcess(*[lambda *_: None] * 4)  # type: ignore[arg-type]
+    slot.journal.cells[0] = 10**9
+    slot.journal.cells[1] = record.entry << 32
+    assert slot.scan(2 * 10**9).to_cancel == []
+    slot.journal.cells[0] = RUN_OUT
+    assert slot.scan(2 * 10**9).to_cancel == [(0, RUN_OUT)]
 
 
 async def test_a_journal_with_a_wrong_position_and_no_pulse_is_read(

@@ -21,6 +21,7 @@ from tests.property.test_drawn_workflows import plant
 from tests.support import drawn_sagas as sagas
 from tests.support.inline_steps import call_inline
 from tests.support.saga_judge import SagaTrial
+from tests.support.step_reports import disturb_reports
 
 pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 ACTS = ("cancel", "cancel twice", "retry")
@@ -56,6 +57,8 @@ def play(seed, act, point):
         cluster._crashes.on_place = arrive
         if chance.random() < 0.7:
             call_inline(sagas.app, lambda turn: arrive(turn, START))
+        losses = random.Random(f"{seed} {point} reports")
+        disturb_reports(cluster, lambda: "lost" if losses.random() < 0.1 else None)
         hosts[-1].runs.short_max = 0 if deploy % 2 else 512
         trial.submit()
         if chance.random() < 0.5:

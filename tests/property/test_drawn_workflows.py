@@ -2,7 +2,6 @@
 
 import random
 import sys
-from concurrent.futures import Future
 from contextlib import closing
 
 import pytest
@@ -23,10 +22,12 @@ from oncekeeper.runs.function_call import FunctionCall
 from oncekeeper.runs.history import RunHistory
 from oncekeeper.runs.replay import RunReplay
 from oncekeeper.runs.run_engine import RunEngine
-from oncekeeper.runs.run_job import LetterRan, RunJob
+from oncekeeper.runs.run_job import RunJob
+from oncekeeper.runs.run_turn import LetterRan
 from oncekeeper.worker.attempt_runner import hosts
 from tests.support import drawn_workflows as drawn
 from tests.support.inline_steps import call_inline
+from tests.support.step_reports import FATES, disturb_reports
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore:coroutine .* was never awaited"
@@ -47,6 +48,7 @@ class Trouble:
         cluster._crashes.on_place = self.kill
         cluster.client._append_pages = self.append
         call_inline(drawn.app, lambda turn: self.kill(turn, None))
+        disturb_reports(cluster, lambda: self.chance.choice(FATES) if self.happens(0.1) else None)
         self.engine.take = lambda turn: (self.turns.append(turn), take(turn))
         self.store_items = hosts[-1].item_sender._send
         hosts[-1].item_sender._send = self.send_items
@@ -96,12 +98,19 @@ class Trouble:
         ]
         history = at_once(find_history(WorldAsNode(world), last.run))
         ended = [
-            replace(last, event=events.StepEnded(serial, step.tries), step=history.id_of(step), outcome=None)
+            replace(
+                last,
+                workflow=history.opened.workflow,
+                event=events.StepEnded(serial, step.tries),
+                step=history.id_of(step),
+                outcome=None,
+            )
             for serial, step in (history.pending.items() if history else ())
             if world.ledger.describe(history.id_of(step)).state == "executed"
         ]
         self.is_rivalling = True
-        self.rival._serve([[replace(self.chance.choice(ended or turns or [last]), attempt=2, done=Future())]])
+        turn = self.chance.choice(ended or turns or [last])
+        self.rival._serve([[replace(turn, attempt=2, on_done=lambda: None)]])
         self.is_rivalling = False
 
     def close(self):
@@ -168,6 +177,7 @@ PLANTS = {
     "chance is drawn again": (FunctionCall.recorded, "decode(decision.value)", "decode(e.encode(make()))"),
     "an alarm rings too early": (RunHistory._arrive, "clock_ms, entry.at_ms)", "clock_ms, 2 * entry.at_ms)"),
     "items that come again are stored again": (_ChunkWriter.read, "part.first + len(part.values)", "0"),
+    "a guard looks at nothing": (Draft.watch, "self._of_step(step, with_task=False)", "()"),
     "a step that is submitted again is new": (Draft.repair, "history = self.history", NEW_TRY),
 }  # fmt: skip
 
@@ -193,4 +203,5 @@ def test_a_planted_bug_is_found(name, tmp_path, monkeypatch):
         except LogUnusable as error:
             return "the log is damaged" in str(error)
 
-    assert any(map(finds, range(1, 40, 2)))
+    # With odd seeds, pages and tasks are stored apart, and workers report no steps.
+    assert any(map(finds, range(0 if "guard" in name else 1, 40, 2)))

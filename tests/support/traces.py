@@ -64,6 +64,7 @@ LEFT_OUT_OF_WORK = LEFT_OUT | {
     "submitted_ms",
     "scheduled_ms",
     "has_waited",
+    "may_report",
 }
 DETAILS = {
     c.Outcome.GRANTED: "attempt",

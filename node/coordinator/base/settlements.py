@@ -11,11 +11,19 @@ import msgspec
 from oncekeeper.dedup.ids import Ids, ids_of, key_places
 from oncekeeper.dedup.pasts import Past
 from oncekeeper.message.firings import scheduled_ms
-from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice, gather_ids, is_keyed
+from oncekeeper.node.coordinator.base.slices import GUEST, SliceState, TaskSlice, gather_ids, is_keyed
 from oncekeeper.node.history.model import Attempt, Ending
 from oncekeeper.raft.ledger.commands import Lost, Result, Settlement
 from oncekeeper.worker.causes import Cause, cause_of_text
-from oncekeeper.worker.messages import Culprit, Ended, HandlerInfo, Mode, Work, run_keys_of
+from oncekeeper.worker.messages import (
+    STEP_REPORTS_SINCE,
+    Culprit,
+    Ended,
+    HandlerInfo,
+    Mode,
+    Work,
+    run_keys_of,
+)
 
 
 @dataclass(slots=True)
@@ -211,9 +219,18 @@ def retry_delay_ms(ids: Ids, attempt: int, info: HandlerInfo) -> int:
     return int(longest * (0.5 + draw / 2))
 
 
-def make_work(number: int, mode: Mode, piece: TaskSlice, fence: int, attempt: int, info: HandlerInfo) -> Work:
+def make_work(
+    number: int,
+    mode: Mode,
+    piece: TaskSlice,
+    fence: int,
+    attempt: int,
+    info: HandlerInfo,
+    ledger_version: int = 0,
+) -> Work:
     """Returns the Work that a worker gets for a piece."""
     traceparents = piece.traceparents
+    run_keys = run_keys_of(piece.keys, info.starts_runs) if is_keyed(piece) else ()
     return Work(
         number=number,
         mode=mode,
@@ -232,5 +249,7 @@ def make_work(number: int, mode: Mode, piece: TaskSlice, fence: int, attempt: in
         queue=piece.batch.queue,
         after=piece.batch.after,
         key_places=key_places(piece.batch.after),
-        run_keys=run_keys_of(piece.keys, info.starts_runs) if is_keyed(piece) else (),
+        run_keys=run_keys,
+        near=piece.partition if run_keys and piece.epoch != GUEST else None,
+        may_report=bool(run_keys) and ledger_version >= STEP_REPORTS_SINCE,
     )

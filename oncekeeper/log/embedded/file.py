@@ -22,7 +22,10 @@ _UPGRADES = {1: delay_rows.SCHEMA, 2: delay_rows.UPGRADE}
 CONNECT_TIMEOUT_S = 10.0  # for the pragmas and for creating the tables; the log has a timeout of its own
 WAL_BYTES = 8 << 20  # a longer WAL is copied into the file before the next write
 
-_SCHEMA = """
+OF_SUMMARIES = "id > x'ff53' AND id < x'ff54'"
+RUN_INDEX = f"CREATE INDEX IF NOT EXISTS runs_by_age ON aside (at_ms DESC, id) WHERE {OF_SUMMARIES}"
+
+_SCHEMA = f"""
 CREATE TABLE meta (name TEXT PRIMARY KEY, value) WITHOUT ROWID;
 CREATE TABLE partitions (partition INTEGER PRIMARY KEY, end INTEGER NOT NULL, committed INTEGER NOT NULL);
 CREATE TABLE batches (
@@ -44,7 +47,7 @@ CREATE TABLE aside (
     at_ms INTEGER NOT NULL,
     UNIQUE (id, kind)
 );
-CREATE INDEX runs_by_age ON aside (at_ms DESC, id) WHERE id > x'ff53' AND id < x'ff54';
+{RUN_INDEX};
 """
 
 

@@ -12,6 +12,7 @@ import sqlite3
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,7 @@ from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.delay_table import OFFSETS, SHIFT, Database
 from oncekeeper.log.embedded.file import checkpoint, connect, log_path, needs_checkpoint, prepare
+from oncekeeper.log.embedded.run_index import add_run_index
 from oncekeeper.log.port import Appended, LogMissing, UnknownAppend, Unsent
 from oncekeeper.log.tables.log import PARTITIONS_MAX, Bounds, Piece
 from oncekeeper.log.tables.run_log import TableRunLog
@@ -199,6 +201,10 @@ class EmbeddedLog(TableRunLog):
         return appended
 
     # --- reading --------------------------------------------------------------------------------------------
+
+    def run_index_builder(self) -> Callable[[], None] | None:
+        has_index = self._rows("SELECT 1 FROM sqlite_master WHERE name = 'runs_by_age'")
+        return None if has_index else partial(add_run_index, self.file)
 
     def stored_bytes(self) -> int:
         return int(self._rows("PRAGMA page_count")[0][0] * self._rows("PRAGMA page_size")[0][0])

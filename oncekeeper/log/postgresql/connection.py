@@ -59,6 +59,7 @@ _FREQUENT = re.compile(
     "BEGIN|COMMIT|SELECT set_config|SELECT p.partition|WITH standing|WITH grown|WITH put|SELECT pg_notify"
     "|UPDATE partitions SET"
     "|INSERT INTO batches VALUES [^)]+[)]$|INSERT INTO aside"
+    "|INSERT INTO keys VALUES [^)]+[)]$|SELECT id FROM aside WHERE kind = 'run' AND id IN [(][?],[?][)]"
 )
 """Each append or commit needs these statements, so the server prepares them, if there is no pooler. They find rows
 by their keys: a plan that was made for a small table also suits a large one."""

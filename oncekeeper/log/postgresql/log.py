@@ -20,6 +20,7 @@ import random
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import psycopg
@@ -35,6 +36,7 @@ from oncekeeper.log.postgresql import quick_append
 from oncekeeper.log.postgresql.address import PostgresAddress, unusable
 from oncekeeper.log.postgresql.connection import NOT_PREPARED, Connection
 from oncekeeper.log.postgresql.lives import STANDS, Lives, Seen, follow_life
+from oncekeeper.log.postgresql.run_index import HAS_RUN_INDEX, add_run_index, run_index_name
 from oncekeeper.log.postgresql.rush import COVERED_S, RUSH, Rush
 from oncekeeper.log.postgresql.schema import prepare
 from oncekeeper.log.postgresql.server_record import Purpose
@@ -273,6 +275,10 @@ class PostgresLog(TableRunLog):
         except psycopg.Error as error:
             self.close()
             raise self._failure(error, is_committing=True) from error
+
+    def run_index_builder(self) -> Callable[[], None] | None:
+        has_index = self._rows(HAS_RUN_INDEX, (run_index_name(self.address.schema),))
+        return None if has_index else partial(add_run_index, self.address)
 
     def _below_runs(self) -> int:
         return RUNS_BELOW + self._below_results()

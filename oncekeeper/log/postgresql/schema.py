@@ -17,6 +17,11 @@ DISKLESS = "diskless"
 VERSION_MIN = 120_000
 _CREATING = 0x6F6E6365  # "once": the advisory lock under which tables are created
 
+RUN_INDEX = (
+    "runs_by_age ON {schema}.aside (at_ms DESC, id)"
+    " WHERE id > decode('ff53', 'hex') AND id < decode('ff54', 'hex')"  # the ids of the summaries of runs
+)
+
 _SCHEMA = """
 CREATE TABLE {schema}.meta (name text PRIMARY KEY, value text NOT NULL);
 CREATE TABLE {schema}.partitions (
@@ -43,8 +48,6 @@ CREATE TABLE {schema}.aside (
     at_ms bigint NOT NULL,
     UNIQUE (id, kind)
 );
-CREATE INDEX runs_by_age ON {schema}.aside (at_ms DESC, id)  -- the ids of the summaries of runs
-    WHERE id > decode('ff53', 'hex') AND id < decode('ff54', 'hex');
 CREATE TABLE {schema}.delayed (
     place bigint PRIMARY KEY,
     count bigint NOT NULL,
@@ -125,7 +128,7 @@ def create_tables(connection: Connection, partitions: int, cluster_id: str) -> N
     # Not IF NOT EXISTS: that needs the right to create schemas even if there is nothing to create.
     if not has_schema(connection.raw, connection.schema):
         connection.raw.execute(f"CREATE SCHEMA {schema}".encode())
-    connection.raw.execute(_SCHEMA.format(schema=schema).encode())
+    connection.raw.execute(f"{_SCHEMA}CREATE INDEX {RUN_INDEX}".format(schema=schema).encode())
     meta = {"format": str(FORMAT), "cluster_id": cluster_id, "partitions": str(partitions), "life": ""}
     connection.executemany("INSERT INTO meta VALUES (?, ?)", list(meta.items()))
     begin_life(connection)

@@ -7,7 +7,7 @@ writer of a page succeed.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import chain
 
 from oncekeeper.dedup.ids import Ids
@@ -40,13 +40,22 @@ class TableRunLog(TableLog):
 
     def append_pages(self, writes: Sequence[PageWrite]) -> tuple[list[bool], list[Appended]]:
         now_ms = self._clock_ms()
-        rows = [self._turns.rows(each.batches, now_ms) for each in writes]
+        # One partition for all, so that its node reads and claims them together.
+        near = next((each.near for each in writes if each.near is not None), None)
+        rows = [
+            self._turns.rows(each.batches, now_ms, None if each.near is None else near) for each in writes
+        ]
         pieces = [self._pieces(some) for some in rows]
         page_ids = [each.page.id for each in writes if each.page is not None]
         page_ids += [each.follows for each in writes if each.follows]
+        locks = {piece[0] for piece in chain(*pieces)}
+        if any(each.has_given_keys for each in writes):  # nobody else can submit the other keys
+            locks = self._to_lock([*chain(*pieces)])
         with self._write(alone=False) as database:
-            standing = self._standing(database, self._to_lock([*chain(*pieces)])) if any(pieces) else {}
-            taken = self._existing(page_ids)
+            # In PostgreSQL, these queries and the next one share a round trip.
+            asked = [database.execute(*query) for query in _queries_for(page_ids)]
+            standing = self._standing(database, locks) if locks else {}
+            taken = {page for answer in asked for (page,) in answer.fetchall()}
             are_stored = [_comes_next(each, taken) for each in writes]
             stored = [each for each, is_stored in zip(writes, are_stored, strict=True) if is_stored]
             place = self._below_runs()
@@ -65,14 +74,6 @@ class TableRunLog(TableLog):
                 new = self._new(new, self._first_copies().of_keys(keys))
             return are_stored, self._put(database, new, standing)
 
-    def _existing(self, ids: Sequence[bytes]) -> set[bytes]:
-        found: set[bytes] = set()
-        for at in range(0, len(ids), KEYS):
-            some = ids[at : at + KEYS]
-            query = f"SELECT id FROM aside WHERE {_OF_RUNS} AND id IN ({','.join('?' * len(some))})"
-            found.update(each for (each,) in self._rows(query, some))
-        return found
-
     def _record_rows(self, records: Sequence[HistoryRecord | None], place: int) -> list[tuple[object, ...]]:
         sealed = seal_parked(self.ring, [each.as_parked for each in records if each is not None])
         return [(place - at, *self._parked_row(each)) for at, each in enumerate(sealed)]
@@ -88,9 +89,21 @@ class TableRunLog(TableLog):
         )
         return records_of(open_parked(self.ring, self._parked_task(*row)) for row in rows)
 
+    def run_index_builder(self) -> Callable[[], None] | None:
+        """Returns None if the log has the index ``runs_by_age``. Otherwise returns a function that adds it, on a
+        connection of its own. That may take long, and may raise LogUnusable."""
+        raise NotImplementedError
+
     def drop_run_records(self, ids: Sequence[bytes]) -> None:
         with self._write(alone=False) as database:
             database.executemany(f"DELETE FROM aside WHERE id = ? AND {_OF_RUNS}", [(each,) for each in ids])
+
+
+def _queries_for(ids: Sequence[bytes]) -> Iterator[tuple[str, Sequence[bytes]]]:
+    """Yields the queries that tell which of these records exist."""
+    for at in range(0, len(ids), KEYS):
+        some = ids[at : at + KEYS]
+        yield f"SELECT id FROM aside WHERE {_OF_RUNS} AND id IN ({','.join('?' * len(some))})", some
 
 
 def _comes_next(write: PageWrite, taken: set[bytes]) -> bool:

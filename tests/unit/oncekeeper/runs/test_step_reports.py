@@ -1,0 +1,280 @@
+"""The worker that ends a step goes on with its run, so the step needs no turn."""
+
+import asyncio
+import itertools
+from types import SimpleNamespace
+
+import pytest
+
+from oncekeeper import App, Found, GiveUp, RunCancelled, workflows
+from oncekeeper.chaos.testing.world import WorldAsNode
+from oncekeeper.dedup.ids import ids_of, parse_id
+from oncekeeper.log.port import RESULTS_KEPT_MS, Costs, Unsent
+from oncekeeper.log.tables.log import TableLog
+from oncekeeper.node.coordinator.base import settlements
+from oncekeeper.node.leader.memory_renewer import MemoryRenewer
+from oncekeeper.runs.draft import GUARD_MS, PAGE_BYTES
+from tests.support.inline_steps import call_inline
+from tests.support.step_reports import FATES, disturb_reports
+
+
+@pytest.fixture
+def app(oncekeeper_cluster):
+    return App("shop", absent_after=0)
+
+
+@pytest.fixture
+def calls():
+    return []
+
+
+@pytest.fixture
+def submitted(oncekeeper_cluster):
+    """The handlers of the tasks that pages bring."""
+    found, append = [], oncekeeper_cluster.client._append_pages
+
+    def noted(writes):
+        found.extend(batch.handler for write in writes for batch in write.batches)
+        return append(writes)
+
+    oncekeeper_cluster.client._append_pages = noted
+    return found
+
+
+def counting(app, calls, **options):
+    @app.task(**options)
+    def double(number: int) -> int:
+        calls.append(number)
+        if number == 13:
+            raise GiveUp("bad luck")
+        return 2 * number
+
+    @app.workflow
+    def flow(numbers: list[int]) -> list[int]:
+        return [double(number) for number in numbers]
+
+    return flow, double
+
+
+def at_step(number, fate):
+    steps = itertools.count()
+    return lambda: fate if next(steps) == number else None
+
+
+def test_a_row_of_steps_needs_one_turn_and_one_guard(app, calls, submitted, oncekeeper_cluster):
+    flow, _ = counting(app, calls)
+    run = flow.submit([*range(6)])
+    oncekeeper_cluster.run()
+    assert (run.status(), run.result(), calls) == ("succeeded", [0, 2, 4, 6, 8, 10], [*range(6)])
+    assert submitted == ["shop.double", "shop.flow:turn", "shop.flow:turn", *["shop.double"] * 5]
+
+
+@pytest.mark.parametrize("why", ["an upgrade", "pages apart", "another queue", "cpu", "submit_now"])
+def test_a_step_that_cannot_be_reported_keeps_its_turn(
+    why, calls, submitted, oncekeeper_cluster, monkeypatch
+):
+    options = {"another queue": {"queue": "other"}, "cpu": {"kind": "cpu"}}.get(why, {})
+    flow, _ = counting(App("shop", submit_now=why == "submit_now"), calls, **options)
+    if why == "an upgrade":
+        monkeypatch.setattr(settlements, "STEP_REPORTS_SINCE", 1_000)
+    monkeypatch.setattr(TableLog, "costs", Costs(writes_pages_apart=why == "pages apart"))
+    run = flow.submit([0, 1, 2])
+    oncekeeper_cluster.run()
+    assert (run.status(), submitted) == ("succeeded", ["shop.double", "shop.flow:turn"] * 3)
+
+
+def test_a_step_after_a_slow_one_gets_a_turn_and_no_guard(app, calls, submitted, oncekeeper_cluster):
+    _, double = counting(app, calls)
+
+    @app.workflow
+    def slowly() -> None:
+        double.options(delay=10).submit(1).result()
+        double(2)
+
+    slowly.submit().result()
+    assert submitted == ["shop.double", "shop.slowly:turn"] * 2
+
+
+def test_a_failure_is_told_without_waiting_for_the_guard(app, calls, oncekeeper_cluster):
+    flow, _ = counting(app, calls)
+    run = flow.submit([1, 2, 13])
+    oncekeeper_cluster.run()
+    assert (run.status(), calls) == ("failed", [1, 2, 13])
+
+
+def test_a_check_tells_of_its_step_without_waiting_for_the_guard(app, calls, oncekeeper_cluster):
+    flow, double = counting(app, calls, on_doubt="check")
+    double.check(lambda number: Found(2 * number))
+    fates = iter([lambda: oncekeeper_cluster.crash(double), lambda: "lost"])
+    disturb_reports(oncekeeper_cluster, lambda: next(fates, lambda: None)())
+    run = flow.submit([1, 2, 3])
+    oncekeeper_cluster.advance(GUARD_MS / 1000 - 1)
+    assert (run.status(), calls) == ("succeeded", [1, 2, 3])
+
+
+def test_a_cancel_ends_an_entrusted_step_that_has_not_started(app, calls, oncekeeper_cluster):
+    flow, _ = counting(app, calls)
+    disturb_reports(oncekeeper_cluster, lambda: oncekeeper_cluster.pause() if len(calls) == 2 else None)
+    run = flow.submit([1, 2, 3])
+    oncekeeper_cluster.run()
+    run.cancel()
+    oncekeeper_cluster.resume()
+    oncekeeper_cluster.run()
+    assert (run.status(), calls) == ("cancelled", [1, 2])
+
+
+def test_the_guard_finds_a_step_whose_report_is_lost(app, calls, oncekeeper_cluster):
+    flow, _ = counting(app, calls)
+    disturb_reports(oncekeeper_cluster, at_step(2, "lost"))
+    run = flow.submit([*range(5)])
+    oncekeeper_cluster.advance(GUARD_MS / 1000 - 0.1)
+    assert calls == [0, 1, 2]
+    oncekeeper_cluster.advance(0.2)
+    assert (run.status(), run.result(), calls) == ("succeeded", [0, 2, 4, 6, 8], [*range(5)])
+
+
+def test_the_result_of_a_guarded_step_is_kept_while_its_queue_is_paused(app, calls, oncekeeper_cluster):
+    world = oncekeeper_cluster._world
+
+    async def propose(commands):
+        world.propose(commands)
+
+    ask = WorldAsNode(world).with_log
+    log = SimpleNamespace(run=ask, query=ask)
+    renewer = MemoryRenewer(world.ledger, log, propose, lambda: True, lambda: world.wall_ms, 0)
+    flow, _ = counting(app, calls)
+    disturb_reports(oncekeeper_cluster, at_step(1, "lost"))
+    run = flow.submit([1, 2, 3])
+    oncekeeper_cluster.run()
+    oncekeeper_cluster.pause()
+    for _ in range(2):
+        oncekeeper_cluster.advance("20d")
+        assert asyncio.run(renewer.renew_all())
+        world.log.drop_results(world.wall_ms - RESULTS_KEPT_MS)
+    assert len(world.log.kept_results(ids_of([parse_id(run.info()["timeline"][-1]["task"])]))) == 1
+    oncekeeper_cluster.resume()
+    assert (run.result(), calls) == ([2, 4, 6], [1, 2, 3])
+
+
+@pytest.mark.parametrize("failing", range(2, 7))
+def test_a_report_that_fails_between_two_pages_leaves_no_run_waiting(app, failing, oncekeeper_cluster):
+    @app.task
+    def fetch() -> str:
+        return "x" * PAGE_BYTES
+
+    @app.workflow
+    def flow() -> int:
+        return sum(len(fetch()) for _ in range(3))
+
+    def append(writes):
+        if next(numbers) == failing:
+            raise Unsent("the log is down")
+        return own_append(writes)
+
+    numbers = itertools.count(1)
+    own_append = oncekeeper_cluster.client._append_pages
+    oncekeeper_cluster.client._append_pages = append
+    assert flow.submit().result() == 3 * PAGE_BYTES
+
+
+def test_a_guard_that_is_over_is_not_relied_on(app, calls, oncekeeper_cluster):
+    _, double = counting(app, calls)
+
+    @app.workflow
+    def twice() -> None:
+        for number in range(6):
+            double(number)
+            workflows.sleep(60) if number == 2 else None
+
+    disturb_reports(oncekeeper_cluster, at_step(4, "lost"))
+    assert (twice.submit().result(), calls) == (None, [*range(6)])
+
+
+@pytest.mark.parametrize("fate", FATES[1:])
+@pytest.mark.parametrize("on_doubt", ["rerun", "check"])
+@pytest.mark.parametrize("returns", [int, None])
+def test_a_step_never_runs_again_after_its_report(app, calls, fate, on_doubt, returns, oncekeeper_cluster):
+    def write(number: int):
+        calls.append(number)
+        return number if returns else None
+
+    write.__annotations__["return"] = returns
+    step = app.task(on_doubt=on_doubt)(write)
+    if on_doubt == "check":
+        step.check(lambda number: False)
+
+    @app.workflow
+    def flow() -> list:
+        return [step(number) for number in range(4)]
+
+    disturb_reports(oncekeeper_cluster, at_step(1, fate))
+    result = flow.submit().result()
+    oncekeeper_cluster.run_until_idle()
+    assert sorted(oncekeeper_cluster.nodes.values()) == [False, True, True]
+    assert (result, calls) == ([0, 1, 2, 3] if returns else [None] * 4, [0, 1, 2, 3])
+    assert oncekeeper_cluster.in_doubt() | oncekeeper_cluster.dead_letters() == {}
+
+
+def test_a_person_cannot_let_a_reported_step_run_again(app, calls, oncekeeper_cluster):
+    flow, _ = counting(app, calls)
+    disturb_reports(oncekeeper_cluster, at_step(1, "the node dies after"))
+    assert flow.submit([1, 2, 3]).result() == [2, 4, 6]
+    oncekeeper_cluster.run_until_idle()
+    (step,) = oncekeeper_cluster.in_doubt()
+    oncekeeper_cluster.resolve(step, executed=False)
+    oncekeeper_cluster.run_until_idle()
+    assert (oncekeeper_cluster.status(step), calls) == ("executed", [1, 2, 3])
+
+
+def test_what_a_step_submits_is_stored_before_its_run_goes_on(app, calls, oncekeeper_cluster):
+    @app.task(on_doubt="rerun")
+    def mail(number: int) -> None:
+        calls.append(number)
+
+    @app.task(on_doubt="rerun")
+    def pack(number: int) -> None:
+        mail.options(delay=60).submit(number)
+
+    @app.workflow
+    def flow() -> None:
+        for number in range(3):
+            pack(number)
+
+    disturb_reports(oncekeeper_cluster, at_step(1, "the node dies after"))
+    flow.submit().result()
+    oncekeeper_cluster.run_until_idle()
+    assert sorted(calls) == [0, 1, 2]
+
+
+def mixed(app, calls):
+    _, double = counting(app, calls)
+
+    @app.task(on_doubt="rerun", inline=True)
+    def look(number: int) -> int:
+        calls.append(-number)
+        return number
+
+    @app.workflow
+    def both() -> list[int]:
+        return [look(double(number)) for number in (1, 2)]
+
+    return both
+
+
+def test_an_inline_step_after_a_reported_one_gets_no_task(app, calls, submitted):
+    both = mixed(app, calls)
+    call_inline(app)
+    assert (both.submit().result(), calls, "shop.look" in submitted) == ([2, 4], [1, -2, 2, -4], False)
+
+
+def test_an_inline_step_does_not_begin_if_a_cancel_comes_before_its_turn(app, calls, oncekeeper_cluster):
+    both = mixed(app, calls)
+    call_inline(app)
+    disturb_reports(oncekeeper_cluster, oncekeeper_cluster.pause)
+    run = both.submit()
+    oncekeeper_cluster.run()
+    run.cancel()
+    oncekeeper_cluster.resume()
+    with pytest.raises(RunCancelled):
+        run.result()
+    assert (calls, oncekeeper_cluster.dead_letters()) == ([1], {})
