@@ -236,5 +236,6 @@ def _is_call_of(done: e.DoneUndo, undo: e.Undo | e.DoneUndo | None) -> bool:
     """``done`` also has the defaults of the parameters that the step does not fill."""
     if undo is None or undo.handler != done.handler:
         return False
-    given, needed = msgspec.json.decode(done.body), msgspec.json.decode(undo.body)
+    given = msgspec.json.decode(done.body)
+    needed = msgspec.json.decode(undo.body)
     return all(name in given and given[name] == value for name, value in needed.items())

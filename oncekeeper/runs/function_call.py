@@ -163,7 +163,8 @@ class FunctionCall:
         """Waits until these steps are undone. Returns False if the error does not call for that."""
         if isinstance(error, Abandoned | GeneratorExit | RestartAsked):
             return False
-        replay, history = self.replay, self.history
+        replay = self.replay
+        history = self.history
         position = replay.position
         undoing = replay.decide(e.Undoing, lambda _: True, lambda: e.Undoing(steps))
         while history.undoing is undoing:

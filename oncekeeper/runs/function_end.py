@@ -157,7 +157,8 @@ class FunctionEnd:
         return failure
 
     def _must_undo(self, errors: Sequence[BaseException], unseen: Sequence[RunStep]) -> bool:
-        history, debts = self._history, self._history.debts
+        history = self._history
+        debts = self._history.debts
         if not (self._undoes_failure or history.cancel):
             return False
         if debts.owed or any(step.undo and not debts.is_final(step) for step in history.pending.values()):
@@ -184,7 +185,8 @@ class FunctionEnd:
     def _failure(
         self, errors: Sequence[BaseException], unseen: Sequence[RunStep], is_undone: bool
     ) -> e.Halted:
-        history, seen = self._history, self._steps.seen_failures
+        history = self._history
+        seen = self._steps.seen_failures
         error = next((each for each in errors if isinstance(each, StepFailed)), errors[0] if errors else None)
         remark = ""
         if error is None:
@@ -231,7 +233,8 @@ class FunctionEnd:
     def _repeatable(self, unseen: Sequence[RunStep]) -> list[RunStep]:
         """Returns the failed steps that the function has not answered. If it has acted after it saw a failure, it
         may have undone the purpose of each step that it had started by then, and no retry can take that back."""
-        history, seen = self._history, self._steps.seen_failures
+        history = self._history
+        seen = self._steps.seen_failures
         acted = max((at for at, each in enumerate(history.decisions, 1) if self._is_act(each)), default=0)
         answered = max((at for at in seen.values() if at < acted), default=0)
         return [

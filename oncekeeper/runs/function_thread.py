@@ -57,7 +57,8 @@ class FunctionThread:
         self._thread: threading.Thread | None = None
         self._raises = 0
         self._has_ended = False
-        self._may_go, self._has_paused = threading.Lock(), threading.Lock()
+        self._may_go = threading.Lock()
+        self._has_paused = threading.Lock()
         self._may_go.acquire()
         self._has_paused.acquire()
 
@@ -72,7 +73,8 @@ class FunctionThread:
         else:
             self._may_go.release()
         # Count the waits, and not the time, because the whole process may have been suspended.
-        waits, last = 0, progress()
+        waits = 0
+        last = progress()
         while not self._has_paused.acquire(timeout=1):
             waits, last = (waits + 1, last) if (now := progress()) == last else (0, now)
             if waits >= STUCK_S and not self._is_in_debugger():

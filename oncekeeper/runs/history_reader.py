@@ -41,7 +41,8 @@ class HistoryReader:
         if not self._birth and (record := found.get(summary_id(self.history.run))) is not None:
             summary = self.summary = summary_in(record.text)
             self.history = RunHistory(self.history.run, summary.first_page)
-            self._birth, self._next = summary.opened.birth, summary.first_page
+            self._birth = summary.opened.birth
+            self._next = summary.first_page
             self._window = min(WINDOW_MAX, summary.pages - summary.first_page + 8)
             return
         for each in self._wanted:
@@ -76,8 +77,10 @@ class HistoryReader:
 
 def lowest_page(summary: RunSummary, find: Find) -> int:
     """Returns the number of the oldest page that the log still has. Pages are deleted from the lowest number on."""
-    run, birth = summary.opened.run, summary.opened.birth
-    low, high = 0, summary.pages if summary.is_over else summary.first_page
+    run = summary.opened.run
+    birth = summary.opened.birth
+    low = 0
+    high = summary.pages if summary.is_over else summary.first_page
     while low < high:
         middle = (low + high) // 2 if low else 0
         if find([page_id(run, birth, middle)]):

@@ -25,7 +25,8 @@ LooseEnd = tuple[Concern, str]
 
 def loose_ends(history: RunHistory, has_succeeded: bool) -> Iterator[LooseEnd]:
     """A restart counts as a success."""
-    debts, steps = history.debts, [step for step in history.steps.values() if step.called.kind != "submit"]
+    debts = history.debts
+    steps = [step for step in history.steps.values() if step.called.kind != "submit"]
     if not has_succeeded:
         yield from _not_undone(history)
         yield from half_done(history)

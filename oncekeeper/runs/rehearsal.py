@@ -28,7 +28,8 @@ def history_in(run: str, first_page: int, pages: Iterable[bytes]) -> RunHistory:
 def _undo_misfit(handlers: Mapping[str, Handler], history: RunHistory) -> str:
     app = history.opened.workflow.partition(".")[0]
     for key, owed in history.debts.owed.items():
-        handler, undo = handlers.get(owed.handler), history.debts.complete(key)
+        handler = handlers.get(owed.handler)
+        undo = history.debts.complete(key)
         if handler is None and owed.handler.partition(".")[0] == app:
             return f"it may need {owed.handler} to undo step {owed.step}, and the code has no such task"
         try:
@@ -41,7 +42,8 @@ def _undo_misfit(handlers: Mapping[str, Handler], history: RunHistory) -> str:
 
 def misfit(handlers: Mapping[str, Handler], history: RunHistory) -> str:
     """Returns why an open run could not go on with these handlers; "" if it could. Spoils ``history``."""
-    workflow, has_failed = handlers.get(history.opened.workflow), history.state == "failed"
+    workflow = handlers.get(history.opened.workflow)
+    has_failed = history.state == "failed"
     if history.end is not None:
         return ""
     if workflow is None or not workflow.starts_runs:

@@ -167,12 +167,14 @@ class RunReplay:
         while self.draft.is_full:
             self.is_waiting = False
             self.thread.pause()
-        position, decisions = self._next_position(), self.history.decisions
+        position = self._next_position()
+        decisions = self.history.decisions
         return decisions[position] if position < len(decisions) else None
 
     def _next_position(self) -> int:
         """Leaves out branches, because code may ask for them in any order."""
-        position, decisions = self.position, self.history.decisions
+        position = self.position
+        decisions = self.history.decisions
         while position < len(decisions) and isinstance(decisions[position], e.Branched):
             position += 1
         return position

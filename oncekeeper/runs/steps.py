@@ -119,7 +119,8 @@ class RunSteps:
         if options.after:
             raise InvalidTask("after", "is not for workflows: ask for the earlier result first", handler.name)
         check_size("arguments", body, handler.name)
-        replay, key = self._replay, options.key or ""
+        replay = self._replay
+        key = options.key or ""
         kind: Any = "submit" if key or options.submit_now else "child" if handler.starts_runs else "step"
 
         def fits(recorded: e.Called) -> bool:
@@ -230,7 +231,8 @@ class RunSteps:
     def failure_of(self, step: RunStep) -> TaskFailed:
         """Returns the error of a step that has not taken effect."""
         assert step.finished is not None
-        outcome, name = step.finished.outcome, step.called.handler
+        outcome = step.finished.outcome
+        name = step.called.handler
         error: TaskFailed
         if outcome.state != "cancelled":
             error = relayed(StepFailed(name, outcome.error, outcome.error_class), bytes(outcome.result))

@@ -16,7 +16,8 @@ from oncekeeper.runs.run_step import DebtKey, RunStep
 
 
 def note_undo(history: RunHistory, step: RunStep, handler: Handler, add: Callable[[e.Entry], None]) -> None:
-    called, body = step.called, bytes(step.called.body)
+    called = step.called
+    body = bytes(step.called.body)
     if called.done_by:
         return
     if handler.is_an_undo and step.repays is None:

@@ -14,7 +14,8 @@ from oncekeeper.runs.supplied import supply_command
 
 def undo_next(draft: Draft) -> e.Conclusion | e.Halted | None:
     """Starts the next undo if its time has come. Returns what becomes of the run; None if it goes on."""
-    history, debts = draft.history, draft.history.debts
+    history = draft.history
+    debts = draft.history.debts
     block = None if history.unwinding or history.undoing is None else {*history.undoing.steps}
     if any(block is None or serial in block for serial in history.pending):
         return None
@@ -58,7 +59,8 @@ def handed_over(history: RunHistory) -> tuple[e.Undo, ...] | e.Halted:
 
 def _failed(history: RunHistory, payer: RunStep, key: DebtKey) -> e.Halted:
     assert payer.finished is not None
-    outcome, serial = payer.finished.outcome, payer.called.serial
+    outcome = payer.finished.outcome
+    serial = payer.called.serial
     error = (
         f"{payer.called.handler} has not undone step {history.debts.owed[key].step}: "
         f"{outcome.error or 'it was cancelled'}"

@@ -239,7 +239,8 @@ class WorkflowRun(Generic[R]):
         """Like ``result``. It holds no thread while it waits."""
         if inherited.workflow.get() is not None:
             return await self._task.result_async(timeout)
-        deadline, pauses = _deadline(timeout), _Pauses(self._messages.app.client)
+        deadline = _deadline(timeout)
+        pauses = _Pauses(self._messages.app.client)
         while True:
             answer = await in_thread(lambda: self._patiently("result", deadline, pauses.may_wait))
             if (result := self._result_in(answer, deadline)) is not _NO_RESULT:
@@ -286,7 +287,8 @@ class WorkflowRun(Generic[R]):
     def stream(self, kind: Any = Any, *, after: str = "") -> Iterator[StreamItem[Any]]:
         """Yields each item that the run and its steps emit, once and in order, from the first or behind the cursor
         ``after``. It waits for more until the run has ended or failed."""
-        convert, answer = converter(kind), {"next": after, "is_over": False}
+        convert = converter(kind)
+        answer = {"next": after, "is_over": False}
         while not (answer["is_over"] or answer.get("is_idle")):
             answer = self._patiently("stream", math.inf, after=str(answer["next"]))
             yield from _items_in(answer, convert)
@@ -296,7 +298,8 @@ class WorkflowRun(Generic[R]):
     @overload
     def stream_async(self, kind: type[T], *, after: str = "") -> AsyncIterator[StreamItem[T]]: ...
     async def stream_async(self, kind: Any = Any, *, after: str = "") -> AsyncIterator[StreamItem[Any]]:
-        convert, pauses = converter(kind), _Pauses(self._messages.app.client)
+        convert = converter(kind)
+        pauses = _Pauses(self._messages.app.client)
         while True:
             answer, has_waited = await self._next_items(after, pauses.may_wait)
             for item in _items_in(answer, convert):
