@@ -1,3 +1,4 @@
+# A private module that defines public names. Programs import those from `oncekeeper`.
 """``current_task()``, which tells a handler about its task, and the data that the worker attaches to a task."""
 
 from __future__ import annotations

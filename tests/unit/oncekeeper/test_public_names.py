@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import inspect
 import pickle
+import re
 import subprocess
 import sys
 from importlib import import_module
@@ -12,6 +13,8 @@ from pathlib import Path
 
 import oncekeeper
 from oncekeeper.examples import shop
+from tests.support.surface import MODULES, OF_DJANGO, modules_in, read
+from tests.unit.test_surface import LISTS, with_todays_modules
 
 
 def names_for_type_checkers() -> dict[str, str]:
@@ -35,6 +38,33 @@ def test_python_finds_the_names_that_type_checkers_see() -> None:
         defined = import_module(module)
         assert getattr(oncekeeper, name) is getattr(defined, name)
     assert oncekeeper.checks is import_module("oncekeeper.checks")
+
+
+def public_modules() -> set[str]:
+    """Returns the import paths that a release has promised, or that the next one will promise."""
+    released = {name for file in LISTS for name in modules_in(read(with_todays_modules(file.read_text())))}
+    former = {"oncekeeper.app", "oncekeeper.cli"}  # they still work, but are no longer documented
+    return (released - former | MODULES.keys() | OF_DJANGO.keys()) - {"oncekeeper"}
+
+
+def test_the_package_lists_its_public_modules() -> None:
+    assert set(re.findall(r"``(oncekeeper\.[\w.]+)``", oncekeeper.__doc__ or "")) == public_modules()
+
+
+def test_the_first_line_of_each_module_says_whether_it_is_public() -> None:
+    public = public_modules()
+    with_public_names = set(names_for_type_checkers().values())
+
+    def first_line(module: str) -> str:
+        if module in public:
+            return "# Public: programs import this module by its name."
+        if module in with_public_names:
+            return "# A private module that defines public names. Programs import those from `oncekeeper`."
+        return "# Private: programs import nothing from here."
+
+    files = Path(oncekeeper.__file__).parent.glob("[!_]*.py")
+    found = {f"oncekeeper.{file.stem}": file.read_text("utf-8").partition("\n")[0] for file in files}
+    assert found == {module: first_line(module) for module in found}
 
 
 def test_a_star_import_and_dir_have_every_name() -> None:
