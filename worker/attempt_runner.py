@@ -94,6 +94,7 @@ class _Storing:
         self, task: CurrentTask, leftover: Callable[[], Leftover | None], only_stores: bool = True
     ) -> None:
         self.is_over = False
+        """Whether the ``with`` block has ended."""
         self.only_stores = only_stores
         self.leftover = leftover
         if not forked:
@@ -129,7 +130,10 @@ class AttemptRunner:
         # A mark prevents a second effect by itself.
         has_mark = getattr(handler.strategy, "stops_repeats", False) is True
         self._doubts_restored_steps = handler.on_doubt == "check" and not has_mark
+        """Whether a workflow's step is put in doubt if its run is older than a restore of the cluster. Its check
+        then finds out whether it has run before."""
         self._holding = held if handler.owns_tasks else Holding.NONE
+        """Whether and how the tasks that the handler submits are kept back until it has returned."""
 
     def by_name(self, arguments: Any) -> dict[str, Any]:
         """``arguments`` are still a text if the handler is written in another language."""
@@ -138,9 +142,13 @@ class AttemptRunner:
 
     def for_plain(self) -> Run:
         """Returns the ``run`` of a handler that is not async. It runs for every task, so keep it short."""
-        run, check, holding, keeps_all = self._run, self._check, self._holding, self._handler.keep_result
+        run = self._run
+        check = self._check
+        holding = self._holding
+        keeps_all = self._handler.keep_result
         keeps_for_runs = self._handler.keeps_for_runs
-        running, ended = Phase.RUNNING, Phase.ENDED
+        running = Phase.RUNNING
+        ended = Phase.ENDED
 
         def run_attempt(task: CurrentTask, arguments: Any) -> Any:
             task.__dict__[CALL] = self, arguments
@@ -188,7 +196,8 @@ class AttemptRunner:
         task.__dict__[CALL] = self, arguments
         if not hosts:
             return await self._run(task, arguments)
-        attempt, keeps = _attach(task, self._holding), self._handler.keeps_result_of(task)
+        attempt = _attach(task, self._holding)
+        keeps = self._handler.keeps_result_of(task)
         if task.attempt > 1:
             await _in_keeper(task, self._look_for_mark, task, self._check_on_loop(task, arguments))
         elif task.run_key and self._doubts_restored_steps:
@@ -279,13 +288,15 @@ class AttemptRunner:
         task.__dict__[CALL] = self, arguments
         if not hosts:
             return self._check(task, arguments, wait)
-        attempt, results = _attach(task, Holding.NONE), hosts[-1].results
+        attempt = _attach(task, Holding.NONE)
+        results = hosts[-1].results
         if self._holding is Holding.NONE:
             return self._check(task, arguments, wait)
         has_returned = not after_error and results.has_returned(task)
         if has_returned and not self._handler.keeps_result_of(task):
             return True
-        attempt.holding, attempt.phase = Holding.HELD, Phase.RUNNING
+        attempt.holding = Holding.HELD
+        attempt.phase = Phase.RUNNING
         try:
             answer = self._check(task, arguments, wait)
         except Exception as error:
@@ -324,7 +335,8 @@ class AttemptRunner:
         except Exception as error:  # noqa: BLE001 - the task is executed; the tasks after it learn of the loss
             _tell_check_error(error, _RESULT_LOST)
         finally:
-            attempt.phase, attempt.owned = Phase.ENDED, None
+            attempt.phase = Phase.ENDED
+            attempt.owned = None
 
     def _returned(
         self, task: CurrentTask, attempt: RunningAttempt, value: Any, mark: TaskResult | None

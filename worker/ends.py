@@ -26,9 +26,11 @@ class Batch:
     def __init__(self, job: Job, calls: Calls, states: memoryview, leased_until_ns: int = 0) -> None:
         self.work = job.work
         self.entry = job.entry
+        """The number of its record in the work journal."""
         self.calls = calls
         self.ids = list(job.work.ids)
         self.states = states
+        """One byte of that journal for each task, which says how far the task has got."""
         self.leased_until_ns = leased_until_ns  # until then, its tasks cannot be in doubt elsewhere
         self.left = len(job.work.bodies)  # not reported yet
         # Several threads may take positions at the same time. ``popleft`` gives each position to one of them.
@@ -49,7 +51,9 @@ class End(msgspec.Struct, frozen=True, gc=False):
     ended_ns: int
     ended: Ended = Ended.DONE
     text: bytes | None = None
+    """The result as JSON; None: there is none."""
     error: str = ""
+    """This and the following fields are as in ``Part`` (worker/messages.py)."""
     trace: str = ""
     cause: Cause | None = None
     again_ms: int = 0
@@ -73,7 +77,8 @@ def reports_of(
             size += some_size
             if size > REPORT_BYTES_MAX:
                 yield tuple(reports)
-                reports, size = [], 0
+                reports = []
+                size = 0
     if reports:
         yield tuple(reports)
 
@@ -87,7 +92,8 @@ def _by_size(ends: list[End]) -> Iterator[tuple[list[End], int]]:
             size += len(end.text or b"") + len(end.error) + len(end.trace)
             if size > REPORT_BYTES_MAX:
                 yield some, size
-                some, size = [], 0
+                some = []
+                size = 0
     if some:
         yield some, size
 
@@ -107,7 +113,8 @@ def _report(work: Work, ends: list[End], epoch_ns: int, measured: tuple[int, int
             or end.again_ms != last.again_ms
         ):
             parts.append(_part(ends[begin:at]))
-            begin, first = at, end
+            begin = at
+            first = end
         last = end
     parts.append(_part(ends[begin:] if begin else ends))
     started_ns = epoch_ns + min(end.started_ns for end in ends)

@@ -87,14 +87,17 @@ def calls_of(
     is_plain = handler.delayed_function is None and not handler.keep_result
     if isinstance(code, Embedded) and handler.strategy in (None, code) and is_plain:
         # The arguments stay a text, because turning them into Python's objects and back takes longer than the call.
-        decode, run, check = handler.signature.text, code.run, partial(_check_text, handler)
+        decode = handler.signature.text
+        run = code.run
+        check = partial(_check_text, handler)
     if handler.middleware:
         run = _around_async(handler, run) if handler.is_async else _around(handler, run)
     # A task that exceeds its bound of memory must not put others in doubt.
     may_keep = handler.keep_result or (has_steps and not handler.starts_runs)
     writer = writer if may_keep and not info.memory_bytes else None
     attempts = AttemptRunner(handler, run, check, writer)
-    run, check = attempts.run_async if handler.is_async else attempts.for_plain(), attempts.check
+    run = attempts.run_async if handler.is_async else attempts.for_plain()
+    check = attempts.check
     # An endpoint's task leaves nothing running in this process once its request is cancelled.
     check_waits = handler.on_doubt == "check" and not isinstance(code, Endpoint)
     return Calls(
@@ -135,7 +138,9 @@ def _check_text(
 
 
 def _run(handler: Handler) -> Callable[[CurrentTask, Any], Any]:
-    function, enter, has_run = handler.function, context.enter, handler.has_run
+    function = handler.function
+    enter = context.enter
+    has_run = handler.has_run
     delayed = handler.delayed_function or function
     returning = getattr(handler.strategy, "returning", None)
 

@@ -75,7 +75,8 @@ class InlineSteps:
         return time.monotonic() >= self._resting_until_s.get(handler, 0)
 
     async def call(self, turn: CurrentTask, step: CurrentTask, body: bytes) -> InlineEnd:
-        calls, loop = self._calls[step.handler], asyncio.get_running_loop()
+        calls = self._calls[step.handler]
+        loop = asyncio.get_running_loop()
         step = replace(step, ttr_ms=step.ttr_ms or calls.info.ttr_ms)
         began_s = time.monotonic()
         call = _Call()

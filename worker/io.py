@@ -70,7 +70,9 @@ class HandlerTask(asyncio.Task[Any]):
     all tasks of the event loop."""
 
     its: CurrentTask | None = None
+    """The task whose handler it runs; None if it runs none."""
     ttr_ms = 0
+    """That task's time limit; 0: none."""
     is_disturbed = False  # another handler tried to cancel it, and may have cancelled what it waits for
 
     def cancel(self, msg: Any | None = None) -> bool:
@@ -104,7 +106,9 @@ class IoRunner:
         self._send = send
         self._loop = loop
         self._ended: deque[End] = deque()
+        """The ends of tasks that are not reported yet. Any thread may append to it."""
         self._waking = False
+        """Whether the event loop has been asked to call ``flush``, and has not yet."""
         self._reporting = threading.Lock()  # guards the batches and the throttle
         self._room = Room(threads_max, memory_bytes_max, room_min)
         self._has_fixed_room = threads_max <= room_min and threads_max < CROWD  # also for the throttle
@@ -123,22 +127,28 @@ class IoRunner:
         self._at_thread_stop = at_thread_stop
         self._step_reports = step_reports
         self._collecting = False
+        """Whether a garbage collection is scheduled, because a thread has ended."""
         self._left_behind = LeftBehind()
         self._left_behind.watch(loop)
         self._is_polling = False
+        """Whether ``_pass_slow_tasks`` is scheduled, because tasks wait for a thread."""
         self._measured_s = 0.0  # when the room was measured last; 0: it is not measured now
         self._measure_after_s = MEASURE_S
+        """The pause between the last measurement and the next."""
         self._computed_s = 0.0  # processor time of this process until then
         self._memory = SharedMemory(rss_bytes(os.getpid()))
         self._waiting: deque[Batch] = deque()  # with coroutines that have not started
         self._free_cells = list(range(CELL_COUNT - 1, CELL_COUNT - 1 - async_tasks_max, -1))
+        """The journal's cells that no coroutine uses. Each running task shows its start time in a cell."""
         self._coroutines: dict[int, asyncio.Task[None]] = {}  # by cell
         self._cancelled: set[int] = set()  # cells of coroutines that have exceeded their time limit
         self._doubts: list[tuple[CurrentTask, End]] = []  # interrupted, ended, and not reported
         self._batches: set[Batch] = set()
+        """The jobs that have tasks which are not reported yet."""
         self._busy = threading.Event()  # set while there are batches, and until the next pulse
         threading.Thread(target=self._beat, name="pulse", daemon=True).start()
         self._drained: asyncio.Event | None = None
+        """Set when no batch is left. None until the worker is told to stop."""
 
     async def drained(self) -> None:
         with self._reporting:
@@ -216,9 +226,12 @@ class IoRunner:
     def _measure(self) -> None:
         """Adapts how many synchronous tasks may run at once (worker/room.py), and tells the node of a change."""
         self._journal.turn()
-        before_s, computed_s = self._measured_s, self._computed_s
-        self._measured_s, self._computed_s = time.monotonic(), time.process_time()
-        due_after_s, self._measure_after_s = self._measure_after_s, MEASURE_S
+        before_s = self._measured_s
+        computed_s = self._computed_s
+        self._measured_s = time.monotonic()
+        self._computed_s = time.process_time()
+        due_after_s = self._measure_after_s
+        self._measure_after_s = MEASURE_S
         room = self._room.tasks
         self._apply_throttle()
         if time.clock_gettime_ns(BOOT_CLOCK) >= self._journal.lease[0]:
@@ -317,7 +330,8 @@ class IoRunner:
         task, arguments, started_ns = begun
         mine = asyncio.current_task()
         assert isinstance(mine, HandlerTask)
-        mine.its, mine.ttr_ms = task, batch.work.ttr_ms
+        mine.its = task
+        mine.ttr_ms = batch.work.ttr_ms
         try:
             value = await batch.calls.run(task, arguments)
         except BaseException as error:  # noqa: BLE001 - SystemExit too, and the handler's own CancelledError
@@ -386,7 +400,8 @@ class IoRunner:
         except OSError:  # for example, no descriptor is free: look again later
             self._loop.call_later(DOUBT_POLL_S, self._tell_doubts)
             return
-        doubts, self._doubts = self._doubts, []
+        doubts = self._doubts
+        self._doubts = []
         for task, end in doubts:
             if is_at_work(task, end.started_ns):
                 self._keep_doubt(task, end)

@@ -140,7 +140,9 @@ class Assistant:
         self._extend = extend
         self._send = send
         self._spare = PROGRESS_SPARE
+        """How many progress messages may be sent now. It grows back with time, as in a token bucket."""
         self._told_s = 0.0
+        """When a task last told its progress."""
 
     def extend(self, task: CurrentTask, until_ns: int) -> None:
         if not forked:  # a forked child has no access to the work journal
@@ -195,10 +197,13 @@ class IoWorker(asyncio.Protocol):
         self._look_at_outbox = look_at_outbox
         self.runner = make_runner(self.send)
         self._closed = loop.create_future()
+        """Done when the node has sent a Stop."""
         self._lost = loop.create_future()
+        """Done when the socket is closed after that."""
         self._frames = Frames()
         self._decode = msgspec.msgpack.Decoder(Down).decode
         self._outlet: Outlet | None = None
+        """Writes to the node. None until the connection is made."""
 
     async def serve(self, sock: socket.socket) -> None:
         """Runs the jobs that the node sends. After a Stop it finishes them,
@@ -445,11 +450,14 @@ def choose_loop(app: App, spec: Spec) -> asyncio.AbstractEventLoop:
 def refuse_green_threads(app: App, spec: Spec) -> None:
     """Raises ApplicationError if the application needs threads, and has replaced them by greenlets. Its tasks would
     hang, because the worker's threads wait in calls that let no other greenlet run."""
-    gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
+    gevent = sys.modules.get("gevent.monkey")
+    eventlet = sys.modules.get("eventlet.patcher")
     if gevent is not None and gevent.is_module_patched("threading"):
-        library, call = "gevent", "patch_all"
+        library = "gevent"
+        call = "patch_all"
     elif eventlet is not None and eventlet.is_monkey_patched("thread"):
-        library, call = "eventlet", "monkey_patch"
+        library = "eventlet"
+        call = "monkey_patch"
     else:
         return
     on_threads = ("io",) if spec.has_cpu_workers else ("io", "cpu")

@@ -43,6 +43,7 @@ class HandlerInfo(msgspec.Struct, frozen=True, array_like=True):
     length: Annotated[str, Meta(pattern="^(short|long)$")]
     is_async: bool
     ttr_ms: Count
+    """The time limit of a task; 0: none."""
     retries: Count
     retry_delay_ms: Count
     retry_delay_ms_max: Count
@@ -50,7 +51,9 @@ class HandlerInfo(msgspec.Struct, frozen=True, array_like=True):
     queue: str
     schedule: str = ""  # a cron line, or "every 10s", if the code declares one
     tz: str = ""
+    """The schedule's time zone."""
     catch_up: str = "latest"
+    """What the schedule does about times that it has missed."""
     priority: int = 0
     concurrency: int = 0  # how many of its tasks may run at once in the whole cluster; 0: any number
     starts: int = 0  # how many may start in any ``window_ms``; 0: any number
@@ -120,7 +123,9 @@ class RecentMean:
     KEPT = 0.7
 
     def __init__(self) -> None:
-        self._tasks = self._total = 0.0
+        # The sums over all reports. Each new report first multiplies both by KEPT.
+        self._tasks = 0.0
+        self._total = 0.0
 
     def add(self, tasks: int, total: float) -> float:
         """Adds a report of this many tasks, and returns the mean."""
@@ -134,10 +139,13 @@ class HandlerTimes(msgspec.Struct, frozen=True):
 
     length: str  # "short", "long", or "" while nobody knows
     why: str
+    """The reason for ``length``, for people."""
     tasks: int = 0
+    """How many tasks were measured."""
     mean_ms: float = 0
     kind: str = ""  # as HandlerInfo.kind, or "cpu" if an I/O handler was found to compute
     why_kind: str = ""
+    """The reason for ``kind``, for people."""
     computed_ms: float | None = None  # processor time of a task, on average; None: not measured
     memory_bytes: int | None = None  # the most that a task needed; None: not measured
 
@@ -148,8 +156,10 @@ class Work(msgspec.Struct, frozen=True):
     handler: str
     ids: Ids
     fence: int
+    """Names the claim: it is the index of the ledger's entry that granted it."""
     attempt: int
     ttr_ms: int
+    """The time limit of each task; 0: none."""
     bodies: tuple[bytes, ...]  # each one a JSON text, never decoded by the node
     traceparent: str = ""
     due_ms: int = 0  # epoch; 0: it was not delayed
@@ -247,6 +257,7 @@ class Report(msgspec.Struct, frozen=True):
     """Some or all tasks of a Work ended. A Work may be reported in several parts; each position exactly once."""
 
     number: int
+    """That of the Work."""
     parts: tuple[Part, ...]
     started_ms: Count  # epoch, of the first task in it; 0: unknown (the worker died)
     ended_ms: Count  # epoch, of the last
@@ -264,7 +275,8 @@ def readable(report: Report) -> Report:
 
 
 def _readable(part: Part) -> Part:
-    error, results = cut(part.error, ERROR_CHARS_MAX), part.results
+    error = cut(part.error, ERROR_CHARS_MAX)
+    results = part.results
     if results is not None and not all(map(_is_result, results)):
         kept = tuple(text if _is_result(text) else b"null" for text in results)
         results = kept if any(text != b"null" for text in kept) else None

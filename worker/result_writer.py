@@ -42,7 +42,9 @@ class ResultWriter:
         self._client = client
         self._waiting: dict[int, Sequence[Unstored]] = {}  # by thread
         self._writing = threading.Lock()
+        """Held by the one thread that writes, for all that wait."""
         self._next_s = 0.0
+        """A small write does not begin before this time, so that more results can gather."""
 
     @property
     def waiting(self) -> int:
@@ -56,7 +58,8 @@ class ResultWriter:
         TimeIsUp may end this at any line. So a thread that writes the results of other threads only sets their
         flags, and never removes them from ``_waiting``.
         """
-        thread, is_told = threading.get_ident(), False
+        thread = threading.get_ident()
+        is_told = False
         try:
             self._waiting[thread] = mine
             while True:

@@ -132,6 +132,7 @@ class Space:
 
     def __init__(self, start: int, end: int) -> None:
         self._free: list[tuple[int, int]] = [(start, end - start)]
+        """The free stretches, each as offset and length, ascending."""
 
     def take(self, size: int) -> int | None:
         for position, (at, length) in enumerate(self._free):
@@ -158,10 +159,14 @@ class Record(msgspec.Struct, eq=False):
     """The node's view of one Work in the journal."""
 
     entry: int
+    """Its number in the journal's directory."""
     data_at: int
+    """With ``data_bytes``: its part of the data area, which has its ids and then two bytes for each task."""
     data_bytes: int
     states_at: int
+    """The offset of its first task's state byte."""
     states: memoryview
+    """The state bytes themselves, in the shared memory."""
 
 
 class Journal:
@@ -183,11 +188,15 @@ class Journal:
         finally:
             os.close(fd)
         self._view = memoryview(self._map)
+        """The whole file as bytes."""
         self._words = self._view.cast("Q")
+        """The whole file as 64-bit words."""
         self._entries = array("H", range(ENTRY_COUNT - 1, -1, -1))  # free ones, the lowest last
         self._space = Space(DATA_AT, size - size % GRANULE)
         self.cells = self._words[cells_at // 8 :]
+        """The words in which the worker shows its running tasks: for each its start, and which task it is."""
         self.data_bytes_max = size - size % GRANULE - DATA_AT
+        """The size of the data area. No record can be larger."""
         header = pack_header(cells_at + CELLS_BYTES, incarnation, boot_id)
         self._view[: len(header)] = header
 
@@ -208,7 +217,8 @@ class Journal:
         view[data_at:states_at] = packed
         states = view[states_at : states_at + count]
         view[states_at : states_at + 2 * count] = bytes((state,)) * count + bytes(count)
-        runs, keys = len(ids.runs), len(ids.keys)
+        runs = len(ids.runs)
+        keys = len(ids.keys)
         crc = entry_crc(fence, mode, data_at, runs, keys, count, packed)
         at = ENTRIES_AT + ENTRY_BYTES * entry
         ENTRY.pack_into(view, at + 8, fence, mode, data_at, runs, keys, count, crc)
@@ -309,8 +319,12 @@ class WorkerJournal:
         self._view = memoryview(self._map)
         words = self._view.cast("Q")
         self.lease = words[LEASE_AT // 8 : LEASE_AT // 8 + 1]
+        """One word: until when tasks may start (CLOCK_BOOTTIME, ns); 0: none may."""
         self._pulse = words[PULSE_AT // 8 : PULSE_AT // 8 + 3]
+        """Three words: the time of the last pulse, the processor time then, and the time of the event loop's last
+        pulse."""
         self.cells = words[-2 * CELL_COUNT :]
+        """Two words for each running task: when it began, and which task it is."""
 
     def beat(self) -> None:
         self._pulse[0] = time.clock_gettime_ns(BOOT_CLOCK)

@@ -114,7 +114,8 @@ class InMemoryCluster:
             app.outbox.is_in_test = True
         self._world.handlers |= app.handlers
         for name, calls in calls_of_app(app).items():
-            self._world.calls[name], self._world.infos[name] = calls, calls.info
+            self._world.calls[name] = calls
+            self._world.infos[name] = calls.info
         for member in self._live():
             member.know_handlers()
         if self._has_schedules:
@@ -163,7 +164,8 @@ class InMemoryCluster:
         engine.short_max = 0  # so functions are replayed, as they are after a long sleep or a deploy
         engine.new_birth = map(str, count(1)).__next__
         if self._determinism is not None:
-            engine.watch, engine.on_stop = self._determinism.watch, self._determinism.on_stop
+            engine.watch = self._determinism.watch
+            engine.on_stop = self._determinism.on_stop
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -374,7 +376,8 @@ class InMemoryCluster:
     suspects = in_doubt
 
     def _parked(self, kind: str) -> dict[str, str]:
-        ledger, rows = self._world.ledger, self._world.log.parked(kind, 0, 1_000_000)
+        ledger = self._world.ledger
+        rows = self._world.log.parked(kind, 0, 1_000_000)
         return {id_text(task.id): task.reason for _, task in rows if ledger_state(ledger, task.id) == kind}
 
     def describe(self, task: Known) -> Facts:

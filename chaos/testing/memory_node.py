@@ -122,7 +122,8 @@ class MemoryNode(CoordinatorDriver[MemoryWorld]):
             self.world.propose((Testify(self.name, self.incarnation, batch),))
 
     def assign(self) -> None:
-        log, ledger = self.world.log, self.world.ledger
+        log = self.world.log
+        ledger = self.world.ledger
         nodes = sorted({session.node for session in ledger.sessions.values()})
         owned = owned_by(self.name, log.partitions, nodes) if self.session else frozenset()
         committed = log.committed()
@@ -143,7 +144,8 @@ class MemoryNode(CoordinatorDriver[MemoryWorld]):
 
     def walk_now(self) -> bool:
         """Call it when the outboxes are empty. Returns whether there were flows to walk."""
-        effect, self._to_walk = self._to_walk, None
+        effect = self._to_walk
+        self._to_walk = None
         if effect is not None:
             super().walk(effect)
         return effect is not None

@@ -7,6 +7,10 @@ its tasks would be in doubt, and for most handlers each of them would need a che
 A process for isolated tasks gets one Work at a time, which may hold several quick tasks. If one is slow, the
 node takes the others back (``recalled``): it takes the lease away, and then reports those that have not started.
 The process stays, and gets the lease again when it has given up the same tasks.
+
+The journal is shared memory. It has a *record* for each Work, with a *state byte* for each task; a *cell* for each
+running task, with its start time; and a *pulse*, which the process renews while Python runs in it. A task's
+*position* is its index in its Work.
 """
 
 from __future__ import annotations
@@ -55,7 +59,9 @@ RECALL_NS = 50_000_000
 """Isolated tasks are recalled if they wait behind one that runs this long."""
 GRACE_OVER = "the cluster was out of reach for longer than one of its tasks may run on (grace_ms)"
 ISOLATED = "isolated"
-UNTOLD, TOLD, RELEASED = 0, 1, 2
+UNTOLD = 0
+TOLD = 1
+RELEASED = 2
 _RELEASE = bytes.maketrans(bytes((TOLD,)), bytes((RELEASED,)))
 
 
@@ -72,7 +78,9 @@ class Handed:
         self.journal = journal
         self.record = record
         self.told = bytearray(len(work.bodies))
+        """For each task: UNTOLD until it is reported, then TOLD, and RELEASED once its state byte is not needed."""
         self.untold = len(work.bodies)
+        """How many tasks are not reported yet."""
         self.progress: dict[str, TaskProgress] = {}  # what running tasks have told, by id
         self.stopped: set[int] = set()  # positions of tasks that somebody wants to be stopped
         self.timed_out: set[int] = set()  # positions of tasks that have exceeded their time limit
@@ -113,7 +121,8 @@ class Handed:
 
     def take(self, part: Part) -> bool:
         """Records that a part was reported. Returns False if the part is not valid."""
-        at, end = part.at, part.at + part.count
+        at = part.at
+        end = part.at + part.count
         if at < 0 or part.count < 1 or end > len(self.told):
             return False
         if self.told.count(UNTOLD, at, end) != part.count:
@@ -164,11 +173,13 @@ class Slot:
         self.is_single = kind not in ("io", COMPUTING, APART)  # whether its process has no threads for tasks
         self.is_shared = kind in ("io", COMPUTING)  # whether several tasks run in its process at once
         self.room_min = 1 if kind in (COMPUTING, APART) else ROOM_MIN
+        """How many synchronous tasks a new process may run at once, before it has told more."""
         self.was_held_up = False  # whether a task has kept the others in its process from going on
         self.held_up_by = ""  # how one did that at the last scan; "": none did
         self.is_spare = False  # its process was told to end, because it is not needed
         self.journal = journal
         self.process: WorkerProcess | None = None
+        """None between the end of one process and the start of the next."""
         self.greeted = False  # whether its process has said hello
         self.ready = False  # whether its process takes work
         self.failures = 0  # starts in a row after which no task could run
@@ -178,8 +189,10 @@ class Slot:
         """Kills a process that does not say hello in time, or starts the next one after a pause."""
         self.memory: MemoryBound | None = None  # of its process; None: it has none, or has not said hello
         self.rules = ProcessRules()
+        """What its process has asked for when it said hello."""
         self.ailing = ""  # why its process must be replaced; "": it need not be
         self.retiring = False
+        """Whether no more tasks may start in its process, which is killed when its tasks have ended."""
         self.is_recalling = False  # whether no task may start in its process, until that has ended its Work
         self.recalled = 0  # the Work whose recalled tasks the process has not given up yet; 0: none
         self.quiet_scans = 0  # scans in a row that found only tasks that have exceeded their time limit
@@ -268,7 +281,8 @@ class Slot:
     def scan(self, now_ns: int) -> Scan:
         """Finds the running tasks, and marks those that have exceeded their time limit."""
         found = Scan()
-        is_running, on_loop = False, 0
+        is_running = False
+        on_loop = 0
         for cell, started_ns, handed, position in self._running():
             is_running = True
             is_stopped = bool(handed.stopped) and handed.is_stopped(position)
@@ -333,8 +347,8 @@ class Slot:
 
         Call it only if the lease was taken away at an earlier scan. If a task is running now, the process reads the
         lease before it starts the next one. But a process that was paused between two tasks may have read the lease
-        already. There are two signs of that state: the last mark says how a task ended, or (if that task is in
-        doubt) the cell is empty."""
+        already. There are two signs of that state: the last state byte says how a task ended, or (if that task is
+        in doubt) the cell is empty."""
         started_ns, location = self.journal.cells[:2]
         running = next((each for each in self.handed.values() if each.record.entry == location >> 32), None)
         if not started_ns or running is None:
@@ -351,10 +365,10 @@ class Slot:
             self.is_recalling = True
             self.journal.forbid_starts()
             return []
-        words = list(self.not_started(pid))
-        for handed, _ in words:
+        reports = list(self.not_started(pid))
+        for handed, _ in reports:
             self.recalled = handed.work.number
-        return words
+        return reports
 
     def without_recalled(self, report: Report) -> Report:
         """Returns a report of the process without the tasks that ``recall`` has reported already."""
@@ -392,7 +406,8 @@ class Slot:
                 continue
             ended = ends[at]
             if ended is not None:
-                error, culprit = _error(ended, handed, why), self._culprit(ended, is_by_node)
+                error = _error(ended, handed, why)
+                culprit = self._culprit(ended, is_by_node)
                 if at < last and states[at] == State.STARTED and culprit is Culprit.ITSELF:
                     culprit = Culprit.LATER_TASK
                 if ended is Ended.TIMED_OUT and self._fails_at_limit(handed) and at == last:

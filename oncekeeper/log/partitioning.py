@@ -28,7 +28,7 @@ STAYS_A_SECOND = 24
 """A busy handler's single tasks move on to the next partition at least this many times per second."""
 
 # From so many tasks a second on, they move less often. Nodes then gather tasks, and each move costs them a claim
-# And a settlement more.
+# and a settlement more.
 FLOOD_TASKS = 400
 FLOOD_STAYS = 10
 

@@ -41,7 +41,8 @@ PAGE_BYTES: Final = 1 << 19
 """A page takes no further entry once it has one of these sizes."""
 LETTER_DELAY_MS: Final = 60_000
 """During a deploy, old code may stop a run that new code has moved on. That alarms nobody if it passes so soon."""
-RECHECK_MS_MIN, RECHECK_MS_MAX = 3_000, 600_000
+RECHECK_MS_MIN = 3_000
+RECHECK_MS_MAX = 600_000
 RESUBMIT_MS: Final = 28 * DAY_MS
 """A step or letter that is older is not submitted again, because the ledger may have forgotten that it ran."""
 GUARD_MS: Final = 5_000
@@ -195,7 +196,9 @@ class Draft:
 
     def write(self) -> PageWrite | None:
         """Returns what there is to store. Call ``stored`` if the log takes it."""
-        history, page, summary = self.history, None, None
+        history = self.history
+        page = None
+        summary = None
         self._tasks += self._of_last_step()
         if history.end is None and history.entrusted is not None and history.entrusted.is_stopped:
             self.watch()  # it may end without a worker
@@ -264,7 +267,8 @@ class Draft:
             yield from self._of_step(step)
 
     def _of_step(self, step: RunStep, with_task: bool = True) -> Iterator[TaskBatch]:
-        history, called = self.history, step.called
+        history = self.history
+        called = step.called
         ids = Ids((), (history.id_of(step),))
         if called.serial in history.awaiting_code:
             return
@@ -298,7 +302,8 @@ class Draft:
                 yield self._to_child(step, events.WakeUp(gives_up=step.mark))
 
     def task_of(self, step: RunStep) -> TaskBatch:
-        history, called = self.history, step.called
+        history = self.history
+        called = step.called
         header = Header(
             called.handler, called.queue, called.ttr_ms, called.due_ms, called.then,
             priority=called.priority, per=called.per,
@@ -313,12 +318,14 @@ class Draft:
             yield self._turn(events.WakeUp(steers=True))
 
     def _flag_letter(self, number: int, flagged: e.Flagged) -> TaskBatch:
-        history, opened = self.history, self.history.opened
+        history = self.history
+        opened = self.history.opened
         key = flag_key(history.run, opened.birth, history.rounds, number)
         return self._letter(key, 0, {"halt": 0, "flag": flagged.text, "cause": flagged.cause})
 
     def _letter(self, key: str, due_ms: int, about: dict[str, object]) -> TaskBatch:
-        history, opened = self.history, self.history.opened
+        history = self.history
+        opened = self.history.opened
         header = Header(opened.workflow + HALTED, opened.queue, due_ms=due_ms)
         body = {
             "run": history.run,

@@ -126,7 +126,8 @@ class WorkflowHandler(Handler):
             await self._take(run, birth, event)
             return
         try:
-            run, text = id_text(parse_id(run)), check_size("value", bytes(value))
+            run = id_text(parse_id(run))
+            text = check_size("value", bytes(value))
         except (ValueError, InvalidTask) as error:
             raise GiveUp(str(error)) from None
         task = current_task()

@@ -192,7 +192,8 @@ class RunHistory:
         return keyed_id(step.called.queue, self.key_of(step))
 
     def summary(self, now_ms: int, pages: int) -> HistoryRecord:
-        began, failure = self.began, self.end.outcome if self.end else self.halt
+        began = self.began
+        failure = self.end.outcome if self.end else self.halt
         summary = e.RunSummary(
             e.SUMMARY_FORMAT, self.opened, self.state, now_ms, pages, self.first_page, is_over=self.end is not None,
             key=began.key if began else "",
@@ -272,8 +273,11 @@ class RunHistory:
                     self.entrusted = None
                     self.guard_ms = 0
                 case e.Halted():
-                    self.halt, self.halted_ms, self.is_reported = entry, at_ms, False
-                    self.serial, self.blocked = entry.serial, ()
+                    self.halt = entry
+                    self.halted_ms = at_ms
+                    self.is_reported = False
+                    self.serial = entry.serial
+                    self.blocked = ()
                 case e.FailureTold():
                     self.is_reported = True
                 case e.Resumed():
@@ -283,7 +287,9 @@ class RunHistory:
                 case e.Restarted():
                     self._restart(entry)
                 case e.RunEnded():
-                    self.end, self.serial, self.blocked = entry, entry.serial, ()
+                    self.end = entry
+                    self.serial = entry.serial
+                    self.blocked = ()
                 case _:
                     assert_never(entry)
         self.timeline.append((at_ms, entry))
@@ -436,8 +442,12 @@ class RunHistory:
     def _restart(self, entry: e.Restarted) -> None:
         self._begin_round()
         self.rewinds += 1
-        self.first_page, self.opened, self.began = self.pages, entry.opened, entry.began
-        self.rounds, self.serial, self.items = entry.rounds, entry.serial, entry.items
+        self.first_page = self.pages
+        self.opened = entry.opened
+        self.began = entry.began
+        self.rounds = entry.rounds
+        self.serial = entry.serial
+        self.items = entry.items
         self.clock_ms = entry.clock_ms
         if entry.cancel is not None:
             self.cancel = self.cancels[entry.cancel.number] = entry.cancel

@@ -146,8 +146,10 @@ class RunEngine:
             job.written(is_stored)
 
     def _finish(self, job: RunJob, now_ms: int) -> None:
-        live, history = job.live, job.live.history
-        halt, is_long = history.halt, len(history.decisions) >= LONG_DECISIONS
+        live = job.live
+        history = job.live.history
+        halt = history.halt
+        is_long = len(history.decisions) >= LONG_DECISIONS
         # A long history is kept also after its end, because turns may still follow.
         if is_long or (history.state == "running" and history.pending):
             live.used_ms = now_ms

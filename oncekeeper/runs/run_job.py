@@ -90,7 +90,8 @@ class RunJob:
         """Returns what to store now, if anything. ``results``: those that the log keeps of the turns' steps."""
         if not self._catch_up():
             return None
-        history, setting = self.live.history, self._setting
+        history = self.live.history
+        setting = self._setting
         first = self.turns[0]
         name = first.workflow or history.opened.workflow
         if not first.workflow and name + MESSAGE not in first.handlers:
@@ -143,7 +144,8 @@ class RunJob:
         return None
 
     def to_call_for(self, turn: RunTurn) -> InlineCall | None:
-        history, step = self.live.history, self.live.history.inline
+        history = self.live.history
+        step = self.live.history.inline
         if step is None or step.caller != turn.task or history.began is None or history.end is not None:
             return None
         return InlineCall(step.called, history.key_of(step), history.opened.birth, history.began.traceparent)
@@ -155,7 +157,8 @@ class RunJob:
             return
         self._draft.stored()
         was_full = self._draft.is_full and not isinstance(self._draft.entries[-1], e.Restarted)
-        self._draft, self._taken = None, []
+        self._draft = None
+        self._taken = []
         self.is_done = not (self._waiting or was_full)
 
     def _catch_up(self) -> bool:
@@ -174,19 +177,24 @@ class RunJob:
             if not only_arrive(theirs):
                 self.live.abandon_call()  # it may have gone on by our arrivals, and theirs has not
         self.reader.add_pages()
-        self.live.history, self.reader = self.reader.history, None
+        self.live.history = self.reader.history
+        self.reader = None
         return True
 
     def _begin_again(self) -> None:
         self.live.abandon_call()
-        self.live, self.reader = LiveRun(RunHistory(self.run)), HistoryReader(self.run)
+        self.live = LiveRun(RunHistory(self.run))
+        self.reader = HistoryReader(self.run)
         self._waiting.extendleft(reversed(self._taken))
-        self._draft, self._taken = None, []
+        self._draft = None
+        self._taken = []
 
     # --- what the turns tell ------------------------------------------------------------------------------------
 
     def _take(self, turn: RunTurn, draft: Draft, results: Mapping[TaskId, bytes]) -> None:
-        history, event, count = draft.history, turn.event, len(draft.entries)
+        history = draft.history
+        event = turn.event
+        count = len(draft.entries)
         turn.error = None
         if not history.is_opened and isinstance(event, e.Began | e.Arrived):
             workflow = turn.handlers[turn.workflow]
@@ -225,7 +233,8 @@ class RunJob:
         self._must_call |= is_repeated or not _is_about_step(event)
 
     def _tell(self, turn: RunTurn, draft: Draft, results: Mapping[TaskId, bytes]) -> None:
-        history, halt = draft.history, draft.history.halt
+        history = draft.history
+        halt = draft.history.halt
         match turn.event:
             case e.Began() as began if history.began is None:
                 draft.add(began)
@@ -278,7 +287,8 @@ class RunJob:
 
     def _step_ended(self, turn: RunTurn, serial: int, draft: Draft, results: Mapping[TaskId, bytes]) -> None:
         history = draft.history
-        step, outcome = history.steps[serial], turn.outcome
+        step = history.steps[serial]
+        outcome = turn.outcome
         if step.called.kind == "submit":
             outcome = e.Conclusion("succeeded")
         elif turn.step != history.id_of(step):
@@ -306,7 +316,8 @@ class RunJob:
 
     def _call(self, draft: Draft) -> bool:
         """Lets the function go on. Returns False if the job must begin again."""
-        live, history = self.live, draft.history
+        live = self.live
+        history = draft.history
         if self._has_overrun:
             error = f"its function ran for {STUCK_S} s without reaching a step. Move slow work into a step"
             self._conclude(draft, e.Halted(history.serial + 1, error, is_overrun=True))
@@ -366,7 +377,8 @@ def _end_call(turn: RunTurn, draft: Draft) -> None:
     """Settles the inline step, if this turn knows that no call of it goes on any more."""
     if (step := draft.history.inline) is None:
         return
-    serial, event = step.called.serial, turn.event
+    serial = step.called.serial
+    event = turn.event
     if isinstance(event, CallEnded) and event.serial == serial:
         if event.end.result is None:
             draft.add(e.HandedOver(serial, event.end.may_have_run))

@@ -277,7 +277,8 @@ def test_a_wrong_message_is_refused_with_its_field(place, name, body, status, fi
 @pytest.mark.nightly
 def test_the_console_finds_a_run_and_shows_its_timeline(place, tmp_path):
     folder, flows = place
-    run, complaints = flows.sign_up.options(key="shown").submit(ODD), []
+    run = flows.sign_up.options(key="shown").submit(ODD)
+    complaints = []
     eventually("it waits", lambda: run.status() == "running" and "approval" in run.info()["summary"][-1])
     with chromium() as browse, browse(complaints) as page:
         sign_in(page, Shop(folder, {}))
@@ -302,7 +303,8 @@ def test_the_console_finds_a_run_and_shows_its_timeline(place, tmp_path):
 @pytest.mark.nightly
 def test_the_console_shows_undos_and_retries_one_that_has_failed(place, tmp_path):
     folder, flows = place
-    run, complaints = flows.trip.submit(), []
+    run = flows.trip.submit()
+    complaints = []
     eventually("an undo has failed", lambda: run.status() == "failed")
     with chromium() as browse, browse(complaints) as page:
         sign_in(page, Shop(folder, {}))

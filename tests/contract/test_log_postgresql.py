@@ -101,7 +101,8 @@ def test_a_page_is_refused_if_the_one_before_is_lost(log: PostgresLog, batches) 
 
 def test_the_index_of_runs_is_added_beside_writers_and_after_a_build_was_cut_off(url, log) -> None:
     assert log.run_index_builder() is None
-    schema, server = parse_url(url).schema, url.partition("?")[0]
+    schema = parse_url(url).schema
+    server = url.partition("?")[0]
     builders = "SELECT pid FROM pg_stat_progress_create_index"
     with psycopg.connect(server, autocommit=True) as admin, ThreadPoolExecutor() as pool:
         admin.execute(f"DROP INDEX {schema}.runs_by_age")

@@ -29,8 +29,11 @@ ACTS = ("cancel", "cancel twice", "retry")
 
 def play(seed, act, point):
     """Acts at the start or the end of the task with this number. Returns the faults, and the number of points."""
-    chance, points = random.Random(f"{seed} {point}"), count()
-    again, deploy, crash = point + chance.randint(1, 8), chance.randrange(30), chance.randrange(60)
+    chance = random.Random(f"{seed} {point}")
+    points = count()
+    again = point + chance.randint(1, 8)
+    deploy = chance.randrange(30)
+    crash = chance.randrange(60)
     sagas.CODE["version"] = "first"
     entered = [0]
     with InMemoryCluster(nodes=1, partitions=2, deterministic=False) as cluster:

@@ -40,11 +40,17 @@ class Trouble:
     """Kills workers and nodes, spoils writes, and lets another worker write first."""
 
     def __init__(self, cluster, seed, monkeypatch):
-        self.cluster, self.chance, self.is_on = cluster, random.Random(seed), True
-        self.engine, self.rival = hosts[-1].runs, RunEngine(lambda: cluster.client)
+        self.cluster = cluster
+        self.chance = random.Random(seed)
+        self.is_on = True
+        self.engine = hosts[-1].runs
+        self.rival = RunEngine(lambda: cluster.client)
         self.engine.short_max = self.chance.choice((0, 2, 512))
-        self.turns, self.is_rivalling, self.is_atomic = [], False, seed % 2 == 0
-        self.write, take = cluster.client._append_pages, self.engine.take
+        self.turns = []
+        self.is_rivalling = False
+        self.is_atomic = seed % 2 == 0
+        self.write = cluster.client._append_pages
+        take = self.engine.take
         cluster._crashes.on_place = self.kill
         cluster.client._append_pages = self.append
         call_inline(drawn.app, lambda turn: self.kill(turn, None))
@@ -73,7 +79,8 @@ class Trouble:
             if (
                 not self.is_atomic
             ):  # as on Kafka: the page, its summary, the tasks with keys, and then the others
-                (write,), parts = writes, self.chance.randrange(3)
+                (write,) = writes
+                parts = self.chance.randrange(3)
                 keyed = [each for each in write.batches if each.keys and parts == 2]
                 writes = [replace(write, summary=write.summary if parts else None, batches=keyed)]
             self.write(writes)
@@ -92,7 +99,8 @@ class Trouble:
 
     def let_rival_write(self):
         """Its turn is an earlier one that comes again, or that of a step which has just ended."""
-        world, last = self.cluster._world, self.turns[-1]
+        world = self.cluster._world
+        last = self.turns[-1]
         turns = [
             each for each in self.turns if each.run == last.run and not isinstance(each.event, LetterRan)
         ]
@@ -126,7 +134,8 @@ def faults_of(seed, day_s, folder, monkeypatch):
         closing(Trouble(cluster, seed, monkeypatch)) as trouble,
     ):
         trials = [drawn.Trial(RUNS * seed + number, day_s) for number in range(RUNS)]
-        chance, calm = trouble.chance, 0
+        chance = trouble.chance
+        calm = 0
         for turn in range(400):
             if not (unfinished := [each for each in trials if not each.is_over]) or calm > 12:
                 break

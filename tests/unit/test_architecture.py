@@ -36,6 +36,46 @@ def test_every_folder_says_in_a_line_what_it_is_for():
     assert [str(each) for each in folders if not (each / "__init__.py").read_text().startswith('"""')] == []
 
 
+def packs_unrelated_assignments(statement: ast.AST) -> bool:
+    """Whether it is like ``a, b = x, y``. It is not if ``y`` needs the old value of ``a``, as in a swap."""
+    match statement:
+        case ast.Assign(targets=[ast.Tuple(elts=targets)], value=ast.Tuple(elts=values)):
+            if any(isinstance(each, ast.Starred) for each in (*targets, *values)):
+                return False
+            return not any(
+                ast.unparse(part) == ast.unparse(target)
+                for at, target in enumerate(targets)
+                for later in values[at + 1 :]
+                for part in ast.walk(later)
+            )
+    return False
+
+
+@pytest.mark.parametrize(
+    ("text", "is_packed"),
+    [
+        ("a, b = 1, 2", True),
+        ("old, self.rows = self.rows, []", True),
+        ("a, b = b, a", False),
+        ("self.at, size = end, end - self.at", False),
+        ("a, b = pair", False),
+        ("first, *rest = 0, *others", False),
+    ],
+)
+def test_packed_assignments_are_told_from_swaps(text: str, is_packed: bool):
+    assert packs_unrelated_assignments(ast.parse(text).body[0]) is is_packed
+
+
+def test_each_assignment_has_a_statement_of_its_own():
+    found = [
+        f"{path.relative_to(ROOT)}:{each.lineno}"
+        for path in sources(ROOT)
+        for each in ast.walk(tree_of(path))
+        if packs_unrelated_assignments(each)
+    ]
+    assert found == []
+
+
 RECORDED_EVENTS = "chaos/recording/events.py"
 """Its classes may share names with others, because their names are part of the format of history.jsonl."""
 

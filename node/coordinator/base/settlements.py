@@ -33,24 +33,34 @@ class Closing:
     piece: TaskSlice
     fence: int
     session: int
+    """The holder of the claim: this node's session, or the lease of a remote worker."""
     attempt: int
     claimed_ms: int
+    """With ``started_ms`` and ``ended_ms``: the times for the history (epoch); 0: that did not happen."""
     started_ms: int = 0
     ended_ms: int = 0
     run_us: float = 0  # the mean of the tasks of one report; 0: unknown
     results: tuple[bytes, ...] | None = None
+    """What each task has returned, if that is kept."""
     error: str = ""
+    """With ``trace`` and ``cause``: what went wrong, for the history."""
     trace: str = ""
     cause: Cause | None = None
     number: int = 0  # the Work in which the tasks were handed over; 0: none, or released already
     number_at: int = 0
+    """The position of the first of these tasks in that Work."""
     start_by_ms: int = 0  # until when it must have started; 0: at any time
     grace_ms: int = 0
+    """How long the tasks may run on after their holder's lease has ended."""
     result: Result = Result.DONE
+    """What the ledger is told."""
     delay_ms: int = 0  # how long a task that is tried again waits; before ended(): what the handler asked for
     culprit: Culprit = Culprit.ITSELF
-    ran_on: bool = False  # as in ``Part``
+    """If the worker was lost: whether these tasks, or others in their process, may have caused that."""
+    ran_on: bool = False
+    """Whether the tasks still ran long after their deadline, because their machine was frozen."""
     doubt: Lost = Lost.STARTED
+    """Why the tasks are in doubt, if ``result`` is DOUBT."""
 
     def ended(self, result: Result, delay_ms: int = 0) -> Closing:
         self.result = result
@@ -161,7 +171,8 @@ class Closings:
 def closings_of(closing: Closing, ended: Ended, info: HandlerInfo, past: Past | None) -> Iterator[Closing]:
     """Yields how to settle a claim whose tasks started and ended like this. DEAD tasks must be parked first.
 
-    ``past``: None while the ledger's version remembers none. Then every lost attempt uses up a retry."""
+    ``past``: what the ledger remembers of the tasks' earlier attempts. None if its version remembers nothing: then
+    every lost attempt uses up a retry."""
     match ended:
         case Ended.DONE:
             yield closing.ended(Result.DONE)

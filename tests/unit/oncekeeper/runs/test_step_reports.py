@@ -31,7 +31,8 @@ def calls():
 @pytest.fixture
 def submitted(oncekeeper_cluster):
     """The handlers of the tasks that pages bring."""
-    found, append = [], oncekeeper_cluster.client._append_pages
+    found = []
+    append = oncekeeper_cluster.client._append_pages
 
     def noted(writes):
         found.extend(batch.handler for write in writes for batch in write.batches)
