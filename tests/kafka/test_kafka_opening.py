@@ -11,13 +11,14 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from confluent_kafka import KafkaException, Producer
+from confluent_kafka import KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import (
     AclBinding,
     AclBindingFilter,
     AclOperation,
     AclPermissionType,
     ConfigResource,
+    OffsetSpec,
     ResourcePatternType,
     ResourceType,
 )
@@ -455,3 +456,16 @@ def test_a_log_that_another_process_is_making_has_not_lost_its_topics(
     monkeypatch.setattr(Admin, "_describe", is_overtaken)
     open_kafka(url(kafka, prefix), create=True, partitions=1).close()
     assert Admin._describe is describe, "it was overtaken"
+
+
+def test_a_client_that_was_once_told_of_no_leaders_asks_again(kafka: Kafka, prefix: str) -> None:
+    """The client remembers such an answer for minutes. A node that got it while brokers restarted stood still."""
+    asking = Admin(parse_url(url(kafka, prefix)), KafkaSettings())
+    asking.connect()
+    topic = f"{prefix}.late"
+    asked = asking._client.list_offsets({TopicPartition(topic, 0): OffsetSpec.latest()}, request_timeout=30)
+    with pytest.raises(KafkaException, match="No leaders found"):
+        next(iter(asked.values())).result()
+    create_topic(kafka.bootstrap(), topic)
+
+    assert asking.ends([(topic, 0)]) == {(topic, 0): 0}

@@ -126,7 +126,7 @@ class Admin:
         self.words = LastError(settings)
         self._unchecked: set[str] = set()
         self._may_be_outdated = False
-        """Whether a broker that the client knows may have died, or handed over its partitions."""
+        """Whether the client may remember something that is no longer true, such as a partition's leader."""
         # made directly, so that logging.getLogger() does not know it
         logger = logging.Logger("oncekeeper.kafka.admin", logging.DEBUG)
         self.versions = BrokerVersions()
@@ -173,7 +173,8 @@ class Admin:
         until = time.monotonic() + ASK_S
         while True:
             if self._may_be_outdated:
-                # Otherwise the client keeps asking the same broker for minutes, also if that is dead.
+                # Otherwise the client keeps its knowledge for minutes. It would ask a dead broker again and again,
+                # or nobody at all if it was once told that the topic has no leaders.
                 with contextlib.suppress(KafkaException):
                     self._client.list_topics(timeout=1.0)
                 self._may_be_outdated = False
@@ -181,7 +182,7 @@ class Admin:
                 return call(max(0.5, until - time.monotonic()))
             except (KafkaException, FutureTimeout) as error:
                 code = code_of(error)
-                self._may_be_outdated = code in _MOVED or code in _SILENT
+                self._may_be_outdated = code in _PASSING or code in _SILENT
                 if code in _PASSING and time.monotonic() < until:
                     time.sleep(AGAIN_S)
                     continue
@@ -395,13 +396,10 @@ class Admin:
         self.ask(f"creating topic {name} (partitions={partitions}, replication={replication})", call)
 
 
-_MOVED = (
+_PASSING = (
     KafkaError.NOT_LEADER_FOR_PARTITION,
     KafkaError.FENCED_LEADER_EPOCH,
     KafkaError.UNKNOWN_LEADER_EPOCH,
-)
-_PASSING = (
-    *_MOVED,
     KafkaError.COORDINATOR_LOAD_IN_PROGRESS,
     KafkaError.COORDINATOR_NOT_AVAILABLE,
     KafkaError.NOT_COORDINATOR,
@@ -411,7 +409,7 @@ _PASSING = (
     KafkaError.NETWORK_EXCEPTION,
     KafkaError.REQUEST_TIMED_OUT,
     KafkaError.UNSTABLE_OFFSET_COMMIT,
-    KafkaError._NOENT,  # the partition has no leader at the moment
+    KafkaError._NOENT,  # the client knows no leader of the partition
     KafkaError._TRANSPORT,
 )
 _SILENT = (
