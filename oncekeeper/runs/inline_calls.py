@@ -32,28 +32,32 @@ async def carry_out(
     """Returns the state of the run. ``task``: that of the turn. Without ``caller``, all steps get tasks."""
     began_s = time.monotonic()
     calls = 0
+    is_over = False
 
     def may_call(called: e.Called) -> bool:
         is_late = time.monotonic() - began_s > (FEW_CALLS_S if calls < FEW_CALLS else TURN_S)
-        if caller is None or called.queue != task.queue or is_late:
+        if caller is None or called.queue != task.queue or is_late or is_over:
             return False
         return caller.takes(called.handler, called.queue)
 
     turn.may_call = may_call
-    while True:
-        done = LoopSignal()
-        turn.on_done = done.set
-        engine.take(turn)
-        await done.wait()
-        if turn.error is not None:
-            raise turn.error
-        if caller is None or (call := turn.to_call) is None:
-            assert turn.state is not None
-            return turn.state
-        calls += 1
-        end = await caller.call(task, _as_task(call, task), bytes(call.called.body))
-        event = CallEnded(call.called.serial, end)
-        turn = replace(turn, birth=call.birth, event=event, attempt=1, step=None, to_call=None)
+    try:
+        while True:
+            done = LoopSignal()
+            turn.on_done = done.set
+            engine.take(turn)
+            await done.wait()
+            if turn.error is not None:
+                raise turn.error
+            if caller is None or (call := turn.to_call) is None:
+                assert turn.state is not None
+                return turn.state
+            calls += 1
+            end = await caller.call(task, _as_task(call, task), bytes(call.called.body))
+            event = CallEnded(call.called.serial, end)
+            turn = replace(turn, birth=call.birth, event=event, attempt=1, step=None, to_call=None)
+    finally:
+        is_over = True  # the engine may serve a cancelled turn later, and nobody would make its call
 
 
 def _as_task(call: InlineCall, turn: CurrentTask) -> CurrentTask:

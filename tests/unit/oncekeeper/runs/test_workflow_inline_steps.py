@@ -11,8 +11,10 @@ from oncekeeper.chaos.testing.crashes import WorkerDied
 from oncekeeper.chaos.testing.world import WorldAsNode, at_once
 from oncekeeper.node.views.runs.loading import find_history
 from oncekeeper.runs import inline_calls
+from oncekeeper.runs.entries import NULL, Called
 from oncekeeper.runs.history import page_id
 from oncekeeper.worker import inline_steps
+from oncekeeper.worker.attempt_runner import hosts
 from tests.support.inline_steps import call_inline
 
 INLINE = {"on_doubt": "rerun", "inline": True}
@@ -325,3 +327,14 @@ def test_what_a_step_emits_is_streamed_once(app):
 
     caller = call_inline(app)
     assert ([each.value for each in chat.submit().stream()], caller.calls) == (["hello"], 1)
+
+
+def test_a_turn_that_has_ended_gets_no_step_to_call(app, calls):
+    flow, _ = counting(app, calls)
+    call_inline(app)
+    engine = hosts[-1].runs
+    take = engine.take
+    turns = []
+    engine.take = lambda turn: (turns.append(turn), take(turn))
+    assert flow.submit(1).result() == [0]
+    assert not turns[0].may_call(Called(9, "step", "shop.double", "default", NULL))
