@@ -27,6 +27,7 @@ from attrs import define, field
 from oncekeeper.dedup.first_submits import Likeness, compared
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of
 from oncekeeper.dedup.runmap import in_spans
+from oncekeeper.log.delay_port import WaitRow
 from oncekeeper.log.fingerprints import fingerprints_of, has_own_number, may_be_anywhere
 from oncekeeper.log.port import Fetched
 from oncekeeper.message.envelope import ENQUEUED
@@ -191,10 +192,7 @@ class SecondCopies:
         if event.elsewhere:
             self._give_way(look, look.firsts.intersection(event.elsewhere))
         if event.rows:
-            # If the topic was created anew, other tasks may wait at these places. Then the store appends ours
-            # again, and those copies must count.
-            for piece in look.pieces:
-                self._read[piece.partition].forget(piece.offset, piece.ids)
+            self._forget_at_rows(look, event.rows)
         if len(new) == count:
             return look.pieces, []
 
@@ -208,6 +206,16 @@ class SecondCopies:
         fingerprints = {**look.fingerprints, **event.elsewhere, **event.stored}
         self._suspected |= dict.fromkeys(others, fingerprints)
         return firsts, others
+
+    def _forget_at_rows(self, look: _Look, rows: Iterable[WaitRow]) -> None:
+        """If the topic was created anew, other tasks may wait at the places of ours. Then the store appends ours
+        again, and those copies must count. A task without a row stays noted, because nothing else knows of it."""
+        read = self._read[look.pieces[0].partition]
+        taken = {offset for row in rows for offset in range(row.offset, row.end)}
+        for piece in look.pieces:
+            for offset, task_id in enumerate(piece.ids, piece.offset):
+                if offset in taken:
+                    read.forget(offset, ids_of([task_id]))
 
     def _give_way(self, look: _Look, ids: set[TaskId]) -> None:
         """Another partition had these tasks first. So further copies in ours must not give way to these ones."""

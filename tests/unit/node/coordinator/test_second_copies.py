@@ -11,6 +11,7 @@ from oncekeeper import App
 from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of, keyed_id
 from oncekeeper.log.locating import stored_positions
+from oncekeeper.log.partitioning import partition_of_key
 from oncekeeper.log.port import ParkedTask
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.wire import encode_task
@@ -74,6 +75,26 @@ def test_a_second_copy_does_not_start_a_delayed_task(delay_ms: int, between: str
     world.pass_time(1_900)
     work(world, delay_ms)
     assert (world.effects, world.unsettled()) == ({other: 1, task: 1}, 0)
+
+
+def test_a_new_owner_remembers_a_first_copy_that_it_reads_together_with_a_stored_task() -> None:
+    def partition_of(key: str) -> int:
+        return partition_of_key(keyed_id("default", key), PARTITIONS)
+
+    world = started()
+    task = submit(world, "a", due_ms=world.wall_ms + 1_900)  # it waits in memory, and holds the position
+    neighbour = next(key for key in map(str, range(1000)) if partition_of(key) == partition_of("a"))
+    submit(world, neighbour, due_ms=world.wall_ms + DAY_MS)
+    work(world)
+    world.nodes["n1"].kill()
+    world.start("n1")
+    work(world)
+    submit(world, "a")
+    work(world)
+    assert not world.effects
+    world.pass_time(1_900)
+    work(world)
+    assert world.effects == {task: 1}
 
 
 def test_a_second_copy_does_not_pass_the_task_before_the_first() -> None:
