@@ -17,9 +17,10 @@ from typing import Any
 import msgspec
 
 from oncekeeper.client import Client
-from oncekeeper.context import NO_DEFAULT, CurrentTask, TasksBefore
+from oncekeeper.context import NO_DEFAULT, CurrentTask, TasksBefore, current_task
 from oncekeeper.dedup.ids import Ids, TaskId, as_named, id_text, ids_of, parse_id
 from oncekeeper.errors import (
+    ClusterUnreachable,
     InvalidHandler,
     InvalidTask,
     LogUnusable,
@@ -36,6 +37,7 @@ from oncekeeper.log.port import TaskLog, TaskResult
 from oncekeeper.retries import Retry
 from oncekeeper.submits.owned_records import OwnedStore, erase_notes, mark_of, noted
 from oncekeeper.submits.owned_writes import OUTAGE_S
+from oncekeeper.submits.patience import patiently
 from oncekeeper.worker.result_writer import AGAIN_S, DROPPED, ResultWriter, Unstored
 
 EXTEND_S = 60.0  # after an outage, a handler has this much time left at least
@@ -139,7 +141,18 @@ class KeptResults:
     # --- the task after ---------------------------------------------------------------------------------------
 
     def before(self, tasks: TasksBefore, task: Any, default: Any) -> list[Any]:
-        """Does what ``TasksBefore.results`` says."""
+        """Does what ``TasksBefore.results`` says. It waits for a log that is away, because an error would use up
+        an attempt of the task, or make it a dead letter."""
+
+        def ask() -> list[Any]:
+            try:
+                return self.read_before(tasks, task, default)
+            except ClusterUnreachable as error:  # a node reads the log for us
+                raise LogUnusable(str(error)) from error
+
+        return patiently(current_task(), ask, "after.results()")
+
+    def read_before(self, tasks: TasksBefore, task: Any, default: Any) -> list[Any]:
         asked = None if task is None else _handler_of(task)
         kept = {each.id: each for each in self.client.with_log(partial(_kept, tasks.ids))}
         for task_id in tasks.failed:  # it may have a result of an attempt that did not take effect

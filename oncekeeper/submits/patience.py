@@ -1,4 +1,4 @@
-"""Lets a handler's submit wait for a task log that is away.
+"""Lets a handler's submit, or its question for earlier results, wait for a task log that is away.
 
 An error would fail the task, perhaps after its effect. The submit cannot return at once either: without its note,
 it would be lost if the task later counts as executed (oncekeeper/submits/owned.py).
@@ -23,7 +23,7 @@ _AGAIN_S = 0.2
 _log = logging.getLogger("oncekeeper.client")
 
 
-def patiently(task: CurrentTask, act: Callable[[], T]) -> T:
+def patiently(task: CurrentTask, act: Callable[[], T], what: str = "a submit") -> T:
     """Calls ``act`` until the log can be reached. Raises its last error if the task must not wait any longer."""
     began_s = None
     while True:
@@ -39,7 +39,7 @@ def patiently(task: CurrentTask, act: Callable[[], T]) -> T:
             elif not host.may_wait(waited_s):
                 raise
             if began_s is None:
-                _log.warning("a submit waits until the task log can be reached: %s", error)
+                _log.warning("%s waits until the task log can be reached: %s", what, error)
                 began_s = time.monotonic()
         task.extend(task.ttr_ms / 1000)
         time.sleep(_AGAIN_S)

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from oncekeeper import App, Client
+from oncekeeper import App, Client, ClusterUnreachable, current_task
 from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.log.embedded.log import EmbeddedLog, open_log
@@ -59,6 +59,11 @@ app.task(name="cpu", kind="cpu", keep_result=True)(act)
 app.task(name="async", keep_result=True)(act_async)
 
 
+@app.task(name="reads")
+def read_earlier_results() -> None:
+    record("effects", len(current_task().after.results()))
+
+
 @app.worker_start
 def use_a_log_with_faults() -> None:
     keep = EmbeddedLog.keep_results
@@ -78,10 +83,16 @@ def use_a_log_with_faults() -> None:
         if 100 in values and here("kill-after").exists():
             os.kill(os.getpid(), signal.SIGKILL)
 
+    def with_log(client: Client, work):
+        if here("unreachable").exists():
+            record("tries", 0)
+            raise ClusterUnreachable("no node can read the log")
+        return work(opened())
+
     opened = cache(lambda: open_log(here("log.db")))
     EmbeddedLog.keep_results = keep_or_fail
     Client.__init__ = lambda self: None
-    Client.with_log = lambda self, work: work(opened())
+    Client.with_log = with_log
 
 
 @pytest.fixture(autouse=True)
@@ -153,6 +164,16 @@ async def test_tasks_wait_for_a_log_that_is_away_beyond_their_time_to_run(kind: 
         here("away").unlink()
         assert [each.ended for each in await it.ends(number, len(given))] == [Ended.DONE] * len(given)
     assert (kept(), effects()) == ({n: n for n in given}, given)
+
+
+async def test_a_handler_that_asks_for_earlier_results_waits_for_a_log_that_is_away() -> None:
+    here("unreachable").touch()
+    async with bench(here("work"), app=APP) as it:
+        number = it.submit("kept.reads", [body()])
+        await eventually_async("it has asked again", lambda: len(lines("tries")) > 1)
+        here("unreachable").unlink()
+        assert [each.ended for each in await it.ends(number, 1)] == [Ended.DONE]
+    assert effects() == [0]
 
 
 @pytest.mark.parametrize("kind", ["io", "cpu"])

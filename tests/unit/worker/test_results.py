@@ -118,7 +118,7 @@ def test_results_of_another_application_have_their_types(cluster: InMemoryCluste
     paid = charge.submit(3)
     cluster.run_until_idle()
     of_the_other = KeptResults(lambda: cluster.client, {})
-    assert of_the_other.before(TasksBefore(ids_of([paid.task_id])), charge, NO_DEFAULT) == [Receipt(30)]
+    assert of_the_other.read_before(TasksBefore(ids_of([paid.task_id])), charge, NO_DEFAULT) == [Receipt(30)]
 
 
 def test_no_node_is_asked_about_each_task_of_another_handler(
@@ -211,7 +211,7 @@ def test_a_task_is_tried_again_if_the_one_before_it_was_executed_only_meanwhile(
     cluster.run_until_idle()
     ids = ids_of([paid.task_id])
     with pytest.raises(ResultLost, match="the next attempt gets its result") as lost:
-        KeptResults(lambda: cluster.client, {}).before(TasksBefore(ids, failed=ids), charge, NO_DEFAULT)
+        KeptResults(lambda: cluster.client, {}).read_before(TasksBefore(ids, failed=ids), charge, NO_DEFAULT)
     assert not send_again.handler.errors.is_final(lost.value)
 
 
