@@ -33,6 +33,7 @@ from oncekeeper.dedup.runmap import extend
 from oncekeeper.dedup.views import in_pieces
 
 RETENTION_MS = 14 * 24 * 3600 * 1000
+"""Only a default of this class. The ledger passes its own setting."""
 GENERATIONS_PER_RETENTION = 4
 
 _MAGIC = b"OKEXEC"

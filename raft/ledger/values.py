@@ -1,6 +1,7 @@
 """The command Admit: tasks get a permit for their value (raft/ledger/value_table.py), or are merged into another.
 
-**Exclusion and limits.** A value has only as many permits as its rule allows, and a claim needs a permit.
+**Exclusion and limits.** A value has only as many permits as its rule allows, and a claim needs a permit. Only
+a dead letter, or a suspect that waits for a person, may get one more.
 
 **Order.** The ledger does not know the order. All tasks of a value stand in one partition, and each owner of that
 partition asks for them in the order of the log. An ordered task keeps its permit until it has ended, so the next
@@ -12,8 +13,8 @@ being open with its first claim, so its run begins after all submits that it sta
 the exception that a user asks for: such a task is open until it has ended, is told to stop, or its handler has
 submitted a successor.
 
-**No submit expires early.** A task that stands for others expires only when the last of them would. An open task
-that has expired stands for no new one: it is cancelled when that one asks.
+**No submit expires early.** A task that stands for others expires only when the last of them would. With
+``unique``, an open task that has expired stands for no new one: it is cancelled when that one asks.
 
 **Older arguments never run last.** A debounced task may ask late, because it has waited or a person has retried it.
 Then it is merged into a newer task of its value, even if that one has started or was executed (last_runs.py).

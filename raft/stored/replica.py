@@ -73,7 +73,7 @@ class _Needs(Enum):
 
 @define(eq=False, slots=False)
 class StoredReplica:
-    """One container's copy of the ledger. The last two arguments are for simulations."""
+    """One container's copy of the ledger. Only simulations set ``snapshot_rows``, ``clock`` and ``draw``."""
 
     node_id: str
     machine: StateMachine
@@ -92,7 +92,7 @@ class StoredReplica:
     on_members: Callable[[int, Members], None]
     """Gets ``members`` when they have changed."""
     _snapshot_rows: int = 2_000
-    """The leader stores a snapshot after at least so many rows."""
+    """About so many rows lie between two snapshots: fewer if they are large, more if the snapshot is."""
     _clock: Callable[[], float] = time.monotonic
     """Monotonic seconds. All times here that end in ``_s`` are by this clock."""
     _draw: random.Random = field(factory=lambda: random.Random(secrets.randbits(128)))

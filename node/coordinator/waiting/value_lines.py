@@ -78,13 +78,15 @@ class OwnedLines(msgspec.Struct, eq=False):
     loading: dict[int, ValueLine] | None = None
     """The lines of the load that is under way, by number. None: there is no such load."""
     missed: dict[bytes, int] = {}
-    """For each value, the lowest offset that this load may miss, because it was written at the same time."""
+    """For each value, the lowest offset that this load may miss, because it was written at the same time, or this
+    node has not read it from the log yet."""
     writing: dict[TaskSlice, bytes] = {}
     """The pieces that are on their way to the store, each with the key of its value."""
     incomplete: dict[bytes, ValueLine] = {}  # they have absent tasks
-    log_end: int = 0  # the log has tasks up to here, as loads have shown
+    log_end: int = 0
+    """Above all offsets that a load has found before this node had read them from the log."""
     finds_rows: bool = True
-    """Whether the last load found rows for many lines. If not, the next one may ask for more lines."""
+    """Whether the last load found many rows. If not, the next one may ask for more lines."""
     sought: dict[TaskId, int] = {}
     """Tasks that have a permit, and that the next load must look for by id. Each with the latest due time at which
     its row is wanted."""
