@@ -20,7 +20,7 @@ APP = f"{MODULE}:app"
 # How long traffic runs before the first case, as a share of a case's time. A new broker is slow until Java has
 # compiled its code.
 WARM_SHARE = 0.2
-KAFKA_WARM_SHARE = 10.0
+KAFKA_WARM_SHARE = 20.0
 
 
 def live(plan: BenchPlan, nodes: BenchNodes, report: Callable[[str], None]) -> list[BenchRow]:
