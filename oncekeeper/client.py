@@ -65,9 +65,10 @@ from oncekeeper.message.validation import (
 from oncekeeper.storing.posting import post_tasks
 from oncekeeper.storing.routes import ClientRoutes, known_or_raise
 from oncekeeper.submits import inherited
+from oncekeeper.submits.held import Numbers, Submit, SubmitState, batches_of, drop_late
 from oncekeeper.submits.id_source import IdSource
 from oncekeeper.submits.options import ONE_KEY, Options, SubmitOptions, check_queue, checked, store_arguments
-from oncekeeper.submits.owned import Numbers, Submit, SubmitRoute, SubmitState, batches_of, drop_late
+from oncekeeper.submits.owned import SubmitRoute
 from oncekeeper.submits.owned_records import mark_of
 from oncekeeper.submits.owned_writes import OwnedWrites
 from oncekeeper.submits.parent import as_child, submitter

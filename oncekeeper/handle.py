@@ -16,7 +16,7 @@ from oncekeeper.host.own_threads import in_thread
 from oncekeeper.message.flows import with_flows
 from oncekeeper.message.validation import check_number_after
 from oncekeeper.submits import inherited
-from oncekeeper.submits.owned import owned_here
+from oncekeeper.submits.owner_here import owned_here
 from oncekeeper.text import hints
 
 if TYPE_CHECKING:

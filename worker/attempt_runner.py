@@ -48,7 +48,8 @@ from oncekeeper.raised.reading import one_line
 from oncekeeper.retries import Retry
 from oncekeeper.runs.item_sender import StepItems
 from oncekeeper.runs.restores import may_have_run
-from oncekeeper.submits.owned import OwnedTasks, named
+from oncekeeper.submits.held import named
+from oncekeeper.submits.owned import OwnedTasks
 from oncekeeper.submits.owned_writes import OUTAGE_S
 from oncekeeper.worker.failures import add_remark, ended_by, is_by_interruption
 from oncekeeper.worker.forks import forked

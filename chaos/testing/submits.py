@@ -15,7 +15,8 @@ from oncekeeper.client import Client, Stored
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.log.port import ReturnMark
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.submits.owned import OwnedTasks, batches_of
+from oncekeeper.submits.held import batches_of
+from oncekeeper.submits.owned import OwnedTasks
 from oncekeeper.submits.owned_records import EarlyRecord, digest_of
 from oncekeeper.worker.attempt_runner import hosts
 from oncekeeper.worker.results import KeptResults

@@ -26,7 +26,7 @@ from oncekeeper.handle import Handle
 from oncekeeper.host import fork_safety
 from oncekeeper.message.envelope import time_text
 from oncekeeper.message.times import Delay, check_chosen, time_chosen
-from oncekeeper.submits.owned import owned_here
+from oncekeeper.submits.owner_here import owned_here
 from oncekeeper.text.words import in_state
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from types import TracebackType
 from oncekeeper.context import CurrentTask
 from oncekeeper.errors import AlreadyExecuted, Interruption, InvalidHandler
 from oncekeeper.raised.error_rule import no_effect
-from oncekeeper.submits.owned import end_owning
+from oncekeeper.submits.owner_here import end_owning
 
 Middleware = Callable[[CurrentTask], Generator[None, None, None]]
 Hook = Callable[[], object]

@@ -35,7 +35,7 @@ from oncekeeper.sql.engines import (
 from oncekeeper.sql.outbox import POLL_S, DatabaseOutbox
 from oncekeeper.sql.outbox_table import TABLE, insert_rows
 from oncekeeper.sql.writers import our_own
-from oncekeeper.submits.owned import Submit
+from oncekeeper.submits.held import Submit
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine

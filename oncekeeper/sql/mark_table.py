@@ -20,7 +20,8 @@ from oncekeeper.errors import AlreadyExecuted, CommitUnknown, InDoubt, SecondTra
 from oncekeeper.raised.undecidable import Undecidable
 from oncekeeper.sql.database import Execute
 from oncekeeper.sql.outbox_look import first_line
-from oncekeeper.submits.owned import Submit, owned_by
+from oncekeeper.submits.held import Submit
+from oncekeeper.submits.owner_here import owned_by
 
 _NOW = {"postgresql": "clock_timestamp()", "sqlite": "datetime('now')"}
 _IS = "cluster = :cluster AND task_id = :task_id"

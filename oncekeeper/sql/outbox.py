@@ -23,7 +23,7 @@ from oncekeeper.sql.outbox_look import OutboxLook, OutboxRows, first_line
 from oncekeeper.sql.outbox_rows import StoredRow, row_of, rows_of_group, store_rows
 from oncekeeper.sql.outbox_table import OutboxTable
 from oncekeeper.sql.row_client import OwnRow, RowClient
-from oncekeeper.submits.owned import Submit, batches_of
+from oncekeeper.submits.held import Submit, batches_of
 from oncekeeper.submits.owned_records import submitted_at
 
 if TYPE_CHECKING:

@@ -22,8 +22,9 @@ from oncekeeper.message.flows import after_texts, parents_in, parse_after
 from oncekeeper.message.rows import decode_batch, encode_batch
 from oncekeeper.message.validation import check_number_after, check_per, check_traceparent
 from oncekeeper.message.value_keys import value_keys
+from oncekeeper.submits.held import Submit
 from oncekeeper.submits.options import store_arguments
-from oncekeeper.submits.owned import Submit, SubmitRoute
+from oncekeeper.submits.owned import SubmitRoute
 from oncekeeper.submits.parent import as_child, moving_rows
 from oncekeeper.text.cutting import quoted
 

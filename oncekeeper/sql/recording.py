@@ -31,7 +31,7 @@ from oncekeeper.sql.engines import executor
 from oncekeeper.sql.mark_store import MarkStore
 from oncekeeper.sql.mark_table import MarkedRun
 from oncekeeper.sql.writers import running, writer_here
-from oncekeeper.submits.owned import Submit
+from oncekeeper.submits.held import Submit
 
 PutOwned = Callable[[sa.Connection, list[Submit]], list[Submit]]
 

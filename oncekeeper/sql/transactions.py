@@ -41,7 +41,8 @@ from oncekeeper.host import fork_safety
 from oncekeeper.host.own_threads import in_thread
 from oncekeeper.sql.statements import first_word
 from oncekeeper.submits import inherited
-from oncekeeper.submits.owned import OwnedTasks, Transaction, owned_here
+from oncekeeper.submits.owned import OwnedTasks, Transaction
+from oncekeeper.submits.owner_here import owned_here
 from oncekeeper.submits.together import block_held_by
 
 _KEY = "oncekeeper_transaction"

@@ -52,17 +52,14 @@ import math
 import os
 import threading
 import time
-from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from enum import Enum
 from functools import cache, partial
 from heapq import heappop, heappush
-from itertools import count
 from typing import Any, NamedTuple, cast
 
-from oncekeeper.context import CurrentTask, Holding, Phase, attempt_of, need_own_task, running_task
+from oncekeeper.context import CurrentTask, Holding, Phase, attempt_of
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of, keyed_id
 from oncekeeper.errors import AlreadyExecuted, InvalidHandler, LogUnusable, SubmitFailed, UnknownSubmit
 from oncekeeper.host import fork_safety
@@ -70,7 +67,18 @@ from oncekeeper.log.children import keyed_children
 from oncekeeper.log.keys import known_keys
 from oncekeeper.log.port import UnknownAppend, Unsent
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.submits import inherited
+from oncekeeper.submits.held import (
+    Numbers,
+    Submit,
+    SubmitState,
+    batches_of,
+    by_cluster,
+    cluster_of,
+    count_by_handler,
+    next_order,
+    outliving,
+    pop_after,
+)
 from oncekeeper.submits.owned_records import EarlyTasks, OwnedStore, digest_of, mark_of, note_of
 from oncekeeper.submits.patience import patiently
 from oncekeeper.submits.value_order import ahead_of
@@ -80,8 +88,6 @@ TOGETHER_MAX = 65_536
 BYTES_MAX = 256 << 20
 """The most bytes of arguments that a worker holds back for one handler. More would take long to store at once."""
 _LATE_S = 60.0
-_THREADS_END_S = 1.0  # how long the threads of a handler or block that has raised may take to end
-_NAMES_MAX = 3
 _NOT_HELD = (
     "nothing was stored, because the task log cannot hold back what a handler submits, and strict=True forbids to "
     "store it at once. Finish the cluster's upgrade"
@@ -92,60 +98,6 @@ _ELSEWHERE = (
 )
 
 _log = logging.getLogger("oncekeeper.client")
-_order = count()
-
-Numbers = list[tuple[list[int], int]]
-"""The numbers in the keys of some tasks, and the heaps from which they were taken."""
-
-
-class SubmitState(Enum):
-    HELD = 1
-    UNKNOWN = 2
-    STORED = 3
-    DROPPED = 4
-
-
-class Submit:
-    """The tasks of one call of ``submit`` or ``submit_many``."""
-
-    __slots__ = ("batches", "client", "is_given_back", "note", "numbers", "order", "state", "thread")
-
-    def __init__(self, client: OwnedStore, batches: Sequence[TaskBatch], numbers: Numbers) -> None:
-        self.client = client
-        self.batches = batches
-        self.numbers = numbers
-        self.state = SubmitState.HELD
-        self.is_given_back = False
-        self.order = next(_order)
-        self.note: int | None = None
-        self.thread = inherited.started_thread.get()
-        """The thread that submitted, if the handler or block started it: it may outlive them. Otherwise None."""
-
-    @property
-    def tasks(self) -> int:
-        return sum(map(len, self.batches))
-
-    @property
-    def size(self) -> int:
-        return sum(sum(map(len, batch.bodies)) for batch in self.batches)
-
-
-def batches_of(submits: Iterable[Submit]) -> list[TaskBatch]:
-    return [batch for each in submits for batch in each.batches]
-
-
-def outliving(submits: Iterable[Submit], own_thread: threading.Thread | None = None) -> list[Submit]:
-    """After a handler or block has raised: returns the submits of its threads that are still alive.
-
-    Such a thread may submit for all handlers, so its tasks must not be dropped."""
-    until = time.monotonic() + _THREADS_END_S
-    found = []
-    for each in submits:
-        if each.thread is not None and each.thread is not own_thread:
-            each.thread.join(max(0.0, until - time.monotonic()))
-            if each.thread.is_alive():
-                found.append(each)
-    return found
 
 
 class Transaction:
@@ -163,7 +115,7 @@ class Transaction:
     @staticmethod
     def savepoint() -> int:
         """Returns what ``OwnedTasks.roll_back`` needs to undo only the submits from now on."""
-        return next(_order)
+        return next_order()
 
 
 class OwnedTasks:
@@ -347,7 +299,7 @@ class OwnedTasks:
             )
 
     def _early_tasks(self, client: OwnedStore) -> EarlyTasks:
-        if (cluster := _cluster_of(client)) not in self._early:
+        if (cluster := cluster_of(client)) not in self._early:
             home = "" if client.cluster_id == self._home else self._home
             self._early[cluster] = EarlyTasks(client, self.task, home)
         return self._early[cluster]
@@ -355,7 +307,7 @@ class OwnedTasks:
     def join_transactions(self, submit: Submit) -> None:
         """Makes a new submit a part of the transactions that are open where it is made."""
         with fork_safety.none_meanwhile():
-            submit.order = next(_order)  # again, so that the lists are in this order also with threads
+            submit.order = next_order()  # again, so that the lists are in this order also with threads
             for each in list(self.transactions):
                 if each.takes_submit():
                     each.submits.append(submit)
@@ -437,7 +389,7 @@ class OwnedTasks:
                 each.is_given_back = True
                 for numbers, number in each.numbers:
                     heappush(numbers, number)
-                if (early := self._early.get(_cluster_of(each.client))) is not None:
+                if (early := self._early.get(cluster_of(each.client))) is not None:
                     early.give_back(each.batches)
 
     # --- notes ------------------------------------------------------------------------------------------------
@@ -503,7 +455,7 @@ class OwnedTasks:
             return found
         if found is None or found.state is not SubmitState.HELD or task_id in self._existing:
             return None
-        return None if task_id in self._early.get(_cluster_of(found.client), ()) else found
+        return None if task_id in self._early.get(cluster_of(found.client), ()) else found
 
     def make_exist(self, task_id: TaskId) -> None:
         """Stores a held task, because the handler asks about it. Also stores the other held tasks, because this
@@ -531,7 +483,7 @@ class OwnedTasks:
 
     def _store_early(self, submits: Sequence[Submit]) -> None:
         self._keep_order(submits)
-        for some in _by_cluster(submits):
+        for some in by_cluster(submits):
             client = some[0].client
             if client.has_marks:
                 self._early_tasks(client).store(batches_of(some))
@@ -553,7 +505,7 @@ class OwnedTasks:
     def roll_back(self, transaction: Transaction, savepoint: int | None = None) -> None:
         """Drops the submits of a transaction, or those since a savepoint."""
         with fork_safety.none_meanwhile():
-            undone = _pop_after(transaction.submits, -1 if savepoint is None else savepoint)
+            undone = pop_after(transaction.submits, -1 if savepoint is None else savepoint)
             if savepoint is None:
                 # If this transaction has only read, keep the submits that also belong to a writing transaction.
                 if undone and not transaction.has_written:
@@ -573,8 +525,8 @@ class OwnedTasks:
         first = min(each.order for each in submits)
         # Look only at the ends of the lists, because there may be a savepoint for each row.
         for each in self.transactions:
-            each.submits += [submit for submit in _pop_after(each.submits, first - 1) if submit not in undone]
-        self.undone += _counted(self._finish(submits, SubmitState.DROPPED))
+            each.submits += [submit for submit in pop_after(each.submits, first - 1) if submit not in undone]
+        self.undone += count_by_handler(self._finish(submits, SubmitState.DROPPED))
         self.give_back(submits)
 
     def committing(self, transaction: Transaction) -> list[Submit]:
@@ -651,11 +603,11 @@ class OwnedTasks:
                 submits = list(self._waiting)
             self._keep_order(submits)
             # Our own log comes last, because only its mark keeps the handler from running again.
-            for some in sorted(_by_cluster(submits), key=lambda some: self._is_home(some[0].client)):
+            for some in sorted(by_cluster(submits), key=lambda some: self._is_home(some[0].client)):
                 client = some[0].client
                 batches = batches_of(some)
                 is_home = self._is_home(client)
-                if (early := self._early.get(_cluster_of(client))) is not None:
+                if (early := self._early.get(cluster_of(client))) is not None:
                     batches = early.not_stored(batches)
                 home, notes = ("", self._notes) if is_home else (self._home, 0)
                 mark = mark_of(self.task.id, self.task.handler, home, self.task.fence, notes)
@@ -677,7 +629,7 @@ class OwnedTasks:
         if not submits:
             return [], 0
         batches = batches_of(submits)
-        early = self._early.get(_cluster_of(submits[0].client))
+        early = self._early.get(cluster_of(submits[0].client))
         if ahead_of(batches, batches_of(self._in_outbox)):
             return None
         return batches if early is None else early.not_stored(batches), self._notes
@@ -690,7 +642,7 @@ class OwnedTasks:
         with self._writing:
             held = self._in_state(SubmitState.HELD)
             self._store_early(held if self.took_effect else outliving(held))
-            return _counted(self._finish(held, SubmitState.DROPPED))
+            return count_by_handler(self._finish(held, SubmitState.DROPPED))
 
 
 class SubmitRoute(NamedTuple):
@@ -707,80 +659,6 @@ class SubmitRoute(NamedTuple):
     """The client that stores them later, if they are held."""
 
 
-def owned_by(task: CurrentTask) -> OwnedTasks:
-    attempt = attempt_of(task)
-    if attempt.owned is None:
-        made = OwnedTasks(task)
-        with fork_safety.none_meanwhile():
-            attempt.owned = attempt.owned or made
-    return cast(OwnedTasks, attempt.owned)
-
-
-def owned_here() -> OwnedTasks | None:
-    """Returns the submits of the handler that runs here, if there is an object for them already."""
-    task = running_task()
-    owned: OwnedTasks | None = None if task is None else attempt_of(task).owned
-    return owned if owned is not None and owned.is_open else None
-
-
-def route_here(client: OwnedStore) -> SubmitRoute:
-    task = running_task()
-    if task is None or (attempt := attempt_of(task)).holding is Holding.NONE:
-        return SubmitRoute()
-    if attempt.phase is Phase.RUNNING:
-        need_own_task(task)
-        owned = owned_by(task)
-        return owned.route(client) if owned.is_open else SubmitRoute()
-    call = inherited.pool_call.get()
-    return SubmitRoute(is_dropped=attempt.has_raised and call is not None and call.task is task)
-
-
-def end_owning(task: CurrentTask) -> None:
-    """Call it when the handler of ``task`` has raised, and before middleware learns that. Middleware may submit a
-    task that tells of the error, which is stored at once."""
-    if (attempt := attempt_of(task)).phase is Phase.RUNNING:
-        attempt.phase = Phase.RAISED
-        attempt.has_raised = attempt.owned is None or not attempt.owned.took_effect
-
-
 @cache  # so that a process tells it once for each handler
 def _warn_of_other_cluster(handler: str) -> None:
     _log.warning("%s has submitted a task that will run even if the handler raises. %s", handler, _ELSEWHERE)
-
-
-def drop_late(submits: Sequence[Submit]) -> None:
-    _log.warning(
-        "dropped %s that a pool submitted after its handler or block had raised", named(_counted(submits))
-    )
-
-
-def named(tasks: Counter[str]) -> str:
-    """Returns a text such as "3 tasks (shop.pack, shop.mail)"."""
-    names = [name for name, _ in tasks.most_common(_NAMES_MAX)] + ["…"] * (len(tasks) > _NAMES_MAX)
-    return f"{tasks.total()} task{'s' * (tasks.total() != 1)} ({', '.join(names)})"
-
-
-def _pop_after(submits: list[Submit], order: int) -> list[Submit]:
-    at = bisect_right(submits, order, key=lambda each: each.order)
-    popped = submits[at:]
-    del submits[at:]
-    return popped
-
-
-def _counted(submits: Iterable[Submit]) -> Counter[str]:
-    found: Counter[str] = Counter()
-    for batch in batches_of(submits):
-        found[batch.handler] += len(batch)
-    return found
-
-
-def _cluster_of(client: OwnedStore) -> object:
-    """Returns the cluster's id, or the client's identity if the client has only addresses and knows no id."""
-    return client.cluster_id or id(client)
-
-
-def _by_cluster(submits: Iterable[Submit]) -> list[list[Submit]]:
-    found: dict[object, list[Submit]] = {}
-    for each in submits:
-        found.setdefault(_cluster_of(each.client), []).append(each)
-    return list(found.values())

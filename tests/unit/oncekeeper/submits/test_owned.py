@@ -39,7 +39,8 @@ from oncekeeper.log.port import Unsent
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.operations.rule import rule
 from oncekeeper.raft.ledger.commands import Verdict
-from oncekeeper.submits.owned import Submit, owned_by
+from oncekeeper.submits.held import Submit
+from oncekeeper.submits.owner_here import owned_by
 from oncekeeper.worker import attempt_runner
 from oncekeeper.worker.results import KeptResults
 from tests.support.log_suite import run
@@ -274,7 +275,7 @@ async def _spread(how: str) -> None:
 def test_it_does_not_matter_how_the_handler_submits(
     oncekeeper_cluster: InMemoryCluster, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
-    monkeypatch.setattr("oncekeeper.submits.owned._THREADS_END_S", 30.0)
+    monkeypatch.setattr("oncekeeper.submits.held._THREADS_END_S", 30.0)
     spread.submit(how)
     oncekeeper_cluster.run_until_idle()
     assert runs == {"spreads": 2, how: 1}
