@@ -33,6 +33,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from oncekeeper import checks
     from oncekeeper.app import App, Task
+    from oncekeeper.check_strategy import CheckStrategy, Found
     from oncekeeper.client import Client
     from oncekeeper.context import CurrentTask, CurrentWorker, current_task, current_worker
     from oncekeeper.endpoint import Endpoint, EndpointError
@@ -65,7 +66,6 @@ if TYPE_CHECKING:
     )
     from oncekeeper.foreign import ForeignError
     from oncekeeper.handle import Handle, Handles
-    from oncekeeper.handlers import CheckStrategy, Found
     from oncekeeper.java import JavaClass, JavaError, java_error
     from oncekeeper.letters import Letter
     from oncekeeper.loading import load_app

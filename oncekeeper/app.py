@@ -18,6 +18,7 @@ from functools import partial
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
 
+from oncekeeper.check_strategy import Answer
 from oncekeeper.client import Client
 from oncekeeper.connection.dev_follower import DevFollower
 from oncekeeper.context import workers
@@ -26,6 +27,7 @@ from oncekeeper.declarations.hooks import FailureHook, Hook, Middleware, check_m
 from oncekeeper.declarations.includes import check_include, import_included
 from oncekeeper.declarations.limits import PROCESSES_MAX, QueueLimit, queue_limit, threads_of, whole
 from oncekeeper.declarations.per_value import OrderMember, check_same_order
+from oncekeeper.declarations.task_options import Defaults, TaskOptions, WorkflowOptions
 from oncekeeper.dedup.ids import TaskId, keyed_id, parse_id
 from oncekeeper.errors import (
     ApplicationError,
@@ -37,7 +39,7 @@ from oncekeeper.errors import (
     UnknownTask,
 )
 from oncekeeper.handle import Handle
-from oncekeeper.handlers import Answer, Defaults, Handler, TaskOptions, WorkflowOptions, is_async
+from oncekeeper.handlers import Handler, is_async
 from oncekeeper.host import fork_safety
 from oncekeeper.host.libraries import require
 from oncekeeper.letters import ON_CANCELLED, ON_DEAD, ON_HELD, Letter

@@ -28,10 +28,10 @@ from urllib.parse import quote
 
 import msgspec
 
+from oncekeeper.check_strategy import CheckStrategy, Found
 from oncekeeper.context import CurrentTask
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.errors import InvalidHandler
-from oncekeeper.handlers import CheckStrategy, Found
 from oncekeeper.host.libraries import require
 from oncekeeper.message.times import Duration, duration_ms
 

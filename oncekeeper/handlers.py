@@ -4,16 +4,15 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager, suppress
 from contextvars import Token
 from functools import cached_property, wraps
 from types import CoroutineType, GeneratorType, TracebackType
-from typing import Any, Literal, Protocol, TypedDict, get_args, runtime_checkable
-
-import msgspec
+from typing import Any
 
 from oncekeeper import context
+from oncekeeper.check_strategy import CheckStrategy, Found
 from oncekeeper.context import CurrentTask
 from oncekeeper.conversion.calling import Companion
 from oncekeeper.conversion.parameters import called
@@ -21,31 +20,20 @@ from oncekeeper.conversion.signature import Arguments, Signature
 from oncekeeper.declarations.hooks import Middleware
 from oncekeeper.declarations.limits import COUNT_MAX, parse_rate, whole
 from oncekeeper.declarations.per_value import declared_rule, rule_for_bodies
+from oncekeeper.declarations.task_options import KINDS, LENGTHS, POLICIES
 from oncekeeper.declarations.undos import UndoParameters
 from oncekeeper.dedup.value_rules import WAIT_MS_MAX
 from oncekeeper.errors import (
-    AlreadyExecuted,
-    InDoubt,
     InvalidHandler,
     InvalidTask,
-    SecondTransaction,
-    TimeIsUp,
     UnencodableResult,
 )
 from oncekeeper.message.envelope import BODY_BYTES_MAX, PRIORITY_MAX, TTR_MS_MAX
 from oncekeeper.raised.error_rule import ErrorRule, Exceptions
-from oncekeeper.raised.reading import single
-from oncekeeper.retries import GiveUp, Retry
 from oncekeeper.schedules import Every, check, check_overlap
 from oncekeeper.text.hints import either
 from oncekeeper.text.units import DURATION_RULE, NO_LIMIT, Duration, duration_ms, size_bytes
 
-Kind = Literal["io", "cpu", "pulled"]
-Length = Literal["short", "long"]
-Policy = Literal["rerun", "check", "skip", "hold"]
-KINDS = get_args(Kind)
-LENGTHS = get_args(Length)
-POLICIES = get_args(Policy)
 TIME_LIMIT_S = 30
 RETRIES_MAX = 1000
 RESULT_BYTES_MAX = BODY_BYTES_MAX
@@ -54,99 +42,6 @@ MEMORY_BYTES_MAX = 1024 * 1000**3
 ABSENT_AFTER_S = 10
 ABSENT_AFTER_MS_MAX = 3_600_000
 _DAY_MS = 86_400_000
-
-
-class Found(msgspec.Struct, frozen=True):
-    """A check returns this in place of True if it also knows what the handler returned, or would have returned."""
-
-    result: Any
-
-
-Answer = bool | Found | Coroutine[Any, Any, bool | Found | None] | None
-
-
-@runtime_checkable
-class CheckStrategy(Protocol):
-    """Finds out whether a task took effect. Give an instance of such a class as ``on_doubt``.
-
-    Both methods run in worker processes, possibly in several threads at the same time. An attribute
-    ``absent_after`` is the default of that option for its handlers: give it 0 if the first False is sure.
-    """
-
-    def recording(self, task: CurrentTask) -> AbstractContextManager[object]:
-        """Returns a context manager. Each run of the handler happens inside of it, in the same thread or asyncio
-        task. An error at its exit says that the task had no effect, as a refused commit does. If the effect may
-        stand, raise InDoubt."""
-        ...
-
-    def took_effect(self, task: CurrentTask, arguments: Mapping[str, Any]) -> Answer:
-        """Returns whether the task took effect, or None if that is unknown now. It may be async. ``arguments``: by
-        name.
-
-        The handler has raised, or its process has ended. If the answer is still False
-        after the handler's ``absent_after``, the task runs again.
-        """
-        ...
-
-
-class Defaults(TypedDict, total=False):
-    """Options that ``App`` takes for all its tasks, and ``App.task`` for one handler. ``App.task`` explains
-    them."""
-
-    strict: bool | None
-    time_limit: Duration | None
-    retries: int | None
-    retry_delay: Duration | None
-    retry_delay_max: Duration | None
-    retry_on: Exceptions | None
-    give_up_on: Exceptions | None
-    doubt_on: Exceptions | Literal["no_answer"] | None
-    absent_after: Duration | None
-    on_doubt: Policy | CheckStrategy | None
-    queue: str | None
-    keep_types: bool | None
-    ttr: Duration | None
-
-
-class TaskOptions(Defaults, total=False):
-    """All options of ``App.task``."""
-
-    name: str | None
-    kind: Kind | None
-    length: Length
-    schedule: str | Every | None
-    tz: str
-    catch_up: Literal["none", "latest", "all"]
-    overlap: Literal["allow", "skip"]
-    priority: int
-    concurrency: int | None
-    rate: str | None
-    isolate: bool
-    memory: str | int | None
-    expires: Duration | None
-    keep_result: bool
-    inline: bool
-    per: str | tuple[str, ...] | None
-    ordered: bool | str
-    if_dead: Literal["wait", "run"] | None
-    unique: Literal["waiting", "unfinished"] | None
-    debounce: Duration | None
-    debounce_max: Duration | None
-
-
-class WorkflowOptions(TypedDict, total=False):
-    """All options of ``App.workflow``."""
-
-    name: str | None
-    queue: str | None
-    schedule: str | Every | None
-    tz: str
-    catch_up: Literal["none", "latest", "all"]
-    rate: str | None
-    expires: Duration | None
-    keep_types: bool | None
-    strict: bool | None
-    if_failed: Literal["undo", "wait"] | None
 
 
 class Handler:
@@ -601,21 +496,6 @@ def _finished(value: object, wait: Callable[[Coroutine[Any, Any, Any]], Any] | N
 
         wait = asyncio.run
     return wait(value)
-
-
-def decisive(group: BaseException, rule: ErrorRule) -> BaseException:
-    """Returns the error in a group that says how the task ended, or else the group.
-
-    If one part of the handler is in doubt, so is the task, whatever the others say."""
-    errors = tuple(single(group))
-    kinds = [TimeIsUp, InDoubt, SecondTransaction, AlreadyExecuted]
-    if not rule.is_in_doubt(group):
-        kinds.append(GiveUp)
-    for kind in kinds:
-        for error in errors:
-            if isinstance(error, kind):
-                return error
-    return errors[0] if all(isinstance(error, Retry) for error in errors) else group
 
 
 def _one_of(field: str, value: object, allowed: tuple[str, ...]) -> None:

@@ -13,9 +13,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from oncekeeper.check_strategy import Found
 from oncekeeper.context import CurrentTask, attempt_of, enter
 from oncekeeper.errors import InDoubt
-from oncekeeper.handlers import Found
 from oncekeeper.raised.asking import ask_apart
 from oncekeeper.raised.error_rule import ErrorRule, found_note
 from oncekeeper.raised.reading import one_line

@@ -17,8 +17,9 @@ from oncekeeper.declarations.limits import QueueLimit
 from oncekeeper.dedup.ids import MixedIds
 from oncekeeper.endpoint import Endpoint
 from oncekeeper.foreign import Embedded
-from oncekeeper.handlers import Handler, decisive
+from oncekeeper.handlers import Handler
 from oncekeeper.raised.error_rule import ErrorOutcome, ErrorRule
+from oncekeeper.raised.groups import decisive
 from oncekeeper.raised.reading import one_line
 from oncekeeper.worker.arguments_digest import digest_of
 from oncekeeper.worker.attempt_runner import NO_RESULT, AttemptRunner, Noted

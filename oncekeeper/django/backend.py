@@ -16,7 +16,9 @@ from typing import Any, TypeVar, Unpack
 from django.apps import apps
 from django.core import checks
 
+from oncekeeper.check_strategy import Answer
 from oncekeeper.databases import arguments_text, id_of_key
+from oncekeeper.declarations.task_options import TaskOptions
 from oncekeeper.django.backend_api import BaseTaskBackend, base, exceptions, normalize_json, signals
 from oncekeeper.django.backend_handlers import OPTIONS, check_known_to_workers, declare, declare_all, declared
 from oncekeeper.django.backend_keys import as_sent
@@ -24,7 +26,6 @@ from oncekeeper.django.backend_results import as_enqueued, fill, new_result, ref
 from oncekeeper.django.isolation import is_for_this_test, is_testing
 from oncekeeper.django.project import app
 from oncekeeper.errors import InvalidHandler, NoCluster, UnknownTask
-from oncekeeper.handlers import Answer, TaskOptions
 from oncekeeper.task_info import UNGUESSABLE
 
 __all__ = ["OncekeeperBackend", "task_options"]

@@ -23,6 +23,7 @@ from django.apps import apps
 from django.utils import timezone
 
 from oncekeeper.app import Task
+from oncekeeper.check_strategy import Answer, CheckStrategy
 from oncekeeper.context import CurrentTask
 from oncekeeper.django.backend_api import InvalidTask, base, signals
 from oncekeeper.django.backend_calls import call
@@ -33,7 +34,6 @@ from oncekeeper.django.discovery import import_tasks
 from oncekeeper.django.isolation import is_testing
 from oncekeeper.django.project import app
 from oncekeeper.errors import AlreadyExecuted
-from oncekeeper.handlers import Answer, CheckStrategy
 
 OPTIONS = "oncekeeper_options"
 """The attribute of a function that has what ``task_options`` was given."""

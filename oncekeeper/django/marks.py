@@ -22,6 +22,7 @@ from typing import Any
 import msgspec
 from django.db import Error, IntegrityError, OperationalError, connections, transaction
 
+from oncekeeper.check_strategy import Found
 from oncekeeper.context import CurrentTask, current_task
 from oncekeeper.databases import DIALECTS, Execute, MarkedRun, MarkTable, Witness, cluster_of_marks, running
 from oncekeeper.django.conf import read_settings, vendor_of
@@ -29,7 +30,7 @@ from oncekeeper.django.database import DjangoDatabase
 from oncekeeper.django.django_run import DjangoRun
 from oncekeeper.django.isolation import is_testing
 from oncekeeper.errors import InvalidHandler, SecondTransaction
-from oncekeeper.handlers import Found, Handler
+from oncekeeper.handlers import Handler
 
 TABLE = "oncekeeper_effects"
 BUSY_TIMEOUT_MS = 30_000

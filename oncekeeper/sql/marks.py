@@ -17,9 +17,10 @@ import msgspec
 import sqlalchemy as sa
 from sqlalchemy.exc import SQLAlchemyError
 
+from oncekeeper.check_strategy import Found
 from oncekeeper.context import CurrentTask
 from oncekeeper.errors import InvalidHandler
-from oncekeeper.handlers import Found, Handler
+from oncekeeper.handlers import Handler
 from oncekeeper.sql import lent_connection
 from oncekeeper.sql.database import DIALECTS, Execute
 from oncekeeper.sql.engines import inner, is_autocommit, opened

@@ -12,7 +12,7 @@ from contextlib import nullcontext, suppress
 from pathlib import Path
 
 from oncekeeper import App, Found, GiveUp, Letter, Retry, RunCancelled, StepFailed, current_task, workflows
-from oncekeeper.handlers import TaskOptions
+from oncekeeper.declarations.task_options import TaskOptions
 
 app = App("sagas", absent_after=0, retries=50, retry_delay=0.01, retry_delay_max=0.05)
 FOLDER = "DRAWN_FOLDER"
