@@ -12,7 +12,7 @@ import msgspec
 
 UNGUESSABLE = "unguessable:"
 """With a key that begins with this, the submitter says that the rest is random. Then nobody can guess the task's
-id, and a submitter's token may read more of the task (``for_submitter`` in node/http/tasks.py)."""
+id, and a submitter's token may read more of the task (``for_submitter`` in node/http/task_answer.py)."""
 
 # The line that Python prints below the frames of an exception. That of a group is in a box.
 _RAISED = re.compile(r"(?m)^(?:  \| )?((?:[\w<>]+\.)*(\w+))(?:: (.*))?$")

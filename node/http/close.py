@@ -15,7 +15,7 @@ from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.errors import LogUnusable
 from oncekeeper.node.api import NodeApi
 from oncekeeper.node.http.requests import QUEUES, ROLE, ActBody
-from oncekeeper.node.http.tasks import ActAnswer, ManyAnswer, ManyBody, do_many
+from oncekeeper.node.http.task_changes import ActAnswer, ManyAnswer, ManyBody, do_many
 from oncekeeper.node.operations.close import close_all
 from oncekeeper.node.operations.give_up_runs import what_closing_does
 from oncekeeper.node.operations.worker_rights import check_may_close

@@ -12,7 +12,8 @@ from oncekeeper.dedup.ids import id_text
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import NodeApi, fresh
 from oncekeeper.node.http.requests import PRINTABLE, Query
-from oncekeeper.node.http.tasks import MANY_MAX, ManyAnswer, ManyBody, RefusedRow
+from oncekeeper.node.http.task_changes import ManyAnswer, ManyBody, RefusedRow
+from oncekeeper.node.http.tasks import MANY_MAX
 from oncekeeper.node.operations.dismiss import dismiss
 from oncekeeper.node.views.task.texts import read_id
 

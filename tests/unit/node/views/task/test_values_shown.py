@@ -19,7 +19,7 @@ from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.history import model
 from oncekeeper.node.history.model import EventKind
-from oncekeeper.node.http.tasks import for_submitter, view
+from oncekeeper.node.http.task_answer import for_submitter, view
 from oncekeeper.node.views.attention.held_values import LONG_STALLS, HeldValues
 from oncekeeper.node.views.counts.oldest import _of_lines, by_queue
 from oncekeeper.node.views.search.search_terms import Terms
