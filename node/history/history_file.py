@@ -23,12 +23,28 @@ from itertools import accumulate
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
 from oncekeeper.dedup.ids import Ids, TaskId
-from oncekeeper.encryption.keyring import NO_KEYS, KeyMissing, KeyRing
-from oncekeeper.errors import InvalidTask
+from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
 from oncekeeper.node.history import sums
+from oncekeeper.node.history.file_tables import (
+    ADDED,
+    ATTEMPT_COLUMNS,
+    CAUSE_COLUMNS,
+    EVENT_COLUMNS,
+    FORMAT,
+    LISTED_COLUMNS,
+    OUTPUTS,
+    SCHEMA,
+    SEALED_COLUMNS,
+    attempt_from,
+    attempt_row,
+    decode_ids,
+    encode,
+    event_from,
+    event_row,
+    output_lines,
+    storable,
+)
 from oncekeeper.node.history.model import (
     GAVE_UP,
     Attempt,
@@ -37,20 +53,16 @@ from oncekeeper.node.history.model import (
     DoubtedAttempts,
     Ending,
     EventKind,
-    OutputLine,
     RecordedEvent,
     TaskFilter,
     TaskOutput,
     doubted_attempts,
 )
-from oncekeeper.node.history.sealed_texts import HEAD_CHARS, NO_RESULT, SealedTexts, heads
-from oncekeeper.worker.causes import Cause, cause_of_text
+from oncekeeper.node.history.sealed_texts import HEAD_CHARS, SealedTexts, heads
+from oncekeeper.worker.causes import Cause
 
 _log = logging.getLogger("oncekeeper.records")
 
-FORMAT = 1
-"""Raise this number only for a change that would break earlier releases, because they refuse a file with a higher
-number. New columns and tables (``_ADDED``) do not break them, so a cluster can go back to an earlier release."""
 PRUNED_BYTES = 32 << 20  # one call of ``prune`` stops when it has deleted this many bytes of results
 RUN_MAX = 4096
 MENDED_AT_ONCE = 5000
@@ -59,70 +71,8 @@ ROW_MAX = 2**63 - 1
 UNCOPIED_FACTOR = 8
 OUTPUTS_KEPT = 10_000  # so that what failing tasks print does not push out the rest of the history
 
-_SCHEMA = """
-CREATE TABLE attempts (
-    row INTEGER PRIMARY KEY, ids BLOB NOT NULL, queue TEXT NOT NULL, handler TEXT NOT NULL,
-    node TEXT NOT NULL, fence INTEGER NOT NULL, attempt INTEGER NOT NULL, claimed_ms INTEGER NOT NULL,
-    started_ms INTEGER NOT NULL, ended_ms INTEGER NOT NULL, ending INTEGER NOT NULL, results BLOB,
-    error TEXT NOT NULL, trace TEXT NOT NULL, traceparent TEXT NOT NULL
-);
-CREATE INDEX attempts_by_ending ON attempts (ending);
-CREATE TABLE events (
-    row INTEGER PRIMARY KEY, idx INTEGER NOT NULL, number INTEGER NOT NULL, kind INTEGER NOT NULL,
-    ids BLOB NOT NULL, at_ms INTEGER NOT NULL, fence INTEGER NOT NULL, node TEXT NOT NULL,
-    incarnation INTEGER NOT NULL, what TEXT NOT NULL, by TEXT NOT NULL, reason TEXT NOT NULL,
-    UNIQUE (idx, number)
-);
-CREATE TABLE attempts_runs (
-    first INTEGER, count INTEGER, row INTEGER, PRIMARY KEY (first, row)
-) WITHOUT ROWID;
-CREATE TABLE attempts_keys (key BLOB, row INTEGER, PRIMARY KEY (key, row)) WITHOUT ROWID;
-CREATE TABLE events_runs (
-    first INTEGER, count INTEGER, row INTEGER, PRIMARY KEY (first, row)
-) WITHOUT ROWID;
-CREATE TABLE events_keys (key BLOB, row INTEGER, PRIMARY KEY (key, row)) WITHOUT ROWID;
-"""
-# Failures are counted by the hour when they are written. So no query has to count rows of ``attempts``.
-_ADDED = """
-ALTER TABLE attempts ADD COLUMN cause TEXT NOT NULL DEFAULT '';
-CREATE INDEX attempts_by_cause ON attempts (cause, row) WHERE cause <> '';
-CREATE TABLE causes (id TEXT PRIMARY KEY, title TEXT NOT NULL, place TEXT NOT NULL) WITHOUT ROWID;
-CREATE TABLE cause_hours (
-    hour_ms INTEGER, cause TEXT, handler TEXT, failed INTEGER NOT NULL, gave_up INTEGER NOT NULL,
-    first_ms INTEGER NOT NULL, last_ms INTEGER NOT NULL, PRIMARY KEY (hour_ms, cause, handler)
-) WITHOUT ROWID;
-"""
-_OUTPUTS = """
-CREATE TABLE IF NOT EXISTS outputs (
-    row INTEGER PRIMARY KEY, task TEXT NOT NULL, fence INTEGER NOT NULL, attempt INTEGER NOT NULL,
-    at_ms INTEGER NOT NULL, lines BLOB NOT NULL
-);
-CREATE INDEX IF NOT EXISTS outputs_by_task ON outputs (task);
-"""
-_ATTEMPT = (
-    "row, ids, queue, handler, node, fence, attempt, claimed_ms, started_ms, ended_ms, ending, results,"
-    " error, trace, traceparent, cause"
-)
-_LISTED = _ATTEMPT.replace("results", "NULL")  # no list shows them, and they may be large
-_IDS, _RESULTS, _CAUSED = map(_ATTEMPT.split(", ").index, ("ids", "results", "traceparent"))
+_IDS, _RESULTS, _CAUSED = map(ATTEMPT_COLUMNS.split(", ").index, ("ids", "results", "traceparent"))
 """The position of the column ``ids``, and the start and end of the large columns: results, error, trace."""
-_ENDINGS = {int(each): each for each in Ending}  # quicker than to call Ending
-_CAUSE = "(SELECT title FROM causes WHERE id = cause), (SELECT place FROM causes WHERE id = cause)"
-_EVENT = "row, idx, number, kind, ids, at_ms, fence, node, incarnation, what, by, reason"
-
-SEALED_COLUMNS = (
-    ("attempts", "results"),
-    ("attempts", "error"),
-    ("attempts", "trace"),
-    ("events", "reason"),
-    ("causes", "title"),
-)
-"""The encrypted columns. The tables in PostgreSQL have the same ones."""
-
-_encode = msgspec.msgpack.Encoder().encode
-_decode_ids = msgspec.msgpack.Decoder(Ids).decode
-_decode_lines = msgspec.msgpack.Decoder(tuple[OutputLine, ...]).decode
-_decode_results = msgspec.msgpack.Decoder(tuple[bytes, ...]).decode
 
 
 class HistoryUnusable(Exception):
@@ -183,11 +133,11 @@ class HistoryFile:
                 " start it with the newer program, or move the file away"
             )
         if version == 0:
-            db.executescript(f"BEGIN IMMEDIATE;{_SCHEMA}{_ADDED}PRAGMA user_version={FORMAT};COMMIT;")
+            db.executescript(f"BEGIN IMMEDIATE;{SCHEMA}{ADDED}PRAGMA user_version={FORMAT};COMMIT;")
         elif not any(name == "cause" for _, name, *_ in db.execute("PRAGMA table_info(attempts)")):
-            db.executescript(f"BEGIN IMMEDIATE;{_ADDED}COMMIT;")
+            db.executescript(f"BEGIN IMMEDIATE;{ADDED}COMMIT;")
         if not db.execute("SELECT 1 FROM sqlite_master WHERE name = 'outputs_by_task'").fetchone():
-            db.executescript(f"BEGIN IMMEDIATE;{_OUTPUTS}COMMIT;")
+            db.executescript(f"BEGIN IMMEDIATE;{OUTPUTS}COMMIT;")
         if not db.execute("SELECT 1 FROM sqlite_master WHERE name = 'sum_spans'").fetchone():
             db.executescript(f"BEGIN IMMEDIATE;{sums.SCHEMA}COMMIT;")
 
@@ -217,23 +167,23 @@ class HistoryFile:
             db.executemany(
                 f"INSERT INTO outputs (task, fence, attempt, at_ms, lines) VALUES ({_slots(5)})",
                 [
-                    (o.task, o.fence, o.attempt, o.at_ms, self._texts.seal_bytes(_encode(o.lines)))
+                    (o.task, o.fence, o.attempt, o.at_ms, self._texts.seal_bytes(encode(o.lines)))
                     for o in outputs
                 ],
             )
             if not self._has_life and (attempts or events):
                 self._begin_life(min(rows[0][0] for rows in (attempts, events) if rows) - 1)
             db.executemany(
-                f"INSERT INTO attempts ({_ATTEMPT}) VALUES ({_slots(16)})",
-                [_attempt_row(row, attempt, self._texts) for row, attempt in attempts],
+                f"INSERT INTO attempts ({ATTEMPT_COLUMNS}) VALUES ({_slots(16)})",
+                [attempt_row(row, attempt, self._texts) for row, attempt in attempts],
             )
             self._count([attempt for _, attempt in attempts if attempt.cause is not None])
             self._index("attempts", [(row, attempt.ids) for row, attempt in attempts])
             fresh: list[tuple[int, RecordedEvent]] = []
             for row, event in events:
                 done = db.execute(
-                    f"INSERT OR IGNORE INTO events ({_EVENT}) VALUES ({_slots(12)})",
-                    _event_row(row, event, self._texts),
+                    f"INSERT OR IGNORE INTO events ({EVENT_COLUMNS}) VALUES ({_slots(12)})",
+                    event_row(row, event, self._texts),
                 )
                 if done.rowcount == 1:
                     fresh.append((row, event))
@@ -258,10 +208,10 @@ class HistoryFile:
             f"ending IN ({Ending.DEAD}, {Ending.DOUBT}, {Ending.LAPSED}) AND ended_ms = 0 AND claimed_ms > 0"
         )
         while rows := db.execute(
-            f"SELECT {_LISTED}, {_CAUSE} FROM attempts WHERE {timeless} LIMIT {MENDED_AT_ONCE}"
+            f"SELECT {LISTED_COLUMNS}, {CAUSE_COLUMNS} FROM attempts WHERE {timeless} LIMIT {MENDED_AT_ONCE}"
         ).fetchall():
             # Without the key, the note about the missing key would be stored as the title of the cause.
-            found = [_attempt(row, self._texts, waits=True) for row in rows]
+            found = [attempt_from(row, self._texts, waits=True) for row in rows]
             with db:
                 db.execute("BEGIN IMMEDIATE")
                 db.executemany(
@@ -299,7 +249,7 @@ class HistoryFile:
         self._db.executemany(
             "INSERT OR IGNORE INTO causes (id, title, place) VALUES (?, ?, ?)",
             [
-                (cause.id, self._texts.seal(_clean(cause.title)), _clean(cause.place))
+                (cause.id, self._texts.seal(storable(cause.title)), storable(cause.place))
                 for cause in causes.values()
             ],
         )
@@ -347,7 +297,7 @@ class HistoryFile:
                 # that a caller still waits for.
                 before = accumulate((each[3] or 0 for each in found), initial=0)
                 some = found[: sum(size < PRUNED_BYTES for size in before)]
-                gone = [(row, _decode_ids(ids)) for row, ids, is_old, _ in some if is_old]
+                gone = [(row, decode_ids(ids)) for row, ids, is_old, _ in some if is_old]
                 self._forget(table, gone)
                 forgotten += [row for row, _ in gone]
             oldest = db.execute("SELECT ended_ms FROM attempts ORDER BY row LIMIT 1").fetchone()
@@ -392,12 +342,14 @@ class HistoryFile:
 
     def attempts(self, task_id: TaskId, results: bool = True) -> dict[int, Attempt]:
         return {
-            row[0]: _attempt(row, self._texts)
-            for row in self._of("attempts", f"{_ATTEMPT if results else _LISTED}, {_CAUSE}", task_id)
+            row[0]: attempt_from(row, self._texts)
+            for row in self._of(
+                "attempts", f"{ATTEMPT_COLUMNS if results else LISTED_COLUMNS}, {CAUSE_COLUMNS}", task_id
+            )
         }
 
     def events(self, task_id: TaskId) -> dict[int, RecordedEvent]:
-        return {row[0]: _event(row, self._texts) for row in self._of("events", _EVENT, task_id)}
+        return {row[0]: event_from(row, self._texts) for row in self._of("events", EVENT_COLUMNS, task_id)}
 
     def outputs(self, task: str) -> list[TaskOutput]:
         rows = self._db.execute(
@@ -443,16 +395,16 @@ class HistoryFile:
             self._db.execute("BEGIN")
             until = next((end for each, _, end in self.lives() if each == life), after)
             found = self._db.execute(
-                f"SELECT {_ATTEMPT}, {_CAUSE} FROM attempts {where}", (after, until, rows_max)
+                f"SELECT {ATTEMPT_COLUMNS}, {CAUSE_COLUMNS} FROM attempts {where}", (after, until, rows_max)
             )
             for row in found:
-                attempts.append((row[0], _attempt(row, self._texts, waits=True)))
+                attempts.append((row[0], attempt_from(row, self._texts, waits=True)))
                 size += sum(map(len, filter(None, row[_RESULTS:_CAUSED]))) + len(row[_IDS])
                 if len(attempts) == rows_max or size > bytes_max:
                     until = row[0]
                     break
-            found = self._db.execute(f"SELECT {_EVENT} FROM events {where}", (after, until, rows_max))
-            events = [(row[0], _event(row, self._texts, waits=True)) for row in found]
+            found = self._db.execute(f"SELECT {EVENT_COLUMNS} FROM events {where}", (after, until, rows_max))
+            events = [(row[0], event_from(row, self._texts, waits=True)) for row in found]
         if len(events) == rows_max:
             attempts = [each for each in attempts if each[0] <= events[-1][0]]
         last = max([after, *(rows[-1][0] for rows in (attempts, events) if rows)])
@@ -471,9 +423,9 @@ class HistoryFile:
             values.append(after.row)
         clause = " WHERE " + " AND ".join(where) if where else ""
         for row in self._db.execute(
-            f"SELECT {_LISTED}, {_CAUSE} FROM attempts{clause} ORDER BY row DESC", values
+            f"SELECT {LISTED_COLUMNS}, {CAUSE_COLUMNS} FROM attempts{clause} ORDER BY row DESC", values
         ):
-            yield row[0], _attempt(row, self._texts)
+            yield row[0], attempt_from(row, self._texts)
 
     def heads(self) -> Iterator[bytes]:
         """Yields the beginnings of all encrypted texts, which name their keys."""
@@ -502,7 +454,7 @@ class HistoryFile:
             (min(fences, default=ROW_MAX),),
         )
         wanted = (
-            (cause, title, handler, fence, _decode_ids(ids))
+            (cause, title, handler, fence, decode_ids(ids))
             for cause, title, handler, fence, ids in rows
             if fence in fences
         )
@@ -519,11 +471,11 @@ class HistoryFile:
         """Returns the events of a kind up to the (index, number) ``last``, the newest first. An empty ``what``
         matches all."""
         rows = self._db.execute(
-            f"SELECT {_EVENT} FROM events WHERE kind = ? AND ? IN ('', what) AND (idx, number) <= (?, ?)"
+            f"SELECT {EVENT_COLUMNS} FROM events WHERE kind = ? AND ? IN ('', what) AND (idx, number) <= (?, ?)"
             " ORDER BY idx DESC, number DESC LIMIT ?",
             (kind, what, *last, limit),
         )
-        return [_event(row, self._texts) for row in rows]
+        return [event_from(row, self._texts) for row in rows]
 
     def close(self) -> None:
         self._db.close()
@@ -556,60 +508,3 @@ def short_runs(ids: Ids) -> Iterator[tuple[int, int]]:
     for start, count in ids.runs:
         for at in range(0, count, RUN_MAX):
             yield start + at, min(RUN_MAX, count - at)
-
-
-def _clean(text: str) -> str:
-    # Texts of exceptions may contain lone surrogates. SQLite cannot store them,
-    # so without this the same rows would be tried for ever.
-    return text.encode(errors="replace").decode()
-
-
-def _attempt_row(row: int, a: Attempt, texts: SealedTexts) -> tuple[object, ...]:
-    results = None if a.results is None else texts.seal_bytes(_encode(a.results))
-    head = (row, _encode(a.ids), a.queue, a.handler, a.node, a.fence, a.attempt)
-    how = (a.claimed_ms, a.started_ms, a.ended_ms, int(a.ending), results)
-    cause = a.cause.id if a.cause is not None else ""
-    error = texts.seal(_clean(a.error))
-    trace = texts.seal(_clean(a.trace))
-    return (*head, *how, error, trace, a.traceparent, cause)
-
-
-def _event_row(row: int, e: RecordedEvent, texts: SealedTexts) -> tuple[object, ...]:
-    head = (row, e.index, e.number, int(e.kind), _encode(e.ids), e.at_ms, e.fence)
-    return (*head, e.node, e.incarnation, e.what, _clean(e.by), texts.seal(_clean(e.reason)))
-
-
-def _attempt(row: tuple[Any, ...], texts: SealedTexts, waits: bool = False) -> Attempt:
-    """Raises KeyMissing if the results need the key, or with ``waits`` if anything does."""
-    _, ids, queue, handler, node, fence, attempt, claimed, started, ended, ending, results, *rest = row
-    error, trace, traceparent, cause, title, place = rest
-    error = texts.show(error, waits)
-    trace = texts.show(trace, waits)
-    try:
-        known = None if results is None else _decode_results(texts.ring.open(results))
-    except InvalidTask as lost:
-        known = None
-        error = f"{NO_RESULT}: {lost.rule}"
-    head = _decode_ids(ids), queue, handler, node, fence, attempt
-    ended_so = claimed, started, ended or claimed, _ENDINGS[ending], known
-    why = None
-    if cause and title is None:
-        # A cause is deleted with its last hour, and rows are not always in time order.
-        why = Cause(cause, cause_of_text(error).title)
-    elif cause:
-        why = Cause(cause, texts.show(title, waits), place)
-    return Attempt(*head, *ended_so, error, trace, traceparent, why)
-
-
-def output_lines(packed: bytes, at_ms: int, texts: SealedTexts) -> tuple[OutputLine, ...]:
-    """Decrypts and decodes the lines. If that is not possible, returns one line that says why."""
-    try:
-        return _decode_lines(texts.ring.open(packed))
-    except (KeyMissing, InvalidTask) as error:
-        return (OutputLine(at_ms, logging.ERROR, f"({error})"),)
-
-
-def _event(row: tuple[Any, ...], texts: SealedTexts, waits: bool = False) -> RecordedEvent:
-    _, index, number, kind, ids, *rest, reason = row
-    told = *rest, texts.show(reason, waits)
-    return RecordedEvent(index, number, EventKind(kind), _decode_ids(ids), *told)

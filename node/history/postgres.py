@@ -37,7 +37,8 @@ from oncekeeper.log.postgresql.urls import (
     missing_right,
     split_schema,
 )
-from oncekeeper.node.history.history_file import HOUR_MS, RUN_MAX, SEALED_COLUMNS
+from oncekeeper.node.history.file_tables import SEALED_COLUMNS
+from oncekeeper.node.history.history_file import HOUR_MS, RUN_MAX
 from oncekeeper.node.history.model import (
     GAVE_UP,
     Attempt,
