@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from oncekeeper.worker.pace import Pace
 from oncekeeper.worker.room import QUIET_SAMPLES, ROOM_MIN, Room, SharedMemory
-from oncekeeper.worker.threads import Pace
 
 MOST = 128
 MIB = 1 << 20
