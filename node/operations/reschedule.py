@@ -40,22 +40,23 @@ from attrs import define
 from oncekeeper.dedup.ids import TaskId, id_text, ids_of
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.delay_port import (
-    ENQUEUE,
-    RUN,
-    Deferral,
-    LogPosition,
-    WaitRow,
     WaitsFor,
-    fetch_heads,
 )
-from oncekeeper.log.pages import decoded
-from oncekeeper.log.port import Fetched, Located, TaskLog, UnknownAppend, Unsent
-from oncekeeper.message.envelope import ENQUEUED, TaskBatch
+from oncekeeper.log.port import TaskLog, UnknownAppend, Unsent
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import DUE_MS_MAX, DUE_RULE, duration_text, wall_ms
 from oncekeeper.node.api import ApiError, NodeApi, OutcomeUnknown, PeerUnreachable, Unavailable, fresh
-from oncekeeper.node.coordinator.base.slices import is_delayed
 from oncekeeper.node.coordinator.waiting.delays import is_far_retry
 from oncekeeper.node.operations.cancel_and_retry import refusal, too_late
+from oncekeeper.node.operations.reschedule_rows import (
+    MovedRows,
+    Whereabouts,
+    due_message,
+    move_rows,
+    waits_for,
+    was_forwarded,
+    whereabouts,
+)
 from oncekeeper.node.views.task.state import PENDING, ledger_state
 from oncekeeper.raft.ledger.commands import Answer, Answered, Command, Hold, Outcome
 from oncekeeper.raft.ledger.ledger import Ledger
@@ -230,7 +231,7 @@ class Rescheduler:
         was_freed = standing.state == "waiting" and standing.why != "held"
         if was_freed:
             await self._until_appended(task_id)
-        known = await self._with_log(lambda log: _known(log, task_id, was_freed))
+        known = await self._with_log(lambda log: whereabouts(log, task_id, was_freed))
         if known.is_passed and self._ledger.describe(task_id).state == "new":
             # The task may have ended while the log was read, and the ledger here may be behind. Wait until it has
             # caught up. Otherwise a task that has just run would be taken for one that the ledger has forgotten.
@@ -243,13 +244,13 @@ class Rescheduler:
         def is_in_line(log: TaskLog) -> bool:
             """Whether the task's time has come, and it has joined the line of its value. It may get the value's
             permit at any moment then, also under a hold, and would keep it until its new time."""
-            due = None if awaits_retry else _due_message(log, task_id, known, self._wall_ms())
+            due = None if awaits_retry else due_message(log, task_id, known, self._wall_ms())
             return due is not None and self._has_rule(due)
 
-        def keep(log: TaskLog) -> _Kept:
+        def keep(log: TaskLog) -> MovedRows:
             if is_in_line(log):  # since the first look
-                return _Kept(frozenset(row.partition for row in log.delays.find(task_id)))
-            return _keep(log, known, task_id, due_ms)
+                return MovedRows(frozenset(row.partition for row in log.delays.find(task_id)))
+            return move_rows(log, known, task_id, due_ms)
 
         if self._has_unused_permit(task_id) or await self._with_log(is_in_line):
             return NotDelayed()
@@ -270,7 +271,7 @@ class Rescheduler:
             await asyncio.sleep(TELL_PAUSE_S)
         raise Unavailable("the task was retried, and is not in the log again yet: ask again")
 
-    def _refused(self, task_id: TaskId, known: _Known) -> Result | None:
+    def _refused(self, task_id: TaskId, known: Whereabouts) -> Result | None:
         """Refuses a task that is not delayed before any command is proposed for it."""
         if known.is_delayed:
             # If the task is neither in the store nor ahead of the committed positions, it has ended. If the
@@ -285,7 +286,7 @@ class Rescheduler:
         return (permit := self._ledger.values.permits.get(task_id)) is not None and not permit.was_claimed
 
     async def _under(
-        self, hold: _Hold, keep: Callable[[TaskLog], _Kept], task_id: TaskId, due_ms: int
+        self, hold: _Hold, keep: Callable[[TaskLog], MovedRows], task_id: TaskId, due_ms: int
     ) -> Result:
         if self._has_unused_permit(task_id):
             # It became due before the hold began. With a new time, it would hold back its value until then.
@@ -307,7 +308,7 @@ class Rescheduler:
             may_stand_in_queue = kept.takes_turn or self._ledger.describe(task_id).fence > 0
             waits_for_it = await self._with_log(
                 lambda log: (
-                    not (may_stand_in_queue or _was_forwarded(log, task_id))
+                    not (may_stand_in_queue or was_forwarded(log, task_id))
                     or waits_for(log, task_id, due_ms, self._wall_ms())
                 )
             )
@@ -411,126 +412,3 @@ class _Hold:
             if self._ledger.describe(self._task_id).due_ms < until_ms:
                 self._ran_out = True  # another reschedule of the same task has taken the hold back
         return None
-
-
-# --- in the log's thread ------------------------------------------------------------------------------------------
-
-
-class _Known(msgspec.Struct, frozen=True):
-    in_store: bool = False
-    places: list[Located] = msgspec.field(default_factory=list)
-    """Where the task is in the log. Only looked up if the task is not in the store, because a log without an index
-    is searched from end to end."""
-
-    open_places: list[Located] = msgspec.field(default_factory=list)
-    """Copies of the task that the committed positions have not passed. They may have no row yet."""
-
-    is_passed: bool = False
-    """The task is not in the store, and the committed positions have passed all its places."""
-
-    @property
-    def is_delayed(self) -> bool:
-        in_queue = any(place.batch.then == ENQUEUED for place in self.places)
-        return self.in_store or (not in_queue and any(is_delayed(place.batch) for place in self.places))
-
-
-def _known(log: TaskLog, task_id: TaskId, may_have_copies: bool) -> _Known:
-    delays = log.delays
-    committed = log.committed()  # first: a position passes a delayed task only when the store has it
-    if rows := delays.find(task_id):
-        copies = log.find(task_id) if may_have_copies else log.look_up(task_id) or []
-        open_places = [place for place in copies if place.offset >= committed.get(place.partition, 0)]
-        if any(row.reason is WaitsFor.TIME for row in rows):
-            return _Known(in_store=True, open_places=open_places)
-        # Its queue is paused. The task counts as delayed only if it was submitted with a due time. The same rule
-        # holds for tasks in memory.
-        found = delays.fetch(rows)
-        kept = [Located(row.partition, row.offset, it.batch) for row, it in found if isinstance(it, Fetched)]
-        return _Known(places=kept, open_places=open_places)
-    places = log.find(task_id)
-    open_places = [place for place in places if place.offset >= committed.get(place.partition, 0)]
-    return _Known(places=places, open_places=open_places, is_passed=not open_places)
-
-
-def _due_message(log: TaskLog, task_id: TaskId, known: _Known, now_ms: int) -> TaskBatch | None:
-    """Returns the message of a delayed task if its time has come."""
-    delays = log.delays
-    rows = delays.find(task_id)
-    timed = [row for row in rows if row.reason is WaitsFor.TIME]
-    if any(row.due_ms > now_ms for row in timed):
-        return None
-    if due := timed or [row for row in rows if row.reason is WaitsFor.VALUE]:
-        return next((item.batch for _, item in fetch_heads(delays, due) if isinstance(item, Fetched)), None)
-    return next((place.batch for place in known.places if place.batch.due_ms <= now_ms), None)
-
-
-class _Kept(msgspec.Struct, frozen=True):
-    partitions: frozenset[int]
-    stands: bool = False
-    """The task is in the store, with its new time."""
-    takes_turn: bool = False
-    places: tuple[LogPosition, ...] = ()  # of its rows
-
-
-def _keep(log: TaskLog, known: _Known, task_id: TaskId, due_ms: int) -> _Kept:
-    """Gives the task's rows in the store the new time. Makes rows for its copies in the log that have none."""
-    delays = log.delays
-    rows = delays.find(task_id)
-    stored = {(row.partition, row.offset) for row in rows}
-    places = known.open_places if rows else known.places or known.open_places
-    if missing := [
-        each for each in places if is_delayed(each.batch) and (each.partition, each.offset) not in stored
-    ]:
-        delays.defer([_deferral(place, due_ms) for place in missing])
-    if missing or not rows:
-        rows = delays.find(task_id)  # the owner may have stored the task first, with the old time
-    # A copy that has joined its queue must get no time, or ``_in_queue`` would take it for a retry.
-    untimed = decoded(fetch_heads(delays, [row for row in rows if row.reason is not WaitsFor.TIME]))
-    in_queue = {row for item, row in untimed if item.batch.then == ENQUEUED}
-    rows = [row for row in rows if row not in in_queue]
-    others = [LogPosition(row.partition, row.offset) for row in rows if row.due_ms != due_ms]
-    stands = bool(rows) and (not others or delays.move(others, due_ms) > 0)
-    partitions = {row.partition for row in rows} | {place.partition for place in (*places, *known.places)}
-    takes_turn = any(row.then == ENQUEUE for row in rows)
-    positions = tuple(LogPosition(row.partition, row.offset) for row in rows)
-    return _Kept(frozenset(partitions), stands, takes_turn, positions)
-
-
-def _deferral(place: Located, due_ms: int) -> Deferral:
-    way = ENQUEUE if place.batch.then == ENQUEUE else RUN
-    return Deferral(place.partition, place.offset, due_ms, way, place.batch)
-
-
-def _in_queue(log: TaskLog, task_id: TaskId, rows: list[WaitRow]) -> list[Located]:
-    """The copies that were appended to the task's queue. Empty if such a copy has run and waits for its retry."""
-    copies = [place for place in log.find(task_id) if place.batch.then == ENQUEUED]
-    retries = any(
-        row.partition == copy.partition and row.offset <= copy.offset < row.end
-        for copy in copies
-        for row in rows
-    )
-    return [] if retries else copies
-
-
-def _was_forwarded(log: TaskLog, task_id: TaskId) -> bool:
-    """Whether the task was due on a node that does not serve its queue. That node appends it elsewhere at once, but
-    deletes its row only later (node/coordinator/waiting/forwarder.py)."""
-    return bool(_in_queue(log, task_id, []))
-
-
-def waits_for(log: TaskLog, task_id: TaskId, due_ms: int, wall_ms: int) -> bool:
-    """Whether the task waits for this time. False: it is in its queue already, because its old time has come.
-
-    Then its rows in the store are deleted. The ledger holds the task meanwhile, so no node can start it.
-    """
-    delays = log.delays
-    rows = [row for row in delays.find(task_id) if row.due_ms == due_ms]
-    if wall_ms >= due_ms:
-        return True  # the new time has come, so the task may start from its queue as well
-    copies = _in_queue(log, task_id, rows)
-    if not copies:
-        return bool(rows)
-    if any(copy.batch.due_ms == due_ms for copy in copies):
-        return True  # its owner's clock is ahead of ours: there the task was due, by the new time
-    delays.drop([LogPosition(row.partition, row.offset) for row in rows if row.then == ENQUEUE])
-    return False

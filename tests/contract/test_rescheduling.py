@@ -7,7 +7,7 @@ from typing import Any
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.log.delay_port import ENQUEUE, Deferral, LogPosition, WaitRow
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.node.operations.reschedule import waits_for
+from oncekeeper.node.operations.reschedule_rows import waits_for
 
 OLD_MS = 1_900_000_000_000
 NEW_MS = OLD_MS - 3_600_000

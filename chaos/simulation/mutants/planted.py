@@ -409,7 +409,7 @@ PLANTS = (
     Plant(
         "acknowledged-and-not-moved",
         "a reschedule is acknowledged, but the task keeps its old time",
-        edit(reschedule, "_keep", "delays.move(others, due_ms) > 0", "True"),
+        edit(reschedule, "move_rows", "delays.move(others, due_ms) > 0", "True"),
         CUT_RESCHEDULE,
     ),
     Plant(
