@@ -15,7 +15,8 @@ from typing import Any
 import msgspec
 
 from oncekeeper.message.decoding_errors import UNDECODABLE
-from oncekeeper.node.api import FAN_OUT_MS, PeerAnswer, PeerUnreachable
+from oncekeeper.node.api import PeerAnswer, PeerUnreachable
+from oncekeeper.node.fan_out import FAN_OUT_MS
 from oncekeeper.node.http_session import HttpSession, RequestFailed
 from oncekeeper.node.links import Link, LinkBroken
 

@@ -11,7 +11,8 @@ from msgspec import Meta
 from oncekeeper.dedup.ids import id_text
 from oncekeeper.dedup.suspects import sort_key
 from oncekeeper.message.times import wall_ms
-from oncekeeper.node.api import Faults, NodeApi, faults_of
+from oncekeeper.node.api import NodeApi
+from oncekeeper.node.fan_out import Faults, faults_of
 from oncekeeper.node.http.requests import LocalQuery, Text
 from oncekeeper.node.views.attention.doubt_causes import LocalDoubts, doubt_groups, own_doubts, summaries_of
 from oncekeeper.node.views.attention.needs import DoubtCause

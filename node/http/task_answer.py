@@ -12,7 +12,7 @@ from msgspec import UNSET, Meta, UnsetType
 from oncekeeper.context import TaskProgress
 from oncekeeper.dedup.ids import id_text
 from oncekeeper.log.fingerprints import shown_submitter
-from oncekeeper.node.api import Faults
+from oncekeeper.node.fan_out import Faults
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent
 from oncekeeper.node.operations.close import ClosedRow
 from oncekeeper.node.views.task.attempts import doubt_of, last_failure

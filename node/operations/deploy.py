@@ -6,17 +6,9 @@ from typing import Final
 
 import msgspec
 
-from oncekeeper.node.api import (
-    ApiError,
-    CodeCheck,
-    DeployedCode,
-    Deploys,
-    NodeApi,
-    PeerUnreachable,
-    ask_all,
-    tell_all,
-)
+from oncekeeper.node.api import ApiError, CodeCheck, DeployedCode, Deploys, NodeApi, PeerUnreachable
 from oncekeeper.node.cluster.bundles import Signed
+from oncekeeper.node.fan_out import ask_all, tell_all
 
 CHECK_MS: Final = 100_000
 """How long the other nodes may take to fetch the wheels and import the application."""

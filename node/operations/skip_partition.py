@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import logging
 
-from oncekeeper.node.api import ApiError, NodeApi, PeerUnreachable, tell_all
+from oncekeeper.node.api import ApiError, NodeApi, PeerUnreachable
+from oncekeeper.node.fan_out import tell_all
 
 PEER_MS = 5_000
 

@@ -14,7 +14,7 @@ import msgspec
 import pytest
 
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.node import api
+from oncekeeper.node import fan_out
 from oncekeeper.node.api import PeerAnswer
 from oncekeeper.node.history.model import (
     Attempt,
@@ -82,7 +82,7 @@ def connect(node: FakeNode, name: str, call: Caller) -> None:
 def pair(
     node: FakeNode, call: Caller, loop: asyncio.Runner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Pair]:
-    monkeypatch.setattr(api.ask_all, "__defaults__", (60_000,))  # a slow machine makes no node silent
+    monkeypatch.setattr(fan_out.ask_all, "__defaults__", (60_000,))  # a slow machine makes no node silent
     late = FakeNode(tmp_path, "n2", node.ledger)
     late.log = node.log
     served = AsyncExitStack()

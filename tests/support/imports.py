@@ -35,6 +35,7 @@ LINES: Sequence[Sequence[str]] = (
     ("node/views/counts",),
     ("node/views/task",),
     ("node/views",),
+    ("node/fan_out.py",),
     (
         "chaos/strike_and_heal.py",
         "chaos/invariants",

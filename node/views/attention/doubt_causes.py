@@ -20,7 +20,8 @@ from oncekeeper.dedup.suspects import Suspect, sort_key
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.locating import entries_of, parked_among, parked_messages
 from oncekeeper.log.port import TaskLog
-from oncekeeper.node.api import MissingAnswer, NodeApi, ask_all
+from oncekeeper.node.api import NodeApi
+from oncekeeper.node.fan_out import MissingAnswer, ask_all
 from oncekeeper.node.history.model import DoubtedAttempts, HistoryAway, SearchTooLong
 from oncekeeper.node.views.attention.needs import DoubtCause
 from oncekeeper.node.views.task.attempts import cause_of_doubt

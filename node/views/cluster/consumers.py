@@ -7,7 +7,8 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from oncekeeper.node.api import NodeApi, ask_all
+from oncekeeper.node.api import NodeApi
+from oncekeeper.node.fan_out import ask_all
 from oncekeeper.node.views.cluster.workers import WorkerState, worker_rows
 from oncekeeper.node.views.task.texts import when
 

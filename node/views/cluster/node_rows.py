@@ -12,16 +12,10 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import asdict, fields
 
 from oncekeeper.message.times import wall_ms
-from oncekeeper.node.api import (
-    Faults,
-    LocalStatus,
-    NodeApi,
-    NodeIdentity,
-    ask_all,
-    faults_of,
-)
+from oncekeeper.node.api import LocalStatus, NodeApi, NodeIdentity
 from oncekeeper.node.cluster.build import installed_build
 from oncekeeper.node.cluster.locks import RESTART_LOCK, is_held
+from oncekeeper.node.fan_out import Faults, ask_all, faults_of
 from oncekeeper.node.views.cluster.clocks import clock_notes
 from oncekeeper.node.views.cluster.disks import status_with_disks
 from oncekeeper.node.views.task.texts import when

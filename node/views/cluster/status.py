@@ -33,16 +33,8 @@ import msgspec
 from oncekeeper.dedup.ids import id_text
 from oncekeeper.errors import LogUnusable
 from oncekeeper.message.times import wall_ms
-from oncekeeper.node.api import (
-    Faults,
-    LocalStatus,
-    MissingAnswer,
-    NodeApi,
-    PartitionStatus,
-    ask_all,
-    faults_of,
-    fresh,
-)
+from oncekeeper.node.api import LocalStatus, NodeApi, PartitionStatus, fresh
+from oncekeeper.node.fan_out import Faults, MissingAnswer, ask_all, faults_of
 from oncekeeper.node.telemetry.lost_commits import LostCommits
 from oncekeeper.node.telemetry.stall import Stall, by_cause
 from oncekeeper.node.views.attention.absent_holders import absent_holders

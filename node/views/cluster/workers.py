@@ -10,7 +10,8 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
-from oncekeeper.node.api import LocalStatus, NodeApi, ask_all, fresh
+from oncekeeper.node.api import LocalStatus, NodeApi, fresh
+from oncekeeper.node.fan_out import ask_all
 
 WorkerState = Literal["working", "draining", "out of reach"]
 

@@ -26,7 +26,8 @@ from oncekeeper.log.locating import parked_messages
 from oncekeeper.log.pages import EVER_MS, Entry, ParkedCursor, decoded, pages
 from oncekeeper.log.port import TaskLog
 from oncekeeper.message.times import wall_ms
-from oncekeeper.node.api import LocalStatus, NodeApi, PartitionStatus, ask_all
+from oncekeeper.node.api import LocalStatus, NodeApi, PartitionStatus
+from oncekeeper.node.fan_out import ask_all
 from oncekeeper.node.views.counts.census import ROWS_AT_ONCE, Budget, Census, take_census
 from oncekeeper.node.views.counts.open_tasks import counted_max, positions_of, stored_of_paused
 from oncekeeper.node.views.counts.queues import list_queues

@@ -11,7 +11,8 @@ from urllib.parse import urlencode
 import msgspec
 from msgspec import Meta
 
-from oncekeeper.node.api import Faults, MissingAnswer, NodeApi, ask_all, faults_of
+from oncekeeper.node.api import NodeApi
+from oncekeeper.node.fan_out import Faults, MissingAnswer, ask_all, faults_of
 from oncekeeper.node.history.sums import PERIODS, LocalSums, Period, PeriodName, Sum
 from oncekeeper.node.views.task.shared_history import DATABASE, read_shared, shared_history
 from oncekeeper.node.views.task.texts import when

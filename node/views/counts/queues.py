@@ -14,7 +14,8 @@ from msgspec import Meta
 from oncekeeper.declarations.limits import rate_text
 from oncekeeper.errors import LogUnusable
 from oncekeeper.message.times import wall_ms
-from oncekeeper.node.api import NodeApi, ask_all, cache_of, fresh
+from oncekeeper.node.api import NodeApi, cache_of, fresh
+from oncekeeper.node.fan_out import ask_all
 from oncekeeper.node.views.counts.census import Budget, Census, take_census
 from oncekeeper.node.views.counts.oldest import oldest_waiting
 from oncekeeper.node.views.counts.open_tasks import Positions, counted_max, positions_of, stored_of_paused

@@ -11,7 +11,8 @@ import msgspec
 from msgspec import Meta
 
 from oncekeeper.message.times import wall_ms
-from oncekeeper.node.api import Faults, MissingAnswer, NodeApi, ask_all, faults_of
+from oncekeeper.node.api import NodeApi
+from oncekeeper.node.fan_out import Faults, MissingAnswer, ask_all, faults_of
 from oncekeeper.node.history.model import GAVE_UP, CauseHour, HistoryAway, Page, SearchTooLong, TaskFilter
 from oncekeeper.node.views.attention.doubt_causes import doubt_groups
 from oncekeeper.node.views.task.inquiry import Inquiry

@@ -22,7 +22,8 @@ from oncekeeper.errors import InvalidSchedule
 from oncekeeper.log.locating import message_of
 from oncekeeper.log.port import TaskLog
 from oncekeeper.message.times import wall_ms
-from oncekeeper.node.api import ApiError, Faults, NodeApi, faults_of, fresh
+from oncekeeper.node.api import ApiError, NodeApi, fresh
+from oncekeeper.node.fan_out import Faults, faults_of
 from oncekeeper.node.views.search.search_history import of_files_first
 from oncekeeper.node.views.search.wanted_tasks import WantedTasks
 from oncekeeper.node.views.task.attempts import last_failure

@@ -22,7 +22,8 @@ from oncekeeper.dedup.ids import id_text
 from oncekeeper.log.locating import parked_messages
 from oncekeeper.log.port import PAGE_BYTES
 from oncekeeper.message.times import wall_ms
-from oncekeeper.node.api import ApiError, NodeApi, faults_of
+from oncekeeper.node.api import ApiError, NodeApi
+from oncekeeper.node.fan_out import faults_of
 from oncekeeper.node.history.model import Cursor, NoCursor
 from oncekeeper.node.views.search.search_arguments import add_arguments
 from oncekeeper.node.views.search.search_decided import of_cancelled

@@ -16,7 +16,8 @@ from oncekeeper.dedup.ids import TaskId
 from oncekeeper.errors import LogUnusable
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import wall_ms
-from oncekeeper.node.api import ApiError, MissingAnswer, NodeApi, ask_all
+from oncekeeper.node.api import ApiError, NodeApi
+from oncekeeper.node.fan_out import MissingAnswer, ask_all
 from oncekeeper.node.history.model import (
     GAVE_UP,
     Attempt,

@@ -16,7 +16,8 @@ from oncekeeper.dedup.ids import TaskId, id_text, keyed_id, parse_id
 from oncekeeper.log.locating import message_of
 from oncekeeper.log.port import TaskLog
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.node.api import NodeApi, faults_of
+from oncekeeper.node.api import NodeApi
+from oncekeeper.node.fan_out import faults_of
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent, TaskFilter
 from oncekeeper.node.views.search.search_arguments import add_arguments, show_arguments
 from oncekeeper.node.views.search.search_scan import DELAYED, Hit, MessageScan, ScanCursor, first_cursor

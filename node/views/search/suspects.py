@@ -14,7 +14,8 @@ from oncekeeper.log.locating import entries_of, parked_among, parked_messages
 from oncekeeper.log.port import TaskLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import wall_ms
-from oncekeeper.node.api import Faults, NodeApi, faults_of
+from oncekeeper.node.api import NodeApi
+from oncekeeper.node.fan_out import Faults, faults_of
 from oncekeeper.node.views.search.wanted_tasks import WantedTasks
 from oncekeeper.node.views.task.attempts import cause_of_doubt, doubt_of
 from oncekeeper.node.views.task.inquiry import Inquiry

@@ -8,7 +8,7 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.node.api import Faults
+from oncekeeper.node.fan_out import Faults
 from oncekeeper.node.views.task.state import TaskStatus
 from oncekeeper.node.views.task.texts import when
 from oncekeeper.text.words import state_name

@@ -8,7 +8,8 @@ from collections.abc import Iterable, Sequence
 import msgspec
 
 from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.node.api import MissingAnswer, NodeApi, ask_all
+from oncekeeper.node.api import NodeApi
+from oncekeeper.node.fan_out import MissingAnswer, ask_all
 from oncekeeper.node.history.model import Attempt
 from oncekeeper.node.views.task.shared_history import read_shared
 from oncekeeper.raft.ledger.ledger import TaskState

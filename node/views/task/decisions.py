@@ -16,7 +16,8 @@ import msgspec
 from msgspec import Meta
 
 from oncekeeper.dedup.ids import NO_IDS, Ids, TaskId, id_text
-from oncekeeper.node.api import MissingAnswer, NodeApi, ask_all
+from oncekeeper.node.api import NodeApi
+from oncekeeper.node.fan_out import MissingAnswer, ask_all
 from oncekeeper.node.history.model import EventKind, RecordedEvent
 from oncekeeper.node.views.task.attempts import ASKED_MAX
 from oncekeeper.node.views.task.shared_history import read_shared

@@ -9,7 +9,8 @@ import msgspec
 
 from oncekeeper.context import TaskProgress
 from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.node.api import MissingAnswer, NodeApi, ask_all
+from oncekeeper.node.api import NodeApi
+from oncekeeper.node.fan_out import MissingAnswer, ask_all
 from oncekeeper.node.history.model import Attempt, Ending, HistoryAway, RecordedEvent
 from oncekeeper.node.telemetry.activity import STUCK, NodeStep, TaskActivity
 from oncekeeper.node.views.task.decisions import earliest

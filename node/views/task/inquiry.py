@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from oncekeeper.dedup.ids import TaskId
-from oncekeeper.node.api import MissingAnswer, NodeApi, fresh
+from oncekeeper.node.api import NodeApi, fresh
+from oncekeeper.node.fan_out import MissingAnswer
 from oncekeeper.node.history.model import Attempt, RecordedEvent
 from oncekeeper.node.views.task.attempts import attempts_and_silent
 from oncekeeper.node.views.task.decisions import (

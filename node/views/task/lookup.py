@@ -21,7 +21,8 @@ from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.flows import after_texts
 from oncekeeper.message.times import wall_ms
 from oncekeeper.message.wire import decode_refused
-from oncekeeper.node.api import ApiError, LedgerAndLog, NodeApi, faults_of, fresh
+from oncekeeper.node.api import ApiError, LedgerAndLog, NodeApi, fresh
+from oncekeeper.node.fan_out import faults_of
 from oncekeeper.node.history.model import EventKind
 from oncekeeper.node.telemetry.notes import recovery_in
 from oncekeeper.node.telemetry.stall import OF_OUTBOX

@@ -11,7 +11,8 @@ import msgspec
 from oncekeeper.dedup.ids import TaskId, id_text, ids_of
 from oncekeeper.log.locating import entries_of, locate
 from oncekeeper.log.port import TaskLog
-from oncekeeper.node.api import ApiError, MissingAnswer, NodeApi, fresh
+from oncekeeper.node.api import ApiError, NodeApi, fresh
+from oncekeeper.node.fan_out import MissingAnswer
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent
 from oncekeeper.node.views.task.attempts import last_failure
 from oncekeeper.node.views.task.current_states import current_statuses

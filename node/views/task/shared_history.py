@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, TypeVar, cast
 
-from oncekeeper.node.api import MissingAnswer, NodeApi
+from oncekeeper.node.api import NodeApi
+from oncekeeper.node.fan_out import MissingAnswer
 from oncekeeper.node.history.model import HistoryAway, SearchTooLong
 
 if TYPE_CHECKING:

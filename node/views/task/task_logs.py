@@ -11,7 +11,8 @@ import msgspec
 from msgspec import Meta
 
 from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.node.api import Faults, NodeApi, ask_all, faults_of
+from oncekeeper.node.api import NodeApi
+from oncekeeper.node.fan_out import Faults, ask_all, faults_of
 from oncekeeper.node.history.model import EventKind, OutputLine, TaskOutput
 from oncekeeper.node.views.task.inquiry import Inquiry
 from oncekeeper.node.views.task.shared_history import read_shared
