@@ -52,7 +52,8 @@ from oncekeeper.node.coordinator.base.slices import TaskSlice
 from oncekeeper.node.node import Node
 from oncekeeper.raft.ledger import value_table
 from oncekeeper.raft.ledger.ledger import Ledger
-from oncekeeper.raft.ledger.state import LedgerSettings, LedgerState
+from oncekeeper.raft.ledger.settings import LedgerSettings
+from oncekeeper.raft.ledger.state import LedgerState
 
 HAND_ON_MS = (2000, 100)
 READY_MAX = 12

@@ -22,7 +22,7 @@ from oncekeeper.node.pools.events import Histogram
 from oncekeeper.node.telemetry.stall import WAY_OUT
 from oncekeeper.raft.ledger.codec import encode_proposal
 from oncekeeper.raft.ledger.commands import Command, Effects, Proposal
-from oncekeeper.raft.ledger.state import LedgerSettings
+from oncekeeper.raft.ledger.settings import LedgerSettings
 from oncekeeper.raft.ledger.tokens import is_forgotten
 from oncekeeper.raft.messages import PAYLOAD
 from oncekeeper.raft.port import ReplicaPort

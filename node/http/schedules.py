@@ -18,7 +18,7 @@ from oncekeeper.node.leader.schedule_firer import next_firing_ms
 from oncekeeper.node.operations import change_schedules
 from oncekeeper.node.views.search.schedule_runs import RunsAnswer, find, next_times, runs_of
 from oncekeeper.node.views.task.texts import read_id, when
-from oncekeeper.raft.ledger.state import Schedule
+from oncekeeper.raft.ledger.records import Schedule
 
 
 class ScheduleRow(msgspec.Struct, kw_only=True):

@@ -19,7 +19,7 @@ from oncekeeper.raft.ledger.code_versions import VERSION_BYTES
 from oncekeeper.raft.ledger.commands import Declare, DeleteSchedule, PutSchedule, Timetable
 from oncekeeper.raft.ledger.overlaps import OVERLAPS_SINCE
 from oncekeeper.raft.ledger.reads import LedgerReads
-from oncekeeper.raft.ledger.state import NodeCode
+from oncekeeper.raft.ledger.records import NodeCode
 from oncekeeper.worker.messages import HandlerInfo
 
 DECLARED: Final = "code"

@@ -15,7 +15,7 @@ from collections.abc import Collection
 from typing import Final
 
 from oncekeeper.raft.ledger.leaps import STEP_MS_MAX
-from oncekeeper.raft.ledger.state import Leap, Schedule, ScheduleClock
+from oncekeeper.raft.ledger.records import Leap, Schedule, ScheduleClock
 
 SKEW_MS: Final = 1_000
 """A clock that was known to be ahead must come back so exactly. Otherwise its times have come, and fire again."""

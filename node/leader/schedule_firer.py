@@ -60,7 +60,7 @@ from oncekeeper.raft.ledger.commands import (
 )
 from oncekeeper.raft.ledger.leaps import LEAPS_SINCE
 from oncekeeper.raft.ledger.ledger import Ledger
-from oncekeeper.raft.ledger.state import Firing, Schedule
+from oncekeeper.raft.ledger.records import Firing, Schedule
 from oncekeeper.schedules import Timing, parse
 from oncekeeper.worker.messages import HandlerInfo
 

@@ -31,7 +31,7 @@ from oncekeeper.node.ports import Clock
 from oncekeeper.raft.ledger.commands import Done, Lapse
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.sessions import LAPSES_SINCE
-from oncekeeper.raft.ledger.state import LedgerSettings
+from oncekeeper.raft.ledger.settings import LedgerSettings
 
 _log = logging.getLogger("oncekeeper.session")
 

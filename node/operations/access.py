@@ -17,7 +17,7 @@ from oncekeeper.node.operations.ledger_version import await_version
 from oncekeeper.node.operations.proposals import propose_one
 from oncekeeper.raft.ledger.access import QUEUES_SINCE
 from oncekeeper.raft.ledger.commands import PutAccess
-from oncekeeper.raft.ledger.state import Access
+from oncekeeper.raft.ledger.records import Access
 
 ADMIN = "admin"
 ACCESS_SINCE = 4

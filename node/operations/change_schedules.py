@@ -26,7 +26,7 @@ from oncekeeper.node.views.search.schedule_runs import find
 from oncekeeper.raft.ledger.commands import Command, DeleteSchedule, PauseSchedule, PutSchedule, Timetable
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.overlaps import OVERLAPS_SINCE
-from oncekeeper.raft.ledger.state import Schedule
+from oncekeeper.raft.ledger.records import Schedule
 
 BY_HAND = "hand"
 """The owner of a schedule that people put. The application owns those that it declares

@@ -19,7 +19,7 @@ from oncekeeper.node.views.task.served_queues import unknown_queue, with_implied
 from oncekeeper.raft.ledger.code_versions import CODE_BYTES_MAX
 from oncekeeper.raft.ledger.commands import Enlist
 from oncekeeper.raft.ledger.leases import QUEUES_MAX
-from oncekeeper.raft.ledger.state import LedgerSettings
+from oncekeeper.raft.ledger.settings import LedgerSettings
 from oncekeeper.text.cutting import quoted
 from oncekeeper.worker.messages import HandlerInfo
 from oncekeeper.worker.remote_messages import OLDEST_PROTOCOL, PROTOCOL, Enlistment, Greeting

@@ -33,7 +33,7 @@ from oncekeeper.raft.ledger.commands import (
     Testimony,
 )
 from oncekeeper.raft.ledger.ledger import Ledger
-from oncekeeper.raft.ledger.state import WorkerLease
+from oncekeeper.raft.ledger.records import WorkerLease
 from oncekeeper.raft.ledger.versions import fact_in
 from oncekeeper.raft.messages import ENTRY_BYTES_MAX
 from oncekeeper.worker.remote_messages import Outcomes, Statement

@@ -22,7 +22,8 @@ from oncekeeper.node.cluster.config import NodeConfig
 from oncekeeper.node.effects.proposer import Proposer
 from oncekeeper.node.ports import Clock
 from oncekeeper.raft.ledger.commands import Gone, Heartbeat, Join, Joined, Leave, Rejected, Renewed
-from oncekeeper.raft.ledger.state import LedgerSettings, Session
+from oncekeeper.raft.ledger.records import Session
+from oncekeeper.raft.ledger.settings import LedgerSettings
 
 _log = logging.getLogger("oncekeeper.session")
 

@@ -11,7 +11,8 @@ from __future__ import annotations
 
 from oncekeeper.dedup.claims import OpenClaim
 from oncekeeper.raft.ledger.commands import Abandon, Done, Gone, LeaseClosed, ReachChanged, SessionClosed
-from oncekeeper.raft.ledger.state import LedgerCorrupt, LedgerState, Session, WorkerLease
+from oncekeeper.raft.ledger.records import Session, WorkerLease
+from oncekeeper.raft.ledger.state import LedgerCorrupt, LedgerState
 from oncekeeper.raft.ledger.suspects import open_claims, suspect_claim
 from oncekeeper.raft.ledger.worker_codes import forget_codes
 

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from oncekeeper.raft.ledger.commands import Done, PutAccess
 from oncekeeper.raft.ledger.input_checks import check_name, check_number, check_text, reject
-from oncekeeper.raft.ledger.state import Access, LedgerState
+from oncekeeper.raft.ledger.records import Access
+from oncekeeper.raft.ledger.state import LedgerState
 
 ACCESS_MAX = 1000
 ROLE_CHARS_MAX = 40

@@ -11,7 +11,8 @@ from typing import Final
 
 from oncekeeper.raft.ledger.commands import Declare, Done
 from oncekeeper.raft.ledger.input_checks import check_name, check_number
-from oncekeeper.raft.ledger.state import LedgerState, NodeCode, WorkerLease
+from oncekeeper.raft.ledger.records import NodeCode, WorkerLease
+from oncekeeper.raft.ledger.state import LedgerState
 
 RANKS_SINCE: Final = 8
 RANKS_MAX: Final = 256

@@ -13,7 +13,8 @@ from msgspec.structs import replace
 
 from oncekeeper.raft.ledger.commands import Done, KeepKeys
 from oncekeeper.raft.ledger.input_checks import check_name, check_number
-from oncekeeper.raft.ledger.state import KeyKeeping, LedgerState
+from oncekeeper.raft.ledger.records import KeyKeeping
+from oncekeeper.raft.ledger.state import LedgerState
 from oncekeeper.raft.ledger.versions import NEW_COMMANDS
 
 DAY_MS = 86_400_000

@@ -17,7 +17,8 @@ from msgspec.structs import replace
 
 from oncekeeper.raft.ledger.commands import Done, MoveSchedule, ScheduleChanged, Stale
 from oncekeeper.raft.ledger.input_checks import check_name, check_number
-from oncekeeper.raft.ledger.state import Leap, LedgerState, ScheduleClock
+from oncekeeper.raft.ledger.records import Leap, ScheduleClock
+from oncekeeper.raft.ledger.state import LedgerState
 
 LEAPS_SINCE: Final = 8
 STEP_MS_MAX: Final = 5 * 60_000

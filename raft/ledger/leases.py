@@ -15,7 +15,8 @@ from oncekeeper.raft.ledger.absences import absent_named, close, resume
 from oncekeeper.raft.ledger.code_versions import RANKS_SINCE, rank_of_worker
 from oncekeeper.raft.ledger.commands import Done, Enlist, Gone, Joined, Keep, LeaseOpened
 from oncekeeper.raft.ledger.input_checks import check_name, check_number, check_text, reject
-from oncekeeper.raft.ledger.state import LEASES_FROM, LedgerState, WorkerLease
+from oncekeeper.raft.ledger.records import WorkerLease
+from oncekeeper.raft.ledger.state import LEASES_FROM, LedgerState
 from oncekeeper.raft.ledger.worker_codes import forget_codes, new_code
 
 LEASES_SINCE = 6

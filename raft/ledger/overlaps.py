@@ -19,7 +19,8 @@ from oncekeeper.dedup.claims import Cancelled, Dead
 from oncekeeper.dedup.firing_ids import firing_id
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.raft.ledger.leaps import clock_of
-from oncekeeper.raft.ledger.state import LedgerState, Overlap
+from oncekeeper.raft.ledger.records import Overlap
+from oncekeeper.raft.ledger.state import LedgerState
 
 OVERLAPS_SINCE: Final = 6
 OVERLAPS: Final = ("allow", "skip")

@@ -39,15 +39,9 @@ from oncekeeper.raft.ledger.fingerprints import bind_revived, parked_submits
 from oncekeeper.raft.ledger.input_checks import check_name, check_number, check_text, reject
 from oncekeeper.raft.ledger.leaps import TIME_MS_MAX
 from oncekeeper.raft.ledger.limits import Limit
+from oncekeeper.raft.ledger.records import HandlerClass, QueueSetting
 from oncekeeper.raft.ledger.standstills import time_at
-from oncekeeper.raft.ledger.state import (
-    SEEN_ENDS_SINCE,
-    STOPPED_SINCE,
-    HandlerClass,
-    LedgerState,
-    QueueSetting,
-    put,
-)
+from oncekeeper.raft.ledger.state import SEEN_ENDS_SINCE, STOPPED_SINCE, LedgerState, put
 from oncekeeper.raft.ledger.steering import STEERING_SINCE
 from oncekeeper.raft.ledger.value_table import IN_TURNS_SINCE
 

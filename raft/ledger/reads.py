@@ -17,24 +17,22 @@ from oncekeeper.dedup.suspects import Suspect, SuspectRun, ordered, page
 from oncekeeper.raft.ledger.commands import Heartbeat, Outcome, Span
 from oncekeeper.raft.ledger.limits import LimitTable
 from oncekeeper.raft.ledger.overlaps import holds_back, overlap_of
-from oncekeeper.raft.ledger.renewal import is_fading
-from oncekeeper.raft.ledger.standstills import time_at
-from oncekeeper.raft.ledger.state import (
+from oncekeeper.raft.ledger.records import (
     Access,
-    Counts,
     Firing,
     HandlerClass,
     KeyKeeping,
-    LedgerSettings,
-    LedgerState,
     Overlap,
     QueueSetting,
     Schedule,
     Session,
     WorkerCode,
     WorkerLease,
-    put,
 )
+from oncekeeper.raft.ledger.renewal import is_fading
+from oncekeeper.raft.ledger.settings import LedgerSettings
+from oncekeeper.raft.ledger.standstills import time_at
+from oncekeeper.raft.ledger.state import Counts, LedgerState, put
 from oncekeeper.raft.ledger.suspects import open_claims, standing
 from oncekeeper.raft.ledger.value_table import ValueTable
 

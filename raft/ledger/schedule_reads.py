@@ -8,7 +8,7 @@ from types import MappingProxyType
 from oncekeeper.raft.ledger.code_versions import running_nodes
 from oncekeeper.raft.ledger.leaps import clock_of
 from oncekeeper.raft.ledger.reads import LedgerReads
-from oncekeeper.raft.ledger.state import NodeCode, ScheduleClock
+from oncekeeper.raft.ledger.records import NodeCode, ScheduleClock
 
 
 class ScheduleReads(LedgerReads):

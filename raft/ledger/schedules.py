@@ -46,7 +46,8 @@ from oncekeeper.raft.ledger.overlaps import (
     note_task,
     overlap_of,
 )
-from oncekeeper.raft.ledger.state import Firing, LedgerState, Schedule, SetAside
+from oncekeeper.raft.ledger.records import Firing, Schedule, SetAside
+from oncekeeper.raft.ledger.state import LedgerState
 
 CATCH_UPS: Final = ("none", "latest", "all")
 OWNERS: Final = ("code", "hand")

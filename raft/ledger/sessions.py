@@ -33,9 +33,10 @@ from oncekeeper.raft.ledger.commands import (
     SessionOpened,
 )
 from oncekeeper.raft.ledger.input_checks import check_name, check_number, check_text, reject
+from oncekeeper.raft.ledger.records import NodeSeen, Session
 from oncekeeper.raft.ledger.retention import retire
 from oncekeeper.raft.ledger.standstills import catch_up
-from oncekeeper.raft.ledger.state import LedgerState, NodeSeen, Session
+from oncekeeper.raft.ledger.state import LedgerState
 
 HTTP_BYTES_MAX = 256
 LAPSES_SINCE = 5

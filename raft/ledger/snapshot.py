@@ -42,14 +42,11 @@ from oncekeeper.raft.ledger.absences import GRACES_SINCE
 from oncekeeper.raft.ledger.codec import CodecError, seal_pieces
 from oncekeeper.raft.ledger.limit_queue import LimitTicket
 from oncekeeper.raft.ledger.limits import LimitsRow
-from oncekeeper.raft.ledger.state import (
-    FAILED_APART_SINCE,
+from oncekeeper.raft.ledger.records import (
     Access,
     Firing,
     HandlerClass,
     KeyKeeping,
-    LedgerSettings,
-    LedgerState,
     NodeCode,
     NodeSeen,
     Overlap,
@@ -58,10 +55,11 @@ from oncekeeper.raft.ledger.state import (
     ScheduleClock,
     Session,
     SetAside,
-    TaskValue,
     WorkerCode,
     WorkerLease,
 )
+from oncekeeper.raft.ledger.settings import LedgerSettings
+from oncekeeper.raft.ledger.state import FAILED_APART_SINCE, LedgerState, TaskValue
 from oncekeeper.raft.ledger.steering import Steering, SteeringRow
 from oncekeeper.raft.ledger.tokens import ProposerRow
 from oncekeeper.raft.ledger.value_table import AddedRow, ValuesRow, ValueTable

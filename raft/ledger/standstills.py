@@ -21,7 +21,8 @@ from msgspec.structs import replace
 
 from oncekeeper.raft.ledger.absences import absent_named
 from oncekeeper.raft.ledger.commands import Advance
-from oncekeeper.raft.ledger.state import LedgerState, Session, WorkerLease
+from oncekeeper.raft.ledger.records import Session, WorkerLease
+from oncekeeper.raft.ledger.state import LedgerState
 
 Holder = TypeVar("Holder", bound=Session | WorkerLease)
 

@@ -48,12 +48,28 @@ from oncekeeper.raft.ledger.commands import (
     MergeEnded,
     Outcome,
     Span,
-    Timetable,
 )
 from oncekeeper.raft.ledger.input_checks import (
     reject,
 )
 from oncekeeper.raft.ledger.limits import LimitTable
+from oncekeeper.raft.ledger.records import (
+    Access,
+    Firing,
+    HandlerClass,
+    KeyKeeping,
+    NodeCode,
+    NodeSeen,
+    Overlap,
+    QueueSetting,
+    Schedule,
+    ScheduleClock,
+    Session,
+    SetAside,
+    WorkerCode,
+    WorkerLease,
+)
+from oncekeeper.raft.ledger.settings import LedgerSettings
 from oncekeeper.raft.ledger.steering import Steering
 from oncekeeper.raft.ledger.tokens import Tokens
 from oncekeeper.raft.ledger.value_table import LEAD_FAILED, Permit, ValueTable
@@ -73,226 +89,6 @@ LEASES_FROM = 1 << 48
 
 class LedgerCorrupt(Exception):
     """An invariant is broken: this replica can no longer be trusted, and its node must stop."""
-
-
-class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
-    """Limits and durations. They are part of the state: every replica of a cluster must have the same ones.
-
-    The defaults are those of ledger version 1 and never change, because old journals are replayed under them.
-    A new value, or a new field (at the end), comes with a new version: see raft/ledger/versions.py.
-
-    When a limit is reached, commands that would add more are answered ``Rejected``, with the setting's name.
-    Commands that remove something or close a claim are always accepted.
-    """
-
-    command_ids_max: int = 1_048_576
-    """How many ids one command may name."""
-    commands_max: int = 4096  # in one proposal
-    session_claims_max: int = 4_194_304  # open claims of one session, in ids
-    entries_max: int = 8_388_608  # see LedgerState.entries
-    sessions_max: int = 1024
-    """How many sessions may be live."""
-    nodes_max: int = 4096  # nodes whose incarnation is remembered; the earliest to join is forgotten first
-    range_ids_max: int = 1_048_576  # in one AllocateIds
-    queues_max: int = 4096
-    """How many queues may ever have been paused or resumed."""
-    classes_max: int = 65_536
-    """How many handlers may have a learned class. It also bounds the numbers of limits and of orders."""
-    schedules_max: int = 10_000
-    schedule_bytes_max: int = 65_536
-    """The size of the body of a schedule's task."""
-    session_timeout_ms_min: int = 50
-    """With ``session_timeout_ms_max``: the timeouts that a session or lease may ask for."""
-    session_timeout_ms_max: int = 600_000
-    advance_ms_max: int = 1000  # the most that one Advance can add
-    retry_delay_ms_max: int = 400 * 86_400_000
-    """The longest delay of a retry. It also bounds graces and other waits."""
-    keyed_retention_ms: int = 35 * 86_400_000  # how long executed keyed ids are remembered
-    closed_retention_ms: int = 35 * 86_400_000  # the same for dead and cancelled ids
-    tokens_per_proposer: int = 256
-    """For how many of each proposer's last proposals the answers are remembered."""
-    token_spans_max: int = 1_048_576  # size of the remembered answers to all proposers, in spans
-    proposers_max: int = 4096
-    """For how many proposers they are remembered."""
-    proposer_idle_ms: int = 3_600_000
-    """A proposer is forgotten after so long without a proposal."""
-    firings_max: int = 4096  # decided firings of all schedules that may not be in the task log yet
-
-
-class KeyKeeping(msgspec.Struct, frozen=True, array_like=True):
-    """What ``keyed_retention_ms`` shall become (raft/ledger/key_keeping.py). Version 7."""
-
-    wishes: tuple[tuple[str, int], ...] = ()  # (node, ms) of the nodes that do not have the default
-    wanted_ms: int = LedgerSettings().keyed_retention_ms
-    """The longest time that any node wants."""
-    known_from_ms: int = 0  # keys from before this time may have been forgotten under a shorter retention
-
-
-class Session(msgspec.Struct, frozen=True, array_like=True):
-    """A live session. It lapses when ledger time reaches ``expires_ms``."""
-
-    session: int
-    """Its number."""
-    node: str
-    incarnation: int
-    """Which start of the node has opened it."""
-    timeout_ms: int
-    """How far each heartbeat moves ``expires_ms`` ahead of the ledger's time."""
-    expires_ms: int
-    consumes: bool
-    """Whether the node owns partitions and takes tasks."""
-    http: str
-    """The address of the node's HTTP API."""
-
-
-class WorkerLease(msgspec.Struct, frozen=True, array_like=True):
-    """The lease of a remote worker (raft/ledger/leases.py). Its first fields are named as those of a Session,
-    because claims and suspects name both in the same way."""
-
-    session: int
-    node: str  # the worker's name
-    incarnation: int
-    timeout_ms: int
-    expires_ms: int
-    since_ms: int
-    """When the lease was given (ledger time)."""
-    queues: tuple[str, ...]
-    """Whose tasks the worker takes. Empty: those of all queues."""
-    code: bytes
-    """The digest of its handlers, which is their key in ``LedgerState.codes``."""
-    host: str
-    """With ``release``: its machine's name and its release of Oncekeeper, for people."""
-    release: str
-    source: str = ""
-    """A digest of its application's source."""
-
-
-class WorkerCode(msgspec.Struct, frozen=True, array_like=True):
-    """The handlers that remote workers have declared."""
-
-    handlers: bytes
-    """The encoded list. Only nodes read it."""
-    scope: tuple[str, ...]
-    """The queues whose handlers the worker's token may declare. Empty: all."""
-    rank: int  # higher for a code that came later
-
-
-class NodeCode(msgspec.Struct, frozen=True, array_like=True):
-    """A version of an application that nodes have declared. Version 8."""
-
-    app: str
-    """The application's name."""
-    handlers: bytes
-    """The encoded list of its handlers. Only nodes read it."""
-    rank: int  # as in WorkerCode
-
-
-class NodeSeen(msgspec.Struct, frozen=True, array_like=True):
-    """The highest incarnation of a node, and when it joined last (ledger time)."""
-
-    incarnation: int
-    joined_ms: int
-
-
-class QueueSetting(msgspec.Struct, frozen=True, array_like=True):
-    """Whether a queue is paused, who has set that, and when (ledger time)."""
-
-    paused: bool
-    by: str
-    since_ms: int
-
-
-class Access(msgspec.Struct, frozen=True, array_like=True):
-    """A person or program that may use the cluster."""
-
-    role: str
-    digest: bytes
-    """The digest of its key, which no node stores."""
-    expires_ms: int  # epoch; 0: never
-    by: str
-    """With ``since_ms``: who has set it, and when (ledger time)."""
-    since_ms: int
-    revision: int  # the index of the entry that has set it
-
-
-class HandlerClass(msgspec.Struct, frozen=True, array_like=True):
-    """What the nodes have learned about the tasks of a handler."""
-
-    kind: str
-    """"cpu" or "io"."""
-    length: str
-    """"short" or "long"."""
-
-
-class Schedule(msgspec.Struct, frozen=True, array_like=True):
-    """A schedule. Its times are epoch times, from the clock of the node that proposed the change.
-
-    Ledger time cannot serve for this, because it has no calendar."""
-
-    timetable: Timetable
-    """When it fires, and the task that each firing submits."""
-    owner: str
-    """"code": the application declares it. "hand": a person has made it."""
-    by: str  # who changed it last
-    paused: bool
-    revision: int  # grows with every change of the timetable
-    since_ms: int  # firings that were due up to this time never happen
-    fired_ms: int = 0  # the latest due time that fired or was left out; only a leap lowers it
-    fired: int = 0  # how often it fired
-    missed: int = 0  # how many firings catch_up left out
-
-    @property
-    def last_ms(self) -> int:
-        """The schedule fires only for later times."""
-        return max(self.since_ms, self.fired_ms)
-
-
-class SetAside(msgspec.Struct, frozen=True, array_like=True):
-    """A schedule as it was when the code that declares it stopped running. Version 8."""
-
-    schedule: Schedule
-    at_ms: int  # ledger time
-
-
-class Leap(msgspec.Struct, frozen=True, array_like=True):
-    """A schedule has left a time for a distant one (raft/ledger/leaps.py). Version 8."""
-
-    left_ms: int  # its last time before (epoch)
-    at_ms: int  # ledger time of the leap
-    missed_until_ms: int = 0  # no time between ``left_ms`` and this one has fired (epoch)
-    was_ahead: bool = False  # it went back to times that its clock had leapt over
-
-
-class ScheduleClock(msgspec.Struct, frozen=True, array_like=True):
-    era: int = 0  # how often the schedule has gone back behind a time that had fired
-    leaps: tuple[Leap, ...] = ()  # the oldest first
-
-
-class Overlap(msgspec.Struct, frozen=True, array_like=True):
-    """Whether a schedule's tasks may overlap, and what the ledger needs to prevent that. Version 6."""
-
-    rule: str = "allow"  # or "skip"
-    task: bytes = b""  # of the last firing that made one
-    task_ms: int = 0  # the time of that firing (epoch)
-    has_ended: bool = True  # how ``task`` stood when the ledger last knew it
-    in_a_row: int = 0  # how many firings were left out behind ``task``
-    held_since_ms: int = 0  # ledger time of the first of these
-    skipped: int = 0  # how many firings were left out in all
-    skipped_ms: int = 0  # the time of the last of these (epoch)
-    behind: bytes = b""  # the task that had not ended then
-
-
-class Firing(msgspec.Struct, frozen=True, array_like=True):
-    """A firing that was decided, but may not be in the task log yet.
-
-    It holds the task as the schedule defined it at that moment."""
-
-    name: str
-    """With ``at_ms``: the schedule, and the time for which it fired (epoch)."""
-    at_ms: int
-    revision: int
-    """The schedule's revision at that moment."""
-    timetable: Timetable
 
 
 class Counts(msgspec.Struct, frozen=True):

@@ -43,7 +43,8 @@ from oncekeeper.raft.ledger.commands import (
 )
 from oncekeeper.raft.ledger.input_checks import check_name, check_number, check_text, reject
 from oncekeeper.raft.ledger.late_reports import hear_late, overrule
-from oncekeeper.raft.ledger.state import LedgerState, Session, TaskValue, WorkerLease, put
+from oncekeeper.raft.ledger.records import Session, WorkerLease
+from oncekeeper.raft.ledger.state import LedgerState, TaskValue, put
 
 _OPEN = (Fact.STARTED, Fact.UNKNOWN, Fact.RAN_ON)  # the facts that close no suspect
 

@@ -10,7 +10,8 @@ from __future__ import annotations
 from oncekeeper.raft.ledger.code_versions import CODE_BYTES_MAX
 from oncekeeper.raft.ledger.commands import Enlist
 from oncekeeper.raft.ledger.input_checks import check_number, reject
-from oncekeeper.raft.ledger.state import LedgerState, WorkerCode
+from oncekeeper.raft.ledger.records import WorkerCode
+from oncekeeper.raft.ledger.state import LedgerState
 
 CODES_MAX = 64
 

@@ -16,7 +16,7 @@ from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.waiting.dependents import look_before
 from oncekeeper.raft.ledger.commands import Advance, AllocateIds, Cancel, PutQueue, Result, Revive
 from oncekeeper.raft.ledger.ledger import Ledger
-from oncekeeper.raft.ledger.state import LedgerSettings
+from oncekeeper.raft.ledger.settings import LedgerSettings
 from tests.support.coordinated import FakeNode as Worker
 from tests.support.coordinated import World, handler, settle_all
 from tests.support.http_node import Caller, FakeNode

@@ -18,7 +18,7 @@ from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.waiting.resumed import ResumedTasks
 from oncekeeper.raft.ledger.commands import AllocateIds, Cancel, PutQueue
 from oncekeeper.raft.ledger.ledger import Ledger
-from oncekeeper.raft.ledger.state import LedgerSettings
+from oncekeeper.raft.ledger.settings import LedgerSettings
 from tests.support.coordinated import PARTITIONS, FakeNode, World, handler
 from tests.support.http_node import Caller
 from tests.support.http_node import FakeNode as HttpNode

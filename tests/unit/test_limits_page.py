@@ -12,7 +12,7 @@ from oncekeeper.cli.output import CELL_CHARS_MAX, print_table
 from oncekeeper.message.envelope import NAME
 from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.history.store import HistoryLimits
-from oncekeeper.raft.ledger.state import LedgerSettings
+from oncekeeper.raft.ledger.settings import LedgerSettings
 from oncekeeper.raised.reading import one_line
 from oncekeeper.text.cutting import cut, cut_bytes, cut_start
 

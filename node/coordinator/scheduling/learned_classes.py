@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from oncekeeper.raft.ledger.commands import PutClass
-from oncekeeper.raft.ledger.state import HandlerClass
+from oncekeeper.raft.ledger.records import HandlerClass
 from oncekeeper.worker.messages import HandlerInfo, HandlerTimes
 
 LONG_US = 100_000

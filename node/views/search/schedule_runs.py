@@ -31,7 +31,7 @@ from oncekeeper.node.views.task.current_states import current_statuses
 from oncekeeper.node.views.task.inquiry import Inquiry
 from oncekeeper.node.views.task.state import Circumstances, ShownState, state_in_history, status_of
 from oncekeeper.node.views.task.texts import read_id, when
-from oncekeeper.raft.ledger.state import Overlap, Schedule
+from oncekeeper.raft.ledger.records import Overlap, Schedule
 from oncekeeper.schedules import Timing, parse
 from oncekeeper.text.words import state_name
 

@@ -24,7 +24,7 @@ from oncekeeper.raft.ledger.commands import (
     Timetable,
 )
 from oncekeeper.raft.ledger.ledger import Ledger, LedgerSettings
-from oncekeeper.raft.ledger.state import Overlap
+from oncekeeper.raft.ledger.records import Overlap
 from tests.support.ledger_driver import Driver
 
 TICK = Timetable("every 1s", "", "shop.tick", "default", b"{}")

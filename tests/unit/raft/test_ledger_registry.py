@@ -12,7 +12,7 @@ from oncekeeper.raft.ledger.commands import (
     Rejected,
 )
 from oncekeeper.raft.ledger.ledger import Ledger, LedgerSettings
-from oncekeeper.raft.ledger.state import Access, HandlerClass, QueueSetting
+from oncekeeper.raft.ledger.records import Access, HandlerClass, QueueSetting
 from tests.support.ledger_driver import Driver
 
 

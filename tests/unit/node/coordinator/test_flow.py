@@ -31,7 +31,7 @@ from oncekeeper.node.coordinator.working import Working
 from oncekeeper.raft.ledger.commands import Claim, PutClass
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.queues import KINDS
-from oncekeeper.raft.ledger.state import HandlerClass
+from oncekeeper.raft.ledger.records import HandlerClass
 from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.worker.messages import COMPUTING_AHEAD, Ended, Mode, Part, Report
 from tests.support.coordinated import World, handler

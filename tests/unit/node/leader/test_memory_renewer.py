@@ -29,7 +29,7 @@ from oncekeeper.raft.ledger.commands import (
     Settlement,
 )
 from oncekeeper.raft.ledger.ledger import Ledger
-from oncekeeper.raft.ledger.state import LedgerSettings
+from oncekeeper.raft.ledger.settings import LedgerSettings
 from oncekeeper.raft.ledger.versions import NEW_COMMANDS, NEWEST
 from oncekeeper.submits.owned_records import _early_id, mark_of, note_id
 from oncekeeper.worker.messages import Ended, Work

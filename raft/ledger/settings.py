@@ -1,0 +1,49 @@
+"""The ledger's limits and durations."""
+
+from __future__ import annotations
+
+import msgspec
+
+
+class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
+    """Limits and durations. They are part of the state: every replica of a cluster must have the same ones.
+
+    The defaults are those of ledger version 1 and never change, because old journals are replayed under them.
+    A new value, or a new field (at the end), comes with a new version: see raft/ledger/versions.py.
+
+    When a limit is reached, commands that would add more are answered ``Rejected``, with the setting's name.
+    Commands that remove something or close a claim are always accepted.
+    """
+
+    command_ids_max: int = 1_048_576
+    """How many ids one command may name."""
+    commands_max: int = 4096  # in one proposal
+    session_claims_max: int = 4_194_304  # open claims of one session, in ids
+    entries_max: int = 8_388_608  # see LedgerState.entries
+    sessions_max: int = 1024
+    """How many sessions may be live."""
+    nodes_max: int = 4096  # nodes whose incarnation is remembered; the earliest to join is forgotten first
+    range_ids_max: int = 1_048_576  # in one AllocateIds
+    queues_max: int = 4096
+    """How many queues may ever have been paused or resumed."""
+    classes_max: int = 65_536
+    """How many handlers may have a learned class. It also bounds the numbers of limits and of orders."""
+    schedules_max: int = 10_000
+    schedule_bytes_max: int = 65_536
+    """The size of the body of a schedule's task."""
+    session_timeout_ms_min: int = 50
+    """With ``session_timeout_ms_max``: the timeouts that a session or lease may ask for."""
+    session_timeout_ms_max: int = 600_000
+    advance_ms_max: int = 1000  # the most that one Advance can add
+    retry_delay_ms_max: int = 400 * 86_400_000
+    """The longest delay of a retry. It also bounds graces and other waits."""
+    keyed_retention_ms: int = 35 * 86_400_000  # how long executed keyed ids are remembered
+    closed_retention_ms: int = 35 * 86_400_000  # the same for dead and cancelled ids
+    tokens_per_proposer: int = 256
+    """For how many of each proposer's last proposals the answers are remembered."""
+    token_spans_max: int = 1_048_576  # size of the remembered answers to all proposers, in spans
+    proposers_max: int = 4096
+    """For how many proposers they are remembered."""
+    proposer_idle_ms: int = 3_600_000
+    """A proposer is forgotten after so long without a proposal."""
+    firings_max: int = 4096  # decided firings of all schedules that may not be in the task log yet
