@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any, NamedTuple, TypeVar
 
 import msgspec
 
-from oncekeeper.node.api import NodeApi, PeerAnswer, PeerUnreachable, T
+from oncekeeper.node.api import NodeApi, PeerAnswer, PeerUnreachable
+
+T = TypeVar("T")
 
 FAN_OUT_MS = 1500  # how long a request waits for the other nodes
 

@@ -137,6 +137,7 @@ _MODULES = (
     "retries",
     "letters",
     "task_info",
+    "check_strategy",
     "handle",
     "client",
     "handlers",

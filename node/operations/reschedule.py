@@ -49,13 +49,13 @@ from oncekeeper.node.api import ApiError, NodeApi, OutcomeUnknown, PeerUnreachab
 from oncekeeper.node.coordinator.waiting.delays import is_far_retry
 from oncekeeper.node.operations.cancel_and_retry import refusal, too_late
 from oncekeeper.node.operations.reschedule_rows import (
+    FoundCopies,
     MovedRows,
-    Whereabouts,
     due_message,
+    find_copies,
     move_rows,
     waits_for,
     was_forwarded,
-    whereabouts,
 )
 from oncekeeper.node.views.task.state import PENDING, ledger_state
 from oncekeeper.raft.ledger.commands import Answer, Answered, Command, Hold, Outcome
@@ -231,7 +231,7 @@ class Rescheduler:
         was_freed = standing.state == "waiting" and standing.why != "held"
         if was_freed:
             await self._until_appended(task_id)
-        known = await self._with_log(lambda log: whereabouts(log, task_id, was_freed))
+        known = await self._with_log(lambda log: find_copies(log, task_id, was_freed))
         if known.is_passed and self._ledger.describe(task_id).state == "new":
             # The task may have ended while the log was read, and the ledger here may be behind. Wait until it has
             # caught up. Otherwise a task that has just run would be taken for one that the ledger has forgotten.
@@ -271,7 +271,7 @@ class Rescheduler:
             await asyncio.sleep(TELL_PAUSE_S)
         raise Unavailable("the task was retried, and is not in the log again yet: ask again")
 
-    def _refused(self, task_id: TaskId, known: Whereabouts) -> Result | None:
+    def _refused(self, task_id: TaskId, known: FoundCopies) -> Result | None:
         """Refuses a task that is not delayed before any command is proposed for it."""
         if known.is_delayed:
             # If the task is neither in the store nor ahead of the committed positions, it has ended. If the

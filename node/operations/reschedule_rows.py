@@ -24,7 +24,7 @@ from oncekeeper.message.envelope import ENQUEUED, TaskBatch
 from oncekeeper.node.coordinator.base.slices import is_delayed
 
 
-class Whereabouts(msgspec.Struct, frozen=True):
+class FoundCopies(msgspec.Struct, frozen=True):
     in_store: bool = False
     places: list[Located] = msgspec.field(default_factory=list)
     """Where the task is in the log. Only looked up if the task is not in the store, because a log without an index
@@ -42,25 +42,25 @@ class Whereabouts(msgspec.Struct, frozen=True):
         return self.in_store or (not in_queue and any(is_delayed(place.batch) for place in self.places))
 
 
-def whereabouts(log: TaskLog, task_id: TaskId, may_have_copies: bool) -> Whereabouts:
+def find_copies(log: TaskLog, task_id: TaskId, may_have_copies: bool) -> FoundCopies:
     delays = log.delays
     committed = log.committed()  # first: a position passes a delayed task only when the store has it
     if rows := delays.find(task_id):
         copies = log.find(task_id) if may_have_copies else log.look_up(task_id) or []
         open_places = [place for place in copies if place.offset >= committed.get(place.partition, 0)]
         if any(row.reason is WaitsFor.TIME for row in rows):
-            return Whereabouts(in_store=True, open_places=open_places)
+            return FoundCopies(in_store=True, open_places=open_places)
         # Its queue is paused. The task counts as delayed only if it was submitted with a due time. The same rule
         # holds for tasks in memory.
         found = delays.fetch(rows)
         kept = [Located(row.partition, row.offset, it.batch) for row, it in found if isinstance(it, Fetched)]
-        return Whereabouts(places=kept, open_places=open_places)
+        return FoundCopies(places=kept, open_places=open_places)
     places = log.find(task_id)
     open_places = [place for place in places if place.offset >= committed.get(place.partition, 0)]
-    return Whereabouts(places=places, open_places=open_places, is_passed=not open_places)
+    return FoundCopies(places=places, open_places=open_places, is_passed=not open_places)
 
 
-def due_message(log: TaskLog, task_id: TaskId, known: Whereabouts, now_ms: int) -> TaskBatch | None:
+def due_message(log: TaskLog, task_id: TaskId, known: FoundCopies, now_ms: int) -> TaskBatch | None:
     """Returns the message of a delayed task if its time has come."""
     delays = log.delays
     rows = delays.find(task_id)
@@ -80,7 +80,7 @@ class MovedRows(msgspec.Struct, frozen=True):
     places: tuple[LogPosition, ...] = ()  # of its rows
 
 
-def move_rows(log: TaskLog, known: Whereabouts, task_id: TaskId, due_ms: int) -> MovedRows:
+def move_rows(log: TaskLog, known: FoundCopies, task_id: TaskId, due_ms: int) -> MovedRows:
     """Gives the task's rows in the store the new time. Makes rows for its copies in the log that have none."""
     delays = log.delays
     rows = delays.find(task_id)

@@ -11,7 +11,8 @@ import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import Ids, keyed_id
-from oncekeeper.node.history.history_file import _ATTEMPT, _SCHEMA, HistoryFile, HistoryUnusable
+from oncekeeper.node.history.file_tables import ATTEMPT_COLUMNS, SCHEMA
+from oncekeeper.node.history.history_file import HistoryFile, HistoryUnusable
 from oncekeeper.node.history.model import (
     Attempt,
     CauseHour,
@@ -250,8 +251,8 @@ def test_causes_are_forgotten_with_the_last_attempt_of_their_hour(tmp_path: Path
 def test_a_file_of_a_release_without_causes_opens_and_that_release_can_open_it_again(tmp_path: Path) -> None:
     path = tmp_path / "history.db"
     old = sqlite3.connect(path)
-    old.executescript(f"{_SCHEMA}PRAGMA user_version=1;")
-    columns = _ATTEMPT.removesuffix(", cause")
+    old.executescript(f"{SCHEMA}PRAGMA user_version=1;")
+    columns = ATTEMPT_COLUMNS.removesuffix(", cause")
     ids = msgspec.msgpack.encode(run(1)).hex()
     row = f"x'{ids}', 'default', 'shop.charge', 'n1', 7, 1, 0, 0, 9, 3, NULL, 'ValueError: no', '', ''"
     old.execute(f"INSERT INTO attempts ({columns}) VALUES (1, {row})")
