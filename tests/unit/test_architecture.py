@@ -190,9 +190,9 @@ def test_what_is_allowed_is_no_violation(tmp_path):
 STILL_PRIVATE = {
     "celery": set(),
     "django": {
-        "oncekeeper.handlers Answer",
+        "oncekeeper.check_strategy Answer",
         "oncekeeper.handlers Handler",
-        "oncekeeper.handlers TaskOptions",
+        "oncekeeper.declarations.task_options TaskOptions",
         "oncekeeper.task_info UNGUESSABLE",
     },
 }
