@@ -33,6 +33,7 @@ from oncekeeper.node.operations.change_schedules import schedule_keys
 from oncekeeper.node.operations.shared_submits import SharedSubmits
 from oncekeeper.node.pools.events import HandlerStats, WorkerStartError
 from oncekeeper.node.pools.pulled import PulledTasks
+from oncekeeper.node.session.owner_watch import OwnerWatch
 from oncekeeper.node.telemetry.activity import STUCK, NodeStep, TaskActivity
 from oncekeeper.node.telemetry.lost_commits import LostCommits
 from oncekeeper.node.telemetry.stall import told
@@ -93,6 +94,8 @@ class LocalNodeApi:
         shared = SharedSubmits(self._validate, self._store)
         self.validate = shared.validate
         self.append = shared.append
+        group = node.log.group
+        self.owners = OwnerWatch(self, lambda: group.others if group else {}, lambda why: group.rejoin(why))
         self.watch = StallWatch(
             self,
             node.coordinator,
@@ -102,6 +105,7 @@ class LocalNodeApi:
             self.look_at_outbox,
             self.lacks_worker,
             lambda: not self.ring.ids,
+            lambda: self.owners.unowned,
         )
 
     @property

@@ -96,7 +96,14 @@ class GroupPart(Protocol):
         """Why this node cannot take part in the group; "" if it can."""
         ...
 
+    @property
+    def others(self) -> Mapping[int, str]:
+        """The partitions that this node could read, and has not got, each with its queue."""
+        ...
+
     def want(self, member: bool) -> None: ...
+
+    def rejoin(self, why: str) -> None: ...
 
     def serve_also(self, wanted: frozenset[str], left_out: frozenset[str]) -> None:
         """Takes the tasks of the queues ``wanted``, too, except those ``left_out``. "*" stands for all queues."""

@@ -371,11 +371,13 @@ async def run_until_stopped(
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, node.stop)
     watching = loop.create_task(api.watch.run(node.clock.lease_ms, node.clock.wall_ms))
+    owners = loop.create_task(api.owners.run(node.config.stall_ms, node.clock.lease_ms))
     on_node(node)
     code = 1
     with contextlib.suppress(asyncio.CancelledError):
         code = await node.run(http)
     watching.cancel()
+    owners.cancel()
     for number in (signal.SIGTERM, signal.SIGINT):
         # All tasks are settled. Ignore a second signal: otherwise it would kill the process,
         # and lose the exit code.

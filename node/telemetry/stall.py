@@ -30,6 +30,11 @@ class Advice(NamedTuple):
 
 CAUSES: Final = {
     "log": Advice("The task log cannot be reached", "Tasks wait until it is back."),
+    "no_owner": Advice(
+        "No node reads some partitions of the task log",
+        "Their tasks wait. Look at the members of the nodes' consumer group: stop any other program that has "
+        "joined it, or wait until the session of a dead node has ended.",
+    ),
     "no_worker": Advice(
         "Tasks wait, and no remote worker can take them",
         "Start `oncekeeper worker` with their queue and handler, or look at the autoscaler.",

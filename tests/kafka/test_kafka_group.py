@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.local_kafka.broker import Kafka
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.kafka import buffers as kafka_buffers
@@ -26,7 +27,7 @@ from tests.support.kafka_broker import (
     tested_version,
 )
 from tests.support.kafka_member import joined, member, task_values
-from tests.support.real_kafka import KafkaCluster
+from tests.support.real_kafka import KafkaCluster, working
 from tests.support.served_queues import nodes_serve_their_queues
 
 Made = Callable[..., Kafka]
@@ -38,6 +39,7 @@ async def test_two_members_share_the_partitions_and_read_everything_once(kafka: 
     async with member(kafka.bootstrap(), prefix) as one, member(kafka.bootstrap(), prefix) as other:
         await one.until(lambda: len(one.at) == 3 and len(other.at) == 3, "three partitions each")
         assert set(one.at).isdisjoint(other.at)
+        assert one.group.others == dict.fromkeys(other.at, "default")
         for partition in range(6):
             await asyncio.to_thread(
                 produce,
@@ -69,6 +71,33 @@ async def test_a_member_reads_only_the_queues_that_it_serves(kafka: Kafka, prefi
 def test_each_node_takes_only_tasks_of_the_queues_that_it_serves(kafka: Kafka, tmp_path: Path) -> None:
     with KafkaCluster(tmp_path, kafka.bootstrap()) as cluster:
         nodes_serve_their_queues(cluster)
+
+
+@pytest.mark.nightly  # tests/unit has the rules of the watch
+def test_partitions_that_another_program_holds_are_reported_and_their_tasks_run_later(
+    kafka: Kafka, tmp_path: Path
+) -> None:
+    with working(tmp_path, kafka.bootstrap(), nodes=2, settings={"stall_ms": 2_000}) as cluster:
+
+        def stuck() -> list[tuple[str, list[str]]]:
+            status = cluster.status() or {"stuck": [{"cause": "no answer", "queues": []}]}
+            return [(stall["cause"], stall["queues"]) for stall in status["stuck"]]
+
+        settings = {"bootstrap.servers": kafka.bootstrap(), "enable.auto.commit": False}
+        stranger = Consumer(settings | {"group.id": cluster.prefix, "group.protocol": "consumer"})
+        try:
+            stranger.subscribe([cluster.topic])
+            eventually("it has partitions", lambda: stranger.poll(0.1) or stranger.assignment())
+            ids = cluster.produce(stranger.assignment()[0].partition, 5)
+            eventually("they are reported", lambda: stuck() == [("no_owner", ["default"])])
+            titles = [need["title"] for need in cluster.api().get("/v1/attention")["needs"]]
+            assert "No node reads some partitions of the task log" in titles
+            assert cluster.effects_of(ids) == [0] * 5
+        finally:
+            stranger.close()
+        eventually("the report ends", lambda: stuck() == [])
+        eventually("the tasks have run", lambda: all(cluster.effects_of(ids)))
+        assert cluster.effects_of(ids) == [1] * 5
 
 
 async def test_only_the_cluster_that_owns_the_log_is_given_its_partitions(

@@ -27,7 +27,7 @@ import asyncio
 import itertools
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -110,6 +110,8 @@ class StallWatch:
     """As ``NodeApi.lacks_worker``."""
     _shows_values: Callable[[], bool] = lambda: False
     """As in ``HeldValues``."""
+    _unowned: Callable[[], Mapping[int, str]] = dict
+    """Returns the partitions that no node reads, each with its queue."""
 
     _stalls: tuple[Stall, ...] = field(default=(), init=False)
     """What the last scan has found."""
@@ -137,15 +139,26 @@ class StallWatch:
             has_found = self._standing or self._firsts_before or self._blocked.has_pages_left
             if turn % (1 + self.rest_scans) and not (has_found or self._node.ledger.values.permits):
                 continue
+            alarm = asyncio.get_running_loop().call_later(self._stall_ms / 1000, self._scan_hangs)
             try:
                 await self.scan(now_ms(), wall_ms())
             except Exception:  # noqa: BLE001 - it is logged; the node works without this scan, and there is a next
                 _log.exception("the scan for tasks that are stuck has failed")
+            finally:
+                alarm.cancel()
+
+    def _scan_hangs(self) -> None:
+        """A scan that waits for the log would otherwise leave its last result, which may say that all is well."""
+        stall = Stall("log", 0, detail="It does not answer a node's question.", for_ms=self._stall_ms)
+        self._stalls = tuple(by_cause((*self._stalls, stall)))
 
     async def scan(self, now_ms: int, wall_ms: int) -> None:
         """``now_ms``: by the clock that the coordinator has (``Clock.lease_ms``)."""
         outbox = await self._look_at_outbox(OUTBOX_S) if self._look_at_outbox is not None else None
         groups = list(_of_outbox(outbox)) if outbox is not None else []
+        for partition, queue in self._unowned().items():
+            stall = Stall("no_owner", 0, queues=(queue,), detail=f"One belongs to the queue {queue}.")
+            groups.append(_Group(("no_owner", partition), None, stall))
         views = self._coordinator.partition_views()
         try:
             firsts = await self._node.with_log(lambda log: self._first_tasks(log, views, wall_ms))

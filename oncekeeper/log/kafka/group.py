@@ -106,6 +106,7 @@ class Group:
         self._assigned: dict[int, int] = {}  # like ``positions``, but for the thread
         self._marks: dict[int, QueueMarks] = {}
         self._subscribed: frozenset[str] = frozenset()
+        self._readable: Mapping[int, str] = {}  # all partitions of those topics, each with its queue
         self._topics_at = 0.0
         self._joined_at = 0.0  # when the node was last seen to be a member, or had no reason to be one
         self._served = 0  # the value of _membership for which the thread works
@@ -155,12 +156,20 @@ class Group:
         """Returns the queue of each partition that this node owns."""
         return {number: self._names.queue(self._names.place(number)[0]) for number in self.positions}
 
+    @property
+    def others(self) -> Mapping[int, str]:
+        """Returns the partitions that this member could read, and has not got, each with its queue."""
+        if self._membership % 2 == 0 or self._away:
+            return {}
+        own = self.positions.keys() | self.stuck.keys()
+        return {number: queue for number, queue in self._readable.items() if number not in own}
+
     def read(self, partition: int, offset: int, tasks_max: int, bytes_max: int) -> list[Item]:
         """Returns fetched tasks from ``offset`` on. Raises KeyMissing, and NotInMemory for a second read."""
         try:
             return self._unlocked(self._buffers.read(partition, offset, tasks_max, bytes_max))
         except MustRejoin as error:
-            self._rejoin(error)
+            self.rejoin(str(error))
             return []
 
     def add_again(self, partition: int, offset: int, found: list[Item]) -> bool:
@@ -169,11 +178,12 @@ class Group:
         try:
             self._buffers.add_again(partition, offset, found)
         except MustRejoin as error:
-            self._rejoin(error)
+            self.rejoin(str(error))
             return False
         return True
 
-    def _rejoin(self, why: MustRejoin) -> None:
+    def rejoin(self, why: str) -> None:
+        """Leaves the group, and joins it with a new client."""
         self._say(f"the consumer group: {why}; joining again")
         self.want(False)
         self._on_change()  # the node then gives up its partitions, and joins again
@@ -345,6 +355,11 @@ class Group:
         topics = frozenset(
             topic for topic in known if self._names.is_queue_topic(topic) and self._is_served(topic)
         )
+        self._readable = {
+            self._names.number(topic, partition): self._names.queue(topic)
+            for topic in topics
+            for partition in known[topic].partitions
+        }
         self._check_membership(self._client, is_needed=bool(topics))
         # A topic that the broker has not named this time stays.
         topics = topics.union(filter(self._is_served, self._subscribed))

@@ -441,3 +441,37 @@ def test_the_task_that_blocks_a_flow_is_named(one: Watched, cause: str) -> None:
     assert one.after(each_step=world.work_for_a_moment) == [(cause, 1)]
     assert one.watch.stalls[0].detail == f"Task {end} waits for task {id_text(next(iter(named)))}."
     assert world.effects == {parent: 1}
+
+
+def test_a_partition_without_a_node_is_reported_only_if_that_lasts() -> None:
+    watched = Watched()
+    unowned = {7: "mail"}
+    watched.watch._unowned = lambda: unowned
+    assert watched.after(STALL_MS - 500) == []
+    assert watched.after(1_000) == [("no_owner", 0)]
+    assert watched.watch.stalls[0].queues == ("mail",)
+    unowned.clear()
+    assert watched.after(500) == []
+
+
+async def test_a_scan_that_hangs_in_the_log_is_reported_until_the_log_answers() -> None:
+    watched = Watched()
+    answers = asyncio.Event()
+    with_log = watched.with_log
+
+    async def slowly(work: Any) -> Any:
+        await answers.wait()
+        return await with_log(work)
+
+    async def until_causes_are(causes: list[str]) -> None:
+        async with asyncio.timeout(30):
+            while [stall.cause for stall in watched.watch.stalls] != causes:
+                await asyncio.sleep(0.005)
+
+    watched.with_log = slowly
+    watched.watch._stall_ms = 24
+    watching = asyncio.create_task(watched.watch.run(lambda: 0, lambda: watched.world.wall_ms))
+    await until_causes_are(["log"])
+    answers.set()
+    await until_causes_are([])
+    watching.cancel()
