@@ -73,7 +73,9 @@ class MergedTask(msgspec.Struct, frozen=True, array_like=True, tag="m", gc=False
     """The task never runs, because another one stands for it (raft/ledger/values.py). It ends with that task."""
 
     fence: int
-    merge: int  # the number by which the ledger finds the other task
+    merge: int
+    """The ledger finds the other task by this number. It is not that task's id, because with debounce a newer task
+    may take its place."""
 
 
 class _Listed(msgspec.Struct, eq=False):

@@ -34,6 +34,7 @@ _RUN = Struct(">QQ")  # end (exclusive), start
 _PREFIX_BITS = 25  # 4 MiB; with two million keys here, 6 % of all others need a search
 _SHIFT = 8 * NAME_BYTES - _PREFIX_BITS
 _BEYOND = RANGE_ID_MAX + 2
+"""Above the end of every possible run."""
 _encode = msgspec.msgpack.Encoder().encode
 _decoder: msgspec.msgpack.Decoder[Failure] = msgspec.msgpack.Decoder(Failure)
 

@@ -61,7 +61,7 @@ class RecentArguments(msgspec.Struct, array_like=True):
     count: int = 0
     """How many tasks were added."""
     buckets: dict[int, bytes] = {}
-    """Each has entries end to end: a hash of the id, and the checksum."""
+    """A hash table. Each bucket has its entries end to end: 8 bytes of a hash of the id, and 4 of the checksum."""
 
     def add(self, task_id: TaskId, arguments: bytes) -> None:
         number, name = _place(task_id)
@@ -99,13 +99,15 @@ class FirstSubmits:
     def __init__(self, row: FirstSubmitsRow | None = None) -> None:
         row = row or FirstSubmitsRow()
         self.unknown_until = row.unknown_until
-        """A claim with a fence up to this one may lack a fingerprint that a node would send today."""
+        """Claims from before version 8, and those of a recovery, name no fingerprints. So if a task's fence is at
+        most this one, a missing fingerprint proves nothing."""
         self.unknown_until_ms = row.unknown_until_ms
-        """The epoch time of that fence."""
+        """The same limit as a time (epoch), for executed tasks: the ledger does not keep their fences."""
         self.bound = dict(row.bound)
-        """The fingerprints of the tasks that are neither executed nor forgotten."""
+        """The fingerprint of each id's first submit, until its task is executed or forgotten."""
         self.numbers: RunMap[bool] = RunMap()
-        """All numbers that were ever bound. Those of Python's clients usually are not."""
+        """The range ids that have ever had a fingerprint here, also if it is forgotten by now. The tasks of
+        Python's clients usually need none."""
         self._recent = list(row.recent)
         """The arguments of executed tasks, for at most two periods, the newest first."""
         for ids in row.numbers:

@@ -26,9 +26,11 @@ class Past(msgspec.Struct, frozen=True, array_like=True, gc=False):
     gave_up: bool = False
     """At that failure the handler said that another try would not help."""
     away_fence: int = 0
-    """With ``away_until_ms``: a program outside of the cluster has the task under this fence."""
+    """With ``away_until_ms``: a program outside of the cluster has pulled the task under the claim with this fence.
+    It runs on if its node is lost."""
     away_until_ms: int = 0
-    """That program may run the task until then (ledger time)."""
+    """That program may run the task until then (ledger time). If the task is in doubt, its policy or check waits so
+    long."""
 
     def failures(self, attempt: int) -> int:
         """Returns how often the task has failed, if this attempt fails."""

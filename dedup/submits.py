@@ -19,7 +19,8 @@ class SubmitTimes(msgspec.Struct, frozen=True, array_like=True, gc=False):
     has_moved: bool = False
     """Whether the task was appended to the log again, so that its offset does not tell when it was submitted."""
     passes: bool = False
-    """Whether an earlier task of its value is still waiting for its time or for other tasks."""
+    """Whether this task overtakes an earlier one of its value, which still waits for its time or for other
+    tasks."""
 
 
 class SubmitOrder(msgspec.Struct, frozen=True, array_like=True, gc=False):

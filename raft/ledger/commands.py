@@ -115,7 +115,8 @@ class Join(msgspec.Struct, frozen=True, array_like=True, tag="J"):
     timeout_ms: int  # the session lapses after this much ledger time without a heartbeat
     consumes: bool = True  # whether the node takes part in the ownership of partitions
     http: str = ""  # the address of its HTTP API, for the other nodes
-    speaks: int = 1  # the highest version of the ledger that the node's program knows
+    speaks: int = 1
+    """The highest version of the ledger's rules that the node's program knows."""
     queues: tuple[str, ...] = ()  # whose tasks the node takes; empty: those of all queues
 
 
@@ -192,7 +193,8 @@ class Advance(msgspec.Struct, frozen=True, array_like=True, tag="A"):
     database_ms: int = 0
     """Version 8, from containers: the time of the database's clock (raft/ledger/standstills.py)."""
     after_ms: int = 0
-    """The last such time that the proposer has seen in the ledger."""
+    """The ``database_ms`` of the last Advance that the proposer has seen. If the ledger has another one by now,
+    this command has waited too long, and its ``database_ms`` is ignored."""
 
 
 class RaiseVersion(msgspec.Struct, frozen=True, array_like=True, tag="W"):
@@ -238,8 +240,10 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     grace_ms: int = 0  # how long the tasks may run after their holder's lease has ended. Version 7
     after: Ids | None = None  # the claim is rejected unless all of these are executed. Version 7
     fingerprints: tuple[bytes, ...] | None = None
-    """One for each id (dedup/first_submits.py). An id that is bound to another one gets STALE. Empty: so does each
-    id that is bound. None: the log has only one submit of each id. Version 8."""
+    """The log may have several submits of one id, with different arguments. Only the first may run. So the claim
+    has a checksum of each task (dedup/first_submits.py), and gets STALE for an id for which the ledger knows
+    another. Empty: STALE for each id for which it knows any. None: the log has only one submit of each id. Version
+    8."""
 
 
 class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
@@ -388,8 +392,8 @@ class Revive(msgspec.Struct, frozen=True, array_like=True, tag="V"):
     ids: Ids
     by: str = ""
     seen_index: int = 0
-    """With ``seen_ms``: how far the proposer's replica was before it parked the messages. A task that was cancelled
-    later stays cancelled. 0: no such condition. Version 7."""
+    """With ``seen_ms``: the index and the time of the proposer's replica before it put the tasks' messages aside
+    for the retry. A task that was cancelled later stays cancelled. 0: no such condition. Version 7."""
     seen_ms: int = 0
     forgotten: bool = False  # as in Close. Version 8
     reopens: bool = False
@@ -582,7 +586,8 @@ class Launched(msgspec.Struct, frozen=True, array_like=True, tag="N"):
     at_ms: int
     """With ``name``: the time for which the schedule has fired (epoch)."""
     era: int = 0
-    """How often the schedule had gone back in time when the task got its id. Version 8."""
+    """How often the schedule had gone back in time when the task got its id, of which this number is a part. The
+    report is ignored if the schedule has gone back again since. Version 8."""
 
 
 Command = (

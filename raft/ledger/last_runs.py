@@ -18,6 +18,7 @@ import msgspec
 from oncekeeper.dedup.submits import SubmitOrder
 
 EXPECTED_MAX = 131_072
+"""With RECENT_MAX: how many values of each kind are remembered. The oldest is forgotten first."""
 RECENT_MAX = 16_384
 
 

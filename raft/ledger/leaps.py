@@ -24,6 +24,7 @@ LEAPS_SINCE: Final = 8
 STEP_MS_MAX: Final = 5 * 60_000
 """A clock that changes by more than this has leapt. After a smaller step back, a schedule waits."""
 LEAPS_MAX: Final = 16
+"""How many leaps of each schedule are remembered."""
 TIME_MS_MAX: Final = 2**47  # the year 6429; Python cannot show years above 9999
 
 

@@ -23,7 +23,7 @@ So the ledger remembers each grant for W + ``start_within_ms`` after the second 
 always has work starts slightly fewer than N tasks in a window.
 
 **The oldest task is next.** A session that is refused gets a ticket in a queue (raft/ledger/limit_queue.py). Before
-version 6, each scope has a queue of its own, in which sessions take turns (``Usage.line``).
+version 6, each scope has a queue of its own, in which sessions take turns (``Usage.waiting``).
 """
 
 from __future__ import annotations
@@ -38,11 +38,13 @@ from oncekeeper.raft.ledger.limit_queue import LimitQueue, LimitTicket, SortKey,
 from oncekeeper.raft.ledger.limit_queue import Scopes as Scopes
 
 LIMIT_QUEUE_SINCE = 6
+"""From this version of the ledger on, the refused sessions of all scopes wait in one queue."""
 SLICES = 50
 """A window has this many slices. Grants in the same slice are merged, and get the time of the last one."""
 NO_LIMIT = 1 << 40
 ANY_REVISION = -1
-"""The revision of a claim that runs nothing, and so needs no limit."""
+"""A recovery claims tasks only to put them in doubt or to end them. Such a claim needs no limit, and names this
+revision."""
 
 
 class Limit(msgspec.Struct, frozen=True, array_like=True):
@@ -81,7 +83,9 @@ class Grants(msgspec.Struct, frozen=True, array_like=True):
     count: int
     at_ms: int = 0
     """The ledger time of the last step that ``steps`` has counted."""
-    steps: int = 0  # how many steps of ledger time have passed since the grant, up to 2
+    steps: int = 0
+    """How many steps of ledger time have passed since the grant, up to 2. The window begins only at the second,
+    because the first may contain time from before the grant."""
     within_ms: int = 0  # how long after asking the tasks may start
 
     def remembered_ms(self, limit: Limit) -> int:
@@ -95,12 +99,12 @@ class Usage(msgspec.Struct, array_like=True):
     """How many open claims count for the scope."""
     grants: list[Grants] = []
     """The starts that still count for its rate, the oldest first."""
-    line: dict[int, int] = {}
+    waiting: dict[int, int] = {}
     """Before version 6: the refused sessions in order, and until when each keeps its ticket."""
 
     @property
     def is_empty(self) -> bool:
-        return not (self.running or self.grants or self.line)
+        return not (self.running or self.grants or self.waiting)
 
 
 class LimitsRow(msgspec.Struct, frozen=True, array_like=True):
@@ -117,13 +121,14 @@ class LimitTable:
 
     def __init__(self) -> None:
         self.revision = 0
-        """The log entry that changed a limit last."""
+        """The index of the last entry that changed a limit."""
         self.by_scope: dict[str, Limit] = {}
         """The limit of each scope that has one."""
         self.usage: dict[str, Usage] = {}
         """What is used of each scope's limit. A scope is missing if nothing is."""
         self.charged: RunMap[Scopes] = RunMap()
-        """The ids of open claims that count for a limit."""
+        """The ids of the open claims that count for a limit, each with its scopes. When the claim closes, these
+        scopes get the place back."""
         self.queue = LimitQueue()
         """The sessions that were refused, and wait."""
 
@@ -199,15 +204,17 @@ class LimitTable:
     def _share_in_scope(self, scope: str, session: int, now_ms: int) -> int:
         free = self.free(scope, now_ms)[0]
         usage = self.usage.get(scope)
-        return free if usage is None or free >= NO_LIMIT // 2 else free // (_ahead(usage.line, session) + 1)
+        return (
+            free if usage is None or free >= NO_LIMIT // 2 else free // (_ahead(usage.waiting, session) + 1)
+        )
 
     def ticket_until_ms(self, waiter: Waiter, sort_key: SortKey, version: int) -> int:
         """Returns until when the waiter keeps its ticket; 0: it has none, or one with a later sort key."""
         if version >= LIMIT_QUEUE_SINCE:
             ticket = self.queue.ticket_of(waiter)
             return ticket.until_ms if ticket is not None and ticket.sort_key <= sort_key else 0
-        lines = [usage.line for scope in waiter.scopes if (usage := self.usage.get(scope)) is not None]
-        return min((line.get(waiter.session, 0) for line in lines), default=0)
+        queues = [usage.waiting for scope in waiter.scopes if (usage := self.usage.get(scope)) is not None]
+        return min((waiting.get(waiter.session, 0) for waiting in queues), default=0)
 
     # --- changes ----------------------------------------------------------------------------------------------
 
@@ -239,7 +246,7 @@ class LimitTable:
         self.queue.leave(waiter)
         for scope in waiter.scopes:
             if scope in self.usage:
-                self.usage[scope].line.pop(waiter.session, None)
+                self.usage[scope].waiting.pop(waiter.session, None)
 
     def release(self, ids: Ids) -> list[str]:
         """The claims of these ids are closed. Returns the scopes for which some session waits now."""
@@ -248,7 +255,7 @@ class LimitTable:
             for scope in scopes or ():
                 usage = self.usage[scope]
                 usage.running -= count
-                if scope not in awaited and (usage.line or self.queue.awaits(scope)):
+                if scope not in awaited and (usage.waiting or self.queue.awaits(scope)):
                     awaited.append(scope)
         self.charged.remove(ids)
         return awaited
@@ -272,9 +279,9 @@ class LimitTable:
                 usage.grants = []
             else:
                 usage.grants = list(_remembered(usage.grants, limit, now_ms))
-            usage.line = {
+            usage.waiting = {
                 session: until_ms
-                for session, until_ms in usage.line.items()
+                for session, until_ms in usage.waiting.items()
                 if until_ms > now_ms and session in sessions
             }
             if usage.is_empty:
@@ -294,10 +301,10 @@ def _wait_ms(oldest: Grants, limit: Limit, now_ms: int) -> int:
     return max(1, oldest.at_ms + oldest.remembered_ms(limit) - now_ms)
 
 
-def _ahead(line: dict[int, int], session: int) -> int:
+def _ahead(waiting: dict[int, int], session: int) -> int:
     """How many other sessions are in front of this one."""
     ahead = 0
-    for other in line:
+    for other in waiting:
         if other == session:
             break
         ahead += 1

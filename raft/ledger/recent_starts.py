@@ -27,7 +27,9 @@ class StartGroup(msgspec.Struct, array_like=True):
     keys: bytearray
     """The key of the value of each start, end to end."""
     within_ms: int = 0  # how long after asking the tasks may start
-    steps: int = 0  # how many steps of ledger time have passed since, up to 2
+    steps: int = 0
+    """How many steps of ledger time have passed since, up to 2. The window begins only at the second, because the
+    first may contain time from before the grant."""
     at_ms: int = 0  # the time of the last of these steps
 
     def each_key(self) -> Iterator[bytes]:

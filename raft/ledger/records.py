@@ -14,12 +14,16 @@ from oncekeeper.raft.ledger.settings import LedgerSettings
 
 
 class KeyKeeping(msgspec.Struct, frozen=True, array_like=True):
-    """What ``keyed_retention_ms`` shall become (raft/ledger/key_keeping.py). Version 7."""
+    """For how long the nodes want executed keys to be remembered (raft/ledger/key_keeping.py). Version 7."""
 
-    wishes: tuple[tuple[str, int], ...] = ()  # (node, ms) of the nodes that do not have the default
+    wishes: tuple[tuple[str, int], ...] = ()
+    """(node, milliseconds) for each node whose setting is not the default."""
     wanted_ms: int = LedgerSettings().keyed_retention_ms
-    """The longest time that any node wants."""
-    known_from_ms: int = 0  # keys from before this time may have been forgotten under a shorter retention
+    """The longest time that any node wants. The ledger's ``keyed_retention_ms`` rises to it at once, or sinks to it
+    slowly."""
+    known_from_ms: int = 0
+    """When the retention is raised, keys that the shorter one has dropped do not come back. So keys that were
+    executed before this ledger time may be missing."""
 
 
 class Session(msgspec.Struct, frozen=True, array_like=True):
@@ -53,7 +57,7 @@ class WorkerLease(msgspec.Struct, frozen=True, array_like=True):
     queues: tuple[str, ...]
     """Whose tasks the worker takes. Empty: those of all queues."""
     code: bytes
-    """The digest of its handlers, which is their key in ``LedgerState.codes``."""
+    """A digest of the handlers that it has declared. The ledger keeps their ``WorkerCode`` under it."""
     host: str
     """With ``release``: its machine's name and its release of Oncekeeper, for people."""
     release: str
@@ -68,7 +72,8 @@ class WorkerCode(msgspec.Struct, frozen=True, array_like=True):
     """The encoded list. Only nodes read it."""
     scope: tuple[str, ...]
     """The queues whose handlers the worker's token may declare. Empty: all."""
-    rank: int  # higher for a code that came later
+    rank: int
+    """Higher for a version of the application that came later, so that the newest can be told during a deploy."""
 
 
 class NodeCode(msgspec.Struct, frozen=True, array_like=True):
@@ -129,9 +134,12 @@ class Schedule(msgspec.Struct, frozen=True, array_like=True):
     """"code": the application declares it. "hand": a person has made it."""
     by: str  # who changed it last
     paused: bool
-    revision: int  # grows with every change of the timetable
+    revision: int
+    """Grows with every change of the timetable, and when the schedule is moved after a jump of the clock."""
     since_ms: int  # firings that were due up to this time never happen
-    fired_ms: int = 0  # the latest due time that fired or was left out; only a leap lowers it
+    fired_ms: int = 0
+    """The latest due time that has fired or was left out. It goes back to 0 only if the schedule follows a clock
+    that was set back (``Leap``)."""
     fired: int = 0  # how often it fired
     missed: int = 0  # how many firings catch_up left out
 
@@ -142,38 +150,57 @@ class Schedule(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SetAside(msgspec.Struct, frozen=True, array_like=True):
-    """A schedule as it was when the code that declares it stopped running. Version 8."""
+    """A schedule as it was when the code that declares it stopped running. If that code comes back soon, as in a
+    rollback, the schedule goes on from here. Version 8."""
 
     schedule: Schedule
     at_ms: int  # ledger time
 
 
 class Leap(msgspec.Struct, frozen=True, array_like=True):
-    """A schedule has left a time for a distant one (raft/ledger/leaps.py). Version 8."""
+    """A jump in a schedule's times, because the wall clock was changed or the cluster was down. The leader needs
+    these to recognise a clock that comes back (raft/ledger/leaps.py). Version 8."""
 
-    left_ms: int  # its last time before (epoch)
-    at_ms: int  # ledger time of the leap
-    missed_until_ms: int = 0  # no time between ``left_ms`` and this one has fired (epoch)
-    was_ahead: bool = False  # it went back to times that its clock had leapt over
+    left_ms: int
+    """The time up to which the schedule had come before the jump (epoch)."""
+    at_ms: int
+    """When the jump happened (ledger time)."""
+    missed_until_ms: int = 0
+    """If the schedule has only missed its times: the time with which it went on (epoch). 0 if the leader has moved
+    it."""
+    was_ahead: bool = False
+    """Whether the leader has moved it back into the times that the jump before had missed. Then the clock was ahead
+    in between."""
 
 
 class ScheduleClock(msgspec.Struct, frozen=True, array_like=True):
-    era: int = 0  # how often the schedule has gone back behind a time that had fired
-    leaps: tuple[Leap, ...] = ()  # the oldest first
+    """How one schedule has followed jumps of the wall clock. Version 8."""
+
+    era: int = 0
+    """How often the schedule has gone back behind a time that had fired. This number is a part of its tasks' ids,
+    so a time that fires again makes a new task, and no duplicate."""
+    leaps: tuple[Leap, ...] = ()
+    """The last jumps, the oldest first."""
 
 
 class Overlap(msgspec.Struct, frozen=True, array_like=True):
     """Whether a schedule's tasks may overlap, and what the ledger needs to prevent that. Version 6."""
 
-    rule: str = "allow"  # or "skip"
-    task: bytes = b""  # of the last firing that made one
+    rule: str = "allow"
+    """Either "allow", or "skip": a firing is left out while the task of the last one has not ended."""
+    task: bytes = b""
+    """The id of the schedule's last task; empty if there was none."""
     task_ms: int = 0  # the time of that firing (epoch)
-    has_ended: bool = True  # how ``task`` stood when the ledger last knew it
-    in_a_row: int = 0  # how many firings were left out behind ``task``
+    has_ended: bool = True
+    """Whether ``task`` had ended at the last check. The ledger forgets ended tasks after a time, and could then not
+    tell this one from a task that was never claimed."""
+    in_a_row: int = 0
+    """How many firings were left out because ``task`` had not ended."""
     held_since_ms: int = 0  # ledger time of the first of these
     skipped: int = 0  # how many firings were left out in all
     skipped_ms: int = 0  # the time of the last of these (epoch)
-    behind: bytes = b""  # the task that had not ended then
+    behind: bytes = b""
+    """The id of the task that had not ended when that firing was left out."""
 
 
 class Firing(msgspec.Struct, frozen=True, array_like=True):

@@ -54,6 +54,7 @@ OWNERS: Final = ("code", "hand")
 WHEN_BYTES_MAX: Final = 256
 ASIDE_MS: Final = 86_400_000
 AFTER_SINCE: Final = 7
+"""From this version on, a firing is refused unless it follows the time that it names (``Fire.after_ms``)."""
 _MISSED_MAX: Final = 2**40
 _TTR_MS_MAX: Final = 2**40
 

@@ -19,7 +19,9 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     """How many ids one command may name."""
     commands_max: int = 4096  # in one proposal
     session_claims_max: int = 4_194_304  # open claims of one session, in ids
-    entries_max: int = 8_388_608  # see LedgerState.entries
+    entries_max: int = 8_388_608
+    """How many entries the map of task states may have. A run of consecutive ids in the same state is one entry,
+    and so is each keyed id. From version 7 on, failed tasks do not count."""
     sessions_max: int = 1024
     """How many sessions may be live."""
     nodes_max: int = 4096  # nodes whose incarnation is remembered; the earliest to join is forgotten first
@@ -40,8 +42,11 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     keyed_retention_ms: int = 35 * 86_400_000  # how long executed keyed ids are remembered
     closed_retention_ms: int = 35 * 86_400_000  # the same for dead and cancelled ids
     tokens_per_proposer: int = 256
-    """For how many of each proposer's last proposals the answers are remembered."""
-    token_spans_max: int = 1_048_576  # size of the remembered answers to all proposers, in spans
+    """A node that gets no answer sends its proposal again, and must then get the first answer. The ledger remembers
+    the answers to so many of each proposer's last proposals."""
+    token_spans_max: int = 1_048_576
+    """Bounds the memory of these answers, for all proposers together. The unit is the *span*: one outcome for some
+    neighbouring ids."""
     proposers_max: int = 4096
     """For how many proposers they are remembered."""
     proposer_idle_ms: int = 3_600_000

@@ -41,14 +41,18 @@ class SteeringRow(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Steering:
+    """Three tables, each for one race that the top of this file describes."""
+
     def __init__(self, row: SteeringRow | None = None) -> None:
         row = row or SteeringRow()
         self.revived_ms = row.revived_ms
-        """Ledger time of the last retry of any task."""
+        """The ledger time at which a dead or cancelled task was last retried; -1: never."""
         self.cancels = _map_of(row.cancels)
-        """For some cancelled tasks, the index of the entry that has cancelled them."""
+        """For tasks that were cancelled while the ledger's clock still showed ``revived_ms``: the index of the
+        entry that did it. The clock cannot tell whether such a cancel came before or after a retry."""
         self.due_times = _map_of(row.due_times)
-        """For some waiting tasks, the time (epoch) before which they must not start."""
+        """For waiting tasks that were rescheduled, or retried with a due time: the time before which no copy of
+        them may start (epoch)."""
         self.last_attempts = _map_of(row.last_attempts)
         """For some tasks that run or are in doubt: who has cancelled their further attempts."""
 

@@ -31,21 +31,27 @@ from oncekeeper.raft.ledger.lost_leads import LostLeads, LostLeadsRow
 from oncekeeper.raft.ledger.recent_starts import RecentStarts, StartGroup
 
 VALUES_SINCE = 6
+"""The first version of the ledger that has permits."""
 IN_TURNS_SINCE = 7
 """A value may have several permits although its tasks must not overlap: after a recovery, a stop, or when a handler
 has submitted its successor. From this version on, only the first can be claimed."""
 SUBMITS_SINCE = 8
-"""From this version on, the ledger knows when a unique or debounced task was submitted, and when it expires.
-It also keeps all else of ``AddedRow``."""
+"""From this version on, the ledger knows when a unique or debounced task was submitted, and when it expires. It
+also has the other tables of ``AddedRow``."""
 UNCLAIMED_MAX = 32
-"""How many tasks of one value may have a permit and wait for a worker. So one value cannot fill a node's lanes."""
+"""How many tasks of one value may have a permit and wait for a worker. So one value cannot take all places in front
+of a node's workers."""
 PERMITS_MAX = 1_048_576
+"""How many permits all values together may have."""
 STARTS_MAX = 8_388_608
+"""How many recent starts the ledger remembers for the rates of all values. Beyond that, values with a rate get no
+permit."""
 RUNNING_LOOK_MS = 50
 """When a node should look again whether a task may be claimed, if other tasks of its value are in the way."""
 RATE_LOOK_MS_MAX = 600_000
 """The longest such wait, if the value's rate is used up."""
-CLOCKS_APART_MS = 5_000  # more than a step of ledger time
+CLOCKS_APART_MS = 5_000
+"""The margin for comparing times of different clocks. It is more than one step of ledger time."""
 FOR_EVER = -1
 """The key in ``ValueTable.spared`` for range ids, which are never forgotten."""
 LEAD_FAILED = "the failure of task "
@@ -73,7 +79,8 @@ class Permit(msgspec.Struct, array_like=True, gc=False):
     was_claimed: bool = False
     """Whether it was claimed at any time. If not, it still waits for its first worker."""
     merge: int = 0
-    """The number in the state of the tasks that were merged into this one; 0: there are none."""
+    """The tasks that were merged into this one name it by this number, and not by its id. So with debounce, a newer
+    task can take them all over at once. 0: there are none."""
     first_ms: int = 0  # debounce: when the first task of the burst was submitted (epoch)
     last_ms: int = 0
     """Debounce: when the last task of the burst was submitted (epoch)."""
@@ -140,21 +147,25 @@ class ValueTable:
         self.lost_leads = LostLeads(added.lost_leads)
         """The possible leads of merged tasks, where a recovery has lost the real one."""
         self.strays_until_ms = dict(added.strays_until_ms)
-        """By the name of an order: until when its tasks may stand in any partition, because they were submitted
-        without their rule. An order is missing until the first search for such tasks."""
+        """A client that does not know a handler is ordered may put its task into any partition. Nodes must then
+        search all partitions, which is slow. For each order, by its name: until when they must (ledger time). An
+        order is missing until its first search."""
         self.merges_given = row.merges_given
         """The highest ``Permit.merge`` so far."""
         self.spared = Counter(dict(row.spared))
-        """How many ids of the executed set were merged, and never ran. Keys are counted by the start of their
-        generation, because the set forgets them with it; range ids under FOR_EVER."""
+        """People want to know how many tasks have really run, but merged tasks count as executed, too. So these are
+        counted here. The executed set forgets keys in groups (*generations*), and this count must shrink with it.
+        So keys are counted under the start time of their generation, and range ids under FOR_EVER."""
         self.ended: RunMap[TaskId] = RunMap()
-        """For merged tasks that have ended lately: the task that stood for them."""
+        """For merged tasks that have ended: their lead. An entry stays until the leader has copied it to the
+        log."""
         for ids, lead in row.ended:
             self.ended.set(ids, lead)
         self.starts = RecentStarts(row.starts)
         """The starts that still count for the rates of values."""
         self.freed: list[bytes] = []
-        """The values for which the proposal that is being applied may have made a permit free."""
+        """The keys of the values that may have got a free permit in the present entry. The ledger names them in an
+        event, so that the nodes look at their waiting tasks again."""
         self.add(row.permits)
 
     def row(self) -> ValuesRow:
@@ -257,8 +268,10 @@ class ValueTable:
         return in_spans(allowed)
 
     def have_lined_up(self, ids: Ids, carries_rule: bool) -> list[tuple[int, bool]]:
-        """Returns (count, whether they surely have a permit that they got in their line) for these ids.
-        A recovery gives permits at offset 0, and only to tasks whose message has a rule (``carries_rule``)."""
+        """Returns (count, whether they surely got their permit after waiting for their turn) for these ids.
+
+        A recovery gives permits without that wait. It does so only for tasks whose message has a rule
+        (``carries_rule``), and names the offset 0."""
         if not self.permits:
             return [(len(ids), False)]
         first = 1 if carries_rule else 0
