@@ -239,7 +239,7 @@ class LimitTable:
             self.queue.enter(ticket)
             return
         for scope in ticket.waiter.scopes:
-            self._usage(scope).line[ticket.waiter.session] = ticket.until_ms
+            self._usage(scope).waiting[ticket.waiter.session] = ticket.until_ms
 
     def satisfied(self, waiter: Waiter) -> None:
         """A session got all that it asked for."""
