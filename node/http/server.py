@@ -24,7 +24,7 @@ from functools import partial
 
 from aiohttp import web
 
-from oncekeeper.connection import submit_socket
+from oncekeeper.connection import request_socket
 from oncekeeper.connection.discovery import ROLES, WORKER, role_and_queues, role_token
 from oncekeeper.diskless.questions import ApiRequest
 from oncekeeper.message.times import wall_ms
@@ -160,7 +160,9 @@ class HttpServer:
                 app.router.add_route("HEAD", route.path, serve)  # some load balancers use HEAD
             elif route.handler is post_tasks:
                 sockets = SubmitSockets(self._node, route, partial(self._admit, route.may))
-                app.router.add_route("GET", submit_socket.PATH, sockets.serve, name="connect_submits")
+                app.router.add_route(
+                    "GET", request_socket.SUBMITS_PATH, sockets.serve, name="connect_submits"
+                )
                 app.on_shutdown.append(sockets.close)
         for path, name, talk in SOCKETS:
             app.router.add_route("GET", path, partial(talk, self._node), name=name)

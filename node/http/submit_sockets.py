@@ -1,4 +1,4 @@
-"""The WebSockets through which busy clients submit (oncekeeper/connection/submit_socket.py).
+"""The WebSockets through which busy clients submit (oncekeeper/connection/request_socket.py).
 
 Each message is checked, stored, answered and counted as a ``POST /v1/tasks``. The token is checked again for each,
 because a key may have been revoked since the connection was made.
@@ -15,7 +15,7 @@ from typing import Any, cast
 import msgspec
 from aiohttp import WSMsgType, web
 
-from oncekeeper.connection.submit_socket import MESSAGE_BYTES_MAX
+from oncekeeper.connection.request_socket import SUBMIT_BYTES_MAX
 from oncekeeper.node.api import NodeApi
 from oncekeeper.node.http.error_responses import response_to
 from oncekeeper.node.http.requests import Route
@@ -42,7 +42,7 @@ class SubmitSockets:
         task = asyncio.current_task()
         assert task is not None
         origin = Origin(self._admit(authorization), request.remote, request.headers.get("User-Agent", ""))
-        socket = web.WebSocketResponse(timeout=CLOSE_S, max_msg_size=MESSAGE_BYTES_MAX + 1, compress=False)
+        socket = web.WebSocketResponse(timeout=CLOSE_S, max_msg_size=SUBMIT_BYTES_MAX + 1, compress=False)
         await accept(socket, request)
         node = self._node
         route = self._route

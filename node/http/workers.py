@@ -42,7 +42,7 @@ async def connect_worker(node: NodeApi, request: web.Request) -> web.StreamRespo
 
 
 async def connect_log(node: NodeApi, request: web.Request) -> web.StreamResponse:
-    """Answers one call of ``POST /v1/log`` (oncekeeper/connection/large_requests.py)."""
+    """Answers one call of ``POST /v1/log`` (oncekeeper/connection/request_socket.py)."""
     _check_worker(request)
     socket = web.WebSocketResponse(
         max_msg_size=CALL_BYTES_MAX + 1, compress=False, receive_timeout=CALL_S_MAX

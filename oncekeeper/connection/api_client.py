@@ -6,7 +6,7 @@ Connections are kept for the next requests.
 ``http.client`` reads headers with the parser for e-mail, which takes longer than all the rest of a submit. So this
 module writes requests itself, and reads the short answers that nodes give. ``http.client`` makes the connections,
 and reads all other answers, such as those of some proxies. A busy client turns its connections into WebSockets
-for its submits (submit_socket.py).
+for its submits (request_socket.py).
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from typing import Any, NamedTuple, cast
 
 import msgspec
 
-from oncekeeper.connection import submit_socket
+from oncekeeper.connection import request_socket
 from oncekeeper.connection.proxies import OF_BALANCER, is_of_node, proxy_text, tls_advice, unused_proxy
 from oncekeeper.connection.watched_socket import NodeSilent, WatchedSocket
 from oncekeeper.errors import ClusterUnreachable, Refused, UnknownTask
@@ -49,6 +49,7 @@ _SUBMIT = "POST", "/v1/tasks", "application/x-ndjson"
 _OF_SUBMITS = _SUBMIT, ("GET", "/v1/handlers", "application/json")
 """Only these requests leave a silent node early. It carries them out later, when another change may be outdated."""
 _NEW_ROUTES = ("/v1/broker/", "/v1/streams/")  # during an upgrade, only some nodes have them
+_NO_SOCKET = (400, 403, 404, 405, 426)  # a request for a WebSocket would get the same answer again
 _FIRST_BYTES = 16 * 1024
 _SENT_BYTES = 64 * 1024
 _decode = msgspec.json.Decoder(dict[str, Any]).decode
@@ -301,7 +302,7 @@ class ApiClient:
         handshake_s: float,
         is_watched: bool,
     ) -> Reply:
-        is_submit = body and (method, path, kind) == _SUBMIT and len(body) <= submit_socket.MESSAGE_BYTES_MAX
+        is_submit = body and (method, path, kind) == _SUBMIT and len(body) <= request_socket.SUBMIT_BYTES_MAX
         idle = self._idle_sockets.setdefault(node, [])
         request = b""
         if not (is_submit and (connection := _open_one(idle) or self._new_socket(node, connect_s))):
@@ -318,7 +319,7 @@ class ApiClient:
             if request:
                 reply, stays_open = _exchange(sock, method, request)
             else:
-                status, content, stays_open = submit_socket.exchange(sock, body or b"")
+                status, content, stays_open = request_socket.exchange(sock, body or b"")
                 reply = Reply(status, content)
         except (OSError, http.client.HTTPException) as error:
             connection.close()
@@ -335,8 +336,10 @@ class ApiClient:
         if left >= 0 or (connection := _open_one(self._idle.get(node, []))) is None:
             return None
         connection.sock.settimeout(timeout_s)
-        if submit_socket.upgrade(connection.sock, self._request(node, "GET", submit_socket.PATH, None, "")):
-            return connection
+        request = self._request(node, "GET", request_socket.SUBMITS_PATH, None, "")
+        with suppress(OSError):
+            if request_socket.upgrade(connection.sock, request) == request_socket.OPENED:
+                return connection
         connection.close()
         self._until_socket[node] = SOCKET_AGAIN_AFTER
         return None
@@ -345,15 +348,18 @@ class ApiClient:
         self, node: str, path: str, body: bytes, timeout_s: float, connect_s: float
     ) -> Reply | None:
         """Returns None if the proxy or the node has no such WebSocket. Raises NoReply."""
-        from oncekeeper.connection.large_requests import exchange  # not at the top: few programs need it
-
+        request = self._request(node, "GET", path, None, "")
         with closing(self._connect(node, connect_s, timeout_s)) as connection:
             connection.sock.settimeout(timeout_s)
             try:
-                answer = exchange(connection.sock, f"ws://{node}{path}", self._token, body)
+                if (status := request_socket.upgrade(connection.sock, request)) in _NO_SOCKET:
+                    return None
+                if status != request_socket.OPENED:
+                    raise ConnectionError(f"the WebSocket could not be opened: HTTP {status}")
+                status, content, _ = request_socket.exchange(connection.sock, body)
             except OSError as error:
                 raise NoReply(error, was_sent=True) from error
-        return None if answer is None else Reply(*answer)
+        return Reply(status, content)
 
     def _request(self, node: str, method: str, path: str, body: bytes | None, kind: str) -> bytes:
         """Returns head and body in one piece, so that the node wakes only once. Raises NoReply if the path or the
