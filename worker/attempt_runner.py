@@ -170,7 +170,7 @@ class AttemptRunner:
                 # too late for the handler, in place of the handler's own error.
                 attempt.has_raised = True
                 attempt.phase = ended
-                if attempt.owned is None and not keeps:
+                if attempt.owned is None and not keeps and not task.run_key:
                     raise
                 with _after_error(task, error):
                     noted = self._raised(task, attempt, error, partial(check, task, arguments))
@@ -211,7 +211,9 @@ class AttemptRunner:
         except BaseException as error:
             attempt.has_raised = True
             attempt.phase = Phase.ENDED
-            if forked or type(error) is GeneratorExit or (attempt.owned is None and not keeps):
+            if forked or type(error) is GeneratorExit:
+                raise
+            if attempt.owned is None and not keeps and not self._may_fail_run(task, error):
                 raise
             ask = self._check_on_loop(task, arguments)
             with _after_error(task, error):
@@ -378,6 +380,8 @@ class AttemptRunner:
             if owned is not None:
                 _store(task, owned)
             return None
+        if self._may_fail_run(task, error):
+            hosts[-1].results.keep_error(task, error)
         if owned is None:
             return None
         attempt.has_raised = not owned.took_effect
@@ -394,6 +398,15 @@ class AttemptRunner:
         if dropped:
             _tell_dropped(error, named(dropped), self._handler)
         return None
+
+    def _may_fail_run(self, task: CurrentTask, error: BaseException) -> bool:
+        """Whether the task is a step, and this error may be its last one, which its workflow gets."""
+        if not task.run_key or self._handler.starts_runs or _is_cut_short(error):
+            return False
+        return (
+            task.attempt > self._handler.retries
+            or ended_by(error, self._handler.errors.outcome) is Ended.INVALID
+        )
 
     def _ends_here(self, task: CurrentTask, owned: OwnedTasks, error: BaseException) -> bool:
         """Whether the task is executed in spite of this error, if its effect is committed.
@@ -457,10 +470,13 @@ def _marked(step: CurrentTask) -> None:
         reports.marked(step)
 
 
+def _is_cut_short(error: BaseException) -> bool:
+    return is_by_interruption(error) or issubclass(type(error), asyncio.CancelledError)
+
+
 def _after_error(task: CurrentTask, error: BaseException) -> AbstractContextManager[None]:
     """What an interrupted handler has left behind may still take effect, so it keeps its deadline."""
-    is_cut_short = is_by_interruption(error) or issubclass(type(error), asyncio.CancelledError)
-    if is_cut_short:
+    if _is_cut_short(error):
         return nullcontext()
     owned: OwnedTasks | None = attempt_of(task).owned
     return _Storing(task, _no_leftover, only_stores=owned is not None and owned.took_effect)

@@ -14,7 +14,6 @@ import errno
 import os
 import traceback
 from collections.abc import Callable
-from contextlib import suppress
 from typing import NamedTuple, NoReturn
 
 from oncekeeper import handlers
@@ -28,7 +27,6 @@ from oncekeeper.errors import (
 from oncekeeper.raised.error_rule import ErrorOutcome
 from oncekeeper.raised.reading import chain, encodable, field_of, is_a, one_line, text_of
 from oncekeeper.retries import AFTER_MS_MAX, GiveUp, Retry
-from oncekeeper.runs.step_errors import last_line_for
 from oncekeeper.text.cutting import cut, cut_start
 from oncekeeper.worker.causes import Cause, cause_of, cause_of_text
 from oncekeeper.worker.messages import ERROR_CHARS_MAX, TRACE_CHARS_MAX, Ended
@@ -176,8 +174,4 @@ def short_trace(error: BaseException) -> str:
         lines = [*traceback.format_tb(tb, limit=-TRACE_FRAMES), one_line(error)]
     # Without the first cut, a long text of the error would push out its frames and the path of its class.
     text = encodable("".join(cut(line, TRACE_CHARS_MAX // 2).removesuffix("\n") + "\n" for line in lines))
-    with suppress(
-        BaseException
-    ):  # it reads attributes of the error; without them a workflow gets a StepFailed
-        text += last_line_for(error)
     return cut_start(text, TRACE_CHARS_MAX)

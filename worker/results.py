@@ -8,6 +8,7 @@ this write. Then the task is in doubt, and its check may supply the result (``Fo
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -34,13 +35,17 @@ from oncekeeper.errors import (
 from oncekeeper.handlers import Handler
 from oncekeeper.log.finding import handlers_of
 from oncekeeper.log.port import TaskLog, TaskResult
+from oncekeeper.raised.reading import one_line
 from oncekeeper.retries import Retry
+from oncekeeper.runs.step_records import error_record
 from oncekeeper.submits.owned_records import OwnedStore, erase_notes, mark_of, noted
 from oncekeeper.submits.owned_writes import OUTAGE_S
 from oncekeeper.submits.patience import patiently
 from oncekeeper.worker.result_writer import AGAIN_S, DROPPED, ResultWriter, Unstored
 
 EXTEND_S = 60.0  # after an outage, a handler has this much time left at least
+
+_log = logging.getLogger("oncekeeper.worker")
 
 
 class KeptResults:
@@ -93,6 +98,13 @@ class KeptResults:
         mine = Unstored(mark)
         self.writer.store([mine], lambda: task.extend(OUTAGE_S))
         return mine.error is None and not mine.note
+
+    def keep_error(self, step: CurrentTask, error: BaseException) -> None:
+        """Stores the error of a step for its run, as ``keep`` stores a result. The step fails in any case."""
+        mine = Unstored(error_record(step, error))
+        self.writer.store([mine], lambda: step.extend(OUTAGE_S))
+        if mine.error is not None:  # nodes of release 0.3.0 refuse it
+            _log.warning("its workflow may not get the class of its error: %s", one_line(mine.error))
 
     # --- tasks that belong to this one ------------------------------------------------------------------------
 

@@ -148,6 +148,7 @@ class InMemoryClient(Client):
         attempts = [
             {
                 "attempt": each.attempt,
+                "fence": each.fence,
                 "node": each.node,
                 "started": time_text(each.started_ms),
                 "ended": time_text(each.ended_ms),

@@ -54,6 +54,7 @@ from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.versions import NEW_COMMANDS
 from oncekeeper.runs.draft import GUARD_MS
 from oncekeeper.runs.names import TURN, run_in
+from oncekeeper.runs.step_records import step_record_ids
 from oncekeeper.submits.owned_records import record_ids
 
 T = TypeVar("T")
@@ -148,7 +149,8 @@ class MemoryRenewer:
             await self._renew_ends(ids)
         if len(self._seen) > SEEN_MAX:
             self._seen.clear()
-        awaited = [*(batch.after for batch in batches), *await self._guarded_steps(batches)]
+        guarded = await self._guarded_steps(batches)
+        awaited = [*(batch.after for batch in batches), *guarded]
         before = [after for after in dict.fromkeys(awaited) if after not in self._seen]
         self._seen.update(before)
         all_before = united(Ids(
@@ -162,11 +164,17 @@ class MemoryRenewer:
             for part, _, is_executed in cut(ids, spans):
                 if is_executed:
                     await self._write(partial(self._renew_results, part))
+        steps = [*guarded, *(batch.after for batch in batches if batch.handler.endswith(TURN))]
+        if ended := [step for ids in steps for step in ids if self._has_ended(step)]:
+            await self._write(partial(self._renew_results, step_record_ids(ended)))
         for after in filter(parents_in, before):
             await self._renew_flow(after)
         started = [each for batch in batches for each in self._started(batch.ids, has_run)]
         if started:
             await self._write(partial(self._renew_records, started))
+
+    def _has_ended(self, task_id: TaskId) -> bool:
+        return self._ledger.describe(task_id).state in ("executed", "dead")
 
     async def _guarded_steps(self, batches: Sequence[TaskBatch]) -> list[Ids]:
         """A guard is due within seconds, so only one in a queue that stands still matters."""

@@ -4,7 +4,7 @@ The worker has checked the bodies against the handlers' types, so no worker is a
 could harm itself or other tasks: the form of the tasks, their ids, and whose records a token touches.
 
 A worker that gets no answer sends its call to another node. So a call may be carried out twice, and also much later
-by a node that was suspended. Therefore a note never replaces another one, except to erase it.
+by a node that was suspended. Therefore a note with tasks never replaces another one, except to erase it.
 """
 
 from __future__ import annotations
@@ -51,6 +51,7 @@ from oncekeeper.node.views.search.running_celery_tasks import is_running
 from oncekeeper.node.views.task.state import first_that_is
 from oncekeeper.raft.ledger.commands import Outcome
 from oncekeeper.runs.entries import entries_in, summary_in
+from oncekeeper.runs.step_records import KeptError
 from oncekeeper.submits.owned_records import NO_BATCHES, is_note, note_ids
 from oncekeeper.submits.parent import as_child
 from oncekeeper.text.cutting import cut
@@ -192,7 +193,7 @@ class LogForWorkers:
             if describe(each.id).state != "executed"
         ]
         for note in call.notes:
-            kind = TaskResult if note.text == NO_BATCHES else FirstResult
+            kind = TaskResult if note.text == NO_BATCHES or note.name.kind == "raised" else FirstResult
             results.append(kind(note.name.id, note.handler, note.text))
         if results:
             await (self._keeps.ask(results) if is_small and not call.notes else self._keep_all([results]))
@@ -288,9 +289,14 @@ def _rows_of(call: LogCall) -> list[msgspec.Raw]:
                 raise InvalidTask("id", "belongs to the cluster itself, and to no task")
             _skip(result.text)  # it must be JSON, because nodes copy it into their answers
             result.text.decode()  # the decoder does not look at the encoding
-        _check_names([note.name for note in call.notes], "submitted")
+        _check_names([note.name for note in call.notes], "submitted", "raised")
+        for note in call.notes:
+            if note.name.kind == "raised":
+                msgspec.json.decode(note.text, type=KeptError)  # the step's run could not go on otherwise
         # A node stores the tasks of a note if a person resolves the task as executed.
-        return [row for note in call.notes for row in _decode_rows(note.text)]
+        return [
+            row for note in call.notes if note.name.kind == "submitted" for row in _decode_rows(note.text)
+        ]
     if isinstance(call, calls.AppendPages):
         for write in call.writes:
             _check_record("page", write.page, PAGE_IDS, entries_in)

@@ -91,9 +91,10 @@ CheckedId = (
 
 class RecordName(msgspec.Struct, frozen=True, omit_defaults=True):
     """Names a record about the submits of a task (oncekeeper/submits/owned_records.py): its mark ("returned"), a
-    note ("submitted"), or an early record."""
+    note ("submitted"), or an early record. Or it names the error of a step ("raised";
+    oncekeeper/runs/step_records.py)."""
 
-    kind: Literal["returned", "submitted", "early"]
+    kind: Literal["returned", "submitted", "early", "raised"]
     task: CheckedId
     fence: int = 0
     """Of the run that wrote the note. For a mark: of the run whose notes it replaces."""
@@ -107,13 +108,16 @@ class RecordName(msgspec.Struct, frozen=True, omit_defaults=True):
         task = id_text(self.task)
         if self.kind == "returned":
             return keyed_id("+returned", f"{self.home}/{task}")
+        if self.kind == "raised":
+            return keyed_id("+raised", task)
         if self.kind == "early":
             return keyed_id("+early", f"{self.home}/{task}/{self.number}")
         return keyed_id("+submitted", f"{task}/{self.fence}/{self.number}")
 
 
 class SubmitNote(TaskResult, frozen=True):
-    """Has tasks that a handler has submitted, and that are not stored yet. The log stores it like a result."""
+    """Has tasks that a handler has submitted, and that are not stored yet; or the error of a step. The log stores
+    it like a result."""
 
     name: RecordName
 

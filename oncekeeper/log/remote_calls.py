@@ -74,7 +74,7 @@ class SentNote(msgspec.Struct):
 
 
 class KeepResults(_Call, tag="keep"):
-    """Stores results and notes, all or none."""
+    """Stores results and notes, all or none. A note of the kind `raised` has the error of a workflow's step."""
 
     results: list[SentResult]
     notes: list[SentNote]

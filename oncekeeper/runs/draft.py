@@ -286,7 +286,8 @@ class Draft:
         if with_task:
             self._has_given_keys |= bool(called.key)
             yield self.task_of(step)
-        turn = self._turn(events.StepEnded(called.serial, step.tries))
+        retried_fence = step.reopening.fence if step.reopening else 0
+        turn = self._turn(events.StepEnded(called.serial, step.tries, retried_fence))
         # Of a plain submit, the run only needs to know that it is stored.
         yield turn if called.kind == "submit" else replace(turn, after=ids, if_fails="run")
 

@@ -19,6 +19,8 @@ class StepEnded(_Event, frozen=True):
 
     serial: int
     tries: int = 1
+    retried_fence: int = 0
+    """Attempts up to this fence were made before the run's last retry."""
 
 
 class ChildEnded(_Event, frozen=True):

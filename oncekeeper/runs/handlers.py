@@ -32,7 +32,7 @@ from oncekeeper.runs.names import HALTED, MESSAGE, TURN, letter_key, parent_in
 from oncekeeper.runs.overtaking import obstacle_in_parents
 from oncekeeper.runs.run_engine import RunEngine
 from oncekeeper.runs.run_turn import LetterRan, OutcomeNeeded, ParentsNeeded, RunTurn
-from oncekeeper.runs.step_errors import data_in
+from oncekeeper.runs.step_records import KeptError, kept_error, supplied_result
 from oncekeeper.runs.steps import check_size
 from oncekeeper.task_info import info_of
 
@@ -106,13 +106,13 @@ class WorkflowHandler(Handler):
                 pass
             else:
                 return
-        await self._take(
-            run,
-            birth,
-            event,
-            step,
-            await _threads.call(_outcome_of, _client_of(task), step, run, _host_of(task).results.handlers),
-        )
+        client = _client_of(task)
+        handlers = _host_of(task).results.handlers
+        outcome = await _threads.call(_outcome_of, client, step, run, handlers, event.retried_fence)
+        supplied = None
+        if outcome.state == "lost":
+            supplied = await _threads.call(client.with_log, partial(supplied_result, step))
+        await self._take(run, birth, event, step, outcome, supplied)
 
     async def _message(
         self,
@@ -155,12 +155,14 @@ class WorkflowHandler(Handler):
         event: Any,
         step: TaskId | None = None,
         outcome: e.Conclusion | None = None,
+        supplied: bytes | None = None,
     ) -> e.RunState:
         task = current_task()
         turn = RunTurn(self.name, run, birth, event, task.attempt, step, outcome)
         turn.submitted_ms = task.submitted_ms
         turn.handlers = _host_of(task).results.handlers
         turn.task = task.id_text
+        turn.supplied = supplied
         # A call would hold up the messages behind this turn, or the dead letter that it may become.
         caller = None if task.handler.endswith((MESSAGE, HALTED)) else _host_of(task).inline
         return await carry_out(turn, task, engine_of(_host_of(task)), caller)
@@ -186,7 +188,9 @@ def _client_of(task: CurrentTask) -> Client:
 # --- what only a node knows ---------------------------------------------------------------------------------------
 
 
-def _outcome_of(client: Client, step: TaskId, run: str, handlers: Mapping[str, Handler]) -> e.Conclusion:
+def _outcome_of(
+    client: Client, step: TaskId, run: str, handlers: Mapping[str, Handler], retried_fence: int
+) -> e.Conclusion:
     """Asks how a step has ended. Closes its dead letter, because from now on its run answers for the failure."""
     told = client._task_unsearched(step)
     if told["state"] == "executed":
@@ -210,20 +214,31 @@ def _outcome_of(client: Client, step: TaskId, run: str, handlers: Mapping[str, H
             client.close_letter(step, f"run {run} has got this failure")
     elif told["state"] not in ("dead", "cancelled"):
         raise Retry(f"the step is {told['state']}, as far as the node knows that has answered")
-    last = next((each for each in reversed(attempts) if each.error), None)
-    if last is None:
+    kept = client.with_log(partial(kept_error, step))
+    failure = _failure_of(told, kept if kept is not None and kept.fence > retried_fence else None)
+    return msgspec.structs.replace(failure, may_have_run=is_unsure)
+
+
+def _failure_of(told: dict[str, Any], kept: KeptError | None) -> e.Conclusion:
+    """Returns the error of the step's last attempt. The nodes may know that attempt, or the log, or both."""
+    failed = {
+        row["fence"]: each
+        for row, each in zip(told["attempts"], info_of(told).attempts, strict=True)
+        if each.error
+    }
+    # A step whose failure was lost with a node becomes a dead letter under a new fence, without being called.
+    called = [
+        fence for fence, each in failed.items() if each.error_class or each.ending in ("retry", "doubt")
+    ]
+    if kept is not None and max(called, default=0) <= kept.fence:
+        same = failed.get(kept.fence)  # its line may have a remark of the worker
+        line = same.error if same and same.error and same.error_class else kept.error
+        return e.Conclusion("failed", kept.data, line, kept.error_class)
+    if (last := next(reversed(failed.values()), None)) is None:
         return e.Conclusion(
-            "failed",
-            error=(told.get("aside") or {}).get("reason") or "no reason is recorded",
-            may_have_run=is_unsure,
+            "failed", error=(told.get("aside") or {}).get("reason") or "no reason is recorded"
         )
-    return e.Conclusion(
-        "failed",
-        msgspec.Raw(data_in(last.traceback or "")),
-        error=last.error or "",
-        error_class=last.error_class or "",
-        may_have_run=is_unsure,
-    )
+    return e.Conclusion("failed", error=last.error or "", error_class=last.error_class or "")
 
 
 def _why_lost(told: dict[str, Any]) -> str:

@@ -303,6 +303,11 @@ class RunJob:
         elif outcome is None:
             turn.error = OutcomeNeeded()
             return
+        if turn.supplied is not None:
+            draft.add(
+                e.Finished(serial, e.Conclusion("succeeded", msgspec.Raw(turn.supplied)), is_supplied=True)
+            )
+            return
         if len(outcome.result) > VALUE_BYTES_MAX:
             why = f"it has {len(outcome.result):,} bytes, and a workflow takes {VALUE_BYTES_MAX:,}"
             outcome = e.Conclusion("lost", error=why)

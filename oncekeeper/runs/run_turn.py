@@ -78,5 +78,7 @@ class RunTurn(msgspec.Struct, eq=False):
     """Whether this step may be called without a task."""
     may_entrust: Callable[[e.Called], bool] | None = None
     """Whether a worker like its own would report the end of this step."""
+    supplied: bytes | None = None
+    """With an ``outcome`` that is "lost": the result that a person has given."""
     to_call: InlineCall | None = None
     """Set with ``state``. The turn must not end before another one with a CallEnded is done."""

@@ -16,8 +16,7 @@ from oncekeeper.errors import StepFailed
 from oncekeeper.retries import GiveUp
 
 DATA_CHARS_MAX: Final = 1_000
-"""It must fit into the traceback that nodes keep of an attempt, beside the line that names the error."""
-_MARK: Final = "for its workflow: "
+"""The data are copied into the histories of the run and of its parents, and into their tasks."""
 
 _known: dict[str, type] = {}
 
@@ -33,7 +32,7 @@ class StepError(GiveUp):
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
         if not issubclass(cls, _Relayed):
-            _known[_path(cls)] = cls
+            _known[path_of(cls)] = cls
 
 
 class _Relayed(StepFailed):
@@ -67,7 +66,7 @@ def data_of(error: BaseException) -> bytes:
         return error._data
     if not isinstance(error, StepError):
         return b"null"
-    data = _ErrorData([_path(each) for each in type(error).__mro__ if _path(each) in _known])
+    data = _ErrorData([path_of(each) for each in type(error).__mro__ if path_of(each) in _known])
     for name, value in vars(error).items():
         if not name.startswith("_"):
             data = _if_it_fits(data, fields={**data.fields, name: value})
@@ -82,20 +81,6 @@ def _if_it_fits(data: _ErrorData, **more: object) -> _ErrorData:
         if len(text := msgspec.json.encode(longer)) <= DATA_CHARS_MAX:
             return msgspec.json.decode(text, type=_ErrorData)
     return data
-
-
-def last_line_for(error: BaseException) -> str:
-    """Returns what the worker appends to the traceback of a handler's error."""
-    return f"{_MARK}{data_of(error).decode()}\n" if isinstance(error, StepError) else ""
-
-
-def data_in(trace: str) -> bytes:
-    """Returns the ``data_of`` the error with this traceback."""
-    line = trace.rstrip("\n").rpartition("\n")[2]
-    with suppress(msgspec.MsgspecError):  # the text of another error ends with such a line
-        if line.startswith(_MARK):
-            return msgspec.json.encode(msgspec.json.decode(line.removeprefix(_MARK), type=_ErrorData))
-    return b"null"
 
 
 def relayed(failure: StepFailed, text: bytes) -> StepFailed:
@@ -121,5 +106,5 @@ def _joined(kind: type) -> type:
     return type(kind.__name__, (_Relayed, kind), {"__module__": kind.__module__})
 
 
-def _path(kind: type) -> str:
+def path_of(kind: type) -> str:
     return f"{kind.__module__}.{kind.__qualname__}"

@@ -37,7 +37,7 @@ T = TypeVar("T")
 EARLY_FORMAT = 1
 NO_BATCHES = b"[]"  # the text of an erased note
 _NOTES = 64  # how many notes are looked up at once
-_NOTE_BEGINS = re.compile(rb'\[\{"v":\d+,"queue":"[^"]+","handler":"')
+_NOTE_BEGINS = re.compile(rb'\[\{"v":\d+,"queue":"[^"]+","handler":"|\{"oncekeeper":"raised",')
 
 
 class OwnedStore(Protocol):
@@ -109,7 +109,8 @@ def note_ids(task_id: TaskId, fence: int, notes: int) -> Ids:
 
 
 def is_note(result: TaskResult) -> bool:
-    """Whether something that the log keeps like a result is a note with tasks. Only its text tells."""
+    """Whether something that the log keeps like a result is a note with tasks, or with the error of a step
+    (oncekeeper/runs/step_records.py). Not every token may read those. Only its text tells."""
     return isinstance(result.id, bytes) and _NOTE_BEGINS.match(result.text) is not None
 
 

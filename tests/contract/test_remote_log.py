@@ -37,6 +37,7 @@ from oncekeeper.raft.ledger.commands import AllocateIds, Claim, Enlist, RaiseVer
 from oncekeeper.runs.draft import Draft
 from oncekeeper.runs.entries import Opened
 from oncekeeper.runs.history import RunHistory, page_id
+from oncekeeper.runs.step_records import KeptError, error_record, kept_error
 from oncekeeper.sql.mark_table import cluster_of_marks
 from oncekeeper.storing import remote_log
 from oncekeeper.submits.owned_records import erase_notes, mark_of, note_of, noted
@@ -486,6 +487,17 @@ def test_a_revoke_learns_whether_celerys_task_runs(served: LogNode) -> None:
         client.request("POST", "/v1/log", json={"call": "running", "celery_id": each}) for each in "1234"
     ]
     assert answers == [{"is_running": True}, {}, {}, {}]
+
+
+def test_a_token_stores_the_errors_of_its_own_steps_and_reads_none(served: LogNode) -> None:
+    served.log.append([tasks(1), tasks(2, queue="pay")])
+    limited = log_of(served.client(queues=["mail"]))
+    for fence in (7, 9):
+        limited.keep_results([error_record(running(1, fence), KeyError("secret"))])
+    with pytest.raises(Refused, match="only for the queues mail"):
+        limited.keep_results([error_record(running(2), KeyError("secret"))])
+    assert kept_error(1, log_of(served.client())) == KeptError(9, "KeyError: 'secret'", "builtins.KeyError")
+    assert kept_error(1, limited) is None
 
 
 def test_a_token_reads_results_but_no_bodies_of_other_queues(served: LogNode) -> None:

@@ -19,8 +19,7 @@ def disturb_reports(cluster, fate):
             done = threading.Event()
             ended(work, position, task, result, done.set)
             done.wait()
-        # Only a result lets the run go on early. The class of a step's error would be lost with its node.
-        if chosen not in (None, "lost") and result is not None:
+        if chosen not in (None, "lost"):
             _node_of(cluster, work).die()
         on_done()
 

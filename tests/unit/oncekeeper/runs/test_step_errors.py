@@ -7,6 +7,8 @@ import pytest
 
 from oncekeeper import App, GiveUp, StepFailed, TaskFailed, workflows
 from oncekeeper.runs import step_errors
+from oncekeeper.worker.results import KeptResults
+from tests.support.step_reports import disturb_reports
 
 
 class CardDeclined(workflows.StepError):
@@ -84,7 +86,7 @@ def test_a_subclass_is_caught_with_its_data_also_in_a_replay(app, charge, errors
     ("error", "caught"),
     [
         (Plain("no"), "StepFailed"),
-        (ValueError('no\nfor its workflow: {"classes": 1}'), "StepFailed"),
+        (ValueError("no"), "StepFailed"),
         (workflows.StepError("no"), "StepError"),
         (BankIsAway("no"), "BankIsAway"),
     ],
@@ -135,3 +137,61 @@ def test_a_retry_repeats_the_step_whose_error_was_not_caught(app, charge, errors
         run.result()
     run.retry()
     assert run.result() == "paid"
+
+
+def die_at_each_end(cluster):
+    """Kills the node of each attempt before it has settled that, and starts it again with its work journal."""
+    disturb_reports(cluster, lambda: "the node dies before")
+    for _ in range(3):
+        cluster.advance(10)
+        for node in [name for name, is_alive in cluster.nodes.items() if not is_alive]:
+            cluster.start(node)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize(
+    ("error", "seen"),
+    [
+        (CardExpired(2020), ["CardExpired", True, 2020]),
+        (Plain("no"), ["StepFailed", True, None]),
+        (KeyError("no"), ["StepFailed", True, None]),
+    ],
+)
+def test_an_error_outlasts_the_node_of_its_step(app, error, seen, is_async, oncekeeper_cluster):
+    def plain() -> None:
+        raise error
+
+    async def coroutine() -> None:
+        raise error
+
+    step = app.task(retries=0)(coroutine if is_async else plain)
+
+    @app.workflow
+    def pay() -> list:
+        try:
+            return step.submit().result()
+        except StepFailed as failure:
+            return [type(failure).__name__, failure.was(type(error)), getattr(failure, "year", None)]
+
+    run = pay.submit()
+    die_at_each_end(oncekeeper_cluster)
+    assert run.result() == seen
+
+
+def test_an_error_from_before_a_retry_does_not_count(app, errors, oncekeeper_cluster, monkeypatch):
+    @app.task
+    def charge() -> str:
+        raise errors.pop()
+
+    @app.workflow
+    def pay() -> str:
+        return charge()
+
+    errors += [Plain("second"), CardDeclined("first")]
+    run = pay.submit()
+    oncekeeper_cluster.run_until_idle()
+    monkeypatch.setattr(KeptResults, "keep_error", lambda *_: None)  # as a worker of release 0.3.0
+    run.retry()
+    die_at_each_end(oncekeeper_cluster)
+    assert (run.status(), errors) == ("failed", [])
+    assert run.info()["error"].endswith("the error was lost with the node")
