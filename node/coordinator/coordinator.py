@@ -76,9 +76,11 @@ class Coordinator:
             *waiting, state.closings, self._claimer, state.parking, self._intake, state.working
         )  # fmt: skip
         self._owes_poll = False
-        """Whether an event was handled without a ``_poll`` after it, because more events were to follow."""
+        """Events come in batches, and ``_poll`` acts on them only after the last one. Whether an event of such a
+        batch was handled, and the last one has not come yet."""
         self._tells_load = False
-        """Whether a TellLoad was returned, and ``take_load`` was not called since."""
+        """Whether the node was asked to tell the others what it uses of the remote workers (``TellLoad``), and has
+        not fetched the numbers yet (``take_load``). It is not asked twice."""
         self._is_routine = True  # whether all events since the last poll were in _ROUTINE
 
     # --- events -------------------------------------------------------------------------------------------------

@@ -62,14 +62,17 @@ class Claiming(msgspec.Struct):
     """The tasks of one Claim. The limits of the same scopes hold for all of them."""
 
     scopes: Scopes
+    """The limits that the tasks count for, such as "queue:mail"; empty: none."""
     asked_ms: int
     """When the claim was proposed (monotonic clock)."""
     start_within_ms: int
-    """How long after ``asked_ms`` the tasks may start; 0: at any time."""
+    """Under a rate, a task that starts late would crowd the next window. So it is given back unless it starts
+    within this time after ``asked_ms``. 0: it may start at any time."""
     lane: int = 0
-    """The number of the pool of workers for which they wait in the ledger's queue for limits; 0 without limits."""
+    """If a limit refuses the claim, the node gets a place in a queue in the ledger, one for each of its pools of
+    workers. This is the pool's number; 0 without limits."""
     sort_key: tuple[int, int] = (0, 0)
-    """The first piece's place in the order of that queue."""
+    """How urgent the first task is. It decides the place in that queue."""
     lease: int = 0
     """The remote worker that shall hold the claim; 0: this node's session."""
     needs_permit: bool = False

@@ -59,7 +59,8 @@ class CoordinatorState:
         self.session = 0
         """The session that is open; 0: none."""
         self.leased_at = 0
-        """The ledger's last entry when the present lease began. Older claims may have become suspects."""
+        """The index of the ledger's last entry when this node's present lease began. A claim from before then may
+        have been put in doubt while the node had no lease, so it starts no task."""
         self.draining = False
         """Whether the node is about to stop, and so claims nothing more."""
         self.paused: frozenset[str] = frozenset()

@@ -19,7 +19,7 @@ STUCK_MS: Final = 250
 
 
 class _Running(msgspec.Struct):
-    """One Work: tasks that were handed to a worker together."""
+    """One *Work*: tasks that were handed to a worker in one message."""
 
     piece: TaskSlice
     work: Work
@@ -48,7 +48,8 @@ class Working:
         self._running: dict[int, _Running] = {}
         """By the Work's number, in the order in which they were handed over."""
         self._fronts: dict[tuple[str, int], int] = {}
-        """For each ``_Running.stream``: the highest number of a Work that was reported on."""
+        """For each handler and remote worker (``_Running.stream``): the number of the newest Work of which a report
+        has come. An older Work that is still out has been overtaken."""
         self._reported_ms: dict[str, int] = {}
         """When the last report about each handler came."""
 

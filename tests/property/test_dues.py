@@ -233,7 +233,7 @@ _POLL = DueQueue.poll
 @pytest.mark.parametrize(
     ("owner", "name", "bug"),
     [
-        (dues._Known, "holds", _holds_nothing),
+        (dues._Loaded, "holds", _holds_nothing),
         (DueQueue, "loaded", _forgets_what_is_cut),
         (DueQueue, "poll", _early),
     ],

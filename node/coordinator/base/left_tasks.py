@@ -90,7 +90,8 @@ class LeftRows:
         self._rows: dict[tuple[StreamName, int], list[tuple[int, WaitRow]]] = {}
         """A heap for each stream and partition. Each row comes after the ``_round`` in which it was left."""
         self._round = 1
-        """Grows with each row that is taken out."""
+        """Grows with each row that is taken out. So a row that is left later sorts behind those that have waited
+        longer."""
         self._epochs: Mapping[int, int] = {}
         """The partitions that this node owns and reads, each with the number of that ownership."""
         self._size = 0

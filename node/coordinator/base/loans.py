@@ -88,7 +88,8 @@ class LentTasks(msgspec.Struct, frozen=True):
     """As in Offer."""
     key_places: tuple[int, ...] = ()
     parents: Ids = NO_IDS
-    """These two belong to ``batch.after``, which loses them when it is decoded as plain ``Ids``."""
+    """With ``key_places``: what ``batch.after`` loses on its way to another node, where it is decoded as plain
+    ``Ids``. That is the order in which its tasks were named, and for which of them the children count, too."""
 
     @classmethod
     def of(cls, piece: TaskSlice, waited_ms: int) -> LentTasks:

@@ -130,18 +130,19 @@ class TaskSlice(msgspec.Struct, eq=False):
     ready_ms: int = 0
     """Since when they could run (epoch), for people; 0: unknown."""
     weight: int = 0
-    """The bytes of the whole batch if its tasks are large, else 0. Only large ones count for the node's memory."""
+    """The bytes of the whole batch, because the piece keeps all of it in memory. 0 if its tasks are small: those
+    are bounded by their number."""
     sort_key: tuple[int, int] | None = None
     """Orders the tasks that wait for a claim: the lowest is next (scheduling/urgency.py). The piece keeps it until
     it runs. None: it has not waited for a claim yet."""
     is_sure: bool = False
-    """Whether our replica of the ledger was confirmed to be up to date since this node last began to sort the
-    piece."""
+    """A lagging replica of the ledger may show a task as dead or cancelled that somebody has retried since. Whether
+    ours was confirmed to be up to date since this node last began to decide where the piece waits."""
     is_apart: bool = False
     """Whether each task needs a process of its own, because it may have killed a shared one. It is set before the
     piece waits for a claim."""
     seat: Seat | None = None
-    """None: this node's own workers run it. It is set before each claim."""
+    """The remote worker that gets the tasks. None: this node's own workers do. It is set before each claim."""
     _ids: Ids | None = None
     """A cache of ``ids``."""
     is_chained: bool = False

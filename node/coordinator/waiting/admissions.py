@@ -39,12 +39,14 @@ REST_MS = 100
 
 
 class Admitting(msgspec.Struct):
-    """The tasks of one Admit."""
+    """The tasks of one ``Admit``, the command that asks the ledger for permits."""
 
     partition: int
     handler: str
     rule: ValueRule
-    queue: str  # "" unless the ledger needs it
+    queue: str
+    """Their queue, only with ``unique="waiting"``: a new task is not merged into one whose queue alone is
+    paused."""
     tasks: list[tuple[int, InLine]] = []
     """Each task's offset, and its entry in its line."""
     lines: dict[int, ValueLine] = {}
@@ -52,7 +54,7 @@ class Admitting(msgspec.Struct):
     pieces: list[TaskSlice] = []
     """The same tasks as slices, in the order of the command's ids."""
     counted: int = 0
-    """How many of them will probably add to the permits."""
+    """How many of them will probably get a permit of their own, and not be merged into another task."""
     is_claimed: bool = False
     """Whether the same proposal claims them."""
 
@@ -113,7 +115,7 @@ class Admissions:
     _cache: ValueCache
 
     rest_ms: int | None = None
-    """Until when no request is made."""
+    """After the ledger has refused a whole request: until when no other is made. None: there is no such pause."""
     _asked: Counter[tuple[int, str]] = field(factory=Counter, init=False)
     """How many permits the unanswered requests will probably add, by partition and handler."""
 

@@ -136,7 +136,8 @@ class _Awaited(NamedTuple):
     end: Outcome | None
     """Whether it was executed, dead or cancelled when the row was stored; None: it had not ended."""
     is_only: bool
-    """Whether only the end of this task lets the row's tasks go on."""
+    """Whether only the end of this task lets the row's tasks go on. Otherwise the failure of another task may do
+    so, too, and the row is checked at intervals."""
 
 
 class Dependents:
@@ -147,7 +148,8 @@ class Dependents:
         """The pieces that wait in memory, by number, the oldest first: until when, the key of the awaited task, and
         the piece. A *key* is 40 bits of a task's id."""
         self.flows = Flows(ledger)
-        """Keeps the dependents of whole flows while it is found out which task they wait for."""
+        """A dependent may wait for a *flow*: a task with all that it submits, to any depth. This keeps such
+        dependents while the node searches the flow for a task that has not ended."""
         self._number = 0
         """The number of the newest entry of ``_here``."""
         self._by_key: dict[int, set[int]] = {}
@@ -161,11 +163,13 @@ class Dependents:
         self.freed: Mailbox[TaskSlice] = Mailbox()
         """The pieces from memory that have to be looked at again."""
         self._cancels: dict[tuple[str, bool], list[TaskSlice]] = {}
-        """The pieces that the next proposal cancels: by the reason, and whether their ids are keyed."""
+        """The dependents that the next proposal cancels, because a task before them has failed. Those with the same
+        reason and the same kind of id (keyed or not) share a command."""
         self._epochs: dict[int, int] = {}
         """The partitions that this node owns and reads, each with the number of that ownership."""
         self._chained = 0
-        """How many pieces in memory wait only for the tasks just before them in their partition."""
+        """How many pieces in memory wait only for the tasks just before them in their partition. This node runs
+        those itself, so it need not hear quickly of what other nodes settle."""
         self.tasks = 0
         """How many tasks wait in memory."""
 

@@ -31,7 +31,7 @@ import msgspec
 
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.runmap import RunMap
-from oncekeeper.log.delay_port import ENQUEUE, LogPosition, WaitRow, WaitsFor, gathered, waits_for
+from oncekeeper.log.delay_port import ENQUEUE, RUN, LogPosition, WaitRow, WaitsFor, gathered, waits_for
 from oncekeeper.node.coordinator.base.store_requests import ALL, EnqueueDue, FetchDue, LoadDue, PageLoad
 from oncekeeper.node.coordinator.waiting.timing_wheel import TimingWheel
 
@@ -53,16 +53,20 @@ class DueSettings(msgspec.Struct, frozen=True):
 Effect = LoadDue | FetchDue | EnqueueDue
 
 
-class _Known(msgspec.Struct):
-    """How far a partition was loaded: up to the row ``after``, its cursor."""
+class _Loaded(msgspec.Struct):
+    """Which rows of one partition this node has loaded from the store."""
 
     epoch: int
     """The number of this node's ownership of the partition."""
     after: WaitRow | None = None
-    cut: bool = True  # more rows may follow soon after the cursor: the last page was full, or none came yet
+    """The cursor: all rows up to this one are loaded. None: no page has come yet."""
+    may_have_more: bool = True
+    """Whether further rows may be due soon after the cursor, because the last page was full or none has come
+    yet."""
     page: PageLoad = PageLoad.NONE
     """Whether the next page is being loaded. It is outdated if somebody has moved rows meanwhile."""
-    rows: set[WaitRow] = msgspec.field(default_factory=set)  # in the wheel
+    rows: set[WaitRow] = msgspec.field(default_factory=set)
+    """The loaded rows that wait in the timing wheel."""
     late: list[WaitRow] = msgspec.field(default_factory=list)
     """Rows that were stored while a page was being loaded. The page may have been read before they were stored, and
     so lack them, although its end moves the cursor past them."""
@@ -112,6 +116,10 @@ def part_of(row: WaitRow, offset: int, count: int) -> WaitRow:
     return WaitRow(row.due_ms, row.partition, offset, count, row.then)
 
 
+def _way_of(row: WaitRow) -> str:
+    return ENQUEUE if row.then == ENQUEUE else RUN
+
+
 def _runs(rows: Iterable[WaitRow]) -> Iterator[tuple[WaitRow, list[WaitRow]]]:
     """Groups rows that follow each other without a gap and have the same due time. Yields each group after one row
     that covers it. Single submits have a row each, and ``_Busy`` takes as long for one row as for a group."""
@@ -134,10 +142,10 @@ class DueQueue:
         self._settings = settings
         self._wheel: TimingWheel[WaitRow] = TimingWheel(wall_ms)
         """The loaded rows that are not due yet."""
-        self._known: dict[int, _Known] = {}
+        self._known: dict[int, _Loaded] = {}
         """How far each of our partitions was loaded."""
-        self._due: dict[bool, deque[WaitRow]] = {False: deque(), True: deque()}
-        """The due rows that wait to be fetched and run (key False), or to be appended to their queue (key True)."""
+        self._due: dict[str, deque[WaitRow]] = {RUN: deque(), ENQUEUE: deque()}
+        """The due rows that wait to be fetched and run (RUN), or to be appended to their queue (ENQUEUE)."""
         self._busy = _Busy()
         """The tasks that are due, and that this node has not finished with."""
         self._settled: list[WaitRow] = []
@@ -159,7 +167,7 @@ class DueQueue:
                 way: deque(row for row in due if row.partition not in gone) for way, due in self._due.items()
             }
         for number in epochs.keys() - self._known.keys():
-            self._known[number] = _Known(epochs[number])
+            self._known[number] = _Loaded(epochs[number])
 
     def reload(self, partition: int) -> int:
         """Loads a partition anew from its beginning, because another node may have moved some of its rows.
@@ -172,7 +180,7 @@ class DueQueue:
         for row in known.rows:
             self._wheel.cancel(row)
         # A page that is being loaded now may have been read before the change, so it will be ignored.
-        self._known[partition] = _Known(known.epoch, page=known.page.after_change())
+        self._known[partition] = _Loaded(known.epoch, page=known.page.after_change())
         return len(known.rows)
 
     # --- loading --------------------------------------------------------------------------------------------
@@ -183,7 +191,7 @@ class DueQueue:
             if known.page is not PageLoad.NONE or len(known.rows) > s.rows_max // 2:
                 continue
             cursor_ms = known.after.due_ms if known.after is not None else 0
-            if not known.cut and cursor_ms >= wall_ms + s.horizon_ms // 2:
+            if not known.may_have_more and cursor_ms >= wall_ms + s.horizon_ms // 2:
                 continue
             known.page = PageLoad.UNDER_WAY
             until_ms = max(cursor_ms, wall_ms + s.horizon_ms)
@@ -199,10 +207,10 @@ class DueQueue:
         known.late = []
         if is_outdated:
             return
-        known.cut = len(rows) >= load.limit
+        known.may_have_more = len(rows) >= load.limit
         # If the page was not full, it holds all rows up to ``until_ms``:
         # the cursor is after the last possible one.
-        known.after = rows[-1] if known.cut else WaitRow(load.until_ms, load.partition, ALL)
+        known.after = rows[-1] if known.may_have_more else WaitRow(load.until_ms, load.partition, ALL)
         for row in rows:
             self._insert(known, row)
         self.stored(late)
@@ -220,7 +228,7 @@ class DueQueue:
             elif known.page is not PageLoad.NONE:
                 known.late.append(row)
 
-    def _insert(self, known: _Known, row: WaitRow) -> None:
+    def _insert(self, known: _Loaded, row: WaitRow) -> None:
         if row not in self._wheel and self._busy.parts(row, False):
             self._wheel.insert(row.due_ms, row)
             known.rows.add(row)
@@ -235,22 +243,22 @@ class DueQueue:
         """Returns what to do now. The tasks to run are at most about ``room``."""
         for row in self._wheel.advance(wall_ms):
             self._known[row.partition].rows.discard(row)
-            self._is_due(row, row.then == ENQUEUE)
+            self._is_due(row, _way_of(row))
         effects: list[Effect] = []
         s = self._settings
-        if self._due[False] and (run := self._take(False, wall_ms, min(room, s.fetch_max), s.fetch_rows_max)):
+        if self._due[RUN] and (run := self._take(RUN, wall_ms, min(room, s.fetch_max), s.fetch_rows_max)):
             effects.append(FetchDue(run))
-        if self._due[True] and (enqueue := self._take(True, wall_ms, s.fetch_max, s.fetch_max)):
+        if self._due[ENQUEUE] and (enqueue := self._take(ENQUEUE, wall_ms, s.fetch_max, s.fetch_max)):
             effects.append(EnqueueDue(enqueue))
         effects.extend(self._loads(wall_ms))
         return effects
 
-    def _is_due(self, row: WaitRow, way: bool) -> None:
+    def _is_due(self, row: WaitRow, way: str) -> None:
         for part in self._busy.parts(row, False):
             self._busy.add(part)
             self._due[way].append(part)
 
-    def _take(self, way: bool, wall_ms: int, room: int, rows_max: int) -> tuple[WaitRow, ...]:
+    def _take(self, way: str, wall_ms: int, room: int, rows_max: int) -> tuple[WaitRow, ...]:
         taken: list[WaitRow] = []
         due = self._due[way]
         while due and room > 0 and len(taken) < rows_max:
@@ -281,15 +289,15 @@ class DueQueue:
                 continue
             if self._busy.parts(whole, True):
                 for row in run:
-                    self._is_due(row, False)
+                    self._is_due(row, RUN)
             else:
                 self._busy.add(whole)
-                self._due[False].extend(run)
+                self._due[RUN].extend(run)
 
     def hurry(self, row: WaitRow) -> None:
         """Fetches a row whose wait may be over, even if many others were due before it."""
         if row.partition in self._known:
-            self._is_due(row, row.then == ENQUEUE)
+            self._is_due(row, _way_of(row))
 
     def is_busy(self, partition: int, offset: int) -> bool:
         busy = self._busy.by_partition.get(partition)
@@ -307,7 +315,7 @@ class DueQueue:
     @property
     def has_due(self) -> bool:
         """Whether rows wait to be fetched."""
-        return bool(self._due[False])
+        return bool(self._due[RUN])
 
     # --- how they ended -------------------------------------------------------------------------------------
 
@@ -328,7 +336,7 @@ class DueQueue:
     def put_off(self, rows: Sequence[WaitRow]) -> None:
         """These rows of a FetchDue were not fetched, because the answer was large enough. The next fetch begins
         with them."""
-        self._due[False].extendleft(part for row in rows[::-1] for part in self._busy.parts(row, True)[::-1])
+        self._due[RUN].extendleft(part for row in rows[::-1] for part in self._busy.parts(row, True)[::-1])
 
     def settled(self, row: WaitRow, offset: int, count: int) -> None:
         """The ledger has these tasks of a due row executed, dead or cancelled, or they were parked."""
@@ -349,7 +357,7 @@ class DueQueue:
         if row.partition in self._known:
             part = part_of(row, offset, count)
             self._busy.add(part)
-            self._due[part.then == ENQUEUE].append(part)
+            self._due[_way_of(part)].append(part)
 
     def left(self, row: WaitRow, offset: int, count: int) -> None:
         """This node has finished with these tasks of a due row."""

@@ -45,7 +45,7 @@ NOTED_MS = 120_000
 """How long nodes go on searching after the last stray. More may come: a client asks for new rules once a minute."""
 NOTE_AGAIN_MS = 1_000
 """How often a node considers telling the ledger of its strays."""
-RETIME_MS = 2_000
+KEEP_INDEX_MS = 2_000
 """After an index was made, reschedules do not drop it for so long."""
 LOOK_MS = 50
 LOOK_VALUES = 256  # in one look, during which the event loop does nothing else
@@ -76,8 +76,11 @@ class _HeldLine(NamedTuple):
 
 
 class _Passing(NamedTuple):
-    first: TaskId  # of a line
-    timed: frozenset[TaskId]  # the earlier tasks of its value whose time has not come
+    """The first task of a line, and the earlier tasks of its value that it would overtake because their time has
+    not come."""
+
+    first: TaskId
+    timed: frozenset[TaskId]
 
 
 @define(eq=False, slots=False)
@@ -88,7 +91,8 @@ class Strays:
     _flows: Flows
 
     notes: Mailbox[NoteStrays] = field(factory=Mailbox, init=False)
-    """For the next proposal. If they are lost, they are made again."""
+    """Commands for the next proposal, which tell the ledger until when an order may have strays. If they are lost,
+    they are made again."""
     _orders: dict[str, _Order] = field(factory=dict, init=False)  # by handler
     _started_ms = 0
     """When this node first knew its handlers (epoch). Nobody may have read the tasks from before."""
@@ -96,43 +100,53 @@ class Strays:
     """Whether any search has ended since then."""
     _met_ms: dict[str, int] = field(factory=dict, init=False)
     """For each order whose strays have entered a line lately: when the last one did."""
-    _held: OrderedDict[tuple[int, bytes], _HeldLine] = field(factory=OrderedDict, init=False)
-    """The lines that wait for a task of another line, by partition and value."""
-    _uncovered: dict[tuple[int, bytes], None] = field(factory=dict, init=False)
-    """Those that wait for a search."""
-    _unwalked: dict[tuple[int, bytes], None] = field(factory=dict, init=False)
-    """Those that wait for the walk of a flow."""
-    _retiming: dict[tuple[int, bytes], _Passing] = field(factory=dict, init=False)
-    """Those that wait for the next index, because they would pass tasks that may have been rescheduled."""
-    _retimed: dict[tuple[int, bytes], _Passing] = field(factory=dict, init=False)
-    """Those that have waited for the present one. Their turn came before any reschedule that it lacks."""
-    _unsure: dict[tuple[int, bytes], TaskId] = field(factory=dict, init=False)
-    """Those that wait until our replica of the ledger is surely up to date, each with its first task."""
+    _awaiting_task: OrderedDict[tuple[int, bytes], _HeldLine] = field(factory=OrderedDict, init=False)
+    """The lines that wait for an earlier task of their value in another partition. Here and below, a line is named
+    by its partition and the key of its value."""
+    _awaiting_search: dict[tuple[int, bytes], None] = field(factory=dict, init=False)
+    """The lines whose first task no search has covered yet, so that an earlier stray may be unknown."""
+    _awaiting_walk: dict[tuple[int, bytes], None] = field(factory=dict, init=False)
+    """The lines whose value has a task that waits for a *flow*: a task with all its descendants. They wait until
+    the node has found out whether that flow is over."""
+    _awaiting_index: dict[tuple[int, bytes], _Passing] = field(factory=dict, init=False)
+    """The lines that would overtake delayed tasks, whose times in the index may be outdated by a reschedule. They
+    wait for a new index."""
+    _awaited_index: dict[tuple[int, bytes], _Passing] = field(factory=dict, init=False)
+    """The lines that have waited for the present index. They do not wait again for the same tasks: their turn came
+    before any reschedule that this index lacks."""
+    _awaiting_confirm: dict[tuple[int, bytes], TaskId] = field(factory=dict, init=False)
+    """The lines that would overtake a task which waits for other tasks, each with its first task. A lagging replica
+    of the ledger may not show that this wait is over, so they wait until ours is surely up to date."""
     confirming: dict[int, dict[tuple[int, bytes], TaskId]] = field(factory=dict, init=False)
-    """Those for which that Confirm is under way, by its ticket."""
+    """The same lines, once the node has begun to check its replica (``Confirm``), by the ticket of that check."""
     _index: StrayIndex | None = None
     """The waiting tasks of all partitions, by value. None while no order may have strays."""
     _ends: Mapping[int, int] = field(factory=dict, init=False)  # up to which the index has the partitions
     _has_store = False  # whether the index has the store, too
     _covered: dict[int, int] = field(factory=dict, init=False)
-    """The tasks below these offsets were in the log when the last search began that has ended."""
-    _covering: dict[int, int] | None = None  # the same for the search that is under way
+    """For each of our partitions: the tasks below this offset were in the log before the last finished search
+    began. Only such a task can be compared with the index, because an earlier one may be missing there
+    otherwise."""
+    _covering: dict[int, int] | None = None
+    """What ``_covered`` becomes when the running search ends. None: no search is under way."""
     _next_step: StraySearch | None = None
     """The step of the search that was not given to the caller yet, if any."""
     _wanted: dict[int, int] = field(factory=dict, init=False)
-    """How far the next search must cover each partition. A line may have a row that the reads have not come to."""
+    """For each partition: the offset that the next search must cover. A task from the store may lie beyond what
+    this node has read of the log."""
     _is_outdated = False  # whether the index must be dropped when its search has ended
     _now_ms = 0
     """The monotonic clock at the last ``poll``."""
     _look_ms = 0
-    """When the held lines are next looked at."""
+    """When ``_awaiting_task`` is next checked for lines that may go on."""
     _note_ms = 0
     """When ``notes`` are next made."""
     _wall_ms = 0
     """The wall clock at the last ``poll``."""
     _has_old_times = False  # whether a task of the index may have been rescheduled
-    _retimed_ms = 0
-    """Before this, no reschedule drops the index again. Otherwise a stream of them would hold back all lines."""
+    _keep_index_until_ms = 0
+    """Before this time, a reschedule does not drop the index. Otherwise a stream of them would hold back all
+    lines."""
     _renew_ms = RENEW_MS_MIN
     """How long a line waits for a task that does not move before the index is made anew. It doubles each time."""
 
@@ -205,7 +219,7 @@ class Strays:
         is_covered = self._covered.get(partition, 0) > offset and (self._has_store or not needs_store)
         if not is_covered or self._is_outdated or self._index is None:
             self._want(partition, offset + 1)
-            self._uncovered[partition, key] = None
+            self._awaiting_search[partition, key] = None
             return True
         head = FirstOfValue(piece.batch.submitted_ms, serial_of(task_id), partition, offset, task_id)
         firsts = self._index.firsts(key, wall_ms)
@@ -213,21 +227,21 @@ class Strays:
         if flows := self._index.unknown_flows(key):
             for flow in flows:
                 self._flows.ask_for(flow)
-            self._unwalked[partition, key] = None
+            self._awaiting_walk[partition, key] = None
             return True
         awaited = _earlier(head, firsts, _has_wait(piece.batch))
         if awaited is not None:
-            known = self._held.get((partition, key))
+            known = self._awaiting_task.get((partition, key))
             if known is None or known.awaited != awaited:
-                self._held[partition, key] = _HeldLine(awaited, self._now_ms)
+                self._awaiting_task[partition, key] = _HeldLine(awaited, self._now_ms)
             return True
         if self._has_old_times and (timed := self._index.timed_before(key, head)):
             passing = _Passing(task_id, timed)
-            if self._retimed.get((partition, key)) != passing:
-                self._retiming[partition, key] = passing
+            if self._awaited_index.get((partition, key)) != passing:
+                self._awaiting_index[partition, key] = passing
                 return True
         if self._index.needs_confirm(key, partition, task_id):
-            self._unsure[partition, key] = task_id
+            self._awaiting_confirm[partition, key] = task_id
             return True
         return False
 
@@ -238,9 +252,9 @@ class Strays:
             wake(partition, key)
 
     def walked(self, wake: _Wake) -> None:
-        for line in self._unwalked:
+        for line in self._awaiting_walk:
             wake(*line)
-        self._unwalked.clear()
+        self._awaiting_walk.clear()
 
     def has_other_lines(self, key: bytes) -> bool:
         return self._index is not None and len(self._index.firsts(key, self._wall_ms)) > 1
@@ -252,10 +266,10 @@ class Strays:
 
     def confirms(self) -> Iterator[Confirm]:
         """Yields a Confirm, if one is needed. Only one is under way at a time."""
-        if self._unsure and not self.confirming:
+        if self._awaiting_confirm and not self.confirming:
             ticket = next(self._numbers)
-            self.confirming[ticket] = self._unsure
-            self._unsure = {}
+            self.confirming[ticket] = self._awaiting_confirm
+            self._awaiting_confirm = {}
             yield Confirm(ticket)
 
     def searches(self) -> Iterator[StraySearch]:
@@ -285,14 +299,14 @@ class Strays:
         self._ends = event.rest.ends
         self._has_store |= event.rest.with_store
         if event.rest.with_store:
-            self._retimed_ms = self._now_ms + RETIME_MS
+            self._keep_index_until_ms = self._now_ms + KEEP_INDEX_MS
         self._covered = self._covering or {}
         self._covering = None
         self._has_searched = True
         self._note_ms = 0
-        for line in self._uncovered:
+        for line in self._awaiting_search:
             wake(*line)
-        self._uncovered.clear()
+        self._awaiting_search.clear()
 
     def _list(self, entry: Entry) -> None:
         batch = entry.item.batch
@@ -308,26 +322,30 @@ class Strays:
         self._index = None
         self._ends = {}
         self._covered = {}
-        self._uncovered |= dict.fromkeys(self._retiming)
-        self._retimed = self._retiming
-        self._retiming = {}
+        self._awaiting_search |= dict.fromkeys(self._awaiting_index)
+        self._awaited_index = self._awaiting_index
+        self._awaiting_index = {}
         self._has_store = self._is_outdated = self._has_old_times = False
 
     # --- time -------------------------------------------------------------------------------------------------
 
     def next_look_ms(self) -> int | None:
-        return self._look_ms if self._held or self._unsure or self._unwalked or self._retiming else None
+        return (
+            self._look_ms
+            if self._awaiting_task or self._awaiting_confirm or self._awaiting_walk or self._awaiting_index
+            else None
+        )
 
     def poll(self, now_ms: int, wall_ms: int, wake: _Wake) -> None:
         self._now_ms = now_ms
         self._wall_ms = wall_ms
-        if self._has_old_times and self._covering is None and now_ms >= self._retimed_ms:
+        if self._has_old_times and self._covering is None and now_ms >= self._keep_index_until_ms:
             self._is_outdated = True
-            for partition, _ in self._retiming:
+            for partition, _ in self._awaiting_index:
                 self._want(partition, 0)
         if self._orders and self._covering is None and (self._is_outdated or not self._has_store):
             self._search_if_noted()
-        if self._index is None and not self._met_ms and not self._held:
+        if self._index is None and not self._met_ms and not self._awaiting_task:
             return
         if now_ms >= self._note_ms:
             self._note_ms = now_ms + NOTE_AGAIN_MS
@@ -339,11 +357,11 @@ class Strays:
         if self._index is None or self._covering is not None:
             return
         if (
-            self._held
-            or self._uncovered
-            or self._unwalked
-            or self._retiming
-            or self._unsure
+            self._awaiting_task
+            or self._awaiting_search
+            or self._awaiting_walk
+            or self._awaiting_index
+            or self._awaiting_confirm
             or self.confirming
             or any(map(self._may_have_strays, self._orders.values()))
         ):
@@ -369,14 +387,14 @@ class Strays:
         self.notes[:] = [NoteStrays(name, ms) for name, ms in notes.items()]
 
     def _look_at_held(self, wake: _Wake) -> None:
-        for _ in range(min(LOOK_VALUES, len(self._held))):
-            line, held = self._held.popitem(last=False)
+        for _ in range(min(LOOK_VALUES, len(self._awaiting_task))):
+            line, held = self._awaiting_task.popitem(last=False)
             if not needs_permit(self._ledger, held.awaited):
                 wake(*line)
             elif self._ledger.values.is_in_use(line[1]):
-                self._held[line] = _HeldLine(held.awaited, self._now_ms)
+                self._awaiting_task[line] = _HeldLine(held.awaited, self._now_ms)
             elif held.since_ms + self._renew_ms > self._now_ms:
-                self._held[line] = held
+                self._awaiting_task[line] = held
             else:
                 if not self._is_outdated:
                     self._renew_ms = min(2 * self._renew_ms, RENEW_MS_MAX)
