@@ -56,7 +56,7 @@ class CancelJudge:
         # What a commit() keeps is the code's own choice.
         node = WorldAsNode(cluster._world)
         histories = [at_once(history_of(node, each.opened.run)) for each in _runs(cluster)]
-        flags = [flagged for each in histories for flagged, _ in each.flags.values()]
+        flags = [flagged for each in histories for flagged in each.flags.values()]
         committed = sum(each.cause == Concern.HALF_DONE for each in flags)
         if len(letters := cluster.dead_letters()) > self._usual_letters + committed:
             self.faults.append(f"it leaves dead letters: {'; '.join(letters.values())}")

@@ -103,10 +103,10 @@ class Draft:
         if (halt := self.history.halt) is not None:
             self.add(e.Resumed(halt.serial, is_retry, by, keeps_ids=is_retry and bool(halt.redo)))
 
-    def flag(self, concern: Concern, text: str) -> None:
-        """Leaves a dead letter, unless there is one with this text."""
+    def flag(self, concern: Concern, text: str, steps: tuple[int, ...] = ()) -> None:
+        """Leaves a dead letter, unless there is one with this text. ``steps``: as in Flagged."""
         if (text := cut(text, _FLAG_CHARS_MAX)) not in self.history.flags:
-            self.add(e.Flagged(text, concern.value))
+            self.add(e.Flagged(text, concern.value, steps))
 
     def restart(self, restarted: e.Restarted) -> None:
         self.resume()
@@ -189,8 +189,10 @@ class Draft:
             self._tasks.append(self._alarm(alarm))
         if history.end is None:
             self._tasks += self._to_steer()
-        for number, (flagged, at_ms) in enumerate(history.flags.values(), 1):
-            if with_steps and self.now_ms - at_ms < RESUBMIT_MS:
+        for number, (flagged, at_ms) in enumerate(history.flagged if with_steps else (), 1):
+            if history.is_mended(flagged):
+                self._tasks.append(self._tidy_flag(number))
+            elif self.now_ms - at_ms < RESUBMIT_MS:
                 self._tasks.append(self._flag_letter(number, flagged))
         self._has_summary |= with_steps
 
@@ -238,7 +240,7 @@ class Draft:
             case e.Reopened():
                 yield from self._of_step(self.history.steps[entry.serial], with_task=False)
             case e.Flagged():
-                yield self._flag_letter(len(self.history.flags), entry)
+                yield self._flag_letter(len(self.history.flagged), entry)
             case e.Undoing():
                 yield from self._to_steer()
             case e.CancelAsked() | e.Unwinding():
@@ -246,8 +248,14 @@ class Draft:
                 yield from self._to_steer() if e.format_of(entry) > 1 else ()
             case e.Armed():
                 yield self._alarm(entry)
-            case e.Restarted() | e.Finished(is_supplied=True):
+            case e.Restarted():
                 yield self._turn(events.WakeUp())
+            case e.Finished():
+                if entry.is_supplied:
+                    yield self._turn(events.WakeUp())
+                for number, (flagged, _) in enumerate(self.history.flagged, 1):
+                    if entry.serial in flagged.steps and self.history.is_mended(flagged):
+                        yield self._tidy_flag(number)
             case e.Halted():
                 yield from self._of_halt(entry)
             case e.Resumed() if halt is not None:
@@ -319,10 +327,16 @@ class Draft:
             yield self._turn(events.WakeUp(steers=True))
 
     def _flag_letter(self, number: int, flagged: e.Flagged) -> TaskBatch:
+        return self._letter(
+            self._flag_key(number), 0, {"halt": 0, "flag": flagged.text, "cause": flagged.cause}
+        )
+
+    def _tidy_flag(self, number: int) -> TaskBatch:
+        return self._turn(events.Tidy(0, self._flag_key(number)))
+
+    def _flag_key(self, number: int) -> str:
         history = self.history
-        opened = self.history.opened
-        key = flag_key(history.run, opened.birth, history.rounds, number)
-        return self._letter(key, 0, {"halt": 0, "flag": flagged.text, "cause": flagged.cause})
+        return flag_key(history.run, history.opened.birth, history.rounds, number)
 
     def _letter(self, key: str, due_ms: int, about: dict[str, object]) -> TaskBatch:
         history = self.history

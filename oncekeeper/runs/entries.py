@@ -325,6 +325,8 @@ class Flagged(_Entry, frozen=True):
     text: str
     cause: str = ""
     """A value of concerns.py."""
+    steps: tuple[int, ...] = ()
+    """The letter is closed if a retry lets all of these take effect."""
 
 
 class CodeFits(_Entry, frozen=True):

@@ -65,6 +65,8 @@ class Tidy(_Event, frozen=True):
     """This Halted is over, so its dead letter is not needed any more."""
 
     halt: int
+    flag_key: str = ""
+    """Instead of ``halt``: the key of a Flagged's letter that is no longer true."""
 
 
 class Unstarted(_Event, frozen=True):

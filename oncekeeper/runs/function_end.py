@@ -152,8 +152,10 @@ class FunctionEnd:
             return self._unwinding(failure, unseen)
         if history.parent is not None and history.cancel is None and not failure.holds_parent:
             # The parent may catch the failure, and then nobody would look at this run.
-            for loose in (*failed_clean_ups(history, failure.redo), *unsure_steps(history, False)):
-                self._replay.flag(*loose)
+            for clean_up in failed_clean_ups(history, failure.redo):
+                self._replay.flag(*clean_up)
+            for unsure in unsure_steps(history, False):
+                self._replay.flag(*unsure)
         return failure
 
     def _must_undo(self, errors: Sequence[BaseException], unseen: Sequence[RunStep]) -> bool:

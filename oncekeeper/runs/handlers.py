@@ -88,8 +88,8 @@ class WorkflowHandler(Handler):
     async def _turn(self, run: str, event: events.RunEvent, birth: str = "") -> None:
         task = current_task()
         if isinstance(event, events.Tidy):
-            letter = keyed_id(task.queue, letter_key(run, birth, event.halt))
-            await _threads.call(_close_letter, _client_of(task), letter)
+            letter = keyed_id(task.queue, event.flag_key or letter_key(run, birth, event.halt))
+            await _threads.call(_close_letter, _client_of(task), letter, bool(event.flag_key))
         elif isinstance(event, events.WakeUp) and event.steers:
             await _threads.call(_client_of(task)._ask_about_run, "POST", run, "steps", {})
         elif isinstance(event, events.StepEnded) and task.after.ids:
@@ -250,8 +250,9 @@ def _why_lost(told: dict[str, Any]) -> str:
     return "its worker died before that was stored, or it has no JSON form"
 
 
-def _close_letter(client: Client, letter: TaskId) -> None:
-    """A letter that has not run yet will find its halt over, and end by itself."""
+def _close_letter(client: Client, letter: TaskId, is_flag: bool) -> None:
+    """The letter of a halt that has not run yet will find the halt over, and end by itself. That of a flag reads no
+    history."""
     try:
         state = client._task_unsearched(letter)["state"]
         if state == "dead":
@@ -260,7 +261,7 @@ def _close_letter(client: Client, letter: TaskId) -> None:
         return  # it has not run yet, and the failure of a child run has none
     except Refused as error:
         raise Retry(str(error)) from error  # somebody has just retried it
-    if state in ("running", "suspect"):
+    if state in ("running", "suspect") or (is_flag and state == "waiting"):
         raise Retry("the task may be about to become a dead letter", after=1)
 
 

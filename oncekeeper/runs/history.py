@@ -105,8 +105,8 @@ class RunHistory:
         self.serial_at_unwinding = 0
         self.closing_order = 0
         """Steps with a higher ``order`` have ended after the first cancel, or after the function. 0: neither."""
-        self.flags: dict[str, tuple[e.Flagged, int]] = {}
-        """By their texts, each with its time."""
+        self.flagged: list[tuple[e.Flagged, int]] = []
+        """Each with its time. Their letters are numbered in this order, from 1."""
         self.streamed = Counter[bytes]()
         """The items of the stream that a retry has taken back, and that the function has not emitted again."""
         self.timed: dict[int, e.Slept | e.Receiving] = {}
@@ -131,7 +131,7 @@ class RunHistory:
         other.entrusted = self.entrusted and other.steps[self.entrusted.called.serial]
         other.debts = self.debts.copy_for(other.steps)
         other.cancels = dict(self.cancels)
-        other.flags = dict(self.flags)
+        other.flagged = [*self.flagged]
         other.streamed = self.streamed.copy()
         return other
 
@@ -157,6 +157,14 @@ class RunHistory:
         if self.unwinding is not None and self.unwinding.outcome.state == "cancelled":
             return self.unwinding.outcome.error
         return f"it was cancelled by {self.cancel.by}" if self.cancel else ""
+
+    @property
+    def flags(self) -> dict[str, e.Flagged]:
+        """Those that are still true, by their texts."""
+        return {each.text: each for each, _ in self.flagged if not self.is_mended(each)}
+
+    def is_mended(self, flagged: e.Flagged) -> bool:
+        return bool(flagged.steps) and all(self.steps[serial].took_effect for serial in flagged.steps)
 
     @property
     def is_opened(self) -> bool:
@@ -248,7 +256,7 @@ class RunHistory:
                 case e.CancelAsked():
                     self._cancel(entry)
                 case e.Flagged():
-                    self.flags[entry.text] = entry, at_ms
+                    self.flagged.append((entry, at_ms))
                 case e.CodeFits():
                     self.awaiting_code = frozenset()
                     self._reopen(entry.steps)

@@ -159,9 +159,13 @@ def _listed(tasks: Sequence[tuple[str, msgspec.Raw]]) -> str:
     return ", ".join(shown) + (f", and {more:,} more" if more else "")
 
 
-def failed_clean_ups(history: RunHistory, redo: Sequence[int]) -> Iterator[LooseEnd]:
-    """For a failure that leaves no dead letter, or whose letter is about to be closed."""
+def failed_clean_ups(
+    history: RunHistory, redo: Sequence[int]
+) -> Iterator[tuple[Concern, str, tuple[int, ...]]]:
+    """For a failure that leaves no dead letter, or whose letter is about to be closed. It also yields the serials
+    of the steps, because a retry may still do them."""
     serials = dict.fromkeys([*redo, *islice(reversed(history.failed), 1)])
     steps = [history.steps[serial] for serial in serials]
     if failed := [step for step in steps if step.is_clean_up and not (step.is_stopped or step.repays)]:
-        yield Concern.CLEAN_UP, f"these steps may be clean-ups, and have not succeeded: {named(failed)}"
+        text = f"these steps may be clean-ups, and have not succeeded: {named(failed)}"
+        yield Concern.CLEAN_UP, text, tuple(step.called.serial for step in failed)

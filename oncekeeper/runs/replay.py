@@ -119,9 +119,9 @@ class RunReplay:
         if not self.history.debts.is_declared:
             self.add(e.UndosDeclared())
 
-    def flag(self, concern: Concern, text: str) -> None:
+    def flag(self, concern: Concern, text: str, steps: tuple[int, ...] = ()) -> None:
         if not self.thread.is_abandoned:
-            self.draft.flag(concern, text)
+            self.draft.flag(concern, text, steps)
 
     def refuse_in_block(self) -> None:
         if self.block is not None:

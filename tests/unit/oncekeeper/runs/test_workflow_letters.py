@@ -119,3 +119,38 @@ def test_a_run_says_which_undo_has_failed_and_how_many_steps_it_has_undone(oncek
     run.retry()
     oncekeeper_cluster.run_until_idle()
     assert "It has undone 2 steps." in run.info()["summary"]
+
+
+def test_the_letter_of_a_failed_clean_up_is_closed_when_a_retry_has_done_it(oncekeeper_cluster):
+    app = App("shop")
+    works = iter([False, False, True, False, True])
+
+    @app.task
+    def book() -> None:
+        raise GiveUp("sold out")
+
+    @app.task
+    def unlock() -> None:
+        if not next(works):
+            raise GiveUp("the lock is away")
+
+    @app.workflow
+    def child() -> None:
+        for _ in range(2):
+            try:
+                book()
+            except StepFailed:
+                unlock()
+
+    @app.workflow
+    def parent() -> None:
+        child()
+
+    run = parent.submit()
+    letters = []
+    for _ in range(4):
+        oncekeeper_cluster.run_until_idle()
+        letters.append(sum("may be clean-ups" in each for each in oncekeeper_cluster.dead_letters().values()))
+        if run.status() == "failed":
+            run.retry()
+    assert (run.status(), letters, oncekeeper_cluster.dead_letters()) == ("succeeded", [1, 1, 1, 0], {})
