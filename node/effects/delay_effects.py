@@ -9,6 +9,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar, cast
 
@@ -21,7 +22,8 @@ from oncekeeper.errors import LogUnusable
 from oncekeeper.log.delay_port import FetchedRows, WaitRow, WaitStore, fetched_up_to
 from oncekeeper.log.delay_table import DueRanges
 from oncekeeper.log.fingerprints import fingerprint_of
-from oncekeeper.log.port import Appended
+from oncekeeper.log.items import NotFinished
+from oncekeeper.log.port import Appended, TaskLog
 from oncekeeper.log.tables.delays import TableDelays
 from oncekeeper.log.unbound_numbers import unbound_arguments
 from oncekeeper.node.chaos_hooks import CrashPoint
@@ -138,10 +140,11 @@ class DelayEffects:
     _current_epoch = 0  # the index has what the former owners of partitions up to this epoch have stored
     _catching_up: asyncio.Lock = field(factory=asyncio.Lock, init=False)
     _looking_everywhere: dict[int, asyncio.Lock] = field(factory=dict, init=False)  # by partition
+    _searching_long: dict[str, asyncio.Lock] = field(factory=dict, init=False)  # by queue
     _writing: set[int] = field(factory=set, init=False)
 
     def __attrs_post_init__(self) -> None:
-        self._probes = KeyProbes(self._log, self._clock, self._spawn, self._patiently)
+        self._probes = KeyProbes(self._probe, self._clock, self._spawn)
 
     def watch(self) -> None:
         """From now on, tells the coordinator when other nodes have changed delayed tasks of our partitions."""
@@ -206,7 +209,7 @@ class DelayEffects:
 
     def _look_up(self, effect: m.LookUp, queue: str) -> None:
         if effect.is_wide or queue in self._probes.scattered:
-            self._spawn(self._look_everywhere(effect, time.monotonic()))
+            self._spawn(self._look_everywhere(effect, queue, time.monotonic()))
         else:
             self._read_store(effect)
 
@@ -254,17 +257,35 @@ class DelayEffects:
         else:
             self._gather(event)
 
-    async def _look_everywhere(self, effect: m.LookUp, read_s: float) -> None:
+    async def _look_everywhere(self, effect: m.LookUp, queue: str, read_s: float) -> None:
         """Asks the store last, because a task that its partition's position has passed meanwhile is there. The
         answers for one partition keep their order: the coordinator relies on it when a task gives way."""
         async with self._looking_everywhere.setdefault(effect.read[0].partition, asyncio.Lock()):
-            earlier = await self._patiently(
-                lambda: self._log.search_keys(lambda log: log.earlier_submits(effect.read, read_s))
-            )
+            earlier = await self._search_keys(queue, lambda log: log.earlier_submits(effect.read, read_s))
             event = await self._patiently(partial(self._ask, partial(self._answer, effect=effect)))
             assert isinstance(event, m.LookedUp)
             elsewhere = {task_id: fingerprint_of(task) for task_id, task in earlier.items()}
             await self._add_fingerprints(replace(event, elsewhere=elsewhere))
+
+    async def _probe(self, queue: str) -> bool:
+        return await self._search_keys(queue, lambda log: log.has_scattered_keys(queue))
+
+    async def _search_keys(self, queue: str, search: Callable[[TaskLog], T]) -> T:
+        """A search of a long backlog goes in steps. Each queue has one step under way, so that the searches of
+        other queues wait for no more than that."""
+        step = partial(self._patiently, partial(self._log.search_keys, search))
+        with suppress(NotFinished):
+            return await step()
+        async with self._searching_long.setdefault(queue, asyncio.Lock()):
+            self._notes[f"keys of {queue}"] = (
+                f"tasks with keys in queue {queue} wait while this node searches its backlog for earlier submits"
+            )
+            try:
+                while True:
+                    with suppress(NotFinished):
+                        return await step()
+            finally:
+                del self._notes[f"keys of {queue}"]
 
     async def _add_fingerprints(self, event: m.LookedUp) -> None:
         """Thousands of keys may have been submitted again, so they are fetched in turns."""

@@ -5,20 +5,20 @@ An earlier submit may then wait, unread, in any partition. Most queues have no s
 on each node with an index would make them much slower. So a node only *probes* a queue for such keys, until it has
 found one. A probe reads what has come since the last one, and decodes next to nothing.
 
-Each look-up waits for a probe that begins after it, because only that one has seen all earlier submits.
+Each look-up waits for a probe that begins after it, because only that one has seen all earlier submits. So the
+first look-up on a node waits until the queue's whole backlog is skimmed.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
-from functools import partial
 from typing import Any
 
 from attrs import define, field
 
 from oncekeeper.log.port import Fetched
-from oncekeeper.node.ports import Clock, LogPart
+from oncekeeper.node.ports import Clock
 from oncekeeper.runs.names import STEP_KEY, SUBMIT_KEY
 
 REST_FACTOR = 9
@@ -37,12 +37,11 @@ def _are_of_runs(read: Iterable[Fetched]) -> bool:
 
 @define(eq=False)
 class KeyProbes:
-    """``patiently`` repeats a question to the log until it succeeds."""
+    """``probe_log`` answers ``TaskLog.has_scattered_keys``, however long that takes."""
 
-    _log: LogPart
+    _probe_log: Callable[[str], Awaitable[bool]]
     _clock: Clock
     _spawn: Callable[[Coroutine[Any, Any, None]], None]
-    _patiently: Callable[[Callable[[], Awaitable[bool]]], Awaitable[bool]]
 
     scattered: set[str] = field(factory=set, init=False)
     """The queues in which a probe has found such keys."""
@@ -73,7 +72,7 @@ class KeyProbes:
 
     async def _probe(self, queue: str) -> None:
         began_ms = self._clock.monotonic_ms()
-        if await self._patiently(partial(self._log.search_keys, lambda log: log.has_scattered_keys(queue))):
+        if await self._probe_log(queue):
             self.scattered.add(queue)
         now_ms = self._clock.monotonic_ms()
         self._due_ms[queue] = now_ms + min(REST_FACTOR * (now_ms - began_ms), REST_MS_MAX)

@@ -63,6 +63,10 @@ class NotInMemory(Exception):
     """A reader that must not wait cannot answer, because only the log's server has these tasks."""
 
 
+class NotFinished(Exception):
+    """A long search for keys has paused, so that other searches get a turn. Repeat the call, and it goes on."""
+
+
 def bytes_of(item: Item) -> int:
     """Returns about how much memory an item needs."""
     if isinstance(item, Fetched):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import time
+from contextlib import suppress
 
 import pytest
 from msgspec.structs import replace
@@ -12,13 +13,14 @@ from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import Ids, id_text, keyed_id
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.log.fingerprints import arguments_of
-from oncekeeper.log.kafka import number_search, scattered_keys
+from oncekeeper.log.items import NotFinished
+from oncekeeper.log.kafka import number_search, reader, scattered_keys
 from oncekeeper.log.partitioning import partition_of_key
 from oncekeeper.log.port import EndedTask
 from oncekeeper.message.envelope import Header
 from tests.support.kafka_broker import produce, stored
 from tests.support.kafka_delayed import opened
-from tests.support.log_suite import keyed
+from tests.support.log_suite import keyed, run
 from tests.support.real_kafka import PARTITIONS, working
 from tests.support.recorder import lines
 
@@ -104,6 +106,35 @@ def test_only_keys_that_may_stand_in_any_partition_count_as_scattered(kafka, pre
         with_rule = replace(ours, per=ValueRule("account", ordered="account").text)
         log.append([replace(with_rule, bodies=(b'{"account":1}',) * 2)])
         assert log.has_scattered_keys("default")
+
+
+def test_a_search_of_a_backlog_goes_in_steps_that_miss_nothing_and_end_while_tasks_come(
+    kafka, prefix, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(reader, "_ROUND", 4)
+    monkeypatch.setattr(reader, "STEP_S", 0)
+    topic = f"{prefix}.q.default"
+    plain = [{"handler": "pay", "body": {}}] * 20
+
+    def in_steps(search):
+        for step in range(30):
+            with suppress(NotFinished):
+                return search(), step > 1
+            log.append_to([(1, run(1 + 10 * step, 10))])  # more than one step reads
+        pytest.fail("the search does not end")
+
+    with opened(f"kafka://{kafka.bootstrap()}/{prefix}", tmp_path / "delays.db", 3) as log:
+        send(kafka, topic, 0, *plain)
+        assert in_steps(lambda: log.has_scattered_keys("default")) == (False, True)
+        log.commit(log.ends())
+        send(kafka, topic, 0, *plain, {"handler": "pay", "key": "a", "body": {"n": 1}})
+        assert in_steps(lambda: log.has_scattered_keys("default")) == (True, True)
+        log.commit({1: log.ends()[1]})
+        log.append_to([(2, replace(keyed("a"), submitted_ms=5, submitted_by="shop"))])
+        read = log.read(2, 0, 100, 1 << 20)
+        read_s = time.monotonic()
+        found, has_paused = in_steps(lambda: log.earlier_submits(read, read_s))
+        assert ([json.loads(first.bodies[0]) for first in found.values()], has_paused) == ([{"n": 1}], True)
 
 
 @pytest.mark.nightly

@@ -19,6 +19,7 @@ from attrs import define
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 
 from oncekeeper.errors import LogUnusable
+from oncekeeper.log.items import NotFinished
 from oncekeeper.log.kafka.admin import LastError, Place, code_of, in_words
 from oncekeeper.log.kafka.marks import RecordMark, mark_of
 from oncekeeper.log.kafka.names import KafkaAddress
@@ -26,6 +27,8 @@ from oncekeeper.log.kafka.settings import KafkaSettings
 from oncekeeper.log.kafka.versions import BrokerVersions, telling_versions
 
 READ_S = 8.0  # how long the broker may give no answer
+STEP_S = 1.0
+"""After so long, a search for keys lets the searches of other queues have the thread."""
 _ROUND = 10_000
 _TURN_S = 0.2  # wait in short steps, because Ctrl-C is only noticed between them
 # Nothing is logged here, because the error callback gets all that matters.
@@ -181,6 +184,27 @@ class Reader:
                         if ends is None or (record.offset() or 0) + is_record >= ends[place]:
                             left.discard(place)
                 yield found
+
+    def scan_a_step(
+        self, read_to: dict[Place, int], ends: Mapping[Place, int], *, waits: bool
+    ) -> Iterator[list[Message]]:
+        """Does ``scan`` of one topic from ``read_to`` to ``ends``, and moves ``read_to`` over the records that the
+        caller has dealt with. Raises NotFinished after STEP_S. ``waits``: whether it waits for records that another
+        producer's open transaction hides."""
+        behind = {place: read_to[place] for place, end in ends.items() if read_to[place] < end}
+        if not behind:
+            return
+        until_s = time.monotonic() + STEP_S
+        for records in self.scan(behind, ends if waits else None):
+            yield records
+            for partition, last in {record.partition(): record for record in records}.items():
+                place = last.topic() or "", partition or 0
+                read_to[place] = min((last.offset() or 0) + 1, ends[place])
+            if all(read_to[place] >= ends[place] for place in behind):
+                return
+            # Without records nothing has moved, and the next step might begin in the same way.
+            if records and time.monotonic() >= until_s:
+                raise NotFinished
 
     @contextlib.contextmanager
     def _assigned(self, places: Mapping[Place, int]) -> Iterator[None]:

@@ -15,6 +15,7 @@ from confluent_kafka import Message
 from oncekeeper.encryption.keyring import KeyRing
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.fingerprints import may_be_anywhere
+from oncekeeper.log.items import NotFinished
 from oncekeeper.log.kafka.admin import Admin, Place
 from oncekeeper.log.kafka.names import Names
 from oncekeeper.log.kafka.queue_partitions import QueuePartitions
@@ -42,24 +43,34 @@ class ScatteredKeys:
     _read_to: dict[Place, int] = field(factory=dict, init=False)
     _read_s: dict[str, float] = field(factory=dict, init=False)
     """When each queue was read last."""
+    _goals: dict[str, dict[Place, int]] = field(factory=dict, init=False)
+    """For each queue whose look has paused, the ends at its start. Newer ends might never be reached."""
 
     def are_in(self, queue: str) -> bool:
         """See ``TaskLog.has_scattered_keys``."""
+        ends = self._goals.pop(queue, None) or self._begin(queue)
+        try:
+            if self._finds_one(ends):
+                return True
+        except NotFinished:
+            self._goals[queue] = ends
+            raise
+        except Passed as error:
+            for place in ends:
+                del self._read_to[place]
+            raise LogUnusable(f"old tasks were deleted during a search: {error}") from error
+        self._read_to |= ends
+        self._read_s[queue] = time.monotonic()
+        return False
+
+    def _begin(self, queue: str) -> dict[Place, int]:
+        """Returns the ends up to which a new look reads."""
         places = [place for place in self._partitions.places() if self._names.queue(place[0]) == queue]
         ends = self._admin.ends(places)
         new = [end - self._read_to[place] for place, end in ends.items() if place in self._read_to]
         if len(new) < len(ends) or sum(new) > BEHIND_MAX or min(new, default=0) < 0 or self._is_stale(queue):
             self._skip_passed(ends)
-        starts = {place: self._read_to[place] for place, end in ends.items() if self._read_to[place] < end}
-        try:
-            if starts and self._finds_one(starts, ends):
-                return True
-        except Passed as error:
-            self._read_to.clear()
-            raise LogUnusable(f"old tasks were deleted during a search: {error}") from error
-        self._read_to |= ends
-        self._read_s[queue] = time.monotonic()
-        return False
+        return ends
 
     def _is_stale(self, queue: str) -> bool:
         return time.monotonic() > self._read_s.get(queue, 0) + STALE_S
@@ -71,12 +82,12 @@ class ScatteredKeys:
         for place, end in ends.items():
             read_to = self._read_to.get(place, 0)
             # A topic that was created again has lower ends.
-            self._read_to[place] = max(passed.get(place, 0), read_to if read_to <= end else 0)
+            self._read_to[place] = min(end, max(passed.get(place, 0), read_to if read_to <= end else 0))
 
-    def _finds_one(self, starts: dict[Place, int], ends: dict[Place, int]) -> bool:
+    def _finds_one(self, ends: dict[Place, int]) -> bool:
         return any(
             self._is_scattered(record)
-            for records in self._reader().scan(starts, ends)
+            for records in self._reader().scan_a_step(self._read_to, ends, waits=True)
             for record in records
             if _may_be_scattered(record.value())
         )

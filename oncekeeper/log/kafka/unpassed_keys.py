@@ -24,6 +24,7 @@ from oncekeeper.dedup.ids import TaskId
 from oncekeeper.encryption.keyring import KeyRing, is_sealed
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.delay_table import OFFSETS, SHIFT
+from oncekeeper.log.items import NotFinished
 from oncekeeper.log.kafka.admin import Admin, Place
 from oncekeeper.log.kafka.names import Names
 from oncekeeper.log.kafka.reader import Passed, Reader
@@ -64,29 +65,34 @@ class UnpassedKeys:
     _passed_s: float = field(default=0.0, init=False)
     _current_s: float = field(default=0.0, init=False)
     """The file has all that was stored before this time."""
+    _goal: tuple[float, dict[Place, int]] | None = field(default=None, init=False)
+    """While a reading has paused: when it began, and the ends at that time."""
 
     def close(self) -> None:
         if self._database is not None:
             self._database.close()
         self._database = None
         self._read_to = {}
+        self._goal = None
         self._passed_s = self._current_s = 0.0
 
     def earlier(self, partition: int, ids: Sequence[bytes], read_s: float) -> dict[TaskId, TaskBatch]:
         """Returns the first submits of those keys of a partition that another partition had first. ``read_s``: when
-        the keys were read, by ``time.monotonic``. Raises LogUnusable."""
+        the keys were read, by ``time.monotonic``. Raises LogUnusable and NotFinished."""
         try:
             if self._database is None:
                 self._database = sqlite3.connect("", check_same_thread=False)
                 self._database.executescript(_SCHEMA)
+            if self._current_s <= read_s and self._goal is not None:
+                self._catch_up(self._database, *self._goal)
             if self._current_s <= read_s:
-                self._catch_up(self._database)
+                self._catch_up(self._database, *self._begin(self._database))
             return self._fetch(sorted(_firsts_elsewhere(self._database, partition, ids)))
         except (sqlite3.Error, Passed) as error:
             self.close()
             raise LogUnusable(f"the keys of {self._topic} must be read again: {error}") from error
 
-    def _catch_up(self, database: sqlite3.Connection) -> None:
+    def _begin(self, database: sqlite3.Connection) -> tuple[float, dict[Place, int]]:
         began_s = time.monotonic()
         if not self._read_to or began_s > self._passed_s + PASSED_S:
             for place, start in self._starts(self._topic).items():
@@ -97,14 +103,17 @@ class UnpassedKeys:
         ends = self._admin.ends(self._read_to)
         if any(at > ends[place] for place, at in self._read_to.items()):
             raise Passed("it has lost records")
-        if behind := {place: at for place, at in self._read_to.items() if at < ends[place]}:
-            for records in self._reader().scan(behind):
+        return began_s, ends
+
+    def _catch_up(self, database: sqlite3.Connection, began_s: float, ends: dict[Place, int]) -> None:
+        self._goal = None  # after an error the topic may have other ends
+        try:
+            for records in self._reader().scan_a_step(self._read_to, ends, waits=False):
                 for partition, same in groupby(records, lambda record: record.partition() or 0):
-                    some = list(same)
-                    database.executemany("REPLACE INTO keys VALUES (?, ?, ?)", self._rows(partition, some))
-                    self._read_to[self._topic, partition] = (some[-1].offset() or 0) + 1
-                if all(self._read_to[place] >= ends[place] for place in behind):
-                    break
+                    database.executemany("REPLACE INTO keys VALUES (?, ?, ?)", self._rows(partition, [*same]))
+        except NotFinished:
+            self._goal = began_s, ends
+            raise
         database.commit()
         self._current_s = began_s
 

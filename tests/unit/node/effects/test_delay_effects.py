@@ -1,8 +1,11 @@
 import asyncio
 from types import SimpleNamespace
 
+import pytest
+
 from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.errors import LogUnusable
+from oncekeeper.log.items import NotFinished
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.port import Fetched
 from oncekeeper.node.coordinator.base import messages as m
@@ -20,6 +23,8 @@ class Keys:
         self.is_scattered = False
         self.failing = set()
         self.fed = []
+        self.notes = {}
+        self.has_backlog = False
         memory = MemoryLog(3, lambda: 0)
         log = SimpleNamespace(
             group=object(), ask=lambda work, answer, _: answer(work(memory)), search_keys=self._search
@@ -27,13 +32,16 @@ class Keys:
         clock = SimpleNamespace(monotonic_ms=lambda: self.now_ms)
         crash = SimpleNamespace(reached=lambda *_: None)
         self.effects = DelayEffects(
-            log, None, None, clock, crash, {}, self._feed, asyncio.ensure_future, None
+            log, None, None, clock, crash, self.notes, self._feed, asyncio.ensure_future, None
         )
 
     def _feed(self, *events):
         self.fed.append(events)
 
     async def _search(self, work):
+        await asyncio.sleep(0)
+        if self.has_backlog:
+            raise NotFinished
         return work(self)
 
     def has_scattered_keys(self, queue):
@@ -75,6 +83,22 @@ async def test_a_key_waits_while_a_partition_cannot_be_probed(monkeypatch):
     keys.is_scattered = True
     ((event,),) = await looking
     assert len(event.elsewhere) == 1
+
+
+@pytest.mark.parametrize("is_known_as_scattered", [False, True])
+async def test_a_key_waits_for_the_whole_of_a_long_search_and_people_are_told(is_known_as_scattered):
+    keys = Keys()
+    keys.is_scattered = True
+    if is_known_as_scattered:
+        await keys.look_up()
+    keys.has_backlog = True
+    looking = asyncio.ensure_future(keys.look_up())
+    await eventually_async("the node tells of it", lambda: keys.notes)
+    note = "tasks with keys in queue default wait while this node searches its backlog for earlier submits"
+    assert ([*keys.notes.values()], keys.fed) == ([note], [])
+    keys.has_backlog = False
+    ((event,),) = await looking
+    assert (len(event.elsewhere), keys.notes) == (1, {})
 
 
 async def test_the_look_ups_of_one_round_share_a_probe_and_those_of_runs_need_none():
