@@ -14,7 +14,7 @@ from oncekeeper.cli import completion, doubt_causes
 from oncekeeper.cli.api import Api, connect, user_name
 from oncekeeper.cli.changed_code import note_changed_code
 from oncekeeper.cli.finding import tasks_to_change
-from oncekeeper.cli.options import ClusterOption, JsonOption
+from oncekeeper.cli.options import ClusterOption, JsonOption, json_in
 from oncekeeper.cli.output import (
     DONE,
     FAILED,
@@ -109,6 +109,12 @@ def resolve(
     ] = None,
     executed: Annotated[bool, Option("--executed", help="They took effect: they count as executed.")] = False,
     not_executed: Annotated[bool, Option("--not-executed", help="They did not: they run again.")] = False,
+    result: Annotated[
+        str | None,
+        Option(
+            metavar="JSON", help="With --executed, for one step of a workflow: the result that its run gets."
+        ),
+    ] = None,
     all_of_them: AllOption = False,
     fence: Annotated[
         int | None, Option(help="For one ID: resolve it only if it still has this fence.")
@@ -138,6 +144,9 @@ def resolve(
     wanted = tasks_to_change(ids or [], cluster)
     if fence is not None and (ids == ["-"] or len(wanted) != 1):
         raise BadUsage("fence is of one claim: name one ID with --fence")
+    if result is not None and not (executed and len(wanted) == 1):
+        raise BadUsage("result is of one step that took effect: name one ID, and say --executed")
+    given = {} if result is None else {"result": json_in("--result", result)}
     api = connect(cluster)
     outcomes: list[dict[str, Any]] = []
     if cause:
@@ -162,7 +171,7 @@ def resolve(
         fences = _present_fences(api, wanted, outcomes)
     who = by or user_name()
     outcomes += _ask_of(
-        api, "/v1/suspects/rule", fences, RESOLVE_MAX, MANY_S, by=who, verdict=verdict, reason=reason
+        api, "/v1/suspects/rule", fences, RESOLVE_MAX, MANY_S, by=who, verdict=verdict, reason=reason, **given
     )
     missed = [each for each in outcomes if each["outcome"] != "ruled"]
     ruled = len(outcomes) - len(missed)
@@ -171,6 +180,8 @@ def resolve(
         print_json({**error, "ruled": ruled, "outcomes": outcomes})
     else:
         print(f"resolved {counted(ruled, 'task')}: {verdict.replace('_', ' ')}")
+        for each in (each for each in outcomes if each.get("warning")):
+            note(f"{each['id']}: {each['warning']}")
         for each in missed[:MISSED_SHOWN]:
             note(f"{each['id']}: {_outcome_text(each['outcome'])}")
         if len(missed) > MISSED_SHOWN:
@@ -256,7 +267,7 @@ def _outcome_text(outcome: str) -> str:
 
 
 def _ask_of(
-    api: Api, path: str, fences: dict[str, int], at_once: int, more_s: float = 0.0, **more: str
+    api: Api, path: str, fences: dict[str, int], at_once: int, more_s: float = 0.0, **more: object
 ) -> list[dict[str, Any]]:
     """Posts these tasks with their fences, ``at_once`` in each request. Returns the outcome for each."""
     ids = list(fences)

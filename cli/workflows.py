@@ -9,11 +9,10 @@ from itertools import islice
 from pathlib import Path
 from typing import Annotated, Any
 
-import msgspec
 from typer import Argument, Option, Typer
 
 from oncekeeper.cli.api import Api, connect
-from oncekeeper.cli.options import AppDirOption, ClusterOption, JsonOption
+from oncekeeper.cli.options import AppDirOption, ClusterOption, JsonOption, json_in
 from oncekeeper.cli.output import (
     DONE,
     FAILED,
@@ -201,15 +200,6 @@ def _short(text: str | None) -> str | None:
     return text and one_line(cut(text, SHOWN_CHARS))
 
 
-def _json_in(field: str, text: str) -> msgspec.Raw:
-    try:
-        return msgspec.json.decode(text.removeprefix("\ufeff"), type=msgspec.Raw)
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
-        raise BadUsage(
-            f"{field}: {cut(text, SHOWN_CHARS)} is no JSON; a text needs quotes, as in '\"yes\"'"
-        ) from None
-
-
 @workflow_app.command("send")
 def send(
     run: RunArgument,
@@ -222,7 +212,7 @@ def send(
     json: JsonOption = False,
 ) -> None:
     """Send a message to a run."""
-    message = _json_in("the message", value)
+    message = json_in("the message", value)
     api = connect(cluster)
     run = run_named(api, run)
     if workflow := _workflow_to_begin(api, run):
@@ -281,7 +271,7 @@ def retry(
     The exit code is 1 if the failed step may not start again."""
     body: dict[str, Any] = {} if step is None else {"step": step}
     if result is not None:
-        body["result"] = _json_in("--result", result)
+        body["result"] = json_in("--result", result)
     api = connect(cluster)
     answer = api.act(f"/v1/runs/{run_named(api, run)}/retry", 0.0, **body)
     how = _RETRIED.get(answer.get("effect", ""), "tries its function again")

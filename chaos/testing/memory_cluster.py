@@ -45,6 +45,7 @@ from oncekeeper.node.views.task.task_facts import Facts
 from oncekeeper.node.views.task.why import story
 from oncekeeper.raft.ledger.commands import Advance, Heartbeat, PutQueue, Verdict
 from oncekeeper.runs.handlers import engine_of
+from oncekeeper.runs.workflow_run import text_of
 from oncekeeper.submitter import Submitter
 from oncekeeper.worker.handlers import calls_of_app
 from oncekeeper.worker.results import KeptResults
@@ -53,6 +54,8 @@ from oncekeeper.worker.step_reports import StepReports
 
 P = ParamSpec("P")
 R = TypeVar("R")
+
+_NO_RESULT: Any = object()
 
 PARTITIONS = 12
 IDLE_MS_MAX = 60 * 86_400_000
@@ -410,9 +413,14 @@ class InMemoryCluster:
         """Lets a dead or cancelled task run again. Raises Refused if it is neither."""
         self.client.retry(id_of(task))
 
-    def resolve(self, task: Known, *, executed: bool, reason: str = "") -> None:
-        """Resolves a task in doubt, as a person does with ``oncekeeper in-doubt resolve``. Older name: ``rule``."""
-        rule(self._world, id_of(task), Verdict.EXECUTED if executed else Verdict.NOT_EXECUTED, reason)
+    def resolve(self, task: Known, *, executed: bool, reason: str = "", result: object = _NO_RESULT) -> None:
+        """Resolves a task in doubt, as a person does with ``oncekeeper in-doubt resolve``. Older name: ``rule``.
+
+        ``result``: for a step of a workflow that was executed, the result that its run gets."""
+        text = None if result is _NO_RESULT else text_of(result, "result")
+        if text is not None and not executed:
+            raise ValueError("result: goes only with executed=True")
+        rule(self._world, id_of(task), Verdict.EXECUTED if executed else Verdict.NOT_EXECUTED, reason, text)
 
     rule = resolve
 

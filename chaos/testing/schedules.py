@@ -24,6 +24,7 @@ from oncekeeper.node.operations import rule as operations
 from oncekeeper.node.operations.close import decide
 from oncekeeper.node.operations.give_up_runs import give_up_closed
 from oncekeeper.node.operations.reschedule import Rescheduled, Rescheduler
+from oncekeeper.node.operations.supply_result import supply_before_resolving
 from oncekeeper.raft.ledger.commands import Answer, Command, Verdict
 
 LATE_MS = 30_000  # a node's default
@@ -105,12 +106,16 @@ def close(world: MemoryWorld, task_id: TaskId, reason: str) -> None:
     refusing(work())
 
 
-def rule(world: MemoryWorld, task_id: TaskId, verdict: Verdict, reason: str) -> None:
+def rule(
+    world: MemoryWorld, task_id: TaskId, verdict: Verdict, reason: str, result: bytes | None = None
+) -> None:
     """Resolves a task as a node does. Raises Refused if it is not in doubt."""
     fence = world.ledger.describe(task_id).fence
 
     node = WorldAsNode(world)
     now_ms = world.wall_ms
+    if result is not None:
+        refusing(supply_before_resolving(node, task_id, fence, result))
     outcomes = refusing(operations.rule(node, {task_id: fence}, verdict, "human:test", reason, now_ms=now_ms))
     if outcomes[task_id] != operations.RULED:
         raise Refused(f"no suspect: it is {facts_of(world, task_id).state}", 409)

@@ -126,7 +126,7 @@ async def post_items(node: NodeApi, body: ItemsBody, request: web.Request) -> It
         if not run_of_step(each.key):
             raise ApiError(400, "key: must be that of a step", "key")
         for value in each.values:
-            _check_value("values", value)
+            check_value("values", value)
     if request[ROLE] == WORKER:
         await check_own(node, request[QUEUES], [task_of(each) for each in body.steps])
     try:
@@ -220,7 +220,7 @@ async def post_retry(node: NodeApi, id: TaskId, body: RunRetryBody) -> RunRetryA
     A failed run goes on from its failed step, and a child's failed undo is tried again. 409: the run is over, or
     its parent has got its failure.
     """
-    _check_value("result", body.result or NULL)
+    check_value("result", body.result or NULL)
     steering = RunSteering(node, wall_ms(), body.name())
     return RunRetryAnswer(id_text(id), *await steering.retry(id_text(id), body.result or None, body.step))
 
@@ -253,7 +253,7 @@ async def post_message(node: NodeApi, request: web.Request, name: str, body: Mes
         raise ApiError(404, f"name: there is no workflow {name}; this cluster has: {known}", "name")
     if (body.run is None) == (body.run_key is None):
         raise ApiError(400, "run: give either `run` or `run_key`", "run")
-    _check_value("value", body.value)
+    check_value("value", body.value)
     for field, key in (("run_key", body.run_key), ("key", body.key)):
         try:
             check_key("-" if key is None else key)
@@ -283,7 +283,7 @@ async def _check_takes_messages(node: NodeApi, run: str, workflow: str, message:
             raise ApiError(409, f"run: {run} is over, so nothing was sent", "run", state=summary.state)
 
 
-def _check_value(field: str, text: msgspec.Raw) -> None:
+def check_value(field: str, text: msgspec.Raw) -> None:
     """A history keeps the text for good, so every reader must be able to decode it."""
     if len(text) > VALUE_BYTES_MAX:
         raise ApiError(

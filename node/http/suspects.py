@@ -10,8 +10,10 @@ from msgspec import Meta
 from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.node.api import ApiError, NodeApi
 from oncekeeper.node.http.requests import PRINTABLE, ActBody, After, Query, Text
+from oncekeeper.node.http.runs import check_value
 from oncekeeper.node.operations.ask_check import DECIDED, ask_check
 from oncekeeper.node.operations.rule import LOST_AGAIN, RULED, first_fences, rule
+from oncekeeper.node.operations.supply_result import missing_results, supply_before_resolving
 from oncekeeper.node.views.search.suspects import SuspectsAnswer, list_suspects
 from oncekeeper.node.views.search.wanted_tasks import WantedTasks
 from oncekeeper.node.views.task.texts import read_id
@@ -45,11 +47,16 @@ class RulingBody(ActBody, kw_only=True):
     fences: Fences | None = None
     verdict: Literal["executed", "not_executed"]
     reason: Annotated[str, Meta(max_length=1000, pattern=PRINTABLE)] = ""
+    result: Annotated[
+        msgspec.Raw,
+        Meta(description="with `executed`, for one step of a workflow: what it would have returned"),
+    ] = msgspec.field(default_factory=msgspec.Raw)
 
 
-class RulingRow(msgspec.Struct):
+class RulingRow(msgspec.Struct, omit_defaults=True):
     id: str
     outcome: str
+    warning: Annotated[str, Meta(description="if the run of this step lacks its result")] = ""
 
 
 class RulingsAnswer(msgspec.Struct):
@@ -70,10 +77,21 @@ async def post_rule(node: NodeApi, body: RulingBody) -> RulingsAnswer:
     else:
         fences = _fences_of(body.ids, body.fences)
     by = body.name() if body.name().startswith("human:") else f"human:{body.name()}"
-    outcomes = await rule(
-        node, fences, Verdict[body.verdict.upper()], by, body.reason, handlers=node.handlers
-    )
-    words = [RulingRow(id_text(task_id), outcome) for task_id, outcome in outcomes.items()]
+    verdict = Verdict[body.verdict.upper()]
+    warnings = {}
+    if body.result:
+        if verdict is not Verdict.EXECUTED or len(fences) != 1:
+            raise ApiError(400, "result: goes only with one id, and the verdict executed", "result")
+        check_value("result", body.result)
+        ((step, fence),) = fences.items()
+        await supply_before_resolving(node, step, fence, bytes(body.result))
+    elif verdict is Verdict.EXECUTED:
+        warnings = await missing_results(node, fences)
+    outcomes = await rule(node, fences, verdict, by, body.reason, handlers=node.handlers)
+    words = [
+        RulingRow(id_text(task_id), outcome, warnings.get(task_id, "") if outcome == RULED else "")
+        for task_id, outcome in outcomes.items()
+    ]
     ruled = sum(word.outcome == RULED for word in words)
     if not ruled:
         lost_again = sum(word.outcome == LOST_AGAIN for word in words)

@@ -330,10 +330,12 @@ class WorkflowRun(Generic[R]):
     # --- changes ------------------------------------------------------------------------------------------------
 
     def cancel(self, *, force: bool = False) -> RunState:
-        """Cancels the run, its steps that have not started, and its children. Returns its state.
+        """Cancels the run, its steps that have not started, and its children. Raises Refused if it is too late.
 
-        The function gets RunCancelled, and then the run undoes its steps. A running attempt is never interrupted,
-        but it is the last. ``force``: the run ends at once, and a dead letter names what is not undone."""
+        The function gets RunCancelled, and then the run undoes its steps. This call does not wait for that, so
+        the state that it returns is usually still "running". To wait, call ``result()``, which raises RunCancelled.
+        A running attempt is never interrupted, but it is the last. ``force``: the run ends at once, and a
+        dead letter names what is not undone."""
         state: RunState = self._request("POST", "cancel", force=force)["state"]
         return state
 

@@ -10,6 +10,7 @@ import pytest
 from msgspec import Raw
 
 from oncekeeper import GiveUp
+from oncekeeper.cli import in_doubt
 from oncekeeper.cli import tasks as task_commands
 from oncekeeper.cli import workflows as commands
 from oncekeeper.cli.api import Api
@@ -23,12 +24,14 @@ from oncekeeper.message.rows import encode_batch
 from oncekeeper.message.times import wall_ms
 from oncekeeper.message.wire import encode_refused, encode_task
 from oncekeeper.node.history.model import Attempt, Ending
-from oncekeeper.raft.ledger.commands import RaiseVersion, Result
+from oncekeeper.node.http import attention
+from oncekeeper.raft.ledger.commands import RaiseVersion, Result, Rule, Verdict
 from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.runs import entries as e
 from oncekeeper.runs.concerns import Concern
 from oncekeeper.runs.draft import Draft
 from oncekeeper.runs.history import RunHistory
+from oncekeeper.runs.step_records import supplied_result
 from oncekeeper.worker.causes import cause_of
 from tests.support.http_node import TOKEN, handler
 
@@ -124,6 +127,15 @@ def test_attention_names_a_failed_run_once_and_keeps_its_other_letters(node, cal
     ]
 
 
+def test_attention_names_a_run_that_has_just_stopped_for_a_result(node, call, loop, monkeypatch):
+    monkeypatch.setattr(attention, "wall_ms", lambda: 2_000)
+    with_dead_letters(node, "1", e.Halted(1, "Supply it: oncekeeper workflow retry 1", needs=1))
+    needs = loop.run(call.get("/v1/attention")).body["needs"]
+    assert [
+        (each["title"], each["detail"]) for each in needs if each["kind"] in ("run", "cause", "dead")
+    ] == [("Run 1 (shop.flow) has stopped", "Supply it: oncekeeper workflow retry 1")]
+
+
 def test_the_letter_of_a_run_leads_to_the_run_and_its_closing_says_what_follows(node, call, loop):
     (letter,) = with_dead_letters(node, "1", FAILURE)
     advice = loop.run(call.get(f"/v1/tasks/{letter}/why")).body["summary"][-1]
@@ -161,13 +173,13 @@ def command(call, loop, monkeypatch, capsys):
             raise CliError(answer.body["error"], field=answer.body["field"], status=answer.status)
         return answer.body
 
-    def run(function, *arguments):
-        function(*arguments)
-        return capsys.readouterr().out
+    def run(function, *arguments, **options):
+        function(*arguments, **options)
+        return "".join(capsys.readouterr())
 
     api = object.__new__(Api)
     api.ask = ask
-    for module in (commands, task_commands):
+    for module in (commands, task_commands, in_doubt):
         monkeypatch.setattr(module, "connect", lambda _: api)
     monkeypatch.setattr(task_commands, "note_changed_code", lambda _: None)
     return run
@@ -259,3 +271,41 @@ def test_a_failed_undo_is_marked_as_done_only_by_its_id(node, call, loop):
     answers = [loop.run(call.post("/v1/runs/1/retry", {"result": None} | each)) for each in bodies]
     assert [each.status for each in answers] == [409, 400, 409, 200, 409]
     assert answers[3].body["notes"] == ['undo shop.refund {"order":7} is marked as done by hand']
+
+
+def step_in_doubt(node, **more):
+    step = e.Called(1, "step", "shop.charge", "default", Raw(b"{}"), **more)
+    (task,) = [each for each in store(node, "1", step).batches if each.handler == "shop.charge"]
+    node.settle(node.join(), task.ids, Result.DOUBT)
+    node.apply(Rule(task.ids, Verdict.HELD, "policy:hold", "ask somebody"))
+    return next(iter(task.ids))
+
+
+def test_one_command_resolves_a_step_and_gives_its_result(node, call, loop, command):
+    step = step_in_doubt(node)
+    assert (
+        "--executed --result JSON" in loop.run(call.get(f"/v1/tasks/{id_text(step)}/why")).body["summary"][-1]
+    )
+    said = command(in_doubt.resolve, [id_text(step)], executed=True, reason="seen", result='"paid"')
+    assert (said, supplied_result(step, node.log)) == ("resolved 1 task: executed\n", b'"paid"')
+
+
+@pytest.mark.parametrize("returns_nothing", [False, True])
+def test_a_step_that_is_resolved_without_its_result_names_the_next_command(node, command, returns_nothing):
+    step = id_text(step_in_doubt(node, returns_nothing=returns_nothing))
+    said = command(in_doubt.resolve, [step], executed=True, reason="seen")
+    assert (f"oncekeeper workflow retry 1 --step {step} --result JSON" in said) is not returns_nothing
+
+
+def test_a_result_goes_only_with_one_step_that_is_resolved_as_executed(node, call, loop):
+    step = step_in_doubt(node)
+    loop.run(call.post("/v1/tasks", {"handler": "shop.charge", "body": {}, "key": "plain"}))
+    node.settle(node.join("n3"), Ids((), (plain := keyed_id("default", "plain"),)), Result.DOUBT)
+    ruling = {"ids": [id_text(step)], "verdict": "executed", "result": 1}
+    wrong = [{"verdict": "not_executed"}, {"ids": [id_text(step), "2"]}, {"ids": [id_text(plain)]}]
+    answers = [
+        loop.run(call.post("/v1/suspects/rule", ruling | each)) for each in (*wrong, {"fences": [999]})
+    ]
+    assert [(each.status, each.body["field"]) for each in answers] == [*[(400, "result")] * 3, (409, "ids")]
+    assert [node.ledger.describe(each).state for each in (step, plain)] == ["suspect"] * 2
+    assert supplied_result(step, node.log) is None

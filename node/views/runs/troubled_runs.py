@@ -35,7 +35,7 @@ class TroubledRuns(NamedTuple):
 
 async def troubled_runs(node: RunsAtHand, now_ms: int) -> TroubledRuns:
     """Raises LogUnusable."""
-    found = [each async for each in _summaries(node) if _needs_person(each, now_ms)]
+    found = [each async for each in _summaries(node) if _needs_person(node, each, now_ms)]
     found.sort(key=lambda each: each.at_ms)
     needs = [*map(_need, found[:NAMED_MAX])]
     if more := len(found[NAMED_MAX:]):
@@ -67,11 +67,14 @@ def _is_of_halts(cause: KnownCause) -> bool:
     return is_of_runs and not cause.dead_more and cause.title not in [*Concern]
 
 
-def _needs_person(summary: RunSummary, now_ms: int) -> bool:
-    """A failure that a parent has got is the parent's matter, and a stop may pass with the end of a deploy."""
+def _needs_person(node: RunsAtHand, summary: RunSummary, now_ms: int) -> bool:
+    """A failure that a parent has got is the parent's matter, and a stop may pass with the end of a deploy. A stop
+    that cannot pass has its letter at once."""
     if summary.state == "failed":
         return not summary.is_over and (summary.holds_parent or not summary.parent)
-    return summary.state == "stopped" and (not summary.halt or now_ms - summary.at_ms >= LETTER_DELAY_MS)
+    if summary.state != "stopped":
+        return False
+    return not summary.halt or now_ms - summary.at_ms >= LETTER_DELAY_MS or _has_letter(node, summary)
 
 
 def _need(summary: RunSummary) -> Need:

@@ -176,8 +176,9 @@ def _in_doubt(facts: Facts) -> Iterator[str]:
         if facts.on_doubt == "hold" or not now.held_reason
         else f"{cause} Then {first_line(now.held_reason)}."
     )
+    executed = "--executed --result JSON" if run_of_step(facts.key) else "--executed"
     yield (
-        f"Find out whether it took effect, then run: oncekeeper in-doubt resolve {id_text(facts.id)} --executed "
+        f"Find out whether it took effect, then run: oncekeeper in-doubt resolve {id_text(facts.id)} {executed} "
         "(or --not-executed) --reason TEXT"
     )
 

@@ -79,3 +79,28 @@ def test_the_command_for_a_lost_result_does_not_count_for_the_next_one(cluster, 
         run.retry(result="A", step=first)
     run.retry(result="B", step=second)
     assert run.result() == "AB"
+
+
+def resolved_with(cluster, shop, result):
+    @shop.app.task
+    def pay(text: str) -> str:
+        shop.done.append(text)
+        return text.upper()
+
+    run = shop.workflow(lambda: [pay("a"), pay("b")]).submit()
+    cluster.crash(pay, "return")
+    cluster.run_until_idle()
+    (step,) = cluster.in_doubt()
+    cluster.resolve(step, executed=True, result=result)
+    return run
+
+
+def test_a_run_goes_on_with_the_result_of_a_resolution(cluster, shop):
+    run = resolved_with(cluster, shop, "from the bank")
+    assert (run.result(), shop.done, letters(cluster)) == (["from the bank", "B"], ["a", "b"], [])
+
+
+def test_a_result_of_a_resolution_that_does_not_fit_can_be_given_again(cluster, shop):
+    run = resolved_with(cluster, shop, 7)
+    run.retry(result="seven", step=step_in(letters(cluster)))
+    assert (run.result(), shop.done) == (["seven", "B"], ["a", "b"])
