@@ -51,7 +51,8 @@ class OtherApps:
         self._last_look_us: dict[str, int] = {}
         """For each handler, the latest time for which a look at one of its tasks is planned."""
         self.unfit: RunMap[bool] = RunMap()
-        """Tasks whose arguments were refused here. True: they wait. False: no other node could take them."""
+        """The tasks whose arguments a worker here has refused, perhaps because its code is older or newer. True:
+        they wait for a node with other code. False: there is none, so the next refusal makes them dead letters."""
 
     def leaves(self, ids: Ids) -> bool:
         """Call it when a worker has refused the arguments of these tasks. Returns whether they are left to other

@@ -17,7 +17,7 @@ from oncekeeper.message.envelope import BATCH_TASKS_MAX, BODY_BYTES_MAX, NAME
 
 PATH: Final = "/v1/log"
 LARGE_PATH: Final = "/v1/workers/log"
-"""Takes the same calls (oncekeeper/connection/large_requests.py)."""
+"""Takes the same calls (oncekeeper/connection/request_socket.py)."""
 CALL_BYTES_MAX: Final = 384 << 20
 """Enough for all that a handler may hold back (oncekeeper/submits/owned.py), also in base64."""
 CALL_TASKS_MAX: Final = 1 << 20

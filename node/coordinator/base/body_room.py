@@ -41,7 +41,7 @@ class BodyRoom:
         self._streams: Counter[StreamName] = Counter()
         """The same for each stream."""
         self._places: set[tuple[StreamName, int]] = set()
-        """The partitions of which each stream has heavy tasks here."""
+        """The pairs of stream and partition that have heavy tasks in memory."""
         self._count_ms = 0
         """No count is made before this time."""
         self.look_ms: int | None = None

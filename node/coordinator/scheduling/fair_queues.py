@@ -71,7 +71,8 @@ class Stream(msgspec.Struct, eq=False):
 
 
 class _Taken(msgspec.Struct):
-    """Tasks that had been passed before they were taken for a claim. If a limit refuses them, that still counts."""
+    """A task earns a turn when more urgent ones pass it again and again. If it is taken for a claim, and a limit
+    refuses that claim, it must not lose what it has earned. This record keeps it meanwhile."""
 
     place: tuple[int, int]  # partition and offset
     level: int
@@ -127,7 +128,8 @@ class FairQueues:
         self._order = QueueOrder() if order is None else order
         """Whether levels count between queues, and the ranks of the queues."""
         self._taken: dict[StreamName, _Taken] = {}
-        """For each stream: the last piece that had been passed before it was taken."""
+        """For each stream: the last piece that had been passed before it was taken for a claim, in case it comes
+        back."""
         self._queues: dict[str, _Queue] = {}
         """The queues with waiting tasks, and empty ones whose start is still ahead of the others."""
         self._served = 0.0  # the start of the queue that was served last

@@ -88,13 +88,15 @@ class Fleet:
         self._was_hungry: set[tuple[str, str]] = set()
         """The same for the look before."""
         self._seated: defaultdict[str, set[int]] = defaultdict(set)
-        """The workers that have got tasks in this look, by lane."""
+        """The workers that have got tasks since the last ``begin``, by lane."""
         self._rests_until_ms: dict[int, int] = {}
         """Until when each worker that has returned tasks gets no more, by lease."""
         self._refused: RunMap[frozenset[str]] = RunMap()
-        """Tasks, and the handlers' types that they do not fit."""
+        """During a deploy, remote workers may have a handler with different parameters. For tasks whose arguments a
+        worker has refused: the parameter types that did not fit (``RemoteWorker.takes``), so that a worker with
+        others gets them."""
         self._now_ms = 0
-        """When the last look began."""
+        """The time of the last ``begin``."""
 
     # --- workers and other nodes --------------------------------------------------------------------------------
 

@@ -94,10 +94,11 @@ class Lanes:
         self.lack_workers: dict[str, None] = {}
         """The lanes that would claim more if another process had started."""
         self.crowded: dict[Kind, int] = {}
-        """The tasks for which the last look at what may be claimed has found no slot, each with the time since
-        which this node has claimed none of them."""
+        """The pairs of queue and handler whose ready tasks found no slot when this node last chose what to claim.
+        Other nodes are offered these. Each has the time since which this node has claimed none of them."""
         self._was_crowded: dict[Kind, int] = {}
-        """The same at the look before, without those of which a task was claimed since."""
+        """``crowded`` of the time before, from which it takes these times. A pair is removed when one of its tasks
+        is claimed."""
         self.counts = StreamCounts()
         """How many tasks wait in all lanes, by stream and partition."""
         self._order = QueueOrder()

@@ -71,7 +71,8 @@ class LimitGate:
     def __init__(self, ledger: LedgerReads) -> None:
         self._ledger = ledger
         self._asked: dict[tuple[int, Scopes], int] = {}
-        """How many tasks are in claims without an answer, by lane and scopes."""
+        """How many tasks are in claims that the ledger has not answered yet, by lane and scopes. Our replica does
+        not count them against the limits yet, so this node must."""
         self._wall_ahead_ms = 0
         """How far the wall clock is ahead of the monotonic one."""
         self._undeclared: dict[str, PutLimit] = {}

@@ -48,7 +48,8 @@ class Fate(Enum):
     TO_COMPARE = auto()
     """Only the log can tell whether it repeats the first task with its number."""
     INCOMPARABLE = auto()
-    """Nobody can tell that any more."""
+    """The first task with its number was executed, and its arguments are forgotten. So nobody can tell whether this
+    is a repeat, and it becomes a dead letter."""
 
 
 def fate_of(piece: TaskSlice, task_id: TaskId, likeness: Likeness) -> Fate:
@@ -126,7 +127,7 @@ class LaterSubmits:
                 yield Fate.GOES_ON
 
     def _without_fingerprint(self, task: TaskSlice, number: int, wall_ms: int) -> Fate:
-        """Returns the fate of a task for whose number the ledger has no fingerprint."""
+        """Returns the fate of a task for whose number (its range id) the ledger has no fingerprint."""
         standing = self._ledger.describe(number)
         firsts = self._ledger.firsts
         age_ms = wall_ms - task.ready_ms

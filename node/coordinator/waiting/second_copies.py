@@ -50,7 +50,8 @@ class _Read:
     first_offsets: dict[TaskId, int] = field(factory=dict)
     """Where the first copy of each task stands."""
     fingerprints: dict[TaskId, bytes] = field(factory=dict)
-    """Those of the first copies, unless Oncekeeper has numbered them."""
+    """A checksum of the arguments and options of each first copy, by which a later copy is found to be a repeat or
+    a conflict. Tasks whose ids Oncekeeper has given out have none."""
     pieces: dict[StreamName, deque[tuple[int, Ids]]] = field(factory=dict)
     """The offset and the ids of each piece, in the order of the log."""
     left: int = 0
@@ -84,7 +85,8 @@ class _Look:
     firsts: set[TaskId]
     """Their ids that have no earlier copy among the tasks that this node has read."""
     fingerprints: dict[TaskId, bytes | None]
-    """Of the first copies, for the tasks that have a later one here."""
+    """For the tasks of which ``pieces`` has a later copy: the checksum of the first copy's arguments and options;
+    None if it has none."""
 
 
 def may_have_copies(piece: TaskSlice) -> bool:
