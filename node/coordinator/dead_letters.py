@@ -5,7 +5,7 @@ Log entries that cannot be decoded are parked here, too, and so are tasks that w
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from hashlib import blake2b
 
 import msgspec
@@ -19,6 +19,7 @@ from oncekeeper.message.wire import encode_refused, encode_task
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.settlements import Closing
 from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
+from oncekeeper.raft.ledger.lost_fences import LOST_FENCES_SINCE
 from oncekeeper.worker.messages import HandlerInfo
 
 KEY_TAKEN = "this submit was refused, because task {id} has its key and asks for something else"
@@ -94,32 +95,42 @@ def refused(task: TaskSlice, why: str) -> TaskSlice:
     return TaskSlice(task.partition, task.epoch, task.offset, entry, 0, 1, task.row, ready_ms=task.ready_ms)
 
 
+def occasions_of(put: Closing | TaskSlice, fence: int, ledger: m.LedgerReads) -> list[str]:
+    """Returns a text for each task that is parked. A task gets one notice for each text.
+
+    A suspect gets one for each lost claim, whose ``fence`` is given. Several copies of it may be parked.
+
+    A dead letter gets another only after a person has retried it, and not if its claim is lost before it is settled
+    (raft/ledger/lost_fences.py). Older ledgers cannot tell these apart, so there its place in the log counts.
+    """
+    if not isinstance(put, Closing):
+        return [str(fence)] * put.count
+    if ledger.version < LOST_FENCES_SINCE:
+        return [f"{put.piece.partition}/{offset}" for offset in put.piece.offsets]
+    # Our own claim may be long lost, and older than the one that the ledger names.
+    return [str(min(put.fence, ledger.lost_fence(each) or put.fence)) for each in put.piece.ids]
+
+
 def notices(
     kind: str,
     piece: TaskSlice,
+    occasions: Sequence[str],
     reason: str,
     handlers: Mapping[str, HandlerInfo],
     wall_ms: int,
     bytes_max: int = BODY_BYTES_MAX,
-    fence: int = 0,
 ) -> tuple[TaskBatch, ...]:
     """Returns tasks that tell the application of dead letters or held suspects, if it wants to be told.
 
-    A suspect gets one notice for each lost claim, whose ``fence`` is given. Several copies of it may be parked.
-
-    A dead letter gets one for each place that it has in the log. A task gets a new place if a person retries it.
-    It also gets one if a node dies between parking and settling it: then the leader appends the task again, and it
-    is tried once more.
-
-    A notice that would have more than ``bytes_max`` comes without the task's arguments.
+    ``occasions``: from ``occasions_of``. A notice that would have more than ``bytes_max`` comes without the task's
+    arguments.
     """
     info = told_handler(piece.batch.handler, ON_DEAD if kind == "dead" else ON_HELD, handlers)
     if info is None:
         return ()
     ids = [id_text(task_id) for task_id in piece.ids]
     keys = tuple(
-        f"oncekeeper/{kind}/{task}/{fence}" if fence else f"oncekeeper/{kind}/{task}/{piece.partition}/{at}"
-        for at, task in zip(piece.offsets, ids, strict=True)
+        f"oncekeeper/{kind}/{task}/{occasion}" for task, occasion in zip(ids, occasions, strict=True)
     )
     bodies = (
         notice_body(task, piece.batch.handler, body, reason, bytes_max)

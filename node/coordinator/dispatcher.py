@@ -20,7 +20,7 @@ from oncekeeper.node.coordinator.base.settlements import (
     make_work,
 )
 from oncekeeper.node.coordinator.base.slices import GUEST, SpanReader, TaskSlice
-from oncekeeper.node.coordinator.dead_letters import UndecodableBatch, notices
+from oncekeeper.node.coordinator.dead_letters import UndecodableBatch, notices, occasions_of
 from oncekeeper.node.coordinator.in_flight import Claiming
 from oncekeeper.node.coordinator.intake import Intake
 from oncekeeper.node.coordinator.scheduling.fleet import SLOT
@@ -234,11 +234,12 @@ class Dispatcher:
         self.park("dead", closing.ended(Result.DEAD), reason)
 
     def park(self, kind: str, put: Closing | TaskSlice, reason: str, fence: int = 0) -> None:
-        """``fence``: as in ``notices``."""
+        """``fence``: as in ``occasions_of``."""
         piece = put.piece if isinstance(put, Closing) else put
         # The notice must be stored in any case, and Kafka's topic for it may not take a large one.
         bytes_max = SMALL_BODY_BYTES if self._partitions.queues else BODY_BYTES_MAX
-        told = notices(kind, piece, reason, self._lanes.handlers, self._state.wall_ms, bytes_max, fence)
+        occasions = occasions_of(put, fence, self._ledger)
+        told = notices(kind, piece, occasions, reason, self._lanes.handlers, self._state.wall_ms, bytes_max)
         self._state.effects.append(self._parking.put(kind, put, reason, self._state.wall_ms, told))
 
     def parked(self, ticket: int) -> None:

@@ -25,7 +25,7 @@ def are_wanted(handlers: Mapping[str, HandlerInfo], told: str) -> bool:
 def tell_of_cancels(
     handlers: Mapping[str, HandlerInfo], by: str, now_ms: int, log: TaskLog, task_ids: Sequence[TaskId]
 ) -> None:
-    """A task gets one notice for each place that it has in the log, as for ``on_dead``."""
+    """A task gets one notice for each place that it has in the log."""
     tasks = (
         (task_id, place.batch, f"oncekeeper/cancelled/{id_text(task_id)}/{place.partition}/{place.offset}")
         for task_id in task_ids

@@ -47,6 +47,9 @@ def check_invariants(state: LedgerState) -> None:
     for ids, past in state.pasts.items():
         known = all(value is not None for _, value in state.states.spans(ids))
         _require(known, f"{ids} is new or executed, and has {past}")
+    for ids, fence in state.lost_fences.items():
+        known = all(value is not None for _, value in state.states.spans(ids))
+        _require(known, f"{ids} is new or executed, and has the lost fence {fence}")
     for ids, by in (*state.stopped.items(), *state.steering.last_attempts.items()):
         values = [value for _, value in state.states.spans(ids)]
         at_work = all(isinstance(value, OpenClaim | Suspect) for value in values)

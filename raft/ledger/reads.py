@@ -281,6 +281,10 @@ class LedgerReads:
         """Returns (count, what is known of their earlier attempts) for the ids in their order."""
         return [(count, past or NO_PAST) for count, past in self._state.pasts.spans(ids)]
 
+    def lost_fence(self, task_id: TaskId) -> int | None:
+        """Returns the fence of the task's first claim that was lost or given back, unless it was retried since."""
+        return self._state.lost_fences.get(task_id)
+
     def retries(self, ids: Ids) -> list[tuple[int, bool]]:
         """Returns (count, whether they wait for a retry) for the ids in their order."""
         if not self._state.numbers[Waiting]:

@@ -127,6 +127,7 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     database_ms: int = 0
     worked_ms: int = 0
     firsts: FirstSubmitsRow = FirstSubmitsRow()
+    lost_fences: tuple[tuple[Ids, int], ...] = ()
 
 
 _FIELDS = {
@@ -137,7 +138,7 @@ _FIELDS = {
     5: (22, 24),
     6: (29, 24),
     7: (33, 24),
-    8: (46, 24),
+    8: (47, 24),
 }
 """How many fields of _Body, and how many of LedgerSettings, are written, by version of the ledger."""
 
@@ -161,8 +162,9 @@ class FrozenState:
         self._version = state.version
         self._fields = fields
         self._unended = state.states.unended.copy()
-        """With the next four: copies or views of the large tables, which are encoded only later."""
+        """With the next five: copies or views of the large tables, which are encoded only later."""
         self._pasts = state.pasts.copy()
+        self._lost_fences = state.lost_fences.copy()
         self._failed = state.states.failed.view()
         self._executed = state.executed.view()
         self._firsts = state.firsts.row()
@@ -206,6 +208,7 @@ class FrozenState:
             ),
             "values": _array(values if self._version >= GRACES_SINCE else map(_without_grace, values)),
             "pasts": _array(self._pasts.items()),
+            "lost_fences": _array(self._lost_fences.items()),
             "firsts": [_encoder.encode(self._firsts)],
         }
 
@@ -356,6 +359,8 @@ def state_from(data: ByteReader, bloom_seed: int, speaks: int) -> LedgerState:
         state.late_effects.set(ids, effect)
     for ids, past in body.pasts:
         state.pasts.set(ids, past)
+    for ids, fence in body.lost_fences:
+        state.lost_fences.set(ids, fence)
     for session in body.sessions:
         state.sessions[session.session] = session
         state.session_of[session.node] = session.session

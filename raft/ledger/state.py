@@ -53,6 +53,7 @@ from oncekeeper.raft.ledger.input_checks import (
     reject,
 )
 from oncekeeper.raft.ledger.limits import LimitTable
+from oncekeeper.raft.ledger.lost_fences import LOST_FENCES_SINCE, note_change
 from oncekeeper.raft.ledger.records import (
     Access,
     Firing,
@@ -201,6 +202,8 @@ class LedgerState:
         self.pasts: RunMap[Past] = RunMap()
         """What is known of a task's earlier attempts, such as how many were lost in crashes. Few tasks have
         this."""
+        self.lost_fences: RunMap[int] = RunMap()
+        """The fence of a task's first claim that was lost or given back (lost_fences.py). Few tasks have this."""
         self.overruled = OverruledClaims()
         """The claims that were resolved as "not executed" while their holder was silent. It may still report."""
         self.late_effects: RunMap[LateEffect] = RunMap()
@@ -281,6 +284,8 @@ class LedgerState:
         if old is not None:
             self._tidy(old)
             self.steering.changed(ids, old, new, self.index, self.now_ms)
+            if self.version >= LOST_FENCES_SINCE:
+                note_change(self.lost_fences, ids, old, new)
         if self.values.permits:
             self._follow(ids, new)
 
@@ -320,6 +325,8 @@ class LedgerState:
             self.stopped.remove(ids)
         if self.pasts:
             self.pasts.remove(ids)
+        if self.lost_fences:
+            self.lost_fences.remove(ids)
         self._tidy(old)
         self.steering.forget(ids)
         self.firsts.executed(ids, self.now_ms)
@@ -339,6 +346,8 @@ class LedgerState:
         self.firsts.forget(ids)
         if self.pasts:
             self.pasts.remove(ids)
+        if self.lost_fences:
+            self.lost_fences.remove(ids)
 
     def remember(self, ids: Ids, change: Callable[[Past], Past]) -> None:
         """Changes ``pasts`` for ``ids``, which must have a value. Does nothing in older versions of the ledger."""

@@ -105,6 +105,7 @@ programs that know only version 2 would count other majorities (raft/messages.py
    Schedules follow a clock that has leapt (raft/ledger/leaps.py).
    An id is bound to the arguments and options of its first submit (dedup/first_submits.py).
    The clock of containers catches up after a standstill (raft/ledger/standstills.py).
+   The ledger remembers the first claim that a task has lost (raft/ledger/lost_fences.py).
    A remote worker may name more queues (``MANY_QUEUES_SINCE``).
    A cancel can let the present attempt end, and a workflow's retry can reopen the closed letter of its step."""
 

@@ -17,10 +17,12 @@ from oncekeeper.log.port import Fetched
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.wire import decode_task
 from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.settlements import Closing
 from oncekeeper.node.coordinator.base.slices import JoinedSlice, TaskSlice
-from oncekeeper.node.coordinator.dead_letters import notices
+from oncekeeper.node.coordinator.dead_letters import notices, occasions_of
 from oncekeeper.node.coordinator.joined_tasks import TASK_BYTES_MAX, WINDOW_MS, join
 from oncekeeper.raft.ledger.commands import AllocateIds, Cancel, Claim, PutQueue, Result, Settle, Settlement
+from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.worker.messages import Ended, Part, Report, Work
 from tests.support.coordinated import PARTITIONS, FakeNode, World, handler, run_schedule, settle_all
 from tests.support.searches import tries
@@ -143,9 +145,10 @@ def test_each_task_of_any_part_has_its_own_id_body_offset_and_header(
     assert sorted(found, key=lambda each: each[0]) == list(enumerate(rows))
 
 
-def test_a_notice_names_the_place_of_its_own_task() -> None:
+def test_with_an_old_ledger_a_notice_names_the_place_of_its_own_task() -> None:
     (piece,) = joined(read([single(2, "app.send"), single(1, "app.send")]))
-    (told,) = notices("dead", piece, "why", {"app.on_dead": handler("app.on_dead")}, NOW_MS)
+    occasions = occasions_of(Closing(piece, 9, 1, 1, NOW_MS), 0, Ledger(1))
+    (told,) = notices("dead", piece, occasions, "why", {"app.on_dead": handler("app.on_dead")}, NOW_MS)
     assert told.keys == ("oncekeeper/dead/1/0/1", "oncekeeper/dead/2/0/0")
 
 

@@ -1,0 +1,31 @@
+"""The fence of each task's first claim that was lost or given back. A part of the ledger's state from version 8 on.
+
+A node stores the notice for ``on_dead`` before it settles the task as dead. If the node dies in between, the task
+is claimed again, perhaps at another place of the log, and fails again. Both notices have this fence in their key
+(node/coordinator/dead_letters.py), so the application is told once. A person's retry removes the fence, because the
+next failure is news.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from oncekeeper.dedup.claims import OpenClaim, Waiting, cut
+from oncekeeper.dedup.ids import Ids
+from oncekeeper.dedup.runmap import RunMap
+from oncekeeper.dedup.suspects import Suspect
+from oncekeeper.dedup.task_states import TaskValue
+
+LOST_FENCES_SINCE: Final = 8
+
+
+def note_change(fences: RunMap[int], ids: Ids, old: TaskValue, new: TaskValue) -> None:
+    """Call it when ids that had a value get another one."""
+    how = new.how if isinstance(new, Waiting) else ""
+    # A remote worker gives back a claim whose task a lost node has parked instead of sending it.
+    if isinstance(old, OpenClaim) and (isinstance(new, Suspect) or how == "released"):
+        for part, _, known in cut(ids, fences.spans(ids)):
+            if known is None:
+                fences.set(part, old.fence)
+    elif how == "revived" and not isinstance(old, Waiting):
+        fences.remove(ids)

@@ -1,0 +1,93 @@
+"""``on_dead`` is told once of each dead letter, whenever its node dies."""
+
+from __future__ import annotations
+
+import pytest
+
+from oncekeeper.dedup.ids import ids_of
+from oncekeeper.message.wire import decode_task
+from oncekeeper.node.leader.task_requeuer import append_again
+from oncekeeper.raft.ledger.commands import Leave, Revive, Rule, Verdict
+from oncekeeper.raft.ledger.versions import NEWEST
+from oncekeeper.worker.messages import Ended
+from tests.support.coordinated import FakeNode, World, handler, run_schedule, settle_all
+from tests.support.searches import tries
+
+
+class Shop(World):
+    """Its tasks always fail for good."""
+
+    def __init__(self, on_doubt, version=NEWEST, seed=1, tasks=1):
+        super().__init__(
+            seed, {"app.pay": handler("app.pay", on_doubt), "app.on_dead": handler("app.on_dead")}
+        )
+        self.start("n1")
+        while self.ledger.version < version:
+            self.raise_version()
+        self.ids = self.submit("app.pay", tasks)
+
+    def fail_and_lose_the_node(self):
+        """The letter and its notice are stored, but the ledger never hears of the failure."""
+        node = self.nodes["n1"]
+        while not node.works:
+            self.pass_time(100)
+            self.read()
+            node.answer_all()
+        while node.works:
+            node.work_one()
+        assert [task.kind for task in self.log.find_parked(self.ids)] == ["dead"]
+        node.kill()
+        self.propose((Leave(node.session),))
+        node = self.nodes["n1"] = self.new_node("n1", node.incarnation + 1)
+        node.join()
+
+    def free(self, command):
+        self.propose((command,))
+        append_again(self.log, self.log.find_parked(self.ids), self.tell_grown)
+
+    def told(self):
+        """Returns how many notices have run in the end."""
+        settle_all(self)
+        self.ledger.check_invariants()
+        return len(+self.effects)
+
+
+@pytest.fixture(autouse=True)
+def only_notices_succeed(monkeypatch):
+    def run(node, work, task_id):
+        node.world.effects[task_id] += work.handler == "app.on_dead"
+        return Ended.DONE if work.handler == "app.on_dead" else Ended.INVALID
+
+    monkeypatch.setattr(FakeNode, "_run", run)
+
+
+@pytest.mark.parametrize("losses", [1, 2])
+def test_a_task_that_dies_again_at_another_place_of_the_log_is_told_once(losses):
+    shop = Shop("hold")
+    for _ in range(losses):
+        shop.fail_and_lose_the_node()
+        settle_all(shop)
+        shop.free(Rule(shop.ids, Verdict.NOT_EXECUTED, "ann", "it has failed"))
+    assert (shop.told(), shop.ledger.counts().dead) == (1, 1)
+
+
+@pytest.mark.parametrize("version", [NEWEST, 7])
+def test_so_is_one_that_dies_again_at_the_same_place_and_again_after_a_retry(version):
+    shop = Shop("rerun", version)
+    shop.fail_and_lose_the_node()
+    assert (shop.told(), shop.ledger.counts().dead) == (1, 1)
+    shop.free(Revive(shop.ids, "ann"))
+    assert (shop.told(), shop.ledger.counts().dead) == (2, 1)
+
+
+@pytest.mark.parametrize("seed", range(tries(8)))
+def test_each_dead_letter_is_told_once_whatever_dies(seed):
+    shop = Shop("rerun", seed=seed, tasks=100)
+    shop.start("n2")
+    for _ in range(150):
+        run_schedule(shop, 20, 0.02)
+        # The leader appends a parked task again while it is in doubt.
+        in_doubt = ids_of(each for each in shop.ids if shop.ledger.describe(each).state == "suspect")
+        shop.log.append([decode_task(task.message) for task in shop.log.find_parked(in_doubt)])
+        shop.read()
+    assert (shop.told(), shop.ledger.counts().dead) == (100, 100)
