@@ -12,6 +12,7 @@ from oncekeeper.dedup.ids import ids_of
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.message.flows import with_flows
 from oncekeeper.node.coordinator.base.messages import DelaysChanged
+from oncekeeper.node.coordinator.base.settings import ValueSettings
 from oncekeeper.node.coordinator.base.stray_search import StraySearch
 from oncekeeper.node.coordinator.waiting import strays
 from oncekeeper.node.coordinator.waiting.strays import NOTED_MS
@@ -224,3 +225,23 @@ def test_nodes_do_not_search_while_all_submitters_know_the_rule(monkeypatch):
         put_each(world, [ORDERED.text])
         world.work(2)
     assert (step.called, len(world.starts_of(7))) == (False, 4)
+
+
+@pytest.mark.parametrize("is_paused", [False, True])
+@pytest.mark.parametrize("seed", range(tries(8)))
+def test_tasks_keep_their_order_if_their_handler_gets_another_queue(seed, is_paused):
+    world = ValueWorld(seed, {"app.flaky": ORDERED}, values=TIGHT if seed % 2 else ValueSettings())
+    if seed % 4 > 1:
+        world.served["n1"] = frozenset({"new"})
+        world.start("n1")
+    world.propose((PutQueue("default", is_paused),))
+    ids = world.put("app.flaky", [7] * 20)
+    world.shake(20, 0.01)
+    world.handlers["app.flaky"] = replace(world.handlers["app.flaky"], queue="new")
+    restart(world)
+    ids += world.put("app.flaky", [7] * 20, queue="new")
+    world.shake(100, 0.01)
+    world.propose((PutQueue("default", False),))
+    world.check_end()
+    starts = world.starts_of(7)
+    assert (starts, set(starts)) == (sorted(starts), set(ids))
