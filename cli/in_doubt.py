@@ -14,7 +14,8 @@ from oncekeeper.cli import completion, doubt_causes
 from oncekeeper.cli.api import Api, connect, user_name
 from oncekeeper.cli.changed_code import note_changed_code
 from oncekeeper.cli.finding import tasks_to_change
-from oncekeeper.cli.options import ClusterOption, JsonOption, json_in
+from oncekeeper.cli.json_values import json_in
+from oncekeeper.cli.options import ClusterOption, JsonOption
 from oncekeeper.cli.output import (
     DONE,
     FAILED,

@@ -6,11 +6,9 @@ import sys
 from pathlib import Path
 from typing import Annotated, TypeVar
 
-import msgspec
 from typer import BadParameter, Option
 
 from oncekeeper.cli.output import BadUsage
-from oncekeeper.text.cutting import QUOTED_CHARS, cut
 from oncekeeper.text.lists import numbers_in
 from oncekeeper.text.text_files import text_of
 from oncekeeper.text.units import duration_ms, size_bytes
@@ -121,12 +119,3 @@ HistoryOption = Annotated[
     str | None,
     Option("--history", help="Also keep the history in PostgreSQL: postgresql://USER@HOST/DATABASE."),
 ]
-
-
-def json_in(field: str, text: str) -> msgspec.Raw:
-    try:
-        return msgspec.json.decode(text.removeprefix("\ufeff"), type=msgspec.Raw)
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
-        raise BadUsage(
-            f"{field}: {cut(text, QUOTED_CHARS)} is no JSON; a text needs quotes, as in '\"yes\"'"
-        ) from None

@@ -12,7 +12,8 @@ from typing import Annotated, Any
 from typer import Argument, Option, Typer
 
 from oncekeeper.cli.api import Api, connect
-from oncekeeper.cli.options import AppDirOption, ClusterOption, JsonOption, json_in
+from oncekeeper.cli.json_values import json_in
+from oncekeeper.cli.options import AppDirOption, ClusterOption, JsonOption
 from oncekeeper.cli.output import (
     DONE,
     FAILED,
