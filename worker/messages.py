@@ -185,7 +185,9 @@ class Work(msgspec.Struct, frozen=True):
     )
     submitted_ms: int = 0  # epoch, by the submitter's clock; 0: unknown
     near: int | None = None  # with ``run_keys``: the partition of its tasks, unless they are borrowed
-    may_report: bool = False  # with ``run_keys``: whether all nodes know of worker/step_reports.py
+    may_report: bool = (
+        False  # with ``run_keys``: whether all nodes and workers know of worker/step_reports.py
+    )
 
 
 STEP_REPORTS_SINCE = 8

@@ -112,7 +112,7 @@ class Dispatcher:
         elif info.kind == "pulled":
             chunk = s.work_tasks_max  # programs fetch any number of them, also single ones
         work = msgspec.structs.replace(
-            make_work(0, Mode.RUN, piece, claim.fence, claim.attempt, info, self._ledger.version),
+            make_work(0, Mode.RUN, piece, claim.fence, claim.attempt, info, self._ledger),
             is_long=lane.length(info.name) != SHORT,
             start_by_ms=claim.start_by_ms,
             grace_ms=claim.grace_ms,

@@ -253,9 +253,7 @@ class Suspects:
         self._undecided[doubt] = None
         number = next(self._numbers)
         self._checking[number] = (doubt, doubt.piece.count)
-        work = make_work(
-            number, Mode.CHECK, doubt.piece, doubt.fence, doubt.attempt, info, self._ledger.version
-        )
+        work = make_work(number, Mode.CHECK, doubt.piece, doubt.fence, doubt.attempt, info, self._ledger)
         claimed_ms = self._submitted_ms.get(doubt.fence, 0)
         has_waited = info.absent_ms > 0 and not doubt.is_early(info.absent_ms)
         work = msgspec.structs.replace(

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from oncekeeper.dedup.ids import TaskId, id_text, parse_id
 from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.node.api import ApiError, LedgerAndLog, Unavailable, fresh
+from oncekeeper.node.coordinator.base.old_workers import has_old_worker
 from oncekeeper.node.operations.cancel_and_retry import cancel_all
 from oncekeeper.node.operations.give_up_runs import give_up
 from oncekeeper.node.operations.reopen_steps import reopen_steps
@@ -100,13 +101,17 @@ class RunSteering:
             for loose in failed_clean_ups(history, halt.redo):
                 draft.flag(*loose)
             give_up(draft, cancelled, self._node.handlers)
-        elif history.debts.is_declared or self._node.ledger.version >= STEERING_SINCE:
+        elif history.debts.is_declared or self._all_read_new_pages(history):
             is_always = history.debts.is_declared and not asked.spares_steps
             draft.add(replace(asked, rule="always" if is_always else "once"))
         elif history.cancel is None and not asked.spares_steps:
             draft.add(e.CancelAsked(asked.by))  # workers of release 0.3.0 may still run
         else:
             draft.tell(events.WakeUp())
+
+    def _all_read_new_pages(self, history: RunHistory) -> bool:
+        ledger = self._node.ledger
+        return ledger.version >= STEERING_SINCE and not has_old_worker(ledger, history.opened.queue)
 
     async def steer_steps(self, run: str) -> e.RunState:
         """Does to the steps of a run what its history calls for, and what a worker may not do by itself."""
@@ -260,6 +265,10 @@ class RunSteering:
         history = await append_to(self._node, history, self._now_ms, retry)
         if history.cancellation:
             notes.append(f"{history.cancellation}, and a retry does not take that back")
+        if history.awaiting_code and has_old_worker(self._node.ledger, history.opened.queue):
+            notes.append(
+                "only workers of release 0.4.0 or later go on with a retried run, and some are older"
+            )
         if halt is None and result is None:
             notes += self._recent_retry(history)
         if halt is not None and halt.obstacle:

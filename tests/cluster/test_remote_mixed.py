@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ from oncekeeper.node.cluster.directory import read_secret
 from oncekeeper.raft.ledger.leases import LEASES_SINCE
 from tests.support import mixed_suite
 from tests.support.programs import run_program
+from tests.support.recorder import lines
 from tests.support.releases import LAST, SECOND, TODAY, Installation, build_wheel
 from tests.support.remote_cluster import remote_cluster
 
@@ -72,31 +74,106 @@ def pay(account: str, number: int, text: str = "") -> int:
 """
 
 
-@pytest.mark.parametrize(("of_nodes", "of_worker"), [(LAST, TODAY), (TODAY, LAST)])
-def test_nodes_and_workers_may_be_upgraded_in_any_order(tmp_path, of_nodes, of_worker):
-    def installed(release):
-        (tmp_path / release).mkdir()
-        machine = Installation(tmp_path / release)
-        machine.install(build_wheel(release, tmp_path / release))
-        return machine
+def installed(release, folder, application):
+    (folder / release).mkdir()
+    machine = Installation(folder / release)
+    machine.install(build_wheel(release, folder / release))
+    (machine.project / "shop.py").write_text(application)
+    return machine
 
-    nodes = installed(of_nodes)
-    far = installed(of_worker)
-    (far.project / "shop.py").write_text(SHOP)
+
+@contextmanager
+def coordinating(nodes, *others):
+    """Starts a node that runs no tasks, and lets the other machines reach it."""
     nodes.says("cluster", "up", "--detach", "--nodes", "1", "--coordinate-only")
     try:
-        far.environment |= (
-            line.split("=", 1) for line in nodes.says("cluster", "env", "--role", "worker").split()
-        )
-        command = [far.python.with_name("oncekeeper"), "worker", "shop:app"]
-        with subprocess.Popen(command, cwd=far.project, env=far.environment) as worker:
-            try:
-                eventually("the worker is there", lambda: bool(nodes.ask("workers")["workers"]))
-                submit = "from shop import pay; print(pay.submit('ann', 1, 'x' * 500_000).result(60))"
-                assert far.run(far.python, "-c", submit) == "1\n"
-                eventually("all are executed", lambda: nodes.ask("status")["tasks"]["executed"] == 3)
-            finally:
-                worker.terminate()
+        variables = [line.split("=", 1) for line in nodes.says("cluster", "env", "--role", "worker").split()]
+        for machine in others:
+            machine.environment |= variables
+        yield
     finally:
         nodes.says("cluster", "down")
-    assert (worker.returncode, (far.project / "paid.txt").read_text().split()) == (0, ["1", "2", "3"])
+
+
+@contextmanager
+def working(machine, nodes):
+    def count():
+        return len(nodes.ask("workers")["workers"])
+
+    before = count()
+    command = [machine.python.with_name("oncekeeper"), "worker", "shop:app"]
+    with subprocess.Popen(command, cwd=machine.project, env=machine.environment) as worker:
+        try:
+            eventually("the worker is there", lambda: count() > before)
+            yield
+        finally:
+            worker.terminate()
+    assert worker.returncode == 0
+
+
+@pytest.mark.parametrize(("of_nodes", "of_worker"), [(LAST, TODAY), (TODAY, LAST)])
+def test_nodes_and_workers_may_be_upgraded_in_any_order(tmp_path, of_nodes, of_worker):
+    nodes = installed(of_nodes, tmp_path, SHOP)
+    far = installed(of_worker, tmp_path, SHOP)
+    with coordinating(nodes, far), working(far, nodes):
+        submit = "from shop import pay; print(pay.submit('ann', 1, 'x' * 500_000).result(60))"
+        assert far.run(far.python, "-c", submit) == "1\n"
+        eventually("all are executed", lambda: nodes.ask("status")["tasks"]["executed"] == 3)
+    assert (far.project / "paid.txt").read_text().split() == ["1", "2", "3"]
+
+
+RUNS = """
+from oncekeeper import App, workflows
+app = App("shop")
+@app.task
+def pack(order: int, number: int) -> int:
+    with open("../../packed.txt", "a") as packed:
+        print(f"{order}-{number}", file=packed)
+    return number
+@app.workflow
+def ship(order: int) -> None:
+    for number in range(8):
+        if number == 4:
+            workflows.receive("go")
+        pack(order, number)
+"""
+
+
+@pytest.mark.timeout(280)
+def test_runs_end_although_workers_of_the_last_release_come_and_stay(tmp_path):
+    new = installed(TODAY, tmp_path, RUNS)
+    old = installed(LAST, tmp_path, RUNS)
+
+    def packed():
+        return sorted(lines(tmp_path / "packed.txt"))
+
+    def steps(orders, count):
+        return [f"{order}-{number}" for order in orders for number in range(count)]
+
+    def for_each(orders, call):
+        new.run(new.python, "-c", f"from shop import ship\nfor order in {orders}: ship.{call}")
+
+    def begin(orders):
+        for_each(orders, "options(key=f'order-{order}').submit(order)")
+        eventually("the runs wait for their messages", lambda: {*steps(orders, 4)} <= {*packed()})
+
+    def finish(orders):
+        for_each(orders, "run(key=f'order-{order}').send('go')")
+        eventually("the runs have done all steps", lambda: {*steps(orders, 8)} <= {*packed()}, 90)
+
+    with coordinating(new, old), ExitStack() as new_worker:
+        new_worker.enter_context(working(new, new))
+        begin(range(4))  # no old worker is there, so these runs get pages that it cannot read
+        with working(old, new):
+            finish(range(4))
+            begin(range(4, 9))
+            eventually("the first runs are over", lambda: len(open_runs(new)) == 5, 90)
+            new_worker.close()  # the upgrade of the workers is taken back
+            for_each([8], "run(key=f'order-{order}').cancel()")
+            finish(range(4, 8))
+            eventually("all runs are over", lambda: not open_runs(new))
+    assert packed() == steps(range(8), 8) + steps([8], 4)
+
+
+def open_runs(nodes):
+    return nodes.ask("workflow", "list", "--state", "open")["runs"]

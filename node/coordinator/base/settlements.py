@@ -11,6 +11,8 @@ import msgspec
 from oncekeeper.dedup.ids import Ids, ids_of, key_places
 from oncekeeper.dedup.pasts import Past
 from oncekeeper.message.firings import scheduled_ms
+from oncekeeper.node.coordinator.base.messages import LedgerReads
+from oncekeeper.node.coordinator.base.old_workers import has_old_worker
 from oncekeeper.node.coordinator.base.slices import GUEST, SliceState, TaskSlice, gather_ids, is_keyed
 from oncekeeper.node.history.model import Attempt, Ending
 from oncekeeper.raft.ledger.commands import Lost, Result, Settlement
@@ -237,9 +239,9 @@ def make_work(
     fence: int,
     attempt: int,
     info: HandlerInfo,
-    ledger_version: int = 0,
+    ledger: LedgerReads | None = None,
 ) -> Work:
-    """Returns the Work that a worker gets for a piece."""
+    """Returns the Work that a worker gets for a piece. Without ``ledger``, its worker reports no step."""
     traceparents = piece.traceparents
     run_keys = run_keys_of(piece.keys, info.starts_runs) if is_keyed(piece) else ()
     return Work(
@@ -262,5 +264,9 @@ def make_work(
         key_places=key_places(piece.batch.after),
         run_keys=run_keys,
         near=piece.partition if run_keys and piece.epoch != GUEST else None,
-        may_report=bool(run_keys) and ledger_version >= STEP_REPORTS_SINCE,
+        may_report=bool(run_keys) and ledger is not None and _may_report(ledger, piece.batch.queue),
     )
+
+
+def _may_report(ledger: LedgerReads, queue: str) -> bool:
+    return ledger.version >= STEP_REPORTS_SINCE and not has_old_worker(ledger, queue)

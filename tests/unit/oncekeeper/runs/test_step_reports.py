@@ -7,13 +7,16 @@ from types import SimpleNamespace
 import pytest
 
 from oncekeeper import App, Found, GiveUp, RunCancelled, workflows
-from oncekeeper.chaos.testing.world import WorldAsNode
+from oncekeeper.chaos.testing.world import WorldAsNode, at_once
 from oncekeeper.dedup.ids import ids_of, parse_id
 from oncekeeper.log.port import RESULTS_KEPT_MS, Costs, Unsent
 from oncekeeper.log.tables.log import TableLog
 from oncekeeper.node.coordinator.base import settlements
 from oncekeeper.node.leader.memory_renewer import MemoryRenewer
+from oncekeeper.node.views.runs.loading import find_history
+from oncekeeper.raft.ledger.commands import Enlist
 from oncekeeper.runs.draft import GUARD_MS, PAGE_BYTES
+from oncekeeper.runs.entries import format_of
 from tests.support.inline_steps import call_inline
 from tests.support.step_reports import FATES, disturb_reports
 
@@ -82,6 +85,31 @@ def test_a_step_that_cannot_be_reported_keeps_its_turn(
     run = flow.submit([0, 1, 2])
     oncekeeper_cluster.run()
     assert (run.status(), submitted) == ("succeeded", ["shop.double", "shop.flow:turn"] * 3)
+
+
+@pytest.mark.parametrize(
+    ("release", "queue", "newest"), [("0.3.0", "default", 1), ("0.3.0", "mail", 2), ("0.4.0", "default", 2)]
+)
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_a_run_stays_readable_for_an_old_remote_worker_of_its_queue(
+    app, calls, release, queue, newest, is_cancelled, oncekeeper_cluster
+):
+    _, double = counting(app, calls)
+
+    @app.workflow
+    def waiting() -> None:
+        workflows.receive("go")
+        double(double(1))
+
+    world = oncekeeper_cluster._world
+    world.propose((Enlist("host", 1, 15_000, 0, (queue,), b"c" * 16, b"[]", release=release),))
+    run = waiting.submit()
+    oncekeeper_cluster.run()
+    run.cancel() if is_cancelled else run.send("go")
+    oncekeeper_cluster.run()
+    history = at_once(find_history(WorldAsNode(world), run.id))
+    assert history.end is not None
+    assert max(format_of(entry) for _, entry in history.timeline) == newest
 
 
 def test_a_step_after_a_slow_one_gets_a_turn_and_no_guard(app, calls, submitted, oncekeeper_cluster):
@@ -279,3 +307,43 @@ def test_an_inline_step_does_not_begin_if_a_cancel_comes_before_its_turn(app, ca
     with pytest.raises(RunCancelled):
         run.result()
     assert (calls, oncekeeper_cluster.dead_letters()) == ([1], {})
+
+
+@pytest.mark.parametrize("later_writes", [1, 2, 3])
+def test_a_report_that_is_paused_for_longer_than_its_guard_does_no_harm(
+    app, calls, later_writes, oncekeeper_cluster
+):
+    """Its page relies on the guard, and comes after that. The report of the next step is lost."""
+    flow, _ = counting(app, calls)
+    own_append = oncekeeper_cluster.client._append_pages
+    paused = []
+    taken = []
+    numbers = itertools.count(1)
+
+    def append(writes):
+        if calls == [0, 1] and not paused:
+            paused.extend(writes)
+            raise Unsent("its worker is paused")
+        are_stored = own_append(writes)
+        if paused and next(numbers) == later_writes:
+            taken.extend(own_append(paused))
+        return are_stored
+
+    oncekeeper_cluster.client._append_pages = append
+    disturb_reports(oncekeeper_cluster, at_step(2, "lost"))
+    run = flow.submit([*range(5)])
+    oncekeeper_cluster.run()
+    assert (calls, [batch.handler for batch in paused[0].batches]) == ([0, 1], ["shop.double"])
+    assert (run.result(), calls, taken) == ([0, 2, 4, 6, 8], [*range(5)], [False])
+
+
+@pytest.mark.parametrize("fate", [None, "lost"])
+def test_an_entrusted_step_may_wait_for_longer_than_its_guard(app, calls, fate, oncekeeper_cluster):
+    flow, _ = counting(app, calls)
+    fates = iter([oncekeeper_cluster.pause, lambda: fate])
+    disturb_reports(oncekeeper_cluster, lambda: next(fates, lambda: None)())
+    run = flow.submit([*range(4)])
+    oncekeeper_cluster.advance(10 * GUARD_MS / 1000)
+    assert calls == [0]
+    oncekeeper_cluster.resume()
+    assert (run.result(), calls) == ([0, 2, 4, 6], [*range(4)])
