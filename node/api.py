@@ -99,7 +99,6 @@ class NodeIdentity(msgspec.Struct, frozen=True):
     coordinate_only: bool = False
     diskless: bool = False  # a container whose ledger is in PostgreSQL; it has no addresses
     stands_in: bool = False  # no node: a command or a console that answers while no container runs
-    log_assigns: bool = False  # the log assigns its partitions, and each queue has its own
 
 
 class PartitionStatus(msgspec.Struct, frozen=True):
@@ -369,6 +368,10 @@ class NodeApi(LedgerAndLog, Protocol):
     ) -> Awaitable[PeerAnswer]:
         """Sends a request to another node. Returns its answer,
         whatever its HTTP status is. Raises PeerUnreachable."""
+        ...
+
+    def readers(self) -> Mapping[str, frozenset[str]]:
+        """Returns the live nodes that may get partitions, each with the queues that it serves (none: all)."""
         ...
 
     def skip(self, partition: int) -> bool:

@@ -94,8 +94,7 @@ class LocalNodeApi:
         shared = SharedSubmits(self._validate, self._store)
         self.validate = shared.validate
         self.append = shared.append
-        group = node.log.group
-        self.owners = OwnerWatch(self, lambda: group.others if group else {}, lambda why: group.rejoin(why))
+        self.owners = OwnerWatch(self, node.assignment.others, node.assignment.rejoin)
         self.watch = StallWatch(
             self,
             node.coordinator,
@@ -130,7 +129,6 @@ class LocalNodeApi:
             data_dir=str(config.data_dir),
             log=config.log,
             partitions=node.log.partitions,
-            log_assigns=node.log.group is not None,
             raft="" if diskless else str(config.raft),
             http="" if diskless else str(config.http),
             session_timeout_ms=config.session_timeout_ms,
@@ -302,9 +300,11 @@ class LocalNodeApi:
         self.wake(grown)
         return outcomes
 
+    def readers(self) -> Mapping[str, frozenset[str]]:
+        return self._node.assignment.readers()
+
     def skip(self, partition: int) -> bool:
-        group = self._node.log.group
-        return group is not None and group.skip(partition)
+        return self._node.assignment.skip(partition)
 
     def activity(self, task_id: TaskId) -> TaskActivity:
         if self.ledger.describe(task_id).state in ("executed", "dead", "cancelled", "merged"):

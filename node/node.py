@@ -86,8 +86,7 @@ class Node(Wiring):
 
         Returns the process's exit code.
         """
-        if self.log.group is not None:
-            self.log.group.listen(self._assignment.assign, self._pacer.woken)
+        self.assignment.start(self._pacer.woken)
         self.delays.watch()
         await self.parts.wake.listen(self._pacer.woken)
         await http.start()
@@ -175,7 +174,6 @@ class Node(Wiring):
             alone,
             self.jobs.fire_for_recovery,
             self._may_log_be_ahead,
-            log_keeps_reach=self._may_log_be_ahead and self.log.group is None,
             finished=self.parts.finished,
             has_outbox=has_outbox,
         )
@@ -236,7 +234,7 @@ class Node(Wiring):
             self.counts.loop_lags.add(max(0.0, self.clock.monotonic_ms() - wake_ms) / 1000)
             self._woken(None)
             self._compare_ledgers()
-            self._assignment.refresh()
+            self.assignment.refresh()
             _ = self.parts.ring.writes  # reads the keys again if it is time, also while there are no tasks
             self.runners.release_after_pauses()
             self.pools.forget_doubts(self._open_fences)

@@ -9,14 +9,15 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, Protocol, TypeVar, runtime_checkable
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.delay_port import WaitReads
+from oncekeeper.log.delay_table import DueRanges
 from oncekeeper.log.former_data import FormerData
-from oncekeeper.log.port import Item, TaskLog
+from oncekeeper.log.port import Costs, Item, TaskLog
 from oncekeeper.node.chaos_hooks import Recorder
 from oncekeeper.node.cluster.bundles import BundleStore
 from oncekeeper.node.cluster.config import NodeConfig
@@ -118,10 +119,15 @@ class GroupPart(Protocol):
         self, on_change: Callable[[], None], on_more: Callable[[frozenset[int] | None], None]
     ) -> None: ...
 
+    def pause(self) -> None:
+        """Until ``resume`` it fetches less often."""
+        ...
+
+    def resume(self) -> None: ...
+
 
 class DelayIndexPart(Protocol):
-    """The index by which a node finds the delayed tasks of some logs. It is a moment behind the log
-    (node/effects/log_access.py)."""
+    """How a node finds the delayed tasks. It may be a moment behind the log (node/effects/delay_indexes.py)."""
 
     def watch(self, on_change: Callable[[frozenset[int]], None]) -> None:
         """From now on, calls ``on_change`` on this event loop with those of our partitions for which another node
@@ -136,6 +142,19 @@ class DelayIndexPart(Protocol):
         """Like ``expect``, but first waits up to ``within_s`` seconds for the index to catch up."""
         ...
 
+    def may_lack(self, epoch: int) -> bool:
+        """Whether the index may lack rows that were stored before this node got a partition with this epoch."""
+        ...
+
+    async def see_former_owners(self, epoch: int) -> None:
+        """Does ``see``, unless an earlier call has covered this epoch. Call ``may_lack`` first."""
+        ...
+
+    def with_ranges(self, load: Callable[[DueRanges | None], None]) -> None:
+        """Calls ``load`` now or soon. Where one query for all partitions is cheaper than a read of each, ``load``
+        gets its answer."""
+        ...
+
 
 class LogPart(Protocol):
     """The task log (node/effects/log_access.py)."""
@@ -144,20 +163,25 @@ class LogPart(Protocol):
     def partitions(self) -> int: ...
 
     @property
+    def costs(self) -> Costs: ...
+
+    @property
+    def progress_every_ms(self) -> int:
+        """How often a busy cluster may write its progress into the log (node/session/generation.py)."""
+        ...
+
+    @property
     def trouble(self) -> str:
         """What people must know about the log; "" if all is well."""
         ...
 
     @property
     def group(self) -> GroupPart | None:
-        """None if the log assigns no partitions. Then they are computed from the ledger
-        (node/session/assignment.py)."""
+        """None if the log assigns no partitions. Only ``assignment_of`` (node/session/assignment.py) asks."""
         ...
 
     @property
-    def delay_index(self) -> DelayIndexPart | None:
-        """None if the node sees all delayed tasks at once."""
-        ...
+    def delay_index(self) -> DelayIndexPart: ...
 
     def ask(
         self,
@@ -185,6 +209,14 @@ class LogPart(Protocol):
 
     async def search_keys(self, work: Callable[[TaskLog], T]) -> T:
         """Like ``query``, but it does not wait for people's searches, because tasks wait for it."""
+        ...
+
+    async def run_urgent(self, work: Callable[[TaskLog], T]) -> T:
+        """Like ``run``, in a thread that has no long jobs, because claims wait for this work."""
+        ...
+
+    def hides_marks_from(self, release: str) -> bool:
+        """Whether a worker of this release would not look for marks here (node/views/cluster/old_workers.py)."""
         ...
 
     def close(self) -> None: ...
@@ -217,36 +249,43 @@ class ShippingPart(Protocol):
 
 
 class WakePart(Protocol):
+    """Tells a node that partitions have grown (node/effects/wake.py)."""
+
+    @property
+    def fetches_tasks(self) -> bool:
+        """Whether each wake-up has cost a request to a server, so that a pause saves more."""
+        ...
+
     async def listen(self, on_wake: Callable[[frozenset[int] | None], None]) -> None: ...
 
     def wake(self, partitions: Iterable[int]) -> None: ...
 
-    def close(self) -> None: ...
+    def own(self, partitions: Collection[int]) -> None:
+        """From now on it may spare this node the messages about other partitions."""
+        ...
 
-
-@runtime_checkable
-class PausableWake(Protocol):
-    """A WakePart that can leave its messages in the socket for a while, so that they do not wake the process."""
-
-    def pause(self) -> None: ...
+    def pause(self) -> None:
+        """Until ``resume`` it may keep its messages back, so that they do not wake the process."""
+        ...
 
     def resume(self) -> None:
         """Delivers at once the messages that arrived during the pause."""
         ...
 
-
-@runtime_checkable
-class SelectiveWake(Protocol):
-    """A WakePart that can spare a node the messages about other nodes' partitions."""
-
-    def own(self, partitions: Collection[int]) -> None: ...
+    def close(self) -> None: ...
 
 
-class LogNews(WakePart, Protocol):
+class LogNews(Protocol):
     """Tells a node what happens to a log on another machine (oncekeeper/log/postgresql/listener.py)."""
 
     on_new_life: Callable[[], None]
     """Called on the event loop when delayed tasks got new places, because the log's server was restarted."""
+
+    async def listen(self, on_wake: Callable[[frozenset[int] | None], None]) -> None: ...
+
+    def wake(self, partitions: Iterable[int]) -> None: ...
+
+    def close(self) -> None: ...
 
     def read(self, wanted: ReadSpan, answer: OnRead, failed: Callable[[LogUnusable], None]) -> bool:
         """Reads tasks and answers later, if it can do that without a thread. Returns whether it can."""

@@ -24,6 +24,7 @@ from oncekeeper.node.leader.jobs import LeaderJobs
 from oncekeeper.node.pools.pools import WorkerPools
 from oncekeeper.node.ports import HttpPart, Parts
 from oncekeeper.node.remote.runners import Runners
+from oncekeeper.node.session.assignment import Assignment
 from oncekeeper.node.session.generation import GenerationGuard
 from oncekeeper.node.session.session import SessionKeeper
 from oncekeeper.node.telemetry.unsettled import ends_text
@@ -52,6 +53,7 @@ class Shutdown:
     _pools: WorkerPools
     _runners: Runners
     _session: SessionKeeper
+    _assignment: Assignment
     _guard: GenerationGuard
     _committer: PositionCommitter
     _jobs: LeaderJobs
@@ -105,8 +107,7 @@ class Shutdown:
             # closes it when it joins again.
             async with asyncio.timeout(FAILED_STOP_S if self.exit_code else None):
                 await self._session.leave()
-        if self._parts.log.group is not None:
-            self._parts.log.group.want(False)  # now, so that others take over while we close
+        self._assignment.leave()  # now, so that others take over while we close
         if self.exit_code == 0:
             await self._guard.close(FAILED_STOP_S)
             await self._vote_for_others(drained_ms + SETTLE_S_MAX * 1000)

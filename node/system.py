@@ -10,7 +10,7 @@ import resource
 import secrets
 import signal
 import time
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -37,7 +37,7 @@ from oncekeeper.node.cluster.restored import (
 from oncekeeper.node.cluster.roster import Roster, in_file, members_of
 from oncekeeper.node.cluster.tls import NodeTls, load_tls
 from oncekeeper.node.effects.log_access import GroupLog, LogThread, RemoteLog
-from oncekeeper.node.effects.wake import LoopbackWake
+from oncekeeper.node.effects.wake import GroupWake, LoopbackWake, NewsWake
 from oncekeeper.node.history.model import Finished
 from oncekeeper.node.history.store import HistoryLimits, HistoryStore
 from oncekeeper.node.http.server import HttpServer
@@ -88,19 +88,6 @@ def queued_ms() -> float:
         return 0.0
 
 
-class NobodyWakes:
-    """WakePart that does nothing, for logs that tell their readers themselves when tasks were appended."""
-
-    async def listen(self, on_wake: Callable[[frozenset[int] | None], None]) -> None:
-        pass
-
-    def wake(self, partitions: Iterable[int]) -> None:
-        pass
-
-    def close(self) -> None:
-        pass
-
-
 def log_parts(config: NodeConfig, wake_ports: Collection[int]) -> tuple[LogPart, WakePart]:
     plugin = plugin_of(config.log)
     log_address = config.log_place
@@ -108,8 +95,9 @@ def log_parts(config: NodeConfig, wake_ports: Collection[int]) -> tuple[LogPart,
         return LogThread(lambda: plugin.open(log_address, create=True)), LoopbackWake(config.wake, wake_ports)
     if (news_of := getattr(plugin, "news", None)) is not None:
         news: LogNews = news_of(log_address)
-        return RemoteLog(plugin, log_address, news), news
-    return GroupLog(plugin, log_address), NobodyWakes()
+        return RemoteLog(plugin, log_address, news), NewsWake(news)
+    log = GroupLog(plugin, log_address)
+    return log, GroupWake(log.group)
 
 
 class WorkJournals:

@@ -54,9 +54,9 @@ from oncekeeper.node.pools.events import (
     log_event,
 )
 from oncekeeper.node.pools.pools import LEASE_OVER, NODE_FAILED
-from oncekeeper.node.ports import Parts, PausableWake, SelectiveWake
+from oncekeeper.node.ports import Parts
 from oncekeeper.node.remote.runners import Runners
-from oncekeeper.node.session.assignment import Assignment
+from oncekeeper.node.session.assignment import assignment_of
 from oncekeeper.node.session.fitness import Fitness
 from oncekeeper.node.session.generation import GenerationGuard, LedgerBehind
 from oncekeeper.node.session.ledger_comparison import LedgerComparison, LedgersDiffer
@@ -206,16 +206,7 @@ class Wiring:
             self._spawn,
             turns,
         )
-        source = parts.wake if parts.log.group is None else parts.log.group
-        pausable = source if isinstance(source, PausableWake) else None
-        self._pacer = WakePacer(
-            self.clock,
-            self._woken,
-            pausable,
-            len(self.config.peers),
-            parts.queued_ms,
-            parts.log.group is not None,
-        )
+        self._pacer = WakePacer(self.clock, self._woken, parts.wake, len(config.peers), parts.queued_ms)
         self.runners = Runners(
             parts,
             self.ledger,
@@ -281,7 +272,9 @@ class Wiring:
 
     def _build_watchers(self, parts: Parts, config: NodeConfig) -> None:
         """Builds the parts that work in the background, or react to the ledger or to a stop."""
-        self._assignment = Assignment(config, self.log, self.ledger, self.session, self.notes, self._assigned)
+        self.assignment = assignment_of(
+            config, self.log, self.ledger, self.session, self.notes, self._assigned
+        )
         self.fitness = Fitness(
             config,
             self.log,
@@ -290,7 +283,7 @@ class Wiring:
             self.ledger,
             self.session,
             self.notes,
-            self._assignment.assign,
+            self.assignment,
         )
         self._committer = PositionCommitter(
             self.coordinator, self._disk, self.crash, lambda: self.replica.saves
@@ -324,6 +317,7 @@ class Wiring:
             self.pools,
             self.runners,
             self.session,
+            self.assignment,
             self.guard,
             self._committer,
             self.jobs,
@@ -336,7 +330,7 @@ class Wiring:
             self.proposer,
             self.session,
             self._comparison,
-            self._assignment,
+            self.assignment,
             self.coordinator,
             self._performer,
             self.runners,
@@ -436,7 +430,7 @@ class Wiring:
         for task_id in self.ledger.stopped_of(session):  # nobody could tell us while we were absent
             self.stop_task(task_id)
         self._events.withhold(self.ledger.last_attempts_of(session), session)
-        self._assignment.assign()
+        self.assignment.assign()
         self.guard.hurry()
         self._spawn(self._testify(incarnation))
 
@@ -456,7 +450,7 @@ class Wiring:
         self.pools.return_waiting(LEASE_OVER)
         self.counts.fenced += 1
         self._feed(m.SessionLost())
-        self._assignment.assign()
+        self.assignment.assign()
 
     # --- the coordinator ------------------------------------------------------------------------------------
 
@@ -464,8 +458,7 @@ class Wiring:
         self._performer.feed(*events)
 
     def _assigned(self, event: m.Assigned) -> None:
-        if isinstance(self.parts.wake, SelectiveWake):
-            self.parts.wake.own(event.positions)  # before the first read, so that no later task is missed
+        self.parts.wake.own(event.positions)  # before the first read, so that no later task is missed
         self._feed(event)
 
     def stop_task(self, task_id: TaskId) -> None:

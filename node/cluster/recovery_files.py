@@ -18,7 +18,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.plugins import LogAddress, open_place, plugin_of
+from oncekeeper.log.plugins import LogAddress, nodes_at, open_place, plugin_of
 from oncekeeper.log.port import LogMissing, UnknownAppend, Unsent
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.cluster.addresses import Address, check_hosts
@@ -94,8 +94,7 @@ def _working_nodes(target: LogAddress) -> list[str]:
                     return [address]
             if record.ledger_version >= ANSWERS_SINCE:
                 return []
-    nodes_at = getattr(plugin_of(target.url), "nodes_at", None)
-    return [] if nodes_at is None else list(nodes_at(target))
+    return nodes_at(target)
 
 
 def check_host(cluster: ClusterDirectory, host: str) -> None:

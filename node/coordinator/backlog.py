@@ -98,8 +98,7 @@ class Backlog:
         return min(self._settings.ready_max, free + max(0, slow - half))
 
     def _unused(self) -> int:
-        still = self._partitions.paused if self._partitions.queues else frozenset()
-        return self._settings.ready_max - self._lanes.ready_tasks(still)
+        return self._settings.ready_max - self._lanes.ready_tasks(self._partitions.unread_queues)
 
     def _is_slow(self, stream: StreamName) -> bool:
         """Whether the stream has a limit or slow tasks, so that most of its tasks wait elsewhere."""

@@ -132,8 +132,8 @@ class Intake:
             self.settled(piece)
 
     def assign(self, event: m.Assigned) -> None:
-        self._partitions.queues = event.queues
-        self._later_submits.are_stored = event.has_all_submits
+        self._partitions.describe(event.queues, event.costs)
+        self._later_submits.are_stored = event.costs.stores_every_submit
         self._forwarding.assign(event.served)
         gone = self._partitions.assign(event.positions)
         if gone:
@@ -155,11 +155,12 @@ class Intake:
         stores = self._ledger.version >= STORES_PAUSED
         if paused == self._state.paused and stores == self._stores_paused:
             return
-        self._state.paused = self._partitions.paused = paused
+        self._state.paused = paused
+        moves_partitions = self._partitions.pause(paused)
         self._stores_paused = stores
         self._backlog.store = self._delays if stores else None
         self._delays.pause(paused)
-        if self._partitions.queues:
+        if moves_partitions:
             self._lines.freed(None)
         if stores:
             for piece in self._lanes.take_out(lambda piece: piece.batch.queue in paused):
@@ -261,8 +262,8 @@ class Intake:
                 self.settled(piece)
                 if piece.is_sure:
                     self._lines.ended(piece)
-                # A former owner may have written a row. On Kafka the row at this offset may be another task's.
-                if due_by_message(piece) and not self._partitions.queues:
+                # A former owner may have written a row. A row with a copy may be that of another task.
+                if due_by_message(piece) and not self._partitions.costs.store_has_copies:
                     self._delays.ended(piece)
             case Outcome.SUSPECT:
                 for part in self._suspects_with_turn(piece):
@@ -459,7 +460,8 @@ class Intake:
 
     def _line_up_alike(self, piece: TaskSlice) -> None:
         handler = piece.batch.handler
-        is_paused = piece.batch.queue in self._state.paused and not self._partitions.queues
+        queue = piece.batch.queue
+        is_paused = queue in self._state.paused and queue not in self._partitions.unread_queues
         is_for_others = bool(handler) and self._is_for_others(piece)
         if handler and not is_for_others:
             if self._lanes.info(piece) is None:
@@ -515,7 +517,7 @@ class Intake:
     def _is_for_others(self, piece: TaskSlice) -> bool:
         """Whether this node was told not to serve the queue of the piece."""
         # If partitions have queues of their own, that of the partition counts.
-        if self._forwarding.serves(self._partitions.queues.get(piece.partition, piece.batch.queue)):
+        if self._forwarding.serves(self._partitions.queue_of(piece.partition, piece.batch.queue)):
             return False
         # If we forwarded a task that may have run, the next node could not see how old it is. So this node claims
         # it, and puts it in doubt. When the doubt is over, the ledger knows the task, and another node may run it.

@@ -74,7 +74,7 @@ class Reading:
             admitted = list(self._backlog.admit(event.partition, pieces))
         else:
             admitted = self._backlog.admit_again(stream, event.partition, pieces, event.next_offset)
-        if self._partitions.queues:
+        if self._partitions.costs.stores_every_submit:
             self._copies.note(event.partition, event.epoch, read)
             if doubled := [*filter(may_have_copies, admitted)]:
                 self._state.effects.append(self._copies.look_up(doubled))

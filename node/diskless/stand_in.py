@@ -42,6 +42,7 @@ from oncekeeper.node.diskless.config import in_cluster, own_config
 from oncekeeper.node.diskless.database_note import ask_database
 from oncekeeper.node.diskless.lost_times import find_lost_times
 from oncekeeper.node.effects.log_access import RemoteLog
+from oncekeeper.node.effects.wake import NobodyWakes
 from oncekeeper.node.history.entry_times import EntryTimes
 from oncekeeper.node.history.model import recorded
 from oncekeeper.node.history.shared import SharedHistory
@@ -50,7 +51,7 @@ from oncekeeper.node.http.routes import ROUTES
 from oncekeeper.node.http.server import HttpServer
 from oncekeeper.node.local_api import LocalNodeApi
 from oncekeeper.node.node import Node
-from oncekeeper.node.system import NobodyWakes, parts_with
+from oncekeeper.node.system import parts_with
 from oncekeeper.node.telemetry.lost_commits import LostCommits
 from oncekeeper.raft.ledger.commands import Effects
 from oncekeeper.raft.ledger.ledger import Ledger

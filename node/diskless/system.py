@@ -25,6 +25,7 @@ from oncekeeper.node.diskless.database_note import DatabaseNote
 from oncekeeper.node.diskless.node import DisklessNode
 from oncekeeper.node.diskless.peers import ContainerPeers
 from oncekeeper.node.effects.log_access import RemoteLog
+from oncekeeper.node.effects.wake import NewsWake
 from oncekeeper.node.history.shared import SharedHistory
 from oncekeeper.node.history.shared_copy import SharedCopy
 from oncekeeper.node.history.shipped_store import ShippedStore, ShippingThread
@@ -78,7 +79,7 @@ def container_parts(config: NodeConfig, listener: LogListener, history: SharedHi
         umask,
         roster=roster,
         log=RemoteLog(PLUGIN, config.log_place, listener, has_one_thread=True),
-        wake=listener,
+        wake=NewsWake(listener),
         incarnations=Incarnations(config.data_dir),
         restore_note=note,
         make_replica=make_replica,

@@ -24,7 +24,6 @@ from oncekeeper.log.delay_table import DueRanges
 from oncekeeper.log.fingerprints import fingerprint_of
 from oncekeeper.log.items import NotFinished
 from oncekeeper.log.port import Appended, TaskLog
-from oncekeeper.log.tables.delays import TableDelays
 from oncekeeper.log.unbound_numbers import unbound_arguments
 from oncekeeper.node.chaos_hooks import CrashPoint
 from oncekeeper.node.coordinator.base import messages as m
@@ -40,7 +39,6 @@ from oncekeeper.node.coordinator.waiting.store_answers import (
 from oncekeeper.node.coordinator.waiting.value_store import load_lines
 from oncekeeper.node.effects.bulk_turns import BulkTurns
 from oncekeeper.node.effects.key_probes import KeyProbes
-from oncekeeper.node.effects.log_access import RemoteLog
 from oncekeeper.node.effects.retrying_log import DISK_RETRY_MS, RetryingLog
 from oncekeeper.node.ports import Clock, LogPart, LogReads
 
@@ -50,7 +48,6 @@ _log = logging.getLogger("oncekeeper.node")
 
 POLL_MS = 5
 _DUE = m.FetchDue, m.EnqueueDue
-CATCH_UP_S = 3.0
 
 
 class OpenRows:
@@ -116,10 +113,6 @@ def _queue_of_keys(effect: m.LookUp) -> str | None:
     return next((each.batch.queue for each in effect.read if each.batch.keys), None) if effect.by_id else None
 
 
-def _ranges(log: LogReads) -> DueRanges | None:
-    return log.delays.ranges() if isinstance(log.delays, TableDelays) else None
-
-
 @define(eq=False, slots=False)
 class DelayEffects:
     _log: LogPart
@@ -132,13 +125,9 @@ class DelayEffects:
     _spawn: Callable[[Coroutine[Any, Any, None]], None]
     _turns: BulkTurns
 
-    _due_loads: list[m.LoadDue] = field(factory=list, init=False)
     _looked_up: list[m.Event] = field(factory=list, init=False)
     _writes = 0
     _locked_ms = 0.0  # when a row was left out last
-    _asked_epoch = 0
-    _current_epoch = 0  # the index has what the former owners of partitions up to this epoch have stored
-    _catching_up: asyncio.Lock = field(factory=asyncio.Lock, init=False)
     _looking_everywhere: dict[int, asyncio.Lock] = field(factory=dict, init=False)  # by partition
     _searching_long: dict[str, asyncio.Lock] = field(factory=dict, init=False)  # by queue
     _writing: set[int] = field(factory=set, init=False)
@@ -148,56 +137,34 @@ class DelayEffects:
 
     def watch(self) -> None:
         """From now on, tells the coordinator when other nodes have changed delayed tasks of our partitions."""
-        if self._log.delay_index is not None:
-            self._log.delay_index.watch(lambda partitions: self._feed(m.DelaysChanged(partitions)))
+        self._log.delay_index.watch(lambda partitions: self._feed(m.DelaysChanged(partitions)))
 
     def joined(self) -> None:
         """Call it when the node has joined. While it had no session, other nodes may have rescheduled
         tasks without telling it. So it waits until its index has these changes before it starts a delayed task."""
-        if self._log.delay_index is not None:
-            self._log.delay_index.expect()
+        self._log.delay_index.expect()
 
     def may_lag(self, effect: m.LoadDue | m.LoadLines) -> bool:
         """Whether the read may miss rows that the partition's former owner has stored, because they are not in our
         index yet. Then an ordered task could overtake them."""
-        if self._log.group is None or effect.epoch <= self._current_epoch:
-            return False
-        self._asked_epoch = max(self._asked_epoch, effect.epoch)
-        return isinstance(effect, m.LoadLines) or is_scan(effect)
+        may_lack = self._log.delay_index.may_lack(effect.epoch)
+        return may_lack and (isinstance(effect, m.LoadLines) or is_scan(effect))
 
     async def load_when_current(self, effect: m.LoadDue | m.LoadLines) -> None:
-        async with self._catching_up:
-            if effect.epoch > self._current_epoch and self._log.delay_index is not None:
-                epoch = self._asked_epoch
-                # If this fails, reads fail until the index is current.
-                await self._log.delay_index.see(CATCH_UP_S)
-                self._current_epoch = epoch
+        await self._log.delay_index.see_former_owners(effect.epoch)
         self.load(effect)
 
     def load(self, effect: m.LoadDue | m.LoadLines) -> None:
-        if isinstance(effect, m.LoadDue) and isinstance(self._log, RemoteLog):
-            if not self._due_loads:
-                asyncio.get_running_loop().call_soon(self._load_together)
-            self._due_loads.append(effect)
+        if isinstance(effect, m.LoadDue):
+            self._log.delay_index.with_ranges(partial(self._load_due, effect))
         else:
-            self._turns.add(lambda: self.read(effect))
+            self._turns.add(partial(self.read, effect))
 
-    def _load_together(self) -> None:
-        """All partitions are loaded anew at intervals. One query shows for which of them that finds nothing."""
-        loads = self._due_loads
-        self._due_loads = []
-
-        def go_on(ranges: DueRanges | None) -> None:
-            for each in loads:
-                if ranges is None or ranges.may_have(each.partition, each.until_ms, each.after):
-                    self._turns.add(partial(self.read, each))
-                else:
-                    self._turns.add(partial(self._seen, each, m.DueLoaded(each, ())))
-
-        if len(loads) == 1:
-            go_on(None)
+    def _load_due(self, effect: m.LoadDue, ranges: DueRanges | None) -> None:
+        if ranges is None or ranges.may_have(effect.partition, effect.until_ms, effect.after):
+            self._turns.add(partial(self.read, effect))
         else:
-            self._log.ask(_ranges, go_on, lambda error: go_on(None))
+            self._turns.add(partial(self._seen, effect, m.DueLoaded(effect, ())))
 
     def read(self, effect: m.StoreRead) -> None:
         if not isinstance(effect, m.LookUp) or (queue := _queue_of_keys(effect)) is None:
@@ -248,7 +215,7 @@ class DelayEffects:
             self._notes.pop("delayed keys", None)
             self._locked_ms = 0.0
         self._crash.reached("after_fetch", isinstance(effect, m.FetchDue))
-        if isinstance(event, m.LinesLoaded) and self._log.group is not None and event.needs_log_end:
+        if isinstance(event, m.LinesLoaded) and self._log.costs.store_has_copies and event.needs_log_end:
             self._spawn(self._feed_with_log_end(event))
         elif not (isinstance(effect, m.LookUp) and effect.by_id and isinstance(event, m.LookedUp)):
             self._feed(event)
@@ -355,8 +322,7 @@ class DelayEffects:
         Waits until no claim for them and no append to their queues is under way.
         Returns False if that takes too long.
         """
-        if self._log.delay_index is not None:
-            await self._log.delay_index.see(timeout_ms / 2000)
+        await self._log.delay_index.see(timeout_ms / 2000)
         self._feed(m.DelaysChanged(partitions))
         ticket = self._coordinator.newest_ticket
         writing = frozenset(self._writing)

@@ -8,19 +8,22 @@ of other processes or for another machine runs in threads.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, TypeVar, cast
 
 from oncekeeper.errors import LogUnusable
+from oncekeeper.log.defaults import LogDefaults
 from oncekeeper.log.delay_port import WaitReads
 from oncekeeper.log.items import PAGE_BYTES, NotInMemory
 from oncekeeper.log.plugins import LogAddress, LogPlugin
-from oncekeeper.log.port import Item, TaskLog, UnknownAppend
+from oncekeeper.log.port import Costs, Item, TaskLog, UnknownAppend
+from oncekeeper.node.effects.delay_indexes import CurrentIndex, FollowedIndex, RemoteIndex
 from oncekeeper.node.ports import DelayIndexPart, GroupPart, LogNews, OnRead, ReadSpan
+from oncekeeper.node.views.cluster.old_workers import overlooks_marks
 
 T = TypeVar("T")
 
@@ -28,7 +31,38 @@ PAGE_TASKS = 16_384
 """How many tasks a GroupLog fetches again at once. A fetch takes long however few they are."""
 
 
-class NearLog:
+class LogAccess(ABC):
+    """What LogPart (node/ports.py) does for a log in tables. Other kinds override what differs."""
+
+    costs = Costs()
+    progress_every_ms = 1_000
+    group: GroupPart | None = None
+    delay_index: DelayIndexPart = CurrentIndex()
+
+    @property
+    def trouble(self) -> str:
+        return ""
+
+    @abstractmethod
+    async def run(self, work: Callable[[TaskLog], T]) -> T: ...
+
+    async def query(self, work: Callable[[TaskLog], T]) -> T:
+        return await self.run(work)
+
+    async def fetch(self, work: Callable[[TaskLog], T]) -> T:
+        return await self.query(work)
+
+    async def search_keys(self, work: Callable[[TaskLog], T]) -> T:
+        return await self.query(work)
+
+    async def run_urgent(self, work: Callable[[TaskLog], T]) -> T:
+        return await self.query(work)  # the thread that writes may be busy with retention
+
+    def hides_marks_from(self, release: str) -> bool:
+        return False
+
+
+class NearLog(LogAccess):
     """The part of LogPart for a log that the event loop can read directly."""
 
     reader: Any
@@ -63,14 +97,8 @@ class LogThread(NearLog):
         self._writer = open_log()
         self._executor = ThreadPoolExecutor(max_workers=1, thread_name_prefix="log")
 
-    group: GroupPart | None = None
-    delay_index: DelayIndexPart | None = None
-    trouble = ""
-
     async def run(self, work: Callable[[TaskLog], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._executor, work, self._writer)
-
-    query = fetch = search_keys = run
 
     def close(self) -> None:
         self._executor.shutdown(wait=True)
@@ -145,7 +173,7 @@ class _Handle:
             self._log.close()
 
 
-class _TwoThreads:
+class _TwoThreads(LogAccess):
     """One thread writes and one searches: a search through the log must not delay dead letters and commits."""
 
     _writer: _Handle
@@ -157,42 +185,6 @@ class _TwoThreads:
     async def query(self, work: Callable[[TaskLog], T]) -> T:
         return await self._reader.start(work)
 
-    fetch = search_keys = query
-
-
-class FollowedIndex:
-    """DelayIndexPart over a follower of the log's delayed tasks."""
-
-    def __init__(
-        self, follower: Any, group: GroupPart, query: Callable[[Callable[[Any], None]], Any]
-    ) -> None:
-        self._follower = follower
-        self._group = group
-        self._query = query
-
-    def expect(self) -> None:
-        self._follower.expect_current()
-
-    async def see(self, within_s: float) -> None:
-        try:
-            async with asyncio.timeout(within_s):
-                await self._query(lambda log: log.delays.catch_up(within_s))
-        except (LogUnusable, TimeoutError):
-            self.expect()
-
-    def watch(self, on_change: Callable[[frozenset[int]], None]) -> None:
-        loop = asyncio.get_running_loop()
-
-        def tell(partitions: frozenset[int]) -> None:
-            with contextlib.suppress(RuntimeError):  # the loop is closed: the process is leaving
-                loop.call_soon_threadsafe(told, partitions)
-
-        def told(partitions: frozenset[int]) -> None:
-            if ours := partitions & self._group.positions.keys():
-                on_change(ours)
-
-        self._follower.on_change = tell
-
 
 class GroupLog(_TwoThreads, NearLog):
     """LogPart (node/ports.py) over a plugin that has a group: buffers to read from, and threads for all else.
@@ -200,6 +192,9 @@ class GroupLog(_TwoThreads, NearLog):
     A thread opens the log when it first needs it, and tries again if that fails. So a node votes, answers
     requests and keeps its session while the log cannot be reached.
     """
+
+    costs = LogDefaults.costs
+    progress_every_ms = 300_000  # the log keeps these records, and each program reads them all
 
     def __init__(self, plugin: LogPlugin, address: LogAddress) -> None:
         group = plugin.group(address)
@@ -217,7 +212,7 @@ class GroupLog(_TwoThreads, NearLog):
         self._second_reader = _Handle("again", lambda: plugin.open(address, create=False))
         self._keys = _Handle("keys", lambda: self._as_member(plugin.open(address, create=False)))
         self._fetcher = _Handle("fetch", lambda: self._as_member(plugin.open(address, create=False)))
-        self.delay_index: DelayIndexPart = FollowedIndex(self._follower, group, self.fetch)
+        self.delay_index = FollowedIndex(self._follower, group, self.fetch)
         self._follower.start()
 
     async def fetch(self, work: Callable[[TaskLog], T]) -> T:
@@ -225,6 +220,12 @@ class GroupLog(_TwoThreads, NearLog):
 
     async def search_keys(self, work: Callable[[TaskLog], T]) -> T:
         return await self._keys.start(work)
+
+    async def run_urgent(self, work: Callable[[TaskLog], T]) -> T:
+        return await self.run(work)  # the thread that reads may be busy with a search
+
+    def hides_marks_from(self, release: str) -> bool:
+        return overlooks_marks(release)
 
     def _as_member(self, log: Any) -> Any:
         log.keep_delayed(self._follower)
@@ -273,15 +274,13 @@ class RemoteLog(_TwoThreads):
     Small reads of new tasks need no thread: they use the connection that receives the notifications.
     """
 
-    group: GroupPart | None = None
-
     def __init__(
         self, plugin: LogPlugin, address: LogAddress, news: LogNews, has_one_thread: bool = False
     ) -> None:
         """``has_one_thread`` saves a connection. Then reads and writes wait for each other."""
         self.partitions = address.partitions
         self._news = news
-        self.delay_index: DelayIndexPart = NewsOfDelays(news, address.partitions)
+        self.delay_index = RemoteIndex(news, address.partitions, self.ask)
         self._writer = _Handle("log", lambda: plugin.open(address, create=True))
         self._reader = (
             self._writer if has_one_thread else _Handle("read", lambda: plugin.open(address, create=True))
@@ -304,21 +303,3 @@ class RemoteLog(_TwoThreads):
         self._news.close()
         self._writer.close()
         self._reader.close()
-
-
-class NewsOfDelays:
-    """DelayIndexPart for a log in which all nodes see each write at once. Only a new life of the log
-    (oncekeeper/log/postgresql/lives.py) moves delayed tasks without the node's knowledge."""
-
-    def __init__(self, news: LogNews, partitions: int) -> None:
-        self._news = news
-        self._all = frozenset(range(partitions))
-
-    def watch(self, on_change: Callable[[frozenset[int]], None]) -> None:
-        self._news.on_new_life = lambda: on_change(self._all)
-
-    def expect(self) -> None:
-        """Does nothing."""
-
-    async def see(self, within_s: float) -> None:
-        """Does nothing."""

@@ -1,7 +1,8 @@
-"""Wakes the nodes of this machine when tasks were appended to the embedded log, so that they need not poll it.
+"""Wakes a node when tasks were appended to its log, so that it need not poll.
 
-The appending process sends a datagram on loopback (oncekeeper/log/wake.py). If one is forged, the node looks once
-for nothing. A flood of them costs little, because a busy node stops reading the socket for a while (wake_pacer.py).
+With the embedded log, the appending process sends a datagram on loopback (oncekeeper/log/wake.py). If one is
+forged, the node looks once for nothing. A flood of them costs little, because a busy node stops reading the socket
+for a while (wake_pacer.py).
 """
 
 from __future__ import annotations
@@ -14,12 +15,68 @@ from contextlib import suppress
 
 from oncekeeper.host.systems import IS_LINUX
 from oncekeeper.log.wake import PARTITIONS_MAX, WakeSender, owner_sign, wake_socket
+from oncekeeper.node.ports import GroupPart, LogNews
 
 GATHERED_MAX = 128
 """After so many datagrams in one pause, the socket's buffer may have been full, and have dropped others."""
 
 
-class LoopbackWake:
+class NobodyWakes:
+    """WakePart (node/ports.py) that does nothing. The other kinds override what they can do."""
+
+    fetches_tasks = False
+
+    async def listen(self, on_wake: Callable[[frozenset[int] | None], None]) -> None:
+        pass
+
+    def wake(self, partitions: Iterable[int]) -> None:
+        pass
+
+    def own(self, partitions: Collection[int]) -> None:
+        pass
+
+    def pause(self) -> None:
+        pass
+
+    def resume(self) -> None:
+        pass
+
+    def close(self) -> None:
+        pass
+
+
+class GroupWake(NobodyWakes):
+    """For a log whose group fetches the tasks. The group itself tells of them, once the node has joined it."""
+
+    fetches_tasks = True
+
+    def __init__(self, group: GroupPart) -> None:
+        self._group = group
+
+    def pause(self) -> None:
+        self._group.pause()
+
+    def resume(self) -> None:
+        self._group.resume()
+
+
+class NewsWake(NobodyWakes):
+    """For a log whose server tells of new tasks."""
+
+    def __init__(self, news: LogNews) -> None:
+        self._news = news
+
+    async def listen(self, on_wake: Callable[[frozenset[int] | None], None]) -> None:
+        await self._news.listen(on_wake)
+
+    def wake(self, partitions: Iterable[int]) -> None:
+        self._news.wake(partitions)
+
+    def close(self) -> None:
+        self._news.close()
+
+
+class LoopbackWake(NobodyWakes):
     """Receives datagrams for this node, and sends them to the nodes of this machine."""
 
     def __init__(self, port: int, ports: Collection[int]) -> None:

@@ -26,7 +26,8 @@ from collections.abc import Callable
 
 from attrs import define, field
 
-from oncekeeper.node.ports import Clock, PausableWake
+from oncekeeper.node.effects.wake import NobodyWakes
+from oncekeeper.node.ports import Clock, WakePart
 
 CALM_PER_S = 450
 """Up to this load the node does not wait."""
@@ -58,11 +59,9 @@ class WakePacer:
 
     _clock: Clock
     _on_wake: Callable[[frozenset[int] | None], None]
-    _source: PausableWake | None = None
+    _source: WakePart = field(factory=NobodyWakes)
     _nodes: int = 1
     _queued_ms: Callable[[], float] = float
-    _is_fetched: bool = False
-    """Whether ``source`` fetches the tasks from brokers."""
 
     _load: float = field(default=0.0, init=False)  # at _load_ms
     _load_ms: float = field(default=0.0, init=False)
@@ -96,8 +95,7 @@ class WakePacer:
             self._tell()
             return
         self._is_waiting = True
-        if self._source is not None:
-            self._source.pause()
+        self._source.pause()
         asyncio.get_running_loop().call_later(wait_ms / 1000, self._end_wait)
 
     def _interval_ms(self) -> float:
@@ -110,14 +108,13 @@ class WakePacer:
         busy = _between(CALM_PER_S, BUSY_PER_S, self._load)
         scattered = _between(*SCATTERED_READS, self._reads) * _between(*SCATTERED_SHARES, self._crowding)
         waits = max(busy, _between(*CROWDED_SHARES, self._crowding)) + busy * scattered
-        if self._is_fetched:
+        if self._source.fetches_tasks:
             full = _between(*FETCHED_PER_S, self._load) * _between(*FETCHED_SHARES, self._crowding)
             waits = max(waits, 2 * full)
         return WAIT_MS_MAX * waits
 
     def _end_wait(self) -> None:
-        if self._source is not None:
-            self._source.resume()
+        self._source.resume()
         self._is_waiting = False
         self._tell()
 

@@ -83,14 +83,13 @@ class LeaderJobs:
         )
         self.delay_cleaner = DelayCleaner(ledger, disk, is_leader, barrier)
         self._log_cleaner = LogCleaner(log, is_leader, has_log, notes, ledger, config.log_keep_ms, clock)
-        # A log that assigns its partitions has them on several servers, so a write may be left half way.
-        self._writes = None if log.group is None else WriteFinisher(log, self.leads, has_log, notes)
+        self._writes = WriteFinisher(log, self.leads, has_log, notes) if log.costs.writes_in_steps else None
         self._keys = KeyKeeper(ledger, config.node_id, config.keys_keep_ms, parts.roster, requests.propose)
         self._renewer = MemoryRenewer(ledger, log, requests.propose, self.leads, clock.wall_ms)
         self._runs = RunCleaner(ledger, log, parts.wake.wake, self.leads, clock.wall_ms)
         self._run_indexer = RunIndexer(log, self.leads)
         self.merges = MergeLister(ledger, log, requests.propose, self.leads, look_at_outbox, spawn)
-        self.versions = VersionRaiser(ledger, parts.roster, proposer, is_leader, notes, log.group is not None)
+        self.versions = VersionRaiser(ledger, parts.roster, proposer, is_leader, notes, log.hides_marks_from)
         self.silent = SilentNodes(ledger, proposer, clock, is_leader)
         self.members = MemberKeeper(ledger, replica, config.node_id) if isinstance(replica, Replica) else None
         self.schedules = ScheduleFirer(

@@ -25,7 +25,7 @@ from attrs import define
 from oncekeeper.dedup.ids import keyed_id
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.port import TaskLog, UnknownAppend, Unsent
-from oncekeeper.log.run_port import HistoryRecord, PageWrite, SummaryCursor, runs_of
+from oncekeeper.log.run_port import HistoryRecord, PageWrite, SummaryCursor, runs_of, summaries_in
 from oncekeeper.node.leader.key_keeper import results_kept_ms
 from oncekeeper.node.operations.give_up_runs import give_up_failure
 from oncekeeper.node.ports import LogPart
@@ -120,9 +120,7 @@ class RunCleaner:
 
 
 def _summaries(after: SummaryCursor, log: TaskLog) -> list[HistoryRecord]:
-    return (
-        runs_of(log).summaries(after, STEP_ROWS, newest_first=False) if hasattr(log, "append_pages") else []
-    )
+    return summaries_in(log, after, STEP_ROWS)
 
 
 def _drop_chunks(summary: e.RunSummary, before_ms: int, log: TaskLog) -> bool:

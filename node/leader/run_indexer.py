@@ -11,8 +11,6 @@ from contextlib import suppress
 from attrs import define
 
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.port import TaskLog
-from oncekeeper.log.tables.run_log import TableRunLog
 from oncekeeper.node.ports import LogPart
 
 _log = logging.getLogger("oncekeeper.node")
@@ -33,15 +31,11 @@ class RunIndexer:
             with suppress(LogUnusable):  # other parts of the node report that
                 if not self._is_leader():
                     continue
-                if (build := await self._log.run(_builder_of)) is None:
+                if (build := await self._log.run(lambda log: log.run_index_builder())) is None:
                     return
                 # The build may take minutes, and neither the log's threads nor the node's end must wait for it.
                 threading.Thread(target=_build, args=(build,), name="run index", daemon=True).start()
                 await asyncio.sleep(AGAIN_MS / 1000)
-
-
-def _builder_of(log: TaskLog) -> Callable[[], None] | None:
-    return log.run_index_builder() if isinstance(log, TableRunLog) else None
 
 
 def _build(build: Callable[[], None]) -> None:

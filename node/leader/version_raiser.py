@@ -38,15 +38,15 @@ _HOSTS_MAX = 5  # how many of them the note names
 
 @define(eq=False, slots=False)
 class VersionRaiser:
-    """``nodes``: the names of all nodes of the cluster. They may change. ``log_assigns``: whether the log
-    assigns its partitions."""
+    """``nodes``: the names of all nodes of the cluster. They may change. ``hides_marks_from``: as in
+    LogPart (node/ports.py)."""
 
     _ledger: Ledger
     _nodes: Collection[str]
     _proposer: Proposer
     _is_leader: Callable[[], bool]
     _notes: dict[str, str] = field(factory=dict)
-    _log_assigns: bool = False
+    _hides_marks_from: Callable[[str], bool] = field(default=lambda release: False)
 
     _waits_for: list[str] = field(factory=list, init=False)
     _able: dict[str, int] = field(factory=dict, init=False)
@@ -97,7 +97,7 @@ class VersionRaiser:
         outlived_ms = max((ledger.sessions[number].timeout_ms for number in able.values()), default=0)
         if missing or ledger.now_ms - self._able_since_ms < outlived_ms + LATE_MS:
             return
-        if wanted == MARKS_SINCE and self._log_assigns and (hosts := hosts_of_old_workers(ledger)):
+        if wanted == MARKS_SINCE and (hosts := hosts_of_old_workers(ledger, self._hides_marks_from)):
             self._notes[_NOTE] = (
                 f"the upgrade is not finished until the remote workers on {', '.join(hosts[:_HOSTS_MAX])} have "
                 "the new release: upgrade or stop them"

@@ -175,8 +175,6 @@ class Recovery:
     """Fires the schedules that were due by a time, and stores their tasks with the given function."""
     is_log_shared: bool = False
     """Whether nodes on other machines can reach the log."""
-    log_keeps_reach: bool = False
-    """Whether nodes keep a reach in this kind of log (node/session/reach.py)."""
     finished: Callable[[Ids], Awaitable[list[Finished]]] | None = None
     """Asks the history in PostgreSQL, if there is one, which of these tasks have finished."""
     has_outbox: bool = False
@@ -220,7 +218,7 @@ class Recovery:
         await self._outwait_workers()
         before = self.ledger.applied_index
         is_whole = begun.reach.is_whole_for(self.ledger.counts().allocated, self.ledger.now_ms)
-        has_reach = has_horizon and is_whole and self.log_keeps_reach
+        has_reach = has_horizon and is_whole and self.is_log_shared
         # A ledger that lacks more than the last moment may also lack that a person has let a retry run earlier.
         # After an interrupted recovery the ids have leapt, and the comparison says nothing.
         is_recent = not former.is_recovering and progress_of(self.ledger) >= former.progress

@@ -21,7 +21,7 @@ from oncekeeper.node.remote import relay_messages as relay
 from oncekeeper.node.remote.admission import Unwelcome, enlisting, name_of, read_hello
 from oncekeeper.node.remote.lease_keeper import LeaseKeeper
 from oncekeeper.node.remote.relay_messages import FarClock
-from oncekeeper.node.views.cluster.old_workers import TOO_OLD, overlooks_marks
+from oncekeeper.node.views.cluster.old_workers import TOO_OLD
 from oncekeeper.raft.ledger.commands import Command, Effects, Joined, Keep, Leave, Rejected
 from oncekeeper.raft.ledger.leases import FEW_QUEUES_MAX, LEASES_SINCE, MANY_QUEUES_SINCE
 from oncekeeper.raft.ledger.ledger import Ledger
@@ -52,7 +52,7 @@ class _Worker(msgspec.Struct, eq=False):
 class Gateway:
     """``handlers`` returns those that the cluster has. ``is_ready``: whether this node's ledger can be trusted.
     ``on_load`` gets what another node uses of the workers; None when its connection has ended.
-    ``log_assigns``: whether the log assigns its partitions."""
+    ``hides_marks_from``: as in LogPart (node/ports.py)."""
 
     _config: NodeConfig
     _ledger: Ledger
@@ -62,7 +62,7 @@ class Gateway:
     _handlers: Callable[[], Mapping[str, HandlerInfo]]
     _is_ready: Callable[[], bool]
     _on_load: Callable[[str, NodeLoad | None], None]
-    _log_assigns: bool
+    _hides_marks_from: Callable[[str], bool]
 
     def __attrs_post_init__(self) -> None:
         self._lease_ms = self._config.worker_lease_ms
@@ -169,7 +169,7 @@ class Gateway:
             )
 
     def _check_release(self, release: str) -> None:
-        if self._log_assigns and self._ledger.version >= MARKS_SINCE and overlooks_marks(release):
+        if self._ledger.version >= MARKS_SINCE and self._hides_marks_from(release):
             raise Unwelcome(TOO_OLD)
 
     def _check_version(self, version: int, needed_by: str) -> None:

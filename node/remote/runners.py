@@ -65,7 +65,7 @@ class Runners:
             handlers=lambda: self.handlers,
             is_ready=lambda: self._has_begun and is_ready(),
             on_load=lambda node, load: self.remote.others_use(node, load),
-            log_assigns=parts.log.group is not None,
+            hides_marks_from=parts.log.hides_marks_from,
         )
         self.remote: RemoteWorkers = RemoteWorkers(
             config,

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import TYPE_CHECKING
 
@@ -19,12 +20,12 @@ from attrs import define, field
 from oncekeeper.errors import LogUnusable
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.effects.retrying_log import DISK_RETRY_MS
-from oncekeeper.node.views.task.served_queues import possible_owners
+from oncekeeper.node.views.task.served_queues import possible_owners, possible_readers
 
 # These imports load all of Raft. The in-memory cluster for users' tests needs only owned_by(), so they do not run.
 if TYPE_CHECKING:
     from oncekeeper.node.cluster.config import NodeConfig
-    from oncekeeper.node.ports import LogPart
+    from oncekeeper.node.ports import GroupPart, LogPart
     from oncekeeper.node.session.session import SessionKeeper
     from oncekeeper.raft.ledger.ledger import Ledger
 
@@ -40,8 +41,22 @@ def _all_of(served: Iterable[Collection[str]]) -> frozenset[str]:
     return frozenset(queue for some in served for queue in some or ("*",))
 
 
+def assignment_of(
+    config: NodeConfig,
+    log: LogPart,
+    ledger: Ledger,
+    session: SessionKeeper,
+    notes: dict[str, str],
+    feed: Callable[[m.Assigned], None],
+) -> Assignment:
+    """This is the only place that asks who assigns the partitions."""
+    if (group := log.group) is None:
+        return LedgerAssignment(config, log, ledger, session, notes, feed)
+    return GroupAssignment(config, log, ledger, session, notes, feed, group)
+
+
 @define(eq=False, slots=False)
-class Assignment:
+class Assignment(ABC):
     """Tells the coordinator which partitions it owns, each time that this may have changed."""
 
     _config: NodeConfig
@@ -53,40 +68,144 @@ class Assignment:
     _feed: Callable[[m.Assigned], None]
     """Gives an event to the coordinator."""
 
+    @abstractmethod
+    def start(self, on_more: Callable[[frozenset[int] | None], None]) -> None:
+        """``on_more`` may be told of partitions that have grown."""
+
+    @abstractmethod
+    def assign(self) -> None:
+        """Call it when sessions, or the partitions that the log assigns, may have changed."""
+
+    @abstractmethod
+    def refresh(self) -> None:
+        """Follows the ledger's version, and the queues that nodes and remote workers serve.
+
+        The ledger tells nobody of these changes, so call this at intervals."""
+
+    @abstractmethod
+    def leave(self) -> None:
+        """Lets other nodes take over at once. Call it when this node has closed its session."""
+
+    @abstractmethod
+    def skip(self, partition: int) -> bool:
+        """Passes over tasks that the log deleted before they were run.
+        Returns False if the partition does not wait for that."""
+
+    @abstractmethod
+    def others(self) -> Mapping[int, str]:
+        """Returns the partitions that the log may have left without a node, each with its queue
+        (node/session/owner_watch.py)."""
+
+    @abstractmethod
+    def rejoin(self, why: str) -> None:
+        """Gets this node's partitions anew."""
+
+    @abstractmethod
+    def readers(self) -> Mapping[str, frozenset[str]]:
+        """Returns the live nodes that may get partitions, each with the queues that it serves."""
+
+    @abstractmethod
+    def error_of_log(self, ask_log: Callable[[], str]) -> str:
+        """Returns why this node cannot get tasks from the log; "" if it can. ``ask_log`` finds that out by a
+        request."""
+
+    @abstractmethod
+    def must_step_aside(self, lacks: str) -> bool:
+        """Whether others get our partitions only if we tell the ledger of this lack (node/session/fitness.py)."""
+
+    @property
+    def _takes_part(self) -> bool:
+        has_session = bool(self._session.session) and not self._session.fenced
+        return has_session and not self._session.is_aside and self._config.takes_tasks
+
+
+@define(eq=False, slots=False)
+class GroupAssignment(Assignment):
+    """The log's group assigns the partitions. Without a session this node leaves that group, too."""
+
+    _group: GroupPart
+
+    def start(self, on_more: Callable[[frozenset[int] | None], None]) -> None:
+        self._group.listen(self.assign, on_more)
+
+    def assign(self) -> None:
+        self._group.want(self._takes_part)
+        self._feed(m.Assigned(dict(self._group.positions), self._group.queues, costs=self._log.costs))
+
+    def refresh(self) -> None:
+        if self._config.served_queues:
+            # Some node must read the queues that only remote workers serve. But only those: such a log moves no
+            # tasks, so a node that serves the queue itself would not get the ones that are read here.
+            wanted = _all_of(lease.queues for lease in self._ledger.leases.values())
+            self._group.serve_also(wanted, _all_of(self._ledger.served_queues().values()))
+
+    def leave(self) -> None:
+        self._group.want(False)
+
+    def skip(self, partition: int) -> bool:
+        return self._group.skip(partition)
+
+    def others(self) -> Mapping[int, str]:
+        return self._group.others
+
+    def rejoin(self, why: str) -> None:
+        self._group.rejoin(why)
+
+    def readers(self) -> Mapping[str, frozenset[str]]:
+        return self._ledger.served_queues()
+
+    def error_of_log(self, ask_log: Callable[[], str]) -> str:
+        return self._group.outside
+
+    def must_step_aside(self, lacks: str) -> bool:
+        return lacks == "workers"  # the group itself moves the partitions of a node that cannot reach it
+
+
+@define(eq=False, slots=False)
+class LedgerAssignment(Assignment):
+    """Each node computes the owners from the ledger's sessions."""
+
     _seen: object = field(default=None, init=False)
     """The ledger's version and the nodes' queues for which the owners were last computed."""
     _assignments = 0
     """How often they were computed. An answer of the log counts only for the latest time."""
 
-    def refresh(self) -> None:
-        """Assigns again if the ledger's version changed, or a node said with a heartbeat which queues it serves.
+    def start(self, on_more: Callable[[frozenset[int] | None], None]) -> None:
+        """Does nothing, because the first session leads to the first assignment."""
 
-        The ledger tells nobody of these changes, so call this at intervals."""
-        if self._log.group is None and self._seen != (self._ledger.version, self._ledger.served_queues()):
+    def refresh(self) -> None:
+        if self._seen != (self._ledger.version, self._ledger.served_queues()):
             self.assign()
-        if self._log.group is not None and self._config.served_queues:
-            # Some node must read the queues that only remote workers serve. But only those: such a log moves no
-            # tasks, so a node that serves the queue itself would not get the ones that are read here.
-            wanted = _all_of(lease.queues for lease in self._ledger.leases.values())
-            self._log.group.serve_also(wanted, _all_of(self._ledger.served_queues().values()))
+
+    def leave(self) -> None:
+        """Does nothing, because the other nodes see that the session has ended."""
+
+    def skip(self, partition: int) -> bool:
+        return False
+
+    def others(self) -> Mapping[int, str]:
+        return {}
+
+    def rejoin(self, why: str) -> None:
+        self.assign()
+
+    def readers(self) -> Mapping[str, frozenset[str]]:
+        return possible_readers(self._log.partitions, self._ledger)
+
+    def error_of_log(self, ask_log: Callable[[], str]) -> str:
+        return ask_log()
+
+    def must_step_aside(self, lacks: str) -> bool:
+        return bool(lacks)
 
     def assign(self) -> None:
-        """Call it when sessions, or the partitions that the log assigns, may have changed."""
-        takes_part = bool(self._session.session) and not self._session.fenced and not self._session.is_aside
-        takes_part = takes_part and self._config.takes_tasks
-        if self._log.group is not None:
-            # The log assigns the partitions. Without a session this node leaves the log's group, too.
-            self._log.group.want(takes_part)
-            positions = dict(self._log.group.positions)
-            self._feed(m.Assigned(positions, self._log.group.queues, has_all_submits=True))
-            return
         nodes = self._ledger.served_queues()
         self._seen = self._ledger.version, nodes
         self._assignments += 1
         own_number = self._assignments
         self._notes.pop("queues", None)
-        if not takes_part:
-            self._feed(m.Assigned({}))
+        if not self._takes_part:
+            self._feed(m.Assigned({}, costs=self._log.costs))
             return
         chosen = possible_owners(self._log.partitions, nodes, self._ledger.version)
         owner_of = owners(self._log.partitions, chosen, even=self._ledger.version >= EVEN)
@@ -98,7 +217,8 @@ class Assignment:
 
         def answer(committed: Mapping[int, int]) -> None:
             if own_number == self._assignments:  # else the owners have changed while we waited for the log
-                self._feed(m.Assigned({number: committed.get(number, 0) for number in owned}, served=served))
+                positions = {number: committed.get(number, 0) for number in owned}
+                self._feed(m.Assigned(positions, served=served, costs=self._log.costs))
 
         def failed(error: LogUnusable) -> None:
             if own_number == self._assignments:

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
 from typing import Final
 
 from attrs import define, field
@@ -23,6 +22,7 @@ from oncekeeper.node.cluster.config import NodeConfig
 from oncekeeper.node.pools.events import PoolEvent, WorkerFailed, WorkerStarted
 from oncekeeper.node.pools.pools import WorkerPools
 from oncekeeper.node.ports import LogPart
+from oncekeeper.node.session.assignment import Assignment
 from oncekeeper.node.session.session import SessionKeeper
 from oncekeeper.raft.ledger.ledger import Ledger
 
@@ -51,8 +51,7 @@ class Fitness:
     _session: SessionKeeper
     _notes: dict[str, str]
     """What this node shows to people about its troubles, by topic."""
-    _assign: Callable[[], None]
-    """Computes anew which partitions are this node's."""
+    _assignment: Assignment
 
     lacks = ""
     """Why this node cannot work: "log" or "workers"; "" if it can."""
@@ -92,7 +91,7 @@ class Fitness:
                 self._asked.cancel()
 
     async def check(self) -> None:
-        errors = {"log": self._error_of_log(), "workers": self._error_of_workers()}
+        errors = {"log": self._assignment.error_of_log(self._ask_log), "workers": self._error_of_workers()}
         lacks, error = next(((what, error) for what, error in errors.items() if error), ("", ""))
         self._failed_checks = self._failed_checks + 1 if lacks else 0
         if self._failed_checks < FAILED_CHECKS and self._silent_checks < SILENT_CHECKS:
@@ -108,9 +107,8 @@ class Fitness:
             )
         await self._step_aside()
 
-    def _error_of_log(self) -> str:
-        if self._log.group is not None:
-            return self._log.group.outside
+    def _ask_log(self) -> str:
+        """Begins a new question if one is due, and returns the error that the earlier ones have found."""
         if not self._is_log_remote:
             return ""
         if self._asked is not None and not self._asked.done():
@@ -135,15 +133,12 @@ class Fitness:
         return next((error for kind, error in self._worker_errors.items() if not self._pools.slots(kind)), "")
 
     async def _step_aside(self) -> None:
-        """Tells the ledger whether this node takes tasks. A node that cannot reach Kafka need not, because Kafka
-        itself reassigns its partitions."""
+        """Tells the ledger whether this node takes tasks."""
         others = self._ledger.served_queues().keys() - {self._config.node_id}
-        is_aside = bool(others) and (
-            self.lacks == "workers" or (self.lacks == "log" and self._log.group is None)
-        )
+        is_aside = bool(others) and self._assignment.must_step_aside(self.lacks)
         if is_aside != self._session.is_aside:
             self._session.is_aside = is_aside
-            self._assign()
+            self._assignment.assign()
         if is_aside and self.lacks == "workers":
             self._pools.return_waiting(_NOTES["workers"])  # so that their claims are given back
         await self._session.correct(self._ledger.session_of(self._config.node_id))

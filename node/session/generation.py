@@ -29,7 +29,7 @@ import logging
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from math import inf
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from attrs import define, field
 from msgspec.structs import replace
@@ -42,8 +42,6 @@ from oncekeeper.log.reach import Reach
 from oncekeeper.node.ports import Clock, LogPart, RestoreNotePart
 from oncekeeper.raft.ledger.ledger import Ledger
 
-T = TypeVar("T")
-
 _log = logging.getLogger("oncekeeper.node")
 
 COMPARE_S: Final = 1.0
@@ -52,10 +50,6 @@ HORIZON_MS: Final = 1_000
 """How far ahead a node sets the horizon. It sets the next one when half of that is left."""
 HORIZONS_SINCE: Final = 6
 """From this version of the ledger on, all nodes are of a release that keeps the horizon."""
-WRITE_MS: Final = 1_000
-"""How often a busy cluster writes its progress."""
-RARE_WRITE_MS: Final = 300_000
-"""The same for a log that assigns its partitions. It keeps these records, and each program reads them all."""
 WAIT_S: Final = 0.02
 CLAIM_WAIT_S: Final = 0.5
 LEAP_MIN: Final = 1 << 32
@@ -119,7 +113,7 @@ def read_state(log: TaskLog) -> LogState:
     progress = record.progress if record else Progress(last_session=int(_has_passed_tasks(log)))
     if life and (restored := read_restored_ids(log)) > progress.allocated:
         return LogState(record and replace(record, life=""), life, Progress(restored))
-    return LogState(record, life, progress, getattr(log, "bases", {}))
+    return LogState(record, life, progress, log.bases)
 
 
 def _has_passed_tasks(log: TaskLog) -> bool:
@@ -203,7 +197,7 @@ class GenerationGuard:
 
     @property
     def keeps_reach(self) -> bool:
-        return bool(self._life) and self._log.group is None
+        return bool(self._life)
 
     @property
     def knows_reach(self) -> bool:
@@ -297,7 +291,7 @@ class GenerationGuard:
     async def _compare(self) -> None:
         asked_ms = self._clock.lease_ms()
         ledger_ms = self._ledger.now_ms
-        seen = await self._ask(read_state)
+        seen = await self._log.run_urgent(read_state)
         if not await self._fits(seen) or self._note.at_ms():
             return
         self.seen = seen
@@ -356,7 +350,7 @@ class GenerationGuard:
             return True
         if self._life != record.life or (self._life and self._wants_horizon):
             return True
-        every_ms = WRITE_MS if self._log.group is None else RARE_WRITE_MS
+        every_ms = self._log.progress_every_ms
         is_busy = self._has_claimed or ours.allocated > record.progress.allocated
         return is_busy and ours > record.progress and not 0 <= ours.now_ms - record.progress.now_ms < every_ms
 
@@ -385,7 +379,7 @@ class GenerationGuard:
         )
         self._has_claimed = False
         began_ms = self._clock.lease_ms()
-        stands = await self._ask(lambda log: put(log, new))
+        stands = await self._log.run_urgent(lambda log: put(log, new))
         self._took_ms = self._clock.lease_ms() - began_ms
         self._wants_horizon = False
         self._written(seen, stands)
@@ -403,7 +397,7 @@ class GenerationGuard:
             return
         new = replace(self.record, reach=more)
         try:
-            self._written(seen, await self._ask(lambda log: put(log, new)))
+            self._written(seen, await self._log.run_urgent(lambda log: put(log, new)))
         except (Unsent, UnknownAppend, LogUnusable):
             self._wants_horizon = True
             self.hurry()
@@ -422,8 +416,4 @@ class GenerationGuard:
         if self._has_claimed and self.is_sure and last.progress > self.record.progress:
             with suppress(TimeoutError, Unsent, UnknownAppend, LogUnusable):
                 async with asyncio.timeout(within_s):
-                    await self._ask(lambda log: put(log, last))
-
-    def _ask(self, work: Callable[[TaskLog], T]) -> Awaitable[T]:
-        # Claims wait for this. So take the thread without long jobs: searches on Kafka, retention in a database.
-        return self._log.query(work) if self._log.group is None else self._log.run(work)
+                    await self._log.run_urgent(lambda log: put(log, last))

@@ -6,12 +6,14 @@ keeps working when ``TaskLog`` grows.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import cast
 
 from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.log.fingerprints import has_own_number
+from oncekeeper.log.items import Needles, Sifted
 from oncekeeper.log.port import Appended, Costs, EndedTask, Fetched, Located, ReturnMark, TaskLog, Unsent
+from oncekeeper.log.sifting import sift_by_reading
 from oncekeeper.message.envelope import SMALL_BODY_BYTES, TaskBatch
 
 _SEARCH_TASKS = 1_000  # beginning a search takes as long as reading so many tasks
@@ -25,9 +27,17 @@ class LogDefaults:
         reads_each_task=True,
         store_has_copies=True,
         has_index=False,
+        stores_every_submit=True,
+        writes_in_steps=True,
         writes_pages_apart=True,
         sure_body_bytes=SMALL_BODY_BYTES,
     )
+
+    has_met_others = False
+
+    @property
+    def bases(self) -> Mapping[int, int]:
+        return {}
 
     def append_new(self, batches: Sequence[TaskBatch]) -> tuple[list[Appended], set[TaskId] | None]:
         return cast(TaskLog, self).append(batches), None
@@ -60,6 +70,15 @@ class LogDefaults:
 
     def risks(self) -> list[str]:
         return []
+
+    def stored_bytes(self) -> int:
+        return 0
+
+    def run_index_builder(self) -> Callable[[], None] | None:
+        return None
+
+    def sift(self, partition: int, before: int, tasks_max: int, needles: Needles) -> Sifted:
+        return sift_by_reading(cast(TaskLog, self), partition, before, tasks_max, needles)
 
     def queue_of(self, partition: int) -> str | None:
         return None

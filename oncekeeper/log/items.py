@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from typing import NamedTuple
+
 import msgspec
 
 from oncekeeper.message.envelope import TaskBatch
@@ -57,6 +60,19 @@ class Gap(_Offsets, frozen=True):
 Item = Fetched | Undecodable | Gap
 """What a read returns. Each item covers the offsets from ``base`` to ``base + count - 1``, and the next item begins
 right after it. Only if retention has deleted tasks that were not read yet, some are missing in between."""
+
+
+Needles = Sequence[Sequence[bytes]]
+"""A wanted message has at least one text of each group. No text has any of the characters *?[%."""
+
+
+class Sifted(NamedTuple):
+    batches: list[Fetched]
+    """Newest first. The first one may reach beyond the offset that was asked for, and some may lack the needles."""
+    below: int
+    """The tasks below this offset were not looked at. 0: there are none."""
+    stored_ms: int
+    """When the task at ``below`` was stored; 0: unknown."""
 
 
 class NotInMemory(Exception):

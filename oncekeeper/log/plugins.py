@@ -10,7 +10,6 @@ from __future__ import annotations
 import sys
 from importlib import import_module
 from pathlib import Path
-from types import MethodType
 from typing import Any, Protocol, cast
 
 import msgspec
@@ -134,7 +133,7 @@ def _add_defaults(log: object) -> None:
     for name in _lacking(log, LogDefaults):
         default = vars(LogDefaults)[name]
         if hasattr(log, "__dict__"):
-            vars(log)[name] = MethodType(default, log) if callable(default) else default
+            vars(log)[name] = default.__get__(log) if hasattr(default, "__get__") else default
         else:
             setattr(type(log), name, default)
 
@@ -179,6 +178,12 @@ def refuse_plain(plugin: LogPlugin, address: LogAddress) -> None:
     if address.encryption_keys and not getattr(plugin, "encrypts", False):
         scheme = address.url.partition(":")[0]
         raise ValueError(f"encryption_keys: log={scheme!r} cannot encrypt tasks: use another log, or no keys")
+
+
+def nodes_at(address: LogAddress) -> list[str]:
+    """Returns the addresses of the nodes that take tasks from this log; none if its plugin cannot tell."""
+    plugin = plugin_of(address.url)
+    return list(plugin.nodes_at(address)) if hasattr(plugin, "nodes_at") else []
 
 
 def open_place(address: LogAddress, *, create: bool = False) -> TaskLog:

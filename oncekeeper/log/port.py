@@ -7,7 +7,7 @@ position* of the partition forwards. All tasks below this position have ended, o
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Annotated, Literal, Protocol, runtime_checkable
 
 import msgspec
@@ -21,6 +21,7 @@ from oncekeeper.log.items import Appended as Appended
 from oncekeeper.log.items import Fetched as Fetched
 from oncekeeper.log.items import Gap as Gap
 from oncekeeper.log.items import Item as Item
+from oncekeeper.log.items import Needles, Sifted
 from oncekeeper.log.items import Undecodable as Undecodable
 from oncekeeper.log.items import bytes_of as bytes_of
 from oncekeeper.message.envelope import BODY_BYTES_MAX, TaskBatch
@@ -166,6 +167,10 @@ class Costs(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the store of delayed tasks has copies of the messages, so that the partitions may lack them."""
     has_index: bool = True
     """Whether the log finds a task by its id without a search."""
+    stores_every_submit: bool = False
+    """Whether the log also stores the later submits of an id, so that nodes must tell them from the first."""
+    writes_in_steps: bool = False
+    """Whether a writer that dies may leave an append half way, so that it needs ``finish_writes``."""
     writes_pages_apart: bool = False
     """Whether a page of a run and its tasks are two writes, so that a repeated turn must submit them again."""
     sure_body_bytes: int = BODY_BYTES_MAX
@@ -188,6 +193,11 @@ class TaskLog(Protocol):
     @property
     def delays(self) -> WaitStore:
         """The store in which tasks wait outside their partitions. Use it in the same thread as the log."""
+        ...
+
+    @property
+    def has_met_others(self) -> bool:
+        """Whether other programs have appended during our last append, as far as the log can tell."""
         ...
 
     def append(self, batches: Sequence[TaskBatch]) -> list[Appended]:
@@ -257,6 +267,11 @@ class TaskLog(Protocol):
         """
         ...
 
+    def sift(self, partition: int, before: int, tasks_max: int, needles: Needles) -> Sifted:
+        """Reads backwards, and may leave out batches that lack the needles (sifting.py). Looks at about
+        ``tasks_max`` tasks below the offset ``before``, and at one batch at least."""
+        ...
+
     def queue_of(self, partition: int) -> str | None:
         """Returns the queue of a partition that ``ends`` has named; None if partitions have tasks of all queues."""
         ...
@@ -310,12 +325,15 @@ class TaskLog(Protocol):
 
     def earlier_submits(self, read: Sequence[Fetched], read_s: float) -> dict[TaskId, TaskBatch]:
         """Takes tasks of one partition, and returns the first submits of those keys that stand earlier in another
-        partition, above its committed position. ``read_s``: when they were read, by ``time.monotonic``."""
+        partition, above its committed position. ``read_s``: when they were read, by ``time.monotonic``.
+        May raise NotFinished (items.py)."""
         ...
 
     def has_scattered_keys(self, queue: str) -> bool:
         """Whether this queue has tasks for which ``may_be_anywhere`` (fingerprints.py) holds. It may leave out
-        those that the committed positions have passed, and that ``delays`` shows if they still wait."""
+        those that the committed positions have passed, and that ``delays`` shows if they still wait.
+
+        May raise NotFinished (items.py). Then the answer holds for the time of the first call."""
         ...
 
     def find_cost(self) -> int:
@@ -377,6 +395,11 @@ class TaskLog(Protocol):
         """A text that changes whenever the log may have been restored from a copy; "" if the log cannot tell."""
         ...
 
+    @property
+    def bases(self) -> Mapping[int, int]:
+        """The offset at which each partition began the present life; empty if the log cannot tell."""
+        ...
+
     def generation(self) -> Generation | None:
         """Returns the log's record about its ledger, or None if no node has written one."""
         ...
@@ -387,6 +410,15 @@ class TaskLog(Protocol):
 
     def heads(self) -> Iterator[bytes]:
         """Yields the first bytes of each text in the log. They name the key that encrypts the text, if any."""
+        ...
+
+    def stored_bytes(self) -> int:
+        """Returns the size of the log; 0 if it cannot tell."""
+        ...
+
+    def run_index_builder(self) -> Callable[[], None] | None:
+        """Returns a function that adds the index for lists of workflow runs, if an old log lacks it. The function
+        may be called in any thread. It may take long, and may raise LogUnusable."""
         ...
 
     def risks(self) -> list[str]:

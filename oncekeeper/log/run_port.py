@@ -91,6 +91,11 @@ def runs_of(log: TaskLog) -> RunLog:
     return cast(RunLog, log)
 
 
+def summaries_in(log: TaskLog, after: SummaryCursor, limit: int) -> list[HistoryRecord]:
+    """Returns the next summaries, in the log's own order. The log of a plugin that keeps no runs has none."""
+    return runs_of(log).summaries(after, limit, newest_first=False) if hasattr(log, "append_pages") else []
+
+
 def records_of(opened: Iterable[ParkedTask]) -> list[HistoryRecord]:
     """Raises LogUnusable for a record that cannot be decrypted. To leave it out would cut its history short."""
     records = []

@@ -6,39 +6,16 @@ its database compare the bytes. Any other log is read and decoded.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import NamedTuple, Protocol, runtime_checkable
-
+from oncekeeper.log.items import Needles, Sifted
 from oncekeeper.log.port import PAGE_BYTES, Fetched, TaskLog, bytes_of
-
-Needles = Sequence[Sequence[bytes]]
-"""A wanted message has at least one text of each group. No text has any of the characters *?[%."""
-
-
-class Sifted(NamedTuple):
-    batches: list[Fetched]
-    """Newest first. The first one may reach beyond the offset that was asked for, and some may lack the needles."""
-    below: int
-    """The tasks below this offset were not looked at. 0: there are none."""
-    stored_ms: int
-    """When the task at ``below`` was stored; 0: unknown."""
-
-
-@runtime_checkable
-class SiftingLog(Protocol):
-    def sift(self, partition: int, before: int, tasks_max: int, needles: Needles) -> Sifted:
-        """Looks at about ``tasks_max`` tasks below the offset ``before``, and at one batch at least."""
-        ...
 
 
 def has_needles(text: bytes, needles: Needles) -> bool:
     return all(any(each in text for each in group) for group in needles)
 
 
-def sift(log: TaskLog, partition: int, before: int, tasks_max: int, needles: Needles) -> Sifted:
-    """Does ``SiftingLog.sift`` on any log."""
-    if isinstance(log, SiftingLog):
-        return log.sift(partition, before, tasks_max, needles)
+def sift_by_reading(log: TaskLog, partition: int, before: int, tasks_max: int, needles: Needles) -> Sifted:
+    """Does ``TaskLog.sift`` for a log that cannot compare the bytes itself."""
     at = below = max(0, before - tasks_max)
     batches: list[Fetched] = []
     size = 0

@@ -61,7 +61,8 @@ class LogHandle:
     @property
     def has_met_others(self) -> bool:
         """Whether other programs have just appended at the same time, as far as the log can tell."""
-        return getattr(self._log, "has_met_others", False)
+        log = self._log  # another thread may close it
+        return log is not None and log.has_met_others
 
     def use(self, act: Callable[[TaskLog], T]) -> T:
         """Calls ``act`` with the log. Raises LogUnusable or SubmitFailed if the log cannot be opened."""

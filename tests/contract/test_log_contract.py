@@ -13,6 +13,7 @@ from oncekeeper.log.port import TaskLog
 from tests.support.key_files import key_ring, tasks_wait_for_missing_keys
 from tests.support.log_suite import *  # noqa: F403
 from tests.support.log_suite import Clock
+from tests.support.table_suite import *  # noqa: F403
 
 
 @pytest.fixture(params=["embedded", "memory", "encrypted"])

@@ -16,17 +16,12 @@ from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.operations.cancel_and_retry import _park
 from tests.support.key_files import tasks_wait_for_missing_keys
 from tests.support.log_suite import *  # noqa: F403
-from tests.support.log_suite import RealClock, Traits
+from tests.support.log_suite import RealClock
 
 
 @pytest.fixture
 def clock() -> RealClock:
     return RealClock()
-
-
-@pytest.fixture
-def traits() -> Traits:
-    return Traits(whole_rows=False)
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ from oncekeeper.log.kafka.log import open_kafka
 from oncekeeper.log.port import TaskLog
 from tests.support.kafka_rights import LOGIN, Account
 from tests.support.log_suite import *  # noqa: F403
-from tests.support.log_suite import RealClock, Traits
+from tests.support.log_suite import RealClock
 
 pytestmark = pytest.mark.nightly
 
@@ -18,11 +18,6 @@ pytestmark = pytest.mark.nightly
 @pytest.fixture
 def clock() -> RealClock:
     return RealClock()
-
-
-@pytest.fixture
-def traits() -> Traits:
-    return Traits(whole_rows=False)
 
 
 @pytest.fixture

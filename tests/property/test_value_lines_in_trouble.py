@@ -12,6 +12,7 @@ from oncekeeper.dedup.ids import Ids, ids_of, keyed_id
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.log import reservations
+from oncekeeper.log.defaults import LogDefaults
 from oncekeeper.log.delay_port import RUN, WHEN_ADMITTED_MS, Deferral, WaitsFor, when_admitted
 from oncekeeper.message.envelope import TIME_MS_MAX, TaskBatch
 from oncekeeper.message.value_keys import partition_of_value, value_keys
@@ -74,7 +75,7 @@ def test_rows_that_were_loaded_in_a_pause_are_found_again_when_their_partition_c
         node.answer_one()
     world.propose((PutQueue("default", True),))
     world.work(1)
-    node.feed(m.Assigned({}, node.queues))
+    node.feed(m.Assigned({}, node.queues, costs=node.costs))
     node.assign()
     world.propose((PutQueue("default", False),))
     world.check_end()
@@ -227,7 +228,7 @@ def test_kafka_is_asked_for_its_end_after_a_load_has_found_rows_that_were_not_re
     async def run(work):
         return work(world.log)
 
-    log = SimpleNamespace(group=object(), ask=lambda work, answer, _: answer(work(world.log)))
+    log = SimpleNamespace(costs=LogDefaults.costs, ask=lambda work, answer, _: answer(work(world.log)))
     crash = SimpleNamespace(reached=lambda *_: None)
     fed = []
     effects = DelayEffects(

@@ -17,8 +17,10 @@ from typing import Any
 
 from oncekeeper.chaos.testing.coordinator_driver import CoordinatorDriver, Marks
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of
+from oncekeeper.log.defaults import LogDefaults
 from oncekeeper.log.embedded.log import EmbeddedLog
 from oncekeeper.log.memory import MemoryLog
+from oncekeeper.log.port import Costs
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.settings import CoordinatorSettings, ValueSettings
@@ -245,7 +247,12 @@ class FakeNode(CoordinatorDriver[World]):
         positions = {number: committed.get(number, 0) for number, name in owners.items() if name == self.name}
         served = {number: self.world.served.get(name, frozenset()) for number, name in owners.items()}
         served = served if self.name in self.world.served else {}
-        self.feed(m.Assigned(positions, self.queues, served, has_all_submits=bool(self.queues)))
+        self.feed(m.Assigned(positions, self.queues, served, costs=self.costs))
+
+    @property
+    def costs(self) -> Costs:
+        """With ``queues``, the log is like Kafka."""
+        return LogDefaults.costs if self.queues else Costs()
 
     def work_one(self, die_before_report: bool = False) -> None:
         """A worker runs one task of the oldest Work: mark, effect, mark, report."""

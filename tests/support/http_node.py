@@ -45,6 +45,7 @@ from oncekeeper.node.telemetry.activity import TaskActivity
 from oncekeeper.node.telemetry.node_counts import NodeCounts
 from oncekeeper.node.telemetry.stall import Stall
 from oncekeeper.node.telemetry.task_output import TaskOutputs
+from oncekeeper.node.views.task.served_queues import possible_readers
 from oncekeeper.raft.ledger.codec import encode_proposal
 from oncekeeper.raft.ledger.commands import (
     Answer,
@@ -227,6 +228,9 @@ class FakeNode:
             raise PeerUnreachable(f"node {node}: connection refused")
         answer = self.answers[node](method, path)
         return answer if isinstance(answer, PeerAnswer) else PeerAnswer(200, answer)
+
+    def readers(self) -> dict[str, frozenset[str]]:
+        return possible_readers(self.identity.partitions, self.ledger)
 
     def skip(self, partition: int) -> bool:
         return partition in self.stuck and not self.stuck.discard(partition)

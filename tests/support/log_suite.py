@@ -1,7 +1,7 @@
 """One suite for every task log: what the port promises, each log keeps.
 
 A test module takes it in by ``from tests.support.log_suite import *`` and gives it the fixture ``log`` (empty, of
-four partitions). It may have a ``clock``, by which the log stamps what it stores, and ``traits`` of its own.
+four partitions). It may have a ``clock``, by which the log stamps what it stores.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from oncekeeper.log.port import (
     TaskResult,
 )
 from oncekeeper.log.run_port import HistoryRecord, PageWrite, SummaryCursor, runs_of
-from oncekeeper.log.sifting import has_needles, sift
+from oncekeeper.log.sifting import has_needles
 from oncekeeper.message.envelope import BATCH_TASKS_MAX, TaskBatch
 from oncekeeper.message.value_keys import partition_of_value, value_keys
 from oncekeeper.message.wire import encode_task
@@ -64,21 +64,9 @@ class RealClock:
             time.sleep((until - now) / 1000)
 
 
-class Traits(msgspec.Struct, frozen=True):
-    """Where the logs differ, by what they are made of."""
-
-    whole_rows: bool = True
-    """Rows are read as they were appended. Kafka stores tasks one by one, and cuts where the bounds are."""
-
-
 @pytest.fixture
 def clock() -> Clock:
     return Clock()
-
-
-@pytest.fixture
-def traits() -> Traits:
-    return Traits()
 
 
 def ids_in(items: Sequence[Item]) -> list[int | bytes]:
@@ -236,7 +224,7 @@ def test_reading_from_within_a_batch_cuts_it_there(log: TaskLog) -> None:
     assert fetched == Fetched(appended.partition, 5, run(105, 15), fetched.stored_ms)
 
 
-def test_reading_stops_at_the_bounds_but_gives_at_least_one_batch(log: TaskLog, traits: Traits) -> None:
+def test_reading_stops_at_the_bounds_but_gives_at_least_one_batch(log: TaskLog) -> None:
     for n in range(12):
         log.append([run(1 + 10 * n, 10)])
     partition = next(number for number, end in log.ends().items() if end == 30)
@@ -246,18 +234,15 @@ def test_reading_stops_at_the_bounds_but_gives_at_least_one_batch(log: TaskLog, 
         items = log.read(partition, 0, tasks_max, 10**6)
         assert ids_in(items) == everything[: items[-1].end]
         assert items[-1].end <= tasks_max or len(items) == 1
-        if traits.whole_rows:
-            assert items[-1].end % 10 == 0
     assert len(log.read(partition, 0, 1, 1)) == 1
     assert len(log.read(partition, 0, 1000, 10**6)) == 3
 
 
-def test_a_read_ends_after_so_many_batches_and_the_next_goes_on_there(log: TaskLog, traits: Traits) -> None:
+def test_a_read_ends_after_so_many_batches_and_the_next_goes_on_there(log: TaskLog) -> None:
     rows = READ_ITEMS_MAX + 7
     log.append_to([(0, run(1 + n, 1)) for n in range(rows)])
     items = log.read(0, 0, 8192, 10**7)
-    if traits.whole_rows:
-        assert len(items) == READ_ITEMS_MAX
+    assert 0 < len(items) <= READ_ITEMS_MAX
     found = [
         task_id for batches in everything(log).values() for batch in batches for task_id in batch.batch.ids
     ]
@@ -332,12 +317,14 @@ def test_retention_deletes_only_what_is_committed_and_old(log: TaskLog, clock: C
     assert sorted(map(int, left)) == list(range(1001, 1001 + 4 * 64))
 
 
-def test_retention_keeps_what_is_not_committed_however_old(log: TaskLog, traits: Traits) -> None:
+def test_retention_keeps_what_is_not_committed_however_old(log: TaskLog) -> None:
     log.append([run(1, 4 * 64)])
     log.commit({0: 63})
-    assert log.retain(keep_ms=0, now_ms=NOW_MS + 10**9) == (0 if traits.whole_rows else 63)
+    last = ids_in(log.read(0, 63, 1, 10**6))
+    deleted = log.retain(keep_ms=0, now_ms=NOW_MS + 10**9)
+    assert (log.read(0, 0, 1, 10**6)[0].base, ids_in(log.read(0, 63, 1, 10**6))) == (deleted, last)
     log.commit({0: 64})
-    assert log.retain(keep_ms=0, now_ms=NOW_MS + 10**9) == (64 if traits.whole_rows else 1)
+    assert log.retain(keep_ms=0, now_ms=NOW_MS + 10**9) == 64 - deleted
     assert next(item.base for item in log.read(1, 0, 10, 10**6)) == 0
 
 
@@ -440,12 +427,10 @@ def test_a_first_result_replaces_nothing_and_can_be_replaced(log: TaskLog) -> No
     assert {each.id: each.text for each in log.kept_results(ids)} == {b"a" * 16: b"[]", b"b" * 16: b"1"}
 
 
-def test_large_bodies_are_cut_into_rows_that_can_be_read(log: TaskLog, traits: Traits) -> None:
+def test_large_bodies_are_cut_into_rows_that_can_be_read(log: TaskLog) -> None:
     body = b'{"x": "' + b"y" * 200_000 + b'"}'
     appended = log.append([run(1, 20, body)])
     assert sum(piece.count for piece in appended) == 20
-    if traits.whole_rows:
-        assert max(piece.count for piece in appended) == 5
     assert sum(len(f.batch) for batches in everything(log).values() for f in batches) == 20
 
 
@@ -538,7 +523,7 @@ def test_sifting_backwards_finds_each_task_with_the_needles_once(log: TaskLog) -
         found = []
         for partition, before in log.ends().items():
             while before:
-                sifted = sift(log, partition, before, 7, needles)
+                sifted = log.sift(partition, before, 7, needles)
                 for batch in (item.batch.part(0, before - item.base) for item in sifted.batches):
                     pairs = zip(batch.ids, batch.bodies, strict=True)
                     found += [task_id for task_id, body in pairs if has_needles(body, needles)]

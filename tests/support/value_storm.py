@@ -94,7 +94,7 @@ class StormNode(FakeNode):
             ours = [number for number, name in enumerate(self.owners) if name == self.name]
             served = {at: self.world.served.get(name, frozenset()) for at, name in enumerate(self.owners)}
             positions = {number: committed.get(number, 0) for number in ours}
-            self.feed(m.Assigned(positions, self.queues, served if self.world.served else {}))
+            self.feed(m.Assigned(positions, self.queues, served if self.world.served else {}, self.costs))
 
     def steps(self):
         """Yields what may happen next: (kind, function)."""
@@ -447,7 +447,7 @@ class Storm(World):
             added = f"app.new{len(self.story)}"
             node.feed(m.HandlersKnown({**self.handlers, added: handler(added)}, self.slots))
         elif mishap == "forget" and node.alive:  # all that it has in memory
-            node.feed(m.Assigned({}, node.queues))
+            node.feed(m.Assigned({}, node.queues, costs=node.costs))
             node.assign()
         elif mishap == "misplace":  # as a bug could: the first task of each line goes astray for a while
             lines = node.coordinator._state.lines

@@ -1,6 +1,7 @@
 """Imports run down the page that docs/internals/architecture.md draws, and pure files are pure."""
 
 import ast
+import re
 from collections import Counter
 from importlib import import_module
 from pathlib import Path
@@ -98,6 +99,65 @@ def test_outside_of_its_log_kafka_is_known_only_by_the_names_that_users_type():
     ours = [path for path in sources(ROOT) if not {"kafka", "chaos", "cli"} & {*path.relative_to(ROOT).parts}]
     found = {path.name for path in ours if any("kafka" in name for name in names(path) - settings)}
     assert found == {"plugins.py"}
+
+
+KINDS_OF_LOGS = re.compile(
+    r"\w*(Kafka|Postgres|Embedded|Memory|Table|TableRun|Group|Remote|Near)(Log|Delays)|LogThread"
+    r"|\w+Wake|(Group|Ledger)Assignment|(Current|Remote|Followed)Index"
+)
+A_LOG = re.compile(r"(.*[._])?(log|plugin|wake|delays|delay_index|assignment)|plugin_of\(.*\)")
+
+
+def asks_which_log(node: ast.AST) -> bool:
+    """Whether it looks at a log's group, class or optional methods, or compares a URL with Kafka's scheme."""
+    match node:
+        case ast.Attribute(value=owner, attr="group"):
+            return bool(A_LOG.fullmatch(ast.unparse(owner)))
+        case ast.Call(func=ast.Name(id="isinstance" | "getattr" | "hasattr"), args=[asked, kind, *_]):
+            return bool(A_LOG.fullmatch(ast.unparse(asked)) or KINDS_OF_LOGS.search(ast.unparse(kind)))
+        case ast.Compare() | ast.Call(func=ast.Attribute(attr="startswith")):
+            return bool(re.search(r"'kafka(:/*)?'", ast.unparse(node)))
+    return False
+
+
+@pytest.mark.parametrize(
+    ("text", "asks"),
+    [
+        ("self._log.group is None", True),
+        ("isinstance(part, RemoteLog)", True),
+        ("isinstance(parts.wake, Pausable)", True),
+        ("getattr(plugin_of(url), 'news', None)", True),
+        ("hasattr(log, 'sift')", True),
+        ("config.log.startswith('kafka://')", True),
+        ("scheme == 'kafka'", True),
+        ("request.group", False),
+        ("isinstance(error, LogUnusable)", False),
+        ("log.costs.has_index", False),
+    ],
+)
+def test_a_question_for_the_kind_of_log_is_recognized(text: str, asks: bool):
+    assert any(map(asks_which_log, ast.walk(ast.parse(text)))) is asks
+
+
+def test_only_the_places_that_choose_a_part_ask_which_log_they_have():
+    """Add none: give the difference a method of TaskLog or LogPart, or a field of Costs."""
+    paths = {path: path.relative_to(ROOT).as_posix() for path in sources(ROOT)}
+    found = [
+        f"{name}: {ast.unparse(each)}"
+        for path, name in paths.items()
+        if not name.startswith(("oncekeeper/log/", "chaos/", "raft/"))  # Raft has a log of its own
+        for each in ast.walk(tree_of(path))
+        if asks_which_log(each)
+    ]
+    assert sorted(found) == [
+        "node/diskless/database_note.py: isinstance(log, PostgresLog)",  # containers have no other log
+        "node/effects/delay_indexes.py: isinstance(log.delays, TableDelays)",
+        "node/effects/log_access.py: plugin.group",
+        "node/session/assignment.py: log.group",
+        "node/system.py: getattr(plugin, 'news', None)",
+        "node/system.py: log.group",
+        "oncekeeper/submits/owned_records.py: getattr(log, 'kept_notes', None)",  # only through a node
+    ]
 
 
 def test_a_class_name_exists_once():

@@ -70,7 +70,7 @@ def drop_caches(world: World, seed: int) -> None:
             world.judge.note(name, "FAULT", None, "drops its caches")
             world.judge.reached.add("a node drops its caches")
             node._feed(Assigned({}))
-            node._assignment.assign()
+            node.assignment.assign()
 
     for _ in range(0 if world.options.long_lives else draw.choice((0, 3, 12))):
         world.scheduler.at(draw.uniform(BEGIN_S, world.healed_s), world.driver, strike)

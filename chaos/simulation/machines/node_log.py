@@ -27,10 +27,6 @@ class NodeLog(NearLog):
         self._process = process
         self._writer = _Writer(world, process)
 
-    group = None  # the ledger assigns the partitions
-    delay_index = None  # not needed, because all nodes see each write at once
-    trouble = ""
-
     def read(self, wanted: ReadSpan, answer: OnRead, failed: Callable[[LogUnusable], None]) -> None:
         """The store of delayed tasks may answer before a slow read, as it does with Kafka or PostgreSQL."""
         if not self._world.read_s_max:
@@ -38,11 +34,6 @@ class NodeLog(NearLog):
             return
         delay_s = self._world.read_s_max * self._world.random.random()
         self._process.loop.call_later(delay_s, super().read, wanted, answer, failed)
-
-    async def query(self, work: Callable[[Any], T]) -> T:
-        return await self.run(work)
-
-    fetch = search_keys = query
 
     async def run(self, work: Callable[[Any], T]) -> T:
         result: T = await self._process.loop.run_in_executor(None, work, self._writer)

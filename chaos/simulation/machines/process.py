@@ -26,6 +26,7 @@ from oncekeeper.node.cluster.config import NodeConfig, PeerAddress
 from oncekeeper.node.cluster.locks import Locked
 from oncekeeper.node.cluster.roster import Roster, members_of
 from oncekeeper.node.cluster.supervisor import EXIT_BAD_CONFIG
+from oncekeeper.node.effects.wake import NobodyWakes
 from oncekeeper.node.leader.schedule_firer import ScheduleFirer
 from oncekeeper.node.node import Node
 from oncekeeper.node.pools.events import PoolSettings, WorkerStartError
@@ -84,7 +85,7 @@ class NoHttp:
         pass
 
 
-class Wake:
+class Wake(NobodyWakes):
     """Replaces the datagrams that wake nodes. They are fast, but sometimes lost."""
 
     def __init__(self, process: Process) -> None:

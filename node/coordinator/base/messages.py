@@ -23,7 +23,7 @@ import msgspec
 
 from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.log.delay_port import Deferral, LogPosition, WaitRow
-from oncekeeper.log.port import Fetched, Item, ParkedTask, Undecodable
+from oncekeeper.log.port import Costs, Fetched, Item, ParkedTask, Undecodable
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.base.flow_walk import Flow, FlowState
 from oncekeeper.node.coordinator.base.loans import Loan, Offers, Wish
@@ -69,8 +69,8 @@ class Assigned(msgspec.Struct, frozen=True):
     """The queue of each partition, if the log gives every queue partitions of its own."""
     served: Mapping[int, frozenset[str]] = msgspec.field(default_factory=dict)
     """The queues that the owner of each partition serves (an empty set: all), if this node serves only some."""
-    has_all_submits: bool = False
-    """Whether the log stores every submit of an id, so that nodes must tell the first from later ones."""
+    costs: Costs = msgspec.field(default_factory=Costs)
+    """Those of the log."""
 
 
 class WorkersReady(msgspec.Struct, frozen=True):

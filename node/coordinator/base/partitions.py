@@ -15,7 +15,7 @@ import itertools
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
-from oncekeeper.log.port import Fetched, Gap
+from oncekeeper.log.port import Costs, Fetched, Gap
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.left_tasks import LeftStream, LeftTasks
 from oncekeeper.node.coordinator.base.messages import PartitionView
@@ -81,8 +81,15 @@ class Partitions:
         """Their pieces that wait in memory for a time."""
         self.queues: Mapping[int, str] = {}
         """The queue of each partition. Empty if the log mixes the queues in its partitions."""
-        self.paused: frozenset[str] = frozenset()
+        self._paused: frozenset[str] = frozenset()
         """The queues that are paused now."""
+        self.costs = Costs()
+        """Those of the log."""
+
+    def describe(self, queues: Mapping[int, str], costs: Costs) -> None:
+        """Call it with the fields of ``Assigned``, before ``assign``."""
+        self.queues = queues
+        self.costs = costs
 
     def assign(self, positions: Mapping[int, int]) -> frozenset[int]:
         """Owns exactly these partitions from now on, new ones from the given positions.
@@ -114,7 +121,21 @@ class Partitions:
 
     def is_paused(self, number: int) -> bool:
         """Whether the partition is not read now, because all its tasks are of a paused queue."""
-        return bool(self.queues) and self.queues.get(number) in self.paused
+        return bool(self.queues) and self.queues.get(number) in self._paused
+
+    def pause(self, queues: frozenset[str]) -> bool:
+        """Exactly these queues are paused from now on. Returns whether that may stop or start whole partitions."""
+        self._paused = queues
+        return bool(self.queues)
+
+    @property
+    def unread_queues(self) -> frozenset[str]:
+        """The paused queues whose tasks can stay where they are, because their partitions are not read now."""
+        return self._paused if self.queues else frozenset()
+
+    def queue_of(self, number: int, otherwise: str) -> str:
+        """Returns the queue of a partition, or ``otherwise`` if it has tasks of all queues."""
+        return self.queues.get(number, otherwise)
 
     def is_ours(self, piece: TaskSlice) -> bool:
         return self.is_current(piece.partition, piece.epoch)

@@ -437,7 +437,7 @@ class Delays:
         """
         parts: dict[str, list[WaitRow]] = {}
         for row in effect.rows:
-            parts.setdefault(self._partitions.queues.get(row.partition, ""), []).append(row)
+            parts.setdefault(self._partitions.queue_of(row.partition, ""), []).append(row)
         return (EnqueueDue(tuple(rows)) for rows in parts.values())
 
     def loaded(self, event: m.DueLoaded) -> None:

@@ -43,7 +43,7 @@ class ValueTails:
     def poll(self) -> None:
         lines = self._lines
         settings = self._settings
-        needs_copies = bool(self._partitions.queues)
+        needs_copies = self._partitions.costs.store_has_copies
         bytes_max = settings.tails_bytes_max // (1 if needs_copies else WITHOUT_COPIES)
         left = 0
         if lines.tails and lines.now_ms >= self._step_ms:

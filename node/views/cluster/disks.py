@@ -10,7 +10,6 @@ from contextlib import suppress
 import msgspec
 
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.tables.log import TableLog
 from oncekeeper.node.api import LocalStatus, NodeApi
 
 LOW_SHARE = 0.05
@@ -33,9 +32,7 @@ async def stored_bytes(node: NodeApi, has_log: bool) -> dict[str, int]:
     found = {"postgres_history": node.records.copy_bytes}
     if has_log:
         with suppress(LogUnusable):
-            found["log"] = await node.with_log(
-                lambda log: log.stored_bytes() if isinstance(log, TableLog) else 0
-            )
+            found["log"] = await node.with_log(lambda log: log.stored_bytes())
     if directory := node.counts.disks.get("node"):
         with suppress(OSError):
             found["history"] = await asyncio.to_thread(os.path.getsize, os.path.join(directory, "history.db"))

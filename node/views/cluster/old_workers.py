@@ -9,6 +9,7 @@ lease, and from then on the nodes refuse it.
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 
 from oncekeeper.raft.ledger.ledger import Ledger
 
@@ -23,5 +24,5 @@ def overlooks_marks(release: str) -> bool:
     return _OLD_RELEASE.match(release) is not None
 
 
-def hosts_of_old_workers(ledger: Ledger) -> list[str]:
-    return sorted({lease.host for lease in ledger.all_leases() if overlooks_marks(lease.release)})
+def hosts_of_old_workers(ledger: Ledger, is_old: Callable[[str], bool]) -> list[str]:
+    return sorted({lease.host for lease in ledger.all_leases() if is_old(lease.release)})

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from oncekeeper.dedup.ids import keyed_id
 from oncekeeper.log.port import TaskLog
-from oncekeeper.log.run_port import HistoryRecord, SummaryCursor, runs_of
+from oncekeeper.log.run_port import HistoryRecord, SummaryCursor, summaries_in
 from oncekeeper.node.views.attention.needs import KnownCause, Need, Status
 from oncekeeper.node.views.runs.listing import SEARCHED_MAX, shown_key
 from oncekeeper.node.views.runs.loading import RunsAtHand, as_shown
@@ -98,4 +98,4 @@ async def _summaries(node: RunsAtHand) -> AsyncIterator[RunSummary]:
 
 
 def _page(after: SummaryCursor, log: TaskLog) -> list[HistoryRecord]:
-    return runs_of(log).summaries(after, SEARCHED_MAX, False) if hasattr(log, "append_pages") else []
+    return summaries_in(log, after, SEARCHED_MAX)

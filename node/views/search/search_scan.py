@@ -20,10 +20,11 @@ from typing import Annotated, NamedTuple
 import msgspec
 
 from oncekeeper.dedup.ids import TaskId, id_text
+from oncekeeper.log.items import Needles
 from oncekeeper.log.locating import parked_messages
 from oncekeeper.log.pages import StoreCursor
 from oncekeeper.log.port import ParkedTask, TaskLog
-from oncekeeper.log.sifting import Needles, has_needles, sift
+from oncekeeper.log.sifting import has_needles
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import LedgerAndLog
 from oncekeeper.node.history.model import NoCursor
@@ -207,7 +208,7 @@ class MessageScan:
         return read
 
     def _read_partition(self, log: TaskLog, source: _Source, before: int) -> _Read:
-        sifted = sift(log, int(source.name), before, source.tasks_max, self._needles)
+        sifted = log.sift(int(source.name), before, source.tasks_max, self._needles)
         hits: list[Hit] = []
         for item in sifted.batches:
             batch = item.batch.part(0, before - item.base)

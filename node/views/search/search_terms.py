@@ -17,7 +17,7 @@ import json
 import re
 from collections.abc import Iterator
 
-from oncekeeper.log.sifting import Needles
+from oncekeeper.log.items import Needles
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import ApiError
 

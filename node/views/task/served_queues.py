@@ -6,6 +6,7 @@ from collections.abc import Mapping, Set
 from itertools import zip_longest
 
 from oncekeeper.node.api import NodeApi
+from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.worker.messages import HandlerInfo
 
 CELERYS_QUEUE = "celery.oncekeeper"
@@ -42,6 +43,12 @@ def possible_owners(partitions: int, nodes: Mapping[str, frozenset[str]], versio
     return of_all_queues(partitions, nodes) if version >= ALL_QUEUES else [*nodes]
 
 
+def possible_readers(partitions: int, ledger: Ledger) -> dict[str, frozenset[str]]:
+    """Returns the ``possible_owners`` among the live nodes, each with its queues."""
+    nodes = ledger.served_queues()
+    return {name: nodes[name] for name in possible_owners(partitions, nodes, ledger.version)}
+
+
 def of_all_queues(partitions: int, nodes: Mapping[str, frozenset[str]]) -> list[str]:
     """If there are too many nodes, each set of queues gives one in turn. Otherwise the only node for a queue could
     be left without a partition, and its tasks would wait."""
@@ -68,13 +75,7 @@ def unserved_queues(node: NodeApi, found: Set[str]) -> list[str]:
 
     ``found``: the queues of tasks that wait, as far as nodes have read them. The application need not name them.
     """
-    nodes = node.ledger.served_queues()
-    identity = node.identity
-    if not identity.log_assigns:
-        nodes = {
-            name: nodes[name] for name in possible_owners(identity.partitions, nodes, node.ledger.version)
-        }
-    served = nodes.values()
+    served = node.readers().values()
     remote = {lease.queues for lease in node.ledger.leases.values()}
     if not (served and all(served) and all(remote)):
         return []

@@ -35,6 +35,7 @@ from oncekeeper.log.children import list_name, lists_of
 from oncekeeper.log.defaults import LogDefaults
 from oncekeeper.log.delay_table import OFFSETS, SHIFT, Database, Row
 from oncekeeper.log.generation import Generation, decode_generation, encode_generation
+from oncekeeper.log.items import Needles, Sifted
 from oncekeeper.log.keys import known_keys
 from oncekeeper.log.locating import parked_messages
 from oncekeeper.log.partitioning import Turns, partition_of_key
@@ -55,7 +56,7 @@ from oncekeeper.log.port import (
     page_length,
 )
 from oncekeeper.log.sealed_parking import lists_before, open_parked, results_of, seal_parked, show_parked
-from oncekeeper.log.sifting import Needles, Sifted, has_needles
+from oncekeeper.log.sifting import has_needles
 from oncekeeper.log.tables.delays import TableDelays
 from oncekeeper.log.tables.first_copies import KEYS, FirstCopies, has_repeats, without_copies
 from oncekeeper.log.tables.retention import Retention
@@ -118,10 +119,6 @@ class TableLog(LogDefaults):
         raise NotImplementedError
 
     def close(self) -> None:
-        raise NotImplementedError
-
-    def stored_bytes(self) -> int:
-        """Returns the size of all tables of the log, with their indexes. Raises LogUnusable."""
         raise NotImplementedError
 
     def _snapshot(self) -> AbstractContextManager[None]:

@@ -7,7 +7,7 @@ writer of a page succeed.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import chain
 
 from oncekeeper.dedup.ids import Ids
@@ -88,11 +88,6 @@ class TableRunLog(TableLog):
             (*values, limit),
         )
         return records_of(open_parked(self.ring, self._parked_task(*row)) for row in rows)
-
-    def run_index_builder(self) -> Callable[[], None] | None:
-        """Returns None if the log has the index ``runs_by_age``. Otherwise returns a function that adds it, on a
-        connection of its own. That may take long, and may raise LogUnusable."""
-        raise NotImplementedError
 
     def drop_run_records(self, ids: Sequence[bytes]) -> None:
         with self._write(alone=False) as database:

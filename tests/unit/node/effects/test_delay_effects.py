@@ -26,9 +26,7 @@ class Keys:
         self.notes = {}
         self.has_backlog = False
         memory = MemoryLog(3, lambda: 0)
-        log = SimpleNamespace(
-            group=object(), ask=lambda work, answer, _: answer(work(memory)), search_keys=self._search
-        )
+        log = SimpleNamespace(ask=lambda work, answer, _: answer(work(memory)), search_keys=self._search)
         clock = SimpleNamespace(monotonic_ms=lambda: self.now_ms)
         crash = SimpleNamespace(reached=lambda *_: None)
         self.effects = DelayEffects(

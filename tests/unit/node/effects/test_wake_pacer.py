@@ -1,8 +1,9 @@
 import asyncio
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 
+from oncekeeper.node.effects.wake import GroupWake, NobodyWakes
 from oncekeeper.node.effects.wake_pacer import WAIT_MS_MAX, WakePacer
 
 
@@ -38,7 +39,7 @@ async def test_a_busy_node_is_woken_once_for_all_that_has_grown_meanwhile():
 
 
 async def test_what_the_source_has_kept_during_the_wait_is_told_with_the_rest():
-    class Source:
+    class Source(NobodyWakes):
         is_paused = False
 
         def pause(self):
@@ -75,7 +76,7 @@ async def test_the_first_task_after_a_backlog_and_a_pause_does_not_wait():
 async def test_a_node_counts_the_rows_of_the_other_nodes_too():
     for nodes, told in ((1, 2), (3, 1)):
         woken = []
-        pacer = WakePacer(StillClock(), woken.append, None, nodes)
+        pacer = WakePacer(StillClock(), woken.append, nodes=nodes)
         pacer.count(60)
         pacer.woken(frozenset({1}))
         pacer.woken(frozenset({2}))
@@ -112,7 +113,8 @@ def wait_under_load(partitions, queued_share, is_fetched=False):
         for _ in range(partitions):
             pacer.count(200 // partitions)
 
-    pacer = WakePacer(clock, read, queued_ms=lambda: clock.now_ms * queued_share, is_fetched=is_fetched)
+    source = GroupWake(Mock()) if is_fetched else NobodyWakes()
+    pacer = WakePacer(clock, read, source, queued_ms=lambda: clock.now_ms * queued_share)
     with patch.object(asyncio.get_running_loop(), "call_later") as call_later:
         for _ in range(40):
             call_later.reset_mock()

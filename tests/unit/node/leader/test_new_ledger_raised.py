@@ -8,6 +8,7 @@ from typing import Any, cast
 import pytest
 
 from oncekeeper.log.port import MARKS_SINCE
+from oncekeeper.node.effects.log_access import GroupLog, RemoteLog
 from oncekeeper.node.leader.version_raiser import VersionRaiser
 from oncekeeper.node.remote.admission import enlisting
 from oncekeeper.raft.ledger.commands import Advance, Command, Effects, Heartbeat, Join, Leave, RaiseVersion
@@ -78,17 +79,25 @@ def test_a_program_that_knows_only_the_first_version_does_not_ask() -> None:
 
 
 @pytest.mark.parametrize(
-    ("release", "log_assigns", "waits"),
-    [("0.3.0", True, True), ("0.3.0", False, False), ("0.4.0", True, False), ("0.10.0", True, False)],
+    ("release", "kind", "waits"),
+    [
+        ("0.3.0", GroupLog, True),
+        ("0.3.0", RemoteLog, False),
+        ("0.4.0", GroupLog, False),
+        ("0.10.0", GroupLog, False),
+    ],
 )
-def test_an_upgrade_waits_for_remote_workers_that_would_not_find_held_submits(release, log_assigns, waits):
+def test_an_upgrade_waits_for_remote_workers_that_would_not_find_held_submits(release, kind, waits):
     driver = Driver()
     notes = {}
     while driver.ledger.version < MARKS_SINCE - 1:
         driver.do(RaiseVersion(driver.ledger.version + 1, ()))
     node = driver.do(Join("n1", 1, 4000, speaks=NEWEST))
     worker = driver.do(enlisting(hello(info("charge", "pay"), host="gpu1"), release, frozenset(), {}, 15_000))
-    raiser = VersionRaiser(driver.ledger, ("n1",), Proposer(driver), lambda: True, notes, log_assigns)
+    log = kind.__new__(kind)  # it needs no server for this question
+    raiser = VersionRaiser(
+        driver.ledger, ("n1",), Proposer(driver), lambda: True, notes, log.hides_marks_from
+    )
     for _ in range(12):
         driver.do(Heartbeat(node.session, speaks=NEWEST))
         driver.do(Advance("t", 500))

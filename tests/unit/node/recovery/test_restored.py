@@ -263,7 +263,7 @@ def states_after_recovery(folder: Path, record: Generation, *, is_exact: bool = 
     log.commit({0: 5})
     log.put_generation(record)
     RestoreNote(folder).write(COPIED_MS + 1000, is_exact=is_exact)
-    restored.recovery = replace(restored.recovery, is_log_shared=True, log_keeps_reach=True)
+    restored.recovery = replace(restored.recovery, is_log_shared=True)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(recovering, "LEASE_MS", 0)
         restored.recover()
@@ -328,7 +328,7 @@ def test_a_retry_that_was_not_due_before_the_loss_is_not_in_doubt_for_a_survivor
     progress = progress_of(driver.ledger)._replace(now_ms=10 + lag_ms)
     log.put_generation(changed(with_front(4, life), progress=progress, is_recovering=is_recovering))
     RestoreNote(tmp_path).write(RESTORED_MS)
-    restored.recovery = replace(restored.recovery, is_log_shared=True, log_keeps_reach=True)
+    restored.recovery = replace(restored.recovery, is_log_shared=True)
     restored.recover()
     assert "".join(driver.ledger.describe(task).state[0] for task in range(101, 105)) == states
 

@@ -8,13 +8,13 @@ from typing import Any
 
 from oncekeeper.errors import LogUnusable
 from oncekeeper.node.pools.events import WorkerFailed, WorkerStarted
+from oncekeeper.node.session.assignment import assignment_of
 from oncekeeper.node.session.fitness import FAILED_CHECKS, SILENT_CHECKS, Fitness
 
 
 class Judged:
-    group: Any = None
-
-    def __init__(self, *others: str) -> None:
+    def __init__(self, *others: str, group: Any = None) -> None:
+        self.group = group
         self.log_is = "well"
         self.ready_workers = 1
         self.notes = dict[str, str]()
@@ -29,9 +29,10 @@ class Judged:
             ),
             self.session,
             self.notes,
-            lambda: None,
         ]
-        self.fitness = Fitness(*parts)
+        assignment = assignment_of(parts[0], self, parts[4], self.session, self.notes, lambda event: None)
+        assignment.assign = lambda: None
+        self.fitness = Fitness(*parts, assignment)
 
     async def query(self, work: object) -> None:
         while self.log_is == "silent":
@@ -72,8 +73,7 @@ async def test_the_last_node_keeps_its_partitions() -> None:
 
 
 async def test_a_node_outside_of_its_group_goes_on_trying_to_join_it() -> None:
-    node = Judged("n2")
-    node.group = SimpleNamespace(outside="the consumer group: not authorized")
+    node = Judged("n2", group=SimpleNamespace(outside="the consumer group: not authorized"))
     assert await node.after(20) == ("log", False)
 
 

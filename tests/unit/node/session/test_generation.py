@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from pathlib import Path
-from types import SimpleNamespace
+from types import MappingProxyType, SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -36,6 +36,7 @@ NOW_MS = 1_800_000_000_000
 
 class LogWithLives(MemoryLog):
     life = "first"
+    bases: Any = MappingProxyType({})
 
 
 class Node:
@@ -54,7 +55,7 @@ class Node:
         async def barrier() -> bool:
             return self.has_majority
 
-        part = cast(Any, SimpleNamespace(query=call, group=None))
+        part = cast(Any, SimpleNamespace(run_urgent=call, progress_every_ms=1_000))
         clock = cast(Any, SimpleNamespace(lease_ms=lambda: self.lease_ms, wall_ms=lambda: NOW_MS))
         clock.monotonic_ms = clock.lease_ms
         note = RestoreNote(Path("/nonexistent"))
@@ -181,7 +182,7 @@ async def test_a_line_that_is_busy_in_many_partitions_writes_no_more_often() -> 
 
 async def test_a_task_that_was_read_in_a_former_life_is_covered_wherever_it_is_now() -> None:
     log = LogWithLives(1)
-    log.bases = {0: 1000}  # type: ignore[attr-defined]
+    log.bases = {0: 1000}
     assert await (await working(log)).starts(7)
     assert (end_in(log), end_in(log, NOW_MS + 1)) == (float("inf"), 0)
 

@@ -14,7 +14,7 @@ from oncekeeper.node.cluster.config import NodeConfig
 from oncekeeper.node.effects.proposer import Proposer
 from oncekeeper.node.pools.evidence import Evidence
 from oncekeeper.node.ports import Clock
-from oncekeeper.node.session.assignment import Assignment, owned_by, owners
+from oncekeeper.node.session.assignment import LedgerAssignment, owned_by, owners
 from oncekeeper.node.session.session import Lease, SessionKeeper
 from oncekeeper.node.session.testimony import testimonies, writers
 from oncekeeper.node.views.task.served_queues import of_all_queues
@@ -247,12 +247,12 @@ def assigned(name, partitions, **queues):
     """Returns the partitions and the notes of one of the nodes that serve these queues."""
     nodes = {node: frozenset(some.split()) for node, some in queues.items()}
     config = SimpleNamespace(node_id=name, takes_tasks=True, served_queues=nodes[name])
-    log = SimpleNamespace(group=None, partitions=partitions, ask=lambda _work, answer, _failed: answer({}))
+    log = SimpleNamespace(costs=None, partitions=partitions, ask=lambda _work, answer, _failed: answer({}))
     ledger = SimpleNamespace(version=NEWEST, served_queues=lambda: nodes)
     notes = {"queues": "an earlier note"}
     told = []
     session = SimpleNamespace(session=1, fenced=False, is_aside=False)
-    Assignment(config, log, ledger, session, notes, told.append).assign()
+    LedgerAssignment(config, log, ledger, session, notes, told.append).assign()
     return len(told[0].positions), [*notes.values()]
 
 
