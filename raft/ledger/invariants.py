@@ -36,7 +36,7 @@ def check_invariants(state: LedgerState) -> None:
         if listed := state.home(value):
             home, key = listed
             by_home[id(home), key] = by_home.get((id(home), key), 0) + count
-    _require(numbers == state.numbers, f"counters {state.numbers} must be {numbers}")
+    _require(numbers == state.count_by_state, f"counters {state.count_by_state} must be {numbers}")
     _require(held == state.held, f"held={state.held} must be {held}")
     _check_indexes(state, by_home)
     _check_sessions(state)

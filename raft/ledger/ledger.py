@@ -70,6 +70,8 @@ _CHECKED = (
 )
 """What the checksum of a large state covers. Nodes of different releases compare it, so it must not change."""
 CHECKSUM_ITEMS_MAX = 4000
+"""A state with more items than this is large. Its checksum covers only its counts, because a digest of everything
+would hold up the node."""
 CONTAINER_ITEMS = 32  # a container of range ids may take as long as so many other items
 
 # Each function checks its whole command before it changes anything.

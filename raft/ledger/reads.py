@@ -287,7 +287,7 @@ class LedgerReads:
 
     def retries(self, ids: Ids) -> list[tuple[int, bool]]:
         """Returns (count, whether they wait for a retry) for the ids in their order."""
-        if not self._state.numbers[Waiting]:
+        if not self._state.count_by_state[Waiting]:
             return [(len(ids), False)]
         spans = self._state.states.spans(ids)
         return [(count, isinstance(value, Waiting) and value.how == "retry") for count, value in spans]

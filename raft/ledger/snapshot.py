@@ -348,7 +348,7 @@ def state_from(data: ByteReader, bloom_seed: int, speaks: int) -> LedgerState:
     state.executed = executed
     state.key_keeping = body.key_keeping
     state.states.failed = failed
-    state.numbers.update(numbers)
+    state.count_by_state.update(numbers)
     state.limits.load(body.limits, body.limit_tickets)
     state.values = ValueTable(body.value_permits, body.added_to_values)
     state.values.queues = dict(body.queues_of_permits)

@@ -144,8 +144,12 @@ class LedgerState:
         """The ledger's own clock ("ledger time"). It begins at 0, and only ``Advance`` moves it."""
         self.timekeeper = ""
         """The node that proposed the last ``Advance``."""
-        self.database_ms = 0  # the database's clock at the last Advance; 0 for nodes with disks
-        self.worked_ms = 0  # the proposer's wall clock then, or at a later claim or settlement
+        self.database_ms = 0
+        """Only for containers: the database's clock at the last ``Advance`` (epoch). The ledger's clock stands
+        still while no container runs, and catches up by this one afterwards. 0 for nodes with disks."""
+        self.worked_ms = 0
+        """Only for containers: the proposer's wall clock at that ``Advance``, or at a later claim or settlement.
+        The clock catches up only for the time since then, so that a delay which has just begun is not cut short."""
         self.next_id = 1
         """The lowest range id that was not allocated yet."""
         self.last_session = 0
@@ -165,7 +169,8 @@ class LedgerState:
         self.leases_given = 0
         """How many leases there have ever been."""
         self.codes: dict[bytes, WorkerCode] = {}
-        """The lists of handlers that remote workers have declared, by digest."""
+        """The lists of handlers that remote workers have declared, by the digest of each. There is one for each
+        version of their application."""
         self.node_codes: dict[bytes, NodeCode] = {}
         """The versions of applications that nodes have declared, by digest."""
         self.code_of: dict[str, bytes] = {}
@@ -184,8 +189,12 @@ class LedgerState:
         """For how long the nodes want executed keys to be remembered."""
         self.open: dict[int, IdIndex] = {}
         """The claimed ids of each session or lease, by its number. Each index lists them by fence."""
-        self.suspects: dict[str, IdIndex] = {}  # by the node that had the claim
-        self.suspects_version = 0  # grows with every change of a suspect
+        self.suspects: dict[str, IdIndex] = {}
+        """The tasks in doubt, by the name of the node or remote worker that had claimed them. Each index lists them
+        by fence."""
+        self.suspects_version = 0
+        """Grows with every change of a task in doubt, so that a reader knows when its sorted list of them is
+        outdated."""
         self.queues: dict[str, QueueSetting] = {}
         """The queues that were ever paused or resumed, by name."""
         self.classes: dict[str, HandlerClass] = {}
@@ -195,7 +204,8 @@ class LedgerState:
         self.values = ValueTable()
         """The permits that tasks hold for their values (``per``), such as one customer."""
         self.merged = IdIndex()
-        """The merged ids, by the number that leads to the task which runs in their place."""
+        """The tasks that never run, because another one runs in their place (``unique``, ``debounce``). They are
+        listed under that task's ``Permit.merge``."""
         self.stopped: RunMap[str] = RunMap()
         """The running and suspect tasks that were cancelled, and by whom. A change that would let such a task run
         again makes it cancelled instead."""
@@ -219,7 +229,9 @@ class LedgerState:
         """How each schedule has followed a wall clock that leapt, by the schedule's name."""
         self.set_aside: dict[str, SetAside] = {}
         """Schedules as they were before their code went away, in case it comes back. By name."""
-        self.declared_index = 0  # of the last entry in which the leader changed the application's schedules
+        self.declared_index = 0
+        """The index of the last entry in which the leader changed the schedules that the code declares. A change
+        from a leader that has not seen this entry is refused."""
         self.tokens = Tokens(
             settings.tokens_per_proposer,
             settings.token_spans_max,
@@ -228,8 +240,9 @@ class LedgerState:
         )
         """The answers to recent proposals, so that a repeated proposal changes nothing."""
         self.events: list[Event] = []  # events of the proposal that is being applied
-        self.retiring = IdIndex()  # waiting ids, by the step in which they expire
-        self.numbers: dict[type[TaskValue], int] = {
+        self.retiring = IdIndex()
+        """The ids in the state Waiting, by the ``FORGET_STEP_MS`` in which their retention ends."""
+        self.count_by_state: dict[type[TaskValue], int] = {
             OpenClaim: 0,
             Suspect: 0,
             Waiting: 0,
@@ -362,7 +375,7 @@ class LedgerState:
 
     def enter(self, ids: Ids, count: int, new: TaskValue) -> None:
         """Adds ``ids`` to the counters and indexes. ``states`` must map them to ``new`` already."""
-        self.numbers[type(new)] += count
+        self.count_by_state[type(new)] += count
         if isinstance(new, Suspect):
             self.suspects_version += 1
             if new.held_by:
@@ -374,7 +387,7 @@ class LedgerState:
 
     def _leave(self, count: int, old: TaskValue) -> None:
         kind = type(old)
-        self.numbers[kind] -= count
+        self.count_by_state[kind] -= count
         remain = home[0].drop(home[1], count) if (home := self.home(old)) else 0
         if isinstance(old, Suspect):
             self.suspects_version += 1
@@ -382,7 +395,7 @@ class LedgerState:
                 self.held -= count
             if self.suspects[old.node].count == 0:
                 del self.suspects[old.node]
-        if remain < 0 or self.numbers[kind] < 0:
+        if remain < 0 or self.count_by_state[kind] < 0:
             raise LedgerCorrupt(f"{count} ids leave {old}, which holds fewer")
 
     def _uncharge(self, ids: Ids, old: TaskValue) -> None:
@@ -474,14 +487,14 @@ class LedgerState:
     def counts(self) -> Counts:
         return Counts(
             executed=self.executed.count,
-            claimed=self.numbers[OpenClaim],
-            suspect=self.numbers[Suspect],
+            claimed=self.count_by_state[OpenClaim],
+            suspect=self.count_by_state[Suspect],
             held=self.held,
-            dead=self.numbers[Dead],
-            cancelled=self.numbers[Cancelled] + self.numbers[Closed],
-            retrying=self.numbers[Waiting],
+            dead=self.count_by_state[Dead],
+            cancelled=self.count_by_state[Cancelled] + self.count_by_state[Closed],
+            retrying=self.count_by_state[Waiting],
             allocated=self.next_id - 1,
-            merged=self.numbers[MergedTask],
+            merged=self.count_by_state[MergedTask],
             spared=self.values.spared.total(),
         )
 
