@@ -9,7 +9,6 @@ import msgspec
 
 from oncekeeper.dedup.overruled import OVERRULED_SINCE
 from oncekeeper.dedup.pasts import PASTS_SINCE, Past
-from oncekeeper.message.envelope import BODY_BYTES_MAX, SMALL_BODY_BYTES
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.pasts import by_past, divided, past_of
 from oncekeeper.node.coordinator.base.settlements import (
@@ -236,8 +235,8 @@ class Dispatcher:
     def park(self, kind: str, put: Closing | TaskSlice, reason: str, fence: int = 0) -> None:
         """``fence``: as in ``occasions_of``."""
         piece = put.piece if isinstance(put, Closing) else put
-        # The notice must be stored in any case, and Kafka's topic for it may not take a large one.
-        bytes_max = SMALL_BODY_BYTES if self._partitions.queues else BODY_BYTES_MAX
+        # The notice must be stored in any case, and its queue may not take a large one.
+        bytes_max = self._partitions.costs.sure_body_bytes
         occasions = occasions_of(put, fence, self._ledger)
         told = notices(kind, piece, occasions, reason, self._lanes.handlers, self._state.wall_ms, bytes_max)
         self._state.effects.append(self._parking.put(kind, put, reason, self._state.wall_ms, told))

@@ -12,6 +12,7 @@ message with an unknown field or version. So each message is written in the olde
     tracestate               in this order, each after a tab     writes the task again
 
 ``priority`` (version 3) and ``per`` (version 5) are also read as fields, which take precedence over the text.
+The marks of oncekeeper/log/fingerprints.py stand before ``per``. To an older node they are part of the name.
 """
 
 from __future__ import annotations

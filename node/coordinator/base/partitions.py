@@ -79,7 +79,7 @@ class Partitions:
         """The partitions that this node owns, by number."""
         self._waiting = TimedWaits()
         """Their pieces that wait in memory for a time."""
-        self.queues: Mapping[int, str] = {}
+        self._queues: Mapping[int, str] = {}
         """The queue of each partition. Empty if the log mixes the queues in its partitions."""
         self._paused: frozenset[str] = frozenset()
         """The queues that are paused now."""
@@ -88,7 +88,7 @@ class Partitions:
 
     def describe(self, queues: Mapping[int, str], costs: Costs) -> None:
         """Call it with the fields of ``Assigned``, before ``assign``."""
-        self.queues = queues
+        self._queues = queues
         self.costs = costs
 
     def assign(self, positions: Mapping[int, int]) -> frozenset[int]:
@@ -121,21 +121,21 @@ class Partitions:
 
     def is_paused(self, number: int) -> bool:
         """Whether the partition is not read now, because all its tasks are of a paused queue."""
-        return bool(self.queues) and self.queues.get(number) in self._paused
+        return bool(self._queues) and self._queues.get(number) in self._paused
 
     def pause(self, queues: frozenset[str]) -> bool:
         """Exactly these queues are paused from now on. Returns whether that may stop or start whole partitions."""
         self._paused = queues
-        return bool(self.queues)
+        return bool(self._queues)
 
     @property
     def unread_queues(self) -> frozenset[str]:
         """The paused queues whose tasks can stay where they are, because their partitions are not read now."""
-        return self._paused if self.queues else frozenset()
+        return self._paused if self._queues else frozenset()
 
     def queue_of(self, number: int, otherwise: str) -> str:
         """Returns the queue of a partition, or ``otherwise`` if it has tasks of all queues."""
-        return self.queues.get(number, otherwise)
+        return self._queues.get(number, otherwise)
 
     def is_ours(self, piece: TaskSlice) -> bool:
         return self.is_current(piece.partition, piece.epoch)
