@@ -112,7 +112,7 @@ def _value_settings(draw: random.Random) -> ValueSettings:
         sweep_rows=draw.choice((1, 3, usual.sweep_rows)),
         sweep_ms=draw.choice((300, usual.sweep_ms, usual.sweep_ms)),
         idle_ms=draw.choice((5, 100, usual.idle_ms)),
-        tail_row=1,
+        overflow_row=1,
     )
 
 

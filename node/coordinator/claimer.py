@@ -69,14 +69,17 @@ class Claimer:
         self.tickets: dict[int, Ticket] = {}
         """The proposals without an answer, by number. Numbers grow from one proposal to the next."""
         self._learned: list[PutClass] = []
-        """The handlers' classes that this node has measured, for the next proposal."""
+        """What this node has found out about handlers: whether their tasks are short or long, and whether they
+        compute. The next proposal tells the ledger."""
         self._stuck_look_ms = 0
-        """When to look again for handlers whose tasks do not end."""
-        self.saves = False
-        """Whether entries come steadily, and nobody waits for a task's end. Then settlements wait for the next
-        claim."""
+        """When to look again for handlers whose tasks do not come back from the workers. Such a handler is claimed
+        like one with long tasks."""
+        self.may_delay_settlements = False
+        """Each proposal costs all nodes a write to the disk. So a settlement may wait a moment, and go with the
+        next claim. That is allowed only while proposals come steadily, and nobody waits for a task's end. The Raft
+        replica decides this, and the event ``EconomyChanged`` tells it."""
         self._next_claim_ms = 0
-        """Until when they wait for it."""
+        """Until when settlements wait for the next claim at most."""
 
     def pieces(self) -> Iterator[TaskSlice]:
         return (piece for ticket in self.tickets.values() for piece in ticket.pieces())
@@ -98,7 +101,9 @@ class Claimer:
             return True
         if self._borrower.has_business:
             return True
-        if self._state.lines.is_used and (self._state.admissions.has_business or self._state.strays.notes):
+        if self._state.lines.has_met_rules and (
+            self._state.admissions.has_business or self._state.strays.notes
+        ):
             return True
         return self._gate.has_business or self._suspects.has_rulings or self._dependents.has_cancels
 
@@ -134,7 +139,7 @@ class Claimer:
     @property
     def _awaits_claim(self) -> bool:
         """Whether the settlements should go with the next claim, which will probably come soon."""
-        is_soon = self.saves and self._state.now_ms < self._next_claim_ms
+        is_soon = self.may_delay_settlements and self._state.now_ms < self._next_claim_ms
         return is_soon and self._may_claim and self._closings.are_done and not self._dependents
 
     def _propose(self) -> bool:
@@ -157,7 +162,7 @@ class Claimer:
                 ticket.rulings.append(pieces)
             admits = (
                 self._state.admissions.gather(self._closings, self._state.now_ms)
-                if self._state.lines.is_used
+                if self._state.lines.has_met_rules
                 else []
             )
             claims += self._claims_at_once(admits)

@@ -193,7 +193,7 @@ class Coordinator:
             case m.Unfollowed():
                 self._dispatcher.unfollowed(event)
             case m.EconomyChanged(saves):
-                self._claimer.saves = saves
+                self._claimer.may_delay_settlements = saves
             case m.Drain():
                 state.draining = True
             case _:
@@ -206,7 +206,7 @@ class Coordinator:
         intake = self._intake
         is_routine = self._is_routine
         self._is_routine = True
-        if not is_routine or state.lines.is_used or state.dependents.has_business:
+        if not is_routine or state.lines.has_met_rules or state.dependents.has_business:
             intake.poll()
         if not is_routine:
             self._lender.poll()
@@ -267,8 +267,8 @@ class Coordinator:
         times.append(state.dependents.next_look_ms())
         times.append(state.permit_watch.next_look_ms())
         times += state.offering.look_ms, self._lender.next_look_ms(), state.borrower.next_look_ms()
-        if state.lines.is_used:
-            times += state.line_loads.next_look_ms(), state.line_tails.next_look_ms()
+        if state.lines.has_met_rules:
+            times += state.line_loads.next_look_ms(), state.line_overflows.next_look_ms()
             times.append(state.strays.next_look_ms())
         return min([time for time in times if time is not None], default=None)
 
@@ -367,7 +367,7 @@ class Coordinator:
     def by_queue(self) -> dict[str, tuple[int, int]]:
         """Returns for each queue at least how many of its tasks wait here, and how many run."""
         found = self.lanes.by_queue()
-        for piece in self._state.lines.in_tails():
+        for piece in self._state.lines.in_overflows():
             waiting, running = found.get(piece.batch.queue, (0, 0))
             found[piece.batch.queue] = waiting + piece.count, running
         return found

@@ -96,7 +96,7 @@ class Intake:
             self.line_up(piece)
         self._look_at_dependents()
         self._state.strays.poll(now_ms, self._state.wall_ms, self._lines.wake_value)
-        self._lines.is_used |= self._state.strays.wants_search
+        self._lines.has_met_rules |= self._state.strays.wants_search
         self._state.permit_watch.poll(now_ms, self._state.wall_ms)
         self.sort_now(self._state.permit_watch.found.take())
 

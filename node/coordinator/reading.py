@@ -2,8 +2,7 @@
 intake (intake.py) (pure).
 
 A *second read* gets back the tasks of one stream (queue, handler and priority) that were left in the log for lack
-of room. A *line* has the tasks of one value of ``per`` that wait for a permit, and a *shelf* is the part of the
-store that has the lines of one handler."""
+of room. A *line* has the tasks of one value of ``per`` that wait for a permit."""
 
 from __future__ import annotations
 
@@ -109,8 +108,8 @@ class Reading:
                 self._delays.moved(ticket)
             case m.DueLoaded():
                 self._delays.loaded(event)
-                for partition, shelf in self._delays.found_shelves():
-                    self._loads.found(partition, shelf)
+                for partition, first_hash in self._delays.found_hash_ranges():
+                    self._loads.found(partition, first_hash)
             case m.LinesLoaded() if event.has_dependents:
                 self.unconfirmed[ticket := next(self._state.numbers)] = event
                 self._state.effects.append(m.Confirm(ticket))
@@ -174,16 +173,16 @@ class Reading:
 
     def read_more(self, is_routine: bool) -> None:
         """``is_routine``: what only waits for a time is left to a later call."""
-        skips_store = is_routine and not self._lines.is_used and self._delays.is_idle
+        skips_store = is_routine and not self._lines.has_met_rules and self._delays.is_idle
         if skips_store and self._partitions.are_read:
             return
         is_open = bool(self._state.session and not self._state.draining and self._lanes.handlers)
         room = self._backlog.free() - self._forwarding.tasks - self._copies.tasks
         room -= self._state.later_submits.tasks
         is_behind = False
-        if self._lines.is_used:
+        if self._lines.has_met_rules:
             self._loads.release_absent()
-            self._state.line_tails.poll()
+            self._state.line_overflows.poll()
             self._state.line_cache.examine()
             self._state.line_cache.evict_idle()
             self._state.effects.extend(self._state.strays.searches())
@@ -202,7 +201,7 @@ class Reading:
         if is_open and not is_behind:
             self._state.effects.extend(
                 self._partitions.reads(
-                    room, self._copies.has_room, self._backlog.wanted_from_log, self._lines.tail_tasks
+                    room, self._copies.has_room, self._backlog.wanted_from_log, self._lines.overflow_tasks
                 )
             )
 

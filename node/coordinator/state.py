@@ -36,7 +36,7 @@ from oncekeeper.node.coordinator.waiting.value_cache import ValueCache
 from oncekeeper.node.coordinator.waiting.value_holders import ValueHolders
 from oncekeeper.node.coordinator.waiting.value_lines import ValueLines
 from oncekeeper.node.coordinator.waiting.value_loads import ValueLoads
-from oncekeeper.node.coordinator.waiting.value_tails import ValueTails
+from oncekeeper.node.coordinator.waiting.value_overflows import ValueOverflows
 from oncekeeper.node.coordinator.working import Working
 
 
@@ -105,7 +105,7 @@ class CoordinatorState:
             self.strays,
         )
         """For each value of ``per``: the line of its tasks that wait for a permit."""
-        self.line_tails = ValueTails(settings.values, self.partitions, self.lines, self.delays)
+        self.line_overflows = ValueOverflows(settings.values, self.partitions, self.lines, self.delays)
         """Moves the ends of very long lines to the store."""
         self.line_cache = ValueCache(settings.values, ledger, self.bodies, self.lines)
         """Decides which lines stay in memory, and what each does next."""

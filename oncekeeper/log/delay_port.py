@@ -49,7 +49,7 @@ WHEN_EXECUTED_MS = WHEN_RESUMED_MS + (1 << 46)
 year 10000, because a message must be able to name them."""
 WHEN_ADMITTED_MS = WHEN_EXECUTED_MS + (1 << 41)
 """Due times from this number on (the year 8729) mean "when the ledger has a permit for the task's value"."""
-SHELF_NUMBERS = 1 << 40
+RANGE_SIZE = 1 << 40
 """The values of one handler, or of one order, have numbers in one range of this size. There are 32 such ranges."""
 
 
@@ -92,7 +92,7 @@ def when_executed(key: int, may_have_run: bool) -> int:
 def when_admitted(key: bytes) -> int:
     """Returns the due time of tasks that wait for the value with this key (oncekeeper/message/value_keys.py). As in
     ``when_resumed``, it is even, and the odd number after it is for tasks that may have run already."""
-    return WHEN_ADMITTED_MS + (int.from_bytes(key[:6], "big") & (32 * SHELF_NUMBERS - 2))
+    return WHEN_ADMITTED_MS + (int.from_bytes(key[:6], "big") & (32 * RANGE_SIZE - 2))
 
 
 def key_of_no_value(number: int) -> bytes:
@@ -119,9 +119,9 @@ def reserved_values(batch: TaskBatch) -> list[bytes]:
     return value_keys(rule, batch.handler, batch.bodies)
 
 
-def shelf_of(due_ms: int) -> int:
+def range_start_of(due_ms: int) -> int:
     """Returns the first number of the range in which this value's number is."""
-    return due_ms - due_ms % SHELF_NUMBERS
+    return due_ms - due_ms % RANGE_SIZE
 
 
 class Deferral(msgspec.Struct, frozen=True):

@@ -19,7 +19,7 @@ from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.settings import ValueSettings
 from oncekeeper.node.coordinator.waiting.store_answers import answer_of_store
 from oncekeeper.node.coordinator.waiting.value_line import ValueLine
-from oncekeeper.node.coordinator.waiting.value_tails import STEP_MS, ValueTails
+from oncekeeper.node.coordinator.waiting.value_overflows import STEP_MS, ValueOverflows
 from oncekeeper.raft.ledger.commands import (
     Admit,
     AllocateIds,
@@ -209,7 +209,7 @@ def test_a_flood_stays_in_the_store_and_hides_no_other_value(monkeypatch):
     assert world.log.committed() == world.log.ends()
 
 
-def test_the_tail_of_a_flood_enters_its_line_by_rows_and_shares_writes(monkeypatch):
+def test_the_overflow_of_a_flood_enters_its_line_by_rows_and_shares_writes(monkeypatch):
     never_fails(monkeypatch)
     world = ValueWorld(1, {"app.book": ORDERED}, nodes=1, values=ValueSettings(line_tasks=4))
     node = world.nodes["n1"]
@@ -248,7 +248,7 @@ def stored_tasks(world):
 def test_a_flood_is_read_at_once_and_copied_in_small_steps_until_the_position_has_passed_it(monkeypatch):
     never_fails(monkeypatch)
     hourly = ValueRule("account", 0, 1, 3_600_000)
-    world, node, ids = flooded_like_kafka(ValueSettings(line_tasks=4, tail_copies=150), hourly)
+    world, node, ids = flooded_like_kafka(ValueSettings(line_tasks=4, overflow_copies=150), hourly)
     assert [view.frontier for view in node.coordinator.partition_views()] == [*world.log.ends().values()]
     assert stored_tasks(world) <= 200 + 150
     assert sum(view.waiting for view in node.coordinator.partition_views()) >= len(ids) - 200 - 150
@@ -263,21 +263,21 @@ def test_a_flood_is_read_at_once_and_copied_in_small_steps_until_the_position_ha
 
 
 def test_a_flood_beyond_its_memory_is_copied_at_once():
-    world, node, ids = flooded_like_kafka(ValueSettings(line_tasks=4, tails_bytes_max=100_000))
+    world, node, ids = flooded_like_kafka(ValueSettings(line_tasks=4, overflows_bytes_max=100_000))
     in_memory = sum(piece.count for piece in node.coordinator.in_hand())
     assert len(ids) - stored_tasks(world) <= in_memory < 100_000 // 64
 
 
-def test_a_quick_line_takes_its_tasks_from_its_tail_and_not_through_the_store(monkeypatch):
+def test_a_quick_line_takes_its_tasks_from_its_overflow_and_not_through_the_store(monkeypatch):
     never_fails(monkeypatch)
-    with patch.object(ValueTails, "poll"):
+    with patch.object(ValueOverflows, "poll"):
         world, _, ids = flooded_like_kafka(ValueSettings(line_tasks=4), rows=3)
         with patch.object(world.log.delays, "defer") as defer:
             world.check_end()
     assert (world.starts_of(7), defer.call_count) == (ids, 0)
 
 
-def test_a_tail_counts_for_its_queue():
+def test_an_overflow_counts_for_its_queue():
     _, node, ids = flooded_like_kafka(ValueSettings(line_tasks=4))
     assert len(ids) - 400 <= node.coordinator.by_queue()["default"][0] < len(ids)
 

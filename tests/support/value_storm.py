@@ -276,9 +276,9 @@ class Storm(World):
             sweep_rows=draw.choice((1, 3, usual.sweep_rows)),
             sweep_ms=draw.choice((300, FAR_SWEEP_MS, FAR_SWEEP_MS)),
             idle_ms=draw.choice((5, 300, usual.idle_ms)),
-            tail_row=(1, 3, usual.tail_row)[seed % 3],
-            tail_copies=(1, 2, usual.tail_copies)[seed // 3 % 3],
-            tails_bytes_max=(500, usual.tails_bytes_max)[seed % 5 > 0],
+            overflow_row=(1, 3, usual.overflow_row)[seed % 3],
+            overflow_copies=(1, 2, usual.overflow_copies)[seed // 3 % 3],
+            overflows_bytes_max=(500, usual.overflows_bytes_max)[seed % 5 > 0],
         )
         super().__init__(seed, {info.name: info for info in infos}, values=values)
         self.newer_handlers = self.handlers

@@ -120,10 +120,10 @@ _IN_COORDINATOR = (
     ),
     _plant(
         "tail-overtaken",
-        "a task starts before the rows that wait in its line's tail",
+        "a task starts before the rows that wait in its line's overflow",
         several(
-            edit(ValueLine, "needs_tail", "min(offset, self.known_to)", "-1"),
-            edit(ValueLine, "_lists_all_before", "if self.tail and", "if False and"),
+            edit(ValueLine, "needs_overflow", "min(offset, self.known_to)", "-1"),
+            edit(ValueLine, "_lists_all_before", "if self.overflow and", "if False and"),
         ),
     ),
     _plant(

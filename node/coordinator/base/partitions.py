@@ -22,6 +22,7 @@ from oncekeeper.node.coordinator.base.messages import PartitionView
 from oncekeeper.node.coordinator.base.offsets import Offsets
 from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.coordinator.base.slices import SliceState, StreamName, TaskSlice, stream_name
+from oncekeeper.node.coordinator.base.store_requests import PageLoad
 from oncekeeper.node.coordinator.base.timed_waits import TimedWaits
 from oncekeeper.raft.ledger.commands import Outcome
 
@@ -33,6 +34,7 @@ READ_AGAIN_MIN = 256
 @dataclass(slots=True)
 class _Partition:
     epoch: int
+    """Changes each time that this node gets the partition."""
     offsets: Offsets
     """Which offsets are settled. Tasks that were left count as settled here, so that the gaps between them take no
     memory."""
@@ -40,25 +42,24 @@ class _Partition:
     """Where reading goes on."""
     committed: int
     """The position that ``moved`` has returned last."""
-    reading: bool = False
-    """Whether a read is under way."""
+    read: PageLoad = PageLoad.NONE
+    """Whether a read is under way. It is OUTDATED if tasks were appended meanwhile, because it may miss them."""
     reads_little: bool = False
     """Whether the next read is small, because the last one had many tasks with a rule for their value. Each of
     these costs more time."""
     exhausted: bool = False
     """Whether the partition was read to its end, and nobody has told of new tasks since."""
-    has_grown: bool = False
-    """Whether tasks were appended while the partition was being read. The read may have missed them."""
     left: LeftTasks = field(default_factory=LeftTasks)
     """The tasks that were read, and left in the log for lack of room."""
     reads_again: StreamName | None = None
     """During a second read: the stream whose left tasks are being read. None if the read continues at
     ``next_offset``."""
     left_hidden: bool = False
-    """Whether a second read did not return the tasks that were left. None is tried again until the log has
-    changed."""
+    """Whether a second read has ended before the first task that was left, because the log did not show it. Another
+    one would do the same, so none is tried until the node hears of new tasks."""
     old_end: int = 0
-    """Tasks below this offset were stored so long ago that the ledger may have forgotten a run of them."""
+    """The ledger forgets executed keys after some weeks. Tasks below this offset were stored so long ago that they
+    may have run, although the ledger calls them new."""
 
     @property
     def position(self) -> int:
@@ -238,7 +239,7 @@ class Partitions:
         for number in ours:
             partition = self._owned[number]
             partition.exhausted = partition.left_hidden = False
-            partition.has_grown = partition.reading
+            partition.read = partition.read.after_change()
         return numbers is None or bool(ours)
 
     def left(self, number: int) -> LeftTasks:
@@ -270,13 +271,13 @@ class Partitions:
         room: int,
         may_read_on: Callable[[int], bool],
         wanted: Callable[[StreamName, int, LeftStream], int],
-        in_tails: Callable[[int], int] = lambda partition: 0,
+        in_overflows: Callable[[int], int] = lambda partition: 0,
     ) -> list[m.Read]:
         """Returns what to read next, for at most about ``room`` tasks.
 
         ``may_read_on``: whether further tasks of a partition may be read. ``wanted``: how many tasks a stream
-        wants back, of those that it has left in a partition. ``in_tails``: how many tasks of a partition do not
-        count for its window, because their memory has its own bound (node/coordinator/waiting/value_tails.py).
+        wants back, of those that it has left in a partition. ``in_overflows``: how many tasks of a partition do not
+        count for its window, because their memory has its own bound (node/coordinator/waiting/value_overflows.py).
         """
         reads = []
         for number, partition in self._owned.items():
@@ -285,8 +286,9 @@ class Partitions:
             if partition.exhausted and not partition.left.streams:
                 continue
             # Second reads may go up to twice ``window_max``, because tasks in memory may be waiting for left ones.
-            in_memory = partition.in_memory() - in_tails(number)
-            if partition.reading or self.is_paused(number) or in_memory >= 2 * self._settings.window_max:
+            in_memory = partition.in_memory() - in_overflows(number)
+            is_reading = partition.read is not PageLoad.NONE
+            if is_reading or self.is_paused(number) or in_memory >= 2 * self._settings.window_max:
                 continue
             may_go_on = not partition.exhausted and in_memory < self._settings.window_max
             may_go_on = may_go_on and may_read_on(number)
@@ -306,7 +308,7 @@ class Partitions:
                         again = stream
                         break
             if count:
-                partition.reading = True
+                partition.read = PageLoad.UNDER_WAY
                 partition.reads_again = again
                 bounds = self._settings.values if partition.reads_little else self._settings
                 tasks_max = min(count, room, bounds.read_max)
@@ -319,9 +321,8 @@ class Partitions:
         partition = self._owned.get(event.partition)
         if partition is None or partition.epoch != event.epoch:
             return False
-        has_grown = partition.has_grown
-        partition.has_grown = False
-        partition.reading = False
+        has_grown = partition.read is PageLoad.OUTDATED
+        partition.read = PageLoad.NONE
         if partition.reads_again:
             # If the log does not show them, look again when it has changed.
             is_hidden = event.next_offset <= partition.left.streams[partition.reads_again].first

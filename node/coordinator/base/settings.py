@@ -9,7 +9,7 @@ class ValueSettings(msgspec.Struct, frozen=True):
     """Limits for tasks that wait behind others with the same value of ``per``, such as the same customer.
 
     The waiting tasks of one value are its *line*. A *sweep* looks through the log's store for lines that are not in
-    memory. A line's *tail* has whole rows of the log that hold only its value."""
+    memory. A line's *overflow* has whole rows of the log that hold only its value."""
 
     tasks_max: int = 65_536  # in memory; beyond, each line keeps one task, and a blocked line none
     line_tasks: int = 256  # of one line in memory
@@ -17,14 +17,14 @@ class ValueSettings(msgspec.Struct, frozen=True):
     """Lines of one handler and partition that wait in memory to ask for a permit."""
     admitted_max: int = 512  # tasks of one handler and partition that have a permit, and were not claimed yet
     merging_max: int = 4_096  # the same with unique or debounce, where such a task may wait for long
-    sweep_rows: int = 128  # rows of one step of a sweep (node/coordinator/waiting/value_shelf.py)
+    sweep_rows: int = 128  # rows of one step of a sweep (node/coordinator/waiting/hash_range.py)
     sweep_ms: int = 15_000  # the least time between two sweeps that have no special cause
     idle_ms: int = 5_000  # how long a blocked line stays in memory, and how often the permits are checked
     read_max: int = 512  # tasks of one read while many have a rule; each may need a line, which holds up Raft
-    tail_row: int = 16
-    """A row of the log goes into a tail as a whole if it has at least so many tasks, all of one value."""
-    tail_copies: int = 128  # tasks of such rows that one step copies to Kafka's store
-    tails_bytes_max: int = 256 << 20  # of all such rows; beyond, reading waits for the store
+    overflow_row: int = 16
+    """A row of the log goes into an overflow as a whole if it has at least so many tasks, all of one value."""
+    overflow_copies: int = 128  # tasks of such rows that one step copies to Kafka's store
+    overflows_bytes_max: int = 256 << 20  # of all such rows; beyond, reading waits for the store
 
 
 class CoordinatorSettings(msgspec.Struct, frozen=True):

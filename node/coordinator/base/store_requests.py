@@ -1,8 +1,8 @@
 """The messages with which the coordinator gets waiting tasks back from the log's store (pure).
 
 The store has *rows*, sorted by their due time. The tasks that wait for one value of ``per`` are its *line*. Their
-rows have a *number* in place of a due time, which is a hash of the value. A *sweep* goes through a range of
-numbers, to find the lines that are not in memory. A *reservation* keeps the place of an ordered task in its line,
+rows have a short hash of the value in place of a due time. A *sweep* goes through a range of such
+hashes, to find the lines that are not in memory. A *reservation* keeps the place of an ordered task in its line,
 while the task waits for a time or for other tasks.
 
 ``epoch`` is the number of this node's ownership of the partition. An answer for an earlier one is ignored.
@@ -24,12 +24,12 @@ ALL: Final = 1 << 62
 
 
 class PageLoad(Enum):
-    """Whether a page of rows is on its way from the store."""
+    """Whether tasks are on their way from the store or the log."""
 
     NONE = auto()
     UNDER_WAY = auto()
     OUTDATED = auto()
-    """A page is on its way, but the store may have changed after it was read. So it will be ignored."""
+    """They are, but the source may have changed after they were read. So it must be read again."""
 
     def after_change(self) -> PageLoad:
         return PageLoad.NONE if self is PageLoad.NONE else PageLoad.OUTDATED
@@ -59,9 +59,9 @@ class EnqueueDue(msgspec.Struct, frozen=True):
 
 
 class LineWanted(msgspec.Struct, frozen=True, gc=False):
-    """Asks for up to ``tasks_max`` tasks of the line with this ``number``."""
+    """Asks for up to ``tasks_max`` tasks of the line with this ``short_hash``."""
 
-    number: int
+    short_hash: int
     offset: int  # of the first task that is wanted
     tasks_max: int
     end: int = 0
@@ -69,19 +69,20 @@ class LineWanted(msgspec.Struct, frozen=True, gc=False):
 
 
 class LoadLines(msgspec.Struct, frozen=True):
-    """Fetch the next tasks of these lines. Also the first ones of each number in ``sweep``, from ``rows_max``
+    """Fetch the next tasks of these lines. Also the first ones of each hash in ``sweep``, from ``rows_max``
     rows."""
 
     partition: int
     epoch: int
     lines: tuple[LineWanted, ...]
     rows_max: int
-    sweep: tuple[int, int] | None = None  # the first number, and the last one
+    sweep: tuple[int, int] | None = None  # the first hash, and the last one
     read_to: int = ALL  # how far the node has read the partition
     until_ms: int = 0  # of the reservations for a later time, only the soonest is wanted
     holders: tuple[tuple[TaskId, int], ...] = ()
-    """Tasks that have a permit, and that the node misses, each with a time. Each is wanted if it waits in any line,
-    for other tasks, or for a time up to that one."""
+    """Tasks that hold a permit, and that the node does not have in memory. The store looks for them by id. A task
+    that waits there for a time is wanted only if it is due by the time that is given with it, and one of a paused
+    queue is not wanted."""
 
 
 class LinesLoaded(msgspec.Struct, frozen=True):
@@ -91,13 +92,13 @@ class LinesLoaded(msgspec.Struct, frozen=True):
     found: tuple[tuple[WaitRow, Fetched | Undecodable], ...]
     """The rows of the lines and of the sweep, each with its message."""
     ends: dict[int, int]
-    """For each wanted number: ``found`` has all of its tasks from the wanted offset up to this one."""
+    """For each wanted hash: ``found`` has all of its tasks from the wanted offset up to this one."""
     swept: dict[int, int]
-    """The same for each number of the sweep, from offset 0."""
+    """The same for each hash of the sweep, from offset 0."""
     sweep_from: int | None = None
-    """The number with which the sweep goes on. None: it is over."""
+    """The hash with which the sweep goes on. None: it is over."""
     reserved: dict[int, tuple[int, list[Reservation]]] = {}
-    """For each number that has reservations: an offset, and those below it. A sweep loads none."""
+    """For each hash that has reservations: an offset, and those below it. A sweep loads none."""
     is_bare: bool = False
     """Whether the store has nothing for any line of this partition."""
     locked: tuple[WaitRow, ...] = ()

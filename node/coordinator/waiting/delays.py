@@ -446,10 +446,10 @@ class Delays:
         else:
             self._due_queue.loaded(event.load, event.rows)
 
-    def found_shelves(self) -> Sequence[tuple[int, int]]:
-        """Returns where the scans have met rows that wait for values: each partition, and the first number of that
-        range of rows."""
-        return self._resumed.shelves.take()
+    def found_hash_ranges(self) -> Sequence[tuple[int, int]]:
+        """Returns where the scans have met rows that wait for values: each partition, and the first hash of the
+        range."""
+        return self._resumed.hash_ranges.take()
 
     def hurry(self, row: WaitRow) -> None:
         self._due_queue.hurry(row)

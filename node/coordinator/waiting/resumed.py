@@ -7,8 +7,8 @@ page, and leaves out the queues that are paused: their rows are not even read, h
 A partition is scanned when this node gets it, when a queue was paused or resumed, and again at intervals,
 because a write of the partition's former owner may reach the store late. A scan also finds the tasks that wait for
 other tasks (node/coordinator/waiting/dependents.py): their rows come after those of the queues. The rows of values
-come last. There may be millions, so a scan only finds out which *shelves* have some. A shelf is the range of these
-due times that belongs to one handler (value_shelf.py).
+come last. There may be millions, so a scan only finds out which ranges have some. In place of a due time, such a
+row has a hash of its value, and the hashes of one handler lie in one range (hash_range.py).
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from oncekeeper.log.delay_port import (
-    SHELF_NUMBERS,
+    RANGE_SIZE,
     WHEN_RESUMED_MS,
     WaitRow,
     WaitsFor,
-    shelf_of,
+    range_start_of,
     when_resumed,
 )
 from oncekeeper.node.coordinator.base.slices import Mailbox
@@ -47,8 +47,8 @@ class ResumedTasks:
         """The scans that are under way, by partition."""
         self._epochs: dict[int, int] = {}  # of the partitions that this node owns
         self._paused: list[int] = []  # the due times of paused queues, ascending
-        self.shelves: Mailbox[tuple[int, int]] = Mailbox()
-        """Partitions, each with a shelf that has rows there."""
+        self.hash_ranges: Mailbox[tuple[int, int]] = Mailbox()
+        """Where scans have met rows of values: each partition, and the first hash of the range."""
 
     def pause(self, queues: Iterable[str], epochs: Mapping[int, int]) -> None:
         """Exactly these queues are paused now."""
@@ -101,15 +101,15 @@ class ResumedTasks:
             last = rows[-1]
             is_of_value = last.reason is WaitsFor.VALUE
             scan.after = (
-                _before(last.partition, shelf_of(last.due_ms) + SHELF_NUMBERS) if is_of_value else last
+                _before(last.partition, range_start_of(last.due_ms) + RANGE_SIZE) if is_of_value else last
             )
         elif load.until_ms < _END_MS - 1:
             # Skip the paused queue. Its rows have two due times, with and without ``may_have_run``.
             scan.after = _before(load.partition, load.until_ms + 3)
         else:
             del self._scans[load.partition]
-        firsts = {shelf_of(row.due_ms): None for row in rows if row.reason is WaitsFor.VALUE}
-        self.shelves += [(load.partition, first) for first in firsts]
+        firsts = {range_start_of(row.due_ms): None for row in rows if row.reason is WaitsFor.VALUE}
+        self.hash_ranges += [(load.partition, first) for first in firsts]
         return [row for row in rows if row.reason is not WaitsFor.VALUE] if firsts else rows
 
 

@@ -1,13 +1,15 @@
-"""Decides which per-customer queues (lines, value_line.py) stay in memory, and what each does next (pure).
+"""Decides which lines stay in memory, and what each does next (pure).
 
-A line may ask the ledger to let its first task run, load more tasks from the store, or be evicted.
+A *line* has the waiting tasks of one value of ``per``, such as one customer (value_line.py). It may ask the ledger
+to let its first task run, load more tasks from the store, or be evicted.
 
 Every task is read, however many wait before it, so a flood of one value hides no other value. What does not fit
 into memory goes to the store: the later tasks of a long line, lines that are *blocked* for long (their value has no
 free permit), and further lines of a handler that has many already. The order depends on none of this.
 
-A *sweep* finds the lines that are only in the store. It goes through a *shelf*: the rows of all lines of one
-handler. A line's *tail* has whole rows of the log that hold only its value, and are not listed task by task yet.
+A *sweep* finds the lines that are only in the store. It goes through the range of hashes under which one handler's
+lines are stored. A line's *overflow* has whole rows of the log that hold only its value, and are not listed task by
+task yet.
 """
 
 from __future__ import annotations
@@ -19,12 +21,13 @@ from operator import attrgetter
 
 from attrs import define
 
-from oncekeeper.log.delay_port import shelf_of
+from oncekeeper.log.delay_port import range_start_of
 from oncekeeper.node.coordinator.base.body_room import BodyRoom
 from oncekeeper.node.coordinator.base.messages import LedgerReads
 from oncekeeper.node.coordinator.base.settings import ValueSettings
 from oncekeeper.node.coordinator.base.slices import stream_name
 from oncekeeper.node.coordinator.base.store_requests import ALL
+from oncekeeper.node.coordinator.waiting.hash_range import HashRange
 from oncekeeper.node.coordinator.waiting.value_line import (
     ASKING,
     OPEN,
@@ -34,7 +37,6 @@ from oncekeeper.node.coordinator.waiting.value_line import (
     slices_of,
 )
 from oncekeeper.node.coordinator.waiting.value_lines import LineGroup, OwnedLines, ValueLines
-from oncekeeper.node.coordinator.waiting.value_shelf import ValueShelf
 
 READY_IDLE = 120
 """A line that is not blocked stays in memory this many times as long as a blocked one."""
@@ -68,13 +70,13 @@ class ValueCache:
                 continue
             if len(line.tasks) > line.count:
                 owned.incomplete[line.key] = line
-            elif not (line.tasks or line.tail) and (line.is_leaving or line.known_to == ALL):
+            elif not (line.tasks or line.overflow) and (line.is_leaving or line.known_to == ALL):
                 self._forget(owned, line)
 
     def _go_on(self, owned: OwnedLines, line: ValueLine) -> None:
         lines = self._lines
-        if line.tail and line.needs_tail():
-            lines.use_tail(line, self.kept_tasks(line))
+        if line.overflow and line.needs_overflow():
+            lines.use_overflow(line, self.kept_tasks(line))
         head = lines.head(line)
         if head is not None and not lines.free(line, head):
             if lines.tasks > self._settings.tasks_max or (head.piece.weight and self._lacks_bytes(head)):
@@ -93,7 +95,7 @@ class ValueCache:
         is_heavy = first.piece.weight > 0 and group[2] and self._lacks_bytes(first)
         if self.has_room(group, is_heavy) or not self._lines.may_store:
             return False
-        self.shelf(line.partition, line.number).crowded[group[1]] = is_heavy
+        self.hash_range(line.partition, line.short_hash).crowded[group[1]] = is_heavy
         # Lines from a sweep have waited, so they get some more room.
         return not (line.is_swept and self.has_room(group, is_heavy, 2 * self._settings.sweep_rows))
 
@@ -136,26 +138,26 @@ class ValueCache:
             self._lines.changed[line] = None
 
     def _forget(self, owned: OwnedLines, line: ValueLine) -> None:
-        if owned.loading and owned.loading.get(line.number) is line:
+        if owned.loading and owned.loading.get(line.short_hash) is line:
             return
         self._lines.changed.pop(line, None)
         for lines in owned.lines, owned.wanted, owned.incomplete:
             lines.pop(line.key, None)
         if line.known_to != ALL:
-            shelf = self.shelf(line.partition, line.number)
+            hash_range = self.hash_range(line.partition, line.short_hash)
             if self._ledger.values.is_in_use(line.key):
                 owned.blocked.add(line.key)
             # The sweep is asked for only now. During the write it could have missed the line.
             if line.state is LineState.LEAVING_FOR_SWEEP:
-                shelf.is_due = True
-            if line.number in shelf.long:
-                shelf.long[line.number][line.key] = None
+                hash_range.is_due = True
+            if line.short_hash in hash_range.long_hashes:
+                hash_range.long_hashes[line.short_hash][line.key] = None
 
-    def shelf(self, partition: int, number: int) -> ValueShelf:
-        shelves = self._lines.owned[partition].shelves
-        if (first := shelf_of(number)) not in shelves:
-            shelves[first] = ValueShelf(first, self._lines.now_ms + self._settings.sweep_ms)
-        return shelves[first]
+    def hash_range(self, partition: int, short_hash: int) -> HashRange:
+        hash_ranges = self._lines.owned[partition].hash_ranges
+        if (first := range_start_of(short_hash)) not in hash_ranges:
+            hash_ranges[first] = HashRange(first, self._lines.now_ms + self._settings.sweep_ms)
+        return hash_ranges[first]
 
     def evict_idle(self) -> None:
         """Evicts lines that make no progress. The committed offset cannot pass a task that is only in memory."""

@@ -46,7 +46,8 @@ class ValueHolders:
     _rest: list[Permit] = field(factory=list, init=False)
     """The permits that this round has not reached yet."""
     _sought: dict[TaskId, tuple[int, int]] = field(factory=dict, init=False)
-    """When each holder was looked for first, and last. The pauses double, because most holders are not lost."""
+    """For each holder that this round has looked for: when it was looked for first, and last. The pauses double,
+    because most holders are not lost."""
     _sought_before: dict[TaskId, tuple[int, int]] = field(factory=dict, init=False)
     """The same in the round before. A holder that is not sought again is forgotten with it."""
 
@@ -119,5 +120,5 @@ class ValueHolders:
         ):
             # Only the row of a retry can have a time that a person has chosen.
             is_our_time = permit.rule.merges and self._ledger.describe(permit.id).why != "retry"
-            owned.sought[permit.id] = ALL if is_our_time else permit.due_ms + MOVE_STEP_MS
-            self._lines.is_used = True
+            owned.missing_holders[permit.id] = ALL if is_our_time else permit.due_ms + MOVE_STEP_MS
+            self._lines.has_met_rules = True

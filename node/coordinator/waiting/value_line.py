@@ -9,7 +9,7 @@ A long line goes on in the log's store of waiting tasks, from which it is *loade
 there for a time or for other tasks has a *reservation*, which keeps its place in the line.
 
 If very many tasks of one value come, listing each would take too long. So rows of the log that have only this value
-are kept whole, as the line's *tail*. Nothing behind the tail's first offset may ask.
+are kept whole, as the line's *overflow*. Nothing behind the first offset of the overflow may ask.
 """
 
 from __future__ import annotations
@@ -37,10 +37,11 @@ class LineState(Enum):
     ASKING = auto()
     """It is queued to ask the ledger for a permit, or has asked and has no answer yet."""
     LEAVING = auto()
-    """It is forgotten when the store has all its tasks. A freed permit or a periodic sweep of the store opens it
-    again."""
+    """It cannot go on, so its tasks are moving to the store. Then it is forgotten, until its value has a free
+    permit, or a periodic search through the store (a *sweep*) finds it."""
     LEAVING_FOR_SWEEP = auto()
-    """The same, but it could go on. No freed permit will open it again, so the store must be swept soon."""
+    """The same, but it might go on, and only lacks room in memory. No freed permit will bring it back, so the store
+    must be swept soon."""
 
 
 # These are read for each task, and Python finds a global faster than a member of an enum.
@@ -88,25 +89,30 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
     partition: int
     key: bytes
     """The value's key: a hash of it, by which the ledger gives permits."""
-    number: int
-    """A shorter hash, by which the store finds the value's rows. Rarely, another value has the same number."""
+    short_hash: int
+    """The store finds the value's rows by this shorter hash. Rarely, another value has the same one."""
     known_to: int
-    """The store has no row of this line below this offset that ``tasks`` lacks. UNKNOWN: it was not asked yet. ALL:
-    it has none at all."""
+    """How far ``tasks`` is complete: below this offset, the store has no further task of this line. Only a task
+    below it may ask for a permit. UNKNOWN: the store was not asked yet. ALL: it has no further task at all."""
     cleared_to: int
-    """Each reservation below this offset is in ``tasks`` or in ``passed``."""
+    """The same for reservations: each one below this offset is in ``tasks``, or was found to be still waiting."""
     active_ms: int
-    """When the line was opened, or a task got a permit."""
+    """When the line was made, or a task of it last got a permit (monotonic clock). An idle line leaves the
+    memory."""
     tasks: dict[int, InLine | None] = {}
-    """By offset. None: the task is absent, which means anywhere else in the node."""
-    tail: list[InLine] = []
-    """Rows that have only this value, in order. Their offsets are listed when they leave the tail."""
-    count: int = 0  # of the tasks that are present
-    end: int = 0  # above all offsets, also those of the tail
+    """The listed tasks, by offset. None: the task is *absent*, which means anywhere else in the node. The others
+    are *present*."""
+    overflow: list[InLine] = []
+    """Rows that have only this value, in order. Their offsets are listed when they leave the overflow."""
+    count: int = 0
+    """How many tasks are present."""
+    end: int = 0
+    """Above all offsets that the line has had, also those of the overflow."""
     is_sorted: bool = True
     """Whether ``tasks`` is in the order of the offsets. It is sorted only when that is needed."""
     passed: tuple[Reservation, ...] = ()
-    """Earlier tasks that were found to be still waiting. Of those that wait for a time, only the soonest."""
+    """The reservations that later tasks may pass, because they were found to be still waiting. They are checked
+    again each time that a task would ask. Of those that wait for a time, only the soonest is here."""
     state: LineState = OPEN
     is_swept: bool = False
     """Whether a sweep (a search through the store for lines that are not in memory) has opened it. Such a line has
@@ -135,15 +141,15 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
         return None
 
     def _lists_all_before(self, offset: int) -> bool:
-        if self.tail and self.tail[0].piece.offset <= offset:
+        if self.overflow and self.overflow[0].piece.offset <= offset:
             return False
         return self.known_to > offset < self.cleared_to
 
-    def needs_tail(self) -> bool:
-        """Whether the next task is the first of the tail."""
+    def needs_overflow(self) -> bool:
+        """Whether the next task is the first of the overflow."""
         for offset, _ in self.in_order():
-            return min(offset, self.known_to) >= self.tail[0].piece.offset
-        return self.known_to >= self.tail[0].piece.offset
+            return min(offset, self.known_to) >= self.overflow[0].piece.offset
+        return self.known_to >= self.overflow[0].piece.offset
 
     def needs_load(self) -> bool:
         """Whether the store must be asked before the line can know its next task."""
@@ -166,20 +172,21 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
         self.count += entry is not None
         return None
 
-    def extends_tail(self, entry: InLine, long: int) -> bool:
-        """Adds a row to the tail if it is the last of the line, and the line is long or goes on in the store."""
-        is_long = self.tail or len(self.tasks) >= long or UNKNOWN < self.known_to < self.end
+    def extends_overflow(self, entry: InLine, long: int) -> bool:
+        """Adds a row to the overflow if it comes last, and the line is long or goes on in the store."""
+        is_long = self.overflow or len(self.tasks) >= long or UNKNOWN < self.known_to < self.end
         if not is_long or entry.piece.offset < self.end:
             return False
-        self.tail.append(entry)
+        self.overflow.append(entry)
         self.end = entry.piece.end
         return True
 
-    def list_tail(self, most: int) -> InLine:
-        """Takes the first tasks of the tail, and lists them as absent unless a load has brought them already."""
-        first = self.tail.pop(0)
+    def list_overflow(self, most: int) -> InLine:
+        """Takes the first tasks of the overflow, and lists them as absent unless a load has brought them
+        already."""
+        first = self.overflow.pop(0)
         if (piece := first.piece).count > most:
-            self.tail.insert(0, InLine(piece.part(most, piece.count - most), first.rule))
+            self.overflow.insert(0, InLine(piece.part(most, piece.count - most), first.rule))
             first = InLine(piece.part(0, most), first.rule)
         self.is_sorted &= next(reversed(self.tasks), -1) < piece.offset
         self.tasks.update(dict.fromkeys(filterfalse(self.tasks.__contains__, first.piece.offsets)))

@@ -1,17 +1,24 @@
-"""Keeps a line (value_line.py) for each value of ``per`` whose tasks this node has in memory (pure).
+"""Keeps the tasks that wait for their turn under a rule of ``per``, for all partitions of this node (pure).
+
+With ``per="customer"``, each customer is a *value*, and a task may start only with a *permit* for its value, which
+the ledger gives (raft/ledger/values.py). The tasks of one value that have no permit yet are its *line*
+(value_line.py).
 
     read --> line in memory --Admit--> has a permit: from here on it is a usual task
                |       ^          `--> merged into another task: the position passes it
                v       | load
              the store of waiting tasks
 
-The ledger gives the permits (raft/ledger/values.py). This node reads its own replica first, so that it rarely asks
-in vain. A line whose value has no free permit is blocked, and costs nothing until the ledger names that value.
+This node reads its own replica of the ledger first, so that it rarely asks in vain. A line whose value has no free
+permit costs nothing until the ledger says that one is free.
 
-A task that a line lists is *present* if the line has it, and *absent* while it is anywhere else in the node. A
-line's *tail* has whole rows of the log that hold only its value, and are not listed task by task yet. In the store,
-the rows of a line have a *number*, which is a short hash of its value. A *sweep* finds the lines that are only
-there. It goes through a *shelf*: the range of numbers of one handler.
+A line lists its tasks by offset. A task is *present* if the line has its message, and *absent* while another part
+of the node has it, for example to store it. If one value floods the log, listing each task would take too long. So
+whole rows of the log wait behind the list, as the line's *overflow*.
+
+There may be millions of lines, so most are only in the log's store. It finds a line's rows by a short hash of the
+value. To *load* a line is to fetch its next tasks from there. A *sweep* goes through a range of hashes, to find the
+lines of which this node knows nothing (hash_range.py).
 """
 
 from __future__ import annotations
@@ -35,6 +42,7 @@ from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice, is_ke
 from oncekeeper.node.coordinator.base.store_requests import ALL
 from oncekeeper.node.coordinator.waiting.delays import Delays
 from oncekeeper.node.coordinator.waiting.dependents import Dependents
+from oncekeeper.node.coordinator.waiting.hash_range import HashRange
 from oncekeeper.node.coordinator.waiting.strays import Strays
 from oncekeeper.node.coordinator.waiting.value_line import (
     ASKING,
@@ -45,15 +53,14 @@ from oncekeeper.node.coordinator.waiting.value_line import (
     may_be_stale,
     slices_of,
 )
-from oncekeeper.node.coordinator.waiting.value_shelf import ValueShelf
 from oncekeeper.raft.ledger.commands import Outcome
 from oncekeeper.raft.ledger.value_table import VALUES_SINCE, Permit
 
 LineGroup = tuple[int, str, bool]
-"""Names the lines that queue together to ask the ledger: a partition, a handler, and whether their tasks add to the
-permits. Tasks that will be merged into another one do not."""
+"""Lines take turns to ask the ledger for permits, in one queue for each such group: a partition, a handler, and
+whether their next task needs a permit of its own. One that will be merged into another task does not."""
 
-# About what a task in a tail takes in memory beside its body.
+# About what a task in an overflow takes in memory beside its body.
 TASK_BYTES = 64
 KEYED_TASK_BYTES = 256
 
@@ -65,37 +72,49 @@ class OwnedLines(msgspec.Struct, eq=False):
 
     partition: int
     epoch: int
-    """The number of this node's ownership of the partition."""
+    """Changes each time that this node gets the partition. Answers that belong to an earlier time are ignored."""
     lines: dict[bytes, ValueLine] = {}
     """The lines in memory, by the key of their value."""
     blocked: set[bytes] = set()
-    """Values whose lines are only in the store, and which the ledger will name when a permit is free."""
-    shelves: dict[int, ValueShelf] = {}
-    """The shelves that may have lines which are not in memory, by their first number."""
+    """The keys of the lines that were moved to the store while their value had a permit or a recent start. When the
+    ledger says that such a value has a free permit, its line is loaded again at once."""
+    hash_ranges: dict[int, HashRange] = {}
+    """The ranges in which the store may have lines that are not in memory, by their first hash. Sweeps go through
+    these."""
     is_bare: bool = False
-    """Whether the store has nothing for any line, so that a new line need not ask."""
-    wanted: dict[bytes, ValueLine] = {}  # they need a load
+    """A new line must first ask the store for earlier tasks of its value. That is not needed while this is True:
+    the last load has found nothing stored for any line, and nothing was written since."""
+    wanted: dict[bytes, ValueLine] = {}
+    """The lines that must ask the store before they know their next task, by key. They go into the next loads."""
     loading: dict[int, ValueLine] | None = None
-    """The lines of the load that is under way, by number. None: there is no such load."""
+    """The lines of the load that is under way, by their short hash. None: no load is under way."""
     missed: dict[bytes, int] = {}
-    """For each value, the lowest offset that this load may miss, because it was written at the same time, or this
-    node has not read it from the log yet."""
+    """A load may miss tasks that are written to the store at the same time, or that are only in the unread part of
+    the log. For each value with such tasks: their lowest offset. From there on, its line must not take this load
+    for complete."""
     writing: dict[TaskSlice, bytes] = {}
     """The pieces that are on their way to the store, each with the key of its value."""
-    incomplete: dict[bytes, ValueLine] = {}  # they have absent tasks
-    log_end: int = 0
-    """Above all offsets that a load has found before this node had read them from the log."""
+    incomplete: dict[bytes, ValueLine] = {}
+    """The lines that have absent tasks, by key. The node checks at intervals whether it still has those tasks. If
+    not, they are in the store or have ended, and the line needs a load."""
+    found_ahead_to: int = 0
+    """A former owner may have stored the later tasks of a line, while the first ones are only in the log. So a load
+    may find tasks at offsets to which this node has not read yet. They wait until it has. This is above the offsets
+    of all such tasks."""
     finds_rows: bool = True
-    """Whether the last load found many rows. If not, the next one may ask for more lines."""
-    sought: dict[TaskId, int] = {}
-    """Tasks that have a permit, and that the next load must look for by id. Each with the latest due time at which
-    its row is wanted."""
-    unread: deque[int] = msgspec.field(default_factory=deque)
-    """Numbers of which a sweep has seen only the first rows. Another value may have the same number, so all their
-    rows are read once. The first is being read."""
-    tail_tasks: int = 0
-    """How many tasks the tails of all lines have."""
-    tail_bytes: int = 0
+    """Whether the last load found many rows. If not, loads are cheap, and the next one asks about more lines at
+    once."""
+    missing_holders: dict[TaskId, int] = {}
+    """A task may hold its value's permit while this node does not have it in memory, for example because a former
+    owner asked for that permit. The whole value might then wait for ever. So the next loads look for these tasks in
+    the store, by id. Each has a time (epoch): if its row is due only after that, it is left to wait."""
+    to_read_whole: deque[int] = msgspec.field(default_factory=deque)
+    """Two values can have the same short hash, and a sweep reads only the first tasks of each hash. If their value
+    is stuck, the other one would never be found. So all rows of these hashes are read once, one hash at a time. The
+    first is being read now."""
+    overflow_tasks: int = 0
+    """How many tasks the overflows of all lines have."""
+    overflow_bytes: int = 0
     """About how much memory these take."""
 
 
@@ -106,28 +125,35 @@ class ValueLines:
     _partitions: Partitions
     _dependents: Dependents
     _store: Delays
+    """Writes pieces to the log's store."""
     _rule_of: Callable[[TaskSlice], ValueRule | None]
     """Returns the rule for the value of a piece's tasks, if they have one."""
     strays: Strays
     """Holds a line back if an earlier task of its value stands in another partition."""
 
-    is_used = False  # whether this node has met a task with a rule
-    tasks = 0  # that are present in the lines
+    has_met_rules = False
+    """Most applications have no handler with ``per``. So the coordinator skips all work on lines until this node
+    has met a task with such a rule, or a sign of one in the store or the ledger. Once True, it stays so."""
+    tasks = 0
+    """How many tasks are present in all lines."""
     entered = 0
-    """How many tasks have ever entered a line one by one, and not as a row of a tail."""
+    """How many tasks have ever been listed one by one when they came, and not kept as overflow. That takes time, so
+    after a read that has raised this by much, the next read is smaller."""
     now_ms = 0
     """With ``wall_ms``: the monotonic clock and the wall clock at the present event."""
     wall_ms = 0
     owned: dict[int, OwnedLines] = field(factory=dict, init=False)
     """The lines of each partition that this node owns."""
     ready: dict[LineGroup, deque[ValueLine]] = field(factory=dict, init=False)
-    """The lines that are queued to ask the ledger, in their order."""
+    """The lines whose first task would get a permit, in the order in which they ask for it."""
     changed: dict[ValueLine, None] = field(factory=dict, init=False)
-    """The lines that value_cache.py must examine."""
-    tails: dict[ValueLine, None] = field(factory=dict, init=False)
-    """The lines that have a tail. The first one is next to move it to the store (value_tails.py)."""
+    """The lines to which something has happened. ``ValueCache`` decides next whether each asks for a permit, needs
+    a load, or leaves the memory."""
+    overflows: dict[ValueLine, None] = field(factory=dict, init=False)
+    """The lines that have an overflow. They take turns to move it to the store, and the first one is next."""
     ending: Mapping[bytes, int] = field(factory=dict, init=False)
-    """While a proposal is made: how many permits of each value its settlements give up."""
+    """While the next proposal to the ledger is put together: how many permits of each value the settlements in it
+    will free. So a task can ask for its permit in the proposal that ends the task before it."""
 
     def assign(self) -> None:
         """Forgets the lines of partitions that are not ours any more. Their next owner reads or loads them."""
@@ -136,15 +162,15 @@ class ValueLines:
         self.owned = {at: kept.get(at) or OwnedLines(at, epoch) for at, epoch in epochs.items()}
         self.ready = {group: lines for group, lines in self.ready.items() if group[0] in kept}
         self.changed = {line: None for line in self.changed if line.partition in kept}
-        self.tails = {line: None for line in self.tails if line.partition in kept}
+        self.overflows = {line: None for line in self.overflows if line.partition in kept}
         self.tasks = sum(map(_count_of, self.all()))
 
     def open(self, owned: OwnedLines, key: bytes) -> ValueLine:
-        """Returns the line of this value, and wakes it."""
+        """Returns the line of this value, which is made if it is not in memory. It will be examined again."""
         line = owned.lines.get(key)
         if line is None:
             known_to = ALL if owned.is_bare else UNKNOWN
-            self.is_used = True
+            self.has_met_rules = True
             line = ValueLine(owned.partition, key, when_admitted(key), known_to, known_to, self.now_ms)
             owned.lines[key] = line
             owned.blocked.discard(key)
@@ -179,11 +205,11 @@ class ValueLines:
         keys = value_keys(rule, piece.batch.handler, piece.bodies)
         holders = []
         entry = InLine(piece, rule)
-        is_run = self._settings.tail_row <= piece.count == keys.count(keys[0]) and self.may_store
+        is_run = self._settings.overflow_row <= piece.count == keys.count(keys[0]) and self.may_store
         if is_run and not (piece.row or piece.weight or any(permits)):
             line = self.open(owned, keys[0])
-            if line.extends_tail(entry, self._settings.line_tasks):  # a flood needs no step for each task
-                self._count_tail(line, piece, 1)
+            if line.extends_overflow(entry, self._settings.line_tasks):  # no step for each task of a flood
+                self._count_overflow(line, piece, 1)
                 return []
         self.entered += piece.count
         for_store: dict[ValueLine, list[tuple[int, InLine]]] = {}
@@ -206,8 +232,9 @@ class ValueLines:
         return holders
 
     def list_absent(self, pieces: Sequence[TaskSlice]) -> None:
-        """These tasks have just come from the log or the store, and were sorted. Each one with an order that has
-        not entered its line holds back the later ones nevertheless."""
+        """These tasks have just come from the log or the store. Some did not enter their lines, for example because
+        their ledger state must be confirmed first. If such a task is ordered, its line lists it as absent, so that
+        no later one overtakes it."""
         self.strays.was_read(pieces)
         for piece in pieces:
             if not piece.batch.per or piece.state is SliceState.IN_LINE or not has_order(piece.batch):
@@ -254,7 +281,7 @@ class ValueLines:
     def store(self, line: ValueLine, pieces: Iterable[TaskSlice]) -> None:
         for piece in pieces:
             may_have_run = is_keyed(piece) and self._partitions.may_have_run(piece)
-            if self._store.until_admitted(piece, line.number + may_have_run):
+            if self._store.until_admitted(piece, line.short_hash + may_have_run):
                 self.owned[line.partition].writing[piece] = line.key
             else:
                 self.release(line, piece.offsets)
@@ -268,6 +295,8 @@ class ValueLines:
         self.release(owned.lines.get(key) or self.open(owned, key), piece.offsets)
 
     def release(self, line: ValueLine, offsets: Iterable[int]) -> None:
+        """These absent tasks are in the store now, or have ended. The line forgets them, and needs a load before it
+        passes their offsets."""
         owned = self.owned[line.partition]
         first = line.release(offsets)
         if owned.loading is not None:
@@ -275,22 +304,22 @@ class ValueLines:
         owned.is_bare = False
         self.changed[line] = None
 
-    # --- tails ------------------------------------------------------------------------------------------------
+    # --- overflows ------------------------------------------------------------------------------------------------
 
     @property
-    def tails_bytes(self) -> int:
-        return sum([owned.tail_bytes for owned in self.owned.values()])
+    def overflows_bytes(self) -> int:
+        return sum([owned.overflow_bytes for owned in self.owned.values()])
 
-    def tail_tasks(self, partition: int) -> int:
-        return self.owned[partition].tail_tasks
+    def overflow_tasks(self, partition: int) -> int:
+        return self.owned[partition].overflow_tasks
 
-    def store_tail(self, line: ValueLine, most: int) -> TaskSlice:
-        self.store(line, [piece := self._take_tail(line, most).piece])
+    def store_overflow(self, line: ValueLine, most: int) -> TaskSlice:
+        self.store(line, [piece := self._take_overflow(line, most).piece])
         return piece
 
-    def use_tail(self, line: ValueLine, most: int) -> None:
-        """Makes the first tasks of the tail present."""
-        entry = self._take_tail(line, most)
+    def use_overflow(self, line: ValueLine, most: int) -> None:
+        """Makes the first tasks of the overflow present."""
+        entry = self._take_overflow(line, most)
         if self._rule_of(entry.piece) != entry.rule:  # the code has changed; a load sorts them again
             self.store(line, [entry.piece])
             return
@@ -298,20 +327,20 @@ class ValueLines:
         self.tasks += entry.piece.count - len(spares)
         self.store(line, slices_of(spares))
 
-    def _take_tail(self, line: ValueLine, most: int) -> InLine:
-        entry = line.list_tail(most)
-        del self.tails[line]
-        self._count_tail(line, entry.piece, -1)
+    def _take_overflow(self, line: ValueLine, most: int) -> InLine:
+        entry = line.list_overflow(most)
+        del self.overflows[line]
+        self._count_overflow(line, entry.piece, -1)
         self.wake(line)
         return entry
 
-    def _count_tail(self, line: ValueLine, piece: TaskSlice, sign: int) -> None:
+    def _count_overflow(self, line: ValueLine, piece: TaskSlice, sign: int) -> None:
         owned = self.owned[line.partition]
         beside = KEYED_TASK_BYTES if is_keyed(piece) else TASK_BYTES
-        owned.tail_tasks += sign * piece.count
-        owned.tail_bytes += sign * (sum(map(len, piece.bodies)) + beside * piece.count)
-        if line.tail:
-            self.tails[line] = None
+        owned.overflow_tasks += sign * piece.count
+        owned.overflow_bytes += sign * (sum(map(len, piece.bodies)) + beside * piece.count)
+        if line.overflow:
+            self.overflows[line] = None
 
     # --- permits become free ----------------------------------------------------------------------------------
 
@@ -336,18 +365,21 @@ class ValueLines:
 
     def wake_all(self, partitions: Iterable[int]) -> None:
         for owned in filter(None, map(self.owned.get, partitions)):
-            for shelf in owned.shelves.values():
-                shelf.is_due = True
+            for hash_range in owned.hash_ranges.values():
+                hash_range.is_due = True
             for line in owned.lines.values():
                 line.forget_passed()  # such a task may have been rescheduled
                 self.wake(line)
 
     def head(self, line: ValueLine) -> InLine | None:
+        """Returns the task that is surely next in the line, if it is present."""
         if line.passed and not all(map(self.is_waiting, line.passed)):
             line.forget_passed()
         return line.head()
 
     def is_waiting(self, reservation: Reservation) -> bool:
+        """Whether a stored task that keeps its place in a line still waits for its time or for other tasks, so that
+        later ones may pass it."""
         if reservation.row.reason is WaitsFor.TIME:
             return reservation.row.due_ms > self.wall_ms
         return self._dependents.is_waiting(reservation)
@@ -370,7 +402,7 @@ class ValueLines:
             return False
         line = self.owned[permit.partition].lines.get(permit.key) if permit.partition in self.owned else None
         return line is not None and bool(
-            line.count or line.state is ASKING or line.tail or UNKNOWN < line.known_to < ALL
+            line.count or line.state is ASKING or line.overflow or UNKNOWN < line.known_to < ALL
         )
 
     def group_of(self, line: ValueLine, head: InLine) -> LineGroup:
@@ -383,12 +415,15 @@ class ValueLines:
         return [*chain.from_iterable(owned.lines.values() for owned in self.owned.values())]
 
     def pieces(self) -> Iterator[TaskSlice]:
-        return chain(slices_of(chain.from_iterable(map(ValueLine.present, self.all()))), self.in_tails())
+        return chain(slices_of(chain.from_iterable(map(ValueLine.present, self.all()))), self.in_overflows())
 
-    def in_tails(self) -> Iterator[TaskSlice]:
-        return (entry.piece for line in self.tails for entry in line.tail)
+    def in_overflows(self) -> Iterator[TaskSlice]:
+        return (entry.piece for line in self.overflows for entry in line.overflow)
 
     def tasks_by_partition(self) -> Counter[int]:
         return Counter(
-            {at: sum(map(_count_of, each.lines.values()), each.tail_tasks) for at, each in self.owned.items()}
+            {
+                at: sum(map(_count_of, each.lines.values()), each.overflow_tasks)
+                for at, each in self.owned.items()
+            }
         )

@@ -1,10 +1,10 @@
 """Reads the lines of values (value_lines.py) from the store of delayed tasks (pure).
 
-The rows of a line have a number that stands for its value in place of a due time (``when_admitted`` in
-oncekeeper/log/delay_port.py). So the store returns them by their offsets, which is the order of the line. That
-number is even. Tasks that may have run long ago have the odd number after it.
+In place of a due time, the rows of a line have a short hash of its value (``when_admitted`` in
+oncekeeper/log/delay_port.py, and ``WaitRow.line``). So the store returns them by their offsets, which is the order
+of the line. That hash is even. Tasks that may have run long ago have the odd number after it.
 
-A *sweep* goes through a range of numbers, and reads the first tasks of each, to find lines that are not in memory.
+A *sweep* goes through a range of hashes, and reads the first tasks of each, to find lines that are not in memory.
 A *reservation* keeps the place of an ordered task in its line, while it waits for a time or for other tasks.
 """
 
@@ -24,26 +24,26 @@ _offset_of = attrgetter("offset")
 
 def load_lines(store: WaitReads, load: LoadLines) -> LinesLoaded:
     firsts, swept, sweep_from = _sweep(store, load, *load.sweep) if load.sweep else ([], {}, None)
-    ends = {each.number: ALL for each in load.lines}
+    ends = {each.short_hash: ALL for each in load.lines}
     stored = store.lines(load.partition, [*(ends | swept)])
     rows: list[WaitRow] = []
-    reached = dict.fromkeys(swept, 0) | {each.number: each.end for each in load.lines}
+    reached = dict.fromkeys(swept, 0) | {each.short_hash: each.end for each in load.lines}
     for wanted in load.lines:
-        if (number := wanted.number) in stored.with_rows and wanted.offset != ALL:
-            some, ends[number] = _first_tasks(*_of_line(store, load.partition, wanted), wanted.tasks_max)
-            reached[number] = min(max([wanted.end, *(row.end for row in some)]), ends[number])
+        if (short_hash := wanted.short_hash) in stored.with_rows and wanted.offset != ALL:
+            some, ends[short_hash] = _first_tasks(*_of_line(store, load.partition, wanted), wanted.tasks_max)
+            reached[short_hash] = min(max([wanted.end, *(row.end for row in some)]), ends[short_hash])
             rows += some
     rows.sort(key=_offset_of)
     found, count = fetch_page(store, rows) if rows else ([], 0)
     for row in rows[count:]:
         ends[row.line] = min(ends[row.line], row.offset)
     reserved = {
-        number: (
+        short_hash: (
             end,
-            store.reservations(LogPosition(load.partition, end), number, load.until_ms) if end else [],
+            store.reservations(LogPosition(load.partition, end), short_hash, load.until_ms) if end else [],
         )
-        for number, end in reached.items()
-        if number in stored.with_reservations
+        for short_hash, end in reached.items()
+        if short_hash in stored.with_reservations
     }
     holders = [
         row
@@ -59,42 +59,44 @@ def load_lines(store: WaitReads, load: LoadLines) -> LinesLoaded:
 
 
 def _rows(store: WaitReads, partition: int, first: tuple[int, int], last: int, limit: int) -> list[WaitRow]:
-    """Returns the rows from a number and offset on, up to those with the number ``last``."""
+    """Returns the rows from a hash and offset on, up to those with the hash ``last``."""
     return store.due((partition,), last, WaitRow(first[0], partition, first[1] - 1), limit)
 
 
 def _sweep(
     store: WaitReads, load: LoadLines, first: int, last: int
 ) -> tuple[FetchedRows, dict[int, int], int | None]:
-    """Returns the first tasks of the next numbers, the offsets up to which these are all, and where to go on."""
+    """Returns the first tasks of the next hashes, the offsets up to which these are all, and where to go on."""
     page = _rows(store, load.partition, (first, 0), last, load.rows_max + 1)
     # A full page may end within a line. That line is not known at all then, because it may have earlier rows under
     # its odd number.
     cut = page[-1].line if len(page) > load.rows_max else None
     rows = []
     ends = {}
-    for number, same in groupby(page, attrgetter("line")):
+    for short_hash, same in groupby(page, attrgetter("line")):
         some, end = _first_tasks([*same], ALL, FIRST_TASKS)
-        ends[number] = 0 if number == cut else end
+        ends[short_hash] = 0 if short_hash == cut else end
         rows += some
     found, count = fetch_page(store, rows) if rows else ([], 0)
     if count < len(rows):
         cut = rows[count - 1].line
-        ends = {number: end for number, end in ends.items() if number < cut} | {cut: 0}
+        ends = {short_hash: end for short_hash, end in ends.items() if short_hash < cut} | {cut: 0}
     return found, ends, None if cut is None or cut + 2 > last else cut + 2
 
 
 def _of_line(store: WaitReads, partition: int, wanted: LineWanted) -> tuple[list[WaitRow], int]:
-    number = wanted.number
+    short_hash = wanted.short_hash
     offset = wanted.offset
     limit = wanted.tasks_max + 1
     # The rows of tasks that may have run have the odd number.
-    even, odd = (_rows(store, partition, (each, offset), each, limit) for each in (number, number + 1))
+    even, odd = (
+        _rows(store, partition, (each, offset), each, limit) for each in (short_hash, short_hash + 1)
+    )
     end = min([some[-1].end for some in (even, odd) if len(some) == limit], default=ALL)
     rows = [row for row in (*even, *odd) if row.offset < end]
     if offset and offset not in map(_offset_of, rows):  # the first task may be in the middle of a row
         for row in store.standing(LogPosition(partition, offset, limit))[:1]:
-            if row.offset == offset and row.line == number:
+            if row.offset == offset and row.line == short_hash:
                 rows.append(row)
     return rows, end
 

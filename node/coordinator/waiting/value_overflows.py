@@ -1,12 +1,12 @@
-"""Moves the tails of long lines (value_line.py) to the store, in the background (pure).
+"""Moves the overflows of long lines (value_line.py) to the store, in the background (pure).
 
 A *line* has the waiting tasks of one value. If very many of them come, they fill whole rows of the log. These rows
-wait in the line as they were read, as its *tail*, so the node soon reaches the other values behind them. A line
-takes tasks from its tail when it needs them. The rest must go to the store, or the position of the partition could
-not move.
+wait in the line as they were read, as its *overflow*, so the node soon reaches the other values behind them. A line
+takes tasks from its overflow when it needs them. The rest must go to the store, or the position of the partition
+could not move.
 
 On Kafka the store needs a copy of each task, which every node indexes. That is much slower than reading, so only a
-few tasks go at a time, unless the tails take too much memory.
+few tasks go at a time, unless the overflows take too much memory.
 """
 
 from __future__ import annotations
@@ -22,11 +22,12 @@ from oncekeeper.node.coordinator.waiting.value_lines import ValueLines
 STEP_MS = 100
 """The time between two writes. A write for each row would keep the submits of all other values from the log."""
 WITHOUT_COPIES = 32
-"""``tails_bytes_max`` is divided by this on the other logs, whose stores are quick because they copy no task."""
+"""The stores of the other logs are quick, because they copy no task. So there ``overflows_bytes_max`` is divided by
+this."""
 
 
 @define(eq=False, slots=False)
-class ValueTails:
+class ValueOverflows:
     _settings: ValueSettings
     _partitions: Partitions
     _lines: ValueLines
@@ -38,19 +39,19 @@ class ValueTails:
     """The piece that was sent to the store last. The next step waits until it is written."""
 
     def next_look_ms(self) -> int | None:
-        return self._step_ms if self._lines.tails else None
+        return self._step_ms if self._lines.overflows else None
 
     def poll(self) -> None:
         lines = self._lines
         settings = self._settings
         needs_copies = self._partitions.costs.store_has_copies
-        bytes_max = settings.tails_bytes_max // (1 if needs_copies else WITHOUT_COPIES)
+        bytes_max = settings.overflows_bytes_max // (1 if needs_copies else WITHOUT_COPIES)
         left = 0
-        if lines.tails and lines.now_ms >= self._step_ms:
+        if lines.overflows and lines.now_ms >= self._step_ms:
             self._step_ms = lines.now_ms + STEP_MS
             if not lines.is_writing(self._writing):
-                left = settings.tail_copies if needs_copies else DEFERRING_MAX
-        while lines.tails and self._store.keeps_up and (left > 0 or lines.tails_bytes > bytes_max):
-            line = next(iter(lines.tails))
-            self._writing = lines.store_tail(line, left if left > 0 else DEFERRING_MAX)
+                left = settings.overflow_copies if needs_copies else DEFERRING_MAX
+        while lines.overflows and self._store.keeps_up and (left > 0 or lines.overflows_bytes > bytes_max):
+            line = next(iter(lines.overflows))
+            self._writing = lines.store_overflow(line, left if left > 0 else DEFERRING_MAX)
             left -= self._writing.count
