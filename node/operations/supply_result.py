@@ -67,7 +67,7 @@ async def supply_before_resolving(node: LedgerAndLog, task_id: TaskId, fence: in
 
 async def missing_results(node: LedgerAndLog, ids: Iterable[TaskId]) -> dict[TaskId, str]:
     """Returns a warning for each of these tasks whose run would lack its result, if it counted as executed."""
-    warnings = {}
+    warnings: dict[TaskId, str] = {}
     with suppress(LogUnusable):  # the run tells a person when it stops
         for task_id in islice((each for each in ids if isinstance(each, bytes)), WARNED_MAX):
             if warning := await _missing_result(node, task_id):
