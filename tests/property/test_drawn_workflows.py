@@ -34,6 +34,11 @@ pytestmark = pytest.mark.filterwarnings(
 )  # in a function that is dropped
 RUNS = 10
 DAY_S = 86_400
+TURNS_MAX = 20_000
+
+
+class EndlessTurns(BaseException):
+    """No handler catches this. A run that goes round in circles would otherwise keep the clock from moving."""
 
 
 class Trouble:
@@ -50,16 +55,22 @@ class Trouble:
         self.is_rivalling = False
         self.is_atomic = seed % 2 == 0
         self.write = cluster.client._append_pages
-        take = self.engine.take
+        self.own_take = self.engine.take
         cluster._crashes.on_place = self.kill
         cluster.client._append_pages = self.append
         call_inline(drawn.app, lambda turn: self.kill(turn, None))
         disturb_reports(cluster, lambda: self.chance.choice(FATES) if self.happens(0.1) else None)
-        self.engine.take = lambda turn: (self.turns.append(turn), take(turn))
+        self.engine.take = self.take
         self.store_items = hosts[-1].item_sender._send
         hosts[-1].item_sender._send = self.send_items
         self.sent_items = []
         monkeypatch.setattr(TableLog, "costs", Costs(writes_pages_apart=not self.is_atomic))
+
+    def take(self, turn):
+        self.turns.append(turn)
+        if len(self.turns) > TURNS_MAX:
+            raise EndlessTurns(f"the last of {TURNS_MAX} turns told run {turn.run} of {turn.event}")
+        self.own_take(turn)
 
     def happens(self, share):
         return self.is_on and self.chance.random() < share
@@ -211,6 +222,8 @@ def test_a_planted_bug_is_found(name, tmp_path, monkeypatch):
             return faults_of(seed, 600, tmp_path, monkeypatch)
         except LogUnusable as error:
             return "the log is damaged" in str(error)
+        except EndlessTurns:
+            return True
 
     # With odd seeds, pages and tasks are stored apart, and workers report no steps.
     assert any(map(finds, range(0 if "guard" in name else 1, 40, 2)))
