@@ -130,12 +130,16 @@ class RunJob:
 
     def _spare_a_task(self, draft: Draft) -> int | None:
         """A step that is the only open one may do without its own task, or without a turn. Returns the partition in
-        which the run should stay then."""
+        which the run should stay then.
+
+        A turn becomes the caller only in the page that has its news. The history takes that once, so this attempt
+        cannot be a paused one whose task has ended since. Nothing would look after the step if such an attempt
+        died."""
         if (step := draft.lone_step) is None or step.called.queue != draft.history.opened.queue:
             return None
         for turn in self._taken:
             near = turn.event.partition if isinstance(turn.event, StepReport) else None
-            if turn.error is None and turn.may_call is not None and turn.may_call(step.called):
+            if turn.has_news and turn.may_call is not None and turn.may_call(step.called):
                 draft.inline(turn.task)
                 return near
             if turn.may_entrust is not None and _is_quick_end(turn, draft) and turn.may_entrust(step.called):
@@ -196,6 +200,7 @@ class RunJob:
         event = turn.event
         count = len(draft.entries)
         turn.error = None
+        turn.has_news = False
         if not history.is_opened and isinstance(event, e.Began | e.Arrived):
             workflow = turn.handlers[turn.workflow]
             key = event.key if isinstance(event, e.Began) else ""
@@ -226,7 +231,8 @@ class RunJob:
             turn.error = GiveUp(
                 f"run {self.run} has ended before its child, and without these undos: {undos}"
             )
-        is_repeated = turn.attempt > 1 and len(draft.entries) == count and turn.error is None
+        turn.has_news = len(draft.entries) > count and turn.error is None
+        is_repeated = turn.attempt > 1 and not turn.has_news and turn.error is None
         self._must_repair |= event == events.WakeUp(repairs=True) or (
             is_repeated and not self._setting.is_atomic
         )

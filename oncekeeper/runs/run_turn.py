@@ -80,5 +80,7 @@ class RunTurn(msgspec.Struct, eq=False):
     """Whether a worker like its own would report the end of this step."""
     supplied: bytes | None = None
     """With an ``outcome`` that is "lost": the result that a person has given."""
+    has_news: bool = False
+    """Whether the page that is being drafted has got an entry from it."""
     to_call: InlineCall | None = None
     """Set with ``state``. The turn must not end before another one with a CallEnded is done."""

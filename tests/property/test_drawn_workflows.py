@@ -123,6 +123,8 @@ class Trouble:
                 event=events.StepEnded(serial, step.tries),
                 step=history.id_of(step),
                 outcome=None,
+                task="",  # it is no attempt of the last turn, so it must not make that one call a step
+                may_call=None,
             )
             for serial, step in (history.pending.items() if history else ())
             if world.ledger.describe(history.id_of(step)).state == "executed"

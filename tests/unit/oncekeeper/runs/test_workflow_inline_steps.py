@@ -5,6 +5,7 @@ import threading
 import time
 
 import pytest
+from msgspec.structs import replace
 
 from oncekeeper import App, GiveUp, InvalidHandler, RunCancelled, StepFailed, current_task, workflows
 from oncekeeper.chaos.testing.crashes import WorkerDied
@@ -338,3 +339,34 @@ def test_a_turn_that_has_ended_gets_no_step_to_call(app, calls):
     engine.take = lambda turn: (turns.append(turn), take(turn))
     assert flow.submit(1).result() == [0]
     assert not turns[0].may_call(Called(9, "step", "shop.double", "default", NULL))
+
+
+def test_a_paused_attempt_of_a_turn_that_has_ended_since_takes_no_step_to_call(
+    app, calls, oncekeeper_cluster
+):
+    _, double = counting(app, calls)
+    is_broken = True
+
+    @app.workflow
+    def mended() -> int:
+        if is_broken:
+            raise ValueError("a bug")
+        return double(2)
+
+    call_inline(app)
+    engine = hosts[-1].runs
+    take = engine.take
+    turns = []
+    engine.take = lambda turn: (turns.append(turn), take(turn))
+    run = mended.submit()
+    oncekeeper_cluster.advance(60)
+    oncekeeper_cluster.pause()
+    is_broken = False
+    run.retry()
+    # It wakes before the turn of the retry, writes its page, and is killed.
+    has_written = threading.Event()
+    take(replace(turns[0], may_call=lambda called: True, on_done=has_written.set))
+    assert has_written.wait(60)
+    oncekeeper_cluster.resume()
+    oncekeeper_cluster.advance(60)
+    assert (run.status(), calls) == ("succeeded", [2])
