@@ -1,4 +1,4 @@
-# A private module that defines public names. Programs import those from `oncekeeper`.
+# Private: programs import nothing from here.
 """A handler: a user's function, with the options that the user declared for it."""
 
 from __future__ import annotations
