@@ -265,7 +265,7 @@ HARMLESS = {
     "submits.owned.is_of_this_process",
     # Their clocks matter only for a warning, for a handler's threads, and for a log that is out of reach.
     "submits.owned._warn_if_late",
-    "submits.owned.outliving",
+    "submits.held.outliving",
     "worker.results.has_returned",
     # It finds the versions of libraries once in a process, to refuse old ones.
     "host.libraries._installed",
