@@ -37,13 +37,15 @@ use_cache_that_others_can_read() {
 }
 
 # Prints the path of a Go program, and builds it into the cache if it is not there yet.
+# Building takes longer than all that tests ask of the program, so it gets no optimization and no debug information.
 go_program() { # NAME PACKAGE VERSION [WHAT ELSE TO DO WITHOUT GO]
     folder="$cache/$1-$3"
     program="$folder/${2##*/}"
     if [ ! -x "$program" ]; then
         has go || fail "there is no Go to build $1 with: install Go 1.23 or newer${4:+, or $4}"
         fetching "$1 $3" "$folder"
-        said=$(GOBIN="$folder" GOPATH="$cache/go" GOCACHE="$cache/go/built" go install -modcacherw "$2@$3" 2>&1) ||
+        said=$(GOBIN="$folder" GOPATH="$cache/go" GOCACHE="$cache/go/built" CGO_ENABLED=0 GOGC=400 \
+            go install -modcacherw -gcflags='all=-N -l -dwarf=false' -ldflags='-s -w' "$2@$3" 2>&1) ||
             fail "$said" "go could not build $2@$3; see above"
     fi
     echo "$program"
