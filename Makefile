@@ -16,7 +16,7 @@ ONE_MORE := -n $(shell echo $$(($(CORES) < 8 ? $(CORES) + 1 : 8)))
 # Python may keep what it has compiled, also in containers that forbid it. Tests start some thousand processes, and each
 # would spend most of its first second on compiling our modules.
 export PYTHONDONTWRITEBYTECODE :=
-# Tests that build a handler in Go use what was compiled for Toxiproxy (tools/get.sh).
+# Tests that build a program in Go keep what they compile in our cache, as tools/get.sh does.
 CACHE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/oncekeeper
 export GOCACHE := $(CACHE)/go/built
 export UV_CACHE_DIR ?= $(CACHE)/uv
@@ -160,17 +160,20 @@ venv: $(STAMP) ## only installs everything into .venv
 # installs the others in a quarter of pip's time. Where only pip is configured to reach a package index, pip does it.
 # Editors and type checkers do not see an editable install, but they do follow a path: $(VENV)/src has our package alone.
 # Python follows it, too, so the finder of the editable install goes: each process would spend 20 ms on loading it.
+# Most of the libraries' code is never imported, so Python compiles it on demand. The last command compiles what every
+# node needs: else the three nodes of `make demo` would all do that at once.
 $(STAMP): pyproject.toml requirements.lock
 	@tools/check-machine $(PYTHON) demo
 	$(PYTHON) -m venv --clear $(VENV)
 	@awk '/^[a-z]/ {found = /^(setuptools|uv)==/} found' requirements.lock > $(VENV)/tools.txt
 	$(PIP) install --require-hashes -r $(VENV)/tools.txt
-	$(BIN)/uv pip install --quiet --python $(BIN)/python --require-hashes --no-build-isolation --compile-bytecode -r requirements.lock || \
+	$(BIN)/uv pip install --quiet --python $(BIN)/python --require-hashes --no-build-isolation -r requirements.lock || \
 	  $(PIP) install --require-hashes --no-build-isolation --use-pep517 -r requirements.lock
 	$(PIP) install --no-deps --no-build-isolation -e .
 	@mkdir -p $(VENV)/src && ln -sfn "$(CURDIR)/oncekeeper" $(VENV)/src/oncekeeper
 	@site="$$($(BIN)/python -c 'import site; print(site.getsitepackages()[0])')"; \
 	  rm -f "$$site"/__editable__.oncekeeper-*.pth; echo "$(CURDIR)/$(VENV)/src" > "$$site/oncekeeper.pth"
+	@$(BIN)/python -P -c 'import oncekeeper.node.system' 2>/dev/null || true # faults in our code are for the tests to tell
 	@touch $@
 
 lock: $(STAMP) ## brings requirements.lock in line with pyproject.toml; UPGRADE=1: with the newest versions

@@ -8,12 +8,13 @@ first: else the last one would be waited for alone.
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import functools
 import gc
 import inspect
 import os
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Generator
 from pathlib import Path
 from typing import Any
 
@@ -82,6 +83,16 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> object:
             return stays_with(nodeid.partition("::")[0]) or nodeid
 
     return ByWhatIsShared(config, log)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, object, object]:
+    """Lets one process at a time import a file of tests. The others then find it compiled, with all that it imports."""
+    if not (isinstance(collector, pytest.Module) and hasattr(collector.config, "workerinput")):
+        return (yield)
+    with collector.path.open("rb") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        return (yield)
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
