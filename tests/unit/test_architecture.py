@@ -14,6 +14,12 @@ from tests.support.surface import MODULES
 ROOT = Path(__file__).resolve().parents[2]
 
 
+@pytest.fixture(scope="module")
+def syntax() -> dict[Path, list[ast.AST]]:
+    """All nodes of the syntax tree of each source file. Parsing takes seconds, so the tests share them."""
+    return {path: list(ast.walk(tree_of(path))) for path in sources(ROOT)}
+
+
 def test_imports_run_downwards_pure_files_are_pure_and_nothing_is_unpickled():
     assert violations(ROOT) == []
 
@@ -67,11 +73,11 @@ def test_packed_assignments_are_told_from_swaps(text: str, is_packed: bool):
     assert packs_unrelated_assignments(ast.parse(text).body[0]) is is_packed
 
 
-def test_each_assignment_has_a_statement_of_its_own():
+def test_each_assignment_has_a_statement_of_its_own(syntax):
     found = [
         f"{path.relative_to(ROOT)}:{each.lineno}"
-        for path in sources(ROOT)
-        for each in ast.walk(tree_of(path))
+        for path, nodes in syntax.items()
+        for each in nodes
         if packs_unrelated_assignments(each)
     ]
     assert found == []
@@ -86,11 +92,11 @@ def classes_of(path: Path) -> list[tuple[str, int]]:
     return [(name, lines) for name, lines in outline_of(path, ROOT).classes if not name.startswith("_")]
 
 
-def test_outside_of_its_log_kafka_is_known_only_by_the_names_that_users_type():
+def test_outside_of_its_log_kafka_is_known_only_by_the_names_that_users_type(syntax):
     """These are the scheme of its URL, its settings, and the command that starts a broker."""
 
     def names(path: Path) -> set[str]:
-        nodes = list(ast.walk(ast.parse(path.read_text("utf-8"))))
+        nodes = syntax[path]
         words = [each.value for each in nodes if isinstance(each, ast.Constant)]
         words += [getattr(each, field, "") for each in nodes for field in ("id", "attr", "name", "arg")]
         return {word.lower() for word in words if isinstance(word, str) and word.isidentifier()}
@@ -139,14 +145,14 @@ def test_a_question_for_the_kind_of_log_is_recognized(text: str, asks: bool):
     assert any(map(asks_which_log, ast.walk(ast.parse(text)))) is asks
 
 
-def test_only_the_places_that_choose_a_part_ask_which_log_they_have():
+def test_only_the_places_that_choose_a_part_ask_which_log_they_have(syntax):
     """Add none: give the difference a method of TaskLog or LogPart, or a field of Costs."""
     paths = {path: path.relative_to(ROOT).as_posix() for path in sources(ROOT)}
     found = [
         f"{name}: {ast.unparse(each)}"
         for path, name in paths.items()
         if not name.startswith(("oncekeeper/log/", "chaos/", "raft/"))  # Raft has a log of its own
-        for each in ast.walk(tree_of(path))
+        for each in syntax[path]
         if asks_which_log(each)
     ]
     assert sorted(found) == [
