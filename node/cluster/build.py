@@ -20,10 +20,15 @@ def installed_build(package: Path = Path(oncekeeper.__file__).parent) -> str:
 
     A process that wants to know its own build must call this at its start: pip may replace the files later."""
     digest = hashlib.sha256()
+    # Paths are plain strings here: each node does this at its start, and pathlib is slow.
+    start = len(os.path.join(package, ""))
     for folder, folders, files in os.walk(package, followlinks=True):
         folders[:] = sorted(set(folders) - NOT_OURS)
-        for file in (Path(folder, name) for name in sorted(files) if name.endswith(".py")):
-            # Skip broken links, which some editors use as lock files.
-            if file.is_file() and not (source := file.read_bytes()).startswith(FORWARDS):
-                digest.update(b"%s %d\n%s" % (bytes(file.relative_to(package)), len(source), source))
+        for file in (os.path.join(folder, name) for name in sorted(files) if name.endswith(".py")):
+            if not os.path.isfile(file):
+                continue  # a broken link, which some editors use as a lock file
+            with open(file, "rb", buffering=0) as opened:
+                source = opened.read()
+            if not source.startswith(FORWARDS):
+                digest.update(b"%s %d\n%s" % (os.fsencode(file[start:]), len(source), source))
     return digest.hexdigest()[:12]
