@@ -118,8 +118,8 @@ get-oldest-kafka:
 	@PYTHON=$(PYTHON) tools/get-kafka oldest >/dev/null
 
 # So many fit into the time that the tests leave. `make nightly` and `make search` run others.
-SEEDS ?= 30
-simulate: $(STAMP) ## 30 clusters under virtual time and random faults (SEEDS=n)
+SEEDS ?= 10
+simulate: $(STAMP) ## 10 clusters under virtual time and random faults (SEEDS=n)
 	$(BIN)/oncekeeper simulate --seeds $(SEEDS) --quiet
 
 CHAOS_REPORT ?= build/chaos-$(shell date +%Y%m%d-%H%M%S)

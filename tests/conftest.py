@@ -23,7 +23,7 @@ from hypothesis import HealthCheck, settings
 
 from oncekeeper.node.cluster.free_ports import PORTS_VARIABLE, port_range
 from oncekeeper.node.coordinator.base.slices import TaskSlice
-from tests.support.searches import IS_WHOLE
+from tests.support.searches import IS_WHOLE, tries
 
 TaskSlice.checks_moves = True
 
@@ -36,6 +36,7 @@ gc.set_threshold(50_000, 20, 20)
 settings.register_profile(
     "any machine",
     deadline=None,
+    max_examples=tries(100),
     suppress_health_check=[HealthCheck.too_slow],
     derandomize=not IS_WHOLE,
 )
@@ -87,7 +88,7 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> object:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, object, object]:
-    """Lets one process at a time import a file of tests. The others then find it compiled, with all that it imports."""
+    """Lets one process at a time import a file of tests. The others then find it and its imports compiled."""
     if not (isinstance(collector, pytest.Module) and hasattr(collector.config, "workerinput")):
         return (yield)
     with collector.path.open("rb") as file:

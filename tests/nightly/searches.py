@@ -23,7 +23,10 @@ ON_DATABASE = 'ONCEKEEPER_POSTGRES="$(tools/get-postgres)" ONCEKEEPER_PGBOUNCER=
 
 SEEDED = {
     **{f"simulate/{name}": f"{SIMULATE} --seed {{seed}} {options}" for name, options in _SIMULATIONS.items()},
-    "examples": "ONCE_TEST_NEW_EXAMPLES=1 python -m pytest -q --hypothesis-seed={seed} tests/unit tests/property",
+    "examples": (
+        "ONCE_TEST_NEW_EXAMPLES=1 python -m pytest -q --hypothesis-seed={seed} "
+        "tests/unit tests/property tests/kafka/test_kafka_names.py"
+    ),
     "applications/postgresql": f"{_APPLICATIONS} --apps 450 --at-once 50",
     "applications/diskless": f"{_APPLICATIONS} --apps 300 --at-once 50 --log diskless",
     "applications/kafka": (

@@ -179,7 +179,7 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bloom, "PIECE_BYTES", 64)
 
 
-@pytest.mark.parametrize("block", range(4))
+@pytest.mark.parametrize("block", range(tries(4)))
 def test_the_executed_set_answers_exactly_restores_to_equal_bytes_and_is_read_while_it_changes(
     block: int,
 ) -> None:
@@ -187,7 +187,7 @@ def test_the_executed_set_answers_exactly_restores_to_equal_bytes_and_is_read_wh
 
 
 def test_a_filter_that_errs_always_loses_no_task() -> None:
-    check_all(range(30), error_rate=0.999)
+    check_all(range(tries(30)), error_rate=0.999)
 
 
 @pytest.mark.parametrize("seed", range(tries(50)))

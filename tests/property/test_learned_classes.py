@@ -10,6 +10,7 @@ from oncekeeper.node.coordinator.scheduling.lane import Lane
 from oncekeeper.node.coordinator.scheduling.lanes import Lanes
 from oncekeeper.worker.messages import COMPUTING
 from tests.support.coordinated import World, handler, run_schedule, settle_all
+from tests.support.searches import tries
 
 SEEDS = range(5)
 TASKS = 800
@@ -62,7 +63,7 @@ def play_all() -> None:
         play(seed)
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", SEEDS[: tries(len(SEEDS))])
 def test_tasks_run_once_while_the_class_of_their_handler_changes(seed: int) -> None:
     play(seed)
 

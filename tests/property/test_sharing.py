@@ -24,6 +24,7 @@ from oncekeeper.raft.ledger.commands import Cancel, Enlist, PutQueue
 from oncekeeper.worker.messages import Ended
 from tests.support.busy_cluster import BusyNode, BusyWorld, slow_handler
 from tests.support.coordinated import PARTITIONS, RescheduleCaller
+from tests.support.searches import tries
 
 HANDLERS = {
     "work": slow_handler("work"),
@@ -83,12 +84,13 @@ def drawn(seed: int) -> BusyWorld:
 
 
 @pytest.mark.parametrize(
-    "seed", [*range(6), *(pytest.param(n, marks=pytest.mark.nightly) for n in range(6, 400))]
+    "seed", [*range(tries(6)), *(pytest.param(n, marks=pytest.mark.nightly) for n in range(6, 400))]
 )
 def test_no_ready_task_waits_for_half_a_second_beside_a_free_slot(seed):
     assert drawn(seed).idle[:1] == []
 
 
+@pytest.mark.nightly  # planted bugs for the test before this one
 @pytest.mark.parametrize(
     ("part", "name", "instead"),
     [
