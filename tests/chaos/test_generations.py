@@ -36,7 +36,7 @@ def name_of(loss: Disaster) -> str:
     return f"{'-'.join(loss.disks)}-log-{loss.log}{'-runs-on' * loss.runs_on}"
 
 
-@pytest.mark.parametrize("loss", [ALL_EMPTY, CUT_OFF], ids=name_of)
+@pytest.mark.parametrize("loss", [ALL_EMPTY, pytest.param(CUT_OFF, marks=pytest.mark.nightly)], ids=name_of)
 def test_a_ledger_that_is_behind_its_log_works_only_after_a_recovery(loss: Disaster) -> None:
     assert run_loss(loss, seed=1) == GenerationOutcome(was_recovered=True)
 

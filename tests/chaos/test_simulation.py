@@ -112,11 +112,8 @@ def told(seed: int, options: RunOptions | None = None) -> str:
 
 
 AT_EACH_RUN = {  # a sample shows that the judge still sees
-    "a-dead-container-leads",
     "a-restore-is-not-noticed",
-    "crash-uses-a-retry",
     "forgotten-means-free",
-    "no-window",
     "rule-by-release",
 }
 RIGHT = set()  # runs without a planted bug that have passed; many bugs share theirs
@@ -275,6 +272,7 @@ HARMLESS = {
 """The functions that may ask the real machine in a simulated run, because its answer decides nothing."""
 
 
+@pytest.mark.nightly  # the test before this one shows that a seed is the same run in another process
 def test_nothing_of_the_real_machine_decides_what_happens_in_a_run():
     """If this fails, give the function a stand-in in chaos/simulation/patches.py."""
     with machine_calls() as calls:

@@ -70,10 +70,9 @@ def observe(folder: Path, variables: dict[str, str]) -> dict[str, dict[str, Any]
     return json.loads((folder / "seen.json").read_text())
 
 
+@pytest.mark.nightly  # tests/cluster/test_celery.py and test_celery_worker.py run Celery on real nodes
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(
-    "scene", ["core", *(pytest.param(each, marks=pytest.mark.nightly) for each in SCENES.split())]
-)
+@pytest.mark.parametrize("scene", ["core", *SCENES.split()])
 def test_both_brokers_show_the_same(sides: dict[str, dict[str, str]], tmp_path: Path, scene: str) -> None:
     with ThreadPoolExecutor() as threads:
         redis, ours = threads.map(observe, [tmp_path / side / scene for side in sides], sides.values())

@@ -135,6 +135,7 @@ def test_a_task_that_is_due_in_the_past_runs_now_and_the_answer_says_so(cluster:
     assert refused["error"].startswith("at: ")
 
 
+@pytest.mark.nightly  # tests/contract/test_paused_queues.py shows the same without real nodes
 def test_a_paused_queue_holds_no_position_and_gets_its_tasks_back_from_whichever_node_has_them_then(
     cluster: RealCluster,
 ) -> None:

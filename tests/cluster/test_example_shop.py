@@ -95,9 +95,10 @@ def column(database: sa.Engine, query: str) -> list[Any]:
         return list(found.scalars()) if found.returns_rows else []
 
 
+@pytest.mark.nightly  # tests/contract/test_outbox.py submits in transactions
 @pytest.mark.parametrize(
     ("chosen", "passed"),
-    [("not wherever", 2), pytest.param("", 3, marks=pytest.mark.nightly)],
+    [("not wherever", 2), ("", 3)],
     ids=["quick", "all"],
 )
 def test_the_shops_own_tests_pass_and_its_migrations_make_all_tables(

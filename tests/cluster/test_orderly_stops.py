@@ -66,7 +66,7 @@ def endings(cluster: RealCluster, ids: Ids) -> list[list[str]]:
 
 @pytest.mark.parametrize(
     ("to_all", "times"),
-    [(False, 1), (True, 2)],
+    [pytest.param(False, 1, marks=pytest.mark.nightly), (True, 2)],
     ids=["to the main process", "to all processes, twice"],
 )
 def test_what_runs_at_a_sigterm_is_done(cluster: RealCluster, to_all: bool, times: int) -> None:

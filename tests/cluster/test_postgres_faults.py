@@ -57,12 +57,13 @@ def test_a_database_that_is_killed_and_started_again_under_load_costs_no_task(
     eventually("nothing is wrong any more", lambda: not any(cluster.notes().values()))
 
 
+@pytest.mark.parametrize("killed_alone", [1, pytest.param(3, marks=pytest.mark.nightly)])
 def test_nodes_and_the_database_killed_under_load_go_on_where_they_were(
-    cluster: PostgresCluster, server: PostgresServer
+    cluster: PostgresCluster, server: PostgresServer, killed_alone: int
 ) -> None:
     with Load(cluster) as load:
         cluster.progress(200)
-        for node in cluster.nodes:
+        for node in list(cluster.nodes)[:killed_alone]:
             cluster.kill(node)
             cluster.progress(100)
             cluster.start(node)

@@ -44,6 +44,7 @@ def shop(server: PostgresServer, tmp_path: Path) -> Iterator[DisklessShop]:
         yield shop
 
 
+@pytest.mark.nightly  # tests/contract/test_postgres_connections.py has a refused password
 def test_workers_whose_login_is_refused_store_and_ask_through_their_container(
     shop: DisklessShop, server: PostgresServer
 ) -> None:

@@ -43,6 +43,7 @@ def test_one_worker_runs_the_tasks_of_all_nodes_and_only_of_its_queues(cluster):
     assert cluster.noted("end", [99]) == [99]
 
 
+@pytest.mark.nightly  # the other tests of this file run remote workers, and kill them
 def test_running_tasks_outlive_the_nodes_that_gave_them_out_and_are_never_in_doubt(cluster):
     numbers = range(200, 212)
     nodes = cluster.nodes

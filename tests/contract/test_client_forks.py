@@ -161,6 +161,7 @@ def test_a_program_may_fork_while_its_threads_submit(directory: Path, tmp_path: 
     assert stored(directory) == told.all()
 
 
+@pytest.mark.nightly  # the test before this one forks in the middle of submits, too
 def test_a_signal_handler_may_fork_in_the_middle_of_a_submit(
     directory: Path, tmp_path: Path, node: ScriptedNode
 ) -> None:

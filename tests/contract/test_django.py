@@ -88,6 +88,7 @@ def test_a_projects_tests_pass_and_leave_the_real_database_and_cluster_alone(
     assert real_data(project) == before
 
 
+@pytest.mark.nightly  # the test before this one shows that tests leave the real database alone
 def test_a_test_for_which_django_makes_no_database_does_not_get_the_real_one(tmp_path: Path) -> None:
     project = with_real_data(tmp_path, sqlite_in(tmp_path))
     before = real_data(project)

@@ -93,7 +93,8 @@ def remote(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
     yield from of_both_apps(remote_worker, tmp_path_factory)
 
 
-@pytest.fixture(params=["real", "remote", "memory"])
+# A remote worker runs the same worker processes; tests/cluster/test_remote_workers.py gives them tasks.
+@pytest.fixture(params=["real", pytest.param("remote", marks=pytest.mark.nightly), "memory"])
 def run(request: pytest.FixtureRequest) -> Iterator[Run]:
     if request.param != "memory":
         yield request.getfixturevalue(request.param)

@@ -166,6 +166,7 @@ async def test_every_request_that_the_document_allows_is_answered_as_it_says(
     assert len(never) < len(ROUTES) / 3, f"too few requests are taken; none of {sorted(never)}"
 
 
+@pytest.mark.nightly  # tests/contract/test_http.py tries each role on each route
 async def test_each_role_is_answered_as_the_document_says(node: FakeNode, call: Caller) -> None:
     await some_tasks(node, call)
     await play(call, DOCUMENT["paths"], [role_token(TOKEN, role) for role in ROLES])
@@ -184,6 +185,7 @@ class Browser(Caller):
             return Answer200(answer.status, await answer.json(), answer.headers)
 
 
+@pytest.mark.nightly  # the first test of this file sends the same requests to the node
 async def test_who_asks_through_the_console_is_answered_as_the_document_says(
     node: FakeNode, call: Caller
 ) -> None:

@@ -156,6 +156,7 @@ def test_a_power_loss_at_any_moment_takes_no_task_that_the_writer_has_confirmed(
     assert list(losses(*record(tmp_path, start(working)), tmp_path / "left")) == []
 
 
+@pytest.mark.nightly  # a planted bug for the test before this one
 def test_a_writer_that_answers_before_the_sync_is_seen_to_lose_tasks(tmp_path, start):
     assert any(losses(*record(tmp_path, start(working), ANSWERS_BEFORE_THE_SYNC), tmp_path / "left"))
 

@@ -368,6 +368,7 @@ def test_a_short_secret_is_refused() -> None:
         Endpoint("https://shop/x", "abcd")
 
 
+@pytest.mark.nightly  # another test of this file shows when a task is in doubt
 async def test_a_task_whose_answer_is_lost_is_in_doubt_while_a_long_neighbour_runs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -28,9 +28,9 @@ NOT_STARTED = Ended.NOT_STARTED
 @pytest.mark.parametrize(
     ("how", "why"),
     [
-        ("_exit", "exited with status 5"),
+        pytest.param("_exit", "exited with status 5", marks=pytest.mark.nightly),
         ("segfault", "died of SIGSEGV"),
-        ("kill", "died of SIGKILL"),
+        pytest.param("kill", "died of SIGKILL", marks=pytest.mark.nightly),
         ("close", "status 0"),
         ("scribble", "a frame of 4294967295 bytes exceeds"),
         ("lie", "work 999 is not its own"),
@@ -186,6 +186,7 @@ async def test_a_thread_that_keeps_the_interpreter_does_not_hold_up_others_for_t
         assert await it.states("bad.stay", body(pause_s=0)) == [DONE]
 
 
+@pytest.mark.nightly  # another test of this file shows the same of a thread
 async def test_a_coroutine_that_blocks_the_event_loop_does_not_hold_up_others_for_their_whole_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -249,6 +250,7 @@ async def test_a_task_can_extend_its_time_and_tell_its_progress(tmp_path: Path) 
         assert lines(effects) == ["ended"] * 3
 
 
+@pytest.mark.nightly  # other tests of this file show that neighbours finish first
 async def test_what_outran_its_time_costs_no_neighbour_however_long_that_one_may_run(tmp_path: Path) -> None:
     """There is one I/O process, and another one while the first retires. There are never more than two."""
     async with bench(tmp_path / "work") as it:

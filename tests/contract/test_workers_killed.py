@@ -76,6 +76,7 @@ def test_after_kill_9_of_the_node_its_journal_agrees_with_the_effects(tmp_path: 
         assert all((int(one) - 1) // 100 + 1000 == told.fence for one in told.ids), "each with its own fence"  # type: ignore[arg-type]
 
 
+@pytest.mark.nightly  # tests/contract/test_workers_faults.py kills a worker at a known moment
 def test_however_often_workers_are_killed_each_task_is_told_once_and_truly(
     tmp_path: Path, start: Start
 ) -> None:

@@ -48,6 +48,7 @@ async def test_a_worker_outlives_the_ends_of_leases_until_it_has_got_a_task(tmp_
         assert not [event for event in it.events if isinstance(event, WorkerFailed)]
 
 
+@pytest.mark.nightly  # tests/contract/test_workers_killed.py shows what the end of a lease does
 @pytest.mark.parametrize("watchdog_looks", [False, True])
 async def test_processes_apart_that_end_with_the_lease_come_back_only_when_needed(tmp_path, watchdog_looks):
     async with bench(tmp_path / "work", cpu_workers=0) as it:

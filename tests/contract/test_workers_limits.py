@@ -114,6 +114,7 @@ async def test_memory_that_is_only_reserved_does_not_count(tmp_path: Path) -> No
         assert (end.ended, end.error, end.results) == (Ended.DONE, "", (b"0",))
 
 
+@pytest.mark.nightly  # tests/contract/test_workers_faults.py replaces a worker that grows
 async def test_a_worker_whose_quick_tasks_leak_is_replaced_with_no_task_in_doubt(tmp_path: Path) -> None:
     async with bench(tmp_path, app=APP, memory_bytes_max=120 << 20) as it:
         ends: set[Ended] = set()

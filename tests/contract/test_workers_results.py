@@ -148,7 +148,7 @@ async def test_after_a_kill_at_the_write_only_tasks_with_a_stored_result_are_don
     assert len(effects()) == len(set(effects()))
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", ["io", "cpu", pytest.param("async", marks=pytest.mark.nightly)])
 async def test_tasks_wait_for_a_log_that_is_away_beyond_their_time_to_run(kind: str) -> None:
     here("away").touch()
     async with bench(here("work"), app=APP) as it:

@@ -354,6 +354,7 @@ def test_sasl_and_tls_pass_through(guarded: tuple[Kafka, Path]) -> None:
     log.close()
 
 
+@pytest.mark.nightly  # it needs a broker of its own; tests above show how other refusals are told
 def test_wrong_credentials_are_told_at_once_and_not_repeated(guarded: tuple[Kafka, Path]) -> None:
     kafka, _ = guarded
     said = soon(url(kafka, "x", "SASL"), settings=login("shop", "hunter9"))
@@ -362,6 +363,7 @@ def test_wrong_credentials_are_told_at_once_and_not_repeated(guarded: tuple[Kafk
     assert "hunter9" not in said
 
 
+@pytest.mark.nightly  # it needs a broker of its own; tests above show how other refusals are told
 def test_a_certificate_that_is_not_trusted_is_told_as_what_it_is(guarded: tuple[Kafka, Path]) -> None:
     kafka, _ = guarded
     assert "SSL" in soon(url(kafka, "x", "TLS"), settings={"security.protocol": "ssl"})
@@ -397,6 +399,7 @@ def permit(kafka: Kafka, topic: str, *operations: AclOperation) -> None:
     eventually("the broker knows them", lambda: set(acls) <= set(client.describe_acls(of_topic).result(30)))
 
 
+@pytest.mark.nightly  # it needs a broker of its own; tests above show how other refusals are told
 def test_a_topic_without_permission_is_named_with_what_is_lacking(guarded: tuple[Kafka, Path]) -> None:
     kafka, _ = guarded
     open_kafka(url(kafka, "acl"), create=True, partitions=1).close()
@@ -409,6 +412,7 @@ def test_a_topic_without_permission_is_named_with_what_is_lacking(guarded: tuple
     assert "topic acl.dead: no permission: " in said
 
 
+@pytest.mark.nightly  # it needs a broker of its own; tests above show how other refusals are told
 def test_a_permission_that_is_withdrawn_later_makes_a_clear_unsent(guarded: tuple[Kafka, Path]) -> None:
     kafka, _ = guarded
     open_kafka(url(kafka, "late"), create=True, partitions=1).close()

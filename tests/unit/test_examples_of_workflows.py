@@ -108,7 +108,10 @@ def test_the_sagas(page, oncekeeper_cluster, workflow, broken, state, done):
 
 
 @pytest.mark.parametrize("places_max", [8, pytest.param(1_000, marks=pytest.mark.nightly)])
-@pytest.mark.parametrize(("workflow", "broken"), [("book_trip", ""), ("book_any_trip", "book_hotel")])
+@pytest.mark.parametrize(
+    ("workflow", "broken"),
+    [("book_trip", ""), pytest.param("book_any_trip", "book_hotel", marks=pytest.mark.nightly)],
+)
 def test_the_sagas_survive_crashes_and_cancels(page, oncekeeper_crash_points, workflow, broken, places_max):
     page.airline = page.hotels = SimpleNamespace(cancel=lambda **_: None)
     page.bank.pay_back = lambda reference: None
@@ -163,6 +166,7 @@ def test_the_test_with_a_virtual_clock(page, oncekeeper_cluster):
     assert page.done == ["send_welcome", "refund"]
 
 
+@pytest.mark.nightly  # tests/unit/oncekeeper/runs/test_workflow_kit.py shows that the kit finds faults
 @pytest.mark.parametrize("places_max", [2, pytest.param(1_000, marks=pytest.mark.nightly)])
 def test_the_test_with_crashes_finds_a_check_that_lies(page, oncekeeper_crash_points, places_max):
     oncekeeper_crash_points.places_max = places_max

@@ -38,6 +38,7 @@ def run(pytester: pytest.Pytester, *arguments: str) -> pytest.RunResult:
     return pytester.runpytest_subprocess(*PLUGIN, "-p", "no:cacheprovider", "--strict-markers", *arguments)
 
 
+@pytest.mark.nightly  # tests/unit/chaos/test_pytest_plugin_lies.py catches checks that lie
 def test_the_lying_check_of_the_document_fails_with_the_report_of_the_document(
     examples: pytest.Pytester,
 ) -> None:

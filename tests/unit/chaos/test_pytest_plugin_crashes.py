@@ -141,6 +141,7 @@ def test_a_check_that_believes_too_early_is_caught_at_its_line(home: Path) -> No
     assert line_of("noted, and not sent") in {each.place.line for each in report.lies}
 
 
+@pytest.mark.nightly  # other tests of this file catch checks that lie
 def test_what_was_written_to_a_buffer_dies_with_the_process(home: Path) -> None:
     real = crashed(buffered, home, fail=False)
     assert line_of("written, but to a buffer") in {each.place.line for each in real.lies}
@@ -214,7 +215,8 @@ def test_checks_sql_tells_the_truth_before_in_and_after_the_commit(home: Path) -
     ]
 
 
-@pytest.mark.parametrize("how", ["submit", pytest.param("submit_in", marks=pytest.mark.nightly)])
+@pytest.mark.nightly  # the test before this one has checks.sql, and tests/contract the outbox
+@pytest.mark.parametrize("how", ["submit", "submit_in"])
 def test_tasks_in_an_outbox_count_once_and_are_not_left_for_the_next_test(home: Path, how: str) -> None:
     engine = sa.create_engine(f"sqlite:///{home / 'shop.db'}")
     shop = App("sql", outbox=engine)
@@ -254,6 +256,7 @@ def file_task(write: Callable[[str], None]) -> Submitter[Any, Any]:
     return render
 
 
+@pytest.mark.nightly  # tests/unit/oncekeeper/test_checks_file.py has the answers of the check
 def test_checks_file_tells_the_truth_of_a_file_that_is_renamed_into_place(home: Path) -> None:
     def write(home: str) -> None:
         with open(home + "/out.new", "w") as file:

@@ -71,7 +71,7 @@ def load(path: Path) -> ModuleType:
     [
         *(pytest.param(each.__name__, "a library", marks=pytest.mark.nightly) for each in planted_lies.WAYS),
         ("shell_command", "a helper module"),
-        ("file_closed_by_with", "a helper module"),
+        pytest.param("file_closed_by_with", "a helper module", marks=pytest.mark.nightly),
         ("file_closed_by_with", "the handler's own file"),
     ],
 )

@@ -118,6 +118,7 @@ def test_a_search_tells_by_its_content(partner: Partner) -> None:
     assert check.took_effect(TASK, {}) is True
 
 
+@pytest.mark.nightly  # the tests above have the answers of the check
 def test_a_handler_that_dies_at_any_step_is_never_judged_wrongly(partner: Partner) -> None:
     app = App("shop")
 

@@ -36,7 +36,10 @@ CHANGES = {
 
 
 @LENIENT
-@pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.parametrize(
+    "change",
+    [each if each == "starts shop.do" else pytest.param(each, marks=pytest.mark.nightly) for each in CHANGES],
+)
 def test_code_that_does_not_fit_stops_the_run_until_it_fits_again(oncekeeper_cluster, shop, change):
     run = shop.workflow(lambda: _old(shop)).submit()
     oncekeeper_cluster.run()

@@ -285,7 +285,9 @@ def test_a_retry_during_a_cancel_says_that_the_cancel_stands(cluster, shop, capl
     assert "it was cancelled by a test, and a retry does not take that back" in caplog.text
 
 
-@pytest.mark.parametrize(("count", "are_all_named"), [(15, True), (200, False)])
+@pytest.mark.parametrize(
+    ("count", "are_all_named"), [(15, True), pytest.param(200, False, marks=pytest.mark.nightly)]
+)
 def test_a_forced_end_names_each_undo_that_is_missing(cluster, shop, count, are_all_named):
     texts = [f"seat-{at}." for at in range(count)]
 
