@@ -221,8 +221,8 @@ async def stop(node: NodeApi, task_id: TaskId, by: str) -> str:
     try:
         await cancel(node, task_id, by, running=True, handlers=node.handlers)
     except ApiError as error:
-        if error.details.get("state") != "running":
-            raise
+        if (state := _state_by_stop(node, task_id, error)) != "running":
+            return state
     else:
         return "cancelled"
     task_id = acting_for(node.ledger, task_id)
@@ -238,6 +238,16 @@ async def stop(node: NodeApi, task_id: TaskId, by: str) -> str:
     return state
 
 
+def _state_by_stop(node: NodeApi, task_id: TaskId, error: ApiError) -> str:
+    """Raises ``error``, unless the ledger has taken a stop of the task. Its holder acts on that at once, so the
+    task may have ended already: before this answer, or before the request was passed on or repeated."""
+    state = error.details.get("state")
+    ((_, by),) = node.ledger.stops(ids_of([acting_for(node.ledger, task_id)]))
+    if state in ("running", "cancelled") or (state == "suspect" and by is not None):
+        return str(state)
+    raise error
+
+
 async def _stop_there(node: NodeApi, holder: str, task_id: TaskId, by: str) -> str:
     path = f"/v1/tasks/{id_text(task_id)}/cancel"
     body = {"by": by, "running": True}
@@ -249,6 +259,8 @@ async def _stop_there(node: NodeApi, holder: str, task_id: TaskId, by: str) -> s
             f"it will not run again, but may not be stopped yet; ask again, it is safe: {error}",
             unknown=True,
         ) from error
+    if answer.status == 409 and answer.body.get("state") == "suspect":
+        return "suspect"  # it was still running when the ledger took our stop
     if answer.status != 200:
         details = dict(answer.body)
         raise ApiError(answer.status, details.pop("error", "refused"), details.pop("field", None), **details)

@@ -81,6 +81,22 @@ async def test_a_running_task_is_stopped_on_the_node_that_runs_it(node: FakeNode
     }
 
 
+async def test_a_stop_that_has_put_its_task_in_doubt_is_not_refused(node: FakeNode, call: Caller) -> None:
+    """A node stops the task when the ledger has the cancel, perhaps before the request is passed on to it."""
+    await call.post("/v1/tasks", {"tasks": [TASK] * 2})
+    here = node.join("n1")
+    node.apply(RaiseVersion(2, (here,)))
+    fences = {number: node.claim(here, one(number)) for number in (1, 2)}
+    node.apply(Cancel(one(1), "another node", running=True))
+    for number, fence in fences.items():
+        node.apply(Settle(here, (Settlement(fence, one(number), Result.DOUBT),)))
+    answers = [await call.post(f"/v1/tasks/{number}/cancel", {"running": True}) for number in fences]
+    assert [(answer.status, answer.body["state"]) for answer in answers] == [
+        (200, "suspect"),
+        (409, "suspect"),
+    ]
+
+
 async def test_the_progress_of_a_running_task_is_shown(node: FakeNode, call: Caller) -> None:
     await call.post("/v1/tasks", TASK)
     assert (await call.get("/v1/tasks/1")).body["progress"] is None
