@@ -292,6 +292,13 @@ def _held_tasks(api: Api) -> dict[str, int]:
     return {row["id"]: row["fence"] for page in pages for row in page["suspects"] if row["held"]}
 
 
+def _hint_at_run(api: Api, task: str) -> dict[str, str]:
+    """A run has the id and key of the task that began it. That task is executed while the run goes on."""
+    if not (run := api.get(f"/v1/tasks/{task}/why").get("run")):
+        return {}
+    return {"warning": f"it is only one task of a run. To find the run's step in doubt: oncekeeper why {run}"}
+
+
 def _present_fences(api: Api, ids: list[str], outcomes: list[dict[str, Any]]) -> dict[str, int]:
     """Returns for each task in doubt the fence of the claim that was lost.
     Tasks that are not in doubt are added to ``outcomes``."""
@@ -307,4 +314,6 @@ def _present_fences(api: Api, ids: list[str], outcomes: list[dict[str, Any]]) ->
             found[each] = task["fence"]
         else:
             outcomes.append({"id": each, "outcome": f"no suspect: {task['state']}"})
+            if task["state"] == "executed" and len(ids) == 1:
+                outcomes[-1] |= _hint_at_run(api, each)
     return found

@@ -297,6 +297,16 @@ def test_a_step_that_is_resolved_without_its_result_names_the_next_command(node,
     assert (f"oncekeeper workflow retry 1 --step {step} --result JSON" in said) is not returns_nothing
 
 
+def test_resolving_a_run_in_place_of_its_step_says_how_to_find_the_step(node, call, loop, command):
+    assert loop.run(call.post("/v1/tasks", {"handler": "shop.charge", "body": {}})).body["ids"] == ["1"]
+    node.settle(node.join("n3"), Ids(((1, 1),)), Result.DONE)
+    assert "oncekeeper why" not in command(in_doubt.resolve, ["1"], executed=True, reason="seen")
+    step_in_doubt(node)
+    assert "step in doubt: oncekeeper why 1\n" in command(
+        in_doubt.resolve, ["1"], executed=True, reason="seen"
+    )
+
+
 def test_a_result_goes_only_with_one_step_that_is_resolved_as_executed(node, call, loop):
     step = step_in_doubt(node)
     loop.run(call.post("/v1/tasks", {"handler": "shop.charge", "body": {}, "key": "plain"}))
