@@ -50,6 +50,8 @@ class UndecodableBatch(TaskBatch, frozen=True, kw_only=True):
     """The bytes that are parked."""
     reason: str
     """Why they are no task, or why the task was refused."""
+    refused: TaskBatch | None = None
+    """The task that was refused, if it stands for one."""
 
 
 def batch_of(item: Fetched | Undecodable) -> TaskBatch:
@@ -91,7 +93,9 @@ def refused(task: TaskSlice, why: str) -> TaskSlice:
     else:
         raw = encode_task(msgspec.structs.replace(batch, ids=ids, keys=()))
     reason = f"{batch.handler}: {why.format(id=id_text(task_id))}"
-    entry = UndecodableBatch(queue="", handler="", ids=ids, bodies=(b"{}",), raw=raw, reason=reason)
+    entry = UndecodableBatch(
+        queue="", handler="", ids=ids, bodies=(b"{}",), raw=raw, reason=reason, refused=batch
+    )
     return TaskSlice(task.partition, task.epoch, task.offset, entry, 0, 1, task.row, ready_ms=task.ready_ms)
 
 
@@ -125,7 +129,10 @@ def notices(
     ``occasions``: from ``occasions_of``. A notice that would have more than ``bytes_max`` comes without the task's
     arguments.
     """
-    info = told_handler(piece.batch.handler, ON_DEAD if kind == "dead" else ON_HELD, handlers)
+    refused_task = piece.batch.refused if isinstance(piece.batch, UndecodableBatch) else None
+    handler = (piece.batch if refused_task is None else refused_task).handler
+    arguments = piece.bodies if refused_task is None else refused_task.bodies
+    info = told_handler(handler, ON_DEAD if kind == "dead" else ON_HELD, handlers)
     if info is None:
         return ()
     ids = [id_text(task_id) for task_id in piece.ids]
@@ -133,8 +140,7 @@ def notices(
         f"oncekeeper/{kind}/{task}/{occasion}" for task, occasion in zip(ids, occasions, strict=True)
     )
     bodies = (
-        notice_body(task, piece.batch.handler, body, reason, bytes_max)
-        for task, body in zip(ids, piece.bodies, strict=True)
+        notice_body(task, handler, body, reason, bytes_max) for task, body in zip(ids, arguments, strict=True)
     )
     batch = TaskBatch(
         queue=info.queue,

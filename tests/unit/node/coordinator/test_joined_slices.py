@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 from itertools import pairwise
 from typing import Any
@@ -11,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from oncekeeper.dedup.ids import Ids, TaskId, ids_of, keyed_id
+from oncekeeper.dedup.ids import Ids, TaskId, id_text, ids_of, keyed_id
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.port import Fetched
 from oncekeeper.message.envelope import TaskBatch
@@ -19,7 +20,7 @@ from oncekeeper.message.wire import decode_task
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.settlements import Closing
 from oncekeeper.node.coordinator.base.slices import JoinedSlice, TaskSlice
-from oncekeeper.node.coordinator.dead_letters import notices, occasions_of
+from oncekeeper.node.coordinator.dead_letters import KEY_TAKEN, notices, occasions_of, refused
 from oncekeeper.node.coordinator.joined_tasks import TASK_BYTES_MAX, WINDOW_MS, join
 from oncekeeper.raft.ledger.commands import AllocateIds, Cancel, Claim, PutQueue, Result, Settle, Settlement
 from oncekeeper.raft.ledger.ledger import Ledger
@@ -150,6 +151,14 @@ def test_with_an_old_ledger_a_notice_names_the_place_of_its_own_task() -> None:
     occasions = occasions_of(Closing(piece, 9, 1, 1, NOW_MS), 0, Ledger(1))
     (told,) = notices("dead", piece, occasions, "why", {"app.on_dead": handler("app.on_dead")}, NOW_MS)
     assert told.keys == ("oncekeeper/dead/1/0/1", "oncekeeper/dead/2/0/0")
+
+
+def test_on_dead_hears_of_a_refused_submit_with_its_handler_and_arguments() -> None:
+    (piece,) = read([single(7, "app.send")])
+    entry = refused(piece, KEY_TAKEN)
+    (told,) = notices("dead", entry, ["1"], "why", {"app.on_dead": handler("app.on_dead")}, NOW_MS)
+    letter = {"handler": "app.send", "arguments": json.loads(piece.bodies[0]), "reason": "why"}
+    assert json.loads(told.bodies[0]) == {"letter": {"id": id_text(next(iter(entry.ids))), **letter}}
 
 
 # --- with a coordinator ------------------------------------------------------------------------------------------
