@@ -41,7 +41,7 @@ demo: $(STAMP) ## three nodes, real kills, and the money is counted; LOG=kafka: 
 test: ## all that CI runs: lint, the manual, and all tests but the nightly ones
 	@tools/check-machine $(PYTHON)
 	@$(MAKE) -j 4 --no-print-directory $(STAMP) $(PROGRAMS) ruff docs
-	@echo 'The tests run for 10 to 15 minutes on two cores. Each suite prints its result when it has ended.'
+	@echo 'The tests run for about 15 minutes on two cores. Each suite prints its result when it has ended.'
 	@setsid sh -c '{ echo 19 > /proc/self/autogroup; } 2>/dev/null; exec nice -n 19 "$$@"' - \
 	  $(MAKE) -s -j 2 --output-sync timeless of-types simulate > build/beside.txt 2>&1 & beside=$$!; \
 	trap 'kill -- -$$beside' INT TERM; \
